@@ -51,7 +51,8 @@ BEGIN
         WHERE m.id = ANY (selected) AND m.error_code IS DISTINCT FROM 'cancelled_by_application'
             AND (idempotency_key IS NULL OR m.idempotency_key = idempotency_key) IS TRUE
             AND (entity_id IS NULL OR m.entity_type = entity_type AND m.entity_id = entity_id) IS TRUE
-            AND (template IS NULL OR m.template = template)
+            AND (template IS NULL OR m.template = template
+                OR (template, m.template) = ('outbox_mail/ready_made', 'outbox_mail/ready_made_readable'))
             AND (tag IS NULL OR tag = ANY (m.tags)));
 
     -- FAILED emails are included, so that no operator can requeue them. Only a template knows which parameters are

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from outbox_mail.constants import APPLICATION_CANCEL_CODE
+from outbox_mail.constants import APPLICATION_CANCEL_CODE, PRERENDERED_NAMES
 from outbox_mail.outbox.db.locks import AdvisoryLock
 from outbox_mail.outbox.status import CANCEL, Status
 from outbox_mail.outbox.transition_sql import build_guard_sql, build_set_clause
@@ -60,7 +60,8 @@ BEGIN
         WHERE m.id = ANY (selected) AND m.error_code IS DISTINCT FROM '{APPLICATION_CANCEL_CODE}'
             AND (idempotency_key IS NULL OR m.idempotency_key = idempotency_key) IS TRUE
             AND (entity_id IS NULL OR m.entity_type = entity_type AND m.entity_id = entity_id) IS TRUE
-            AND (template IS NULL OR m.template = template)
+            AND (template IS NULL OR m.template = template
+                OR (template, m.template) = {PRERENDERED_NAMES})
             AND (tag IS NULL OR tag = ANY (m.tags)));
 
     -- FAILED emails are included, so that no operator can requeue them. Only a template knows which parameters are

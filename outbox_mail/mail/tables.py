@@ -12,6 +12,7 @@ from sqlalchemy import (
     BigInteger,
     CheckConstraint,
     Column,
+    Connection,
     DateTime,
     ForeignKeyConstraint,
     Identity,
@@ -29,7 +30,7 @@ from sqlalchemy import (
 )
 from sqlalchemy.dialects.postgresql import ARRAY, JSONB, TSVECTOR
 
-from outbox_mail.mail.cancel_function import CREATE_FUNCTION_SQL
+from outbox_mail.mail.cancel_function import CREATE_FUNCTION_SQL, FUNCTION_NAME
 from outbox_mail.outbox.columns import (
     build_storage_options,
     define_archive_table,
@@ -121,7 +122,26 @@ email_messages: Final = define_outbox_table(
     comment="The email outbox, with one row for each email",
 )
 
-event.listen(email_messages, "after_create", DDL(CREATE_FUNCTION_SQL))  # type: ignore[no-untyped-call]
+
+def _qualify_function_name(table: Table, connection: Connection) -> str:
+    """Return the name of the cancel function in the table's schema, which ``schema_translate_map`` may have changed."""
+    schema = connection.schema_for_object(table)
+    if schema is None:
+        return FUNCTION_NAME
+    return f"{connection.dialect.identifier_preparer.quote_schema(schema)}.{FUNCTION_NAME}"
+
+
+@event.listens_for(email_messages, "after_create")
+def _create_cancel_function(table: Table, connection: Connection, **_: Any) -> None:
+    sql = CREATE_FUNCTION_SQL.replace(FUNCTION_NAME, _qualify_function_name(table, connection), 1)
+    connection.execute(DDL(sql))  # type: ignore[no-untyped-call]
+
+
+@event.listens_for(email_messages, "after_drop")
+def _drop_cancel_function(table: Table, connection: Connection, **_: Any) -> None:
+    sql = f"DROP FUNCTION IF EXISTS {_qualify_function_name(table, connection)}"
+    connection.execute(DDL(sql))  # type: ignore[no-untyped-call]
+
 
 email_attempts: Final = define_attempts_table("email_attempts", _TABLE, metadata)
 

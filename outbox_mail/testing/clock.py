@@ -10,7 +10,7 @@ from uuid_utils import uuid7
 _PRECISION: Final = timedelta(milliseconds=100)
 
 
-def read_real_time() -> datetime:
+def _read_real_time() -> datetime:
     """Return the time that the database sees."""
     # Ids are generated outside Python, so no library can move their clock.
     return datetime.fromtimestamp(uuid7().timestamp / 1000, UTC)
@@ -18,6 +18,6 @@ def read_real_time() -> datetime:
 
 def is_clock_moved() -> bool:
     """Return whether the test has frozen or moved its clock."""
-    earliest = read_real_time() - _PRECISION
+    earliest = _read_real_time() - _PRECISION
     now = datetime.now(UTC)
-    return not earliest <= now <= read_real_time() + _PRECISION
+    return not earliest <= now <= _read_real_time() + _PRECISION

@@ -20,10 +20,9 @@ from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.deliver.provider import Deadline
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.outbox.status import Status
-from outbox_mail.outbox.write.caller_warnings import warn_caller
 from outbox_mail.outbox.write.options import validate_datetime
 from outbox_mail.runtime.wiring import build_email_delivery
-from outbox_mail.testing.clock import is_clock_moved, read_real_time
+from outbox_mail.testing.clock import is_clock_moved
 from outbox_mail.testing.inbox.messages import ReceivedEmail
 from outbox_mail.testing.project_settings import open_project_templates
 from outbox_mail.testing.recorder import MAILS, OutboxRecorder, RecordedRow, TransactionOutcome
@@ -31,8 +30,6 @@ from outbox_mail.testing.sqlite_outbox import StoredRow, parse_time
 
 # Hide this module's frames from assertion tracebacks, so that pytest points at the test.
 __tracebackhide__ = methodcaller("errisinstance", AssertionError)
-_MAX_TICKING: Final = timedelta(minutes=1)
-"""How far a test's clock may advance by itself before it counts as moved forward."""
 
 
 class _Failure(NamedTuple):
@@ -117,13 +114,12 @@ class InlineDelivery:
             database=None,
         )
         sqlite = self._record.sqlite
-        recorded = {str(each.id): each for each in written}
         waiting_keys = set()
         for row in sqlite.list_rows(MAILS):
             if row.get("sent_at") or row.get("failed_at") or row["ordering_key"] in waiting_keys:
                 continue
-            email = recorded[row["id"]]
-            now = _choose_delivery_time(email, parse_time(row["send_at"]), at)
+            id_ = UUID(row["id"])
+            now = _choose_delivery_time(parse_time(row["send_at"]), at)
             if now is None:
                 if row["ordering_key"] is not None:
                     waiting_keys.add(row["ordering_key"])
@@ -131,9 +127,9 @@ class InlineDelivery:
             try:
                 self._send_row(channel, row, now)
             except DeliveryError as error:
-                sqlite.update(email.id, failed_at=now, error_code=error.code, error_message=str(error))
+                sqlite.update(id_, failed_at=now, error_code=error.code, error_message=str(error))
             else:
-                sqlite.update(email.id, sent_at=now)
+                sqlite.update(id_, sent_at=now)
         return [
             _Failure(UUID(row["id"]), Status.FAILED, row["error_code"], row["error_message"])
             for row in sqlite.list_rows(MAILS)
@@ -154,19 +150,12 @@ class InlineDelivery:
         self._provider.send(channel.prepare(message), Deadline(math.inf))
 
 
-def _choose_delivery_time(email: RecordedRow, send_at: datetime | None, at: datetime | None) -> datetime | None:
-    """Return the time at which to deliver the email, or None if it is not due."""
+def _choose_delivery_time(send_at: datetime | None, at: datetime | None) -> datetime | None:
+    """Return the time at which to deliver an email, or None if it is not due."""
     now = at or datetime.now(UTC)
-    if send_at is None or send_at <= now:
-        return now.astimezone(UTC)
-    # Until 0.4.0, freezing time in the past was the only way to make a test deliver a scheduled email.
-    if at is None and is_clock_moved() and send_at <= read_real_time() and now < email.written_at + _MAX_TICKING:
-        warn_caller(
-            f"outbox_delivers: delivering {email.row['template']} early, because its send_at has passed in real time "
-            "and the test has not moved its clock forward. To use only the test's clock, pass at=datetime.now(UTC)"
-        )
-        return send_at
-    return None
+    if send_at is not None and send_at > now:
+        return None
+    return now.astimezone(UTC)
 
 
 @contextmanager
@@ -185,7 +174,7 @@ def _simulate_time(database: Database, email: RecordedRow, at: datetime | None) 
         yield False
         return
     _, _, send_at, expires_at = times
-    now = _choose_delivery_time(email, send_at, at)
+    now = _choose_delivery_time(send_at, at)
     if now is None:
         yield False
         return

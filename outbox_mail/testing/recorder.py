@@ -264,12 +264,12 @@ class OutboxRecorder:
         def fetch(handle: Any, query: email_statuses.EmailStatusQuery) -> list[email_statuses.EmailStatus]:
             if is_sync_sqlite(unwrap_connection(handle)):
                 return list_email_statuses(self.sqlite.list_rows(MAILS), query)
-            return _apply_test_clock(real(handle, query))
+            return _apply_test_clock(real(handle, query), self._written)
 
         async def fetch_async(handle: Any, query: email_statuses.EmailStatusQuery) -> list[email_statuses.EmailStatus]:
             if is_async_sqlite(await unwrap_async_connection(handle)):
                 return list_email_statuses(self.sqlite.list_rows(MAILS), query)
-            return _apply_test_clock(await real_async(handle, query))
+            return _apply_test_clock(await real_async(handle, query), self._written)
 
         return {"fetch_email_statuses": fetch, "afetch_email_statuses": fetch_async}
 
@@ -303,8 +303,10 @@ class OutboxRecorder:
         self._written.setdefault(written.id, replace(written, repeats=written.row["id"] < self._start_id))
 
 
-def _apply_test_clock(statuses: list[email_statuses.EmailStatus]) -> list[email_statuses.EmailStatus]:
-    """Decide by the test's clock, instead of the database's, whether an email is still scheduled."""
+def _apply_test_clock(
+    statuses: list[email_statuses.EmailStatus], written: Mapping[UUID, RecordedRow]
+) -> list[email_statuses.EmailStatus]:
+    """Use the test's clock, instead of the database's, for when an email was created and whether it is scheduled."""
     if not is_clock_moved():
         return statuses
     adjusted = []
@@ -312,7 +314,10 @@ def _apply_test_clock(statuses: list[email_statuses.EmailStatus]) -> list[email_
         state = status.state
         if status.send_at is not None and state in {MessageState.SCHEDULED, MessageState.WAITING}:
             state = MessageState.SCHEDULED if status.send_at > datetime.now(UTC) else MessageState.WAITING
-        adjusted.append(replace(status, state=state))
+        created_at = status.created_at
+        if status.id in written:
+            created_at = written[status.id].written_at
+        adjusted.append(replace(status, state=state, created_at=created_at))
     return adjusted
 
 

@@ -14,6 +14,7 @@ from uuid import UUID, uuid4
 from outbox_mail.constants import APPLICATION_CANCEL_CODE
 from outbox_mail.mail.cancellation import CancelResult, EmailSelector
 from outbox_mail.mail.enqueue import EMAIL_MESSAGES
+from outbox_mail.mail.outbox import MAIL
 from outbox_mail.outbox.write.idempotency import require_distinct_keys, require_same_request
 from outbox_mail.outbox.write.skipped_requests import warn_if_send_at_differs
 from outbox_mail.outbox.write.table_spec import Row, TableSpec
@@ -77,10 +78,13 @@ class SqliteOutbox:
         """Cancel emails in the connection's transaction, as the database function does."""
         criteria = {name: value for name, value in asdict(selector).items() if value is not None}
         frees_sent_keys = not criteria.keys().isdisjoint(("id", "idempotency_key", "template"))
+        accepted_values = {name: [value] for name, value in criteria.items()}
+        if selector.template is not None:
+            accepted_values["template"] = MAIL.list_covered_kinds(selector.template)
         result = CancelResult(cancelled=[], too_late=[])
         updates = []
         for row in self.list_rows(EMAIL_MESSAGES.name):
-            is_selected = all(row[name] == value for name, value in criteria.items())
+            is_selected = all(row[name] in values for name, values in accepted_values.items())
             if not is_selected or row.get("error_code") == APPLICATION_CANCEL_CODE:
                 continue
             id_ = UUID(row["id"])

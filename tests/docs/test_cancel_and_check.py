@@ -6,6 +6,7 @@ import re
 from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 
+import psycopg
 import pytest
 from sqlalchemy import create_engine
 from sqlalchemy.orm import Session
@@ -67,6 +68,20 @@ def test_digest_example_leaves_one_digest(connection):
 
     pending = connection.execute("SELECT parameters FROM email_messages WHERE status = 'PENDING'").fetchall()
     assert pending == [({"comments": 3},)]
+
+
+def test_digest_example_cannot_send_two_at_repeatable_read(database_url, connection):
+    names = {"count_unread_comments": lambda *_: 1}
+    exec(EXAMPLES["digest"], names)
+    user = SimpleNamespace(id=7, email="ayse@example.com")
+
+    with psycopg.connect(database_url) as slower:
+        slower.isolation_level = psycopg.IsolationLevel.REPEATABLE_READ
+        slower.execute("SELECT")
+        names["postpone_digest"](connection, user)
+
+        with pytest.raises(psycopg.errors.SerializationFailure):
+            names["postpone_digest"](slower, user)
 
 
 def test_emails_example(session, connection, capsys):

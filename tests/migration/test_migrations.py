@@ -73,10 +73,25 @@ def test_migrations_match_metadata(engine: sa.Engine, root: Path) -> None:
         wanted = describe_schema(connection)
         for metadata in EACH:
             metadata.drop_all(connection)
-        connection.exec_driver_sql("DROP FUNCTION IF EXISTS outbox_cancel_emails")
         command.upgrade(config(root, connection), "head")
         command.check(config(root, connection))
         assert describe_schema(connection) == wanted
+
+
+@pytest.mark.parametrize("schema", [None, "Tenant A"])
+def test_metadata_creates_and_drops_the_function_with_its_table(engine: sa.Engine, schema: str | None) -> None:
+    query = sa.text(
+        "SELECT nspname FROM pg_proc JOIN pg_namespace n ON n.oid = pronamespace WHERE proname = 'outbox_cancel_emails'"
+    )
+    with engine.execution_options(schema_translate_map={None: schema}).begin() as connection:
+        if schema:
+            connection.execute(sa.schema.CreateSchema(schema))
+
+        mail.create_all(connection)
+        assert connection.scalars(query).all() == [schema or "public"]
+
+        mail.drop_all(connection)
+        assert connection.scalars(query).all() == []
 
 
 def test_every_table_has_a_comment() -> None:
@@ -107,7 +122,6 @@ def test_offline_sql_creates_the_same_tables(engine: sa.Engine, root: Path) -> N
         wanted = describe_schema(connection)
         for metadata in EACH:
             metadata.drop_all(connection)
-        connection.exec_driver_sql("DROP FUNCTION IF EXISTS outbox_cancel_emails")
     sql = output.getvalue().replace("BEGIN;", "").replace("COMMIT;", "")
     with engine.begin() as connection:
         connection.exec_driver_sql(sql)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
+from email import message_from_string
 from pathlib import Path
 from typing import Any
 from uuid import UUID
@@ -25,6 +26,7 @@ from outbox_mail import (
     cancel,
     emit,
     enqueue,
+    enqueue_message,
     get_email_statuses,
     get_event_statuses,
 )
@@ -122,6 +124,14 @@ def test_cancel_selects_by_every_argument(session: Session) -> None:
 
     assert cancel(session, entity=ENTITY, idempotency_key="k").cancelled == []
     assert cancel(session, entity=ENTITY, template="HELLO").cancelled == [id_]
+
+
+def test_cancel_selects_both_names_of_a_finished_email(session: Session) -> None:
+    message = message_from_string("To: ada@example.com\nSubject: Reminder\n\nSee you tomorrow")
+    secret, readable = (enqueue_message(session, message, entity=ENTITY, sensitive=each) for each in (True, False))
+    remind(session)
+
+    assert cancel(session, entity=ENTITY, template="outbox_mail/ready_made").cancelled == [secret, readable]
 
 
 def test_moved_reminder_reuses_its_key(session: Session, outbox_delivers: InlineDelivery) -> None:
@@ -223,7 +233,7 @@ def test_reminders_follow_a_moved_clock(session: Session, outbox_delivers: Inlin
         id_ = remind(session, send_at=today + DAY, expires_at=today + 2 * DAY)
         remind(session, send_at=today + 2 * DAY)
         assert read_states(session) == ["scheduled", "scheduled"]
-        assert outbox_delivers(at=today) == []
+        assert outbox_delivers() == []
 
         clock.shift(DAY)
 
@@ -245,12 +255,12 @@ def test_frozen_clock_does_not_stop_an_immediate_email(
         assert len(outbox_delivers()) == 1
 
 
-def test_clock_frozen_in_the_past_still_delivers_a_reminder(session: Session, outbox_delivers: InlineDelivery) -> None:
-    with time_machine.travel(PAST, tick=False):
-        remind(session, send_at=PAST + DAY)
+def test_creation_time_follows_a_moved_clock(session: Session) -> None:
+    with time_machine.travel(PAST, tick=False) as clock:
+        id_ = remind(session)
+        clock.shift(DAY)
 
-        with pytest.warns(UserWarning, match=r"pass at="):
-            assert len(outbox_delivers()) == 1
+        assert get_email_statuses(session, ids=[id_])[0].created_at == PAST
 
 
 def test_email_expires_at_its_own_time(session: Session, outbox_delivers: InlineDelivery) -> None:
