@@ -9,6 +9,8 @@ from datetime import datetime
 from typing import Any
 from uuid import UUID
 
+from outbox_mail.outbox.records import FAILURE_ENTITY_TYPE, FOLLOWS_FAILURE_KEY
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Event:
@@ -50,6 +52,11 @@ class OutgoingEvent:
     """Whether the event must fail instead of being sent again when the outcome of an attempt is unknown."""
     related_remote_ids: Mapping[tuple[str, str], str] = field(default_factory=dict, hash=False)
     """The destination's ids for those of the entities in ``emit(after=...)`` that have one."""
+
+    @property
+    def follows_failure(self) -> bool:
+        """Whether this is a failure event, or was emitted in reaction to one."""
+        return self.entity[0] == FAILURE_ENTITY_TYPE or FOLLOWS_FAILURE_KEY in (self.trace_context or {})
 
     @property
     def recipients(self) -> Sequence[str]:

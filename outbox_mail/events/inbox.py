@@ -18,7 +18,9 @@ from outbox_mail.events.inbox_store import (
 )
 from outbox_mail.events.signing import validate_signing_secret, verify
 from outbox_mail.events.upcast import INFER_VERSIONS, upcast_event
+from outbox_mail.outbox.records import FAILURE_ENTITY_TYPE
 from outbox_mail.outbox.write.drivers import Statement, make_statement_runner, run_statement_async
+from outbox_mail.outbox.write.options import prevent_failure_loops
 
 
 class Inbox:
@@ -62,9 +64,12 @@ class Inbox:
         raises ``TransactionAbortedError`` if the block caught a database error outside a savepoint, rolled back or
         closed the connection. Without this check, the commit would appear to succeed and the receiver would
         acknowledge a lost event.
+
+        If the event is ``mail.failed`` or ``event.failed``, messages written in the block emit no such event.
         """
         event = self.accept(handle, headers, body)
-        yield event
+        with prevent_failure_loops(follows_failure=_is_failure_event(event)):
+            yield event
         if event:
             try:
                 [(recorded,)] = make_statement_runner(handle)(self._build_is_recorded_query(event))
@@ -77,7 +82,8 @@ class Inbox:
     async def areceive(self, handle: Any, headers: Mapping[str, str], body: bytes) -> AsyncIterator[Event | None]:
         """Verify, record and yield an event on an async connection or session. See ``receive()`` for details."""
         event = await self.aaccept(handle, headers, body)
-        yield event
+        with prevent_failure_loops(follows_failure=_is_failure_event(event)):
+            yield event
         if event:
             try:
                 [(recorded,)] = await run_statement_async(handle, self._build_is_recorded_query(event))
@@ -133,3 +139,7 @@ class Inbox:
             )
         verify(self._secrets, headers, body)
         return upcast_event(parse_cloudevent(body), self._versions)
+
+
+def _is_failure_event(event: Event | None) -> bool:
+    return event is not None and event.entity[0] == FAILURE_ENTITY_TYPE

@@ -11,7 +11,7 @@ from typing import Any, Final
 import psycopg
 from psycopg import Connection
 
-from outbox_mail.outbox.records import FAILURE_ENTITY_TYPE, Outbox
+from outbox_mail.outbox.records import FAILURE_ENTITY_TYPE, FOLLOWS_FAILURE_KEY, Outbox
 from outbox_mail.outbox.write.insert import build_notify_sql
 
 SUBSCRIPTIONS_KEY: Final = "failure_events"
@@ -54,8 +54,9 @@ def build_emission_sql(outbox: Outbox, failed: str, *, emits: bool) -> tuple[str
     event = outbox.failure_event
     if event is None or not emits:
         return "", ""
+    is_reported = f"{event.condition} AND (m.trace_context ? '{FOLLOWS_FAILURE_KEY}') IS NOT TRUE"
     # The error text is left out, because providers quote addresses and content in it.
-    columns = f""", m.priority, CASE WHEN {event.condition} THEN json_build_object({event.fields},
+    columns = f""", m.priority, CASE WHEN {is_reported} THEN json_build_object({event.fields},
             'entity', CASE WHEN NOT m.entity_id {_HAS_ADDRESS} AND NOT m.entity_type {_HAS_ADDRESS}
                 THEN json_build_array(m.entity_type, m.entity_id) END,
             'idempotency_key', CASE WHEN NOT {event.idempotency_key} {_HAS_ADDRESS} THEN {event.idempotency_key} END,

@@ -15,6 +15,8 @@ EVENT_FAILED: Final = "event.failed"
 FAILURE_EVENT_TYPES: Final = (MAIL_FAILED, EVENT_FAILED)
 FAILURE_ENTITY_TYPE: Final = "outbox_mail.failure"
 """The reserved entity type that distinguishes failure events from an application's own events of the same type."""
+FOLLOWS_FAILURE_KEY: Final = "follows_failure"
+"""The key in ``trace_context`` that marks a message written in reaction to a failure event. It emits no such event."""
 
 
 class FailureEventSql(NamedTuple):

@@ -67,7 +67,7 @@ def preview(
     login and OAuth are skipped, and secrets are masked. Exits with 1 unless the delivery would succeed.
     """
     from outbox_mail.events.destinations.config import read_destinations
-    from outbox_mail.events.destinations.patterns import matches_any_pattern
+    from outbox_mail.events.destinations.patterns import is_subscribed
     from outbox_mail.operations.events.history import STALE_ID_NOTE, list_stale_destinations
     from outbox_mail.operations.events.preview_requests import fetch_outgoing_event, parse_response, preview_requests
     from outbox_mail.operations.filters import parse_message_id
@@ -93,7 +93,7 @@ def preview(
     else:
         event = _build_sample_event(destination, configured.source, *sample)
     config = configured.configs[destination]
-    if not matches_any_pattern(config.events, event.type):
+    if not is_subscribed(config.events, event.type, event.entity[0]):
         warning = (
             f"{destination} does not subscribe to {event.type}, so it would not receive this event. "
             f"It subscribes to {', '.join(config.events)}"

@@ -43,6 +43,7 @@ from outbox_mail.events.destinations.http_statuses import summarize_response
 from outbox_mail.events.event import OutgoingEvent
 from outbox_mail.events.remote_ids import MAX_REMOTE_ID_LENGTH
 from outbox_mail.outbox.deliver.provider import Deadline, SendResult
+from outbox_mail.outbox.write.options import prevent_failure_loops
 
 _log = logging.getLogger(__name__)
 
@@ -87,7 +88,8 @@ class ApiDestination:
         transport = self.session.create_transport(deadline) if self.session else None
         with self._reserve_entity(event), release_application_connections():
             try:
-                returned = self._call(event, deadline, transport)
+                with prevent_failure_loops(follows_failure=event.follows_failure):
+                    returned = self._call(event, deadline, transport)
             except BaseException as error:  # A function's sys.exit() must not end the delivery thread.
                 failure = self._classify_failure(event, error, deadline, transport)
                 if _may_still_be_running(error, failure, transport):

@@ -35,6 +35,7 @@ from outbox_mail.events.event import OutgoingEvent
 from outbox_mail.events.inbox_store import build_inbox_cleanup_statement
 from outbox_mail.events.upcast import upcast_event
 from outbox_mail.outbox.deliver.provider import Deadline, SendResult
+from outbox_mail.outbox.write.options import prevent_failure_loops
 from outbox_mail.text import describe_exception
 
 _log = logging.getLogger(__name__)
@@ -95,7 +96,7 @@ class PythonDestination:
         call = ConsumerCall(self._consumer, self._database, deadline)
         try:
             # Upcast first: an event that can't be read must not be recorded as seen.
-            with release_application_connections():
+            with release_application_connections(), prevent_failure_loops(follows_failure=event.follows_failure):
                 call.run(upcast_event(event.to_received_event(), self._consumer.versions))
         except BaseException as error:  # A consumer's sys.exit() or CancelledError must not end the delivery thread.
             failure = self._classify_error(event, error, deadline, connecting=call.connecting)

@@ -13,7 +13,8 @@ from psycopg import Connection
 from outbox_mail.constants import HELD_BY_DESTINATIONS_FILE
 from outbox_mail.errors import ConfigurationError
 from outbox_mail.events.destinations.config import DestinationConfig, read_destinations
-from outbox_mail.events.destinations.patterns import is_subscribed
+from outbox_mail.events.destinations.patterns import is_subscribed, matches_any_pattern
+from outbox_mail.events.destinations.python import PythonDestination
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.routes import describe_ignored_backfills
 from outbox_mail.operations.events.rename_checks import find_possible_renames
@@ -49,6 +50,8 @@ class DestinationReport:
     """The active or next maintenance window."""
     error: str | None
     """The configuration error that a worker would raise, if any."""
+    missed_failure_types: Sequence[str] = ()
+    """The failure events that the destination seems to expect, but does not name."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +63,7 @@ class DestinationsFileReport:
     unwanted: Sequence[str]
     """The recently emitted event types that no destination receives."""
     warnings: Sequence[str] = ()
-    """Warnings about ignored backfills, and destinations that may have been renamed without their remote ids."""
+    """Warnings about ignored backfills, missed failure events, and renames that may have lost remote ids."""
 
 
 def check_destinations_file(
@@ -78,6 +81,10 @@ def check_destinations_file(
     subscribed = {type_ for item in checked for type_ in item.types}
     renames = find_possible_renames(connection, {item.name: item.events for item in checked}) if connection else ()
     warnings = [f"{rename.description}. {rename.advice}" for rename in renames]
+    for item in checked:
+        if item.missed_failure_types:
+            missed = " or ".join(item.missed_failure_types)
+            warnings.append(f"{item.name} does not receive {missed}. No wildcard matches it, so add it to events")
     if connection:
         warnings += describe_ignored_backfills(connection, found.configs)
     return DestinationsFileReport(
@@ -91,9 +98,12 @@ def check_destinations_file(
 def _check_destination(
     config: DestinationConfig, types: Sequence[tuple[str, str]], planned: Sequence[MaintenancePeriod]
 ) -> DestinationReport:
+    consumer_name = error = None
     try:
-        config.make().close()
-        error = None
+        destination = config.make()
+        destination.close()
+        if isinstance(destination, PythonDestination):
+            consumer_name = destination.name
     except ConfigurationError as config_error:
         error = str(config_error)
     now = datetime.now(UTC)
@@ -109,7 +119,17 @@ def _check_destination(
         config.after_failure,
         min(known, key=lambda item: item.starts_at, default=None),
         error,
+        _find_missed_failure_types(config.events, consumer_name, types),
     )
+
+
+def _find_missed_failure_types(
+    patterns: Sequence[str], consumer_name: str | None, types: Sequence[tuple[str, str]]
+) -> list[str]:
+    """Return the unnamed failure types that are the consumer's name, or that match an otherwise unused wildcard."""
+    unused = [pattern for pattern in patterns if pattern != "*" and not _list_received_types([pattern], types)]
+    unnamed = [type_ for type_ in FAILURE_EVENT_TYPES if type_ not in patterns]
+    return [type_ for type_ in unnamed if type_ == consumer_name or matches_any_pattern(unused, type_)]
 
 
 def _list_received_types(patterns: Sequence[str], types: Sequence[tuple[str, str]]) -> list[str]:

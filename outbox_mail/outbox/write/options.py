@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import reprlib
 import sys
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
 from datetime import UTC, datetime
 from typing import Any, Final, TypedDict, TypeVar
 from uuid import UUID
@@ -13,6 +15,7 @@ from uuid_utils import uuid7
 
 from outbox_mail.constants import Priority
 from outbox_mail.errors import InvalidRequestError
+from outbox_mail.outbox.records import FOLLOWS_FAILURE_KEY
 from outbox_mail.outbox.write.caller_warnings import warn_caller
 from outbox_mail.outbox.write.idempotency import HAS_NONE
 from outbox_mail.outbox.write.lazy_strings import is_string_like
@@ -28,6 +31,8 @@ _ID_BOUND: Final = 10**100
 """The upper bound for integer ids, because Python limits the size of integers that it converts to strings."""
 _MIN_DATETIME: Final = datetime(1, 1, 2, tzinfo=UTC)
 _MAX_DATETIME: Final = datetime(9999, 12, 30, tzinfo=UTC)
+
+_follows_failure: Final = ContextVar("outbox_mail_follows_failure", default=False)
 
 
 class DeliveryOptions(TypedDict, total=False):
@@ -103,9 +108,23 @@ def build_option_columns(request: Mapping[str, Any], reserved_tags: Collection[s
     if entity is not None:
         row["entity_type"], row["entity_id"] = validate_entity(entity, max_type_chars=100, max_id_chars=255)
     trace_context = _get_trace_context()
+    if _follows_failure.get():
+        trace_context[FOLLOWS_FAILURE_KEY] = "true"
     if trace_context:
         row["trace_context"] = encode_json(trace_context)
     return row
+
+
+@contextmanager
+def prevent_failure_loops(*, follows_failure: bool) -> Iterator[None]:
+    """If ``follows_failure`` is true, mark the messages written in the block so that they emit no failure event."""
+    previous = _follows_failure.get()
+    _follows_failure.set(previous or follows_failure)
+    try:
+        yield
+    finally:
+        # reset() would raise in FastAPI, which ends a synchronous dependency in another context.
+        _follows_failure.set(previous)
 
 
 def resolve_priority_name(value: object) -> object:

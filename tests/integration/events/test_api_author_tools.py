@@ -179,3 +179,9 @@ def test_preview_warns_about_a_type_without_a_subscription(preview, tmp_path) ->
     file.write_text(file.read_text().replace('["*"]', '["invoice.*"]', 1))
 
     assert "erp does not subscribe to order." in preview("erp", *SAMPLE).err
+
+
+def test_preview_warns_that_a_wildcard_does_not_receive_a_failure_event(preview) -> None:
+    result = preview("erp", "--type", "mail.failed", "--entity", "outbox_mail.failure:1")
+
+    assert "erp does not subscribe to mail.failed" in result.err

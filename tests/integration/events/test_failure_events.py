@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+import sys
+from collections.abc import Iterator
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 from uuid import UUID
 
 import psycopg
 import pytest
 
-from outbox_mail import cancel, emit, enqueue
+from outbox_mail import cancel, emit
 from outbox_mail.constants import Priority
 from outbox_mail.errors import InvalidRequestError
+from outbox_mail.events.consumers import Consumer
 from outbox_mail.events.fan_out import create_backfill_deliveries, route_events
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.routes import describe_ignored_backfills, register_routes
@@ -27,19 +30,30 @@ from outbox_mail.operations.privacy.erasure import erase_messages
 from outbox_mail.operations.privacy.erasure_plan import apply_erasure, plan_erasure
 from outbox_mail.outbox import relay_queries, transitions
 from outbox_mail.outbox.partial_delivery import finalize_expired_messages
-from outbox_mail.outbox.reaper import run_reaper
-from outbox_mail.outbox.records import FAILURE_ENTITY_TYPE, AttemptFailure, Outbox
+from outbox_mail.outbox.records import FAILURE_ENTITY_TYPE
 from outbox_mail.outbox.signals import Signals
 from tests.integration.delivery.conftest import make_delivery
 from tests.logins import build_role_url
 from tests.support.event_routes import configure, emit_and_route, set_workers
+from tests.support.final_failures import (
+    ADDRESS,
+    ENDINGS,
+    ORDER,
+    REJECTION,
+    End,
+    abandon,
+    add_email,
+    crash_again,
+    expire,
+    list_failures,
+    list_statuses,
+    lose_outcome,
+    reject,
+)
 from tests.support.leases import claim_message
 
 Connection = psycopg.Connection[Any]
-ADDRESS = "ada@example.com"
-ORDER = ("order", "42")
 SUBSCRIBER = configure("app", "mail.failed", "event.failed")
-REJECTION = AttemptFailure("permanent", "rejected", f"550 {ADDRESS} is unknown")
 
 
 def connect_as(role: str, database_url: str) -> Connection:
@@ -70,24 +84,11 @@ def subscribed(connection: Connection) -> None:
     set_workers(connection, SUBSCRIBER | configure("erp", "order.*"))
 
 
-def add_email(connection: Connection, **options: Any) -> UUID:
-    return enqueue(connection, **{"to": ADDRESS, "template": "INVOICE", "entity": ORDER, **options})
-
-
 def add_delivery(connection: Connection, **options: Any) -> UUID:
     event_id = emit(connection, "order.placed", {"customer": "Ada"}, entity=ORDER, **options)
     route_events(connection, {})
     query = f"SELECT id FROM {EVENTS.table} WHERE event_id = %s"
     return next(id_ for (id_,) in connection.execute(query, [event_id]))
-
-
-def list_failures(connection: Connection) -> list[dict[str, Any]]:
-    query = "SELECT data FROM outbox_events WHERE entity_type = %s ORDER BY position"
-    return [data for (data,) in connection.execute(query, [FAILURE_ENTITY_TYPE])]
-
-
-def list_statuses(connection: Connection) -> list[str]:
-    return [status for (status,) in connection.execute("SELECT status FROM email_messages ORDER BY id")]
 
 
 def list_destinations(connection: Connection) -> list[str]:
@@ -97,35 +98,6 @@ def list_destinations(connection: Connection) -> list[str]:
 def deliver_all_events(connection: Connection) -> None:
     route_events(connection, {})
     connection.execute(f"UPDATE {EVENTS.table} SET status = 'SENT', sent_at = now(), failed_at = NULL, hold_id = NULL")
-
-
-def reject(worker: Connection, outbox: Outbox, id_: UUID) -> None:
-    row = claim_message(worker, outbox, id_, provider=None)
-    assert row
-    assert transitions.fail(worker, outbox, id_, row["claims"], REJECTION)
-
-
-def abandon(worker: Connection, outbox: Outbox, id_: UUID, assignments: str) -> None:
-    assert claim_message(worker, outbox, id_, provider=None)
-    worker.execute(f"UPDATE {outbox.table} SET locked_at = now() - interval '1 day', {assignments}")
-    run_reaper(worker, outbox, Signals(), lease_seconds=60, max_reaps=3, batch_size=10)
-
-
-def lose_outcome(worker: Connection, outbox: Outbox, id_: UUID) -> None:
-    abandon(worker, outbox, id_, "at_most_once = true")
-
-
-def crash_again(worker: Connection, outbox: Outbox, id_: UUID) -> None:
-    abandon(worker, outbox, id_, "reap_count = 2")
-
-
-def expire(worker: Connection, outbox: Outbox, id_: UUID) -> None:
-    worker.execute(f"UPDATE {outbox.table} SET expires_at = now()")
-    assert finalize_expired_messages(worker, outbox, None, id_=id_)
-
-
-End = Callable[[Connection, Outbox, UUID], None]
-ENDINGS = {"rejected": reject, "outcome_unknown": lose_outcome, "poison": crash_again, "expired": expire}
 
 
 @pytest.mark.usefixtures("subscribed")
@@ -408,6 +380,33 @@ def test_check_reports_who_receives_failures(connection: Connection, worker: Con
     wildcard, exact = check_destinations_file(path, {}, connection).destinations
 
     assert (wildcard.types, exact.types, exact.unused) == ([], ["mail.failed"], [])
+
+
+@pytest.mark.parametrize(
+    ("name", "patterns", "is_warned"),
+    [
+        ("mail.failed", '"*"', True),
+        ("any-mail", '"mail.*"', True),
+        ("mail.failed", '"mail.*", "mail.failed"', False),
+        ("everything", '"*"', False),
+        ("payments", '"*.failed"', False),
+    ],
+)
+def test_check_warns_if_a_wildcard_seems_meant_for_failures(
+    connection: Connection, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, patterns: str, is_warned: bool
+) -> None:
+    emit(connection, "payment.failed", {}, entity=ORDER)
+    module = ModuleType("shop_checked")
+    module.__dict__["handle"] = Consumer(name, connection.transaction, print, None)
+    monkeypatch.setitem(sys.modules, module.__name__, module)
+    path = tmp_path / "destinations.toml"
+    path.write_text(f'destinations.app = {{ python = "shop_checked:handle", events = [{patterns}] }}')
+
+    report = check_destinations_file(path, {}, connection)
+
+    assert report.destinations[0].error is None
+    warning = "app does not receive mail.failed. No wildcard matches it, so add it to events"
+    assert list(report.warnings) == [warning] * is_warned
 
 
 @pytest.mark.usefixtures("subscribed")
