@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping
 from typing import Any, Final
 from uuid import UUID
 
-from outbox_mail.constants import APPLICATION_CANCEL_CODE
+from outbox_mail.constants import APPLICATION_CANCEL_CODE, PRERENDERED_NAMES
 from outbox_mail.mail.feedback.conditions import IS_AUTOMATIC_REPLY_SQL
 from outbox_mail.mail.feedback.recipient_states import (
     FEEDBACK_ORDER_SQL,
@@ -44,7 +44,7 @@ _SOURCES: Final = {
 _FILTERS: Final = {
     "keys": "(m.idempotency_key IN (SELECT unnest((SELECT %(keys)s::text[])))) IS TRUE",
     "entity_ids": build_is_requested_entity_sql("m"),
-    "template": "m.template = %(template)s",
+    "template": f"(m.template = %(template)s OR (%(template)s::text, m.template) = {PRERENDERED_NAMES})",
     "tag": "%(tag)s = ANY (m.tags)",
 }
 

@@ -9,6 +9,7 @@ from uuid import UUID
 
 from outbox_mail.constants import APPLICATION_CANCEL_CODE
 from outbox_mail.events.statuses import EventStatus, EventStatusQuery
+from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.statuses import EmailStatus, EmailStatusQuery
 from outbox_mail.outbox.message_state import MessageState
 from outbox_mail.outbox.status_queries import RequestedEntities, restore_entity
@@ -21,7 +22,7 @@ def list_email_statuses(emails: Sequence[StoredRow], query: EmailStatusQuery) ->
     if query.idempotency_keys is not None:
         rows = [row for row in rows if row["idempotency_key"] in query.idempotency_keys]
     if query.template is not None:
-        rows = [row for row in rows if row["template"] == query.template]
+        rows = [row for row in rows if row["template"] in MAIL.list_covered_kinds(query.template)]
     if query.latest:
         rows = _keep_latest(rows)
     return [_build_email_status(row, query.entities) for row in rows]

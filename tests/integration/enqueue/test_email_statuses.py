@@ -336,3 +336,11 @@ def test_role_that_cannot_read_feedback_gets_an_error_with_the_remedy(handle, co
 def test_producer_still_cannot_read_content(producer, query):
     with pytest.raises(psycopg.errors.InsufficientPrivilege):
         producer.execute(query)
+
+
+def test_template_of_finished_emails_also_matches_readable_ones(connection):
+    id_ = insert_email(connection, template="outbox_mail/ready_made_readable", **STORED)
+
+    statuses = get_email_statuses(connection, entities=[INVITATION], template="outbox_mail/ready_made")
+
+    assert [status.id for status in statuses] == [id_]
