@@ -105,3 +105,12 @@ def test_events_example(session, worker, capsys, responses, output):
     exec(EXAMPLES["events"], {"session": session})
 
     assert capsys.readouterr().out == output
+
+
+def test_events_example_explains_a_blocked_event(session, worker, capsys):
+    worker.deliver(worker.emit(entity=("order", 42)), REJECTION)
+    worker.emit(entity=("order", 42))
+
+    exec(EXAMPLES["events"], {"session": session})
+
+    assert capsys.readouterr().out == "erp: blocked by an earlier event: unknown SKU\n"
