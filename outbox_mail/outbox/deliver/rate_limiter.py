@@ -28,6 +28,7 @@ from outbox_mail.outbox.deliver.rate_limit_store import (
     find_applicable_limits,
 )
 from outbox_mail.outbox.deliver.rate_limits import RateLimits
+from outbox_mail.outbox.policy.adaptive_limit import LearnedLimit
 
 POLL_SECONDS: Final = 0.05
 """The polling interval for a concurrency slot, which another worker may have freed."""
@@ -174,6 +175,10 @@ class RateLimiter:
     def pause(self, provider: str, seconds: float) -> None:
         """Pause sending through ``provider`` in all workers, as the provider requested."""
         self._store.pause(provider, seconds)
+
+    def get_learned_limits(self) -> Mapping[str, LearnedLimit]:
+        """Return the limits that this process has learned, by provider. It does no I/O."""
+        return {}
 
     def limit_connections(self, provider: str, connections: int) -> ConnectionLimit:
         """Limit a provider's threads in this process, because its server refused more than ``connections``."""
