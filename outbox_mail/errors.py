@@ -196,6 +196,15 @@ class FailureScope(StrEnum):
     """All email through this provider is affected, for example because the connection failed."""
 
 
+class Overload(StrEnum):
+    """A provider's sign that it is being sent too much. The rate limiter lowers the corresponding limit."""
+
+    RATE = "rate"
+    """Too many requests in a period, such as the status 429."""
+    CONCURRENCY = "concurrency"
+    """Too many connections or requests at the same time."""
+
+
 _DEFAULT_REACH: Final = {
     ErrorClass.PERMANENT: FailureScope.ONE,
     ErrorClass.TRANSIENT: FailureScope.PERHAPS_ALL,
@@ -211,7 +220,8 @@ class DeliveryError(OutboxMailError):
     ``code`` is a short machine-readable identifier without personal data, such as ``smtp_550``. ``retry_after_seconds``
     is how long the provider asked to wait before retrying this message. ``pause_seconds`` is how long the provider
     asked to wait before sending any message. ``reach`` says whether the failure affects only this message or the whole
-    provider, and its default depends on the error class.
+    provider, and its default depends on the error class. ``overload`` is set if the provider says that it is being sent
+    too much, with or without stating a pause.
     """
 
     error_class = ErrorClass.PERMANENT
@@ -223,6 +233,7 @@ class DeliveryError(OutboxMailError):
     """Whether the text may repeat part of the message. If so, confidential content is masked before it is stored."""
     may_still_be_running = False
     """Whether the provider may still be processing a request that it would not deduplicate. If so, the retry waits."""
+    overload: Overload | None = None
     _reach: FailureScope | None = None
 
     def __init__(
@@ -234,6 +245,7 @@ class DeliveryError(OutboxMailError):
         retry_after_seconds: float | None = None,
         pause_seconds: float | None = None,
         reach: FailureScope | None = None,
+        overload: Overload | None = None,
     ) -> None:
         super().__init__(message)
         self.code = code
@@ -242,6 +254,7 @@ class DeliveryError(OutboxMailError):
         if error_class is not None:
             self.error_class = error_class
         self._reach = reach
+        self.overload = overload
 
     @property
     def reach(self) -> FailureScope:

@@ -8,9 +8,9 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
 
-from outbox_mail.errors import DeliveryError, ErrorClass, FailureScope, ProviderError
+from outbox_mail.errors import DeliveryError, ErrorClass, FailureScope, Overload, ProviderError
 from outbox_mail.outbox.deliver.provider import RecipientOutcome, RecipientState, SendResult
-from outbox_mail.outbox.policy.failures import UNSUPPORTED_CODES
+from outbox_mail.outbox.policy.failures import LONG_PAUSE_SECONDS, UNSUPPORTED_CODES
 from outbox_mail.outbox.policy.model import ClassifiedFailure
 
 _SMTP_CODES: Final = re.compile(r"\b[45]\d\d\b|\b[45]\.\d{1,3}\.\d{1,3}(?= )")
@@ -33,7 +33,17 @@ def classify_error(error: DeliveryError) -> ClassifiedFailure:
         needs_operator=error.error_class is ErrorClass.OPERATOR and not _HTTP_STATUS.fullmatch(error.code),
         is_broker_outage=error.error_class is ErrorClass.UNAVAILABLE and error.code.startswith(_BROKER_CODE_PREFIXES),
         is_partly_delivered=error.code == "amqp_not_confirmed",
+        overload=get_overload(error),
     )
+
+
+def get_overload(response: DeliveryError | SendResult) -> Overload | None:
+    """Return the limit that an error or a result says was reached. A short pause is a sign of a rate limit."""
+    if response.overload is not None:
+        return response.overload
+    if response.pause_seconds and 0 < response.pause_seconds < LONG_PAUSE_SECONDS:
+        return Overload.RATE
+    return None
 
 
 def _build_signature(error: DeliveryError) -> str:

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from typing import Any, Protocol, cast
 
-from outbox_mail.errors import ErrorClass, FailureScope, ProviderError
+from outbox_mail.errors import ErrorClass, FailureScope, Overload, ProviderError
 
 
 class RecipientState(StrEnum):
@@ -63,6 +63,8 @@ class SendResult:
     """The HTTP status with which a destination accepted an event, for the delivery's history."""
     response_text: str | None = None
     """The beginning of the destination's response, with secrets redacted, for the delivery's history."""
+    overload: Overload | None = None
+    """Set if the provider accepted the message, but said that its limit has been reached."""
 
     @classmethod
     def all_accepted(cls, recipients: Iterable[str], provider_message_id: str | None = None) -> SendResult:

@@ -34,6 +34,7 @@ def redact_send_error(error: E, redact: Redactor) -> E:
         retry_after_seconds=error.retry_after_seconds,
         pause_seconds=error.pause_seconds,
         reach=error.reach,
+        overload=error.overload,
     )
     copy.provider = error.provider
     return cast("E", copy)

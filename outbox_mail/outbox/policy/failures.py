@@ -84,6 +84,8 @@ class FailurePolicy:
         decision = _decide_action(failure, attempt, history, record, now, may_park=self._may_park(attempt, record))
         release_parked = _has_outdated_parked_kinds(record)
         record = _refresh_open_circuit(record, decision, now)
+        if not is_suspect:
+            decision = decision._replace(overload=failure.overload)
         return decision._replace(pause_seconds=pause_seconds), PolicyUpdate(record, history, release_parked)
 
     def try_admit_message(self, attempt: DeliveryAttempt, record: ProviderRecord, now: float) -> ProviderRecord | None:

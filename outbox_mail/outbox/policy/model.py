@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import NamedTuple, Protocol
 
-from outbox_mail.errors import ErrorClass, FailureScope
+from outbox_mail.errors import ErrorClass, FailureScope, Overload
 
 
 class Backoff(Protocol):
@@ -57,6 +57,8 @@ class ClassifiedFailure(NamedTuple):
     """Whether a broker, or one of its queues or partitions, cannot store messages, whatever their content."""
     is_partly_delivered: bool = False
     """Whether some of a broker's queues may have stored the message, so that each retry adds a duplicate to them."""
+    overload: Overload | None = None
+    """The limit that the provider says was exceeded, if any."""
 
 
 class FailureHistory(NamedTuple):
@@ -120,7 +122,9 @@ class FailureDecision(NamedTuple):
     fail_over: bool = False
     """Whether to try the next provider first. The action then applies only if no provider accepts the message."""
     pause_seconds: float = 0.0
-    """A short pause of the provider for the rate limiter to apply."""
+    """A short pause of the provider for the rate limiter to apply. It is 0 unless the provider stated one."""
+    overload: Overload | None = None
+    """The limit for the rate limiter to lower, or None if the failure is no evidence of sending too much."""
 
 
 class OpenCircuit(NamedTuple):
