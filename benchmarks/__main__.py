@@ -26,6 +26,7 @@ NAMES = (
     "snapshot",
     "steady",
     "suppression",
+    "throttling",
 )
 _COMPARABLE = ("events", "send", "steady")
 _MODULES = {"people": "operator_queries", "servers": "postgres_builds"}

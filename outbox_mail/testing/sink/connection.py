@@ -40,6 +40,10 @@ class SinkInterface(Protocol):
         """Reserve a slot for ``connection`` until it closes. Return False if the connection limit is reached."""
         ...
 
+    def find_refusal(self, connection: Connection, recipients: list[str]) -> bytes | None:
+        """Return the reply with which to refuse an email that has been received in full, or None to accept it."""
+        ...
+
 
 class _SessionClosedError(Exception):
     """The SMTP session has ended."""
@@ -80,6 +84,11 @@ class Connection:
             b"NOOP": self._on_noop,
             b"QUIT": self._on_quit,
         }
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the session has not ended yet."""
+        return not self._writer.is_closing()
 
     async def serve(self) -> None:
         """Run the SMTP session to completion."""
@@ -335,8 +344,12 @@ class Connection:
             # Keep the transaction open, as Postfix does when an end-of-data restriction rejects an email.
             self._envelope = envelope
             return
+        refusal = self._recorder.find_refusal(self, envelope.recipients)
         if self._behaviour.latency_seconds:
             await asyncio.sleep(self._behaviour.latency_seconds)
+        if refusal:
+            self._queue_reply(refusal)
+            return
         queued = self._recorder.accept(envelope.sender, envelope.recipients, data)
         self._accepted += 1
         self._errors = 0

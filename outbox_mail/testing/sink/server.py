@@ -203,6 +203,13 @@ class Sink:
 
     take_place = reserve_connection_slot  # Alias for compatibility with 0.2.
 
+    def find_refusal(self, connection: Connection, recipients: list[str]) -> bytes | None:  # noqa: ARG002
+        """Return the reply with which to refuse an email that has been received in full, or None to accept it.
+
+        Override this method to simulate a server that throttles.
+        """
+        return None
+
     async def _serve(self, ready: threading.Event) -> None:
         self._loop = asyncio.get_running_loop()
         self._stopping = asyncio.Event()
