@@ -301,10 +301,13 @@ class EventRefusedError(OutboxMailError):
 
 
 class RetryLater(OutboxMailError):  # noqa: N818 - a request, like Celery's Retry, rather than an error
-    """Raised by a destination's function to pause the whole destination for ``seconds``. No attempt is counted."""
+    """Raised by a destination's function to pause the whole destination for ``seconds``, or to lower its rate if
+    ``seconds`` is omitted. No attempt is counted.
+    """
 
-    def __init__(self, seconds: float, reason: str = "") -> None:
-        _validate_seconds(seconds)
+    def __init__(self, seconds: float | None = None, reason: str = "") -> None:
+        if seconds is not None:
+            _validate_seconds(seconds)
         super().__init__(seconds, reason)
         self.seconds, self.reason = seconds, reason
 

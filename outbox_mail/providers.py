@@ -3,7 +3,7 @@
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from outbox_mail.errors import ConfigurationError, ErrorClass, FailureScope, ProviderError
+from outbox_mail.errors import ConfigurationError, ErrorClass, FailureScope, Overload, ProviderError
 from outbox_mail.mail.providers.base import (
     ComposedEmail,
     Deadline,
@@ -42,6 +42,7 @@ __all__ = [
     "FailureScope",
     "HttpProvider",
     "HttpResponse",
+    "Overload",
     "Provider",
     "ProviderCapabilities",
     "ProviderError",

@@ -13,6 +13,7 @@ from outbox_mail.errors import (
     ErrorClass,
     EventRefusedError,
     FailureScope,
+    Overload,
     PostponeEvent,
     ProviderError,
     RetryLater,
@@ -140,6 +141,7 @@ def copy_error(
         retry_after_seconds=error.retry_after_seconds,
         pause_seconds=error.pause_seconds,
         reach=reach or error.reach,
+        overload=error.overload,
     )
     copy.is_connection_failure = error.is_connection_failure
     for note in getattr(error, "__notes__", ()):
@@ -158,6 +160,9 @@ def _classify_by_type(name: str, error: BaseException) -> ProviderError:
             reach=FailureScope.ONE,
         )
     if isinstance(error, RetryLater):
+        if error.seconds is None:
+            message = f"{name} asked for a lower rate"
+            return ProviderError("retry_later", message, error_class=ErrorClass.UNAVAILABLE, overload=Overload.RATE)
         seconds = _clamp_delay(error.seconds)
         return ProviderError(
             "retry_later",

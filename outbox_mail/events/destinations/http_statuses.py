@@ -6,7 +6,7 @@ from collections.abc import Callable
 from http import HTTPStatus
 from typing import Final
 
-from outbox_mail.errors import ErrorClass, FailureScope, ProviderError
+from outbox_mail.errors import ErrorClass, FailureScope, Overload, ProviderError
 from outbox_mail.net.http.response import HttpResponse, StatusRule, find_status_rule, get_retry_seconds
 from outbox_mail.text import make_printable
 
@@ -71,6 +71,7 @@ def classify_response(
         f"{name} returned {status}{': ' if detail else ''}{detail}",
         error_class=rule.error_class,
         retry_after_seconds=seconds,
-        pause_seconds=(seconds or (1.0 if response.status == 429 else None)) if busy else None,
+        pause_seconds=seconds if busy else None,
         reach=rule.reach,
+        overload=Overload.RATE if response.status == HTTPStatus.TOO_MANY_REQUESTS else None,
     )

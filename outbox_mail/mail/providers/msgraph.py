@@ -10,7 +10,7 @@ from typing import Final, Self
 from urllib.parse import quote, unquote, urlsplit
 
 from outbox_mail.config.toml_table import prefix_errors
-from outbox_mail.errors import ConfigurationError, ErrorClass, FailureScope
+from outbox_mail.errors import ConfigurationError, ErrorClass, FailureScope, Overload
 from outbox_mail.mail.addresses import parse_mailbox
 from outbox_mail.mail.addresses.header_format import format_address_header
 from outbox_mail.mail.providers.base import ComposedEmail, Deadline, ProviderCapabilities, SendResult
@@ -72,6 +72,13 @@ class GraphProvider(HttpProvider):
             codes=("ErrorExceededMessageLimit", "ErrorSubmissionQuotaExceeded"),
             meaning="the daily sending limit is reached",
             pause_seconds=QUOTA_PAUSE_SECONDS,
+        ),
+        ErrorRule(
+            error_class=ErrorClass.UNAVAILABLE,
+            status=429,
+            words="concurrency",
+            meaning="too many requests for the mailbox at the same time",
+            overload=Overload.CONCURRENCY,
         ),
         ErrorRule(
             error_class=ErrorClass.PERMANENT,

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Any, Final, Self
 from urllib.parse import urlsplit
 
-from outbox_mail.errors import ErrorClass, FailureScope
+from outbox_mail.errors import ErrorClass, FailureScope, Overload
 from outbox_mail.mail.providers.base import (
     ComposedEmail,
     ProviderCapabilities,
@@ -82,7 +82,9 @@ class PostmarkProvider(HttpProvider):
             hint="Check ?stream=… in the provider URL",
         ),
         ErrorRule(error_class=ErrorClass.UNAVAILABLE, codes=("100",), meaning="maintenance"),
-        ErrorRule(error_class=ErrorClass.UNAVAILABLE, codes=("429",), meaning="too many requests"),
+        ErrorRule(
+            error_class=ErrorClass.UNAVAILABLE, codes=("429",), meaning="too many requests", overload=Overload.RATE
+        ),
         ErrorRule(error_class=ErrorClass.PERMANENT, codes=("300",), meaning="an email field is invalid"),
         ErrorRule(error_class=ErrorClass.PERMANENT, codes=("402", "403", "409"), meaning="invalid JSON"),
         ErrorRule(

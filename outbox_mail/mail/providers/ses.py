@@ -17,7 +17,7 @@ from botocore.config import Config
 from botocore.credentials import Credentials
 from botocore.exceptions import BotoCoreError, ClientError, ConfigNotFound, ProfileNotFound
 
-from outbox_mail.errors import ConfigurationError, ErrorClass, FailureScope, ProviderError
+from outbox_mail.errors import ConfigurationError, ErrorClass, FailureScope, Overload, ProviderError
 from outbox_mail.mail.providers.base import ComposedEmail, ProviderCapabilities, SendResult
 from outbox_mail.mail.providers.http.error_rules import ErrorRule
 from outbox_mail.mail.providers.http.options import parse_http_options, validate_api_url
@@ -102,7 +102,7 @@ class SesProvider(HttpProvider):
             error_class=ErrorClass.UNAVAILABLE,
             codes=_THROTTLING_CODES,
             meaning="rate limit exceeded",
-            pause_seconds=1.0,
+            overload=Overload.RATE,
         ),
         ErrorRule(error_class=ErrorClass.UNAVAILABLE, codes=("ServiceUnavailable",), meaning="the service is down"),
         ErrorRule(

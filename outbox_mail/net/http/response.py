@@ -113,21 +113,25 @@ def get_retry_seconds(response: HttpResponse, reset_header: str | None = None) -
 def get_pause_seconds(response: HttpResponse, rate_headers: str | None = None) -> float | None:
     """Return how many seconds to pause all requests to the API, or None if no pause is needed.
 
-    A pause is needed after a 429 response, a 503 response with ``Retry-After``, or a successful response whose rate
-    limit headers show that no requests remain. ``rate_headers`` is the common prefix of those headers.
+    A pause is needed after a 429 or 503 response that states a delay, or a successful response whose rate limit headers
+    show that no requests remain for more than a second. ``rate_headers`` is the common prefix of those headers.
     """
-    if response.status == 429:
-        return get_retry_seconds(response, rate_headers and f"{rate_headers}-reset") or 1.0
-    if response.status == 503:
-        return get_retry_seconds(response)
-    if (
-        not response.accepted
-        or rate_headers is None
-        or response.headers.get(f"{rate_headers}-remaining", "").strip() != "0"
-    ):
+    if response.status in {429, 503}:
+        return get_retry_seconds(response, rate_headers and f"{rate_headers}-reset")
+    if not is_rate_limit_exhausted(response, rate_headers):
         return None
-    remaining = _parse_rate_limit_reset(response, f"{rate_headers}-reset")
-    return None if remaining is None else min(max(remaining, 0.0), _MAX_WAIT_SECONDS) or None
+    seconds = _parse_rate_limit_reset(response, f"{rate_headers}-reset")
+    # The header is rounded up, so a window of one second may be about to end.
+    if seconds is None or seconds <= 1:
+        return None
+    return min(seconds, _MAX_WAIT_SECONDS)
+
+
+def is_rate_limit_exhausted(response: HttpResponse, rate_headers: str | None) -> bool:
+    """Return whether the rate limit headers of a successful response show that no requests remain."""
+    if not response.accepted or rate_headers is None:
+        return False
+    return response.headers.get(f"{rate_headers}-remaining", "").strip() == "0"
 
 
 def _parse_retry_after(response: HttpResponse) -> float | None:

@@ -10,8 +10,8 @@ from typing import Final
 
 from outbox_mail.errors import DeliveryError, ErrorClass, FailureScope, Overload, ProviderError
 from outbox_mail.outbox.deliver.provider import RecipientOutcome, RecipientState, SendResult
-from outbox_mail.outbox.policy.failures import LONG_PAUSE_SECONDS, UNSUPPORTED_CODES
-from outbox_mail.outbox.policy.model import ClassifiedFailure
+from outbox_mail.outbox.policy.failures import UNSUPPORTED_CODES
+from outbox_mail.outbox.policy.model import LONG_PAUSE_SECONDS, THROTTLING_SUFFIX, ClassifiedFailure
 
 _SMTP_CODES: Final = re.compile(r"\b[45]\d\d\b|\b[45]\.\d{1,3}\.\d{1,3}(?= )")
 _HTTP_STATUS: Final = re.compile(r"http_\d{3}")
@@ -21,7 +21,7 @@ _BROKER_CODE_PREFIXES: Final = ("amqp_", "kafka_", "redis_")
 
 def classify_error(error: DeliveryError) -> ClassifiedFailure:
     """Convert a delivery error to the ``ClassifiedFailure`` that the failure policy evaluates."""
-    return ClassifiedFailure(
+    failure = ClassifiedFailure(
         error_class=error.error_class,
         reach=error.reach,
         code=error.code,
@@ -34,7 +34,11 @@ def classify_error(error: DeliveryError) -> ClassifiedFailure:
         is_broker_outage=error.error_class is ErrorClass.UNAVAILABLE and error.code.startswith(_BROKER_CODE_PREFIXES),
         is_partly_delivered=error.code == "amqp_not_confirmed",
         overload=get_overload(error),
+        is_inferred_from_text=error.code.startswith("smtp_"),
     )
+    if failure.is_throttling:
+        return failure._replace(signature=failure.signature.removesuffix(" pause") + THROTTLING_SUFFIX)
+    return failure
 
 
 def get_overload(response: DeliveryError | SendResult) -> Overload | None:

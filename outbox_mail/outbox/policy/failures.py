@@ -12,6 +12,9 @@ from typing import Final, TypeVar
 
 from outbox_mail.errors import ErrorClass, FailureScope
 from outbox_mail.outbox.policy.model import (
+    IDLE_SECONDS,
+    LONG_PAUSE_SECONDS,
+    THROTTLING_SUFFIX,
     ClassifiedFailure,
     DeliveryAttempt,
     FailureAction,
@@ -23,21 +26,21 @@ from outbox_mail.outbox.policy.model import (
     ProbePolicy,
     ProviderRecord,
 )
+from outbox_mail.outbox.policy.throttling import (
+    get_throttled_wait_seconds,
+    is_ordinary_throttling,
+    is_provider_evidence,
+    is_refused_alone,
+)
 
 T = TypeVar("T")
 
-LONG_PAUSE_SECONDS: Final = 5.0
-"""The shortest requested pause that opens the circuit breaker. The rate limiter applies shorter pauses."""
-IDLE_SECONDS: Final = 60.0
-"""A provider is idle if it has accepted nothing for this long."""
 STRIKES_TO_FAIL: Final = 2
 UNSUPPORTED_CODES: Final = frozenset(
     {"not_supported", "smtputf8_not_supported", "8bitmime_not_supported", "too_many_recipients", "message_too_large"}
 )
 _BUSY_SECONDS: Final = 2.0
 """If a provider accepted a message this recently, a refused connection only shows that connections are limited."""
-_MAX_GROWN_PAUSE_SECONDS: Final = 4.0
-"""The limit to which a short pause grows. Urgent messages wait for it too, after the provider has recovered."""
 _FIRST_WAIT_SECONDS: Final = 2.0
 _ROUNDING_SECONDS: Final = 0.001
 _MAX_REMEMBERED: Final = 100
@@ -64,15 +67,14 @@ class FailurePolicy:
         history = _weigh_evidence(failure, attempt, record, now)
         is_suspect = history is not None and history.strikes > 0
 
-        # A short pause is how a rate limit works. It counts as a failure only if nothing gets through for a long time.
-        pause_seconds = 0.0
+        # Throttling is how a limit works. It counts as a failure only if it lasts, for this message or for all.
+        is_evidence = not is_suspect
         is_rate_limit = False
-        if not is_suspect and 0 < failure.pause_seconds < LONG_PAUSE_SECONDS:
+        if failure.is_throttling:
             if record.throttled_at <= record.accepted_at:
                 record = replace(record, throttled_at=now)
-            throttled_seconds = now - record.throttled_at
-            pause_seconds = max(failure.pause_seconds, min(throttled_seconds / 2, _MAX_GROWN_PAUSE_SECONDS))
-            is_rate_limit = throttled_seconds < IDLE_SECONDS
+            is_evidence = is_provider_evidence(attempt, history, record)
+            is_rate_limit = is_ordinary_throttling(history, record, now)
 
         # Any other failure counts against the provider, and may open its circuit breaker.
         circuit = self._schedule_next_probe(record.circuit, attempt, now)
@@ -81,12 +83,21 @@ class FailurePolicy:
             circuit = self._update_circuit(failure, attempt, circuit, record, now)
         record = replace(record, circuit=circuit, failed_at=now)
 
-        decision = _decide_action(failure, attempt, history, record, now, may_park=self._may_park(attempt, record))
+        may_park = self._may_park(attempt, record)
+        if is_rate_limit and not may_park and failure.error_class is not ErrorClass.UNKNOWN:
+            strikes = history.strikes if history else 0
+            throttled_seconds = now - record.throttled_at
+            seconds = get_throttled_wait_seconds(failure, attempt, strikes, throttled_seconds, is_evidence=is_evidence)
+            decision = FailureDecision(FailureAction.THROTTLE, seconds, fail_over=True)
+        else:
+            decision = _decide_action(failure, attempt, history, record, now, may_park=may_park)
+        if is_evidence:
+            decision = decision._replace(overload=failure.overload)
+        if failure.is_throttling and (is_evidence or not is_suspect):
+            decision = decision._replace(pause_seconds=failure.pause_seconds)
         release_parked = _has_outdated_parked_kinds(record)
         record = _refresh_open_circuit(record, decision, now)
-        if not is_suspect:
-            decision = decision._replace(overload=failure.overload)
-        return decision._replace(pause_seconds=pause_seconds), PolicyUpdate(record, history, release_parked)
+        return decision, PolicyUpdate(record, history, release_parked)
 
     def try_admit_message(self, attempt: DeliveryAttempt, record: ProviderRecord, now: float) -> ProviderRecord | None:
         """Decide whether the provider's circuit breaker lets a message through.
@@ -212,7 +223,7 @@ def record_reply(attempt: DeliveryAttempt, record: ProviderRecord, now: float) -
 
 def is_message_specific(failure: ClassifiedFailure) -> bool:
     """Return whether a failure is explicitly about this message, so that it needs no further evidence."""
-    return failure.reach is FailureScope.ONE and not failure.pause_seconds
+    return failure.reach is FailureScope.ONE and not failure.pause_seconds and failure.overload is None
 
 
 def decide_message_specific_failure(failure: ClassifiedFailure, attempt: DeliveryAttempt) -> FailureDecision:
@@ -326,9 +337,15 @@ def _weigh_evidence(
     earlier = attempt.history
     if earlier is None:
         return FailureHistory(failure.signature, failed_at=now, first_failed_at=now)
+    if earlier.signature.endswith(THROTTLING_SUFFIX) != failure.is_throttling:
+        # Throttling strikes by chance, so it is no evidence about another error.
+        return FailureHistory(failure.signature, failed_at=now, first_failed_at=earlier.first_failed_at)
     strikes = earlier.strikes
     if record.accepted_at > earlier.failed_at:
         strikes += 1
+    if failure.is_throttling:
+        # Other messages recover all the time at a provider's limit, which must not clear a bad message.
+        return earlier._replace(signature=failure.signature, failed_at=now, strikes=strikes)
     if record.recovered_at.get(failure.signature, 0.0) > earlier.failed_at:
         # The provider has since accepted a message that it had rejected in the same way.
         strikes = 0
@@ -355,6 +372,8 @@ def _decide_action(
         failing_seconds = now - history.first_failed_at
     is_unknown = failure.error_class is ErrorClass.UNKNOWN
     may_use_attempt = history is not None and _may_use_attempt(failure)
+    if failure.overload is not None:
+        may_use_attempt = may_use_attempt and failure.is_inferred_from_text and is_refused_alone(history, record)
     is_too_old = failing_seconds >= attempt.max_failing_seconds
     is_bad = may_use_attempt and _is_proven_bad(failure, attempt, strikes)
     risks_duplicates = is_unknown and _may_not_be_repeated(attempt)

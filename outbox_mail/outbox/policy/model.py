@@ -6,9 +6,16 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from outbox_mail.errors import ErrorClass, FailureScope, Overload
+
+LONG_PAUSE_SECONDS: Final = 5.0
+"""The shortest requested pause that opens the circuit breaker. The rate limiter applies shorter pauses."""
+IDLE_SECONDS: Final = 60.0
+"""A provider is idle if it has accepted nothing for this long."""
+THROTTLING_SUFFIX: Final = " throttled"
+"""The end of the signature of a failure that is throttling."""
 
 
 class Backoff(Protocol):
@@ -59,6 +66,13 @@ class ClassifiedFailure(NamedTuple):
     """Whether some of a broker's queues may have stored the message, so that each retry adds a duplicate to them."""
     overload: Overload | None = None
     """The limit that the provider says was exceeded, if any."""
+    is_inferred_from_text: bool = False
+    """Whether only the wording of the response shows the overload, so that it may be about the message after all."""
+
+    @property
+    def is_throttling(self) -> bool:
+        """Whether the failure is an overload that the rate limiter handles, because it states no long pause."""
+        return self.overload is not None and self.pause_seconds < LONG_PAUSE_SECONDS
 
 
 class FailureHistory(NamedTuple):
@@ -106,7 +120,7 @@ class FailureAction(StrEnum):
     WAIT = "wait"
     """Try again after a delay, without counting an attempt."""
     THROTTLE = "throttle"
-    """Pause the provider briefly and retry the message later, without counting an attempt."""
+    """Try again when the provider's limit allows it, without counting an attempt."""
     PARK = "park"
     """Wait until the provider's hold ends, without counting an attempt."""
     SKIP = "skip"
@@ -157,7 +171,7 @@ class ProviderRecord:
     failed_at: float = 0.0
     accepted_at: float = 0.0
     throttled_at: float = 0.0
-    """The time of the first short pause in the provider's latest run of pauses without a success."""
+    """The time of the first overload in the provider's latest run of overloads without a success."""
     opened_at: float = 0.0
     """The time at which the circuit breaker last opened."""
     recovered_at: Mapping[str, float] = field(default_factory=dict)

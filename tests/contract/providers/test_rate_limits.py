@@ -2,7 +2,7 @@
 
 import pytest
 
-from outbox_mail.errors import ErrorClass
+from outbox_mail.errors import ErrorClass, Overload
 from outbox_mail.testing.apis import postmark, resend, ses, sparkpost
 from outbox_mail.testing.apis.server import Reply
 from outbox_mail.testing.conformance import build_email
@@ -36,16 +36,16 @@ def test_provider_specific_header_sets_the_delay(name, header, connect):
 @pytest.mark.parametrize(
     ("name", "reply", "seconds"),
     [
-        ("ses", ses.build_error_response(429, "TooManyRequestsException", "Maximum sending rate exceeded."), 1),
+        ("ses", ses.build_error_response(429, "TooManyRequestsException", "Maximum sending rate exceeded."), None),
         ("ses", ses.build_error_response(429, "TooManyRequestsException", "Daily message quota exceeded."), 300),
-        ("resend", resend.build_error_response(429, "rate_limit_exceeded", "x"), 1),
+        ("resend", resend.build_error_response(429, "rate_limit_exceeded", "x"), None),
         ("resend", resend.build_error_response(429, "daily_quota_exceeded", "x"), 300),
         ("resend", resend.build_error_response(429, "monthly_quota_exceeded", "x"), None),
         ("postmark", postmark.build_error_response(100, "Maintenance", 503), None),
         ("sendgrid", Reply(503, b"", {"Retry-After": "40"}), 40),
     ],
 )
-def test_status_429_or_retry_after_pauses_the_provider(name, reply, seconds, connect):
+def test_only_a_quota_or_retry_after_pauses_the_provider(name, reply, seconds, connect):
     line = connect(name)
     line.server.next(reply)
 
@@ -55,7 +55,6 @@ def test_status_429_or_retry_after_pauses_the_provider(name, reply, seconds, con
 @pytest.mark.parametrize(
     ("name", "reply", "seconds"),
     [
-        ("ses", ses.build_error_response(400, "ThrottlingException", "Rate exceeded"), 1),
         ("sparkpost", sparkpost.build_error_response(420, "2102", "Exceed Sending Limit (daily)"), 300),
         (
             "mailgun",
@@ -76,6 +75,48 @@ def test_limit_reported_with_another_status_delays_only_the_email(name, reply, s
     assert error.error_class is ErrorClass.UNAVAILABLE
     assert error.retry_after_seconds == seconds
     assert error.pause_seconds is None
+
+
+def test_status_429_is_an_overload_without_a_pause(provider_name, connect):
+    line = connect(provider_name)
+    line.server.next(Reply(429))
+
+    error = line.send_expecting_error(build_email())
+
+    assert error.overload is Overload.RATE
+    assert error.pause_seconds is None
+
+
+@pytest.mark.parametrize(
+    ("name", "reply", "overload"),
+    [
+        ("ses", ses.build_error_response(400, "ThrottlingException", "Rate exceeded"), Overload.RATE),
+        ("ses", ses.build_error_response(429, "TooManyRequestsException", "Daily message quota exceeded."), None),
+        ("resend", resend.build_error_response(429, "daily_quota_exceeded", "x"), None),
+        ("resend", resend.build_error_response(429, "monthly_quota_exceeded", "x"), None),
+        ("postmark", postmark.build_error_response(429, "Rate limit exceeded", 422), Overload.RATE),
+        (
+            "msgraph",
+            Reply(429, {"error": {"code": "ApplicationThrottled", "message": "Over its MailboxConcurrency limit."}}),
+            Overload.CONCURRENCY,
+        ),
+    ],
+)
+def test_error_code_tells_an_overload_from_a_quota(name, reply, overload, connect):
+    line = connect(name)
+    line.server.next(reply)
+
+    assert line.send_expecting_error(build_email()).overload is overload
+
+
+def test_exhausted_window_of_one_second_is_an_overload_without_a_pause(connect):
+    line = connect("resend")
+    line.server.next(Reply(200, {"id": "1"}, {"ratelimit-remaining": "0", "ratelimit-reset": "1"}))
+
+    result = line.send(build_email())
+
+    assert result.overload is Overload.RATE
+    assert result.pause_seconds is None
 
 
 def test_acceptance_can_request_a_pause(connect):

@@ -18,7 +18,7 @@ import trustme
 from cloudevents.core.bindings.http import HTTPMessage, from_http_event
 from standardwebhooks import Webhook, WebhookVerificationError
 
-from outbox_mail.errors import ConfigurationError, ErrorClass, FailureScope, ProviderError
+from outbox_mail.errors import ConfigurationError, ErrorClass, FailureScope, Overload, ProviderError
 from outbox_mail.events.cloudevents import parse_cloudevent
 from outbox_mail.events.destinations.http import HttpDestination
 from outbox_mail.outbox.deliver.provider import Deadline, RecipientState
@@ -127,13 +127,21 @@ def test_status_determines_error_class(
 
 @pytest.mark.parametrize(
     ("status", "headers", "seconds"),
-    [(429, {}, 1), (429, {"Retry-After": "600"}, 600), (503, {"Retry-After": "20"}, 20), (503, {}, None)],
+    [(429, {}, None), (429, {"Retry-After": "600"}, 600), (503, {"Retry-After": "20"}, 20), (503, {}, None)],
 )
 def test_retry_after_applies_to_whole_destination(
     status: int, headers: dict[str, str], seconds: float | None, destination: HttpDestination, server: ApiServer
 ) -> None:
     server.next(Reply(status, headers=headers))
     assert capture_send_error(destination).pause_seconds == seconds
+
+
+@pytest.mark.parametrize(("status", "overload"), [(429, Overload.RATE), (503, None)])
+def test_only_status_429_is_an_overload(
+    status: int, overload: Overload | None, destination: HttpDestination, server: ApiServer
+) -> None:
+    server.next(Reply(status))
+    assert capture_send_error(destination).overload is overload
 
 
 def test_content_type_and_user_agent_are_configurable(server: ApiServer) -> None:

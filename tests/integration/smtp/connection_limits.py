@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from outbox_mail.errors import Overload, ProviderError
 from outbox_mail.mail.providers.base import ComposedEmail, Deadline, Provider
 from outbox_mail.mail.providers.smtp import connections
-from outbox_mail.mail.providers.smtp.errors import TooManyConnectionsError
-from outbox_mail.outbox.deliver.connection_limit import ConnectionLimitError
 from outbox_mail.testing.sink import Sink, SinkBehaviour, SmtpStep
 from outbox_mail.testing.waiting import wait_until
 
@@ -33,7 +32,9 @@ def send_with_retries(provider: Provider, mail: ComposedEmail) -> None:
     def is_sent() -> bool:
         try:
             provider.send(mail, Deadline.after(60))
-        except (ConnectionLimitError, TooManyConnectionsError):
+        except ProviderError as error:
+            if error.overload is not Overload.CONCURRENCY:
+                raise
             return False
         return True
 

@@ -10,10 +10,9 @@ from functools import partial
 
 import pytest
 
-from outbox_mail.errors import ErrorClass, ProviderError
+from outbox_mail.errors import ErrorClass, Overload, ProviderError
 from outbox_mail.mail.providers.base import Deadline, Provider
 from outbox_mail.mail.providers.smtp.session import SmtpSession
-from outbox_mail.outbox.deliver.connection_limit import ConnectionLimitError
 from outbox_mail.testing.sample_emails import build_composed_email
 from outbox_mail.testing.sink import Fault, FaultAction, Sink, SmtpStep
 from outbox_mail.testing.waiting import wait_until
@@ -49,8 +48,7 @@ def test_limit_is_reported_without_waiting_for_a_connection(limited_url: str, si
         error = send_until_limit_is_found(provider)
         sink.drop_connections()
 
-    assert isinstance(error, ConnectionLimitError)
-    assert error.connections == 3
+    assert error.overload is Overload.CONCURRENCY
 
 
 def test_idle_connection_is_closed_early_after_a_refusal(limited_url: str, sink: Sink, connect: Connect) -> None:
@@ -120,6 +118,27 @@ def test_no_free_connection_is_not_a_message_error(limited_url: str, sink: Sink,
     assert "oncurrent" in str(error)
     assert error.error_class is ErrorClass.UNAVAILABLE
     assert error.code in {"smtp_421", "smtp_432"}
+
+
+def test_limit_after_the_upload_is_recognised_with_a_single_connection(provider: Provider, sink: Sink) -> None:
+    provider.send(build_composed_email(), Deadline.after(60))
+    refusal = Fault(SmtpStep.END, FaultAction.REPLY, b"432 4.3.2 Concurrent connections limit exceeded\r\n", times=None)
+    sink.behaviour.faults.append(refusal)
+
+    error = send_until_limit_is_found(provider)
+
+    assert error.overload is Overload.CONCURRENCY
+    assert refusal.struck == 1
+    wait_until(lambda: not sink.placed)
+
+
+@pytest.mark.parametrize("step", [SmtpStep.CONNECT, SmtpStep.MAIL, SmtpStep.RCPT, SmtpStep.END])
+@pytest.mark.parametrize("code", [b"421", b"454"])
+def test_throttling_is_reported_at_every_step(provider: Provider, sink: Sink, step: SmtpStep, code: bytes) -> None:
+    reply = code + b" Throttling failure: Maximum sending rate exceeded.\r\n"
+    sink.behaviour.faults.append(Fault(step, FaultAction.REPLY, reply, times=None))
+
+    assert send_until_limit_is_found(provider).overload is Overload.RATE
 
 
 def test_email_is_accepted_even_when_no_thread_can_be_started(

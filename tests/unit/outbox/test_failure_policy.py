@@ -13,7 +13,6 @@ from tests.circuits import make_attempt
 
 NOW = 1000.0
 REFUSED = classify_error(ProviderError("smtp_connect_failed", "refused", error_class=ErrorClass.UNAVAILABLE))
-THROTTLED = classify_error(ProviderError("http_429", "busy", error_class=ErrorClass.UNAVAILABLE, pause_seconds=1))
 
 
 @pytest.mark.parametrize(("idle_seconds", "admitted"), [(0.1, True), (5, False)])
@@ -88,39 +87,3 @@ def test_receiver_that_is_unavailable_for_only_one_event_uses_its_attempts():
     decisions = _fail_beside_healthy_traffic("http_503", max_failing_seconds=86_400)
 
     assert [decision.action for decision in decisions].count(FailureAction.RETRY) == make_attempt().max_attempts - 1
-
-
-def _throttle_backlog(record: ProviderRecord, seconds: float) -> tuple[list[FailureDecision], ProviderRecord, float]:
-    """Answer 429 to another message after each pause. Return the decisions, the final record and the time."""
-    policy, now = FailurePolicy(ProbePolicy(), 5), max(NOW, record.accepted_at + 0.1)
-    ends_at = now + seconds
-    decisions: list[FailureDecision] = []
-    while now < ends_at:
-        attempt = replace(make_attempt(), message_id=str(now))
-        decision, update = policy.evaluate_failure(THROTTLED, attempt, record, now)
-        decisions.append(decision)
-        record, now = update.record, now + decision.pause_seconds
-    return decisions, record, now
-
-
-def test_short_pauses_grow_while_nothing_is_accepted():
-    decisions, record, _ = _throttle_backlog(ProviderRecord(accepted_at=NOW - 1), 45)
-
-    assert [decision.pause_seconds for decision in decisions[:8]] == [1, 1, 1, 1.5, 2.25, 3.375, 4, 4]
-    assert {decision.action for decision in decisions} == {FailureAction.THROTTLE}
-    assert record.circuit is None
-
-
-def test_lasting_short_pauses_are_reported_although_no_message_is_tried_twice():
-    _, record, _ = _throttle_backlog(ProviderRecord(), 90)
-
-    assert record.circuit.is_reported
-
-
-def test_an_accepted_message_resets_the_pause():
-    _, record, now = _throttle_backlog(ProviderRecord(), 45)
-
-    [decision], record, _ = _throttle_backlog(replace(record, accepted_at=now), 1)
-
-    assert decision.pause_seconds == 1
-    assert record.circuit is None

@@ -93,7 +93,8 @@ def test_retry_delay_is_parsed_and_capped(
 @pytest.mark.parametrize(
     ("status", "headers", "seconds"),
     [
-        (429, {}, 1),
+        (429, {}, None),
+        (200, {"rate-remaining": "0", "rate-reset": "1"}, None),
         (429, {"retry-after": "7"}, 7),
         (429, {"rate-reset": "12"}, 12),
         (503, {}, None),

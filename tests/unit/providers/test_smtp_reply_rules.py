@@ -2,7 +2,7 @@
 
 import pytest
 
-from outbox_mail.errors import ErrorClass, FailureScope
+from outbox_mail.errors import ErrorClass, FailureScope, Overload
 from outbox_mail.mail.providers.smtp.classify import (
     PROVIDER_WIDE_CAUSES,
     REPLY_PATTERNS,
@@ -80,6 +80,42 @@ def test_wording_can_report_an_outage_but_never_pauses_the_provider(fault, examp
     assert (error.error_class is ErrorClass.UNAVAILABLE) == (fault in PROVIDER_WIDE_CAUSES)
     assert error.pause_seconds is None
     assert classify_error(error).is_connection_failure is False
+
+
+@pytest.mark.parametrize(("fault", "example"), EXAMPLES)
+def test_only_rate_and_connection_limits_are_overloads(fault, example):
+    overloads = {RejectionCause.PACE: Overload.RATE, RejectionCause.CONNECTIONS: Overload.CONCURRENCY}
+
+    assert refused(example, SmtpStage.RCPT).overload is overloads.get(fault)
+
+
+@pytest.mark.parametrize(
+    "reply",
+    [
+        "450 4.2.1 The user you are trying to contact is receiving mail too quickly",
+        "450 4.7.1 <ada@example.com>: Recipient address rejected: Rate limit reached",
+        "451 4.7.1 Rate limit exceeded for example.org",
+        "451 4.7.1 Per-domain rate limit exceeded",
+        "451 Too many messages to this recipient",
+        "451 Too many connections to the destination",
+        "451 host mx.example.org said: 421 4.7.28 Your mail has been rate limited",
+    ],
+)
+def test_limit_of_a_recipient_or_remote_domain_is_no_overload(reply):
+    assert refused(reply, SmtpStage.RCPT).overload is None
+
+
+@pytest.mark.parametrize(
+    "reply",
+    [
+        "450 4.7.1 <shop@example.com>: Sender address rejected: Rate limit reached",
+        "451 Rate limit exceeded for first.last@example.com",
+        "451 Rate limit exceeded for your domain",
+        "450 Too many requests",
+    ],
+)
+def test_limit_of_the_account_is_an_overload_at_rcpt(reply):
+    assert refused(reply, SmtpStage.RCPT).overload is Overload.RATE
 
 
 def test_stated_quota_duration_delays_only_the_email():

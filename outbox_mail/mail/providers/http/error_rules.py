@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final
 
-from outbox_mail.errors import ErrorClass, FailureScope
+from outbox_mail.errors import ErrorClass, FailureScope, Overload
 from outbox_mail.net.http.response import StatusRule, find_status_rule
 
 STATUSES: Final = (
@@ -62,6 +62,8 @@ class ErrorRule:
     """
     hint: str = ""
     """Advice on how to fix the error, which is appended to the API's error message."""
+    overload: Overload | None = None
+    """The limit that was exceeded. The status 429 implies ``RATE``, unless the rule has ``pause_seconds``."""
 
     def matches(self, status: int, code: str, message: str) -> bool:
         """Return whether this rule matches an API error."""

@@ -9,12 +9,13 @@ from binascii import b2a_base64
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from hashlib import sha256
+from http import HTTPStatus
 from typing import Any, Final, Self
 from urllib.parse import urlsplit
 from uuid import UUID, uuid5
 
 from outbox_mail.config.toml_table import prefix_errors
-from outbox_mail.errors import ErrorClass, FailureScope, ProviderError
+from outbox_mail.errors import ErrorClass, FailureScope, Overload, ProviderError
 from outbox_mail.mail.providers.base import ComposedEmail, Deadline, ProviderCapabilities, RecipientOutcome, SendResult
 from outbox_mail.mail.providers.capability_check import send_to_remaining_recipients
 from outbox_mail.mail.providers.http.error_rules import ErrorRule, find_matching_rule, get_status_rule
@@ -24,7 +25,7 @@ from outbox_mail.mail.providers.response_redaction import ResponseRedactor
 from outbox_mail.mail.providers.url import UrlOptions
 from outbox_mail.net.http.client import HttpClient
 from outbox_mail.net.http.options import HttpOptions
-from outbox_mail.net.http.response import HttpResponse, get_pause_seconds, get_retry_seconds
+from outbox_mail.net.http.response import HttpResponse, get_pause_seconds, get_retry_seconds, is_rate_limit_exhausted
 from outbox_mail.outbox.deliver.pre_send_errors import translate_pre_send_errors
 from outbox_mail.text import make_printable
 
@@ -61,6 +62,8 @@ class ApiRejection:
     """Whether the failure affects one email or all emails. If None, the scope is derived from the error class."""
     hint: str = ""
     """Advice that tells the operator how to fix the error."""
+    overload: Overload | None = None
+    """The limit that was exceeded. The status 429 implies ``RATE``, unless ``pause_seconds`` is set."""
 
 
 class HttpProvider(ABC):
@@ -159,6 +162,8 @@ class HttpProvider(ABC):
                 raise
             # Only the provider's id is lost. A retry could send the email twice.
             result = SendResult.all_accepted(mail.recipients)
+        if is_rate_limit_exhausted(answer, self.rate_headers):
+            result = replace(result, overload=Overload.RATE)
         # Sanitise the id, so that a malformed one cannot prevent the acceptance from being stored.
         return replace(
             result,
@@ -198,7 +203,7 @@ class HttpProvider(ABC):
         """
         rule = find_matching_rule(self.rules, answer.status, code, answer.strip_echoes(words))
         if rule is not None:
-            return ApiRejection(rule.error_class, code, words, rule.pause_seconds, rule.reach, rule.hint)
+            return ApiRejection(rule.error_class, code, words, rule.pause_seconds, rule.reach, rule.hint, rule.overload)
         if answer.accepted:
             return ApiRejection(ErrorClass.PERMANENT, code, words, reach=FailureScope.PERHAPS_ALL)
         by_status = get_status_rule(answer.status)
@@ -223,10 +228,16 @@ class HttpProvider(ABC):
         code = _NON_ALPHANUMERIC.sub("_", str(refusal.code).lower())[:60].strip("_") or str(answer.status)
         retry_seconds = get_retry_seconds(answer, self.rate_headers and f"{self.rate_headers}-reset")
         pause = None
+        overload = refusal.overload
         # A pause does not help with errors that need an operator.
         if refusal.error_class in {ErrorClass.TRANSIENT, ErrorClass.UNAVAILABLE}:
-            if pause := get_pause_seconds(answer, self.rate_headers):
-                pause = max(pause, refusal.pause_seconds)
+            is_too_many = answer.status == HTTPStatus.TOO_MANY_REQUESTS
+            # A rule with a pause of its own describes a quota, which sending more slowly does not restore.
+            if is_too_many and overload is None and not refusal.pause_seconds:
+                overload = Overload.RATE
+            pause = get_pause_seconds(answer, self.rate_headers)
+            if pause or is_too_many:
+                pause = max(pause or 0.0, refusal.pause_seconds) or None
             else:
                 # Only the status can request a pause. Wording delays just this email.
                 retry_seconds = max(retry_seconds or 0.0, refusal.pause_seconds) or None
@@ -241,6 +252,7 @@ class HttpProvider(ABC):
             retry_after_seconds=retry_seconds,
             pause_seconds=pause,
             reach=refusal.reach,
+            overload=overload,
         )
 
 

@@ -149,7 +149,7 @@ REPLY_PATTERNS: Final = (
         RejectionCause.PACE,
         r"""throttl | slow\ down | too\ (?:fast|quickly|frequently|much\ mail) | (?:sending|message|submission)\ rate
         | rate.?limit | frequency\ limited | permitted\ limits | too\ many\ (?:messages|mails|e-?mails|recipients\ from)
-        | (?:messages|mails|recipients)\ per\ (?:second|minute)""",
+        | too\ many\ requests | (?:messages|mails|recipients)\ per\ (?:second|minute)""",
         "454 Throttling failure: Maximum sending rate exceeded.",
         "450 4.7.1 Error: too much mail from 192.0.2.1",
         "450 4.7.1 Error: too many recipients from 192.0.2.1",

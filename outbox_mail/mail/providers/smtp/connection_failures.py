@@ -1,4 +1,4 @@
-"""Converts SMTP failures into ``Rejection`` records, used to decide whether to reconnect or use fewer connections."""
+"""Recognises a server's limits on connections, and on emails per connection, whatever their wording."""
 
 from __future__ import annotations
 
@@ -9,25 +9,27 @@ from typing import Final
 
 from outbox_mail.errors import ErrorClass, ProviderError
 from outbox_mail.mail.providers.smtp.classify import RejectionCause, SmtpStage, find_rejection_cause
-from outbox_mail.mail.providers.smtp.errors import TooManyConnectionsError
 from outbox_mail.mail.providers.smtp.replies import SmtpReply, parse_enhanced_code, parse_wait_seconds
-from outbox_mail.outbox.policy.connections import ConnectionState, Rejection
 
+_MAX_RECONNECTS: Final = 3
+"""The maximum number of consecutive reconnects per send.
+
+More than one reconnect is needed only if the server refuses new connections, so that the pool has to supply another
+used connection.
+"""
 _REMEMBER_SECONDS: Final = 10.0
 _REMEMBER_REPLIES: Final = 64
 _UNRELATED_TO_SESSION: Final = frozenset({RejectionCause.RECIPIENT, RejectionCause.MESSAGE, RejectionCause.RELAY})
 _REPLY_EXCEPT_FAILED_LOGIN: Final = re.compile(r"smtp_(?!53)\d{3}")
+_ACCOUNT_LIMIT: Final = re.compile(r"concurrent|simultaneous|sending rate|per (?:second|minute)", re.IGNORECASE)
+"""Matches a limit that a new connection cannot lift."""
 
 
-def classify_handshake_failure(error: ProviderError, *, others_connected: bool) -> Rejection:
-    """Convert the error from a failed SMTP connection attempt to a ``Rejection`` record."""
-    may_be_limit = error.error_class is ErrorClass.UNAVAILABLE or _REPLY_EXCEPT_FAILED_LOGIN.fullmatch(error.code)
-    return Rejection(
-        ConnectionState.HANDSHAKE,
-        names_connection_limit=isinstance(error, TooManyConnectionsError),
-        has_other_cause=not may_be_limit,
-        others_connected=others_connected,
-    )
+def may_be_connection_limit(error: ProviderError) -> bool:
+    """Return whether a failed connection attempt shows a connection limit, provided that other connections work."""
+    if error.overload is not None:
+        return False
+    return error.error_class is ErrorClass.UNAVAILABLE or bool(_REPLY_EXCEPT_FAILED_LOGIN.fullmatch(error.code))
 
 
 class RejectionHistory:
@@ -40,8 +42,8 @@ class RejectionHistory:
         # No lock is needed, because appending and copying are atomic.
         self._recent: deque[tuple[float, str]] = deque(maxlen=_REMEMBER_REPLIES)
 
-    def record_rejection(self, reply: SmtpReply, stage: SmtpStage, *, fresh: bool, reconnects: int) -> Rejection:
-        """Return a ``Rejection`` for an SMTP error reply, and remember the reply if the connection is new."""
+    def should_reconnect(self, reply: SmtpReply, stage: SmtpStage, *, fresh: bool, reconnects: int) -> bool:
+        """Return whether an error reply may be a limit per connection. Remember the reply if the connection is new."""
         now = time.monotonic()
         cause = find_rejection_cause(reply.code, reply.sanitized_text, stage)
         # Words with digits are queue ids, counters and timestamps, which differ between otherwise equal replies.
@@ -50,11 +52,8 @@ class RejectionHistory:
         seen = any(key == other and now < expires_at for expires_at, other in self._recent.copy())
         if fresh and not seen:
             self._recent.append((now + _REMEMBER_SECONDS, key))
-        names_limit = cause is RejectionCause.CONNECTIONS
-        return Rejection(
-            ConnectionState.FRESH if fresh else ConnectionState.REUSED,
-            names_connection_limit=names_limit,
-            has_other_cause=cause in _UNRELATED_TO_SESSION or (not names_limit and bool(parse_wait_seconds(reply))),
-            seen_on_fresh_connection=seen,
-            reconnects=reconnects,
-        )
+        if fresh or seen or reconnects >= _MAX_RECONNECTS:
+            return False
+        if cause in _UNRELATED_TO_SESSION or _ACCOUNT_LIMIT.search(reply.sanitized_text):
+            return False
+        return cause is RejectionCause.CONNECTIONS or not parse_wait_seconds(reply)

@@ -10,12 +10,10 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from outbox_mail.errors import ProviderError
+from outbox_mail.errors import ErrorClass, Overload, ProviderError
 from outbox_mail.mail.providers.base import Deadline
-from outbox_mail.mail.providers.smtp.connection_failures import classify_handshake_failure
+from outbox_mail.mail.providers.smtp.connection_failures import may_be_connection_limit
 from outbox_mail.mail.providers.smtp.session import SmtpSession
-from outbox_mail.outbox.deliver.connection_limit import ConnectionLimitError
-from outbox_mail.outbox.policy.connections import ConnectionAction, decide_connection_action
 
 _CONTENDED_SECONDS: Final = 10.0
 """How long after a refused connection the pool assumes that other processes are waiting for one."""
@@ -35,7 +33,7 @@ class ConnectionPool:
     """A pool of SMTP connections.
 
     The most recently used connection is reused first, so that unneeded connections expire. A send never waits for
-    another send's connection. If the server refuses a new one, the pool raises ``ConnectionLimitError``, and the rate
+    another send's connection. If the server refuses a new one, the error has ``Overload.CONCURRENCY``, and the rate
     limiter, which knows priorities, decides which email gets the next free connection.
     """
 
@@ -54,16 +52,11 @@ class ConnectionPool:
         self._cleanup_needed = threading.Condition(self._lock)
         self._handshake_ended = threading.Condition(self._lock)
 
-    @property
-    def connection_count(self) -> int:
-        """The number of connections that are open or being opened."""
-        return self._open
-
     def acquire(self, deadline: Deadline, *, until: float, fresh: bool = False) -> SmtpSession:
         """Check out an idle connection, or open a new one. If ``fresh`` is true, a new connection is preferred.
 
-        Raises ``ConnectionLimitError`` if the server allows no more connections, and ``ProviderError`` if connecting
-        fails otherwise. Telling the two apart may take until the monotonic time ``until``.
+        Raises ``ProviderError`` if connecting fails. Finding out whether the cause is the server's connection limit may
+        take until the monotonic time ``until``.
         """
         if not fresh:
             session = self._take_reusable_session(deadline)
@@ -101,12 +94,12 @@ class ConnectionPool:
         session.close_without_quit()
         self._release_connection_slot()
 
-    def close_refused(self, session: SmtpSession, refusal: ProviderError) -> ConnectionLimitError:
-        """Close a connection that turned out to exceed the server's limit, and return the error to report."""
+    def close_refused(self, session: SmtpSession) -> None:
+        """Close a connection that turned out to exceed the server's limit."""
         session.close_without_quit()
         with self._lock:
             self._open -= 1
-            return self._record_connection_limit(refusal)
+            self._record_contention()
 
     def close_idle_without_quit(self) -> None:
         """Close all idle connections without sending QUIT."""
@@ -138,7 +131,9 @@ class ConnectionPool:
     def _open_or_reuse_session(self, token: object, deadline: Deadline, until: float) -> SmtpSession:
         try:
             return self._open_session(token, deadline, until)
-        except ConnectionLimitError:
+        except ProviderError as error:
+            if error.overload is not Overload.CONCURRENCY:
+                raise
             # Another send may have finished during the handshake.
             session = self._take_reusable_session(deadline)
             if session is None:
@@ -154,7 +149,10 @@ class ConnectionPool:
                 self._open -= 1
                 self._mark_handshake_finished(token)
                 if isinstance(error, ProviderError) and self._is_connection_limit_error(error, until):
-                    raise self._record_connection_limit(error) from None
+                    self._record_contention()
+                    raise ProviderError(
+                        error.code, str(error), error_class=ErrorClass.UNAVAILABLE, overload=Overload.CONCURRENCY
+                    ) from None
             raise
         with self._lock:
             self._completed_handshakes += 1
@@ -170,19 +168,21 @@ class ConnectionPool:
 
         The caller must hold the pool's lock.
         """
+        if error.overload is Overload.CONCURRENCY:
+            return True
+        if not may_be_connection_limit(error):
+            return False
         concurrent = set(self._handshakes)
         completed = self._completed_handshakes
 
-        def is_limit_reached() -> bool:
-            connected = self._open > len(self._handshakes) or self._completed_handshakes > completed
-            rejection = classify_handshake_failure(error, others_connected=connected)
-            return decide_connection_action(rejection) is ConnectionAction.REDUCE_CONNECTIONS
+        def are_others_connected() -> bool:
+            return self._open > len(self._handshakes) or self._completed_handshakes > completed
 
         # On a cold start, refusals arrive before the admitted connections have completed TLS and AUTH.
         self._handshake_ended.wait_for(
-            lambda: is_limit_reached() or concurrent.isdisjoint(self._handshakes), until - time.monotonic()
+            lambda: are_others_connected() or concurrent.isdisjoint(self._handshakes), until - time.monotonic()
         )
-        return is_limit_reached()
+        return are_others_connected()
 
     def _try_return_to_pool(self, session: SmtpSession) -> bool:
         """Add the connection to the idle list. Return False instead if it has expired and must be closed."""
@@ -202,10 +202,9 @@ class ConnectionPool:
         with self._lock:
             self._open -= 1
 
-    def _record_connection_limit(self, refusal: ProviderError) -> ConnectionLimitError:
+    def _record_contention(self) -> None:
         self._contended_until = time.monotonic() + _CONTENDED_SECONDS
         self._cleanup_needed.notify()
-        return ConnectionLimitError(refusal, self._open)
 
     def _take_all_idle_sessions(self) -> list[SmtpSession]:
         with self._lock:

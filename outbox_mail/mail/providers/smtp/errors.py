@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from outbox_mail.errors import ErrorClass, FailureScope, ProviderError
+import re
+from typing import Final
+
+from outbox_mail.errors import ErrorClass, FailureScope, Overload, ProviderError
 from outbox_mail.mail.providers.smtp.classify import (
     PROVIDER_WIDE_CAUSES,
     RejectionCause,
@@ -14,9 +17,14 @@ from outbox_mail.mail.providers.smtp.options import SmtpOptions
 from outbox_mail.mail.providers.smtp.replies import SmtpReply, classify_reply, parse_wait_seconds
 from outbox_mail.mail.providers.smtp.transport import TransportFailure
 
-
-class TooManyConnectionsError(ProviderError):
-    """The server refused a connection or email because this account or IP address has too many connections."""
+_LIMIT_OF_RECIPIENT: Final = re.compile(
+    r"""recipient\ address\ rejected | \b said: | \b receiving \b | \b remote\ (?:host|server|mta|mx)
+    | (?<!sender\ )(?<!sending\ )(?<!your\ ) \b (?:domain|destination) \b (?![.@])
+    | \b (?:to|for|per)\ (?:th(?:is|at|e)\ )?recipient \b | \b to\ th(?:is|at|e)\ (?:user|mailbox|address)
+    | \b (?:to|for)\ [a-z0-9-]+ (?:\.[a-z0-9-]+)* \.[a-z]{2,} (?![\w@-]|\.\w)""",
+    re.IGNORECASE | re.VERBOSE,
+)
+"""Matches a reply about the limit of one recipient or remote domain, which must not slow other email."""
 
 
 def build_reply_error(options: SmtpOptions, reply: SmtpReply, stage: SmtpStage) -> ProviderError:
@@ -32,14 +40,25 @@ def build_reply_error(options: SmtpOptions, reply: SmtpReply, stage: SmtpStage) 
     wait_seconds = None
     if error_class in {ErrorClass.TRANSIENT, ErrorClass.UNAVAILABLE}:
         wait_seconds = parse_wait_seconds(reply)
-    error_type = TooManyConnectionsError if cause is RejectionCause.CONNECTIONS else ProviderError
-    return error_type(
+    return ProviderError(
         f"smtp_{reply.code}",
         message,
         error_class=error_class,
         retry_after_seconds=wait_seconds,
         reach=get_failure_scope(reply, stage),
+        overload=_find_overload(reply, stage, cause),
     )
+
+
+def _find_overload(reply: SmtpReply, stage: SmtpStage, cause: RejectionCause | None) -> Overload | None:
+    # The sanitized text would lack the recipient's domain.
+    if stage in {SmtpStage.RCPT, SmtpStage.DATA} and _LIMIT_OF_RECIPIENT.search(reply.text):
+        return None
+    if cause is RejectionCause.PACE:
+        return Overload.RATE
+    if cause is RejectionCause.CONNECTIONS:
+        return Overload.CONCURRENCY
+    return None
 
 
 def get_failure_scope(reply: SmtpReply, stage: SmtpStage) -> FailureScope:

@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import Final
 from urllib.parse import urlsplit
 
-from outbox_mail.errors import ErrorClass, ProviderError
+from outbox_mail.errors import ErrorClass, Overload, ProviderError
 from outbox_mail.mail.providers.base import ComposedEmail, Deadline, ProviderCapabilities, SendResult
 from outbox_mail.mail.providers.http.forwarding import ID_FIELD
 from outbox_mail.mail.providers.smtp.bounce_address import apply_bounce_address
@@ -23,7 +23,6 @@ from outbox_mail.mail.providers.smtp.replies import SmtpReply
 from outbox_mail.mail.providers.smtp.session import SmtpSession
 from outbox_mail.mail.providers.smtp.transport import TransportError, TransportFailure
 from outbox_mail.outbox.deliver.pre_send_errors import report_pre_send_error, translate_pre_send_errors
-from outbox_mail.outbox.policy.connections import ConnectionAction, decide_connection_action
 
 _RESERVED_TIME_FRACTION: Final = 0.25
 """The fraction of the send timeout that must remain for another SMTP transaction to start.
@@ -150,9 +149,10 @@ class SmtpProvider:
             error, reply = self._build_error(failure, transaction), failure.reply
         else:
             error, reply = failure, transaction.rejection
-        action = self._decide_connection_action(reply, transaction.stage, transaction)
-        if action is ConnectionAction.REDUCE_CONNECTIONS:
-            recipients.stop(connections.close_refused(session, error))
+        should_reconnect = self._should_reconnect(reply, transaction.stage, transaction)
+        if error.overload is Overload.CONCURRENCY and not should_reconnect:
+            connections.close_refused(session)
+            recipients.stop(error)
             return False
         if isinstance(failure, TransportError):
             connections.close_without_quit(session)
@@ -162,7 +162,7 @@ class SmtpProvider:
             self._discard_connection_limit_rejections(session, transaction)
             recipients.record_disconnect(transaction, failure, error)
             return False
-        if action is ConnectionAction.RECONNECT:
+        if should_reconnect:
             session.usable = False
             return True
         recipients.record_rejection(transaction, error)
@@ -176,19 +176,16 @@ class SmtpProvider:
         The affected recipients are then retried on a new connection.
         """
         for address, reply in list(transaction.replies.items()):
-            if self._decide_connection_action(reply, SmtpStage.RCPT, transaction) is ConnectionAction.RECONNECT:
+            if self._should_reconnect(reply, SmtpStage.RCPT, transaction):
                 del transaction.replies[address]
                 session.usable = False
 
-    def _decide_connection_action(
-        self, reply: SmtpReply | None, stage: SmtpStage, transaction: SmtpTransaction
-    ) -> ConnectionAction:
+    def _should_reconnect(self, reply: SmtpReply | None, stage: SmtpStage, transaction: SmtpTransaction) -> bool:
         if reply is None or not reply.is_negative:
-            return ConnectionAction.REPORT
-        rejection = self._rejections.record_rejection(
+            return False
+        return self._rejections.should_reconnect(
             reply, stage, fresh=transaction.fresh, reconnects=transaction.reconnects
         )
-        return decide_connection_action(replace(rejection, others_connected=self._get_pool().connection_count > 1))
 
     def has_token(self, deadline: Deadline) -> bool:
         """Return True if a valid OAuth access token is available, or False if OAuth is not configured.
