@@ -5,6 +5,7 @@ Checking the limits for a message takes one round trip to Redis.
 
 from __future__ import annotations
 
+import json
 import logging
 import threading
 import time
@@ -14,17 +15,20 @@ from typing import Any, Final
 
 import redis
 from kombu.exceptions import KombuError
+from pydantic import TypeAdapter, ValidationError
 
 from outbox_mail.constants import MAX_RECIPIENTS
 from outbox_mail.outbox.deliver.rate_limit_store import (
     BURST_SECONDS,
     MAX_SEND_LAG_SECONDS,
     AppliedLimit,
+    EstimateUpdate,
     LocalRateLimitStore,
     ShareLookup,
     SlotRequestResult,
 )
 from outbox_mail.outbox.heartbeat import HEARTBEAT_SECONDS
+from outbox_mail.outbox.policy.adaptive_limit import FORGET_SECONDS, LONGEST_PAUSE_SECONDS, Estimate
 
 REDIS_TIMEOUT_SECONDS: Final = 0.5
 """The timeout after which Redis is treated as unavailable, so that rate limiting cannot stall delivery."""
@@ -37,6 +41,8 @@ EMAIL_SLOT_LEASE_SECONDS: Final = 2.0
 
 _MAX_CONNECTIONS: Final = 4
 """The number of threads that may call Redis at once. Managed plans allow as few as 20 connections in total."""
+_MAX_UPDATE_TRIES: Final = 5
+_ESTIMATE: Final = TypeAdapter(Estimate)
 _MALFORMED_RESPONSE_ERRORS: Final = (IndexError, TypeError, ValueError)
 """The exceptions raised when parsing an unexpected script response."""
 
@@ -114,6 +120,18 @@ for number, key in ipairs(KEYS) do
     local free_at, ttl = tonumber(redis.call('GET', key) or ''), redis.call('PTTL', key)
     if free_at and ttl > 0 then redis.call('SET', key, string.format('%.6f', free_at - ARGV[number]), 'PX', ttl) end
 end
+"""
+# KEYS: a learned limit. ARGV: nothing, or the value that was read, its replacement and the lifetime in seconds.
+# Returns nothing after a replacement, and otherwise the time and the stored value.
+_SWAP_SCRIPT: Final = """
+local stored = redis.pcall('GET', KEYS[1])
+if type(stored) ~= 'string' then stored = '' end
+if stored == ARGV[1] then
+    redis.call('SET', KEYS[1], ARGV[2], 'EX', ARGV[3])
+    return {}
+end
+local time = redis.call('TIME')
+return {time[1], time[2], stored}
 """
 
 
@@ -219,6 +237,30 @@ class RedisRateLimitStore(LocalRateLimitStore):
 
         self._executor.submit(self._call_redis, extend_pause)
 
+    def update_estimate(self, key: str, update: EstimateUpdate) -> Estimate | None:
+        """Change a learned limit for all workers, or only for this process if Redis is unavailable."""
+        estimate: Estimate | None = self._call_redis(lambda client: self._swap_estimate(client, key, update))
+        if estimate is None:
+            return super().update_estimate(key, update)
+        return estimate
+
+    def _swap_estimate(self, client: redis.Redis, key: str, update: EstimateUpdate) -> Estimate | None:
+        swap, keys = client.register_script(_SWAP_SCRIPT), [self._make_key(key, "estimate")]
+        response = swap(keys)
+        estimate = None
+        for _ in range(_MAX_UPDATE_TRIES):
+            seconds, microseconds, stored = response
+            # The stored times are those of the Redis clock.
+            offset_seconds = int(seconds) + int(microseconds) / 1e6 - time.monotonic()
+            estimate = update(_parse_estimate(stored, offset_seconds))
+            if estimate is None:
+                break
+            replacement = json.dumps(estimate.shift(offset_seconds))
+            response = swap(keys, [stored, replacement, int(FORGET_SECONDS + LONGEST_PAUSE_SECONDS)])
+            if not response:
+                break
+        return estimate
+
     def _run_acquire_script(
         self, client: redis.Redis, provider: str, limits: Sequence[AppliedLimit], token: str, timeout_seconds: float
     ) -> SlotRequestResult:
@@ -306,6 +348,13 @@ class RedisRateLimitStore(LocalRateLimitStore):
 
     def _make_key(self, name: str, suffix: str) -> str:
         return f"{self._prefix}:{name}:{suffix}"
+
+
+def _parse_estimate(stored: bytes, offset_seconds: float) -> Estimate | None:
+    try:
+        return _ESTIMATE.validate_json(stored).shift(-offset_seconds)
+    except ValidationError:
+        return None
 
 
 def _clamp_wait_seconds(seconds: float, longest_seconds: float) -> float:

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from outbox_mail.outbox.deliver.connection_limit import ConnectionLimit
+from outbox_mail.errors import Overload
 from outbox_mail.outbox.deliver.rate_limit_store import LocalRateLimitStore
 from outbox_mail.outbox.deliver.rate_limiter import RateLimiter
 from outbox_mail.outbox.deliver.rate_limits import RateLimits
 
 
 class NoLimits(RateLimiter):
-    """Lets every message through at once, even if a provider has requested a pause or refused a connection."""
+    """Lets every message through at once, even if a provider has requested a pause or signalled an overload."""
 
     def __init__(self) -> None:
         super().__init__(RateLimits(), LocalRateLimitStore())
@@ -17,6 +17,5 @@ class NoLimits(RateLimiter):
     def pause(self, _provider: str, _seconds: float) -> None:
         """Ignore the pause."""
 
-    def limit_connections(self, _provider: str, _connections: int) -> ConnectionLimit:
-        """Ignore the refusal."""
-        return ConnectionLimit()
+    def record_overload(self, _provider: str, _kind: Overload, _started_at: float, _pause_seconds: float = 0) -> None:
+        """Ignore the overload."""

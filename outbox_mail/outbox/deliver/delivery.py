@@ -137,7 +137,7 @@ class DeliveryPipeline:
             if self.budget and isinstance(job.claim, Claim):
                 self.budget.release((job.id, job.claim.row["claims"]))
         if self.budget and not job.needs_isolation:
-            job.resumed = self._resume_large_messages(self.budget, job.id)
+            job.resumed = [*job.resumed, *self._resume_large_messages(self.budget, job.id)]
 
     def list_calls(self) -> list[tuple[float, SendRequest]]:
         """Return each call to a provider that is in flight, with the time by which it must have returned."""
@@ -293,8 +293,7 @@ class DeliveryPipeline:
                     failure = replace(failure, bound_seconds=self.dispatch.get_failover_delay_seconds(failure.provider))
                 self._recorder.schedule_retry(job, message, failure, seconds)
             case FailureAction.THROTTLE:
-                throttled = replace(failure, error_class=ErrorClass.TRANSIENT, code="limit_reached")
-                self._recorder.release_claim(job, message, throttled, seconds)
+                self._release_throttled_message(job, message, decision._replace(delay_seconds=seconds), failure)
             case FailureAction.WAIT:
                 self._recorder.release_claim(job, message, failure, seconds)
             case FailureAction.PARK:
@@ -313,6 +312,10 @@ class DeliveryPipeline:
     def _postpone_rate_limited_message(self, job: DeliveryJob, message: ClaimedMessage, busy: BusyError) -> None:
         """Release a message that met a limit only after its claim, such as the limit of its fallback provider."""
         failure = AttemptFailure(ErrorClass.TRANSIENT, "limit_reached", str(busy), busy.provider)
+        is_own_limit = job.slot is not None and job.slot.provider == busy.provider
+        if is_own_limit and (busy.pace_per_second is None or message.priority == Priority.HIGH):
+            self._return_to_line(job, message, failure)
+            return
         if busy.pace_per_second is None:
             self._recorder.release_claim(job, message, failure, busy.retry_after_seconds)
             return
@@ -320,6 +323,21 @@ class DeliveryPipeline:
             lambda connection: get_or_create_throttle(connection, self.channel.outbox, busy.provider, busy.domain)
         )
         self._recorder.release_claim(job, message, failure, delay_seconds=None, hold_id=hold_id)
+
+    def _release_throttled_message(
+        self, job: DeliveryJob, message: ClaimedMessage, decision: FailureDecision, failure: AttemptFailure
+    ) -> None:
+        throttled = replace(failure, error_class=ErrorClass.TRANSIENT, code="limit_reached")
+        if decision.overload and decision.delay_seconds <= decision.pause_seconds:
+            self._return_to_line(job, message, throttled)
+        else:
+            self._recorder.release_claim(job, message, throttled, decision.delay_seconds)
+
+    def _return_to_line(self, job: DeliveryJob, message: ClaimedMessage, failure: AttemptFailure) -> None:
+        """Release a message that the limiter will hold back. It keeps its due time, and so its place in line."""
+        self._recorder.release_claim(job, message, failure, delay_seconds=None)
+        if message.priority == Priority.HIGH:
+            job.resumed = [(Priority.HIGH, message.id)]
 
     def _postpone_large_message(self, job: DeliveryJob, message: ClaimedMessage, exceeded: BudgetExceededError) -> None:
         failure = AttemptFailure(ErrorClass.TRANSIENT, "limit_reached", str(exceeded))

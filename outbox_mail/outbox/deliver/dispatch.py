@@ -10,16 +10,16 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Final, NamedTuple, Protocol
 
 from outbox_mail.constants import Priority
-from outbox_mail.errors import BusyError, DeliveryError, ErrorClass, HeldError, ProviderError
+from outbox_mail.errors import BusyError, DeliveryError, ErrorClass, HeldError, Overload, ProviderError
 from outbox_mail.outbox.deliver.circuit_breakers import CircuitBreakers
 from outbox_mail.outbox.deliver.claimed_row import ClaimedMessage, ProviderHold
 from outbox_mail.outbox.deliver.classify import (
     classify_error,
     defer_unsettled_recipients,
     extract_send_error,
+    get_overload,
     was_any_recipient_accepted,
 )
-from outbox_mail.outbox.deliver.connection_limit import RETRY_SECONDS, ConnectionLimitError
 from outbox_mail.outbox.deliver.job import DeliveryJob
 from outbox_mail.outbox.deliver.outcomes import describe_call
 from outbox_mail.outbox.deliver.provider import Deadline, PreparedMessage, Provider, RecipientState, Sender, SendResult
@@ -39,6 +39,10 @@ _SLOT_TIMEOUT_SECONDS: Final = 0.15
 """The timeout for acquiring a slot that was not reserved before the claim, such as a fallback provider's."""
 _RESERVED_SLOT_TIMEOUT_SECONDS: Final = 1.0
 """The timeout for a message that has reserved a slot, is urgent, or is being delivered in isolation."""
+_URGENT_HEAD_START_SECONDS: Final = 0.2
+"""The pause after an urgent message is throttled. Only urgent messages can reserve a slot that far ahead."""
+_HEADER_RESOLUTION_SECONDS: Final = 1.0
+"""Rate-limit headers round the rest of the current window up to this."""
 _BOUND_RECHECK_SECONDS: Final = 60.0
 _STALL_SECONDS: Final = 1.0
 """If a send fails this many seconds after its deadline, the worker is assumed to have stalled."""
@@ -201,14 +205,16 @@ class Dispatcher:
     def _try_provider(self, name: str, request: SendRequest, deadline: Deadline) -> DispatchResult:
         """Wait for a slot, call one provider, and decide what happens to the message if the call fails."""
         result = None
+        started_at = time.monotonic()
         try:
             with self._wait_for_slot(name, request):
                 _check_time_to_send(name, request.message, deadline)
+                started_at = time.monotonic()
                 result = self._call_provider(name, request, deadline)
                 if result.cut_short:
                     self._cap_requested_delays(result.cut_short)
                 else:
-                    self._pause_provider(name, result.pause_seconds)
+                    self._report_result(name, result, started_at)
             error = extract_send_error(result)
         except (BusyError, HeldError) as blocked:
             return _build_blocked_result(name, blocked)
@@ -221,6 +227,7 @@ class Dispatcher:
             return DispatchResult(name, result)
         error.provider = name
         decision, hold_id = self._evaluate_failure(name, request, deadline, error, result)
+        self._report_failure(name, request.message, decision, started_at)
         if result is not None:
             if _must_store_outcomes_first(result, decision):
                 decision = decision._replace(fail_over=False)
@@ -234,7 +241,8 @@ class Dispatcher:
             seconds = _RESERVED_SLOT_TIMEOUT_SECONDS
         else:
             seconds = _SLOT_TIMEOUT_SECONDS
-        return self.limiter.acquire_slot(name, request.prepared.domains, timeout_seconds=seconds, reserved=slot)
+        domains, priority = request.prepared.domains, request.message.priority
+        return self.limiter.acquire_slot(name, domains, timeout_seconds=seconds, reserved=slot, priority=priority)
 
     def _call_provider(self, name: str, request: SendRequest, deadline: Deadline) -> SendResult:
         """Call the provider, note the call on the job, and mask the message's confidential content in the response.
@@ -275,10 +283,6 @@ class Dispatcher:
         _, message, prepared, build_attempt = request
         failure = classify_error(error)
         stalled = result is None and time.monotonic() > deadline.at + _STALL_SECONDS
-        if isinstance(error, ConnectionLimitError) and self._limit_connections(name, error):
-            # The relay publishes an urgent message again at once, perhaps to a worker that has a connection.
-            delay_seconds = 0.0 if message.priority == Priority.HIGH else RETRY_SECONDS
-            return FailureDecision(FailureAction.THROTTLE, delay_seconds), None
         if is_message_specific(failure) or (stalled and error.error_class is ErrorClass.UNKNOWN):
             decision = decide_message_specific_failure(failure, build_attempt(name))
             if name in message.get_holds() and not stalled and decision.action is not FailureAction.SKIP:
@@ -288,11 +292,7 @@ class Dispatcher:
             return FailureDecision(FailureAction.THROTTLE, fail_over=True), None
         # An archive's Bcc may be accepted throughout an outage, so only the first recipient is evidence.
         is_partial = result is not None and _was_accepted(result, prepared.recipients[0])
-        decision, hold_id = self.breakers.record_failure(
-            name, build_attempt(name), failure, error, is_partial=is_partial
-        )
-        self._pause_provider(name, decision.pause_seconds)
-        return decision, hold_id
+        return self.breakers.record_failure(name, build_attempt(name), failure, error, is_partial=is_partial)
 
     def _cap_requested_delays(self, error: ProviderError) -> None:
         if error.retry_after_seconds:
@@ -300,9 +300,26 @@ class Dispatcher:
         if error.pause_seconds:
             error.pause_seconds = min(error.pause_seconds, self.max_retry_after_seconds)
 
-    def _limit_connections(self, name: str, error: ConnectionLimitError) -> bool:
-        """Pass a connection limit to the limiter. Return False if the refusal counts as a failure of the provider."""
-        return not self.limiter.limit_connections(name, error.connections).is_outage
+    def _report_result(self, name: str, result: SendResult, started_at: float) -> None:
+        """Tell the limiter about a completed send, which may have used up the provider's allowance."""
+        if was_any_recipient_accepted(result):
+            self.limiter.record_acceptance(name, started_at)
+        overload, pause_seconds = get_overload(result), result.pause_seconds or 0.0
+        if result.overload is Overload.RATE and pause_seconds <= _HEADER_RESOLUTION_SECONDS:
+            learned = self.limiter.get_learned_limits().get(name)
+            if learned and learned.rate_per_second:
+                # Evenly spaced sends often fill a window just as it ends, and the next one falls into a new window.
+                return
+        self._pause_provider(name, pause_seconds)
+        if overload:
+            self.limiter.record_overload(name, overload, started_at, pause_seconds)
+
+    def _report_failure(self, name: str, message: ClaimedMessage, decision: FailureDecision, started_at: float) -> None:
+        self._pause_provider(name, decision.pause_seconds)
+        if decision.overload:
+            if message.priority == Priority.HIGH:
+                self._pause_provider(name, _URGENT_HEAD_START_SECONDS)
+            self.limiter.record_overload(name, decision.overload, started_at, decision.pause_seconds)
 
     def _pause_provider(self, name: str, seconds: float | None) -> None:
         if seconds:

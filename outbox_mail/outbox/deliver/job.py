@@ -51,7 +51,7 @@ class DeliveryJob:
     next_in_order: tuple[Priority, UUID] | None = None
     """The next message with the same ordering key, which the caller must queue."""
     resumed: Sequence[tuple[Priority, UUID]] = ()
-    """Large messages that now fit in the byte budget, which the caller must queue."""
+    """The messages that the caller must queue: a throttled urgent one, and large ones that now fit in the budget."""
 
     @property
     def needs_isolation(self) -> bool:

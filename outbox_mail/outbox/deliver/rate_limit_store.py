@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 
 from outbox_mail.constants import Priority
 from outbox_mail.outbox.deliver.rate_limits import RateLimits
+from outbox_mail.outbox.policy.adaptive_limit import Estimate
 
 BURST_SECONDS: Final = 0.01
 """How long unused rate-limit slots stay available, so that a brief gap in traffic does not reduce throughput."""
@@ -31,6 +32,8 @@ class AppliedLimit(NamedTuple):
     """Whether the limit is applied before the claim. The rate is counted separately then and just before the send."""
     priority: int = Priority.NORMAL
     """A message that waits for a concurrency slot gets it ahead of the less urgent messages of other workers."""
+    is_learned: bool = False
+    """Whether the limit was learned. Without Redis, each process learns its own, so it is not divided into shares."""
 
     @property
     def rate_key(self) -> str:
@@ -106,6 +109,8 @@ class LimitShare(NamedTuple):
 FULL_SHARE: Final = LimitShare(0, 1)
 ShareLookup = Callable[[str], LimitShare]
 """Returns this process's share of the limit with a given ``AppliedLimit.key``."""
+EstimateUpdate = Callable[[Estimate | None], Estimate | None]
+"""Takes the estimate that other processes have stored, if any, and returns the new one. It may be called again."""
 
 
 class LocalRateLimitStore:
@@ -132,7 +137,7 @@ class LocalRateLimitStore:
         """
         if not applied_limits and provider not in self._paused_until:
             return SlotRequestResult(True, 0.0)
-        shares = {limit.key: self._share(limit.key) for limit in applied_limits}
+        shares = {limit.key: self._get_share(limit) for limit in applied_limits}
         with self._lock:
             now = time.monotonic()
             for limit in applied_limits:
@@ -161,7 +166,7 @@ class LocalRateLimitStore:
     def release(self, applied_limits: Sequence[AppliedLimit], token: str, *, refund: bool = False) -> None:  # noqa: ARG002
         """Release the concurrency slots of a send. ``refund`` also returns its share of the rate."""
         refunds = {
-            limit.rate_key: limit.interval_seconds * self._share(limit.key).of
+            limit.rate_key: limit.interval_seconds * self._get_share(limit).of
             for limit in applied_limits
             if refund and limit.rate_key in self._free_at
         }
@@ -174,3 +179,12 @@ class LocalRateLimitStore:
         """Stop allowing sends through ``provider`` for the given number of seconds. The call returns immediately."""
         with self._lock:
             self._paused_until[provider] = max(self._paused_until.get(provider, 0.0), time.monotonic() + seconds)
+
+    def update_estimate(self, key: str, update: EstimateUpdate) -> Estimate | None:  # noqa: ARG002
+        """Change a learned limit atomically, and return its new state."""
+        return update(None)
+
+    def _get_share(self, limit: AppliedLimit) -> LimitShare:
+        if limit.is_learned:
+            return FULL_SHARE
+        return self._share(limit.key)

@@ -1,4 +1,4 @@
-"""Enforces rate and concurrency limits.
+"""Enforces the configured rate and concurrency limits, and those that it learns from the providers' refusals.
 
 A worker reserves a slot before it claims a message, so a message that must wait stays PENDING and occupies no thread.
 Claiming and rendering take a varying time, so the rate is checked once more just before the send.
@@ -11,7 +11,7 @@ import math
 import os
 import threading
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -19,16 +19,17 @@ from typing import Final, NamedTuple
 from uuid import uuid4
 
 from outbox_mail.constants import Priority
-from outbox_mail.errors import BusyError
-from outbox_mail.outbox.deliver.connection_limit import ConnectionLimit
+from outbox_mail.errors import BusyError, Overload
+from outbox_mail.outbox.deliver.limit_learner import LimitLearner
 from outbox_mail.outbox.deliver.rate_limit_store import (
     AppliedLimit,
     LocalRateLimitStore,
     SlotRequestResult,
     find_applicable_limits,
 )
-from outbox_mail.outbox.deliver.rate_limits import RateLimits
+from outbox_mail.outbox.deliver.rate_limits import RateLimits, SendLimit
 from outbox_mail.outbox.policy.adaptive_limit import LearnedLimit
+from outbox_mail.outbox.recent_count import RecentCount
 
 POLL_SECONDS: Final = 0.05
 """The polling interval for a concurrency slot, which another worker may have freed."""
@@ -54,7 +55,6 @@ class Slot:
     provider: str
     limits: Sequence[AppliedLimit]
     token: str
-    priority: Priority
     busy_providers: Sequence[str] = ()
     """The preferred providers that had no free slot."""
     is_used: bool = False
@@ -77,7 +77,9 @@ class RateLimiter:
         self._thread_limits = thread_limits or {}
         self._lock = threading.Lock()
         self._threads = Counter[str]()
-        self._connection_limits: dict[str, ConnectionLimit] = {}
+        self._accepted: defaultdict[str, RecentCount] = defaultdict(RecentCount)
+        self._learners: dict[str, dict[Overload, LimitLearner]] = {}
+        """The learners of each provider that has ever signalled an overload."""
         self.total_threads: Final = sum(self._thread_limits.values())
         """The number of threads with which every provider can reach its thread limit at the same time."""
         self.has_limits: Final = bool(limits.providers or limits.domains or thread_limits)
@@ -103,7 +105,7 @@ class RateLimiter:
         """
         errors: list[BusyError] = []
         for provider in lane.providers:
-            if not self._add_thread(provider, priority):
+            if not self._add_thread(provider):
                 # A busy process is no reason to use a fallback provider.
                 errors.append(_make_thread_limit_error(provider))
                 break
@@ -137,7 +139,13 @@ class RateLimiter:
 
     @contextmanager
     def acquire_slot(
-        self, provider: str, domains: Collection[str], *, timeout_seconds: float, reserved: Slot | None = None
+        self,
+        provider: str,
+        domains: Collection[str],
+        *,
+        timeout_seconds: float,
+        reserved: Slot | None = None,
+        priority: int = Priority.NORMAL,
     ) -> Iterator[None]:
         """Wait until the limits allow one message to be sent through ``provider``. Send it inside the ``with`` block.
 
@@ -145,7 +153,7 @@ class RateLimiter:
         before it was claimed, which is freed afterwards. Raises ``BusyError`` if the wait would exceed
         ``timeout_seconds``, or if the message fails over to a provider that has no free thread.
         """
-        limits = find_applicable_limits(self._limits, provider, domains)
+        limits = self._find_limits(provider, domains, priority)
         if reserved and reserved.provider != provider:
             self.release_slot(reserved)
         elif reserved and limits and not reserved.is_released:
@@ -155,7 +163,7 @@ class RateLimiter:
         # A thread that has given up its slot counts against the fallback, or a hung fallback could take all threads.
         has_added_thread = False
         if reserved and reserved.is_released:
-            has_added_thread = self._add_thread(provider, reserved.priority)
+            has_added_thread = self._add_thread(provider)
             if not has_added_thread:
                 raise _make_thread_limit_error(provider)
         try:
@@ -176,20 +184,63 @@ class RateLimiter:
         """Pause sending through ``provider`` in all workers, as the provider requested."""
         self._store.pause(provider, seconds)
 
-    def get_learned_limits(self) -> Mapping[str, LearnedLimit]:
-        """Return the limits that this process has learned, by provider. It does no I/O."""
-        return {}
-
-    def limit_connections(self, provider: str, connections: int) -> ConnectionLimit:
-        """Limit a provider's threads in this process, because its server refused more than ``connections``."""
+    def record_acceptance(self, provider: str, started_at: float) -> None:
+        """Note that a provider accepted a send that began at the monotonic time ``started_at``."""
         with self._lock:
-            previous = self._connection_limits.get(provider, ConnectionLimit())
-            self._connection_limits[provider] = previous.add_refusal(connections, time.monotonic())
-            return self._connection_limits[provider]
+            self._accepted[provider].add(1, time.monotonic())
+        if provider in self._learners:
+            for learner in self._learners[provider].values():
+                learner.record_acceptance(started_at)
+
+    def record_overload(self, provider: str, kind: Overload, started_at: float, pause_seconds: float = 0.0) -> None:
+        """Lower a provider's learned limit, because of its response to a send that began at ``started_at``."""
+        with self._lock:
+            if provider not in self._learners:
+                self._learners[provider] = {each: LimitLearner(provider, each, self._store) for each in Overload}
+            accepted_per_second = self._accepted[provider].read(time.monotonic())
+        rate, concurrency = self._learners[provider][Overload.RATE], self._learners[provider][Overload.CONCURRENCY]
+        if kind is Overload.CONCURRENCY:
+            # The sends that are still in flight will show how many the provider allows.
+            concurrency.record_refusal(started_at, pause_seconds, recently_accepted=0.0)
+        if kind is Overload.RATE or concurrency.is_exhausted:
+            rate.record_refusal(started_at, pause_seconds, accepted_per_second)
+
+    def get_learned_limits(self) -> Mapping[str, LearnedLimit]:
+        """Return the learned limits that this process applies, by provider. It does no I/O."""
+        limits = {}
+        for provider, learners in self._learners.copy().items():
+            configured = self._limits.providers.get(provider, SendLimit())
+            rate, concurrency = learners[Overload.RATE].value, learners[Overload.CONCURRENCY].value
+            limit = LearnedLimit()
+            if rate:
+                limit = limit._replace(rate_per_second=min(rate, configured.rate_per_second or rate))
+            if concurrency:
+                limit = limit._replace(concurrency=int(min(concurrency, configured.concurrency or concurrency)))
+            if rate or concurrency:
+                limits[provider] = limit
+        return limits
+
+    def _find_limits(self, provider: str, domains: Collection[str], priority: int) -> list[AppliedLimit]:
+        limits = find_applicable_limits(self._limits, provider, domains)
+        if provider in self._learners:
+            for learner in self._learners[provider].values():
+                limit = learner.find_limit(priority)
+                if limit:
+                    limits.append(limit)
+        return limits
+
+    def _request_slot(
+        self, provider: str, limits: Sequence[AppliedLimit], token: str, timeout_seconds: float
+    ) -> SlotRequestResult:
+        result = self._store.acquire(provider, limits, token, timeout_seconds=timeout_seconds)
+        if result.gate and result.gate.is_learned:
+            for learner in self._learners[provider].values():
+                learner.record_wait(result.gate)
+        return result
 
     def _reserve(self, provider: str, domains: Collection[str], priority: Priority) -> Slot:
         lead_seconds = _LEAD_SECONDS[priority]
-        limits = find_applicable_limits(self._limits, provider, domains)
+        limits = self._find_limits(provider, domains, priority)
         # The rates of several busy domains are never free at the same moment, so the others are met before the send.
         slowest = max(limits, key=lambda limit: limit.interval_seconds if limit.domain else 0.0, default=None)
         limits = [
@@ -203,21 +254,19 @@ class RateLimiter:
         token = self._make_token() if limits else ""
         result = None
         try:
-            result = self._store.acquire(provider, limits, token, timeout_seconds=lead_seconds)
+            result = self._request_slot(provider, limits, token, lead_seconds)
         finally:
             if not (result and result.taken):
                 self._remove_thread(provider)
         if not result.taken:
             # Idle threads retry late, so that a busy thread gets the slot and batches its claim with its last send.
             raise _make_busy_error(provider, result, lead_seconds / 2)
-        return Slot(provider, limits, token, priority)
+        return Slot(provider, limits, token)
 
-    def _add_thread(self, provider: str, priority: Priority) -> bool:
+    def _add_thread(self, provider: str) -> bool:
         """Count one more thread for a provider. Return False if that would exceed its thread limit."""
         most = self._thread_limits.get(provider, math.inf)
         with self._lock:
-            if provider in self._connection_limits:
-                most = min(most, self._connection_limits[provider].get_thread_limit(priority, time.monotonic()))
             if self._threads[provider] >= most:
                 return False
             self._threads[provider] += 1
@@ -231,7 +280,7 @@ class RateLimiter:
         until = time.monotonic() + timeout_seconds
         while True:
             left = max(0.0, until - time.monotonic())
-            result = self._store.acquire(provider, limits, token, timeout_seconds=left)
+            result = self._request_slot(provider, limits, token, left)
             if result.taken:
                 if result.wait_seconds > 0:
                     time.sleep(result.wait_seconds)

@@ -1,8 +1,32 @@
-"""Learns the rate and the concurrency that a provider allows. The functions are pure."""
+"""Learns the rate or the concurrency that a provider allows. The functions are pure.
+
+A refusal lowers the limit, at most once in each round. While sends succeed and the limit holds messages back, it grows
+once a second by a fraction that itself keeps growing. So the limit stays just below a refused value for a while, and
+then leaves it quickly if the provider allows more. A limit that no longer holds anything back is forgotten.
+"""
 
 from __future__ import annotations
 
-from typing import NamedTuple
+import math
+from typing import Final, NamedTuple
+
+from outbox_mail.errors import Overload
+
+FORGET_SECONDS: Final = 30.0
+LONGEST_PAUSE_SECONDS: Final = 60.0
+"""The longest pause that a limit is kept through."""
+_LOWEST: Final = {Overload.RATE: 0.1, Overload.CONCURRENCY: 1.0}
+_HIGHEST: Final = 100_000.0
+_ROUND_SECONDS: Final = 1.0
+"""The time that a change needs to take effect, because most providers count requests by the second."""
+_GENTLE_DECREASE: Final = 0.92
+_STEEP_DECREASE: Final = 0.5
+_CAUTIOUS_GROWTH: Final = 0.0004
+"""The growth near a refused value. It takes about 12 s to undo a gentle decrease."""
+_SEARCH_GROWTH: Final = 0.1
+"""The growth while the provider's limit is known only roughly."""
+_FASTEST_GROWTH: Final = 1.0
+_ACCELERATION: Final = 1.5
 
 
 class LearnedLimit(NamedTuple):
@@ -10,3 +34,127 @@ class LearnedLimit(NamedTuple):
 
     rate_per_second: float | None = None
     concurrency: int | None = None
+
+
+class Feedback(NamedTuple):
+    """What one process has observed since its last report."""
+
+    accepted: int = 0
+    refused: int = 0
+    accepted_without_limit: float = 0.0
+    """The rate or concurrency that the provider accepted from the process before it knew of a limit."""
+    was_held_back: bool = False
+    refused_send_at: float = -math.inf
+    """The start of the latest send that was refused although it kept to the limit."""
+    pause_seconds: float = 0.0
+
+
+class Estimate(NamedTuple):
+    """The state of one learned limit, which all workers share."""
+
+    value: float
+    previous: float
+    """The value before the latest increase."""
+    growth: float
+    """The fraction by which the next increase raises the value."""
+    round_at: float
+    """The time of the latest decrease, or the end of the pause that came with it."""
+    raised_at: float
+    needed_at: float
+    """When the limit last held a message back, or the provider last refused one."""
+    accepted: int = 0
+    """The acceptances since the latest decrease."""
+    refused: int = 0
+    first_guess: float | None = None
+    """The sum of ``Feedback.accepted_without_limit``, or None once the value has been tested."""
+
+    def shift(self, seconds: float) -> Estimate:
+        """Return the estimate for a clock that is ``seconds`` ahead."""
+        return self._replace(
+            round_at=self.round_at + seconds, raised_at=self.raised_at + seconds, needed_at=self.needed_at + seconds
+        )
+
+    def is_expired(self, now: float) -> bool:
+        """Return whether the limit has been unnecessary for long enough to be forgotten."""
+        return now - self.needed_at > FORGET_SECONDS or self.value > _HIGHEST
+
+    def is_plausible(self, kind: Overload, now: float) -> bool:
+        """Return whether these functions could have produced the estimate."""
+        numbers = [number for number in self if number is not None]
+        if not all(map(math.isfinite, numbers)):
+            return False
+        return (
+            min(self.value, self.previous) >= _LOWEST[kind]
+            and _CAUTIOUS_GROWTH <= self.growth <= _FASTEST_GROWTH
+            and min(self.accepted, self.refused) >= 0
+            and max(self.round_at, self.raised_at, self.needed_at) <= now + LONGEST_PAUSE_SECONDS + _ROUND_SECONDS
+        )
+
+
+def apply_feedback(kind: Overload, estimate: Estimate | None, feedback: Feedback, now: float) -> Estimate | None:
+    """Return the estimate after a process's report, or None if the provider needs no limit."""
+    resume_at = now + min(feedback.pause_seconds, LONGEST_PAUSE_SECONDS)
+    if estimate is None or estimate.is_expired(now):
+        if not feedback.refused:
+            return None
+        estimate = _start_round(1.0, _FASTEST_GROWTH, resume_at)._replace(first_guess=0.0)
+    estimate = estimate._replace(
+        accepted=estimate.accepted + feedback.accepted, refused=estimate.refused + feedback.refused
+    )
+    if feedback.was_held_back or feedback.refused:
+        estimate = estimate._replace(needed_at=max(estimate.needed_at, resume_at))
+    if estimate.first_guess is not None and feedback.accepted_without_limit:
+        guess = estimate.first_guess + feedback.accepted_without_limit
+        value = max(estimate.value, guess)
+        estimate = estimate._replace(value=value, previous=value, growth=_SEARCH_GROWTH, first_guess=guess)
+    if _is_new_refusal(estimate, feedback):
+        return _lower(kind, estimate, now, resume_at)
+    if feedback.refused:
+        return estimate._replace(raised_at=max(estimate.raised_at, resume_at))
+    is_needed = estimate.needed_at > estimate.raised_at
+    if feedback.accepted and is_needed and now - estimate.raised_at >= _ROUND_SECONDS:
+        return _raise(estimate, now)
+    return estimate
+
+
+def _is_new_refusal(estimate: Estimate, feedback: Feedback) -> bool:
+    """Return whether a refusal shows that the latest decrease was not enough."""
+    # A provider that states a pause has forgotten the earlier requests when it ends.
+    settle_seconds = 0.0 if feedback.pause_seconds else _ROUND_SECONDS
+    return feedback.refused_send_at >= estimate.round_at + settle_seconds
+
+
+def _start_round(value: float, growth: float, at: float) -> Estimate:
+    return Estimate(value, previous=value, growth=growth, round_at=at, raised_at=at, needed_at=at)
+
+
+def _raise(estimate: Estimate, now: float) -> Estimate:
+    return estimate._replace(
+        value=estimate.value * (1 + estimate.growth),
+        previous=estimate.value,
+        growth=min(estimate.growth * _ACCELERATION, _FASTEST_GROWTH),
+        raised_at=now,
+    )
+
+
+def _lower(kind: Overload, estimate: Estimate, now: float, resume_at: float) -> Estimate:
+    steep = estimate.value * _STEEP_DECREASE
+    gentle = estimate.previous * _GENTLE_DECREASE
+    achieved = _compute_achieved(kind, estimate, now)
+    if not estimate.accepted:
+        value, growth = steep, _FASTEST_GROWTH
+    elif estimate.value > estimate.previous * (1 + 3 * _SEARCH_GROWTH):
+        # The provider's limit lies somewhere within the last increase, which was large.
+        value, growth = gentle, _SEARCH_GROWTH
+    elif achieved < 0.7 * gentle:
+        value, growth = max(steep, achieved), _SEARCH_GROWTH
+    else:
+        value, growth = gentle, _CAUTIOUS_GROWTH
+    return _start_round(max(value, _LOWEST[kind]), growth, resume_at)
+
+
+def _compute_achieved(kind: Overload, estimate: Estimate, now: float) -> float:
+    """Return the rate or concurrency that the provider has accepted on average since the latest decrease."""
+    if kind is Overload.RATE:
+        return estimate.accepted / max(_ROUND_SECONDS, now - estimate.round_at)
+    return estimate.value * estimate.accepted / (estimate.accepted + estimate.refused)
