@@ -427,3 +427,14 @@ def a_failed_probe_does_not_end_a_later_pause(simulator):
     run = play(simulator, messages, *faults, stop_at=130)
 
     assert not [call for call in run.calls if 21 < call.started_at < 110]
+
+
+@case
+def a_lost_response_is_no_evidence_against_a_message_that_requests_pauses(simulator):
+    # The provider accepts the last email, but the service never learns that, so it honours every pause.
+    limited = Message(0, "NEWS", key="a", rejection=Reply("HTTP", 429, retry_after_seconds=20))
+    messages = [limited, Message(0, key="a"), Message(1, "NEWS", rejection=Reply("LOST"))]
+    run = play(simulator, messages, email_protocol="postmark", max_failing_seconds=60, stop_at=200)
+
+    assert any(call.received for call in run.calls if call.ended_at < run.rows[0].ended_at)
+    assert 20 < run.rows[1].ended_at - run.rows[0].ended_at < 22

@@ -10,8 +10,13 @@ from tests.simulation.scenarios import (
     MARKETING,
     PRIMARY,
     SMALL_DESTINATIONS,
-    THREADS,
 )
+
+_URLS = {
+    "smtp": "smtp://127.0.0.1:{}?tls=none",
+    "postmark": "postmark://key@?api=http://127.0.0.1:{}",
+    "resend": "resend://key@?api=http://127.0.0.1:{}",
+}
 
 
 def write_settings(scenario, database_url, folder):
@@ -23,7 +28,7 @@ def write_settings(scenario, database_url, folder):
         "providers": str(providers),
         "templates": str(folder),
         "default_sender": "shop@example.com",
-        "worker_concurrency": THREADS,
+        "worker_concurrency": scenario.threads,
         "max_attempts": scenario.max_attempts,
         "max_failing_seconds": scenario.max_failing_seconds,
     }
@@ -37,7 +42,6 @@ def _format_table(header, **keys):
 
 
 def _format_providers(scenario):
-    url = {"smtp": "smtp://127.0.0.1:{}?tls=none", "postmark": "postmark://key@?api=http://127.0.0.1:{}"}
     names, routes = [PRIMARY, FALLBACK][: 1 + scenario.has_fallback], ""
     if scenario.has_kind(CAMPAIGN):
         routes = _format_table("[[routes]]", templates=[CAMPAIGN], providers=[MARKETING])
@@ -46,7 +50,7 @@ def _format_providers(scenario):
     return routes + "".join(
         _format_table(
             f"[providers.{name}]",
-            url=url[scenario.email_protocol].format(PORTS[name]),
+            url=_URLS[scenario.email_protocol].format(PORTS[name]),
             rate_per_second=scenario.rate_per_second,
             concurrency=scenario.concurrency if name == PRIMARY else None,
         )

@@ -8,7 +8,10 @@ import pytest
 from tests.simulation.system import Simulator
 
 pytest.register_assert_rewrite(
-    "tests.simulation.cases", "tests.simulation.capacity_cases", "tests.simulation.urgent_cases"
+    "tests.simulation.cases",
+    "tests.simulation.capacity_cases",
+    "tests.simulation.throttling_cases",
+    "tests.simulation.urgent_cases",
 )
 
 

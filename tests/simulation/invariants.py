@@ -2,12 +2,12 @@
 
 from bisect import bisect_left
 from collections import Counter, defaultdict
-from functools import cache
 from itertools import pairwise
 from typing import NamedTuple
 
+from tests.simulation.pauses import list_binding_pauses, list_permitted_pauses
 from tests.simulation.replies import is_explicit_rejection, is_unknown_outcome
-from tests.simulation.scenarios import HIGH, PRIMARY, THREADS
+from tests.simulation.scenarios import BULK, CONNECTIONS, HIGH, PRIMARY
 
 URGENT_DELAY_SECONDS = 5
 OTHER_KIND_DELAY_SECONDS = 15
@@ -28,7 +28,7 @@ _RECOVERY_SECONDS = 150
 
 
 class UrgentDelay(NamedTuple):
-    """How long an urgent email waited for its first call, while the database and its provider worked."""
+    """How long an urgent email waited for a call within the limits, while the database and its provider worked."""
 
     message: int
     seconds: float
@@ -39,11 +39,12 @@ class UrgentDelay(NamedTuple):
 
 def measure_urgent_delays(run):
     """Yield the delay of each urgent email that neither an ordering key nor an operator can hold up."""
-    scenario, pauses = run.scenario, _list_honoured_pauses(run)
+    scenario, pauses = run.scenario, list_permitted_pauses(run)
     for position, message in enumerate(scenario.messages):
         if message.is_event or message.priority != HIGH or message.key or message.action:
             continue
-        provider, calls = scenario.get_providers(message)[0], _list_calls(run, position)
+        provider = scenario.get_providers(message)[0]
+        calls = [call for call in _list_calls(run, position) if not call.is_over_limit]
         started_at = calls[0].started_at if calls else run.rows[position].ended_at or scenario.stop_at or float("inf")
         # A claimed email waits for its lease if its worker dies, because others cannot know whether it was sent.
         started_at = min([started_at, *(job.ended_at for job in run.jobs if job.message == position and job.killed)])
@@ -66,13 +67,14 @@ def check_urgent_email(run):
 
 def check_isolation(run):
     """Bad messages barely delay a good message that is urgent or of another kind."""
-    scenario, pauses = run.scenario, _list_honoured_pauses(run)
+    scenario, pauses = run.scenario, list_permitted_pauses(run)
     for position, message in enumerate(scenario.messages):
         providers = scenario.get_providers(message)
         bad_kinds = {other.kind for other in scenario.messages if other.rejection}
         if message.rejection or message.action or (message.priority != HIGH and message.kind in bad_kinds):
             continue
-        if any(each.provider in providers for each in scenario.faults) or _is_blocked(run, position):
+        is_impaired = any(each.provider in providers for each in (*scenario.faults, *scenario.limits))
+        if is_impaired or _is_blocked(run, position):
             continue
         calls, row = _list_calls(run, position), run.rows[position]
         ready_at = max(
@@ -88,13 +90,13 @@ def check_isolation(run):
 
 def check_recovery(run):
     """After a provider's last fault, bad messages of other kinds do not hold up a message that failed at most once."""
-    scenario, pauses = run.scenario, _list_honoured_pauses(run)
+    scenario, pauses = run.scenario, list_permitted_pauses(run)
     bad_kinds = {message.kind for message in scenario.messages if message.rejection}
     for position, message in enumerate(scenario.messages):
         row, providers = run.rows[position], scenario.get_providers(message)
         if message.kind in bad_kinds or message.key or message.action or row.status != "SENT":
             continue
-        ends = [fault.at + fault.seconds for fault in scenario.faults if fault.provider in providers]
+        ends = [each.at + each.seconds for each in (*scenario.faults, *scenario.limits) if each.provider in providers]
         ready_at = max([message.at, *ends])
         delay = row.ended_at - ready_at - _measure_ordinary_wait(run, providers, pauses, ready_at, row.ended_at)
         if delay > _RECOVERY_SECONDS and len(_list_calls(run, position)) <= 2:
@@ -105,13 +107,13 @@ def check_requested_pauses(run):
     """A provider gets no call during a pause that it requested, unless the request came for a suspect message."""
     calls = sorted(run.calls, key=lambda call: call.started_at)
     starts = [call.started_at for call in calls]
-    for pause in _list_honoured_pauses(run):
-        ends_at = pause.ended_at + pause.reply.pause_seconds
-        if any(each.action == "resume" and pause.ended_at <= each.at <= ends_at for each in run.scenario.interruptions):
+    for pause in list_binding_pauses(run):
+        ends_at = pause.at + pause.seconds
+        if any(each.action == "resume" and pause.at <= each.at <= ends_at for each in run.scenario.interruptions):
             continue
-        for call in calls[bisect_left(starts, pause.ended_at) : bisect_left(starts, ends_at)]:
+        for call in calls[bisect_left(starts, pause.at) : bisect_left(starts, ends_at)]:
             # A thread that is already waiting for a slot of the rate limit still sends.
-            if call.provider == pause.provider and pause.ended_at + 1 < call.started_at < ends_at - 0.01:
+            if call.provider == pause.provider and pause.at + 1 < call.started_at < ends_at - 0.01:
                 yield f"{call.provider} was called at {call.started_at:.1f}, in a pause until {ends_at:.1f}"
 
 
@@ -135,13 +137,13 @@ def check_calls_are_bounded(run):
         calls = [c for c in run.calls if c.provider == fault.provider and 0 <= c.started_at - fault.at < fault.seconds]
         calls = [call for call in calls if call.reply == fault.reply and call.caused_by_provider]
         messages = [scenario.messages[position] for position in {call.message for call in calls}]
-        first_calls = _THRESHOLD + 2 * THREADS
+        first_calls = _THRESHOLD + 2 * scenario.threads
         if fault.reply.step == "GREETING" and "too many connections" in fault.reply.text.lower():
             first_calls += _TURN_TAKING_CALLS
         if fault.reply.is_connection_failure:
             allowed = first_calls + fault.seconds / 10
         elif fault.reply.pause_seconds:
-            allowed = first_calls + THREADS * fault.seconds / fault.reply.pause_seconds
+            allowed = first_calls + scenario.threads * fault.seconds / fault.reply.pause_seconds
         else:
             allowed = first_calls + min(fault.seconds, 30) + fault.seconds / 3
         if not fault.reply.is_connection_failure or any(c.received for c in run.calls if c.provider == fault.provider):
@@ -273,8 +275,26 @@ def check_priorities(run):
         ready_at = since + _ADMISSION_SECONDS / 2 + _measure_interruptions(run, providers, since, tried_at)
         earlier = [call for call in run.calls if call.provider in providers and ready_at < call.started_at < tried_at]
         overtaking = sum(messages[call.message].priority != HIGH for call in earlier)
-        if messages[position].priority == HIGH and overtaking >= THREADS:
+        if messages[position].priority == HIGH and overtaking >= run.scenario.threads:
             yield f"urgent message {position} was overtaken by {overtaking} others"
+
+
+def check_throttled_urgent_email_is_next(run):
+    """No bulk email overtakes an urgent email that a provider's limit has refused."""
+    scenario, messages = run.scenario, run.scenario.messages
+    for refused in run.calls:
+        message = messages[refused.message]
+        if not refused.is_over_limit or message.priority != HIGH or message.is_event or message.action:
+            continue
+        if message.rejection or scenario.interruptions or any(f.provider == refused.provider for f in scenario.faults):
+            continue
+        retries = [
+            call.started_at for call in _list_calls(run, refused.message) if call.started_at > refused.started_at
+        ]
+        for call in run.calls:
+            is_bulk = call.provider == refused.provider and messages[call.message].priority == BULK
+            if is_bulk and call.received and refused.ended_at < call.started_at < min(retries, default=0):
+                yield f"bulk email {call.message} overtook throttled urgent email {refused.message}"
 
 
 CHECKS = (
@@ -293,6 +313,7 @@ CHECKS = (
     check_no_claims_for_limits,
     check_providers_are_independent,
     check_priorities,
+    check_throttled_urgent_email_is_next,
 )
 
 
@@ -344,26 +365,6 @@ def _may_fail(run, position):
     return any(is_explicit_rejection(*each) for each in replies)
 
 
-def _list_honoured_pauses(run):
-    """Return the calls that requested a pause, except for messages that had failed before while others succeeded."""
-
-    @cache
-    def find_first_failure(provider, message, since):
-        calls = (each for each in run.calls if each.provider == provider and each.message == message)
-        return min(each.ended_at for each in calls if each.reply and each.ended_at >= since)
-
-    pauses, accepted = [], [each for each in run.calls if each.received]
-    for call in run.calls:
-        if call.reply and call.reply.pause_seconds and not call.killed:
-            requeued_at = run.requeues.get(call.message, 0)
-            failed_at = find_first_failure(
-                call.provider, call.message, requeued_at if requeued_at < call.ended_at else 0
-            )
-            if not any(c.provider == call.provider and failed_at < c.ended_at < call.ended_at for c in accepted):
-                pauses.append(call)
-    return pauses
-
-
 def _waited_for_connection(run, call):
     return any(each.ended_at - each.started_at > 1 and each.ended_at <= call.started_at for each in run.calls)
 
@@ -411,9 +412,9 @@ def _list_outages(run, provider, pauses):
     for each in run.scenario.interruptions:
         if each.action == "read-only" or (each.action == "pause" and each.provider == provider):
             yield each.at, each.at + each.seconds
-    for call in pauses:
-        if call.provider == provider:
-            yield call.ended_at, call.ended_at + call.reply.pause_seconds * 1.2
+    for pause in pauses:
+        if pause.provider == provider:
+            yield pause.at, pause.at + pause.seconds * 1.2
     for fault in run.scenario.faults:
         if fault.provider == provider:
             # The service learns from a probe that the provider works again.
@@ -430,6 +431,11 @@ def _measure_slot_wait(run, provider, since, until):
     urgent = [call for call in calls if scenario.messages[call.message].priority == HIGH]
     seconds = (1 + len(urgent)) / rate if rate else 0.0
     slots = scenario.get_concurrency(provider)
+    for limit in scenario.list_limits(provider):
+        if limit.kind == CONNECTIONS:
+            slots = min(slots, limit.size)
+        else:
+            seconds = max(seconds, len({call.message for call in urgent if call.received}) / limit.size)
     if any(number >= slots for _, _, number in _count_overlaps(calls)):
         seconds += max(call.ended_at - call.started_at for call in calls)
         seconds += sum(call.ended_at - call.started_at for call in urgent) / slots
@@ -457,6 +463,4 @@ def _measure_ordinary_wait(run, providers, pauses, since, until):
             seconds += _measure_overlap([(call.started_at, call.ended_at)], since, until) / slots
     # After a pause, the relay needs two rounds to send a probe and release the other messages.
     own = [each for each in pauses if each.provider in providers]
-    return seconds + _measure_overlap(
-        [(each.ended_at, each.ended_at + each.reply.pause_seconds * 1.2 + 2) for each in own], since, until
-    )
+    return seconds + _measure_overlap([(each.at, each.at + each.seconds * 1.2 + 2) for each in own], since, until)

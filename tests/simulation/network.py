@@ -10,6 +10,7 @@ from typing import NamedTuple
 from outbox_mail.events.destinations.api import ApiDestination
 from outbox_mail.net.tcp import TcpConnectError
 from tests.simulation.clock import Killed
+from tests.simulation.limits import Limits
 from tests.simulation.replies import Reply
 from tests.simulation.scenarios import DESTINATIONS, FALLBACK, MARKETING, PRIMARY
 
@@ -37,6 +38,16 @@ class Call:
     received: list[str] = field(default_factory=list)
     """The recipients who got the message: "to" and "bcc"."""
     killed: bool = False
+    is_over_limit: bool = False
+    """Whether the provider refused the message only because of a ``Limit``."""
+    reset_seconds: int = 0
+    """The wait that the response's headers announced, if no requests remained."""
+
+    @property
+    def is_confirmed(self):
+        """Whether the service learned that the message was accepted."""
+        is_lost = self.reply is not None and self.reply.step in {"LOST", "STUCK"}
+        return bool(self.received) and not is_lost and not self.killed
 
 
 class Refusal(NamedTuple):
@@ -50,6 +61,7 @@ class Network:
     def __init__(self, scenario, clock):
         self.scenario, self.clock, self.calls = scenario, clock, []
         self.refusals = []
+        self.limits = Limits(scenario, clock)
         self._used = Counter()
         self._limited_connections = []
         self._thread = threading.local()
@@ -187,6 +199,11 @@ class _Connection:
 
     def _accept_or_fail(self, step, recipients):
         """Handle a complete message. Return the rejection to send, if any."""
+        if refusal := self._network.limits.admit(self._provider, self):
+            call = self._network.get_call(self._provider)
+            call.reply, call.caused_by_provider, call.is_over_limit = refusal, True, True
+            self._ready_at = self._clock.now + LATENCY_SECONDS
+            return refusal
         failure = self._network.find_failure(self._provider, step, "LOST", "SLOW")
         seconds = LATENCY_SECONDS if self._provider in DESTINATIONS else self._network.scenario.email_seconds
         self._ready_at = self._clock.now + (_SLOW_SECONDS if failure == Reply("SLOW") else seconds)
@@ -249,9 +266,14 @@ class _HttpConnection(_Connection):
         if self._network.find_failure(self._provider, "STUCK"):
             fault = self._network.find_fault(self._provider)
             self._clock.sleep(fault.at + fault.seconds - self._clock.now)
-        reply = self._accept_or_fail("HTTP", ["to", "bcc"] if b'"Bcc"' in body else ["to"])
-        reply = reply or Reply("HTTP", 200, '{"ErrorCode": 0, "MessageID": "accepted"}')
-        header = f"Retry-After: {reply.retry_after_seconds}\r\n" if reply.retry_after_seconds else ""
+        reply = self._accept_or_fail("HTTP", ["to", "bcc"] if b'"bcc"' in body.lower() else ["to"])
+        reply = reply or Reply("HTTP", 200, '{"ErrorCode": 0, "MessageID": "accepted", "id": "accepted"}')
+        headers = self._network.limits.get_headers(self._provider)
+        if headers.get("ratelimit-remaining") == 0:
+            self._network.get_call(self._provider).reset_seconds = headers["ratelimit-reset"]
+        if reply.retry_after_seconds:
+            headers["Retry-After"] = reply.retry_after_seconds
+        header = "".join(f"{name}: {value}\r\n" for name, value in headers.items())
         if not self.is_closed:
             head = f"HTTP/1.1 {reply.code} Reply\r\n{header}Content-Length: {len(reply.text)}\r\n\r\n"
             self._output = (head + reply.text).encode()

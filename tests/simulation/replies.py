@@ -30,7 +30,7 @@ class Reply(NamedTuple):
         """The pause that the server requests from all messages."""
         if self.step != "HTTP" or self.code not in {429, 503}:
             return 0
-        return self.retry_after_seconds or int(self.code == 429)
+        return self.retry_after_seconds
 
 
 def parse_smtp_reply(step, line):
@@ -53,6 +53,7 @@ _SMTP_LINES = (
     *(f"550 5.{code} Rejected" for codes in ENHANCED_CODES.values() for code in codes[::3]),
     *_UNKNOWN_WORDING * 3,
 )
+_APIS = ("postmark", "resend")
 _STATUSES = (301, 400, 401, 403, 404, 408, 409, 410, 413, 422, 429, 500, 500, 502, 503, 504)
 _POSTMARK_BODIES = tuple(
     json.dumps({"ErrorCode": int(rule.codes[0]), "Message": rule.words or "No"})
@@ -94,12 +95,14 @@ def is_explicit_rejection(reply, protocol):
     if protocol == "postmark":
         is_invalid = any(f'"ErrorCode": {code},' in reply.text for code in (300, 402, 406, 411))
         return reply.code == 413 or (is_invalid and "sender" not in reply.text)
+    if protocol == "resend":
+        return reply.code in {413, 422}
     return reply.code in {409, 413, 422}
 
 
 def is_unknown_outcome(reply, protocol, *, at_most_once):
     """Return whether the sender cannot tell if the server accepted the message."""
-    is_gateway_failure = reply.step == "HTTP" and reply.code in {502, 504} and (protocol == "postmark" or at_most_once)
+    is_gateway_failure = reply.step == "HTTP" and reply.code in {502, 504} and (protocol in _APIS or at_most_once)
     # A function cannot tell whether its write had an effect, unless the API refused it.
     if protocol == "function" and at_most_once and reply.code in {301, 500}:
         return True

@@ -24,6 +24,7 @@ DESTINATIONS = (ERP, *SMALL_DESTINATIONS.values())
 URGENT = "LOGIN"
 """The template of the trickle of urgent email."""
 THREADS = 4
+WINDOW, BUCKET, CONNECTIONS = "window", "bucket", "connections"
 CUT_OFF_SECONDS = 8
 """The time until a worker that has lost the database misses a heartbeat, and stops consuming."""
 
@@ -63,6 +64,21 @@ class Fault(NamedTuple):
     spares_bcc: bool = False
 
 
+class Limit(NamedTuple):
+    """A period in which a provider refuses whatever exceeds ``size``.
+
+    A WINDOW allows that many HTTP requests in each second, and sends Resend's headers and ``Retry-After``. A BUCKET
+    gains that many tokens a second, and answers 454 or 429 without stating a delay. CONNECTIONS lets that many SMTP
+    connections send, and answers the others with 432 after DATA.
+    """
+
+    provider: str
+    kind: str
+    size: int
+    at: float = 0.0
+    seconds: float = 86_400.0
+
+
 class Interruption(NamedTuple):
     """Something that happens to the service.
 
@@ -80,6 +96,8 @@ class Scenario(NamedTuple):
     messages: tuple[Message, ...]
     faults: tuple[Fault, ...] = ()
     interruptions: tuple[Interruption, ...] = ()
+    limits: tuple[Limit, ...] = ()
+    threads: int = THREADS
     email_protocol: str = "smtp"
     event_protocol: str = "webhook"
     has_fallback: bool = False
@@ -107,9 +125,12 @@ class Scenario(NamedTuple):
     def get_concurrency(self, provider):
         """Return the most calls that a provider may have at once."""
         if provider in SMALL_DESTINATIONS.values():
-            return THREADS // 4
+            return self.threads // 4
         limits = {PRIMARY: (self.concurrency, self.connection_limit), ERP: (self.concurrency,)}
-        return min(filter(None, limits.get(provider, ())), default=THREADS)
+        return min(filter(None, limits.get(provider, ())), default=self.threads)
+
+    def list_limits(self, provider):
+        return [limit for limit in self.limits if limit.provider == provider]
 
     def has_kind(self, kind):
         return any(message.kind == kind for message in self.messages)

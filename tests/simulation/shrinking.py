@@ -32,7 +32,7 @@ def shrink(scenario, fails):
             scenario = candidate
         return adopted
 
-    for name in ("interruptions", "faults", "messages"):
+    for name in ("interruptions", "limits", "faults", "messages"):
         size = len(getattr(scenario, name))
         while size:
             start = 0

@@ -46,7 +46,6 @@ from tests.simulation.scenarios import (
     CUSTOMER_CHANGED,
     DESTINATIONS,
     TEMPLATES,
-    THREADS,
     URGENT,
     Scenario,
 )
@@ -169,7 +168,7 @@ class _Service(Broker):
         patch.setattr("outbox_mail.outbox.write.options.uuid7", ids.__next__)
         self._errors = []
         self._observe_worker(patch)
-        self._start_worker = partial(wiring.build_thread_pool, settings, THREADS)
+        self._start_worker = partial(wiring.build_thread_pool, settings, scenario.threads)
         self._pool = self._start_worker()
         register_routes(connection, load_destinations(settings).configs)
         self._positions, self._agenda, self._order = {}, [], count()

@@ -4,6 +4,7 @@ import pytest
 
 from tests.simulation.capacity_cases import CAPACITY_CASES
 from tests.simulation.cases import CASES
+from tests.simulation.throttling_cases import THROTTLING_CASES
 from tests.simulation.urgent_cases import URGENT_CASES
 
 
@@ -20,3 +21,8 @@ def test_capacity_case(simulator, name):
 @pytest.mark.parametrize("name", URGENT_CASES)
 def test_urgent_case(simulator, name):
     URGENT_CASES[name](simulator)
+
+
+@pytest.mark.parametrize("name", THROTTLING_CASES)
+def test_throttling_case(simulator, name):
+    THROTTLING_CASES[name](simulator)

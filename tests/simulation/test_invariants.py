@@ -4,7 +4,12 @@ import pytest
 
 from outbox_mail.outbox.policy import failures
 from tests.simulation import scenarios
-from tests.simulation.invariants import check_good_messages_are_sent, find_violations
+from tests.simulation.invariants import (
+    check_good_messages_are_sent,
+    check_isolation,
+    check_requested_pauses,
+    find_violations,
+)
 from tests.simulation.replies import Reply
 from tests.simulation.scenarios import PRIMARY, Fault, Message, Scenario, generate_scenario
 from tests.simulation.shrinking import explain_failure
@@ -39,3 +44,19 @@ def test_a_violation_shrinks_to_a_scenario_that_replays_it(simulator, monkeypatc
     shrunk = eval(source, vars(scenarios).copy())
     assert shrunk == Scenario((Message(3),), (outage,))
     assert check_good_messages_are_sent in find_violations(simulator.run(shrunk))
+
+
+@pytest.mark.parametrize(
+    ("obeyed_seconds", "failed_checks"),
+    [(20, set()), (6, {check_requested_pauses}), (60, {check_isolation})],
+    ids=["honoured", "cut short", "exceeded"],
+)
+def test_only_an_exact_retry_after_passes(simulator, monkeypatch, obeyed_seconds, failed_checks):
+    monkeypatch.setattr("outbox_mail.mail.providers.http.provider.get_pause_seconds", lambda *_: obeyed_seconds)
+    monkeypatch.setattr("outbox_mail.mail.providers.http.provider.get_retry_seconds", lambda *_: obeyed_seconds)
+    limited = Message(0, "NEWS", key="a", rejection=Reply("HTTP", 429, retry_after_seconds=20))
+    messages = (limited, Message(0, key="a"), Message(1, "NEWS", rejection=Reply("LOST")))
+
+    run = simulator.run(Scenario(messages, email_protocol="postmark", max_failing_seconds=60, stop_at=300))
+
+    assert find_violations(run, [check_requested_pauses, check_isolation]).keys() == failed_checks

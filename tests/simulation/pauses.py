@@ -1,0 +1,41 @@
+"""Finds the pauses that providers requested, and which of them the service had to honour."""
+
+from functools import cache
+from typing import NamedTuple
+
+
+class Pause(NamedTuple):
+    provider: str
+    at: float
+    seconds: float
+
+
+def list_binding_pauses(run):
+    """Return the requested pauses, except for messages that had failed before while others succeeded."""
+
+    @cache
+    def find_first_failure(provider, message, since):
+        calls = (each for each in run.calls if each.provider == provider and each.message == message)
+        return min(each.ended_at for each in calls if each.reply and each.ended_at >= since)
+
+    pauses, accepted = [], [each for each in run.calls if each.is_confirmed]
+    for call in run.calls:
+        if call.reply and call.reply.pause_seconds and not call.killed:
+            requeued_at = run.requeues.get(call.message, 0)
+            failed_at = find_first_failure(
+                call.provider, call.message, requeued_at if requeued_at < call.ended_at else 0
+            )
+            if not any(c.provider == call.provider and failed_at < c.ended_at < call.ended_at for c in accepted):
+                pauses.append(Pause(call.provider, call.ended_at, call.reply.pause_seconds))
+    return pauses
+
+
+def list_permitted_pauses(run):
+    """Return the pauses that may delay other messages: the binding ones, and any that no bad message caused."""
+    pauses = set(list_binding_pauses(run))
+    for call in run.calls:
+        if call.caused_by_provider and call.reply.pause_seconds:
+            pauses.add(Pause(call.provider, call.ended_at, call.reply.pause_seconds))
+        elif call.reset_seconds:
+            pauses.add(Pause(call.provider, call.ended_at, call.reset_seconds))
+    return sorted(pauses)
