@@ -107,7 +107,7 @@ class BusyError(OutboxMailError):
     No capacity is reserved. ``domain`` is the recipient domain whose limit was reached, or None if the limit applies to
     the whole provider. ``retry_after_seconds`` is how long to wait before trying again. ``pace_per_second`` is the
     expected sending rate, or None if the provider requested a pause. ``guessed`` is true if a concurrency limit was
-    reached, so that both values are only estimates.
+    reached, so that both values are only estimates. ``is_learned`` is true if the limit is not a configured one.
     """
 
     def __init__(
@@ -118,6 +118,7 @@ class BusyError(OutboxMailError):
         retry_after_seconds: float,
         pace_per_second: float | None = None,
         guessed: bool = False,
+        is_learned: bool = False,
     ) -> None:
         limit = f"the recipient domain {domain}" if domain else "the provider"
         super().__init__(f"{provider}: the sending limit for {limit} was reached. Retry in {retry_after_seconds:.1f} s")
@@ -126,6 +127,7 @@ class BusyError(OutboxMailError):
         self.retry_after_seconds = retry_after_seconds
         self.pace_per_second = pace_per_second
         self.guessed = guessed
+        self.is_learned = is_learned
 
 
 class HeldError(OutboxMailError):

@@ -24,7 +24,7 @@ from outbox_mail.outbox.deliver.job import DeliveryJob
 from outbox_mail.outbox.deliver.outcomes import describe_call
 from outbox_mail.outbox.deliver.provider import Deadline, PreparedMessage, Provider, RecipientState, Sender, SendResult
 from outbox_mail.outbox.deliver.rate_limit_store import LocalRateLimitStore
-from outbox_mail.outbox.deliver.rate_limiter import RateLimiter
+from outbox_mail.outbox.deliver.rate_limiter import RateLimiter, Slot
 from outbox_mail.outbox.deliver.rate_limits import RateLimits
 from outbox_mail.outbox.deliver.redaction import redact_send_error, redact_send_result, reports_problem
 from outbox_mail.outbox.policy.failures import (
@@ -41,8 +41,6 @@ _RESERVED_SLOT_TIMEOUT_SECONDS: Final = 1.0
 """The timeout for a message that has reserved a slot, is urgent, or is being delivered in isolation."""
 _URGENT_HEAD_START_SECONDS: Final = 0.2
 """The pause after an urgent message is throttled. Only urgent messages can reserve a slot that far ahead."""
-_HEADER_RESOLUTION_SECONDS: Final = 1.0
-"""Rate-limit headers round the rest of the current window up to this."""
 _BOUND_RECHECK_SECONDS: Final = 60.0
 _STALL_SECONDS: Final = 1.0
 """If a send fails this many seconds after its deadline, the worker is assumed to have stalled."""
@@ -186,6 +184,11 @@ class Dispatcher:
         if self.tracks_calls:
             job.call = describe_call(outcome, time.monotonic() - started_at)
 
+    def hand_over_connection(self, slot: Slot) -> None:
+        """Close the provider's idle connections if it limits them, because another process may take the slot."""
+        if slot.has_learned_concurrency and slot.provider in self.providers:
+            self.providers[slot.provider].close()
+
     def close(self) -> None:
         """Close the connections of all providers."""
         for provider in self.providers.values():
@@ -305,7 +308,7 @@ class Dispatcher:
         if was_any_recipient_accepted(result):
             self.limiter.record_acceptance(name, started_at)
         overload, pause_seconds = get_overload(result), result.pause_seconds or 0.0
-        if result.overload is Overload.RATE and pause_seconds <= _HEADER_RESOLUTION_SECONDS:
+        if result.overload is Overload.RATE and not pause_seconds:
             learned = self.limiter.get_learned_limits().get(name)
             if learned and learned.rate_per_second:
                 # Evenly spaced sends often fill a window just as it ends, and the next one falls into a new window.

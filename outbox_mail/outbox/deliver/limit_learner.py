@@ -40,7 +40,7 @@ class LimitLearner:
     def is_exhausted(self) -> bool:
         """Whether the provider accepts nothing, although the limit is down to 1."""
         estimate = self._estimate
-        return estimate is not None and estimate.value < 2 and not estimate.accepted and estimate.first_guess is None
+        return estimate is not None and estimate.is_exhausted(time.monotonic())
 
     def find_limit(self, priority: int) -> AppliedLimit | None:
         """Return the limit for a message, or None if there is none."""

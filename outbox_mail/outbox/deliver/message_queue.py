@@ -29,6 +29,8 @@ _LIMITED_SECONDS: Final = 2 * _LONGEST_RETRY_SECONDS
 """The period after a denied slot in which a line counts as limited, and so takes no room in the queue."""
 _CATCH_UP_SECONDS: Final = 0.01
 """The longest wake-up delay that a line compensates for, so that late timers do not lower a high rate."""
+_LEARNED_WAIT_SECONDS: Final = 1.0
+"""How long a message waits for a learned limit in a queue that keeps no others. The relay is too slow to fill slots."""
 _ARRIVALS: Final = count()
 
 
@@ -98,7 +100,9 @@ class MessageQueue:
         return max(0, self._capacity - sum(len(line.messages) for line in lines))
 
     def list_limited(self, now: float) -> list[QueuedMessage]:
-        """Return the messages of the lines that are at a limit."""
+        """Return the messages of the lines that are at a limit, unless they will stay only briefly."""
+        if self._max_wait_seconds < 0:
+            return []
         since = now - _LIMITED_SECONDS
         return [message for line in self._lines.values() if line.denied_at >= since for message in line.messages]
 
@@ -151,9 +155,12 @@ class MessageQueue:
             # The process was stalled, or its threads were busy. That time was not spent waiting for a limit.
             self._limited_since = now
         self._denied_at = now
-        if now - max(message.queued_at, self._limited_since) > self._max_wait_seconds:
+        max_wait_seconds = self._max_wait_seconds
+        if busy.is_learned and busy.retry_after_seconds < _LEARNED_WAIT_SECONDS:
+            max_wait_seconds = max(max_wait_seconds, _LEARNED_WAIT_SECONDS)
+        if now - max(message.queued_at, self._limited_since) > max_wait_seconds:
             return list(self._lines.pop(key).messages)
-        kept = max(self._capacity, int(self._started[key].read(now) * self._max_wait_seconds))
+        kept = max(self._capacity, int(self._started[key].read(now) * max_wait_seconds))
         return [line.messages.pop() for _ in range(len(line.messages) - kept)]
 
     def retry_now(self, freed: Slot) -> None:

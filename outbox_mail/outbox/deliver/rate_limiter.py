@@ -60,6 +60,11 @@ class Slot:
     is_used: bool = False
     is_released: bool = False
 
+    @property
+    def has_learned_concurrency(self) -> bool:
+        """Whether the provider has been found to limit concurrent sends or connections."""
+        return any(limit.is_learned and limit.concurrency for limit in self.limits)
+
     def covers(self, name: str | None) -> bool:
         """Return whether the slot counts against the provider or recipient domain with this name."""
         return name is not None and (name == self.provider or any(name == limit.domain for limit in self.limits))
@@ -199,11 +204,11 @@ class RateLimiter:
                 self._learners[provider] = {each: LimitLearner(provider, each, self._store) for each in Overload}
             accepted_per_second = self._accepted[provider].read(time.monotonic())
         rate, concurrency = self._learners[provider][Overload.RATE], self._learners[provider][Overload.CONCURRENCY]
-        if kind is Overload.CONCURRENCY:
-            # The sends that are still in flight will show how many the provider allows.
-            concurrency.record_refusal(started_at, pause_seconds, recently_accepted=0.0)
         if kind is Overload.RATE or concurrency.is_exhausted:
             rate.record_refusal(started_at, pause_seconds, accepted_per_second)
+        else:
+            # The sends that are still in flight will show how many the provider allows.
+            concurrency.record_refusal(started_at, pause_seconds, recently_accepted=0.0)
 
     def get_learned_limits(self) -> Mapping[str, LearnedLimit]:
         """Return the learned limits that this process applies, by provider. It does no I/O."""
@@ -323,4 +328,5 @@ def _make_busy_error(provider: str, result: SlotRequestResult, lead_seconds: flo
         retry_after_seconds=seconds,
         pace_per_second=1 / (limit.interval_seconds or POLL_SECONDS),
         guessed=not result.wait_seconds,
+        is_learned=limit.is_learned,
     )

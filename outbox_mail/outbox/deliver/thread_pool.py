@@ -124,7 +124,7 @@ class DeliveryThreadPool:
     def start_channel(self, delivery: DeliveryPipeline, *, threads: int) -> None:
         """Give a channel a fixed number of threads, before its first use.
 
-        Messages that meet a limit do not wait in this process. They are parked in the database immediately.
+        Messages that meet a limit are parked in the database at once, or within a second if the limit is learned.
         """
         queue = MessageQueue(QUEUED_PER_THREAD * threads, -math.inf)
         with self._lock:
@@ -436,6 +436,8 @@ class DeliveryThreadPool:
                 worker.channel.queue.retry_now(freed)
                 if worker.next_message:
                     worker.channel.wake_idle_thread()
+        if not taken or taken.provider != freed.provider:
+            worker.channel.pipeline.dispatch.hand_over_connection(freed)
 
     def _park_messages(self, messages: Sequence[QueuedMessage], lane: Lane) -> None:
         lanes.park_behind_limit(messages[0].pipeline, [each.id for each in messages], lane)

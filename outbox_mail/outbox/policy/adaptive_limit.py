@@ -78,6 +78,10 @@ class Estimate(NamedTuple):
         """Return whether the limit has been unnecessary for long enough to be forgotten."""
         return now - self.needed_at > FORGET_SECONDS or self.value > _HIGHEST
 
+    def is_exhausted(self, now: float) -> bool:
+        """Return whether the provider has accepted nothing for a whole round, although the limit is down to 1."""
+        return int(self.value) <= 1 and not self.accepted and now - self.round_at >= _ROUND_SECONDS
+
     def is_plausible(self, kind: Overload, now: float) -> bool:
         """Return whether these functions could have produced the estimate."""
         numbers = [number for number in self if number is not None]
