@@ -30,6 +30,7 @@ from outbox_mail.mail.providers.startup_check import (
     warn_if_sender_missing,
 )
 from outbox_mail.operations.schema.version_check import wait_for_schema
+from outbox_mail.operations.status.providers import build_limit_details
 from outbox_mail.outbox.deliver.delivery import DeliveryPipeline
 from outbox_mail.outbox.deliver.monitors import start_monitors
 from outbox_mail.outbox.deliver.rate_limit_store import LocalRateLimitStore
@@ -213,7 +214,8 @@ def _start_heartbeats(settings: Settings, thread_pool: DeliveryThreadPool) -> li
 
     The relay loop writes the relay heartbeat itself.
     """
-    url, details = settings.database_url.get_secret_value(), build_heartbeat_details(settings)
+    url = settings.database_url.get_secret_value()
+    details = build_heartbeat_details(settings) | build_limit_details(settings)
     inventory = build_template_inventory(settings)
     announce = partial(register_worker_routes, load_destinations(settings).configs)
     heartbeats = [

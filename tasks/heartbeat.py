@@ -21,6 +21,7 @@ from outbox_mail.events.destinations.config import load_destinations
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.routes import register_worker_routes
 from outbox_mail.mail.outbox import MAIL
+from outbox_mail.operations.status.providers import build_limit_details
 from outbox_mail.outbox import transitions
 from outbox_mail.outbox.db.timeouts import INDEX_SCAN_SETTINGS, set_transaction_parameters
 from outbox_mail.outbox.heartbeat import HEARTBEAT_SECONDS, Heartbeat, HeartbeatThread
@@ -82,7 +83,7 @@ class HeartbeatStep(bootsteps.StartStopStep):
         """Start the heartbeat thread."""
         self.children, self._is_solo = children, is_solo
         settings = process.get_settings()
-        details = build_heartbeat_details(settings)
+        details = build_heartbeat_details(settings) | build_limit_details(settings)
         marker_reader = BrokerMarkerReader(process.get_celery_app())
         inventory = build_template_inventory(settings)
         destinations = load_destinations(settings).configs

@@ -17,6 +17,7 @@ from outbox_mail.operations.events.list_deliveries import list_deliveries
 from outbox_mail.operations.events.requeue_order import find_out_of_order_deliveries
 from outbox_mail.operations.filters import MessageFilter
 from outbox_mail.operations.health import summarize_checks
+from outbox_mail.outbox.stats.provider_limits import list_limits, measure_backlogs
 from outbox_mail.outbox.status import Status
 
 
@@ -44,6 +45,8 @@ def _show_destination(request: PageRequest) -> Response:
         statuses = list_destination_statuses(connection)
         health = summarize_checks(assess_destinations(connection, request.console.settings, statuses))
         subscription = merge_routes(list_routes(connection)).get(name)
+        limits = [limit for limit in list_limits(connection, EVENTS) if limit.provider == name]
+        limits = measure_backlogs(connection, EVENTS, limits)
     return request.render_page(
         "destination.html",
         name=name,
@@ -52,6 +55,7 @@ def _show_destination(request: PageRequest) -> Response:
         destination=next((item for item in statuses if item.destination == name), None),
         problems=[describe_problem(part, may_read_messages=True) for part in health.parts if part.subject == name],
         subscription=subscription,
+        limits=limits,
     )
 
 

@@ -30,6 +30,7 @@ from outbox_mail.operations.status.queue_contents import QueueContents, read_que
 from outbox_mail.outbox.db.connections import open_session
 from outbox_mail.outbox.process_registry import EVENT_MODE, PROVIDERS
 from outbox_mail.outbox.records import Outbox
+from outbox_mail.outbox.stats.provider_limits import ProviderLimit, list_limits, measure_backlogs
 from outbox_mail.outbox.status import Status
 from outbox_mail.settings import Settings
 from outbox_mail.text import redact_text
@@ -92,6 +93,7 @@ class OverviewState:
     """The active holds of email and events, each after a phrase that says what it applies to."""
     queue: QueueContents = field(default_factory=QueueContents)
     """Not part of the JSON version, which viewers may read, because a tag may identify a person."""
+    destination_limits: Sequence[ProviderLimit] = ()
 
     def as_json(self) -> dict[str, Any]:
         """Return the overview as a dict for ``/status.json``."""
@@ -100,6 +102,7 @@ class OverviewState:
             "verdict": self.verdict,
             **self.overview.as_json(),
             "providers": self.providers,
+            "destination_limits": self.destination_limits,
             "routes": self.routes,
             "dead_letters": self.dead_letters,
         }
@@ -179,6 +182,7 @@ def _read_overview_state(
             if hold.active
         ],
         queue=read_queue_contents(connection),
+        destination_limits=measure_backlogs(connection, EVENTS, list_limits(connection, EVENTS)),
     )
 
 

@@ -190,6 +190,7 @@ class Console:
             "number": formatting.format_row_count,
             "pending": formatting.format_pending_counts,
             "counted": formatting.format_capped_count,
+            "backlog_time": formatting.format_backlog_time,
             "subject": formatting.format_audit_target,
             "state_label": get_state_label,
             "listed": format_list,

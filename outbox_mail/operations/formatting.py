@@ -15,6 +15,7 @@ from outbox_mail.constants import MAX_COUNTED_ROWS
 
 if TYPE_CHECKING:
     from outbox_mail.outbox.records import Outbox
+    from outbox_mail.outbox.stats.provider_limits import ProviderLimit
     from outbox_mail.outbox.stats.queue_counts import QueueCounts, RowCount
 
 
@@ -105,6 +106,16 @@ def format_row_count(count: RowCount) -> str:
 def format_capped_count(rows: int) -> str:
     """Format a row count with thousands separators, or as "over 100,000" if counting stopped at that limit."""
     return f"over {MAX_COUNTED_ROWS:,}" if rows > MAX_COUNTED_ROWS else f"{rows:,}"
+
+
+def format_backlog_time(limit: ProviderLimit) -> str:
+    """Format the time that a provider's backlog will take, or return a dash if there is no backlog or no estimate."""
+    if not limit.backlog or limit.backlog_seconds is None:
+        return "–"
+    qualifier = "over" if limit.backlog > MAX_COUNTED_ROWS else "about"
+    if limit.backlog_seconds < 120:
+        return f"{qualifier} {max(limit.backlog_seconds, 1):.0f} s"
+    return f"{qualifier} {format_age(limit.backlog_seconds)}"
 
 
 def format_pending_counts(counts: QueueCounts) -> str:

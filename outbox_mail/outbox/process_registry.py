@@ -11,6 +11,7 @@ from typing import Any, Final
 from psycopg import Connection
 from psycopg.types.json import Jsonb
 
+from outbox_mail.outbox.policy.adaptive_limit import LearnedLimit
 from outbox_mail.outbox.status import Status
 
 FRESH_SECONDS: Final = 60.0
@@ -23,6 +24,14 @@ PROVIDERS: Final = "providers"
 
 LIMIT_KEYS: Final = "limit_keys"
 """The key in a heartbeat's details that lists, by channel, the rate limits that the worker enforces."""
+
+CONFIGURED_LIMITS: Final = "configured_limits"
+"""The heartbeat key for a worker's rate and concurrency limits, by channel and provider."""
+
+LEARNED_LIMITS: Final = "learned_limits"
+"""The heartbeat key for the limits that a worker has learned. An entry lapses unless it is reported again."""
+_FRESH_LEARNED_LIMITS: Final = f"""jsonb_each(p.details -> '{LEARNED_LIMITS}') learned
+    WHERE (learned.value ->> 'at')::timestamptz > now() - interval '20 s'"""
 
 SUPPRESSION: Final = "suppression"
 """The heartbeat key that is present if a worker applies the suppression list to the emails that it sends."""
@@ -96,6 +105,7 @@ def record_heartbeat(
             ON CONFLICT (name) DO UPDATE SET doing = excluded.doing, progress_at = now(),
                 started_at = CASE WHEN %(started)s THEN now() ELSE p.started_at END,
                 details = jsonb_strip_nulls(excluded.details || jsonb_build_object(
+                    '{LEARNED_LIMITS}', (SELECT jsonb_object_agg(key, value) FROM {_FRESH_LEARNED_LIMITS}),
                     '{RESTARTS}', coalesce(excluded.details -> '{RESTARTS}', p.details -> '{RESTARTS}'),
                     '{RESUMED_AT}', coalesce(excluded.details -> '{RESUMED_AT}', p.details -> '{RESUMED_AT}')))
                 WHERE %(started)s OR coalesce(p.details ->> '{INSTANCE}', %(instance)s) = %(instance)s""",
@@ -117,6 +127,30 @@ def record_heartbeat(
         prune = "DELETE FROM outbox_processes WHERE progress_at < now() - make_interval(secs => %s)"
         connection.execute(prune, [PRUNE_AFTER_SECONDS])
     return name
+
+
+def record_learned_limit(connection: Connection[Any], channel: str, provider: str, limit: LearnedLimit) -> None:
+    """Add a learned limit to the heartbeat of this worker, or to that of its parent if it is a prefork child."""
+    entry = {"channel": channel, "provider": provider, **limit._asdict()}
+    connection.execute(
+        f"""UPDATE outbox_processes p SET details = jsonb_set(p.details, '{{{LEARNED_LIMITS}}}',
+                coalesce(p.details -> '{LEARNED_LIMITS}', '{{}}')
+                    || jsonb_build_object(%s::text, %s::jsonb || jsonb_build_object('at', now())))
+            WHERE p.kind = 'worker' AND p.host = %s AND p.pid IN (%s, %s)""",
+        [f"{channel}:{provider}", Jsonb(entry), socket.gethostname(), os.getpid(), os.getppid()],
+    )
+
+
+def read_learned_limits(connection: Connection[Any], channel: str) -> dict[str, LearnedLimit]:
+    """Return the latest limit that any worker has recently reported for each of a channel's providers."""
+    rows = connection.execute(
+        f"""SELECT learned.value FROM outbox_processes p, {_FRESH_LEARNED_LIMITS} AND learned.value ->> 'channel' = %s
+            ORDER BY (learned.value ->> 'at')::timestamptz""",
+        [channel],
+    )
+    return {
+        entry["provider"]: LearnedLimit(entry.get("rate_per_second"), entry.get("concurrency")) for (entry,) in rows
+    }
 
 
 def is_recovering_from_outage(connection: Connection[Any], table: str, *, within_seconds: float) -> bool:

@@ -14,6 +14,7 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.outbox.claim_conditions import IS_REPORTED, build_hold_is_active_sql
 from outbox_mail.outbox.db.timeouts import begin_read_only_transaction
 from outbox_mail.outbox.records import Outbox
+from outbox_mail.outbox.stats.provider_limits import list_limits, measure_backlogs
 from outbox_mail.outbox.stats.queue_counts import count_by_state, measure_queue_ages
 from outbox_mail.outbox.status import Status
 
@@ -55,6 +56,7 @@ def read_gauges(
             "outbox_mail_provider_hold_active": _read_circuit_breakers(connection, outbox),
             # Processes serve all channels, so report them only once.
             "outbox_mail_processes": _count_processes(connection, stale_seconds) if outbox is MAIL else {},
+            **_read_limit_gauges(connection, outbox),
             **(_read_destination_gauges(connection) if outbox.has_destinations else {}),
             **(_read_mail_gauges(connection) if outbox is MAIL else {}),
         }
@@ -64,6 +66,25 @@ def _build_maintenance_condition_sql(hold: str) -> str:
     """Return the SQL condition for an active maintenance window, or a pause whose reason starts with "maintenance"."""
     return f"""{build_hold_is_active_sql(hold)} AND ({hold}.kind = 'maintenance'
         OR {hold}.kind = 'pause' AND starts_with(lower({hold}.reason), 'maintenance'))"""
+
+
+def _read_limit_gauges(connection: Connection[Any], outbox: Outbox) -> GaugeValues:
+    rates: dict[tuple[str, ...], float] = {}
+    concurrencies: dict[tuple[str, ...], float] = {}
+    drain_seconds: dict[tuple[str, ...], float] = {}
+    for limit in measure_backlogs(connection, outbox, list_limits(connection, outbox)):
+        labels = (limit.provider,)
+        if limit.learned_rate_per_second is not None:
+            rates[labels] = limit.learned_rate_per_second
+        if limit.learned_concurrency is not None:
+            concurrencies[labels] = limit.learned_concurrency
+        if limit.backlog_seconds is not None:
+            drain_seconds[labels] = limit.backlog_seconds
+    return {
+        "outbox_mail_learned_rate_per_second": rates,
+        "outbox_mail_learned_concurrency": concurrencies,
+        "outbox_mail_backlog_drain_seconds": drain_seconds,
+    }
 
 
 def _read_mail_gauges(connection: Connection[Any]) -> GaugeValues:

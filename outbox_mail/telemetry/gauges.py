@@ -69,6 +69,22 @@ GAUGES: Final = (
         ("provider", "error_class"),
     ),
     Gauge(
+        "outbox_mail_learned_rate_per_second",
+        "The rate to which the workers have slowed down because the provider throttled them. Absent if it has not.",
+        ("provider",),
+    ),
+    Gauge(
+        "outbox_mail_learned_concurrency",
+        "The number of concurrent sends that the provider has been found to allow. Absent if it has refused none.",
+        ("provider",),
+    ),
+    Gauge(
+        "outbox_mail_backlog_drain_seconds",
+        "Estimated time to send the provider's due messages at its learned or configured limit. Absent if the provider "
+        "has no limit or is on hold.",
+        ("provider",),
+    ),
+    Gauge(
         "outbox_mail_processes",
         "Registered processes, by whether their heartbeat is recent or stale.",
         ("kind", "state"),

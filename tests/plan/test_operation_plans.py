@@ -27,6 +27,9 @@ from outbox_mail.operations.messages.ordering import find_blocking_message
 from outbox_mail.operations.messages.queries import list_messages
 from outbox_mail.operations.status.overview import read_overview
 from outbox_mail.outbox.db.timeouts import begin_read_only_transaction
+from outbox_mail.outbox.process_registry import PROVIDERS, record_heartbeat
+from outbox_mail.outbox.records import Outbox
+from outbox_mail.outbox.stats.provider_limits import ProviderLimit, measure_backlogs
 from outbox_mail.outbox.stats.queue_counts import count_by_state, find_longest_blocked_message
 from outbox_mail.outbox.status import Status
 from outbox_mail.settings import load_settings
@@ -98,6 +101,17 @@ def test_releasing_parked_rows_uses_index(populated_db: Connection, plan_recorde
 
 def test_overview_reads_indexes_only(populated_db: Connection, plan_recorder: PlanRecorder) -> None:
     read_overview(populated_db)
+
+
+@pytest.mark.parametrize(("outbox", "provider"), [(MAIL, "smtp"), (EVENTS, "erp")], ids=["mail", "events"])
+def test_backlog_of_a_limit_is_measured_through_indexes(
+    populated_db: Connection, plan_recorder: PlanRecorder, outbox: Outbox, provider: str
+) -> None:
+    record_heartbeat(populated_db, "worker", "idle", {PROVIDERS: ["smtp"]})
+
+    [limit] = measure_backlogs(populated_db, outbox, [ProviderLimit(provider, learned_concurrency=3)])
+
+    assert limit.backlog > 0
 
 
 @pytest.mark.parametrize("count", [3, 5000])

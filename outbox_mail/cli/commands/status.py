@@ -24,6 +24,7 @@ from outbox_mail.cli.parsing import RESPONSE_TIMEOUT_SECONDS, connect_database
 from outbox_mail.constants import PARTLY_SENT_CODE
 from outbox_mail.errors import ConfigurationError, OutboxMailError
 from outbox_mail.operations.formatting import (
+    format_backlog_time,
     format_capped_count,
     format_next_probe,
     format_pending_counts,
@@ -40,6 +41,7 @@ if TYPE_CHECKING:
     from outbox_mail.operations.status.overview import Overview
     from outbox_mail.operations.status.throughput import RecentProviderStats
     from outbox_mail.outbox.records import Outbox
+    from outbox_mail.outbox.stats.provider_limits import ProviderLimit
 
 Watch = Annotated[
     bool, typer.Option("--watch", "-w", help="Refresh every 2 s until Ctrl-C. With --json, print one line per refresh.")
@@ -167,6 +169,9 @@ def _render_sections(snapshot: _StatusSnapshot) -> Iterator[RenderableType]:
     )
     if recent:
         yield _render_recent_stats(recent)
+    limits = [limit for limit in found.limits if limit.is_in_effect]
+    if limits:
+        yield _render_limits(limits, outbox)
     if found.destinations:
         yield _render_destinations(found.destinations, snapshot.verdict.troubled_destinations)
     if found.unrouted_events:
@@ -282,6 +287,23 @@ def _render_recent_stats(found: Sequence[RecentProviderStats]) -> RenderableType
         ],
         right=("sent", "failed", "retried"),
         optional=("send time",),
+    )
+
+
+def _render_limits(limits: Sequence[ProviderLimit], outbox: Outbox) -> RenderableType:
+    return build_table(
+        (outbox.provider_label, "learned limit", "configured limit", "backlog", "will take"),
+        [
+            (
+                limit.provider,
+                limit.learned_description or "–",
+                limit.configured_description or "–",
+                format_capped_count(limit.backlog),
+                format_backlog_time(limit),
+            )
+            for limit in limits
+        ],
+        right=("backlog",),
     )
 
 

@@ -31,7 +31,7 @@ from outbox_mail.operations.doctor.finding import (
 from outbox_mail.operations.doctor.pauses import format_waiting_count, is_maintenance, report_pauses
 from outbox_mail.operations.doctor.template_rollout import check_waiting_for_templates
 from outbox_mail.operations.doctor.urgent_email import check_urgent_email
-from outbox_mail.operations.formatting import format_capped_count
+from outbox_mail.operations.formatting import format_backlog_time, format_capped_count
 from outbox_mail.operations.holds.listing import Hold, list_holds
 from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.operations.messages.ordering import find_blocking_message
@@ -41,6 +41,7 @@ from outbox_mail.outbox.claim_conditions import IS_REPORTED, build_hold_is_activ
 from outbox_mail.outbox.db.connections import has_session_options
 from outbox_mail.outbox.holds.parking import find_backlogs
 from outbox_mail.outbox.process_registry import FAILING, PROVIDERS
+from outbox_mail.outbox.stats.provider_limits import ProviderLimit, list_limits, measure_backlogs, measure_throughputs
 from outbox_mail.outbox.stats.queue_counts import (
     count_messages_by_hold,
     count_overdue,
@@ -51,6 +52,8 @@ from outbox_mail.outbox.status import Status
 from outbox_mail.settings import Settings
 
 LATE_SECONDS: Final = 120.0
+_MAX_BULK_SECONDS: Final = 86_400.0
+"""The longest time that bulk email may take at a learned limit before it counts as late."""
 _MAX_BLOCKED_SECONDS: Final = 3600.0
 _NOTIFY_SECONDS: Final = 3.0
 _MIN_LATENCY_SAMPLES: Final = 10
@@ -91,7 +94,20 @@ def check_oldest_pending(connection: Connection[Any], settings: Settings) -> Che
         return report_ok(name, found)
     rows = count_overdue(connection, MAIL, seconds=LATE_SECONDS)
     brief = f"{format_email_count(rows, 'is', 'are')} late, the oldest by {format_duration(waited)}"
-    if limited := _find_rate_limit_bottleneck(connection, rows):
+    throttled = _find_throttled_provider(connection, rows)
+    if throttled is not None:
+        cause = f"{throttled.provider} is throttling you to {throttled.learned_description}"
+        if throttled.backlog_seconds is not None:
+            cause += f", so the backlog will take {format_backlog_time(throttled)}"
+        if _is_bulk_email_draining(connection, throttled, waited):
+            return report_ok(name, f"{found}; {cause}", cause)
+        found += f"; {cause}"
+        brief += f"; {cause}"
+        advice = (
+            f"Ask {throttled.provider} for a higher limit, or add a provider. "
+            "Enqueue newsletters with bulk priority, so that other email goes first"
+        )
+    elif limited := _find_rate_limit_bottleneck(connection, rows):
         found += f"; most late emails wait for capacity at {limited}"
         brief += f", mostly waiting for capacity at {limited}"
         advice = (
@@ -107,6 +123,24 @@ def check_oldest_pending(connection: Connection[Any], settings: Settings) -> Che
     else:
         advice = "Check the other findings. If they are all OK, the workers cannot keep up: start more of them"
     return report_problem(name, found, advice, brief).about(Topic.WAITING_EMAIL)
+
+
+def _find_throttled_provider(connection: Connection[Any], late_rows: int) -> ProviderLimit | None:
+    """Return the provider whose learned limit most of the late emails are waiting for, if any."""
+    learned = [limit for limit in list_limits(connection, MAIL) if limit.is_learned]
+    for limit in measure_backlogs(connection, MAIL, learned):
+        if 2 * limit.backlog > late_rows:
+            return limit
+    return None
+
+
+def _is_bulk_email_draining(connection: Connection[Any], limit: ProviderLimit, waited_seconds: float) -> bool:
+    """Return whether only bulk email is late, and the provider is accepting it fast enough."""
+    if limit.backlog_seconds is None or waited_seconds + limit.backlog_seconds > _MAX_BULK_SECONDS:
+        return False
+    if limit.provider not in measure_throughputs(connection, MAIL):
+        return False
+    return count_overdue(connection, MAIL, seconds=LATE_SECONDS, lowest_priority=Priority.NORMAL) == 0
 
 
 def _find_rate_limit_bottleneck(connection: Connection[Any], late_rows: int) -> str | None:

@@ -28,6 +28,7 @@ from outbox_mail.operations.row_loading import open_dict_cursor, open_tolerant_c
 from outbox_mail.operations.status.processes import ProcessRecord, list_processes
 from outbox_mail.outbox.db.timeouts import begin_read_only_transaction
 from outbox_mail.outbox.records import Outbox
+from outbox_mail.outbox.stats.provider_limits import ProviderLimit, list_limits, measure_backlogs
 from outbox_mail.outbox.stats.queue_counts import QueueCounts, count_by_state, measure_queue_ages
 from outbox_mail.outbox.status import Status
 
@@ -89,6 +90,8 @@ class Overview:
     """The emails that bounced or drew a complaint in the last 24 hours. Empty if feedback cannot be read."""
     partly_sent_groups: Sequence[PartlySentGroup] = ()
     """The newest 10,000 partly sent emails, grouped by provider and template, largest group first."""
+    limits: Sequence[ProviderLimit] = ()
+    """The learned and configured limits of this outbox's providers or destinations, with their backlogs."""
 
     @property
     def failed_by_code(self) -> Mapping[str, int]:
@@ -117,6 +120,7 @@ class Overview:
             "partly_sent_groups": self.partly_sent_groups,
             "recent_feedback": {group.value: count._asdict() for group, count in self.recent_feedback.items()},
             "holds": self.holds,
+            "limits": self.limits,
             "destinations": self.destinations,
             "unrouted_events": self.unrouted_events,
             "processes": self.processes,
@@ -147,6 +151,7 @@ def read_overview(connection: Connection[Any], outbox: Outbox = MAIL) -> Overvie
             has_all_failures=has_all_failures,
             recent_feedback=count_emails_by_feedback(connection) if outbox.receives_feedback else {},
             partly_sent_groups=_group_partly_sent(connection, outbox) if outbox.has_multiple_recipients else (),
+            limits=measure_backlogs(connection, outbox, list_limits(connection, outbox)),
         )
 
 

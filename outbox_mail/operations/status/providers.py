@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from typing import Any
 
 from psycopg import Connection
 
+from outbox_mail.events.destinations.config import load_destinations
+from outbox_mail.events.outbox import EVENTS
+from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.providers.config import load_provider_config
 from outbox_mail.mail.providers.url import redact_url
 from outbox_mail.operations.formatting import format_next_probe, format_time
@@ -15,6 +18,7 @@ from outbox_mail.operations.holds.listing import Hold, list_holds
 from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.outbox import process_registry
 from outbox_mail.outbox.deliver.rate_limits import SendLimit
+from outbox_mail.outbox.stats.provider_limits import format_limit
 from outbox_mail.settings import Settings
 
 
@@ -32,8 +36,7 @@ class ProviderStatus:
     @property
     def limit(self) -> str:
         """The rate and concurrency limits for display, or an empty string if there are none."""
-        rate = [f"{self.rate_per_second:g}/s"] if self.rate_per_second else []
-        return ", ".join([*rate, *([f"{self.concurrency} concurrent"] if self.concurrency else [])])
+        return format_limit(self.rate_per_second, self.concurrency)
 
     @property
     def hold_summary(self) -> str:
@@ -89,6 +92,16 @@ def describe_providers(
             RouteDescription("all other email" if routes else "all email", ", then ".join(configured.routes.providers))
         )
     return statuses, routes
+
+
+def build_limit_details(settings: Settings) -> dict[str, Any]:
+    """Return the configured limits for a worker's heartbeat, so that ``status`` needs no configuration files."""
+    providers = {} if settings.only_events else load_provider_config(settings).limits.providers
+    destinations = {name: config.limit for name, config in load_destinations(settings).configs.items()}
+    by_channel = {}
+    for channel, limits in ((MAIL.name, providers), (EVENTS.name, destinations)):
+        by_channel[channel] = {name: asdict(limit) for name, limit in limits.items() if limit != SendLimit()}
+    return {process_registry.CONFIGURED_LIMITS: by_channel}
 
 
 def _filter_holds_by_provider(provider: str, holds: Sequence[Hold]) -> Sequence[Hold]:

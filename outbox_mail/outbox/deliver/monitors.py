@@ -1,4 +1,4 @@
-"""The background threads that watch the calls in flight and the queued messages of each channel."""
+"""The background threads that watch the calls in flight, the queued messages and the limits of each channel."""
 
 from __future__ import annotations
 
@@ -13,6 +13,8 @@ from outbox_mail.errors import DeliveryError, ErrorClass
 from outbox_mail.outbox import transitions
 from outbox_mail.outbox.deliver.delivery import DeliveryPipeline
 from outbox_mail.outbox.deliver.thread_pool import DeliveryThreadPool
+from outbox_mail.outbox.heartbeat import HEARTBEAT_SECONDS
+from outbox_mail.outbox.process_registry import record_learned_limit
 
 GRACE_SECONDS: Final = 2.0
 """The time that a call gets to return after its send time has run out."""
@@ -29,7 +31,12 @@ def start_monitors(
     *,
     republish_seconds: float,
 ) -> None:
-    """Start threads that abandon hung calls and renew queued messages, until ``wait(seconds)`` returns True."""
+    """Start threads that abandon hung calls, renew queued messages and report learned limits.
+
+    They run until ``wait(seconds)`` returns True.
+    """
+    report = partial(report_learned_limits, pipelines)
+    start_monitor(report, wait, "learned_limits_not_reported", interval_seconds=HEARTBEAT_SECONDS)
     renewal_seconds = republish_seconds / 4
     for pipeline in pipelines:
         start_monitor(partial(abandon_hung_calls, pipeline), wait, "hung_call_not_recorded")
@@ -60,6 +67,14 @@ def abandon_hung_calls(pipeline: DeliveryPipeline) -> None:
         if time.monotonic() >= return_by + GRACE_SECONDS:
             text = "the call did not return within its lease. Set timeouts in the function or its SDK"
             pipeline.abandon_call(request, DeliveryError("call_hung", text, error_class=ErrorClass.UNKNOWN))
+
+
+def report_learned_limits(pipelines: Sequence[DeliveryPipeline]) -> None:
+    """Store the limits that this process has learned, for ``status`` and the gauges. Without any, it does no I/O."""
+    for pipeline in pipelines:
+        for provider, limit in pipeline.dispatch.limiter.get_learned_limits().items():
+            with pipeline.database.shared_connection() as connection:
+                record_learned_limit(connection, pipeline.channel.outbox.name, provider, limit)
 
 
 def start_monitor(

@@ -183,15 +183,17 @@ def _split_failed(connection: Connection[Any], outbox: Outbox, total: RowCount) 
     return RowCount(failed), RowCount(cancelled)
 
 
-def count_overdue(connection: Connection[Any], outbox: Outbox, *, seconds: float) -> int:
+def count_overdue(
+    connection: Connection[Any], outbox: Outbox, *, seconds: float, lowest_priority: Priority = Priority.BULK
+) -> int:
     """Count the messages that are overdue by more than the given number of seconds.
 
-    Messages that are on hold or waiting for an earlier message are excluded. The count is capped at
-    ``MAX_COUNTED_ROWS + 1``.
+    Messages that are on hold, are waiting for an earlier message or rank below ``lowest_priority`` are excluded. The
+    count is capped at ``MAX_COUNTED_ROWS + 1``.
     """
     buckets = _build_buckets(outbox)
     waiting = " UNION ALL ".join(
-        f"(SELECT 1 FROM {outbox.table} m WHERE {buckets[name].condition}"
+        f"(SELECT 1 FROM {outbox.table} m WHERE {buckets[name].condition} AND m.priority <= {lowest_priority.value}"
         f" AND m.due_at < now() - make_interval(secs => %(s)s) LIMIT {MAX_COUNTED_ROWS + 1})"
         for name in ("due", "out", "limited", "resumed")
     )

@@ -73,6 +73,7 @@ def test_status_prints_counts_as_text_and_json(run: InProcessRunner, failed_id: 
         "partly_sent_groups",
         "recent_feedback",
         "holds",
+        "limits",
         "destinations",
         "unrouted_events",
         "processes",

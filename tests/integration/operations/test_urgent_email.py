@@ -4,20 +4,24 @@ from __future__ import annotations
 
 from datetime import timedelta
 from typing import Any
+from uuid import UUID
 
 import psycopg
 import pytest
-from psycopg.sql import SQL
+from psycopg.sql import SQL, Composed
 
 from outbox_mail.constants import ORDERING_HOLD_ID, Priority
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.doctor import Severity
 from outbox_mail.operations.health import assess_health
 from outbox_mail.operations.holds.pause_resume import pause, resume
+from outbox_mail.operations.messages.actions import CANCEL, REQUEUE, apply_action
 from outbox_mail.outbox.holds.parking import get_or_create_throttle
+from outbox_mail.outbox.policy.adaptive_limit import LearnedLimit
 from outbox_mail.outbox.process_registry import FAILING, record_heartbeat
 from outbox_mail.settings import Settings, load_settings
 from tests.support.emails import insert_email
+from tests.support.learned_limits import report_learned_limit
 
 Connection = psycopg.Connection[Any]
 
@@ -39,6 +43,19 @@ def settings(database_url: str, connection: Connection) -> Settings:
 
 def add_urgent(connection: Connection, status: str = "PENDING", *, due_seconds_ago: float = 45, **columns: Any) -> None:
     insert_email(connection, status, priority=Priority.HIGH, due_at=timedelta(seconds=-due_seconds_ago), **columns)
+
+
+def add_released(connection: Connection, status: str = "PENDING", **columns: Any) -> UUID:
+    """Insert an email that was enqueued 37 s ago, and whose due time a release has just moved."""
+    defaults: dict[str, Any] = {"created_at": timedelta(seconds=-37), "claims": 4, "provider": "smtp"}
+    if status != "SENT":
+        defaults["error_code"] = "limit_reached"
+    return insert_email(connection, status, priority=Priority.HIGH, **defaults | columns)
+
+
+def build_history(signature: str = "unavailable smtp_454 454 throttled", *, seconds_ago: float = 36) -> Composed:
+    failed_at = SQL("extract(epoch FROM now()) - {}").format(seconds_ago)
+    return SQL("jsonb_build_object('smtp', jsonb_build_array({0}::text, {1}, {1}, 0))").format(signature, failed_at)
 
 
 def add_worker(connection: Connection, name: str, *, silent_seconds: float, up_seconds: float = 86_400) -> None:
@@ -185,6 +202,99 @@ def test_email_that_was_sent_late_is_mentioned(connection: Connection, settings:
     found = assess_health(connection, settings)
 
     assert found.sentence == "The outbox is healthy; 1 urgent email took up to 45 s to be sent in the last 15 minutes."
+
+
+@pytest.mark.parametrize("status", ["PENDING", "SENDING"])
+def test_releases_do_not_restart_the_wait(connection: Connection, settings: Settings, status: str) -> None:
+    add_released(connection, status, due_at=timedelta(hours=1))
+
+    (part,) = assess_health(connection, settings).parts
+
+    assert part.found.startswith("Urgent email is late: the oldest has waited ")
+    assert part.found.endswith(" for capacity at smtp.")
+
+
+def test_waiting_email_names_the_learned_limit(connection: Connection, settings: Settings) -> None:
+    report_learned_limit(connection, MAIL, "smtp", LearnedLimit(rate_per_second=4.52))
+    add_released(connection, due_at=timedelta(seconds=-37))
+
+    (part,) = assess_health(connection, settings).parts
+
+    assert part.found.endswith(" for smtp, which is throttling you to 4.5/s.")
+
+
+def test_postponed_email_names_its_error(connection: Connection, settings: Settings) -> None:
+    add_released(connection, due_at=timedelta(hours=1), error_code="smtp_421")
+
+    (part,) = assess_health(connection, settings).parts
+
+    assert part.found.endswith(" for another try after smtp_421 from smtp.")
+
+
+def test_backoff_after_a_failed_attempt_is_mentioned_without_a_warning(
+    connection: Connection, settings: Settings
+) -> None:
+    add_released(connection, due_at=timedelta(hours=1), error_code="smtp_451", attempt_count=1)
+
+    health = assess_health(connection, settings)
+
+    assert health.ok
+    assert health.sentence.endswith(" for another try after smtp_451 from smtp.")
+
+
+@pytest.mark.parametrize(
+    ("columns", "cause"),
+    [
+        ({"failure_history": build_history()}, "because smtp was throttling you (smtp_454)"),
+        ({"failure_history": build_history("transient smtp_451 451")}, "because smtp deferred delivery (smtp_451)"),
+        ({"reap_count": 1}, "because a worker crashed or hung"),
+        ({"failure_history": build_history(seconds_ago=1)}, "after 4 tries"),
+        ({"failure_history": {"smtp": ["x", 0, "never"], "ses": [0, 0, 1e300], "other": 7}}, "after 4 tries"),
+    ],
+    ids=["throttled", "deferred", "crash", "one brief rejection", "malformed history"],
+)
+def test_email_that_took_several_claims_is_mentioned_with_the_cause(
+    connection: Connection, settings: Settings, columns: dict[str, Any], cause: str
+) -> None:
+    add_released(connection, "SENT", **columns)
+
+    assert assess_health(connection, settings).sentence == (
+        f"The outbox is healthy; 1 urgent email took up to 37 s to be sent in the last 15 minutes, {cause}."
+    )
+
+
+def test_email_that_waited_for_a_requested_pause_names_it(connection: Connection, settings: Settings) -> None:
+    connection.execute(
+        """INSERT INTO outbox_holds (scope, value, kind, reason, held_by, error_code, created_at, until)
+            VALUES ('provider', 'smtp', 'breaker', '', 'outbox-mail', 'http_429', now() - interval '1 min', now())"""
+    )
+    add_urgent(connection, "SENT", claims=1, provider="smtp")
+
+    assert assess_health(connection, settings).sentence.endswith("while delivery was suspended for smtp (http_429).")
+
+
+def test_wait_begins_at_send_at(connection: Connection, settings: Settings) -> None:
+    add_released(connection, "SENT", created_at=timedelta(days=-1), send_at=timedelta(seconds=-20))
+
+    assert "took up to 20 s" in assess_health(connection, settings).sentence
+
+
+def test_wait_under_an_ordering_key_begins_at_the_first_failure(connection: Connection, settings: Settings) -> None:
+    add_released(connection, "SENT", ordering_key="ada", failure_history=build_history(seconds_ago=12))
+
+    assert "took up to 12 s" in assess_health(connection, settings).sentence
+
+
+@pytest.mark.parametrize("expires_at", [None, timedelta(hours=1)])
+def test_time_before_a_requeue_is_not_a_delay(
+    connection: Connection, settings: Settings, expires_at: timedelta | None
+) -> None:
+    id_ = add_released(connection, expires_at=expires_at)
+    for action in (CANCEL, REQUEUE):
+        apply_action(connection, action, id_, by="ayse", reason="wrong link")
+    connection.execute("UPDATE email_messages SET status = 'SENT', sent_at = due_at, claims = 5")
+
+    assert assess_health(connection, settings).sentence == HEALTHY
 
 
 def test_silent_worker_is_reported_until_it_is_replaced(connection: Connection, settings: Settings) -> None:

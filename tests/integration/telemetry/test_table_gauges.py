@@ -43,6 +43,11 @@ def test_empty_outbox_exports_all_gauges(database_url: str) -> None:
 
     # The label values of these gauges are not known in advance.
     by_provider = {"outbox_mail_provider_hold_active", "outbox_mail_maintenance_active", "outbox_mail_failed_lately"}
+    by_provider |= {
+        "outbox_mail_learned_rate_per_second",
+        "outbox_mail_learned_concurrency",
+        "outbox_mail_backlog_drain_seconds",
+    }
     assert {family.name for family in found.collect() if family.samples} == {
         gauge.name for gauge in GAUGES + MAIL_GAUGES
     } - by_provider - {"outbox_mail_feedback_lately"}
