@@ -20,6 +20,8 @@ from outbox_mail.outbox.policy.model import (
 _STRIKES_TO_SUSPECT: Final = 3
 """From this many strikes on, a message never lowers the limit, and its own delay grows."""
 _MAX_STRIKES_BY_CHANCE: Final = 30
+_KEEP_PLACE_SECONDS: Final = 3.0
+"""How long an urgent message stays first in line while everything is refused. A delay would let others pass it."""
 _FIRST_WAIT_SECONDS: Final = 0.25
 _MAX_URGENT_WAIT_SECONDS: Final = 1.0
 _MAX_WAIT_SECONDS: Final = 4.0
@@ -65,6 +67,8 @@ def get_throttled_wait_seconds(
     stated_seconds = max(failure.pause_seconds, failure.retry_after_seconds)
     if is_evidence and failure.overload is Overload.RATE:
         # The lowered rate spaces out the retries.
+        return stated_seconds
+    if attempt.urgent and strikes < _STRIKES_TO_SUSPECT and throttled_seconds < _KEEP_PLACE_SECONDS:
         return stated_seconds
     seconds = throttled_seconds / 2
     if strikes >= _STRIKES_TO_SUSPECT:

@@ -126,6 +126,14 @@ def test_message_that_is_refused_by_chance_waits_briefly(failure, urgent, longes
     assert max(delays) == longest_seconds
 
 
+@pytest.mark.parametrize("failure", [HTTP_429, SMTP_432, NO_CONNECTION])
+def test_urgent_message_keeps_its_place_during_a_short_run_of_refusals(failure):
+    decisions = refuse_one_message(failure, 40, others_succeed=False, urgent=True)
+
+    assert {decision.delay_seconds for decision in decisions[:20]} == {0}
+    assert decisions[-1].delay_seconds == 1
+
+
 def test_earlier_throttling_is_no_evidence_about_another_error():
     attempt = replace(make_attempt(), history=FailureHistory(SMTP_454.signature, NOW - 2, NOW - 9, strikes=4))
     rejection = classify_error(ProviderError("smtp_550", "No", reach=FailureScope.PERHAPS_ALL))
