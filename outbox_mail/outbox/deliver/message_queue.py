@@ -29,8 +29,11 @@ _LIMITED_SECONDS: Final = 2 * _LONGEST_RETRY_SECONDS
 """The period after a denied slot in which a line counts as limited, and so takes no room in the queue."""
 _CATCH_UP_SECONDS: Final = 0.01
 """The longest wake-up delay that a line compensates for, so that late timers do not lower a high rate."""
-_LEARNED_WAIT_SECONDS: Final = 1.0
+_LEARNED_WAIT_SECONDS: Final = 0.3
 """How long a message waits for a learned limit in a queue that keeps no others. The relay is too slow to fill slots."""
+_MOVING_LEARNED_WAIT_SECONDS: Final = 2.0
+"""The same in a line that moves quickly, and so should keep its connections."""
+_MOVING_PER_SECOND: Final = 4.0
 _ARRIVALS: Final = count()
 
 
@@ -155,12 +158,11 @@ class MessageQueue:
             # The process was stalled, or its threads were busy. That time was not spent waiting for a limit.
             self._limited_since = now
         self._denied_at = now
-        max_wait_seconds = self._max_wait_seconds
-        if busy.is_learned and busy.retry_after_seconds < _LEARNED_WAIT_SECONDS:
-            max_wait_seconds = max(max_wait_seconds, _LEARNED_WAIT_SECONDS)
+        started_per_second = self._started[key].read(now)
+        max_wait_seconds = self._get_max_wait_seconds(busy, started_per_second)
         if now - max(message.queued_at, self._limited_since) > max_wait_seconds:
             return list(self._lines.pop(key).messages)
-        kept = max(self._capacity, int(self._started[key].read(now) * max_wait_seconds))
+        kept = max(self._capacity, int(started_per_second * max_wait_seconds))
         return [line.messages.pop() for _ in range(len(line.messages) - kept)]
 
     def retry_now(self, freed: Slot) -> None:
@@ -186,6 +188,13 @@ class MessageQueue:
         if line is None:
             return []
         return list(line.messages)
+
+    def _get_max_wait_seconds(self, busy: BusyError, started_per_second: float) -> float:
+        if not busy.is_learned or busy.retry_after_seconds > _LEARNED_WAIT_SECONDS:
+            return self._max_wait_seconds
+        if started_per_second >= _MOVING_PER_SECOND:
+            return max(self._max_wait_seconds, _MOVING_LEARNED_WAIT_SECONDS)
+        return max(self._max_wait_seconds, _LEARNED_WAIT_SECONDS)
 
     def _get_line(self, message: QueuedMessage) -> _Line:
         key = _get_key(message)
