@@ -112,7 +112,7 @@ def format_backlog_time(limit: ProviderLimit) -> str:
     """Format the time that a provider's backlog will take, or return a dash if there is no backlog or no estimate."""
     if not limit.backlog or limit.backlog_seconds is None:
         return "–"
-    qualifier = "over" if limit.backlog > MAX_COUNTED_ROWS else "about"
+    qualifier = "at least" if limit.is_backlog_partial else "about"
     if limit.backlog_seconds < 120:
         return f"{qualifier} {max(limit.backlog_seconds, 1):.0f} s"
     return f"{qualifier} {format_age(limit.backlog_seconds)}"

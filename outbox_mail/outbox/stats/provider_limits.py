@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final
@@ -31,7 +32,9 @@ class ProviderLimit:
     counts_recipients: bool = False
     """Whether the configured rate counts recipients instead of messages."""
     backlog: int = 0
-    """The number of due messages that wait for the provider. Counting stops above 100,000."""
+    """The number of due messages that wait for the provider."""
+    is_backlog_partial: bool = False
+    """Whether the backlog may be larger, because counting stops above 100,000 or some emails have no provider yet."""
     backlog_seconds: float | None = None
     """The estimated time to send the backlog. None if the provider is on hold or its throughput is unknown."""
 
@@ -95,7 +98,11 @@ def measure_backlogs(
     """Return the limits with each provider's backlog, and the time that it will take."""
     if not limits:
         return []
-    backlogs = _count_backlogs(connection, outbox, [limit.provider for limit in limits])
+    has_unassigned = False
+    if outbox.route:
+        backlogs = _count_routed_messages(connection, outbox, [limit.provider for limit in limits])
+    else:
+        backlogs, has_unassigned = _count_unrouted_messages(connection, outbox)
     throughputs = measure_throughputs(connection, outbox)
     holds = connection.execute(
         f"""SELECT h.value FROM {outbox.holds} h
@@ -109,7 +116,8 @@ def measure_backlogs(
         # A hold on all messages has an empty value.
         if held.isdisjoint({"", limit.provider}):
             seconds = _estimate_seconds(limit, backlog, throughputs.get(limit.provider))
-        measured.append(replace(limit, backlog=backlog, backlog_seconds=seconds))
+        is_partial = has_unassigned or backlog > MAX_COUNTED_ROWS
+        measured.append(replace(limit, backlog=backlog, is_backlog_partial=is_partial, backlog_seconds=seconds))
     return measured
 
 
@@ -126,32 +134,33 @@ def _estimate_seconds(limit: ProviderLimit, backlog: int, throughput: float | No
     return backlog / min(known_rates)
 
 
-def _count_backlogs(connection: Connection[Any], outbox: Outbox, providers: list[str]) -> Mapping[str, int]:
-    if outbox.route:
-        rows = connection.execute(
-            f"""SELECT p.name, (SELECT count(*) FILTER (WHERE w.status = '{Status.PENDING}' AND w.due_at <= now())
-                    FROM (SELECT m.status, m.due_at FROM {outbox.table} m
-                        WHERE m.{outbox.route} = p.name AND m.status <> '{Status.FAILED}' AND m.sent_at IS NULL
-                        ORDER BY m.created_at LIMIT {MAX_COUNTED_ROWS + 1}) w)
-                FROM unnest(%s::text[]) p (name)""",
-            [providers],
-        )
-        return dict(rows.fetchall())
-    configured = process_registry.list_provider_names(connection)
-    if len(configured) == 1:
-        return {configured[0]: count_overdue(connection, outbox, seconds=0)}
-    # The provider of a message is known only once a worker has parked it. A throttle is named after its providers.
-    throttles = dict(
-        connection.execute(
-            f"SELECT id, value FROM {outbox.holds} WHERE kind = 'pace' AND scope = 'provider'"
-        ).fetchall()
+def _count_routed_messages(connection: Connection[Any], outbox: Outbox, providers: list[str]) -> Mapping[str, int]:
+    """Count each provider's due messages, in a channel whose rows name their provider."""
+    rows = connection.execute(
+        f"""SELECT p.name, (SELECT count(*) FILTER (WHERE w.status = '{Status.PENDING}' AND w.due_at <= now())
+                FROM (SELECT m.status, m.due_at FROM {outbox.table} m
+                    WHERE m.{outbox.route} = p.name AND m.status <> '{Status.FAILED}' AND m.sent_at IS NULL
+                    ORDER BY m.created_at LIMIT {MAX_COUNTED_ROWS + 1}) w)
+            FROM unnest(%s::text[]) p (name)""",
+        [providers],
     )
-    backlogs = dict.fromkeys(providers, 0)
+    return dict(rows.fetchall())
+
+
+def _count_unrouted_messages(connection: Connection[Any], outbox: Outbox) -> tuple[Mapping[str, int], bool]:
+    """Count each provider's due messages, and return whether there are others whose provider is unknown."""
+    due = count_overdue(connection, outbox, seconds=0)
+    providers = process_registry.list_provider_names(connection)
+    if len(providers) == 1:
+        return {providers[0]: due}, False
+    # The provider of a message is known only once a worker has parked it. A throttle is named after its providers.
+    rows = connection.execute(f"SELECT id, value FROM {outbox.holds} WHERE kind = 'pace' AND scope = 'provider'")
+    throttles = dict(rows.fetchall())
+    backlogs = Counter[str]()
     for id_, messages in count_messages_by_hold(connection, outbox, list(throttles)).items():
-        preferred = throttles[id_].split(", ")[0]
-        if preferred in backlogs:
-            backlogs[preferred] += messages
-    return backlogs
+        preferred_provider = throttles[id_].split(", ")[0]
+        backlogs[preferred_provider] += messages
+    return backlogs, due > backlogs.total()
 
 
 def measure_throughputs(connection: Connection[Any], outbox: Outbox) -> Mapping[str, float]:

@@ -15,6 +15,7 @@ from outbox_mail.errors import ErrorClass, Overload, ProviderError
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.doctor import Severity
+from outbox_mail.operations.formatting import format_backlog_time
 from outbox_mail.operations.health import HealthSummary, assess_health
 from outbox_mail.operations.holds.pause_resume import pause
 from outbox_mail.operations.status.overview import read_overview
@@ -120,6 +121,18 @@ def test_backlog_of_one_of_several_providers_is_what_waits_for_it(connection: Co
     [limit] = read_overview(connection).limits
 
     assert limit.backlog == 10
+    assert not limit.is_backlog_partial
+
+
+def test_estimate_is_a_minimum_while_some_emails_have_no_provider(connection: Connection) -> None:
+    write_heartbeats(connection, {PROVIDERS: ["ses", "smtp"]})
+    report_learned_limit(connection, MAIL, "smtp", FIVE_A_SECOND)
+    insert_emails(connection, 10, hold_id=get_or_create_throttle(connection, MAIL, "smtp"))
+    insert_email(connection)
+
+    [limit] = read_overview(connection).limits
+
+    assert format_backlog_time(limit) == "at least 2 s"
 
 
 def test_paused_provider_has_no_estimate(connection: Connection) -> None:
