@@ -243,7 +243,7 @@ def an_unrecognised_rate_limit_fails_no_email(simulator):
 
 @case
 def a_rate_limit_in_words_costs_few_attempts(simulator):
-    for line, attempts in (("450 Too many requests", 4), ("454 Throttling failure: Maximum sending rate exceeded.", 0)):
+    for line, attempts in (("450 Zu viele Anfragen", 4), ("454 Throttling failure: Maximum sending rate exceeded.", 0)):
         run = play(simulator, repeat(30, 0), Fault(PRIMARY, 0, 600, parse_smtp_reply("RCPT", line), 7), stop_at=100)
 
         assert sum(row.attempt_count for row in run.rows.values()) <= attempts
@@ -251,9 +251,9 @@ def a_rate_limit_in_words_costs_few_attempts(simulator):
 
 @case
 def a_busy_server_may_reject_a_message_twice_by_chance(simulator):
-    busy = parse_smtp_reply("DATA", "432 4.3.2 Concurrent connections limit exceeded")
-    faults = Fault(PRIMARY, 1, 0.5, busy), Fault(PRIMARY, 2.9, 1.5, busy)
-    run = play(simulator, [Message(1), Message(0), Message(2)], *faults, stop_at=100)
+    busy = Reply("HTTP", 503)
+    faults = Fault(ERP, 1, 0.5, busy), Fault(ERP, 2.9, 1.5, busy)
+    run = play(simulator, [Message(1, PLACED), Message(0, PLACED), Message(2, PLACED)], *faults, stop_at=100)
 
     assert count_calls(run, 0) == 3
     assert run.rows[0].attempt_count == 0

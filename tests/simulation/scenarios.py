@@ -113,6 +113,8 @@ class Scenario(NamedTuple):
     max_failing_seconds: float = 1500.0
     """Far below the default, so that a scenario need not simulate days of probes."""
     stop_at: float | None = None
+    max_calls: int = 1_000_000
+    """The run also stops after this many calls, so that a service that floods a provider fails quickly."""
 
     def get_protocol(self, provider):
         return self.event_protocol if provider in DESTINATIONS else self.email_protocol
@@ -168,7 +170,10 @@ def generate_scenario(seed):
         scenario = _add_competition(random, scenario)
     if random.random() < 0.5:
         scenario = random.choice(_THREATS_TO_URGENT_EMAIL)(random, scenario)
-    messages = (*scenario.messages, *_generate_urgent_trickle(random, scenario))
+    trickle = _generate_urgent_trickle(random, scenario)
+    if scenario.messages and random.random() < 0.25:
+        scenario = _add_throttling(random, scenario)
+    messages = (*scenario.messages, *trickle)
     return scenario._replace(messages=tuple(sorted(messages, key=lambda message: message.at)))
 
 
@@ -182,6 +187,20 @@ def _generate_urgent_trickle(random, scenario):
     times = {0.4 + 7 * number for number in range(9)}
     times |= {moment + offset for moment in moments for offset in (0.1, 3.1)}
     return [Message(round(at, 2), URGENT, HIGH) for at in sorted(times)]
+
+
+def _add_throttling(random, scenario):
+    """Give a provider a backlog, and a limit that it may later lift or halve."""
+    first = scenario.messages[0]
+    provider, size = scenario.get_providers(first)[0], random.choice((4, 10))
+    kind = random.choice((BUCKET, CONNECTIONS if scenario.get_protocol(provider) == "smtp" else WINDOW))
+    if kind == CONNECTIONS:
+        size = 2
+    limits = [Limit(provider, kind, size, seconds=random.choice((5, 20, 100)))]
+    if random.random() < 0.3:
+        limits.append(Limit(provider, kind, size // 2, at=limits[0].seconds, seconds=20))
+    backlog = [Message(0, first.kind, BULK)] * 30
+    return scenario._replace(messages=(*scenario.messages, *backlog), limits=tuple(limits))
 
 
 def _add_connection_limit(random, scenario):

@@ -188,7 +188,7 @@ class _Service(Broker):
         clock, scenario = self._clock, self._scenario
         bad = sum(bool(message.rejection) for message in scenario.messages)
         stop_at = scenario.stop_at or (bad + 2) * (scenario.max_failing_seconds + 2400)
-        while (at := self._find_next_change()) < stop_at:
+        while (at := self._find_next_change()) < stop_at and len(self._run.calls) < scenario.max_calls:
             clock.advance_to(at)
             if self._find_next_hang() <= clock.now:
                 for pipeline in self._pipelines.values():

@@ -1,13 +1,12 @@
-"""Every rule of the failure policy is needed: without it, a scenario fails."""
+"""Every rule of the failure policy and of the learned limits is needed: without it, a scenario fails."""
 
 import inspect
-from pathlib import Path
 
 import pytest
 
-from outbox_mail.outbox.policy import failures
+from outbox_mail.outbox.policy import adaptive_limit, failures, throttling
 from tests.simulation.cases import CASES
-from tests.simulation.urgent_cases import URGENT_CASES
+from tests.simulation.throttling_cases import THROTTLING_CASES
 
 # Each rule is removed by replacing a piece of the source. The last item is the start of the case that then fails.
 RULES = {
@@ -24,14 +23,18 @@ RULES = {
     ),
     "a busy provider is not stopped": (" and now - record.accepted_at >= _BUSY_SECONDS", "", "a_run_of_refused"),
     "long pauses stop": ("return failure.pause_seconds >=", "return 0 >=", "a_success_in_flight"),
-    "short pauses are applied": ("_replace(pause_seconds=pause_seconds)", "_replace()", "a_rate_limit_of"),
-    "short pauses raise no suspicion": (
+    "short pauses are applied": ("_replace(pause_seconds=failure.pause_seconds)", "_replace()", "a_rate_limit_of"),
+    "throttling raises no suspicion": (
         "if not is_suspect and not is_rate_limit",
         "if not is_suspect",
         "a_rate_limit_of",
     ),
-    "short pauses grow": ("min(throttled_seconds / 2, _MAX_GROWN_PAUSE_SECONDS)", "0.0", "a_429_without"),
-    "lasting short pauses do": ("throttled_seconds < IDLE_SECONDS", "True", "a_lasting_429"),
+    "lasting throttling does": ("now - record.throttled_at >= IDLE_SECONDS", "False", "a_lasting_429"),
+    "throttling sets a limit": ("_replace(overload=failure.overload)", "_replace()", "a_limit_is_forgotten"),
+    "one message does not": ("= is_provider_evidence(attempt, history, record)", "= True", "one_email_that_is"),
+    "further refusals lower the limit": ("if _is_new_refusal(estimate, feedback):", "if False:", "a_receiver_that"),
+    "successes raise it": ("estimate.value * (1 + estimate.growth)", "estimate.value", "a_configured_rate"),
+    "an unused limit is forgotten": ("now - self.needed_at > FORGET_SECONDS", "False", "a_limit_is_forgotten"),
     "only a probe ends a stop": (
         "record.circuit and record.circuit.probe_id == attempt.message_id and record.circuit.probe_at <= now",
         "record.circuit",
@@ -96,21 +99,24 @@ RULES = {
 }
 
 
-def list_functions(namespace):
-    members = {**namespace, **vars(namespace["FailurePolicy"])}.values()
+def list_functions(namespace, path):
+    members = list(namespace.values())
+    for each in filter(inspect.isclass, namespace.values()):
+        members += vars(each).values()
     functions = filter(inspect.isfunction, members)
-    return {each.__qualname__: each for each in functions if each.__code__.co_filename == failures.__file__}
+    return {each.__qualname__: each for each in functions if each.__code__.co_filename == path}
 
 
 @pytest.mark.parametrize("rule", RULES)
 def test_a_case_fails_without_the_rule(simulator, monkeypatch, rule):
     old, new, start = RULES[rule]
-    [case] = [function for name, function in (CASES | URGENT_CASES).items() if name.startswith(start)]
-    source, changed = Path(failures.__file__).read_text(), {"__name__": failures.__name__}
+    [case] = [function for name, function in (CASES | THROTTLING_CASES).items() if name.startswith(start)]
+    [module] = [each for each in (failures, throttling, adaptive_limit) if old in inspect.getsource(each)]
+    source, path, changed = inspect.getsource(module), module.__file__, {"__name__": module.__name__}
     assert source.count(old) == 1
-    exec(compile(source.replace(old, new), failures.__file__, "exec"), changed)
-    for name, function in list_functions(vars(failures)).items():
-        monkeypatch.setattr(function, "__code__", list_functions(changed)[name].__code__)
+    exec(compile(source.replace(old, new), path, "exec"), changed)
+    for name, function in list_functions(vars(module), path).items():
+        monkeypatch.setattr(function, "__code__", list_functions(changed, path)[name].__code__)
 
     with pytest.raises(AssertionError):
         case(simulator)

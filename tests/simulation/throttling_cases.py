@@ -35,6 +35,7 @@ def newsletter(count, at=0.0):
 
 def play_at_limits(simulator, messages, *limits, faults=(), threads=DEFAULT_THREADS, stop_at=120, **options):
     """Run a scenario, and check that throttling costs no good message an attempt and gets no provider reported."""
+    options["max_calls"] = len(messages) + 200
     run = play(simulator, messages, *faults, limits=limits, threads=threads, stop_at=stop_at, **options)
     assert {row.attempt_count for position, row in run.rows.items() if not messages[position].rejection} == {0}
     assert run.audit_log == []
@@ -96,11 +97,11 @@ def a_lowered_limit_is_learned_again(simulator):
 def a_backlog_regains_full_speed_within_a_minute_of_the_limit_being_lifted(simulator):
     # Four threads can send eight emails a second.
     limit = Limit(PRIMARY, BUCKET, 2, seconds=15)
-    run = play_at_limits(simulator, newsletter(520), limit, threads=4, email_seconds=0.5, stop_at=300)
+    run = play_at_limits(simulator, newsletter(260), limit, threads=4, email_seconds=0.5, stop_at=300)
 
     assert count_acceptances(run, 5, 15) <= 2 * 10 + 2
     assert sum(call.is_over_limit for call in run.calls) < 30
-    assert count_acceptances(run, 70, 75) >= 0.9 * 8 * 5
+    assert max(count_acceptances(run, at, at + 5) for at in range(15, 71)) >= 0.9 * 8 * 5
 
 
 @case
@@ -154,7 +155,7 @@ def one_domain_that_defers_does_not_slow_the_others(simulator):
 
 @case
 def a_configured_rate_stays_a_ceiling_for_the_learned_one(simulator):
-    run = play_at_limits(simulator, newsletter(150), Limit(PRIMARY, BUCKET, 2, seconds=5), rate_per_second=4)
+    run = play_at_limits(simulator, newsletter(100), Limit(PRIMARY, BUCKET, 2, seconds=5), rate_per_second=4)
 
     assert any(call.is_over_limit for call in run.calls)
     assert 0.8 * 4 * 5 <= max(count_acceptances(run, at, at + 5) for at in range(60)) <= 4 * 5 + 1

@@ -119,16 +119,6 @@ def urgent_email_passes_messages_that_are_isolated_after_a_second_crash(simulato
 
 
 @case
-def a_429_without_retry_after_gets_growing_pauses(simulator):
-    messages = [*trickle(10, 4), *repeat(40, 0, kind=PLACED)]
-    run = play(simulator, messages, Fault(ERP, 0, 45, Reply("HTTP", 429)), stop_at=200)
-
-    # Every thread calls once after each pause. Pauses that stayed at 1 s would allow 45 rounds.
-    assert sum(call.provider == ERP and call.started_at < 45 for call in run.calls) <= 15 * THREADS
-    assert measure_longest_delay(run, range(10)) < 0.1
-
-
-@case
 def ids_that_wait_in_a_worker_are_not_published_again(simulator):
     run = play(simulator, [*repeat(8, 0, kind="NEWS", priority=BULK), *trickle(2, 20)], email_seconds=15, stop_at=70)
 

@@ -21,7 +21,6 @@ from outbox_mail.embedded import PostgresServer, RedisServer
 from outbox_mail.embedded.ports import LOOPBACK
 from outbox_mail.operations.migrate import migrate
 from outbox_mail.testing.apis.postmark import PostmarkApi
-from outbox_mail.testing.apis.server import ApiServer
 from outbox_mail.testing.deployment import Deployment, build_service_environment
 from outbox_mail.testing.sink import AcceptedEmail, Sink
 from outbox_mail.testing.waiting import wait_until
@@ -40,6 +39,7 @@ from tests.support.soak.destinations import Destinations
 from tests.support.soak.email_checks import count_deliveries
 from tests.support.soak.email_producer import EmailProducer, write_templates
 from tests.support.soak.event_producer import EmittedEvents, EventProducer
+from tests.support.soak.rate_limits import LimitedApiServer
 from tests.support.soak.recipients import RejectingBehaviour
 from tests.support.soak.urgent_producer import UrgentProducer
 
@@ -94,7 +94,7 @@ class Cluster:
         self.sink = Sink(behaviour)
         self.rejections = behaviour.rejections
         self.urgent_attempts = behaviour.urgent_attempts
-        self.api = ApiServer(PostmarkApi())
+        self.api = LimitedApiServer(PostmarkApi())
         """The second provider."""
         self.routes = dict(ROUTES)
         self.settings = dict(SETTINGS)

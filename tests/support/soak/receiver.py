@@ -6,7 +6,8 @@ from typing import Final, NamedTuple
 from uuid import UUID
 
 from outbox_mail.events.cloudevents import parse_cloudevent
-from outbox_mail.testing.apis.server import ApiServer, FakeApi, ReceivedRequest, Reply
+from outbox_mail.testing.apis.server import FakeApi, ReceivedRequest, Reply
+from tests.support.soak.rate_limits import LimitedApiServer
 
 _REJECT_EVERY: Final = 3
 """A rejecting endpoint rejects every order whose id is a multiple of this."""
@@ -37,7 +38,7 @@ class Endpoint(FakeApi):
         return Reply(204)
 
 
-class Receiver(ApiServer):
+class Receiver(LimitedApiServer):
     """The endpoint's HTTP server, with fault injection."""
 
     def __init__(self) -> None:

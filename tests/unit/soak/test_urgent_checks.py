@@ -80,6 +80,7 @@ def test_concurrent_faults_have_the_weakest_limit() -> None:
     ("name", "limit_seconds"),
     [
         ("receivers all hang during a backlog", NORMAL_LIMIT_SECONDS),
+        ("SMTP throttles to 35 a second", NORMAL_LIMIT_SECONDS),
         ("API: 503", NORMAL_LIMIT_SECONDS),
         ("worker killed", NORMAL_LIMIT_SECONDS),
         ("worker loses PostgreSQL and keeps Redis", FAILING_WORKER_LIMIT_SECONDS),

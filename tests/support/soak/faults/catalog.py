@@ -17,6 +17,7 @@ from tests.support.soak.faults.receivers import HUNG_RECEIVERS_FAULT, RECEIVER_F
 from tests.support.soak.faults.rollouts import ROLLOUT_FAULTS
 from tests.support.soak.faults.servers import READ_ONLY_FAULT, SERVER_FAULTS
 from tests.support.soak.faults.smtp import CONNECTION_LIMIT_FAULT, SMTP_FAULTS
+from tests.support.soak.faults.throttling import THROTTLING_FAULTS
 
 
 @contextmanager
@@ -28,7 +29,14 @@ def _create_backlog(cluster: Cluster) -> Iterator[None]:
 
 URGENT_FAULTS: Final = (CONNECTION_LIMIT_FAULT, HUNG_RECEIVERS_FAULT, SLOW_CALLS_FAULT, CUT_OFF_FAULT, READ_ONLY_FAULT)
 """The situations that are most likely to delay urgent email."""
-EARLY_FAULTS: Final = (POISON_FAULT, *URGENT_FAULTS, *RECIPIENT_FAULTS, *FAILOVER_FAULTS, *ROLLOUT_FAULTS)
+EARLY_FAULTS: Final = (
+    POISON_FAULT,
+    *URGENT_FAULTS,
+    *THROTTLING_FAULTS,
+    *RECIPIENT_FAULTS,
+    *FAILOVER_FAULTS,
+    *ROLLOUT_FAULTS,
+)
 """Some checks depend on these, so they come early in each round, which a run may not have time to complete."""
 FAULTS: Final = (
     define_fault("backlog with competing processes", _create_backlog),
