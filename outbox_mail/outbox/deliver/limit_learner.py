@@ -36,11 +36,10 @@ class LimitLearner:
             return None
         return estimate.value
 
-    @property
-    def is_exhausted(self) -> bool:
-        """Whether the provider accepts nothing, although the limit is down to 1."""
+    def is_exhausted(self, started_at: float) -> bool:
+        """Return whether the provider was accepting nothing when a send began, although the limit is down to 1."""
         estimate = self._estimate
-        return estimate is not None and estimate.is_exhausted(time.monotonic())
+        return estimate is not None and estimate.is_exhausted(started_at)
 
     def find_limit(self, priority: int) -> AppliedLimit | None:
         """Return the limit for a message, or None if there is none."""

@@ -204,7 +204,7 @@ class RateLimiter:
                 self._learners[provider] = {each: LimitLearner(provider, each, self._store) for each in Overload}
             accepted_per_second = self._accepted[provider].read(time.monotonic())
         rate, concurrency = self._learners[provider][Overload.RATE], self._learners[provider][Overload.CONCURRENCY]
-        if kind is Overload.RATE or concurrency.is_exhausted:
+        if kind is Overload.RATE or concurrency.is_exhausted(started_at):
             rate.record_refusal(started_at, pause_seconds, accepted_per_second)
         else:
             # The sends that are still in flight will show how many the provider allows.

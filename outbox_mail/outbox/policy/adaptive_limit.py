@@ -17,6 +17,7 @@ LONGEST_PAUSE_SECONDS: Final = 60.0
 """The longest pause that a limit is kept through."""
 _LOWEST: Final = {Overload.RATE: 0.1, Overload.CONCURRENCY: 1.0}
 _HIGHEST: Final = 100_000.0
+_LARGEST_NUMBER: Final = 1e12
 _ROUND_SECONDS: Final = 1.0
 """The time that a change needs to take effect, because most providers count requests by the second."""
 _GENTLE_DECREASE: Final = 0.92
@@ -27,6 +28,10 @@ _SEARCH_GROWTH: Final = 0.1
 """The growth while the provider's limit is known only roughly."""
 _FASTEST_GROWTH: Final = 1.0
 _ACCELERATION: Final = 1.5
+_LARGE_INCREASE: Final = 0.2
+_FAR_BELOW: Final = 0.7
+_BLOCKED_RATE: Final = 0.2
+"""The rate below which the provider has been refusing everything, as it does for the rest of a used-up minute."""
 
 
 class LearnedLimit(NamedTuple):
@@ -62,6 +67,8 @@ class Estimate(NamedTuple):
     raised_at: float
     needed_at: float
     """When the limit last held a message back, or the provider last refused one."""
+    created_at: float
+    total_accepted: float = 0.0
     accepted: int = 0
     """The acceptances since the latest decrease."""
     refused: int = 0
@@ -71,21 +78,23 @@ class Estimate(NamedTuple):
     def shift(self, seconds: float) -> Estimate:
         """Return the estimate for a clock that is ``seconds`` ahead."""
         return self._replace(
-            round_at=self.round_at + seconds, raised_at=self.raised_at + seconds, needed_at=self.needed_at + seconds
+            round_at=self.round_at + seconds,
+            raised_at=self.raised_at + seconds,
+            needed_at=self.needed_at + seconds,
+            created_at=self.created_at + seconds,
         )
 
     def is_expired(self, now: float) -> bool:
         """Return whether the limit has been unnecessary for long enough to be forgotten."""
         return now - self.needed_at > FORGET_SECONDS or self.value > _HIGHEST
 
-    def is_exhausted(self, now: float) -> bool:
-        """Return whether the provider has accepted nothing for a whole round, although the limit is down to 1."""
-        return int(self.value) <= 1 and not self.accepted and now - self.round_at >= _ROUND_SECONDS
+    def is_exhausted(self, started_at: float) -> bool:
+        """Return whether a send began after a whole round without acceptances, although the limit is down to 1."""
+        return int(self.value) <= 1 and not self.accepted and started_at - self.round_at >= _ROUND_SECONDS
 
     def is_plausible(self, kind: Overload, now: float) -> bool:
         """Return whether these functions could have produced the estimate."""
-        numbers = [number for number in self if number is not None]
-        if not all(map(math.isfinite, numbers)):
+        if not all(abs(number) < _LARGEST_NUMBER for number in self if number is not None):
             return False
         return (
             min(self.value, self.previous) >= _LOWEST[kind]
@@ -101,9 +110,13 @@ def apply_feedback(kind: Overload, estimate: Estimate | None, feedback: Feedback
     if estimate is None or estimate.is_expired(now):
         if not feedback.refused:
             return None
-        estimate = _start_round(1.0, _FASTEST_GROWTH, resume_at)._replace(first_guess=0.0)
+        estimate = Estimate(1.0, 1.0, _FASTEST_GROWTH, resume_at, resume_at, resume_at, created_at=now, first_guess=0.0)
+    if feedback.accepted and not estimate.accepted and estimate.value < _BLOCKED_RATE:
+        estimate = _resume_at_average(estimate, now)
     estimate = estimate._replace(
-        accepted=estimate.accepted + feedback.accepted, refused=estimate.refused + feedback.refused
+        total_accepted=estimate.total_accepted + max(feedback.accepted, feedback.accepted_without_limit),
+        accepted=estimate.accepted + feedback.accepted,
+        refused=estimate.refused + feedback.refused,
     )
     if feedback.was_held_back or feedback.refused:
         estimate = estimate._replace(needed_at=max(estimate.needed_at, resume_at))
@@ -128,8 +141,16 @@ def _is_new_refusal(estimate: Estimate, feedback: Feedback) -> bool:
     return feedback.refused_send_at >= estimate.round_at + settle_seconds
 
 
-def _start_round(value: float, growth: float, at: float) -> Estimate:
-    return Estimate(value, previous=value, growth=growth, round_at=at, raised_at=at, needed_at=at)
+def _start_round(estimate: Estimate, value: float, growth: float, at: float) -> Estimate:
+    return Estimate(value, value, growth, at, at, at, estimate.created_at, estimate.total_accepted)
+
+
+def _resume_at_average(estimate: Estimate, now: float) -> Estimate:
+    """Spread the sends evenly over the provider's window, if it has accepted them in bursts."""
+    average = _GENTLE_DECREASE * estimate.total_accepted / max(_ROUND_SECONDS, now - estimate.created_at)
+    if average < _BLOCKED_RATE:
+        return estimate
+    return _start_round(estimate, average, _CAUTIOUS_GROWTH, now)
 
 
 def _raise(estimate: Estimate, now: float) -> Estimate:
@@ -144,17 +165,18 @@ def _raise(estimate: Estimate, now: float) -> Estimate:
 def _lower(kind: Overload, estimate: Estimate, now: float, resume_at: float) -> Estimate:
     steep = estimate.value * _STEEP_DECREASE
     gentle = estimate.previous * _GENTLE_DECREASE
+    increase = estimate.value / estimate.previous - 1
     achieved = _compute_achieved(kind, estimate, now)
     if not estimate.accepted:
         value, growth = steep, _FASTEST_GROWTH
-    elif estimate.value > estimate.previous * (1 + 3 * _SEARCH_GROWTH):
-        # The provider's limit lies somewhere within the last increase, which was large.
-        value, growth = gentle, _SEARCH_GROWTH
-    elif achieved < 0.7 * gentle:
+    elif increase > _LARGE_INCREASE:
+        # The provider's limit lies somewhere within the last increase, so search that range in smaller steps.
+        value, growth = gentle, min(increase / 5, _SEARCH_GROWTH)
+    elif achieved < _FAR_BELOW * gentle and estimate.first_guess is None:
         value, growth = max(steep, achieved), _SEARCH_GROWTH
     else:
         value, growth = gentle, _CAUTIOUS_GROWTH
-    return _start_round(max(value, _LOWEST[kind]), growth, resume_at)
+    return _start_round(estimate, max(value, _LOWEST[kind]), growth, resume_at)
 
 
 def _compute_achieved(kind: Overload, estimate: Estimate, now: float) -> float:

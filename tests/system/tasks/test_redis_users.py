@@ -13,8 +13,11 @@ from celery import Celery
 from examples.demo.services import build_redis_users
 from outbox_mail import enqueue
 from outbox_mail.embedded import RedisServer, ports
+from outbox_mail.errors import Overload
 from outbox_mail.operations.doctor.broker import probe_broker
 from outbox_mail.outbox.deliver.rate_limit_store import FULL_SHARE, AppliedLimit
+from outbox_mail.outbox.deliver.rate_limiter import RateLimiter
+from outbox_mail.outbox.deliver.rate_limits import RateLimits
 from outbox_mail.testing.deployment import Deployment
 
 
@@ -68,6 +71,20 @@ def test_worker_may_renew_and_refund_slots(server: RedisServer, monkeypatch: pyt
     store.release(limits, "token", refund=True)
 
     with redis.Redis.from_url(server.url) as administrator:
+        assert administrator.acl_log() == []
+
+
+def test_worker_may_share_learned_limits(server: RedisServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("OUTBOX_MAIL_DATABASE_URL", "postgresql://x@127.0.0.1:1/x")
+    from tasks.rate_limit_store import RedisRateLimitStore
+
+    client = redis.Redis.from_url(login(server, "worker"))
+    limiter = RateLimiter(RateLimits(), RedisRateLimitStore(lambda: client, lambda _: FULL_SHARE))
+
+    limiter.record_overload("ses", Overload.RATE, started_at=0)
+
+    with redis.Redis.from_url(server.url) as administrator:
+        assert administrator.exists("outbox_mail:limit:ses:learned_rate:estimate")
         assert administrator.acl_log() == []
 
 

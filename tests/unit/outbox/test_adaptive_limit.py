@@ -1,0 +1,97 @@
+"""The rule by which a limit is learned from a provider's refusals."""
+
+from __future__ import annotations
+
+import pytest
+
+from outbox_mail.errors import Overload
+from outbox_mail.outbox.policy.adaptive_limit import FORGET_SECONDS, Estimate, Feedback, apply_feedback
+
+
+def report(estimate: Estimate | None, feedback: Feedback, now: float, kind: Overload = Overload.RATE) -> Estimate:
+    updated = apply_feedback(kind, estimate, feedback, now)
+    assert updated is not None
+    assert updated.is_plausible(kind, now)
+    return updated
+
+
+def start(accepted: float, kind: Overload = Overload.RATE) -> Estimate:
+    return report(None, Feedback(refused=1, accepted_without_limit=accepted), 0, kind)
+
+
+def refuse(estimate: Estimate, now: float, *, accepted: int = 0, kind: Overload = Overload.RATE) -> Estimate:
+    return report(estimate, Feedback(accepted=accepted, refused=1, refused_send_at=now), now, kind)
+
+
+def send_backlog(estimate: Estimate, seconds: range) -> Estimate:
+    for now in seconds:
+        estimate = report(estimate, Feedback(accepted=round(estimate.value), was_held_back=True), now)
+    return estimate
+
+
+def test_acceptances_alone_create_no_limit() -> None:
+    assert apply_feedback(Overload.RATE, None, Feedback(accepted=100), 0) is None
+
+
+def test_limit_starts_at_what_all_processes_got_accepted() -> None:
+    assert report(start(6), Feedback(refused=1, accepted_without_limit=4), 0.1).value == 10
+
+
+def test_occasional_refusal_lowers_the_limit_gently() -> None:
+    assert 8.5 < refuse(start(10), 2, accepted=20).value < 9.5
+
+
+def test_refusals_of_one_round_lower_the_limit_once() -> None:
+    lowered = refuse(start(10), 2, accepted=20)
+
+    assert refuse(lowered, 2.5).value == lowered.value
+
+
+def test_limit_is_halved_while_nothing_is_accepted() -> None:
+    assert refuse(start(10), 2).value == 5
+
+
+def test_limit_is_halved_when_the_provider_accepts_far_less() -> None:
+    lowered = refuse(start(100), 2, accepted=200)
+
+    assert refuse(lowered, 4, accepted=20).value == lowered.value / 2
+
+
+@pytest.mark.parametrize(("kind", "lowest"), [(Overload.RATE, 0.1), (Overload.CONCURRENCY, 1)])
+def test_limit_never_reaches_zero(kind: Overload, lowest: float) -> None:
+    estimate = start(10, kind)
+    for now in range(2, 100, 2):
+        estimate = refuse(estimate, now, kind=kind)
+
+    assert estimate.value == lowest
+
+
+def test_limit_stays_below_a_refused_value_for_ten_seconds() -> None:
+    assert send_backlog(refuse(start(10), 2, accepted=20), range(3, 13)).value < 10
+
+
+def test_limit_grows_a_hundredfold_within_half_a_minute() -> None:
+    assert send_backlog(refuse(start(10), 2, accepted=20), range(3, 32)).value > 1000
+
+
+@pytest.mark.parametrize("feedback", [Feedback(accepted=5), Feedback(was_held_back=True)], ids=["unneeded", "untested"])
+def test_limit_grows_only_if_it_is_needed_and_sends_succeed(feedback: Feedback) -> None:
+    assert report(start(10), feedback, 5).value == 10
+
+
+def test_rate_resumes_at_its_average_after_a_minute_was_used_up() -> None:
+    estimate = start(30)
+    for now in range(2, 60, 2):
+        estimate = refuse(estimate, now)
+
+    assert 0.4 < report(estimate, Feedback(accepted=1), 60).value < 0.5
+
+
+def test_limit_that_holds_nothing_back_is_forgotten() -> None:
+    assert apply_feedback(Overload.RATE, start(10), Feedback(accepted=1), FORGET_SECONDS + 1) is None
+
+
+def test_limit_is_kept_through_a_stated_pause() -> None:
+    paused = report(None, Feedback(refused=1, accepted_without_limit=10, pause_seconds=50), 0)
+
+    assert not paused.is_expired(55)
