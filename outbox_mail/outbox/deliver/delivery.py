@@ -313,7 +313,7 @@ class DeliveryPipeline:
         """Release a message that met a limit only after its claim, such as the limit of its fallback provider."""
         failure = AttemptFailure(ErrorClass.TRANSIENT, "limit_reached", str(busy), busy.provider)
         is_own_limit = job.slot is not None and job.slot.provider == busy.provider
-        if is_own_limit and (busy.pace_per_second is None or message.priority == Priority.HIGH):
+        if is_own_limit and (busy.is_learned or busy.pace_per_second is None or message.priority == Priority.HIGH):
             self._return_to_line(job, message, failure)
             return
         if busy.pace_per_second is None:
@@ -328,7 +328,7 @@ class DeliveryPipeline:
         self, job: DeliveryJob, message: ClaimedMessage, decision: FailureDecision, failure: AttemptFailure
     ) -> None:
         throttled = replace(failure, error_class=ErrorClass.TRANSIENT, code="limit_reached")
-        if decision.overload and decision.delay_seconds <= decision.pause_seconds:
+        if decision.delay_seconds <= decision.pause_seconds:
             self._return_to_line(job, message, throttled)
         else:
             self._recorder.release_claim(job, message, throttled, decision.delay_seconds)

@@ -186,7 +186,7 @@ class Dispatcher:
 
     def hand_over_connection(self, slot: Slot) -> None:
         """Close the provider's idle connections if it limits them, because another process may take the slot."""
-        if slot.has_learned_concurrency and slot.provider in self.providers:
+        if self.limiter.may_move_elsewhere(slot) and slot.provider in self.providers:
             self.providers[slot.provider].close()
 
     def close(self) -> None:
@@ -319,9 +319,10 @@ class Dispatcher:
 
     def _report_failure(self, name: str, message: ClaimedMessage, decision: FailureDecision, started_at: float) -> None:
         self._pause_provider(name, decision.pause_seconds)
+        keeps_place = decision.action is FailureAction.THROTTLE and not decision.delay_seconds
+        if keeps_place and message.priority == Priority.HIGH:
+            self._pause_provider(name, _URGENT_HEAD_START_SECONDS)
         if decision.overload:
-            if message.priority == Priority.HIGH:
-                self._pause_provider(name, _URGENT_HEAD_START_SECONDS)
             self.limiter.record_overload(name, decision.overload, started_at, decision.pause_seconds)
 
     def _pause_provider(self, name: str, seconds: float | None) -> None:

@@ -60,11 +60,6 @@ class Slot:
     is_used: bool = False
     is_released: bool = False
 
-    @property
-    def has_learned_concurrency(self) -> bool:
-        """Whether the provider has been found to limit concurrent sends or connections."""
-        return any(limit.is_learned and limit.concurrency for limit in self.limits)
-
     def covers(self, name: str | None) -> bool:
         """Return whether the slot counts against the provider or recipient domain with this name."""
         return name is not None and (name == self.provider or any(name == limit.domain for limit in self.limits))
@@ -209,6 +204,11 @@ class RateLimiter:
         else:
             # The sends that are still in flight will show how many the provider allows.
             concurrency.record_refusal(started_at, pause_seconds, recently_accepted=0.0)
+
+    def may_move_elsewhere(self, freed: Slot) -> bool:
+        """Return whether a slot was under a learned concurrency, and no thread of this process has taken its place."""
+        threads = self._threads[freed.provider]
+        return any(limit.is_learned and threads < (limit.concurrency or 0) for limit in freed.limits)
 
     def get_learned_limits(self) -> Mapping[str, LearnedLimit]:
         """Return the learned limits that this process applies, by provider. It does no I/O."""

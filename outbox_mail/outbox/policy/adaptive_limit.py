@@ -123,7 +123,8 @@ def apply_feedback(kind: Overload, estimate: Estimate | None, feedback: Feedback
     if estimate.first_guess is not None and feedback.accepted_without_limit:
         guess = estimate.first_guess + feedback.accepted_without_limit
         value = max(estimate.value, guess)
-        estimate = estimate._replace(value=value, previous=value, growth=_SEARCH_GROWTH, first_guess=guess)
+        growth = _SEARCH_GROWTH if kind is Overload.RATE else max(_SEARCH_GROWTH, 1 / value)
+        estimate = estimate._replace(value=value, previous=value, growth=growth, first_guess=guess)
     if _is_new_refusal(estimate, feedback):
         return _lower(kind, estimate, now, resume_at)
     if feedback.refused:
@@ -165,6 +166,9 @@ def _raise(estimate: Estimate, now: float) -> Estimate:
 def _lower(kind: Overload, estimate: Estimate, now: float, resume_at: float) -> Estimate:
     steep = estimate.value * _STEEP_DECREASE
     gentle = estimate.previous * _GENTLE_DECREASE
+    if kind is Overload.CONCURRENCY and int(estimate.previous) < int(estimate.value):
+        # Only the connection that was added last is too many.
+        gentle = max(gentle, int(estimate.previous))
     increase = estimate.value / estimate.previous - 1
     achieved = _compute_achieved(kind, estimate, now)
     if not estimate.accepted:

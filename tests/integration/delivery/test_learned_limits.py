@@ -74,7 +74,18 @@ def test_concurrency_starts_at_the_overlapping_sends_that_succeed(limiter: RateL
         limiter.record_acceptance("ses", clock.now)
     clock.now += 0.5
 
-    assert count_free_slots(limiter) == 3
+    assert count_free_slots(limiter, priority=Priority.HIGH) == 3
+
+
+def test_process_without_redis_briefly_leaves_a_connection_to_others(limiter: RateLimiter, clock: Clock) -> None:
+    throttle(limiter, clock, kind=Overload.CONCURRENCY)
+    for _ in range(3):
+        limiter.record_acceptance("ses", clock.now)
+
+    clock.now += 0.5
+    assert count_free_slots(limiter) == 2
+    clock.now += 2
+    assert count_free_slots(limiter) == 1
 
 
 def test_server_that_refuses_every_connection_gets_a_rate_limit(limiter: RateLimiter, clock: Clock) -> None:

@@ -95,3 +95,10 @@ def test_limit_is_kept_through_a_stated_pause() -> None:
     paused = report(None, Feedback(refused=1, accepted_without_limit=10, pause_seconds=50), 0)
 
     assert not paused.is_expired(55)
+
+
+def test_refused_extra_connection_returns_to_the_previous_number() -> None:
+    kind = Overload.CONCURRENCY
+    raised = report(start(3, kind), Feedback(accepted=30, was_held_back=True), 1, kind)
+
+    assert (int(raised.value), int(refuse(raised, 1.5, kind=kind).value)) == (4, 3)
