@@ -26,6 +26,7 @@ REMOVED_MODULES += (
     "outbox_mail.events.concurrency",
     "outbox_mail.events.share",
     "outbox_mail.outbox.deliver.lock_monitor",
+    "outbox_mail.outbox.policy.connections",
 )
 # Internals without a successor or an alias, by their released module.
 REMOVED_NAMES = {
@@ -37,6 +38,9 @@ REMOVED_NAMES = {
     "outbox_mail.django.convert": "ROW_BYTES",
     "outbox_mail.django.mime": "decode_header_text is_7bit",
     "outbox_mail.http.sockets": "Sockets deadline_of_send",
+    "outbox_mail.mail.providers.smtp.connection_failures": "classify_handshake_failure",
+    "outbox_mail.mail.providers.smtp.errors": "TooManyConnectionsError",
+    "outbox_mail.mail.providers.smtp.refusals": "TooManyConnectionsError",
     "outbox_mail.net.http.sockets": "DeadlineBackend current_deadline",
     "outbox_mail.operations.revisions": "versions",
     "outbox_mail.outbox.claim_conditions": "build_published_per_provider_sql",
@@ -75,6 +79,7 @@ REMOVED_NAMES = {
     "outbox_mail.outbox.write.redact": "redact_error",
     "outbox_mail.outbox.write.sessions": "get_write_bind_arguments",
     "outbox_mail.outbox.write.statements": "redact_error",
+    "outbox_mail.testing.sqlite_outbox": "is_sqlite",
     "relay.housekeeping": (
         "FIRST_FLOW FLOW_GROWTH INITIAL_RELEASE_RATE MAX_RELEASE_BATCH RELEASE_RATE_GROWTH THROTTLE_LINGER_SECONDS "
         "THROTTLE_SECONDS"

@@ -129,7 +129,7 @@ def test_exceptions_are_classified(raised, code, error_class, pause_seconds, key
     assert "why" in describe_error(error)
 
 
-@pytest.mark.parametrize("seconds", [float("nan"), "5", None])
+@pytest.mark.parametrize("seconds", [float("nan"), "5", True])
 @pytest.mark.parametrize("kind", [RetryLater, PostponeEvent])
 def test_delay_must_be_a_number(kind, seconds) -> None:
     with pytest.raises(ValueError, match="seconds"):

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from outbox_mail.errors import ConfigurationError, ErrorClass, ProviderError
+from outbox_mail.errors import ConfigurationError, ErrorClass, Overload, ProviderError
 from outbox_mail.mail.providers.base import Deadline
 from outbox_mail.mail.providers.capability_check import check_and_send
 from outbox_mail.mail.providers.registry import provider_from_url, redact_url
@@ -65,6 +65,18 @@ class TestGraph(ProviderConformance):
         """An email within Graph's size limit fits in the socket buffers, so its loss may be noticed only later."""
         classes = {ErrorClass.TRANSIENT, ErrorClass.UNAVAILABLE, ErrorClass.UNKNOWN}
         self._assert_fails_and_recovers(case, Fault.LOST_BEFORE, classes, build_email())
+
+
+@pytest.mark.parametrize(
+    ("limit", "overload"), [("MailboxConcurrency", Overload.CONCURRENCY), ("IncomingBytes", Overload.RATE)]
+)
+def test_throttling_names_the_exceeded_limit(server, provider, limit, overload):
+    server.next(build_error_response(429, "ApplicationThrottled", f"Application is over its {limit} limit."))
+
+    with pytest.raises(ProviderError) as caught:
+        send(provider, build_email())
+
+    assert caught.value.overload is overload
 
 
 def test_token_is_reused_and_replaced_when_rejected(server, provider):

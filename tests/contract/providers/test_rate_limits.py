@@ -95,11 +95,6 @@ def test_status_429_is_an_overload_without_a_pause(provider_name, connect):
         ("resend", resend.build_error_response(429, "daily_quota_exceeded", "x"), None),
         ("resend", resend.build_error_response(429, "monthly_quota_exceeded", "x"), None),
         ("postmark", postmark.build_error_response(429, "Rate limit exceeded", 422), Overload.RATE),
-        (
-            "msgraph",
-            Reply(429, {"error": {"code": "ApplicationThrottled", "message": "Over its MailboxConcurrency limit."}}),
-            Overload.CONCURRENCY,
-        ),
     ],
 )
 def test_error_code_tells_an_overload_from_a_quota(name, reply, overload, connect):

@@ -11,6 +11,7 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.providers.registry import provider_from_url
 from outbox_mail.outbox import relay_queries
 from outbox_mail.outbox.deliver import thread_pool
+from outbox_mail.outbox.deliver.rate_limit_store import LocalRateLimitStore
 from outbox_mail.outbox.deliver.rate_limits import RateLimits
 from outbox_mail.settings import Settings
 from outbox_mail.testing.sink import Fault, FaultAction, Sink, SinkBehaviour, SmtpStep
@@ -25,6 +26,10 @@ def send_backlog(harness, pool):
 
     def is_done():
         release_ended_holds(harness.connection, MAIL)
+        # The relay also takes the emails that wait under a throttle.
+        harness.connection.execute(
+            "UPDATE email_messages SET hold_id = NULL FROM outbox_holds h WHERE h.id = hold_id AND h.kind = 'pace'"
+        )
         with harness.connection.transaction():
             due = relay_queries.take_due_rows(
                 harness.connection, MAIL, {Priority.NORMAL: 1000}, limit=1000, provider="smtp"
@@ -50,7 +55,6 @@ def assert_all_sent_without_attempts(harness, start, behaviour, count):
     assert harness.connection.execute("SELECT * FROM outbox_holds WHERE kind = 'breaker'").fetchall() == []
     assert sink.copies == dict.fromkeys(addresses, 1)
     assert sink.violations == []
-    return sink
 
 
 @pytest.mark.parametrize(
@@ -66,9 +70,11 @@ def test_a_connection_limit_is_detected_on_a_cold_start(harness, start, step, re
     slow_handshake = Fault(SmtpStep.EHLO, FaultAction.DELAY, seconds=0.2, times=None)
     behaviour = SinkBehaviour(connections=3, place_taken_at=step, connection_limit_reply=reply, faults=[slow_handshake])
 
-    sink = assert_all_sent_without_attempts(harness, start, behaviour, 100)
+    assert_all_sent_without_attempts(harness, start, behaviour, 100)
 
-    assert 3 < sink.connections < 1.5 * CONCURRENCY
+    [(claims,)] = harness.connection.execute("SELECT sum(claims) FROM email_messages").fetchall()
+    # Each thread may be refused before the limit is known, and a few more while it is being tested.
+    assert 100 < claims < 100 + 2 * CONCURRENCY
 
 
 @pytest.mark.parametrize(
@@ -96,9 +102,10 @@ def test_a_session_limit_leads_to_a_reconnect(harness, start, step, reply, limit
 def test_a_worker_without_a_connection_gets_one_during_another_workers_backlog(harness, start, monkeypatch):
     with Sink(SinkBehaviour(connections=3, latency_seconds=0.1)) as sink, ExitStack() as stack:
         first, second = replace(harness), replace(harness)
+        shared_store = LocalRateLimitStore()
         for worker in (first, second):
             worker.use_provider(stack.enter_context(closing(provider_from_url(f"{sink.url}&keep_seconds=3600"))))
-            worker.use_limits(RateLimits())
+            worker.use_limits(RateLimits(), store=shared_store)
         backlog = [harness.enqueue(priority=Priority.BULK, to=f"reader{n}@example.com") for n in range(300)]
         monkeypatch.setattr(thread_pool, "QUEUED_PER_THREAD", len(backlog))
         busy_pool, other_pool = start(8), start(1)
