@@ -1,0 +1,98 @@
+"""At default settings, every kind of deployment slows to what a throttling provider allows.
+
+The deployments run once, side by side, and the tests examine the logs of their servers. Throughput and recovery depend
+on the machine's speed, so the ``throttling`` benchmark measures them.
+"""
+
+from collections import Counter
+from contextlib import ExitStack
+
+import pytest
+
+from benchmarks.throttling_servers import PROVIDERS
+from outbox_mail.testing.waiting import wait_until
+from tests.support.throttled_deployments import (
+    EVENTS,
+    OVERTAKING_LIMITS,
+    SETUPS,
+    start_throttled_deployment,
+)
+
+pytestmark = pytest.mark.timeout(600)
+each_provider = pytest.mark.parametrize("provider", PROVIDERS)
+each_setup = pytest.mark.parametrize("setup", SETUPS)
+
+
+@pytest.fixture(scope="module")
+def finished(postgres, root, tmp_path_factory):
+    """The deployments by setup, after each has sent all its messages."""
+    with ExitStack() as stack:
+        deployments = {
+            setup: stack.enter_context(
+                start_throttled_deployment(setup, postgres, root, tmp_path_factory.mktemp(setup))
+            )
+            for setup in SETUPS
+        }
+        unfinished = list(deployments.values())
+
+        def advance_all():
+            unfinished[:] = [each for each in unfinished if not each.advance()]
+            return not unfinished
+
+        try:
+            wait_until(advance_all, 300, every_seconds=0.1)
+        except TimeoutError:
+            pytest.fail("\n".join(each.describe_progress() for each in unfinished))
+        yield deployments
+
+
+@each_provider
+@each_setup
+def test_refusals_are_rare_once_the_limit_is_learned(finished, setup, provider):
+    calls = finished[setup].newsletters[provider].list_calls_after_learning()
+
+    outcomes = Counter(call.accepted for call in calls)
+    assert outcomes[False] <= 0.1 * outcomes[True]
+
+
+@each_provider
+@pytest.mark.parametrize("setup", ["run", "workers"])
+def test_few_bulk_emails_overtake_an_urgent_one(finished, setup, provider):
+    overtaking = finished[setup].newsletters[provider].count_overtaking_emails()
+
+    assert max(overtaking) <= OVERTAKING_LIMITS[provider]
+
+
+@each_provider
+@each_setup
+def test_every_email_arrives_once(finished, setup, provider):
+    newsletter = finished[setup].newsletters[provider]
+
+    assert Counter(call.subject for call in newsletter.server.list_acceptances()) == Counter(newsletter.recipients)
+
+
+@each_setup
+def test_a_throttled_email_uses_no_attempt(finished, setup):
+    assert (
+        finished[setup].deployment.query("SELECT tags, attempt_count FROM email_messages WHERE attempt_count > 0") == []
+    )
+
+
+@each_setup
+def test_a_learned_limit_is_reported(finished, setup):
+    assert finished[setup].reported_providers
+
+
+# Every process sends one round of requests before it sees the first refusal.
+@pytest.mark.parametrize(("setup", "limit"), [("run", 40), ("workers", 55), ("prefork", 75)])
+def test_a_busy_receiver_gets_few_requests(finished, setup, limit):
+    refusals = sum(not call.accepted for call in finished[setup].receiver.calls)
+
+    assert refusals <= limit
+
+
+@each_setup
+def test_every_event_arrives_once_when_the_receiver_recovers(finished, setup):
+    copies = Counter(call.subject for call in finished[setup].receiver.list_acceptances())
+
+    assert list(copies.values()) == [1] * EVENTS
