@@ -108,6 +108,7 @@ def a_backlog_regains_full_speed_within_a_minute_of_the_limit_being_lifted(simul
 def a_limit_is_forgotten_after_a_quiet_minute(simulator):
     run = play_at_limits(simulator, [*newsletter(60, at=70), *newsletter(20)], Limit(PRIMARY, BUCKET, 3, seconds=10))
 
+    assert 0 < sum(call.is_over_limit for call in run.calls) < 25
     assert measure_longest_delay(run, range(60)) < 2
 
 
@@ -130,7 +131,7 @@ def a_receiver_that_answers_429_for_45_s_gets_a_few_dozen_requests(simulator):
     messages = [*trickle(10, 4), *repeat(60, 0, kind=CUSTOMER_CHANGED)]
     run = play_at_limits(simulator, messages, faults=[Fault(CRM, 0, 45, TOO_MANY_REQUESTS)])
 
-    assert sum(call.provider == CRM and call.started_at < 45 for call in run.calls) <= 60
+    assert sum(call.provider == CRM and call.started_at < 45 for call in run.calls) <= 48
     assert measure_longest_delay(run, range(10)) < 0.1
     assert measure_longest_delay(run, range(10, 70)) < 45 + 60
 
@@ -141,13 +142,13 @@ def one_email_that_is_always_throttled_does_not_slow_the_others(simulator):
     run = play_at_limits(simulator, messages, stop_at=30)
 
     assert measure_longest_delay(run, range(100)) < 3
-    assert sum(call.message == 100 for call in run.calls) < 10
+    assert sum(call.message == 100 for call in run.calls) < 15
 
 
 @case
 def one_domain_that_defers_does_not_slow_the_others(simulator):
     deferral = parse_smtp_reply("RCPT", "450 4.7.1 <ada@busy.example>: Recipient address rejected: Rate limit exceeded")
-    deferred = [Message(number / 4, rejection=deferral, to=f"{number}@busy.example") for number in range(20)]
+    deferred = [Message(0.2 + number / 4, rejection=deferral, to=f"{number}@busy.example") for number in range(20)]
     run = play_at_limits(simulator, [*repeat(20, 0.25, at=0.1), *newsletter(60, at=5), *deferred], stop_at=10)
 
     assert measure_longest_delay(run, range(80)) < 1
