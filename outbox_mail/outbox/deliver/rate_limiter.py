@@ -206,9 +206,11 @@ class RateLimiter:
             concurrency.record_refusal(started_at, pause_seconds, recently_accepted=0.0)
 
     def may_move_elsewhere(self, freed: Slot) -> bool:
-        """Return whether a slot was under a learned concurrency, and no thread of this process has taken its place."""
-        threads = self._threads[freed.provider]
-        return any(limit.is_learned and threads < (limit.concurrency or 0) for limit in freed.limits)
+        """Return whether a slot's provider has a learned concurrency, which this process is not using up."""
+        if freed.provider not in self._learners:
+            return False
+        concurrency = self._learners[freed.provider][Overload.CONCURRENCY].value
+        return concurrency is not None and self._threads[freed.provider] < int(concurrency)
 
     def get_learned_limits(self) -> Mapping[str, LearnedLimit]:
         """Return the learned limits that this process applies, by provider. It does no I/O."""

@@ -29,7 +29,10 @@ _SEARCH_GROWTH: Final = 0.1
 _FASTEST_GROWTH: Final = 1.0
 _ACCELERATION: Final = 1.5
 _LARGE_INCREASE: Final = 0.2
-_FAR_BELOW: Final = 0.7
+_FAR_BELOW: Final = 0.65
+_MANY_REFUSALS: Final = 4
+_SETTLED_ACCEPTANCES: Final = 30
+"""The acceptances after which all busy processes are assumed to know of the limit."""
 _BLOCKED_RATE: Final = 0.2
 """The rate below which the provider has been refusing everything, as it does for the rest of a used-up minute."""
 
@@ -164,27 +167,42 @@ def _raise(estimate: Estimate, now: float) -> Estimate:
 
 
 def _lower(kind: Overload, estimate: Estimate, now: float, resume_at: float) -> Estimate:
-    steep = estimate.value * _STEEP_DECREASE
-    gentle = estimate.previous * _GENTLE_DECREASE
-    if kind is Overload.CONCURRENCY and int(estimate.previous) < int(estimate.value):
-        # Only the connection that was added last is too many.
-        gentle = max(gentle, int(estimate.previous))
-    increase = estimate.value / estimate.previous - 1
-    achieved = _compute_achieved(kind, estimate, now)
     if not estimate.accepted:
-        value, growth = steep, _FASTEST_GROWTH
-    elif increase > _LARGE_INCREASE:
-        # The provider's limit lies somewhere within the last increase, so search that range in smaller steps.
-        value, growth = gentle, min(increase / 5, _SEARCH_GROWTH)
-    elif achieved < _FAR_BELOW * gentle and estimate.first_guess is None:
-        value, growth = max(steep, achieved), _SEARCH_GROWTH
+        value, growth = estimate.value * _STEEP_DECREASE, _FASTEST_GROWTH
+    elif kind is Overload.RATE:
+        value, growth = _lower_rate(estimate, now)
     else:
-        value, growth = gentle, _CAUTIOUS_GROWTH
+        value, growth = _lower_concurrency(estimate)
     return _start_round(estimate, max(value, _LOWEST[kind]), growth, resume_at)
 
 
-def _compute_achieved(kind: Overload, estimate: Estimate, now: float) -> float:
-    """Return the rate or concurrency that the provider has accepted on average since the latest decrease."""
-    if kind is Overload.RATE:
-        return estimate.accepted / max(_ROUND_SECONDS, now - estimate.round_at)
-    return estimate.value * estimate.accepted / (estimate.accepted + estimate.refused)
+def _lower_rate(estimate: Estimate, now: float) -> tuple[float, float]:
+    """Return the new value and its growth."""
+    value = _compute_decrease(estimate)
+    increase = estimate.value / estimate.previous - 1
+    if increase > _LARGE_INCREASE:
+        # The provider's limit lies somewhere within the last increase, so search that range in smaller steps.
+        return value, min(increase / 5, _SEARCH_GROWTH)
+    achieved = estimate.accepted / max(_ROUND_SECONDS, now - estimate.round_at)
+    if achieved < _FAR_BELOW * estimate.previous and estimate.first_guess is None:
+        return max(achieved, estimate.value * _STEEP_DECREASE), _SEARCH_GROWTH
+    return value, _CAUTIOUS_GROWTH
+
+
+def _lower_concurrency(estimate: Estimate) -> tuple[float, float]:
+    """Return the new value and its growth. A refusal may come from a connection that another process is closing."""
+    added = int(estimate.value) - int(estimate.previous)
+    if not added:
+        return _compute_decrease(estimate), _SEARCH_GROWTH
+    if added == 1 and estimate.total_accepted >= _SETTLED_ACCEPTANCES:
+        return int(estimate.previous), _CAUTIOUS_GROWTH
+    return int(estimate.previous), _SEARCH_GROWTH
+
+
+def _compute_decrease(estimate: Estimate) -> float:
+    """Return a slightly lower value, or a much lower one if many sends were refused since the latest decrease."""
+    gentle = estimate.previous * _GENTLE_DECREASE
+    if estimate.first_guess is not None or estimate.refused < _MANY_REFUSALS:
+        return gentle
+    accepted_share = estimate.accepted / (estimate.accepted + estimate.refused)
+    return min(gentle, estimate.value * max(accepted_share, _STEEP_DECREASE))

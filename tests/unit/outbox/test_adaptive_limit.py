@@ -102,3 +102,17 @@ def test_refused_extra_connection_returns_to_the_previous_number() -> None:
     raised = report(start(3, kind), Feedback(accepted=30, was_held_back=True), 1, kind)
 
     assert (int(raised.value), int(refuse(raised, 1.5, kind=kind).value)) == (4, 3)
+
+
+def test_concurrency_returns_soon_after_a_stray_refusal() -> None:
+    kind = Overload.CONCURRENCY
+    lowered = refuse(start(3, kind), 2, accepted=60, kind=kind)
+    raised = report(lowered, Feedback(accepted=20, was_held_back=True), 3, kind)
+
+    assert (int(lowered.value), int(raised.value)) == (2, 3)
+
+
+def test_many_refusals_lower_the_limit_to_the_accepted_share() -> None:
+    lowered = refuse(start(20), 2, accepted=40)
+
+    assert report(lowered, Feedback(accepted=27, refused=9, refused_send_at=4), 4).value == lowered.value * 0.75
