@@ -431,6 +431,10 @@ def _measure_slot_wait(run, provider, since, until):
     urgent = [call for call in calls if scenario.messages[call.message].priority == HIGH]
     seconds = (1 + len(urgent)) / rate if rate else 0.0
     slots = scenario.get_concurrency(provider)
+    recent = [call for call in run.calls if call.provider == provider and since - 60 < call.ended_at < until]
+    if any(call.reply and call.reply.is_overload and not call.is_over_limit for call in recent):
+        # After refusals that revealed no limit, the learned rate for urgent email may be as low as one a second.
+        seconds = max(seconds, len(urgent))
     for limit in scenario.list_limits(provider):
         if limit.kind == CONNECTIONS:
             slots = min(slots, limit.size)

@@ -5,7 +5,7 @@ import re
 from typing import NamedTuple
 
 from outbox_mail.mail.providers.postmark import PostmarkProvider
-from outbox_mail.mail.providers.smtp.classify import ENHANCED_CODES, REPLY_PATTERNS
+from outbox_mail.mail.providers.smtp.classify import ENHANCED_CODES, REPLY_PATTERNS, RejectionCause
 
 
 class Reply(NamedTuple):
@@ -24,6 +24,11 @@ class Reply(NamedTuple):
     @property
     def is_connection_failure(self):
         return self.step in {"CONNECT", "GREETING"}
+
+    @property
+    def is_overload(self):
+        """Whether the server says that it is being sent too much."""
+        return self.code == 429 or f"{self.code} {self.text}" in _OVERLOAD_LINES
 
     @property
     def pause_seconds(self):
@@ -47,6 +52,9 @@ _UNKNOWN_WORDING = (
     "451 4.3.0 Local error",
     "451 4.7.1 Greylisted, try again in 60 seconds",
     "421 4.3.2 Going down",
+)
+_OVERLOAD_LINES = {"450 Too many requests"}.union(
+    *(each.examples for each in REPLY_PATTERNS if each.fault in {RejectionCause.PACE, RejectionCause.CONNECTIONS})
 )
 _SMTP_LINES = (
     *(example for pattern in REPLY_PATTERNS for example in pattern.examples),

@@ -1,7 +1,7 @@
 """Providers with limits that the service must learn. Each case checks every invariant and then the outcome."""
 
 from outbox_mail.settings import Settings
-from tests.simulation.cases import measure_longest_delay, play, repeat
+from tests.simulation.cases import PLACED, UPDATED, measure_longest_delay, play, repeat
 from tests.simulation.limits import THROTTLED, TOO_MANY_REQUESTS
 from tests.simulation.replies import parse_smtp_reply
 from tests.simulation.scenarios import (
@@ -160,3 +160,11 @@ def a_configured_rate_stays_a_ceiling_for_the_learned_one(simulator):
 
     assert any(call.is_over_limit for call in run.calls)
     assert 0.8 * 4 * 5 <= max(count_acceptances(run, at, at + 5) for at in range(60)) <= 4 * 5 + 1
+
+
+@case
+def events_that_are_always_throttled_do_not_starve_another_type(simulator):
+    throttled = repeat(12, 0.2, kind=UPDATED, rejection=TOO_MANY_REQUESTS)
+    run = play(simulator, [Message(10, PLACED), Message(30, PLACED, BULK), *throttled], stop_at=70)
+
+    assert measure_longest_delay(run, range(2)) < 40
