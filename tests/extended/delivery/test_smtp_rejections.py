@@ -5,6 +5,7 @@ from collections import Counter
 import pytest
 
 from outbox_mail.operations.holds.pause_resume import list_holds
+from outbox_mail.outbox.deliver.rate_limits import RateLimits
 from outbox_mail.testing.sink import Fault, FaultAction, SmtpStep
 
 OPERATOR, STOPPED, SLOWED = "slowed for the operator", "stopped", "slowed"
@@ -34,9 +35,6 @@ REPLIES = [
     ("mail", SLOWED, "421 4.3.2 Service not available"),
     ("mail", SLOWED, "452 4.3.1 Insufficient system storage"),
     ("connect", STOPPED, ""),
-    ("mail", SLOWED, "450 4.2.1 Peak SMTP relay limit exceeded for customer"),
-    ("mail", SLOWED, "450 4.7.1 Error: too much mail from 192.0.2.1"),
-    ("rcpt", SLOWED, "450 4.7.1 Error: too many recipients from 192.0.2.1"),
 ]
 
 
@@ -73,6 +71,34 @@ def test_account_rejection_costs_no_attempt(harness, smtp_server, step, outcome,
             harness.advance_time()
     assert harness.connection.execute("SELECT DISTINCT status FROM email_messages").fetchall() == [("SENT",)]
     assert smtp_server.copies == Counter(readers)
+
+
+@pytest.mark.parametrize(
+    ("step", "reply"),
+    [
+        ("connect", "421 4.7.0 too many connections"),
+        ("mail", "450 4.2.1 Peak SMTP relay limit exceeded for customer"),
+        ("mail", "450 4.7.1 Error: too much mail from 192.0.2.1"),
+        ("rcpt", "450 4.7.1 Error: too many recipients from 192.0.2.1"),
+    ],
+)
+def test_throttling_opens_the_circuit_breaker_only_after_a_minute(harness, smtp_server, step, reply):
+    smtp_server.behaviour.faults.append(Fault(SmtpStep(step), FaultAction.REPLY, reply.encode() + b"\r\n", times=None))
+    id_ = harness.enqueue()
+    harness.deliver(id_)
+    assert list_holds(harness.connection) == []
+
+    harness.connection.execute(
+        """UPDATE outbox_provider_records
+            SET state = state || jsonb_build_object('throttled_at', (state -> 'throttled_at')::float8 - 60)"""
+    )
+    harness.use_limits(RateLimits())
+    harness.make_all_due()
+    harness.deliver(id_)
+
+    [hold] = list_holds(harness.connection)
+    assert hold.error_code == f"smtp_{reply[:3]}"
+    assert harness.fetch_row(id_)["attempt_count"] == 0
 
 
 READERS = {f"{'refused' if number % 10 in {0, 4, 5} else 'reader'}{number}@example.com" for number in range(100)}

@@ -165,7 +165,7 @@ class RateLimit(Fault):
 
 
 def test_an_unrecognised_rate_limit_fails_no_email(service):
-    limit = RateLimit(SmtpStep.RCPT, FaultAction.REPLY, b"450 Too many requests\r\n", times=None)
+    limit = RateLimit(SmtpStep.RCPT, FaultAction.REPLY, b"450 Zu viele Anfragen\r\n", times=None)
     service.start()
     service.smtp.faults.append(limit)
     ids = service.enqueue(*make_addresses(20))

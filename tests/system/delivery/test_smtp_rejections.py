@@ -1,7 +1,8 @@
-"""A backlog drains through an SMTP rate limit. The number of tries depends on how long each relay round takes."""
+"""A backlog drains through an SMTP rate limit."""
 
 import pytest
 
+from outbox_mail.outbox.deliver.rate_limits import RateLimits
 from outbox_mail.testing.sink import Fault, FaultAction, SmtpStep
 
 
@@ -20,14 +21,16 @@ def test_rate_limit_costs_no_attempt_while_some_emails_get_through(harness, smtp
     reply = b"450 4.7.1 Error: too much mail from 192.0.2.1\r\n"
     limit = Allowance(SmtpStep.MAIL, FaultAction.REPLY, reply, times=None)
     smtp_server.behaviour.faults.append(limit)
-    for number in range(backlog):
-        harness.enqueue(to=f"reader{number}@example.com")
+    pending = [harness.enqueue(to=f"reader{number}@example.com") for number in range(backlog)]
 
     for _ in range(backlog):
         limit.remaining = 3
-        while harness.run_relay_round():
-            pass
-        harness.advance_time()
+        for id_ in pending:
+            # A new limiter has learned nothing, so every email is refused in every round until it gets through.
+            harness.use_limits(RateLimits())
+            harness.deliver(id_)
+        pending = [id_ for id_ in pending if harness.fetch_row(id_)["status"] == "PENDING"]
+        harness.make_all_due()
 
     rows = harness.connection.execute("SELECT DISTINCT status, attempt_count FROM email_messages").fetchall()
     assert rows == [("SENT", 0)]
