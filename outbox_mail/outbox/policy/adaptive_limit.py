@@ -15,7 +15,8 @@ from outbox_mail.errors import Overload
 FORGET_SECONDS: Final = 30.0
 LONGEST_PAUSE_SECONDS: Final = 60.0
 """The longest pause that a limit is kept through."""
-_LOWEST: Final = {Overload.RATE: 0.1, Overload.CONCURRENCY: 1.0}
+_LOWEST: Final = {Overload.RATE: 0.4, Overload.CONCURRENCY: 1.0}
+"""At a lower rate, good messages would wait too long behind a few that are always refused."""
 _HIGHEST: Final = 100_000.0
 _LARGEST_NUMBER: Final = 1e12
 _ROUND_SECONDS: Final = 1.0
@@ -33,8 +34,6 @@ _FAR_BELOW: Final = 0.65
 _MANY_REFUSALS: Final = 4
 _SETTLED_ACCEPTANCES: Final = 30
 """The acceptances after which all busy processes are assumed to know of the limit."""
-_BLOCKED_RATE: Final = 0.2
-"""The rate below which the provider has been refusing everything, as it does for the rest of a used-up minute."""
 
 
 class LearnedLimit(NamedTuple):
@@ -114,7 +113,7 @@ def apply_feedback(kind: Overload, estimate: Estimate | None, feedback: Feedback
         if not feedback.refused:
             return None
         estimate = Estimate(1.0, 1.0, _FASTEST_GROWTH, resume_at, resume_at, resume_at, created_at=now, first_guess=0.0)
-    if feedback.accepted and not estimate.accepted and estimate.value < _BLOCKED_RATE:
+    if feedback.accepted and not estimate.accepted and estimate.value <= _LOWEST[Overload.RATE]:
         estimate = _resume_at_average(estimate, now)
     estimate = estimate._replace(
         total_accepted=estimate.total_accepted + max(feedback.accepted, feedback.accepted_without_limit),
@@ -150,9 +149,9 @@ def _start_round(estimate: Estimate, value: float, growth: float, at: float) -> 
 
 
 def _resume_at_average(estimate: Estimate, now: float) -> Estimate:
-    """Spread the sends evenly over the provider's window, if it has accepted them in bursts."""
+    """Return the estimate for a provider that accepts sends again, as it does after a used-up minute."""
     average = _GENTLE_DECREASE * estimate.total_accepted / max(_ROUND_SECONDS, now - estimate.created_at)
-    if average < _BLOCKED_RATE:
+    if average <= estimate.value:
         return estimate
     return _start_round(estimate, average, _CAUTIOUS_GROWTH, now)
 

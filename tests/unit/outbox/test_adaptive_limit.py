@@ -57,7 +57,7 @@ def test_limit_is_halved_when_the_provider_accepts_far_less() -> None:
     assert refuse(lowered, 4, accepted=20).value == lowered.value / 2
 
 
-@pytest.mark.parametrize(("kind", "lowest"), [(Overload.RATE, 0.1), (Overload.CONCURRENCY, 1)])
+@pytest.mark.parametrize(("kind", "lowest"), [(Overload.RATE, 0.4), (Overload.CONCURRENCY, 1)])
 def test_limit_never_reaches_zero(kind: Overload, lowest: float) -> None:
     estimate = start(10, kind)
     for now in range(2, 100, 2):
