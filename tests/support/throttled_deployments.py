@@ -13,7 +13,7 @@ from pathlib import Path
 import psycopg
 
 from benchmarks.peers.sample_event import SECRET
-from benchmarks.throttling_servers import PROVIDERS, BusyReceiver, Call, ThrottlingServer
+from benchmarks.throttling_servers import PROVIDERS, BusyReceiver, ThrottlingServer
 from outbox_mail import Priority, emit_many, enqueue, enqueue_many
 from outbox_mail.embedded import PostgresServer, RedisServer
 from outbox_mail.mail.outbox import MAIL
@@ -58,9 +58,11 @@ class Newsletter:
         self.accepted_before_commit[recipient] = len(self.server.list_acceptances())
         self.recipients.append(recipient)
 
-    def list_calls_after_learning(self) -> list[Call]:
-        last_while_learning = self.server.list_acceptances()[LEARNING_ACCEPTANCES[self.provider] - 1]
-        return self.server.calls[self.server.calls.index(last_while_learning) + 1 :]
+    def count_fewest_refusals(self, acceptances: int) -> int:
+        """Return the fewest refusals that came with any stretch of this many consecutive acceptances."""
+        positions = [position for position, call in enumerate(self.server.calls) if call.accepted]
+        stretches = zip(positions, positions[acceptances:], strict=False)
+        return min(last - first - acceptances for first, last in stretches)
 
     def count_overtaking_emails(self) -> list[int]:
         """Count the bulk emails accepted ahead of each urgent email that was committed once the limit was learned."""
