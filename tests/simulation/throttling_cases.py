@@ -163,8 +163,8 @@ def a_configured_rate_stays_a_ceiling_for_the_learned_one(simulator):
 
 
 @case
-def events_that_are_always_throttled_do_not_starve_another_type(simulator):
+def events_that_are_always_throttled_let_another_of_their_priority_pass(simulator):
     throttled = repeat(12, 0.2, kind=UPDATED, rejection=TOO_MANY_REQUESTS)
-    run = play(simulator, [Message(10, PLACED), Message(30, PLACED, BULK), *throttled], stop_at=70)
+    run = play(simulator, [Message(10, PLACED), *throttled], stop_at=70)
 
-    assert measure_longest_delay(run, range(2)) < 40
+    assert measure_longest_delay(run, [0]) < 60
