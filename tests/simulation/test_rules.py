@@ -33,7 +33,7 @@ RULES = {
     "throttling sets a limit": ("_replace(overload=failure.overload)", "_replace()", "a_limit_is_forgotten"),
     "one message does not": ("= is_provider_evidence(attempt, history, record)", "= True", "one_email_that_is"),
     "further refusals lower the limit": ("if _is_new_refusal(estimate, feedback):", "if False:", "a_receiver_that"),
-    "successes raise it": ("estimate.value * (1 + estimate.growth)", "estimate.value", "a_configured_rate"),
+    "successes raise it": ("estimate.value * (1 + estimate.growth)", "estimate.value", "a_backlog_regains"),
     "an unused limit is forgotten": ("now - self.needed_at > FORGET_SECONDS", "False", "a_limit_is_forgotten"),
     "only a probe ends a stop": (
         "record.circuit and record.circuit.probe_id == attempt.message_id and record.circuit.probe_at <= now",

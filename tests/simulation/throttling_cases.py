@@ -167,4 +167,4 @@ def events_that_are_always_throttled_let_another_of_their_priority_pass(simulato
     throttled = repeat(12, 0.2, kind=UPDATED, rejection=TOO_MANY_REQUESTS)
     run = play(simulator, [Message(10, PLACED), *throttled], stop_at=70)
 
-    assert measure_longest_delay(run, [0]) < 60
+    assert measure_longest_delay(run, [0]) < 40

@@ -21,6 +21,8 @@ _HIGHEST: Final = 100_000.0
 _LARGEST_NUMBER: Final = 1e12
 _ROUND_SECONDS: Final = 1.0
 """The time that a change needs to take effect, because most providers count requests by the second."""
+_STRAY_SECONDS: Final = 2.0
+"""How long a rate lasts after a single refusal. It reflects the traffic of that moment, which may have been light."""
 _GENTLE_DECREASE: Final = 0.92
 _STEEP_DECREASE: Final = 0.5
 _CAUTIOUS_GROWTH: Final = 0.0004
@@ -113,6 +115,8 @@ def apply_feedback(kind: Overload, estimate: Estimate | None, feedback: Feedback
         if not feedback.refused:
             return None
         estimate = Estimate(1.0, 1.0, _FASTEST_GROWTH, resume_at, resume_at, resume_at, created_at=now, first_guess=0.0)
+    if kind is Overload.RATE and not feedback.refused and _was_stray_refusal(estimate, now):
+        return None
     if feedback.accepted and not estimate.accepted and estimate.value <= _LOWEST[Overload.RATE]:
         estimate = _resume_at_average(estimate, now)
     estimate = estimate._replace(
@@ -135,6 +139,10 @@ def apply_feedback(kind: Overload, estimate: Estimate | None, feedback: Feedback
     if feedback.accepted and is_needed and now - estimate.raised_at >= _ROUND_SECONDS:
         return _raise(estimate, now)
     return estimate
+
+
+def _was_stray_refusal(estimate: Estimate, now: float) -> bool:
+    return estimate.first_guess is not None and estimate.refused == 1 and now - estimate.round_at >= _STRAY_SECONDS
 
 
 def _is_new_refusal(estimate: Estimate, feedback: Feedback) -> bool:

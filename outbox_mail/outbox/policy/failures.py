@@ -85,9 +85,8 @@ class FailurePolicy:
 
         may_park = self._may_park(attempt, record)
         if is_rate_limit and not may_park and failure.error_class is not ErrorClass.UNKNOWN:
-            strikes = history.strikes if history else 0
             throttled_seconds = now - record.throttled_at
-            seconds = get_throttled_wait_seconds(failure, attempt, strikes, throttled_seconds, is_evidence=is_evidence)
+            seconds = get_throttled_wait_seconds(failure, attempt, history, throttled_seconds, is_evidence=is_evidence)
             decision = FailureDecision(FailureAction.THROTTLE, seconds, fail_over=True)
         else:
             decision = _decide_action(failure, attempt, history, record, now, may_park=may_park)

@@ -25,6 +25,10 @@ _KEEP_PLACE_SECONDS: Final = 3.0
 _FIRST_WAIT_SECONDS: Final = 0.25
 _MAX_URGENT_WAIT_SECONDS: Final = 1.0
 _MAX_WAIT_SECONDS: Final = 4.0
+_STANDSTILL_SECONDS: Final = 1.0
+"""If everything is refused for this long, the messages may be the cause, so they make way for untried ones."""
+_FIRST_STANDSTILL_WAIT_SECONDS: Final = 2.0
+_MAX_STANDSTILL_WAIT_SECONDS: Final = 30.0
 
 
 def is_provider_evidence(attempt: DeliveryAttempt, history: FailureHistory | None, record: ProviderRecord) -> bool:
@@ -61,16 +65,28 @@ def is_ordinary_throttling(history: FailureHistory | None, record: ProviderRecor
 
 
 def get_throttled_wait_seconds(
-    failure: ClassifiedFailure, attempt: DeliveryAttempt, strikes: int, throttled_seconds: float, *, is_evidence: bool
+    failure: ClassifiedFailure,
+    attempt: DeliveryAttempt,
+    history: FailureHistory | None,
+    throttled_seconds: float,
+    *,
+    is_evidence: bool,
 ) -> float:
     """Return the delay of a throttled message. ``throttled_seconds`` is how long everything has been refused."""
     stated_seconds = max(failure.pause_seconds, failure.retry_after_seconds)
+    strikes = history.strikes if history else 0
+    failing_seconds = throttled_seconds
+    if history and not is_evidence:
+        failing_seconds = history.failed_at - history.first_failed_at
+    is_standstill = failure.overload is Overload.RATE and throttled_seconds >= _STANDSTILL_SECONDS
+    if is_standstill and not attempt.urgent and not stated_seconds:
+        return min(max(failing_seconds / 2, _FIRST_STANDSTILL_WAIT_SECONDS), _MAX_STANDSTILL_WAIT_SECONDS)
     if is_evidence and failure.overload is Overload.RATE:
         # The lowered rate spaces out the retries.
         return stated_seconds
-    if attempt.urgent and strikes < _STRIKES_TO_SUSPECT and throttled_seconds < _KEEP_PLACE_SECONDS:
+    if attempt.urgent and strikes < _STRIKES_TO_SUSPECT and failing_seconds < _KEEP_PLACE_SECONDS:
         return stated_seconds
-    seconds = throttled_seconds / 2
+    seconds = failing_seconds / 2
     if strikes >= _STRIKES_TO_SUSPECT:
         seconds = max(seconds, _FIRST_WAIT_SECONDS * 2 ** (strikes - _STRIKES_TO_SUSPECT))
     longest_seconds = _MAX_URGENT_WAIT_SECONDS if attempt.urgent else _MAX_WAIT_SECONDS

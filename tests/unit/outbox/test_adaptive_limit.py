@@ -16,7 +16,7 @@ def report(estimate: Estimate | None, feedback: Feedback, now: float, kind: Over
 
 
 def start(accepted: float, kind: Overload = Overload.RATE) -> Estimate:
-    return report(None, Feedback(refused=1, accepted_without_limit=accepted), 0, kind)
+    return report(None, Feedback(refused=2, accepted_without_limit=accepted), 0, kind)
 
 
 def refuse(estimate: Estimate, now: float, *, accepted: int = 0, kind: Overload = Overload.RATE) -> Estimate:
@@ -89,6 +89,12 @@ def test_rate_resumes_at_its_average_after_a_minute_was_used_up() -> None:
 
 def test_limit_that_holds_nothing_back_is_forgotten() -> None:
     assert apply_feedback(Overload.RATE, start(10), Feedback(accepted=1), FORGET_SECONDS + 1) is None
+
+
+def test_rate_from_a_single_refusal_is_dropped_although_it_holds_messages_back() -> None:
+    stray = report(None, Feedback(refused=1, accepted_without_limit=1), 0)
+
+    assert apply_feedback(Overload.RATE, stray, Feedback(was_held_back=True), 2) is None
 
 
 def test_limit_is_kept_through_a_stated_pause() -> None:

@@ -134,6 +134,20 @@ def test_urgent_message_keeps_its_place_during_a_short_run_of_refusals(failure):
     assert decisions[-1].delay_seconds == 1
 
 
+def test_messages_wait_ever_longer_while_everything_is_refused():
+    decisions, _ = refuse_backlog(HTTP_429, 41)
+
+    assert [decisions[second].delay_seconds for second in (0, 1, 10, 40)] == [0, 2, 5, 20]
+
+
+def test_urgent_message_that_is_refused_alone_does_not_regain_its_place_after_an_acceptance():
+    attempt = replace(make_attempt(), urgent=True, history=FailureHistory(SMTP_454.signature, NOW - 1, NOW - 5))
+
+    decision, _ = POLICY.evaluate_failure(SMTP_454, attempt, ProviderRecord(accepted_at=NOW - 0.5), NOW)
+
+    assert decision.delay_seconds == 1
+
+
 def test_earlier_throttling_is_no_evidence_about_another_error():
     attempt = replace(make_attempt(), history=FailureHistory(SMTP_454.signature, NOW - 2, NOW - 9, strikes=4))
     rejection = classify_error(ProviderError("smtp_550", "No", reach=FailureScope.PERHAPS_ALL))
