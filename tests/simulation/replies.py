@@ -53,7 +53,7 @@ _UNKNOWN_WORDING = (
     "451 4.7.1 Greylisted, try again in 60 seconds",
     "421 4.3.2 Going down",
 )
-_OVERLOAD_LINES = {"450 Too many requests"}.union(
+_OVERLOAD_LINES = {"450 Too many requests", '422 {"ErrorCode": 429, "Message": "No"}'}.union(
     *(each.examples for each in REPLY_PATTERNS if each.fault in {RejectionCause.PACE, RejectionCause.CONNECTIONS})
 )
 _SMTP_LINES = (

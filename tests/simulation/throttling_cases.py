@@ -168,3 +168,12 @@ def events_that_are_always_throttled_let_another_of_their_priority_pass(simulato
     run = play(simulator, [Message(10, PLACED), *throttled], stop_at=70)
 
     assert measure_longest_delay(run, [0]) < 40
+
+
+@case
+def urgent_emails_that_are_always_throttled_let_an_untried_one_pass(simulator):
+    throttled = repeat(7, 0, kind="RESET", priority=HIGH, rejection=THROTTLED)
+    run = play(simulator, [*trickle(1, 0, at=0.11), *throttled], stop_at=40)
+
+    # They keep their places for 3 s, and then each takes one more slot of 1 s.
+    assert measure_longest_delay(run, [0]) < 13

@@ -81,7 +81,7 @@ def get_throttled_wait_seconds(
     is_standstill = failure.overload is Overload.RATE and throttled_seconds >= _STANDSTILL_SECONDS
     if is_standstill and not attempt.urgent and not stated_seconds:
         return min(max(failing_seconds / 2, _FIRST_STANDSTILL_WAIT_SECONDS), _MAX_STANDSTILL_WAIT_SECONDS)
-    if is_evidence and failure.overload is Overload.RATE:
+    if is_evidence and failure.overload is Overload.RATE and throttled_seconds < _KEEP_PLACE_SECONDS:
         # The lowered rate spaces out the retries.
         return stated_seconds
     if attempt.urgent and strikes < _STRIKES_TO_SUSPECT and failing_seconds < _KEEP_PLACE_SECONDS:
@@ -89,5 +89,7 @@ def get_throttled_wait_seconds(
     seconds = failing_seconds / 2
     if strikes >= _STRIKES_TO_SUSPECT:
         seconds = max(seconds, _FIRST_WAIT_SECONDS * 2 ** (strikes - _STRIKES_TO_SUSPECT))
-    longest_seconds = _MAX_URGENT_WAIT_SECONDS if attempt.urgent else _MAX_WAIT_SECONDS
+    longest_seconds = _MAX_WAIT_SECONDS
+    if attempt.urgent and not is_standstill:
+        longest_seconds = _MAX_URGENT_WAIT_SECONDS
     return max(stated_seconds, min(seconds, longest_seconds))

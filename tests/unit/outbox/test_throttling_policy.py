@@ -126,12 +126,12 @@ def test_message_that_is_refused_by_chance_waits_briefly(failure, urgent, longes
     assert max(delays) == longest_seconds
 
 
-@pytest.mark.parametrize("failure", [HTTP_429, SMTP_432, NO_CONNECTION])
-def test_urgent_message_keeps_its_place_during_a_short_run_of_refusals(failure):
+@pytest.mark.parametrize(("failure", "later_seconds"), [(HTTP_429, 4), (SMTP_432, 1), (NO_CONNECTION, 1)])
+def test_urgent_message_keeps_its_place_during_a_short_run_of_refusals(failure, later_seconds):
     decisions = refuse_one_message(failure, 40, others_succeed=False, urgent=True)
 
     assert {decision.delay_seconds for decision in decisions[:20]} == {0}
-    assert decisions[-1].delay_seconds == 1
+    assert decisions[-1].delay_seconds == later_seconds
 
 
 def test_messages_wait_ever_longer_while_everything_is_refused():
