@@ -256,13 +256,7 @@ class Settings(BaseSettings):
         description="how often old messages are deleted or archived. The job also runs when Celery beat starts",
     )
     retention_sent_days: float = Field(60, gt=0, le=36_500, description="how long SENT messages are kept")
-    retention_failed_days: float = Field(
-        90,
-        gt=0,
-        le=36_500,
-        description="how long FAILED messages are kept. Emails that the application cancels are "
-        "kept no longer than SENT ones",
-    )
+    retention_failed_days: float = Field(90, gt=0, le=36_500, description="how long FAILED messages are kept")
     retention_secret_days: float = Field(
         7,
         gt=0,
