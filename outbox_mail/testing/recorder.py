@@ -70,7 +70,7 @@ class TransactionOutcome(StrEnum):
 
 
 class Removal(StrEnum):
-    """What the test has done to an email after enqueueing it, so that it will not be sent."""
+    """The reason why an enqueued email will not be sent."""
 
     CANCELLED = "cancelled"
     DELETED = "deleted"

@@ -16,7 +16,7 @@ from outbox_mail.outbox.policy.adaptive_limit import Estimate, Feedback, apply_f
 _REPORT_SECONDS: Final = 0.1
 _LONGEST_URGENT_INTERVAL_SECONDS: Final = 1.0
 _YIELD_SECONDS: Final = 1.5
-"""How long after a refusal a process that shares no store leaves one connection to the other processes."""
+"""The time after a refusal in which a process that shares no store leaves one connection to the other processes."""
 
 
 class LimitLearner:

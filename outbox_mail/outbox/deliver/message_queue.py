@@ -30,7 +30,7 @@ _LIMITED_SECONDS: Final = 2 * _LONGEST_RETRY_SECONDS
 _CATCH_UP_SECONDS: Final = 0.01
 """The longest wake-up delay that a line compensates for, so that late timers do not lower a high rate."""
 _LEARNED_WAIT_SECONDS: Final = 0.3
-"""How long a message waits for a learned limit in a queue that keeps no others. The relay is too slow to fill slots."""
+"""The wait for a learned limit in a queue that keeps no other messages. The relay is too slow to fill slots."""
 _MOVING_LEARNED_WAIT_SECONDS: Final = 2.0
 """The same in a line that moves quickly, and so should keep its connections."""
 _MOVING_PER_SECOND: Final = 4.0

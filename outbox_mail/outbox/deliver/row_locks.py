@@ -26,9 +26,9 @@ from outbox_mail.outbox.status import Status
 T = TypeVar("T")
 
 _RELAY_WAIT_SECONDS: Final = 5.0
-"""How long to wait for an unpublished message. The relay sends an id to the broker just before it commits."""
+"""The longest wait for an unpublished message. The relay sends an id to the broker just before it commits."""
 _BRIEF_WAIT_SECONDS: Final = 0.1
-"""How long to wait for any other lock. The service's own statements hold theirs for milliseconds."""
+"""The longest wait for any other lock. The service's own statements hold theirs for milliseconds."""
 _NO_WAIT_SECONDS: Final = 1.0
 """The time without waiting after a wait was in vain, because one transaction may have locked thousands of rows."""
 _FIRST_PAUSE_SECONDS: Final = 0.001

@@ -124,7 +124,7 @@ class DeliveryThreadPool:
     def start_channel(self, delivery: DeliveryPipeline, *, threads: int) -> None:
         """Give a channel a fixed number of threads, before its first use.
 
-        Messages that meet a limit are parked in the database at once, or after a brief wait if the limit is learned.
+        Messages that meet a limit are parked in the database immediately, or after a brief wait if it is learned.
         """
         queue = MessageQueue(QUEUED_PER_THREAD * threads, -math.inf)
         with self._lock:

@@ -22,7 +22,7 @@ _LARGEST_NUMBER: Final = 1e12
 _ROUND_SECONDS: Final = 1.0
 """The time that a change needs to take effect, because most providers count requests by the second."""
 _STRAY_SECONDS: Final = 2.0
-"""How long a rate lasts after a single refusal. It reflects the traffic of that moment, which may have been light."""
+"""The lifetime of a rate after a single refusal. It reflects that moment's traffic, which may have been light."""
 _GENTLE_DECREASE: Final = 0.92
 _STEEP_DECREASE: Final = 0.5
 _CAUTIOUS_GROWTH: Final = 0.0004
@@ -39,14 +39,14 @@ _SETTLED_ACCEPTANCES: Final = 30
 
 
 class LearnedLimit(NamedTuple):
-    """What a provider currently allows all workers together. None means that no such limit has been found."""
+    """The limits that a provider currently sets for all workers together. None means that none has been found."""
 
     rate_per_second: float | None = None
     concurrency: int | None = None
 
 
 class Feedback(NamedTuple):
-    """What one process has observed since its last report."""
+    """The observations of one process since its last report."""
 
     accepted: int = 0
     refused: int = 0

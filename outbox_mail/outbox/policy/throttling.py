@@ -21,7 +21,7 @@ _STRIKES_TO_SUSPECT: Final = 3
 """From this many strikes on, a message never lowers the limit, and its own delay grows."""
 _MAX_STRIKES_BY_CHANCE: Final = 30
 _KEEP_PLACE_SECONDS: Final = 3.0
-"""How long an urgent message stays first in line while everything is refused. A delay would let others pass it."""
+"""The time for which a refused urgent message stays first in line. A delay would let others pass it."""
 _FIRST_WAIT_SECONDS: Final = 0.25
 _MAX_URGENT_WAIT_SECONDS: Final = 1.0
 _MAX_WAIT_SECONDS: Final = 4.0
