@@ -143,7 +143,8 @@ def count_published_since(
             "bound": bound,
             "since": since,
             "priorities": list(_PRIORITIES),
-            "lost_before": [lost_before.get(priority) for priority in Priority],
+            # The array must not contain NULL, because a command's session may have array_nulls off.
+            "lost_before": [lost_before.get(priority, datetime.fromisoformat(_EARLIEST)) for priority in Priority],
             "fresh_seconds": FRESH_SECONDS,
         },
     ).fetchall()
