@@ -71,8 +71,8 @@ class ClassifiedFailure(NamedTuple):
 
     @property
     def is_throttling(self) -> bool:
-        """Whether the failure is an overload that the rate limiter handles, because it states no long pause."""
-        return self.overload is not None and self.pause_seconds < LONG_PAUSE_SECONDS
+        """Whether the rate limiter handles the failure, which is an overload or a pause, but not a long pause."""
+        return (self.overload is not None or self.pause_seconds > 0) and self.pause_seconds < LONG_PAUSE_SECONDS
 
 
 class FailureHistory(NamedTuple):

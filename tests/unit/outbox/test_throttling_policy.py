@@ -68,6 +68,14 @@ def test_throttling_lowers_the_limit_and_leaves_the_circuit_breaker_closed(failu
     assert record.opened_at == 0
 
 
+def test_short_pause_of_an_unavailable_server_is_honoured_without_lowering_the_rate():
+    decisions, _ = refuse_backlog(classify_error(build_error("http_503", pause_seconds=2)), 5)
+
+    assert {(each.action, each.pause_seconds, each.overload) for each in decisions} == {
+        (FailureAction.THROTTLE, 2, None)
+    }
+
+
 def test_short_pause_lowers_the_rate_and_is_not_lengthened():
     decisions, _ = refuse_backlog(classify_error(build_error("plugin_429", pause_seconds=1)), 45)
 
