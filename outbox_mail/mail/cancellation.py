@@ -67,7 +67,7 @@ def cancel(
         A template name. Without it, ``entity`` selects all of the entity's emails.
 
     A cancelled email loses its parameters and its idempotency key, and no operator can send it. This includes an email
-    that had already failed. Later calls no longer select it.
+    that had already failed. Later calls skip it.
 
     To move an email, cancel it and enqueue it again. The key of an email that is too late is freed too, so that its
     replacement is sent, unless ``entity`` is the only argument.

@@ -28,7 +28,7 @@ _RECOVERY_SECONDS = 150
 
 
 class UrgentDelay(NamedTuple):
-    """How long an urgent email waited for a call within the limits, while the database and its provider worked."""
+    """The delay of an urgent email's first call that no limit refused, while the database and its provider worked."""
 
     message: int
     seconds: float

@@ -27,7 +27,7 @@ SETUPS = ("run", "workers", "prefork")
 LEARNING_ACCEPTANCES = {"resend": 50, "ses": 150, "connections": 100}
 NEWSLETTER_SIZES = {"resend": 150, "ses": 280, "connections": 300}
 OVERTAKING_LIMITS = {"resend": 25, "ses": 40, "connections": 90}
-"""What each provider accepts in three to five seconds, which leaves room for a busy machine."""
+"""The number of emails that each provider accepts in three to five seconds. It allows for a busy machine."""
 EVENTS = 50
 BUSY_SECONDS = 25
 

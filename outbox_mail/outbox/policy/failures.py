@@ -337,7 +337,7 @@ def _weigh_evidence(
     if earlier is None:
         return FailureHistory(failure.signature, failed_at=now, first_failed_at=now)
     if earlier.signature.endswith(THROTTLING_SUFFIX) != failure.is_throttling:
-        # Throttling strikes by chance, so it is no evidence about another error.
+        # A provider throttles good messages too, so earlier throttling does not count towards another error.
         return FailureHistory(failure.signature, failed_at=now, first_failed_at=earlier.first_failed_at)
     strikes = earlier.strikes
     if record.accepted_at > earlier.failed_at:
