@@ -134,7 +134,7 @@ def test_failure_histories_are_updated_by_primary_key(populated_db: Connection) 
 @pytest.mark.parametrize("untried", [False, True])
 def test_probes_are_chosen_from_the_index_of_parked_rows(populated_db: Connection, untried: bool) -> None:
     recorder = IndexRecorder(populated_db)
-    recorder.execute(circuit_breaker._build_due_probes_sql(MAIL))
+    recorder.execute(circuit_breaker._build_due_probes_sql(MAIL), {"provider": "memory"})
     recorder.execute(
         circuit_breaker._build_probe_candidates_sql(MAIL, untried=untried), {"hold_id": 1, "provider": "memory"}
     )
@@ -146,9 +146,6 @@ def test_probes_are_chosen_from_the_index_of_parked_rows(populated_db: Connectio
 def test_probes_are_released_by_primary_key(populated_db: Connection) -> None:
     recorder, id_ = IndexRecorder(populated_db), str(UUID(int=1))
     with populated_db.transaction(force_rollback=True):
-        recorder.execute(
-            circuit_breaker._build_assign_probe_sql(MAIL), {"hold_id": 1, "provider": "x", "new": id_, "old": None}
-        )
         circuit_breaker._release_probe_message(recorder, MAIL, 1, ProbeCandidate(id_, 1, 0, None))
 
     assert {name for name in recorder.indexes if name.startswith(MAIL.table)} == {"email_messages_pkey"}

@@ -133,61 +133,62 @@ def release_due_probes(connection: Connection[Any], outbox: Outbox) -> int:
     Circuit breakers that are not yet due for a test are skipped. Returns the number of released messages.
     """
     released = 0
-    breakers = connection.execute(_build_due_probes_sql(outbox)).fetchall()
-    for hold_id, provider, probe_id, is_slowed, early_due, due, now in breakers:
-        target = {"hold_id": hold_id, "provider": provider}
-        if due:
-            probe = choose_probe_message(_find_probe_candidates(connection, outbox, target), retest=is_slowed)
-            if probe or probe_id:
-                new_probe_id = probe.message_id if probe else None
-                change = target | {"new": new_probe_id, "old": probe_id}
-                released += connection.execute(_build_assign_probe_sql(outbox), change).rowcount
-        if early_due:
-            # Workers limit the rate of these early probes in ``FailurePolicy.try_admit_message``.
-            probe = choose_probe_message(_find_probe_candidates(connection, outbox, target, untried=True))
-            if probe is None:
-                probe = choose_message_to_retry(_find_probe_candidates(connection, outbox, target), now)
-            if probe is not None:
-                released += _release_probe_message(connection, outbox, hold_id, probe)
+    due_providers = connection.execute(
+        f"""SELECT h.value FROM {outbox.holds} h
+            WHERE h.kind = 'breaker' AND h.until IS NULL AND least(h.probe_at, h.early_probe_at) <= now()"""
+    ).fetchall()
+    for (provider,) in due_providers:
+        # Relays take turns, because one would mistake the other's row locks for a cancellation.
+        with connection.transaction():
+            if lock_circuit(connection, outbox, provider):
+                released += _release_probes(connection, outbox, provider)
     return released
 
 
-def _build_unlocked_id_sql(outbox: Outbox, id_: str) -> str:
-    """Return a query for a message's id, which finds nothing while another transaction is cancelling the message."""
-    return f"SELECT n.id FROM {outbox.table} n WHERE n.id = {id_} FOR UPDATE SKIP LOCKED"
+def _release_probes(connection: Connection[Any], outbox: Outbox, provider: str) -> int:
+    """Release the probes that are due for one circuit breaker, whose row the caller has locked."""
+    released = 0
+    [(hold_id, is_slowed, is_early_probe_due, is_probe_due, now)] = connection.execute(
+        _build_due_probes_sql(outbox), {"provider": provider}
+    ).fetchall()
+    target = {"hold_id": hold_id, "provider": provider}
+    if is_probe_due:
+        probe = choose_probe_message(_find_probe_candidates(connection, outbox, target), retest=is_slowed)
+        connection.execute(
+            f"UPDATE {outbox.holds} SET probe_id = %(probe)s WHERE id = %(id)s AND probe_id IS DISTINCT FROM %(probe)s",
+            {"id": hold_id, "probe": probe.message_id if probe else None},
+        )
+        if probe is not None:
+            released += _release_probe_message(connection, outbox, hold_id, probe)
+    if is_early_probe_due:
+        # Workers limit the rate of these early probes in ``FailurePolicy.try_admit_message``.
+        probe = choose_probe_message(_find_probe_candidates(connection, outbox, target, untried=True))
+        if probe is None:
+            probe = choose_message_to_retry(_find_probe_candidates(connection, outbox, target), now)
+        if probe is not None:
+            released += _release_probe_message(connection, outbox, hold_id, probe)
+    return released
 
 
 def _release_probe_message(connection: Connection[Any], outbox: Outbox, hold_id: int, probe: ProbeCandidate) -> int:
     # A plain comparison would let the planner scan the index of parked rows instead of the primary key.
     return connection.execute(
-        f"""UPDATE {outbox.table} SET hold_id = NULL
-            WHERE id = ({_build_unlocked_id_sql(outbox, "%s")}) AND hold_id IS NOT DISTINCT FROM %s""",
+        f"UPDATE {outbox.table} SET hold_id = NULL WHERE id = %s AND hold_id IS NOT DISTINCT FROM %s",
         [probe.message_id, hold_id],
     ).rowcount
 
 
-def _build_assign_probe_sql(outbox: Outbox) -> str:
-    # One statement, because another relay would replace a probe that is assigned but still parked.
-    # Of several relays, only the first finds the probe unchanged.
-    return f"""
-        WITH assigned AS (
-            UPDATE {outbox.holds} h SET probe_id = %(new)s
-            WHERE {_OPEN} AND h.probe_at <= now() AND h.probe_id IS NOT DISTINCT FROM %(old)s RETURNING h.probe_id)
-        UPDATE {outbox.table} SET hold_id = NULL
-        WHERE id = ({_build_unlocked_id_sql(outbox, "(SELECT probe_id FROM assigned)")})
-            AND hold_id IS NOT DISTINCT FROM %(hold_id)s"""
-
-
 def _build_due_probes_sql(outbox: Outbox) -> str:
+    # A probe that is locked counts as gone, because another transaction may be cancelling it.
     return f"""
-        SELECT h.id, h.value, h.probe_id::text, h.early_probe_at IS NOT NULL, h.early_probe_at <= now(),
+        SELECT h.id, h.early_probe_at IS NOT NULL, h.early_probe_at <= now(),
             h.probe_at <= now() AND (
                 SELECT m.status = '{Status.SENDING}'
                     OR m.status = '{Status.PENDING}' AND m.hold_id IS NULL AND m.due_at <= now()
-                        AND EXISTS ({_build_unlocked_id_sql(outbox, "m.id")})
+                        AND EXISTS (SELECT FROM {outbox.table} n WHERE n.id = m.id FOR UPDATE SKIP LOCKED)
                 FROM {outbox.table} m WHERE m.id = h.probe_id) IS NOT TRUE,
             extract(epoch FROM now())::float8
-        FROM {outbox.holds} h WHERE h.kind = 'breaker' AND h.until IS NULL"""
+        FROM {outbox.holds} h WHERE {_OPEN}"""
 
 
 def _find_probe_candidates(

@@ -133,6 +133,18 @@ def test_concurrent_relays_release_one_probe(connections: list[Connection], outb
     assert release_due_probes(connection, outbox) == 0
 
 
+def test_concurrent_relays_keep_a_released_probe(connections: list[Connection], outbox: Outbox) -> None:
+    connection = connections[0]
+    open_circuit(connection, outbox, "smtp", FAILURE)
+    insert_parked_rows(connection, outbox, 20)
+    make_probe_due(connection, outbox)
+    release_due_probes(connection, outbox)
+
+    released = run_concurrently(connections, lambda each: sum(release_due_probes(each, outbox) for _ in range(10)))
+
+    assert sum(released) == 0
+
+
 def test_hold_admits_only_its_probe(connection: Connection, outbox: Outbox) -> None:
     open_circuit(connection, outbox, "smtp", FAILURE)
     ids = insert_parked_rows(connection, outbox, 3)
