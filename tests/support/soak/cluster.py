@@ -28,6 +28,7 @@ from tests.support.crash import KILL_PARENT_VARIABLE
 from tests.support.proxy import Proxy
 from tests.support.soak import consumer, poison
 from tests.support.soak.configuration import (
+    MAX_CONNECTIONS,
     PROCESSES,
     ROUTES,
     SENDING_KINDS,
@@ -86,7 +87,7 @@ class Cluster:
         single_provider: bool = False,
         application: bool = False,
     ) -> None:
-        self.postgres = PostgresServer(folder / "postgres", settings={"max_connections": "60"})
+        self.postgres = PostgresServer(folder / "postgres", settings={"max_connections": str(MAX_CONNECTIONS)})
         self.redis = RedisServer(folder / "redis")
         behaviour = RejectingBehaviour(
             latency_seconds=SMTP_LATENCY_SECONDS, greylist_times=1, greylist_hint_seconds=0, credentials=_CREDENTIALS
