@@ -205,6 +205,23 @@ class RateLimiter:
             # The sends that are still in flight will show how many the provider allows.
             concurrency.record_refusal(started_at, pause_seconds, recently_accepted=0.0)
 
+    def record_full_window(self, provider: str, started_at: float) -> None:
+        """Note that an accepted send used the last request of a window that ends within a second."""
+        learner = self._learners.get(provider, {}).get(Overload.RATE)
+        if learner and learner.value:
+            # Evenly spaced sends often fill a window just as it ends, and the next one falls into a new window.
+            learner.record_full_window()
+        else:
+            self.record_overload(provider, Overload.RATE, started_at)
+
+    def refund_learned_rate(self, provider: str, priority: int) -> None:
+        """Give back the share of a provider's learned rate that one send has used. Configured rates still count it."""
+        if provider not in self._learners:
+            return
+        limit = self._learners[provider][Overload.RATE].find_limit(priority)
+        if limit:
+            self._store.release([limit, limit._replace(is_early=True)], token="", refund=True)
+
     def may_move_elsewhere(self, freed: Slot) -> bool:
         """Return whether a slot's provider has a learned concurrency, which this process is not using up."""
         if freed.provider not in self._learners:
