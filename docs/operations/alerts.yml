@@ -29,7 +29,7 @@ groups:
         labels: {service: outbox-mail, severity: critical}
         annotations:
           summary: The oldest due email has been waiting for {{ $value | humanizeDuration }}.
-          action: Run outbox-mail doctor. If it finds no problem, add workers.
+          action: Run outbox-mail doctor. If it finds only a backlog, add workers, unless the emails wait for a rate limit.
           runbook_url: runbooks.md#outboxmailwaitstoolong
 
       - alert: OutboxMailStuckSending
