@@ -77,6 +77,11 @@ class LimitLearner:
             self._feedback = feedback
         self._report_if_due()
 
+    def record_full_window(self) -> None:
+        """Note that an accepted send used the last request of the provider's current window."""
+        with self._feedback_lock:
+            self._feedback = self._feedback._replace(has_filled_window=True)
+
     def record_refusal(self, started_at: float, pause_seconds: float, recently_accepted: float) -> None:
         """Lower the limit for all workers. If there is none yet, it starts at ``recently_accepted``."""
         with self._report_lock:

@@ -36,6 +36,8 @@ _FAR_BELOW: Final = 0.65
 _MANY_REFUSALS: Final = 4
 _SETTLED_ACCEPTANCES: Final = 30
 """The acceptances after which all busy processes are assumed to know of the limit."""
+_ACCEPTANCES_PER_TRIAL: Final = 50
+"""The acceptances after which one more connection is tried, because they outweigh the few refusals that it may cost."""
 
 
 class LearnedLimit(NamedTuple):
@@ -56,6 +58,8 @@ class Feedback(NamedTuple):
     refused_send_at: float = -math.inf
     """The start of the latest send that was refused although it kept to the limit."""
     pause_seconds: float = 0.0
+    has_filled_window: bool = False
+    """Whether the provider accepted a send, but reported that its current window has no room for another."""
 
 
 class Estimate(NamedTuple):
@@ -135,9 +139,12 @@ def apply_feedback(kind: Overload, estimate: Estimate | None, feedback: Feedback
         return _lower(kind, estimate, now, resume_at)
     if feedback.refused:
         return estimate._replace(raised_at=max(estimate.raised_at, resume_at))
+    if feedback.has_filled_window:
+        # The limit is near, so there is no reason to grow faster and run into the provider's pause.
+        estimate = estimate._replace(growth=max(estimate.growth / _ACCELERATION, _CAUTIOUS_GROWTH))
     is_needed = estimate.needed_at > estimate.raised_at
     if feedback.accepted and is_needed and now - estimate.raised_at >= _ROUND_SECONDS:
-        return _raise(estimate, now)
+        return _raise(kind, estimate, now)
     return estimate
 
 
@@ -164,7 +171,9 @@ def _resume_at_average(estimate: Estimate, now: float) -> Estimate:
     return _start_round(estimate, average, _CAUTIOUS_GROWTH, now)
 
 
-def _raise(estimate: Estimate, now: float) -> Estimate:
+def _raise(kind: Overload, estimate: Estimate, now: float) -> Estimate:
+    if kind is Overload.CONCURRENCY and estimate.accepted >= _ACCEPTANCES_PER_TRIAL:
+        estimate = estimate._replace(growth=max(estimate.growth, 1 / estimate.value))
     return estimate._replace(
         value=estimate.value * (1 + estimate.growth),
         previous=estimate.value,
@@ -208,7 +217,7 @@ def _lower_concurrency(estimate: Estimate) -> tuple[float, float]:
 
 def _compute_decrease(estimate: Estimate) -> float:
     """Return a slightly lower value, or a much lower one if many sends were refused since the latest decrease."""
-    gentle = estimate.previous * _GENTLE_DECREASE
+    gentle = min(estimate.previous, estimate.value * _GENTLE_DECREASE)
     if estimate.first_guess is not None or estimate.refused < _MANY_REFUSALS:
         return gentle
     accepted_share = estimate.accepted / (estimate.accepted + estimate.refused)
