@@ -235,6 +235,8 @@ class DeliveryError(OutboxMailError):
     """Whether the text may repeat part of the message. If so, confidential content is masked before it is stored."""
     may_still_be_running = False
     """Whether the provider may still be processing a request that it would not deduplicate. If so, the retry waits."""
+    pause_implies_overload = True
+    """Whether a short pause is a sign of a rate limit, even without ``overload``. A 503's ``Retry-After`` is not."""
     overload: Overload | None = None
     _reach: FailureScope | None = None
 

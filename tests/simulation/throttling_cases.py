@@ -163,17 +163,33 @@ def a_configured_rate_stays_a_ceiling_for_the_learned_one(simulator):
 
 
 @case
-def events_that_are_always_throttled_let_another_of_their_priority_pass(simulator):
+def events_that_are_always_throttled_do_not_starve_another_type(simulator):
     throttled = repeat(12, 0.2, kind=UPDATED, rejection=TOO_MANY_REQUESTS)
-    run = play(simulator, [Message(10, PLACED), *throttled], stop_at=70)
+    run = play(simulator, [Message(10, PLACED), Message(30, PLACED, BULK), *throttled], stop_at=70)
 
-    assert measure_longest_delay(run, [0]) < 40
+    assert measure_longest_delay(run, range(2)) < 3
 
 
 @case
-def urgent_emails_that_are_always_throttled_let_an_untried_one_pass(simulator):
+def urgent_emails_that_are_always_throttled_let_a_good_one_pass(simulator):
     throttled = repeat(7, 0, kind="RESET", priority=HIGH, rejection=THROTTLED)
-    run = play(simulator, [*trickle(1, 0, at=0.11), *throttled], stop_at=40)
+    run = play(simulator, [*trickle(2, 6, at=0.11), *throttled], stop_at=15)
 
-    # They keep their places for 3 s, and then each takes one more slot of 1 s.
-    assert measure_longest_delay(run, [0]) < 13
+    # Three of them find no free thread at first. Until they are tried, one a second, they look like good emails.
+    assert measure_longest_delay(run, [0]) < 4
+    assert measure_longest_delay(run, [1]) < 2
+
+
+@case
+def a_backlog_is_sent_soon_after_8_s_of_429s(simulator):
+    run = play_at_limits(simulator, repeat(60, 0, kind=CUSTOMER_CHANGED), faults=[Fault(CRM, 0, 8, TOO_MANY_REQUESTS)])
+
+    assert measure_longest_delay(run, range(60)) < 15
+
+
+@case
+def a_dozen_events_that_get_429_for_45_s_are_retried_a_few_times_each(simulator):
+    messages = repeat(12, 0, kind=CUSTOMER_CHANGED)
+    run = play_at_limits(simulator, messages, faults=[Fault(CRM, 0, 45, TOO_MANY_REQUESTS)])
+
+    assert sum(call.started_at < 45 for call in run.calls) <= 5 * 12

@@ -144,6 +144,7 @@ def copy_error(
         overload=error.overload,
     )
     copy.is_connection_failure = error.is_connection_failure
+    copy.pause_implies_overload = error.pause_implies_overload
     for note in getattr(error, "__notes__", ()):
         copy.add_note(note)
     return copy

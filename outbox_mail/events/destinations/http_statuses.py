@@ -66,7 +66,7 @@ def classify_response(
     if response.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
         # These are all diagnostic words, so they stay readable when the response is masked.
         status += " (the request exceeds the receiver's body size limit)"
-    return ProviderError(
+    error = ProviderError(
         f"http_{response.status}",
         f"{name} returned {status}{': ' if detail else ''}{detail}",
         error_class=rule.error_class,
@@ -75,3 +75,5 @@ def classify_response(
         reach=rule.reach,
         overload=Overload.RATE if response.status == HTTPStatus.TOO_MANY_REQUESTS else None,
     )
+    error.pause_implies_overload = False
+    return error

@@ -45,8 +45,7 @@ def get_overload(response: DeliveryError | SendResult) -> Overload | None:
     """Return the limit that an error or a result says was reached. A short pause is a sign of a rate limit."""
     if response.overload is not None:
         return response.overload
-    if isinstance(response, DeliveryError) and response.code.endswith("_503"):
-        # The server is unavailable, or cannot handle this message. Neither says anything about our rate.
+    if isinstance(response, DeliveryError) and not response.pause_implies_overload:
         return None
     if response.pause_seconds and 0 < response.pause_seconds < LONG_PAUSE_SECONDS:
         return Overload.RATE

@@ -230,7 +230,7 @@ class Dispatcher:
             return DispatchResult(name, result)
         error.provider = name
         decision, hold_id = self._evaluate_failure(name, request, deadline, error, result)
-        self._report_failure(name, request.message, decision, started_at)
+        self._report_failure(name, request, decision, started_at)
         if result is not None:
             if _must_store_outcomes_first(result, decision):
                 decision = decision._replace(fail_over=False)
@@ -309,21 +309,22 @@ class Dispatcher:
             self.limiter.record_acceptance(name, started_at)
         overload, pause_seconds = get_overload(result), result.pause_seconds or 0.0
         if result.overload is Overload.RATE and not pause_seconds:
-            learned = self.limiter.get_learned_limits().get(name)
-            if learned and learned.rate_per_second:
-                # Evenly spaced sends often fill a window just as it ends, and the next one falls into a new window.
-                return
+            self.limiter.record_full_window(name, started_at)
+            return
         self._pause_provider(name, pause_seconds)
         if overload:
             self.limiter.record_overload(name, overload, started_at, pause_seconds)
 
-    def _report_failure(self, name: str, message: ClaimedMessage, decision: FailureDecision, started_at: float) -> None:
+    def _report_failure(self, name: str, request: SendRequest, decision: FailureDecision, started_at: float) -> None:
+        priority = request.message.priority
         self._pause_provider(name, decision.pause_seconds)
         keeps_place = decision.action is FailureAction.THROTTLE and not decision.delay_seconds
-        if keeps_place and message.priority == Priority.HIGH:
+        if keeps_place and priority == Priority.HIGH:
             self._pause_provider(name, _URGENT_HEAD_START_SECONDS)
         if decision.overload:
             self.limiter.record_overload(name, decision.overload, started_at, decision.pause_seconds)
+        if decision.refunds_rate:
+            self.limiter.refund_learned_rate(name, priority, request.job.slot)
 
     def _pause_provider(self, name: str, seconds: float | None) -> None:
         if seconds:

@@ -214,13 +214,16 @@ class RateLimiter:
         else:
             self.record_overload(provider, Overload.RATE, started_at)
 
-    def refund_learned_rate(self, provider: str, priority: int) -> None:
+    def refund_learned_rate(self, provider: str, priority: int, released: Slot | None = None) -> None:
         """Give back the share of a provider's learned rate that one send has used. Configured rates still count it."""
         if provider not in self._learners:
             return
         limit = self._learners[provider][Overload.RATE].find_limit(priority)
         if limit:
             self._store.release([limit, limit._replace(is_early=True)], token="", refund=True)
+            if released:
+                # Waiting messages try at once for the rate of an unused slot.
+                released.is_used = False
 
     def may_move_elsewhere(self, freed: Slot) -> bool:
         """Return whether a slot's provider has a learned concurrency, which this process is not using up."""

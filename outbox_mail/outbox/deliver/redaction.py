@@ -37,6 +37,7 @@ def redact_send_error(error: E, redact: Redactor) -> E:
         overload=error.overload,
     )
     copy.provider = error.provider
+    copy.pause_implies_overload = error.pause_implies_overload
     return cast("E", copy)
 
 

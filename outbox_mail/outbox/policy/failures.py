@@ -27,7 +27,8 @@ from outbox_mail.outbox.policy.model import (
     ProviderRecord,
 )
 from outbox_mail.outbox.policy.throttling import (
-    get_throttled_wait_seconds,
+    count_refusal,
+    decide_throttled_retry,
     is_ordinary_throttling,
     is_provider_evidence,
     is_refused_alone,
@@ -71,8 +72,7 @@ class FailurePolicy:
         is_evidence = not is_suspect
         is_rate_limit = False
         if failure.is_throttling:
-            if record.throttled_at <= record.accepted_at:
-                record = replace(record, throttled_at=now)
+            record = count_refusal(attempt, record, now)
             is_evidence = is_provider_evidence(attempt, history, record)
             is_rate_limit = is_ordinary_throttling(history, record, now)
 
@@ -85,9 +85,7 @@ class FailurePolicy:
 
         may_park = self._may_park(attempt, record)
         if is_rate_limit and not may_park and failure.error_class is not ErrorClass.UNKNOWN:
-            throttled_seconds = now - record.throttled_at
-            seconds = get_throttled_wait_seconds(failure, attempt, history, throttled_seconds, is_evidence=is_evidence)
-            decision = FailureDecision(FailureAction.THROTTLE, seconds, fail_over=True)
+            decision, record = decide_throttled_retry(failure, attempt, history, record, now)
         else:
             decision = _decide_action(failure, attempt, history, record, now, may_park=may_park)
         if is_evidence:

@@ -139,6 +139,8 @@ class FailureDecision(NamedTuple):
     """A short pause of the provider for the rate limiter to apply. It is 0 unless the provider stated one."""
     overload: Overload | None = None
     """The limit for the rate limiter to lower, or None if the failure is no evidence of sending too much."""
+    refunds_rate: bool = False
+    """Whether the send does not count against the learned rate, because the message may have caused the refusal."""
 
 
 class OpenCircuit(NamedTuple):
@@ -172,6 +174,10 @@ class ProviderRecord:
     accepted_at: float = 0.0
     throttled_at: float = 0.0
     """The time of the first overload in the provider's latest run of overloads without a success."""
+    throttled_messages: int = 0
+    """The number of messages that were refused in that run."""
+    retries_booked_until: Mapping[str, float] = field(default_factory=dict)
+    """Maps "urgent" and "other" to the end of the seconds that the run's refunded messages have booked, one each."""
     opened_at: float = 0.0
     """The time at which the circuit breaker last opened."""
     recovered_at: Mapping[str, float] = field(default_factory=dict)

@@ -6,53 +6,69 @@ little evidence to stop a message from lowering the limit, but much more to trea
 
 from __future__ import annotations
 
-from typing import Final
+from dataclasses import replace
+from typing import Final, NamedTuple
 
 from outbox_mail.errors import Overload
 from outbox_mail.outbox.policy.model import (
     IDLE_SECONDS,
     ClassifiedFailure,
     DeliveryAttempt,
+    FailureAction,
+    FailureDecision,
     FailureHistory,
     ProviderRecord,
 )
 
 _STRIKES_TO_SUSPECT: Final = 3
-"""From this many strikes on, a message never lowers the limit, and its own delay grows."""
+"""From this many strikes on, a message never lowers the limit."""
 _MAX_STRIKES_BY_CHANCE: Final = 30
-_KEEP_PLACE_SECONDS: Final = 3.0
-"""The time for which a refused urgent message stays first in line. A delay would let others pass it."""
-_FIRST_WAIT_SECONDS: Final = 0.25
-_MAX_URGENT_WAIT_SECONDS: Final = 1.0
-_MAX_WAIT_SECONDS: Final = 4.0
-_STANDSTILL_SECONDS: Final = 1.0
-"""If everything is refused for this long, the messages may be the cause, so they make way for untried ones."""
-_FIRST_STANDSTILL_WAIT_SECONDS: Final = 2.0
-_MAX_STANDSTILL_WAIT_SECONDS: Final = 30.0
+_MAX_BAD_MESSAGES: Final = 20
+"""If more messages are refused in a row, the provider is the likelier cause."""
+_SHORTEST_WAIT_SECONDS: Final = 0.25
+_TURN_SECONDS: Final = 1.0
+
+
+class _Waits(NamedTuple):
+    keep_place_seconds: float
+    """The time for which a refused urgent message stays first in line. A delay would let others pass it."""
+    longest_urgent_seconds: float
+    longest_seconds: float
+
+
+_LONG_WAITS: Final = _Waits(keep_place_seconds=1.0, longest_urgent_seconds=4.0, longest_seconds=30.0)
+_BRIEF_WAITS: Final = _Waits(keep_place_seconds=3.0, longest_urgent_seconds=1.0, longest_seconds=4.0)
+"""The waits for a connection, a pause or a rate that other refused messages have got through."""
+
+
+def count_refusal(attempt: DeliveryAttempt, record: ProviderRecord, now: float) -> ProviderRecord:
+    """Return the record with the message added to the provider's run of refusals. An acceptance ends a run."""
+    if record.throttled_at <= record.accepted_at:
+        record = replace(record, throttled_at=now, throttled_messages=0, retries_booked_until={})
+    if attempt.history and attempt.history.failed_at >= record.throttled_at:
+        return record
+    return replace(record, throttled_messages=record.throttled_messages + 1)
 
 
 def is_provider_evidence(attempt: DeliveryAttempt, history: FailureHistory | None, record: ProviderRecord) -> bool:
-    """Return whether the refusal says something about the provider's limit.
+    """Return whether the refusal says something about the provider's limit. ``history`` includes this refusal.
 
-    ``history`` includes this refusal, and ``record`` does not. A repeated refusal counts only if other messages are
-    being refused too.
+    A message's first refusal does. A repeated one does only if the provider has since accepted a message that it had
+    refused in the same way, or is refusing many messages.
     """
-    earlier = attempt.history
-    if history is None or earlier is None:
+    if history is None or attempt.history is None:
         return True
-    if history.strikes >= _STRIKES_TO_SUSPECT:
+    if _is_suspect(history):
         return False
-    if record.accepted_at > earlier.failed_at:
-        return history.strikes == 0 or record.recovered_at.get(history.signature, 0.0) > earlier.failed_at
-    return record.failed_at > earlier.failed_at
+    has_others_recovered = record.recovered_at.get(history.signature, 0.0) > attempt.history.failed_at
+    return has_others_recovered or record.throttled_messages > _MAX_BAD_MESSAGES
 
 
 def is_refused_alone(history: FailureHistory | None, record: ProviderRecord) -> bool:
     """Return whether the message has long been refused while others succeed, and no such refusal proved temporary."""
-    if history is None or history.strikes < _STRIKES_TO_SUSPECT:
+    if history is None or not _is_suspect(history):
         return False
-    has_others_recovered = record.recovered_at.get(history.signature, 0.0) > history.first_failed_at
-    return history.failed_at - history.first_failed_at >= IDLE_SECONDS and not has_others_recovered
+    return history.failed_at - history.first_failed_at >= IDLE_SECONDS and not _has_proved_temporary(history, record)
 
 
 def is_ordinary_throttling(history: FailureHistory | None, record: ProviderRecord, now: float) -> bool:
@@ -64,32 +80,52 @@ def is_ordinary_throttling(history: FailureHistory | None, record: ProviderRecor
     return not is_refused_alone(history, record)
 
 
-def get_throttled_wait_seconds(
+def decide_throttled_retry(
     failure: ClassifiedFailure,
     attempt: DeliveryAttempt,
     history: FailureHistory | None,
-    throttled_seconds: float,
-    *,
-    is_evidence: bool,
-) -> float:
-    """Return the delay of a throttled message. ``throttled_seconds`` is how long everything has been refused."""
+    record: ProviderRecord,
+    now: float,
+) -> tuple[FailureDecision, ProviderRecord]:
+    """Return the decision for a throttled message, and the provider's updated record.
+
+    The message keeps its place in line, or backs off. If its refusal is no evidence, it gives its rate slot back, so
+    that bad messages cannot use up a low rate.
+    """
+    is_evidence = is_provider_evidence(attempt, history, record)
+    waits = _LONG_WAITS
+    if failure.overload is not Overload.RATE or _has_proved_temporary(history, record):
+        waits = _BRIEF_WAITS
     stated_seconds = max(failure.pause_seconds, failure.retry_after_seconds)
-    strikes = history.strikes if history else 0
-    failing_seconds = throttled_seconds
+    failing_seconds = now - record.throttled_at
     if history and not is_evidence:
-        failing_seconds = history.failed_at - history.first_failed_at
-    is_standstill = failure.overload is Overload.RATE and throttled_seconds >= _STANDSTILL_SECONDS
-    if is_standstill and not attempt.urgent and not stated_seconds:
-        return min(max(failing_seconds / 2, _FIRST_STANDSTILL_WAIT_SECONDS), _MAX_STANDSTILL_WAIT_SECONDS)
-    if is_evidence and failure.overload is Overload.RATE and throttled_seconds < _KEEP_PLACE_SECONDS:
-        # The lowered rate spaces out the retries.
-        return stated_seconds
-    if attempt.urgent and strikes < _STRIKES_TO_SUSPECT and failing_seconds < _KEEP_PLACE_SECONDS:
-        return stated_seconds
-    seconds = failing_seconds / 2
-    if strikes >= _STRIKES_TO_SUSPECT:
-        seconds = max(seconds, _FIRST_WAIT_SECONDS * 2 ** (strikes - _STRIKES_TO_SUSPECT))
-    longest_seconds = _MAX_WAIT_SECONDS
-    if attempt.urgent and not is_standstill:
-        longest_seconds = _MAX_URGENT_WAIT_SECONDS
-    return max(stated_seconds, min(seconds, longest_seconds))
+        failing_seconds = max(failing_seconds, now - history.first_failed_at)
+
+    if attempt.urgent:
+        line, longest_seconds = "urgent", waits.longest_urgent_seconds
+        keeps_place = failing_seconds < waits.keep_place_seconds and not _is_suspect(history)
+    else:
+        line, longest_seconds = "other", waits.longest_seconds
+        keeps_place = is_evidence and record.throttled_messages == 1
+    if keeps_place:
+        return FailureDecision(FailureAction.THROTTLE, stated_seconds, fail_over=True), record
+
+    refunds_rate = not is_evidence and not failure.pause_seconds
+    backoff_seconds = failing_seconds if refunds_rate else failing_seconds / 2
+    seconds = max(stated_seconds, min(max(backoff_seconds, _SHORTEST_WAIT_SECONDS), longest_seconds))
+    if not refunds_rate:
+        return FailureDecision(FailureAction.THROTTLE, seconds, fail_over=True), record
+    # The rate does not space out refunded messages, so they back off faster and take turns.
+    turn_at = max(now, record.retries_booked_until.get(line, 0.0))
+    record = replace(record, retries_booked_until={**record.retries_booked_until, line: turn_at + _TURN_SECONDS})
+    seconds += turn_at - now
+    return FailureDecision(FailureAction.THROTTLE, seconds, fail_over=True, refunds_rate=True), record
+
+
+def _is_suspect(history: FailureHistory | None) -> bool:
+    return history is not None and history.strikes >= _STRIKES_TO_SUSPECT
+
+
+def _has_proved_temporary(history: FailureHistory | None, record: ProviderRecord) -> bool:
+    """Return whether, while this message has been failing, another one got through after the same refusal."""
+    return history is not None and record.recovered_at.get(history.signature, 0.0) > history.first_failed_at

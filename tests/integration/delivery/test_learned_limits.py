@@ -97,13 +97,33 @@ def test_server_that_refuses_every_connection_gets_a_rate_limit(limiter: RateLim
 
 
 def test_urgent_message_does_not_wait_for_a_very_low_rate(limiter: RateLimiter, clock: Clock) -> None:
-    for _ in range(5):
+    for _ in range(10):
         clock.now += 2
         throttle(limiter, clock)
     limiter.reserve_slot(SES, Priority.BULK)
 
     assert count_free_slots(limiter) == 0
     assert count_free_slots(limiter, priority=Priority.HIGH) == 1
+
+
+def test_refund_frees_one_slot_of_the_learned_rate(limiter: RateLimiter, clock: Clock) -> None:
+    throttle(limiter, clock)
+    with limiter.acquire_slot("ses", [], timeout_seconds=0, reserved=limiter.reserve_slot(SES)):
+        pass
+
+    limiter.refund_learned_rate("ses", Priority.NORMAL)
+
+    assert count_free_slots(limiter) == 1
+
+
+def test_refund_leaves_the_configured_rate_used(clock: Clock) -> None:
+    limiter = RateLimiter(RateLimits({"ses": SendLimit(2)}), LocalRateLimitStore())
+    throttle(limiter, clock)
+    limiter.reserve_slot(SES)
+
+    limiter.refund_learned_rate("ses", Priority.NORMAL)
+
+    assert count_free_slots(limiter) == 0
 
 
 def test_configured_rate_stays_a_ceiling(clock: Clock) -> None:

@@ -66,6 +66,12 @@ def test_limit_never_reaches_zero(kind: Overload, lowest: float) -> None:
     assert estimate.value == lowest
 
 
+def test_new_rate_stays_at_one_a_second_although_nothing_is_accepted() -> None:
+    estimate = start(0)
+
+    assert [refuse(estimate, now).value for now in (11, 13)] == [1, 0.5]
+
+
 def test_limit_stays_below_a_refused_value_for_ten_seconds() -> None:
     assert send_backlog(refuse(start(10), 2, accepted=20), range(3, 13)).value < 10
 

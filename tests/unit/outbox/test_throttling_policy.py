@@ -6,6 +6,8 @@ import pytest
 
 from outbox_mail.errors import ErrorClass, FailureScope, Overload, ProviderError, RetryLater
 from outbox_mail.events.destinations.api_errors import classify_exception, copy_error
+from outbox_mail.events.destinations.http_statuses import classify_response
+from outbox_mail.net.http.response import HttpResponse
 from outbox_mail.outbox.deliver.classify import classify_error
 from outbox_mail.outbox.deliver.redaction import redact_send_error
 from outbox_mail.outbox.policy.failures import FailurePolicy
@@ -69,7 +71,9 @@ def test_throttling_lowers_the_limit_and_leaves_the_circuit_breaker_closed(failu
 
 
 def test_short_pause_of_an_unavailable_server_is_honoured_without_lowering_the_rate():
-    decisions, _ = refuse_backlog(classify_error(build_error("http_503", pause_seconds=2)), 5)
+    error = classify_response("erp", HttpResponse(503, {"retry-after": "2"}, b"busy"), str)
+
+    decisions, _ = refuse_backlog(classify_error(redact_send_error(copy_error(error), str.upper)), 5)
 
     assert {(each.action, each.pause_seconds, each.overload) for each in decisions} == {
         (FailureAction.THROTTLE, 2, None)
@@ -134,18 +138,20 @@ def test_message_that_is_refused_by_chance_waits_briefly(failure, urgent, longes
     assert max(delays) == longest_seconds
 
 
-@pytest.mark.parametrize(("failure", "later_seconds"), [(HTTP_429, 4), (SMTP_432, 1), (NO_CONNECTION, 1)])
-def test_urgent_message_keeps_its_place_during_a_short_run_of_refusals(failure, later_seconds):
-    decisions = refuse_one_message(failure, 40, others_succeed=False, urgent=True)
+@pytest.mark.parametrize(
+    ("failure", "tries", "later_seconds"), [(HTTP_429, 9, 4), (SMTP_432, 20, 1), (NO_CONNECTION, 20, 1)]
+)
+def test_urgent_message_keeps_its_place_during_a_short_run_of_refusals(failure, tries, later_seconds):
+    decisions = refuse_one_message(failure, tries + 15, others_succeed=False, urgent=True)
 
-    assert {decision.delay_seconds for decision in decisions[:20]} == {0}
+    assert {decision.delay_seconds for decision in decisions[:tries]} == {0}
     assert decisions[-1].delay_seconds == later_seconds
 
 
 def test_messages_wait_ever_longer_while_everything_is_refused():
     decisions, _ = refuse_backlog(HTTP_429, 41)
 
-    assert [decisions[second].delay_seconds for second in (0, 1, 10, 40)] == [0, 2, 5, 20]
+    assert [decisions[second].delay_seconds for second in (0, 1, 10, 40)] == [0, 0.5, 5, 20]
 
 
 def test_urgent_message_that_is_refused_alone_does_not_regain_its_place_after_an_acceptance():
@@ -153,7 +159,33 @@ def test_urgent_message_that_is_refused_alone_does_not_regain_its_place_after_an
 
     decision, _ = POLICY.evaluate_failure(SMTP_454, attempt, ProviderRecord(accepted_at=NOW - 0.5), NOW)
 
-    assert decision.delay_seconds == 1
+    assert decision.delay_seconds == 4
+
+
+def refuse_twice(count):
+    """Refuse each of some messages, and then each again. Return the second decisions."""
+    record, attempts, decisions = ProviderRecord(), [], []
+    for _ in range(count):
+        _, update = POLICY.evaluate_failure(HTTP_429, make_attempt(), record, NOW)
+        attempts.append(replace(make_attempt(), history=update.history))
+        record = update.record
+    for attempt in attempts:
+        decision, update = POLICY.evaluate_failure(HTTP_429, attempt, record, NOW + 2)
+        decisions.append(decision)
+        record = update.record
+    return decisions
+
+
+def test_few_messages_that_are_refused_again_give_their_slots_back():
+    assert {(each.overload, each.refunds_rate) for each in refuse_twice(20)} == {(None, True)}
+
+
+def test_many_messages_that_are_refused_again_lower_the_limit():
+    assert {(each.overload, each.refunds_rate) for each in refuse_twice(21)} == {(Overload.RATE, False)}
+
+
+def test_messages_that_give_their_slots_back_take_turns():
+    assert [decision.delay_seconds for decision in refuse_twice(3)] == [2, 3, 4]
 
 
 def test_earlier_throttling_is_no_evidence_about_another_error():

@@ -245,7 +245,7 @@ class HttpProvider(ABC):
         message = (
             f"{self.name} answered {answer.status}: {detail}" if detail else f"{self.name} answered {answer.status}"
         )
-        return ProviderError(
+        error = ProviderError(
             f"{self.name}_{code}",
             f"{message.rstrip('.')}. {refusal.hint}" if refusal.hint else message,
             error_class=refusal.error_class,
@@ -254,6 +254,8 @@ class HttpProvider(ABC):
             reach=refusal.reach,
             overload=overload,
         )
+        error.pause_implies_overload = answer.status == HTTPStatus.TOO_MANY_REQUESTS
+        return error
 
 
 def encode_json(value: Any) -> bytes:
