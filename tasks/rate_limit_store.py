@@ -53,7 +53,7 @@ _log = logging.getLogger(__name__)
 # last each limit's send rate key.
 # ARGV: timeout, burst, lease, maximum pause, token, then each limit's interval and concurrency (0 means unlimited),
 # then the message's priority, and last the tokens whose release may not have reached Redis yet.
-# While a message keeps asking for a concurrency slot, less urgent messages leave one slot free.
+# While a message keeps asking for a concurrency slot, less urgent messages leave one slot free until it has one.
 # Expired leases are dropped. Values that no worker could have written are ignored, or they could block sends for years.
 _ACQUIRE_SCRIPT: Final = """
 local time = redis.call('TIME')
@@ -102,6 +102,8 @@ for gate = 1, gates do
     if tonumber(ARGV[5 + 2 * gate]) > 0 then
         redis.call('ZADD', KEYS[1 + 2 * gate], now + lease, token)
         redis.call('EXPIRE', KEYS[1 + 2 * gate], math.ceil(lease) + 1)
+        local wanted = KEYS[1 + 2 * gate] .. ':wanted'
+        if redis.pcall('GET', wanted) == tostring(priority) then redis.call('DEL', wanted) end
     end
 end
 return {1, last, wait}

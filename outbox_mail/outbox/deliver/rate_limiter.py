@@ -33,6 +33,8 @@ from outbox_mail.outbox.recent_count import RecentCount
 
 POLL_SECONDS: Final = 0.05
 """The polling interval for a concurrency slot, which another worker may have freed."""
+_LEARNED_POLL_SECONDS: Final = 0.02
+"""The same for a learned concurrency, which is often so low that one idle slot is a large part of the throughput."""
 _LEAD_SECONDS: Final = {Priority.HIGH: 0.25, Priority.NORMAL: 0.07, Priority.BULK: 0.02}
 """The time by which a reservation may precede its send. A longer time gives precedence in all workers."""
 _RESERVATION_TIMEOUT_SECONDS: Final = 1.0
@@ -340,8 +342,9 @@ def _make_thread_limit_error(provider: str) -> BusyError:
 
 
 def _make_busy_error(provider: str, result: SlotRequestResult, lead_seconds: float = 0.0) -> BusyError:
-    seconds = result.wait_seconds - lead_seconds if result.wait_seconds else POLL_SECONDS
     limit = result.gate
+    poll_seconds = _LEARNED_POLL_SECONDS if limit and limit.is_learned else POLL_SECONDS
+    seconds = result.wait_seconds - lead_seconds if result.wait_seconds else poll_seconds
     if limit is None:
         return BusyError(provider, None, retry_after_seconds=seconds)
     return BusyError(

@@ -38,10 +38,7 @@ The default of 5 ms makes threads preempt each other mid-message, although each 
 within a millisecond anyway.
 """
 _OBJECTS_PER_COLLECTION: Final = 10_000
-"""The garbage collection threshold.
-
-Dozens of threads hold more live objects than the default of 700, and rescanning them would use 3% of the CPU time.
-"""
+"""The garbage collection threshold. At the default of 700, rescanning the threads' objects uses 3% of the CPU time."""
 _ISOLATION_POLL_SECONDS: Final = 0.25
 """How often idle threads check whether a suspected poison message can be started."""
 _MAX_WAIT_SECONDS: Final = 5.0
@@ -348,7 +345,9 @@ class DeliveryThreadPool:
             while not self._stopping:
                 message = self._start_next_message(channel, thread)
                 if message:
-                    channel.wake_idle_thread()
+                    # Other messages wake the next thread once they have a slot, or all would ask for the same one.
+                    if message.lane in {None, UNKNOWN_LANE} or message.job.is_isolated:
+                        channel.wake_idle_thread()
                     return message
                 if self._is_isolating_poison_messages():
                     channel.not_empty.wait(_ISOLATION_POLL_SECONDS)
@@ -426,6 +425,9 @@ class DeliveryThreadPool:
         except Exception as error:  # noqa: BLE001 - the previous message may still have to be recorded
             # The message meets its limits after the claim instead.
             _log.error("worker_thread_failed", extra=describe_exception(error))
+        if message is worker.message:
+            with self._lock:
+                channel.wake_idle_thread()
         return True
 
     def _offer_slot(self, freed: Slot, worker: _Worker) -> None:

@@ -17,6 +17,8 @@ LONGEST_PAUSE_SECONDS: Final = 60.0
 """The longest pause that a limit is kept through."""
 _LOWEST: Final = {Overload.RATE: 0.4, Overload.CONCURRENCY: 1.0}
 """At a lower rate, good messages would wait too long behind a few that are always refused."""
+_EARLY_SECONDS: Final = 12.0
+"""The time for which a rate stays at 1 although nothing is accepted. A few bad messages or a brief fault end sooner."""
 _HIGHEST: Final = 100_000.0
 _LARGEST_NUMBER: Final = 1e12
 _ROUND_SECONDS: Final = 1.0
@@ -34,10 +36,8 @@ _ACCELERATION: Final = 1.5
 _LARGE_INCREASE: Final = 0.2
 _FAR_BELOW: Final = 0.65
 _MANY_REFUSALS: Final = 4
-_SETTLED_ACCEPTANCES: Final = 30
-"""The acceptances after which all busy processes are assumed to know of the limit."""
-_ACCEPTANCES_PER_TRIAL: Final = 50
-"""The acceptances after which one more connection is tried, because they outweigh the few refusals that it may cost."""
+_ACCEPTANCES_BEFORE_TRIAL: Final = 10
+"""The fewest acceptances after which a refused number of connections is tried again."""
 
 
 class LearnedLimit(NamedTuple):
@@ -130,11 +130,7 @@ def apply_feedback(kind: Overload, estimate: Estimate | None, feedback: Feedback
     )
     if feedback.was_held_back or feedback.refused:
         estimate = estimate._replace(needed_at=max(estimate.needed_at, resume_at))
-    if estimate.first_guess is not None and feedback.accepted_without_limit:
-        guess = estimate.first_guess + feedback.accepted_without_limit
-        value = max(estimate.value, guess)
-        growth = _SEARCH_GROWTH if kind is Overload.RATE else max(_SEARCH_GROWTH, 1 / value)
-        estimate = estimate._replace(value=value, previous=value, growth=growth, first_guess=guess)
+    estimate = _add_to_first_guess(kind, estimate, feedback.accepted_without_limit)
     if _is_new_refusal(estimate, feedback):
         return _lower(kind, estimate, now, resume_at)
     if feedback.refused:
@@ -146,6 +142,15 @@ def apply_feedback(kind: Overload, estimate: Estimate | None, feedback: Feedback
     if feedback.accepted and is_needed and now - estimate.raised_at >= _ROUND_SECONDS:
         return _raise(kind, estimate, now)
     return estimate
+
+
+def _add_to_first_guess(kind: Overload, estimate: Estimate, accepted: float) -> Estimate:
+    if estimate.first_guess is None or not accepted:
+        return estimate
+    guess = estimate.first_guess + accepted
+    value = max(estimate.value, guess)
+    growth = _SEARCH_GROWTH if kind is Overload.RATE else max(_SEARCH_GROWTH, 1 / value)
+    return estimate._replace(value=value, previous=value, growth=growth, first_guess=guess)
 
 
 def _was_stray_refusal(estimate: Estimate, now: float) -> bool:
@@ -172,7 +177,9 @@ def _resume_at_average(estimate: Estimate, now: float) -> Estimate:
 
 
 def _raise(kind: Overload, estimate: Estimate, now: float) -> Estimate:
-    if kind is Overload.CONCURRENCY and estimate.accepted >= _ACCEPTANCES_PER_TRIAL:
+    # Early refusals often come from processes that do not know the limit yet, so trials are frequent at first.
+    is_trial_due = estimate.accepted >= max(_ACCEPTANCES_BEFORE_TRIAL, estimate.total_accepted / 2)
+    if kind is Overload.CONCURRENCY and is_trial_due:
         estimate = estimate._replace(growth=max(estimate.growth, 1 / estimate.value))
     return estimate._replace(
         value=estimate.value * (1 + estimate.growth),
@@ -185,6 +192,8 @@ def _raise(kind: Overload, estimate: Estimate, now: float) -> Estimate:
 def _lower(kind: Overload, estimate: Estimate, now: float, resume_at: float) -> Estimate:
     if not estimate.accepted:
         value, growth = estimate.value * _STEEP_DECREASE, _FASTEST_GROWTH
+        if now - estimate.created_at < _EARLY_SECONDS:
+            value = max(value, min(estimate.value, 1.0))
     elif kind is Overload.RATE:
         value, growth = _lower_rate(estimate, now)
     else:
@@ -210,7 +219,7 @@ def _lower_concurrency(estimate: Estimate) -> tuple[float, float]:
     added = int(estimate.value) - int(estimate.previous)
     if not added:
         return _compute_decrease(estimate), _SEARCH_GROWTH
-    if added == 1 and estimate.total_accepted >= _SETTLED_ACCEPTANCES:
+    if added == 1:
         return int(estimate.previous), _CAUTIOUS_GROWTH
     return int(estimate.previous), _SEARCH_GROWTH
 

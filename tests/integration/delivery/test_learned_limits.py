@@ -126,6 +126,32 @@ def test_refund_leaves_the_configured_rate_used(clock: Clock) -> None:
     assert count_free_slots(limiter) == 0
 
 
+@pytest.mark.parametrize(("is_full", "has_grown"), [(True, False), (False, True)])
+def test_rate_grows_slowly_only_while_windows_are_full(
+    limiter: RateLimiter, clock: Clock, is_full: bool, has_grown: bool
+) -> None:
+    for _ in range(2):
+        throttle(limiter, clock, accepted=5)
+        clock.now += 1.5
+    for _ in range(20):
+        count_free_slots(limiter)
+        if is_full:
+            limiter.record_full_window("ses", clock.now)
+        clock.now += 1
+        limiter.record_acceptance("ses", clock.now)
+
+    assert (limiter.get_learned_limits()["ses"].rate_per_second > 5) is has_grown
+
+
+def test_first_full_window_sets_a_rate(limiter: RateLimiter, clock: Clock) -> None:
+    for _ in range(5):
+        limiter.record_acceptance("ses", clock.now)
+
+    limiter.record_full_window("ses", clock.now)
+
+    assert limiter.get_learned_limits() == {"ses": LearnedLimit(rate_per_second=5)}
+
+
 def test_configured_rate_stays_a_ceiling(clock: Clock) -> None:
     limiter = RateLimiter(RateLimits({"ses": SendLimit(2)}), LocalRateLimitStore())
 

@@ -151,6 +151,20 @@ def test_more_urgent_email_reserves_a_send_time_ahead_of_other_workers(
     assert caught.value.retry_after_seconds > 1500
 
 
+def test_no_slot_is_kept_free_once_the_urgent_email_has_one(connect_store: Any) -> None:
+    limiter = RateLimiter(RateLimits({"ses": SendLimit(concurrency=2)}), connect_store())
+    lane = Lane(("ses",))
+    slots = [limiter.reserve_slot(lane, Priority.BULK) for _ in range(2)]
+    with pytest.raises(BusyError):
+        limiter.reserve_slot(lane, Priority.HIGH)
+    for slot in slots:
+        limiter.release_slot(slot)
+
+    limiter.reserve_slot(lane, Priority.HIGH)
+
+    assert limiter.reserve_slot(lane, Priority.BULK).provider == "ses"
+
+
 def test_email_for_two_limited_domains_needs_a_slot_only_at_the_slower(connect_store: Any) -> None:
     limiter = RateLimiter(
         RateLimits(domains={"a.de": SendLimit(RARELY), "b.de": SendLimit(2 * RARELY)}), connect_store()

@@ -41,6 +41,20 @@ def test_occasional_refusal_lowers_the_limit_gently() -> None:
     assert 8.5 < refuse(start(10), 2, accepted=20).value < 9.5
 
 
+def test_refused_increase_returns_to_the_last_accepted_rate() -> None:
+    raised = send_backlog(start(10), range(1, 2))
+
+    assert refuse(raised, 1.5).value == 10 < raised.value
+
+
+def test_full_windows_keep_the_rate_below_a_refused_value() -> None:
+    estimate = refuse(start(10), 2, accepted=20)
+    for now in range(3, 60):
+        estimate = report(estimate, Feedback(accepted=9, was_held_back=True, has_filled_window=True), now)
+
+    assert 9.2 < estimate.value < 10
+
+
 def test_refusals_of_one_round_lower_the_limit_once() -> None:
     lowered = refuse(start(10), 2, accepted=20)
 
@@ -114,6 +128,15 @@ def test_refused_extra_connection_returns_to_the_previous_number() -> None:
     raised = report(start(3, kind), Feedback(accepted=30, was_held_back=True), 1, kind)
 
     assert (int(raised.value), int(refuse(raised, 1.5, kind=kind).value)) == (4, 3)
+
+
+@pytest.mark.parametrize(("accepted", "connections"), [(29, 3), (30, 4)])
+def test_refused_connection_is_tried_again_when_acceptances_have_doubled(accepted: int, connections: int) -> None:
+    kind = Overload.CONCURRENCY
+    raised = report(start(3, kind), Feedback(accepted=27, was_held_back=True), 1, kind)
+    lowered = refuse(raised, 1.5, kind=kind)
+
+    assert int(report(lowered, Feedback(accepted=accepted, was_held_back=True), 3, kind).value) == connections
 
 
 def test_concurrency_returns_soon_after_a_stray_refusal() -> None:
