@@ -58,11 +58,12 @@ class Newsletter:
         self.accepted_before_commit[recipient] = len(self.server.list_acceptances())
         self.recipients.append(recipient)
 
-    def count_fewest_refusals(self, acceptances: int) -> int:
-        """Return the fewest refusals that came with any stretch of this many consecutive acceptances."""
+    def compute_refusals_per_acceptance(self) -> float:
+        """Return the ratio for all calls after the acceptances that it may take to learn the limit."""
         positions = [position for position, call in enumerate(self.server.calls) if call.accepted]
-        stretches = zip(positions, positions[acceptances:], strict=False)
-        return min(last - first - acceptances for first, last in stretches)
+        settled = self.server.calls[positions[LEARNING_ACCEPTANCES[self.provider]] :]
+        accepted = sum(call.accepted for call in settled)
+        return (len(settled) - accepted) / accepted
 
     def count_overtaking_emails(self) -> list[int]:
         """Count the bulk emails accepted ahead of each urgent email that was committed once the limit was learned."""

@@ -47,13 +47,10 @@ def finished(postgres, root, tmp_path_factory):
         yield deployments
 
 
-@pytest.mark.parametrize(("provider", "acceptances"), [("resend", 60), ("ses", 70), ("connections", 150)])
+@each_provider
 @each_setup
-def test_refusals_fall_to_a_tenth_of_acceptances(finished, setup, provider, acceptances):
-    # The best stretch counts, because workers that are short of CPU time take the silence for a raised limit.
-    refusals = finished[setup].newsletters[provider].count_fewest_refusals(acceptances)
-
-    assert refusals <= acceptances / 10
+def test_refusals_fall_to_a_tenth_of_acceptances(finished, setup, provider):
+    assert finished[setup].newsletters[provider].compute_refusals_per_acceptance() <= 0.1
 
 
 @each_provider
