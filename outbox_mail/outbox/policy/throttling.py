@@ -27,6 +27,8 @@ _MAX_BAD_MESSAGES: Final = 20
 """If more messages are refused in a row, the provider is the likelier cause."""
 _SHORTEST_WAIT_SECONDS: Final = 0.25
 _TURN_SECONDS: Final = 1.0
+_STANDSTILL_SECONDS: Final = 1.0
+"""A rate limit that accepts nothing for this long is unlikely to free a slot soon."""
 
 
 class _Waits(NamedTuple):
@@ -36,9 +38,8 @@ class _Waits(NamedTuple):
     longest_seconds: float
 
 
-_LONG_WAITS: Final = _Waits(keep_place_seconds=1.0, longest_urgent_seconds=4.0, longest_seconds=30.0)
+_STANDSTILL_WAITS: Final = _Waits(keep_place_seconds=1.0, longest_urgent_seconds=4.0, longest_seconds=30.0)
 _BRIEF_WAITS: Final = _Waits(keep_place_seconds=3.0, longest_urgent_seconds=1.0, longest_seconds=4.0)
-"""The waits for a connection, a pause or a rate that other refused messages have got through."""
 
 
 def count_refusal(attempt: DeliveryAttempt, record: ProviderRecord, now: float) -> ProviderRecord:
@@ -68,7 +69,8 @@ def is_refused_alone(history: FailureHistory | None, record: ProviderRecord) -> 
     """Return whether the message has long been refused while others succeed, and no such refusal proved temporary."""
     if history is None or not _is_suspect(history):
         return False
-    return history.failed_at - history.first_failed_at >= IDLE_SECONDS and not _has_proved_temporary(history, record)
+    has_others_recovered = record.recovered_at.get(history.signature, 0.0) > history.first_failed_at
+    return history.failed_at - history.first_failed_at >= IDLE_SECONDS and not has_others_recovered
 
 
 def is_ordinary_throttling(history: FailureHistory | None, record: ProviderRecord, now: float) -> bool:
@@ -93,9 +95,8 @@ def decide_throttled_retry(
     that bad messages cannot use up a low rate.
     """
     is_evidence = is_provider_evidence(attempt, history, record)
-    waits = _LONG_WAITS
-    if failure.overload is not Overload.RATE or _has_proved_temporary(history, record):
-        waits = _BRIEF_WAITS
+    is_standstill = failure.overload is Overload.RATE and now - record.throttled_at >= _STANDSTILL_SECONDS
+    waits = _STANDSTILL_WAITS if is_standstill else _BRIEF_WAITS
     stated_seconds = max(failure.pause_seconds, failure.retry_after_seconds)
     failing_seconds = now - record.throttled_at
     if history and not is_evidence:
@@ -124,8 +125,3 @@ def decide_throttled_retry(
 
 def _is_suspect(history: FailureHistory | None) -> bool:
     return history is not None and history.strikes >= _STRIKES_TO_SUSPECT
-
-
-def _has_proved_temporary(history: FailureHistory | None, record: ProviderRecord) -> bool:
-    """Return whether, while this message has been failing, another one got through after the same refusal."""
-    return history is not None and record.recovered_at.get(history.signature, 0.0) > history.first_failed_at

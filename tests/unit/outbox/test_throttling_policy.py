@@ -159,7 +159,7 @@ def test_urgent_message_that_is_refused_alone_does_not_regain_its_place_after_an
 
     decision, _ = POLICY.evaluate_failure(SMTP_454, attempt, ProviderRecord(accepted_at=NOW - 0.5), NOW)
 
-    assert decision.delay_seconds == 4
+    assert decision.delay_seconds == 1
 
 
 def refuse_twice(count):
