@@ -25,6 +25,8 @@ _ROUND_SECONDS: Final = 1.0
 """The time that a change needs to take effect, because most providers count requests by the second."""
 _STRAY_SECONDS: Final = 2.0
 """The lifetime of a rate after a single refusal. It reflects that moment's traffic, which may have been light."""
+_SPREAD_SECONDS: Final = 6.0
+"""The time in which refusals may be caused by processes that do not know of the limit yet."""
 _GENTLE_DECREASE: Final = 0.92
 _STEEP_DECREASE: Final = 0.5
 _CAUTIOUS_GROWTH: Final = 0.0004
@@ -211,6 +213,8 @@ def _lower_rate(estimate: Estimate, now: float) -> tuple[float, float]:
     achieved = estimate.accepted / max(_ROUND_SECONDS, now - estimate.round_at)
     if achieved < _FAR_BELOW * estimate.previous and estimate.first_guess is None:
         return max(achieved, estimate.value * _STEEP_DECREASE), _SEARCH_GROWTH
+    if now - estimate.created_at < _SPREAD_SECONDS:
+        return value, _SEARCH_GROWTH
     return value, _CAUTIOUS_GROWTH
 
 

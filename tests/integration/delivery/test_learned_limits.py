@@ -130,9 +130,10 @@ def test_refund_leaves_the_configured_rate_used(clock: Clock) -> None:
 def test_rate_grows_slowly_only_while_windows_are_full(
     limiter: RateLimiter, clock: Clock, is_full: bool, has_grown: bool
 ) -> None:
-    for _ in range(2):
-        throttle(limiter, clock, accepted=5)
-        clock.now += 1.5
+    throttle(limiter, clock, accepted=5)
+    throttle(limiter, clock)
+    clock.now += 7
+    throttle(limiter, clock, accepted=5)
     for _ in range(20):
         count_free_slots(limiter)
         if is_full:

@@ -48,8 +48,8 @@ def test_refused_increase_returns_to_the_last_accepted_rate() -> None:
 
 
 def test_full_windows_keep_the_rate_below_a_refused_value() -> None:
-    estimate = refuse(start(10), 2, accepted=20)
-    for now in range(3, 60):
+    estimate = refuse(start(10), 7, accepted=70)
+    for now in range(8, 60):
         estimate = report(estimate, Feedback(accepted=9, was_held_back=True, has_filled_window=True), now)
 
     assert 9.2 < estimate.value < 10
@@ -87,11 +87,15 @@ def test_new_rate_stays_at_one_a_second_although_nothing_is_accepted() -> None:
 
 
 def test_limit_stays_below_a_refused_value_for_ten_seconds() -> None:
-    assert send_backlog(refuse(start(10), 2, accepted=20), range(3, 13)).value < 10
+    assert send_backlog(refuse(start(10), 7, accepted=70), range(8, 18)).value < 10
+
+
+def test_early_refusal_does_not_end_the_search() -> None:
+    assert send_backlog(refuse(start(3), 2, accepted=6), range(3, 7)).value > 5
 
 
 def test_limit_grows_a_hundredfold_within_half_a_minute() -> None:
-    assert send_backlog(refuse(start(10), 2, accepted=20), range(3, 32)).value > 1000
+    assert send_backlog(refuse(start(10), 7, accepted=70), range(8, 37)).value > 1000
 
 
 @pytest.mark.parametrize("feedback", [Feedback(accepted=5), Feedback(was_held_back=True)], ids=["unneeded", "untested"])
