@@ -16,6 +16,7 @@ from psycopg import Connection
 from psycopg_pool import ConnectionPool, PoolTimeout
 
 from outbox_mail.errors import DatabaseUnavailableError
+from outbox_mail.outbox.db.connection_quota import ConnectionQuota
 from outbox_mail.outbox.db.connections import SessionFactory, TimeoutConnection, is_alive
 from outbox_mail.outbox.signals import DatabaseUnavailable, Signals
 
@@ -52,7 +53,7 @@ class Database:
         self._signals = signals
         self._process = process
         self._stopping = threading.Event()
-        self._quota = threading.Semaphore(pool_size)
+        self._quota = ConnectionQuota(pool_size)
         self._borrowed: dict[int, Connection[Any]] = {}
         """The connection that each thread is using."""
         self._unanswered_since = math.inf
@@ -81,7 +82,7 @@ class Database:
         connection is shared by both.
         """
         view = copy.copy(self)
-        view._quota = threading.Semaphore(max(1, self._pool.max_size - 1))  # noqa: SLF001 - the same class
+        view._quota = ConnectionQuota(max(1, self._pool.max_size - 1))  # noqa: SLF001 - the same class
         return view
 
     @property
@@ -93,7 +94,7 @@ class Database:
         """Call ``operation`` with a connection, and update ``is_stalled``. Errors propagate."""
         self._unanswered_since = min(self._unanswered_since, time.monotonic())
         try:
-            with self.connection() as connection:
+            with self.connection(is_urgent=True) as connection:
                 operation(connection)
         except psycopg.Error:
             self.is_probe_rejected = True
@@ -101,14 +102,17 @@ class Database:
         self._unanswered_since, self.is_probe_rejected = math.inf, False
 
     @contextmanager
-    def connection(self) -> Iterator[Connection[Any]]:
+    def connection(self, *, is_urgent: bool = False) -> Iterator[Connection[Any]]:
         """Borrow a connection from the pool for a ``with`` block. Do not call a provider inside the block.
+
+        Set ``is_urgent`` for a query that may stand between an urgent message and its send. It then passes the other
+        waiting threads, such as those that each release one message after a burst of refusals.
 
         Raises ``DatabaseUnavailableError`` if no connection becomes free in time, the connection breaks, or the
         server is read-only. In that case, changes made in the block may or may not have been committed. Other
         database errors propagate unchanged.
         """
-        if not self._quota.acquire(timeout=self._pool.timeout):
+        if not self._quota.acquire(self._pool.timeout, is_urgent=is_urgent):
             error = PoolTimeout(
                 "timed out waiting for a free database connection. Check PostgreSQL for slow queries and locks"
             )
@@ -159,7 +163,12 @@ class Database:
             raise _make_unavailable_error(error) from error
 
     def run_with_retries(
-        self, operation: Callable[[Connection[Any]], T], *, timeout_seconds: float, interruptible: bool = True
+        self,
+        operation: Callable[[Connection[Any]], T],
+        *,
+        timeout_seconds: float,
+        interruptible: bool = True,
+        is_urgent: bool = False,
     ) -> tuple[T, int]:
         """Call ``operation`` with a connection, retrying with backoff while the database is unavailable.
 
@@ -173,7 +182,7 @@ class Database:
         tries = 1
         while True:
             try:
-                with self.connection() as connection:
+                with self.connection(is_urgent=is_urgent) as connection:
                     return operation(connection), tries
             except DatabaseUnavailableError as error:
                 pause = min(_MAX_PAUSE_SECONDS, _FIRST_PAUSE_SECONDS * 2 ** min(tries - 1, 10))

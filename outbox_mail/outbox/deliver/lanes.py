@@ -54,7 +54,7 @@ def find_lanes(pipeline: DeliveryPipeline, ids: Sequence[UUID]) -> Mapping[UUID,
         return found
 
     try:
-        lanes, _ = pipeline.database.run_with_retries(read_lanes, timeout_seconds=_TIMEOUT_SECONDS)
+        lanes, _ = pipeline.database.run_with_retries(read_lanes, timeout_seconds=_TIMEOUT_SECONDS, is_urgent=True)
     except Exception as error:  # noqa: BLE001 - a malformed row must not keep the others from being claimed
         _log.warning("limit_lookup_failed", extra={"channel": outbox.name, "exception": type(error).__name__})
         return {}

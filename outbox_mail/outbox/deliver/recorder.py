@@ -350,7 +350,7 @@ class DeliveryStateWriter:
         acceptances = [request.acceptance for request in requests if request.acceptance]
         jobs = [request.job_to_claim for request in requests if request.job_to_claim]
         keys = [request.ordering_key for request in requests if request.ordering_key is not None]
-        with self._database.connection() as connection:
+        with self._database.connection(is_urgent=True) as connection:
             accepted = transitions.mark_messages_sent(connection, self._outbox, acceptances) if acceptances else set()
             successors = reserve_next_in_order(connection, self._outbox, keys) if keys else {}
             claims = self._claim_messages(connection, jobs) if jobs else {}

@@ -1,0 +1,58 @@
+"""Limits the number of connections in use, and decides which waiting thread gets the next one."""
+
+from __future__ import annotations
+
+import threading
+from collections import deque
+
+
+class ConnectionQuota:
+    """A semaphore that serves threads in order of arrival, urgent ones first. Thread-safe.
+
+    ``threading.Semaphore`` lets a running thread pass the waiting ones, so one of them can wait indefinitely.
+    """
+
+    def __init__(self, size: int) -> None:
+        self._free = size
+        self._lock = threading.Lock()
+        self._urgent: deque[threading.Event] = deque()
+        self._others: deque[threading.Event] = deque()
+
+    @property
+    def waiting(self) -> int:
+        """The number of threads that are waiting."""
+        return len(self._urgent) + len(self._others)
+
+    def acquire(self, timeout_seconds: float, *, is_urgent: bool = False) -> bool:
+        """Wait for a free connection. Return False if the timeout expires first."""
+        line = self._urgent if is_urgent else self._others
+        with self._lock:
+            if self._free:
+                self._free -= 1
+                return True
+            turn = threading.Event()
+            line.append(turn)
+        try:
+            turn.wait(timeout_seconds)
+        except BaseException:
+            # A signal handler can raise here, as Celery's time limits do.
+            if self._stop_waiting(line, turn):
+                self.release()
+            raise
+        return self._stop_waiting(line, turn)
+
+    def release(self) -> None:
+        """Pass a connection to the next waiting thread, or free it."""
+        with self._lock:
+            line = self._urgent or self._others
+            if line:
+                line.popleft().set()
+            else:
+                self._free += 1
+
+    def _stop_waiting(self, line: deque[threading.Event], turn: threading.Event) -> bool:
+        """Leave the line, and return whether this thread was given a connection."""
+        with self._lock:
+            if not turn.is_set():
+                line.remove(turn)
+            return turn.is_set()
