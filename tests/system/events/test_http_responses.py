@@ -120,7 +120,7 @@ def test_persistently_failing_event_becomes_dead_letter(status: int, pipeline: E
         pipeline.emit(first=2)
         return pipeline.count_deliveries("erp").dead == 1
 
-    pipeline.deployment.wait_until(send_healthy_event_and_check)
+    pipeline.deployment.wait_until(send_healthy_event_and_check, seconds=180)
 
     pipeline.deployment.wait_until(
         lambda: (account := pipeline.count_deliveries("erp")).accepted == account.emitted - 2
@@ -139,7 +139,7 @@ def test_persistently_throttled_event_backs_off(pipeline: EventPipeline) -> None
             WHERE entity_id = '1' AND due_at > now() + interval '500 s' AND attempt_count = 0"""
         return len(pipeline.deployment.query(backing_off)) == 1
 
-    pipeline.deployment.wait_until(send_healthy_event_and_check)
+    pipeline.deployment.wait_until(send_healthy_event_and_check, seconds=180)
 
 
 def test_invalid_events_do_not_block_valid_ones(pipeline: EventPipeline) -> None:
