@@ -60,10 +60,10 @@ def build_upgrade_operation(version: str, *, since: str = "base") -> RunPython:
     return RunPython(run, _refuse_to_reverse)
 
 
-def build_function_operation(version: str, *, since: str) -> RunPython:
-    """Return a migration operation for a schema version that changes only functions.
+def build_optional_operation(version: str, *, since: str) -> RunPython:
+    """Return a migration operation for a schema version that processes do not require.
 
-    It does nothing without an outbox, as after faked migrations. Reversing it keeps the functions.
+    It does nothing without an outbox, as after faked migrations. Reversing it leaves the schema as it is.
     """
 
     def run(_apps: Any, schema_editor: Any) -> None:

@@ -26,7 +26,10 @@ MAX_DATA_BYTES: Final = MAX_ROW_BYTES
 """The maximum size of event data. A destination with a lower limit rejects the event when it is delivered."""
 
 MAX_RELATED_ENTITIES: Final = 1000
-"""The maximum number of entities in ``after``, which is enough to name each product of a large order."""
+"""The maximum number of entities in ``after`` and ``requires`` together, which is enough for a large order."""
+
+MAX_REPLACED_TYPES: Final = 100
+"""The maximum number of event types in ``replaces``."""
 
 _MAX_ENTITY_LENGTHS: Final = (60, 150)
 """The maximum lengths of the entity type and entity id.
@@ -49,6 +52,8 @@ class EmitOptions(TypedDict, total=False):
     idempotency_key: str | None
     priority: Priority | str
     after: Collection[Entity] | None
+    requires: Collection[Entity] | None
+    replaces: Collection[str] | None
 
 
 class EventRequest(EmitOptions):
@@ -79,8 +84,12 @@ def build_event_row(request: Mapping[str, Any]) -> Row:
             f"{FAILURE_ENTITY_TYPE} is reserved for failure events",
             "Use one of your own entities, such as the one in the failure event's data",
         )
-    if "after" in given and (related := _validate_related_entities(given["after"])):
-        row["related_entities"] = encode_array(related)
+    if "after" in given or "requires" in given:
+        row |= _build_related_columns(given, f"{row['entity_type']}:{row['entity_id']}")
+    if "replaces" in given:
+        replaced_types = _validate_replaced_types(given["replaces"])
+        if replaced_types:
+            row["replaced_types"] = encode_array(replaced_types)
     occurred_at = validate_datetime("occurred_at", given.get("occurred_at"))
     # PostgreSQL reads "now" as the transaction's start.
     row["occurred_at"] = "now" if occurred_at is None else occurred_at.isoformat()
@@ -96,23 +105,63 @@ def _validate_event_entity(field: str, value: object) -> tuple[str, str]:
     return type_, id_
 
 
-def _validate_related_entities(value: object) -> list[str]:
-    """Return the distinct entities in ``after``, each as ``type:id``."""
+def _build_related_columns(arguments: Mapping[str, Any], own_entity: str) -> Row:
+    """Return the columns for ``after`` and ``requires``. An entity that is in both counts as ``after``."""
+    after = _validate_related_entities("after", arguments.get("after", ()))
+    requires = _validate_related_entities("requires", arguments.get("requires", ()))
+    related = list(dict.fromkeys(after + requires))
+    if len(related) > MAX_RELATED_ENTITIES:
+        raise InvalidRequestError(
+            "requires",
+            f"has more than {MAX_RELATED_ENTITIES} entities together with after",
+            "Name only the entities that the destination may not know yet",
+        )
+    # An event already follows those of its own entity, so it could never be released by a later one of them.
+    required = [entity for entity in related[len(after) :] if entity != own_entity]
+    columns = {}
+    if related:
+        columns["related_entities"] = encode_array(related)
+    if required:
+        columns["required_entities"] = encode_array(required)
+    return columns
+
+
+def _validate_replaced_types(value: object) -> list[str]:
+    """Return the distinct event types in ``replaces``."""
+    if not isinstance(value, (list, tuple, set, frozenset)):
+        raise InvalidRequestError("replaces", "must be a list of event types", "Pass a list, as in ['order.changed']")
+    types: dict[str, None] = {}
+    for index, name in enumerate(value):
+        field = f"replaces[{index}]"
+        if isinstance(name, str) and "*" in name:
+            raise InvalidRequestError(field, "must not contain a wildcard", "List each event type by its full name")
+        types[validate_type_name(name, field)] = None
+        if len(types) > MAX_REPLACED_TYPES:
+            raise InvalidRequestError(
+                "replaces",
+                f"has more than {MAX_REPLACED_TYPES} event types",
+                "Name only the types whose data this event repeats",
+            )
+    return list(types)
+
+
+def _validate_related_entities(field: str, value: object) -> list[str]:
+    """Return the distinct entities in ``after`` or ``requires``, each as ``type:id``."""
     if not isinstance(value, (list, tuple, set, frozenset)) or any(isinstance(each, str) for each in value):
-        raise InvalidRequestError("after", "must be a list of entities", "Pass pairs, as in [('customer', 7)]")
+        raise InvalidRequestError(field, "must be a list of entities", "Pass pairs, as in [('customer', 7)]")
     entities: dict[str, None] = {}
     for index, entity in enumerate(value):
         if isinstance(entity, (list, tuple)) and None in entity[1:]:
             raise InvalidRequestError(
-                f"after[{index}][1]",
+                f"{field}[{index}][1]",
                 "must not be None",
                 "Leave out an entity that does not exist. If the database assigns the id, call session.flush() first",
             )
-        type_, id_ = _validate_event_entity(f"after[{index}]", entity)
+        type_, id_ = _validate_event_entity(f"{field}[{index}]", entity)
         entities[f"{type_}:{id_}"] = None
         if len(entities) > MAX_RELATED_ENTITIES:
             raise InvalidRequestError(
-                "after",
+                field,
                 f"has more than {MAX_RELATED_ENTITIES} entities",
                 "Name only the entities that the destination may not know yet",
             )

@@ -81,6 +81,21 @@ outbox_events: Final = Table(
         ARRAY(Text),
         comment="The entities whose earlier events must be delivered first, each as type:id; NULL if none",
     ),
+    Column(
+        "required_entities",
+        ARRAY(Text),
+        comment="Those of related_entities that the destination only needs to have; NULL if none",
+    ),
+    Column(
+        "replaced_types",
+        ARRAY(Text),
+        comment="The types of the undelivered events of the entity that this event replaces; NULL if none",
+    ),
+    # Routed events are exempt, because erasure in version 0.4.0 rewrites only their related_entities.
+    CheckConstraint(
+        "routed_at IS NOT NULL OR required_entities <@ coalesce(related_entities, '{}')",
+        name="outbox_events_required_entities_check",
+    ),
     CheckConstraint(
         f"priority BETWEEN {min(Priority).value} AND {max(Priority).value}", name="outbox_events_priority_check"
     ),
@@ -210,6 +225,9 @@ outbox_event_deliveries: Final = define_outbox_table(
     ),
     Column("lease_seconds", Double, comment="The lease of the latest claim; NULL to use the reaper's setting"),
     Column("has_related_entities", Boolean, comment="True if the event has related entities"),
+    Column(
+        "is_replacing", Boolean, comment="True until the delivery has replaced all the earlier deliveries that it can"
+    ),
     Index(f"{_DELIVERIES}_event", "event_id", "destination", unique=True),
     # Supports the destination status query: backlog size, oldest waiting delivery and latest success.
     Index(
@@ -224,6 +242,10 @@ outbox_event_deliveries: Final = define_outbox_table(
         "destination",
         "ordering_key",
         postgresql_where=text(f"status = '{Status.FAILED}' AND blocks"),
+    ),
+    Index(f"{_DELIVERIES}_replacing", "id", postgresql_where=text("is_replacing")),
+    Index(
+        f"{_DELIVERIES}_unsent", "ordering_key", "ordering_seq", postgresql_where=text(f"status = '{Status.FAILED}'")
     ),
     blocks=True,
     comment="The event outbox, with one row for each event and destination",

@@ -47,12 +47,12 @@ def event_type(name: str, *, version: int = 1, schema: Any = None) -> None:
     _declared.setdefault(type_, {})[number] = _Declaration(schema, check)
 
 
-def validate_type_name(value: object) -> str:
+def validate_type_name(value: object, field: str = "type") -> str:
     """Return ``value`` if it is a valid event type name. Otherwise raise ``InvalidRequestError``."""
-    name = validate_single_line("type", value, _MAX_NAME_LENGTH)
+    name = validate_single_line(field, value, _MAX_NAME_LENGTH)
     if not _NAME.fullmatch(name):
         raise InvalidRequestError(
-            "type", f"{name!r} is not a valid event type", "Use a-z, A-Z, 0-9, '_' and '-', with '.' between words"
+            field, f"{name!r} is not a valid event type", "Use a-z, A-Z, 0-9, '_' and '-', with '.' between words"
         )
     return name
 

@@ -105,6 +105,7 @@ _DELIVERY_COLUMNS: Final = (
     "entity_id",
     "blocks",
     "has_related_entities",
+    "is_replacing",
 )
 # Recipients and provider responses, but not the email's content.
 _RECIPIENT_COLUMNS: Final = (
@@ -137,6 +138,8 @@ _EMIT_COLUMNS: Final = (
     "idempotency_key",
     "trace_context",
     "related_entities",
+    "required_entities",
+    "replaced_types",
 )
 _EVENT_COLUMNS: Final = (*_EMIT_COLUMNS, "position", "created_at", "routed_at")
 
@@ -208,6 +211,7 @@ _READ_STATUSES: Final = (
         ),
     ),
     Grant(_READ, ("outbox_events",), ("seq", "position", "created_at", "routed_at", "related_entities")),
+    Grant(_READ, ("outbox_events",), ("required_entities", "replaced_types")),
     Grant(_READ, _ROUTES, ("destination", "events", "backfill_cursor", "retired_at")),
     Grant(_READ, _REMOTE_IDS, ("entity_type", "entity_id", "destination", "remote_id", "seq", "stale")),
 )
@@ -231,6 +235,10 @@ _RELAY: Final = (
     Grant("UPDATE", _MESSAGES, _RELAY_UPDATE_COLUMNS),
     # Needed to release old dead letters when a destination switches to after_failure = "skip".
     Grant("UPDATE", (EVENTS.table,), ("blocks",)),
+    # Needed to put a replacement in the place of the deliveries that it replaces.
+    Grant("UPDATE", (EVENTS.table,), ("priority", "ordering_seq", "is_replacing")),
+    # Needed to tell whether a destination has a required entity.
+    Grant(_READ, _REMOTE_IDS, ("entity_type", "entity_id", "destination", "seq", "stale")),
     Grant("INSERT", (EVENTS.table,), (*_STATE_COLUMNS, *_DELIVERY_COLUMNS)),
     Grant(_READ, ("outbox_events",), _EVENT_COLUMNS),
     Grant("UPDATE", ("outbox_events",), ("routed_at",)),
@@ -335,7 +343,7 @@ _CONSOLE: Final = (
     Grant("UPDATE", ("email_search",), ("words",)),
     # Needed to erase an address from the keys of events.
     Grant("UPDATE", (EVENTS.table, EVENTS.archive), ("entity_id", "ordering_key", "trace_context")),
-    Grant("UPDATE", ("outbox_events",), ("entity_id", "idempotency_key", "related_entities")),
+    Grant("UPDATE", ("outbox_events",), ("entity_id", "idempotency_key", "related_entities", "required_entities")),
     Grant("SELECT, DELETE", ("outbox_event_entities",)),
     Grant("UPDATE", ("outbox_event_entities",), ("entity_id",)),
     Grant(

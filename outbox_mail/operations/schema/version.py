@@ -31,11 +31,24 @@ Every table has the system column ``ctid``, so a pair with that column only test
 
 REQUIRED_VERSION: Final = max(_MARKERS)
 TABLES_VERSION: Final = "0015"
-"""The last revision that changes a table. It changes only comments, so no process requires it."""
+"""The first revision at which dropped tables can be recreated, because later ones accept the latest tables.
+
+It changes only comments, so no process requires it.
+"""
 _CANCEL_VERSION: Final = "0016"
 """The revision that adds the function behind ``cancel()``. No process requires it."""
-LATEST_VERSION: Final = max(REQUIRED_VERSION, _CANCEL_VERSION)
+_REPLACES_VERSION: Final = "0017"
+"""The revision that adds the columns behind ``requires`` and ``replaces``. No process requires it."""
+OPTIONAL_FEATURES: Final = {_CANCEL_VERSION: "cancel()", _REPLACES_VERSION: "emit() with requires or replaces"}
+"""Maps each revision that no process requires to the feature that does."""
+LATEST_VERSION: Final = max(REQUIRED_VERSION, *OPTIONAL_FEATURES)
 """The last revision that this release contains."""
+
+# Each table is checked, because one of them may have been recreated from the latest metadata.
+_HAS_REPLACES_COLUMNS_SQL: Final = """
+    SELECT EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass(table_name) AND attname = column_name)
+    FROM (VALUES ('outbox_events', 'replaced_types'), ('outbox_event_deliveries', 'is_replacing'),
+        ('outbox_event_deliveries_archive', 'is_replacing')) AS m (table_name, column_name)"""
 
 
 def find_newer_revision(applied: Sequence[str]) -> str | None:
@@ -59,11 +72,12 @@ def read_current_revisions(run_query: QueryRunner) -> list[str]:
     If the version table is missing or unreadable, the revision is determined from the tables and columns that exist.
     The version table is missing if the application created the outbox tables from the SQLAlchemy metadata.
 
-    A restore of selected tables leaves out the function behind ``cancel()``. Its revision then counts as not applied.
+    A restore of selected tables leaves out the function behind ``cancel()``. Its revision and the later ones, which
+    can safely run again, then count as not applied.
     """
     if any(run_query(f"SELECT has_table_privilege(to_regclass('{VERSION_TABLE}'), 'SELECT')")):
         recorded = list(run_query(f"SELECT version_num FROM {VERSION_TABLE}"))
-        if recorded == [_CANCEL_VERSION] and not _has_cancel_function(run_query):
+        if recorded in ([_CANCEL_VERSION], [_REPLACES_VERSION]) and not _has_cancel_function(run_query):
             return [TABLES_VERSION]
         return recorded
     markers = ", ".join(f"('{version}', '{table}', '{column}')" for version, (table, column) in _MARKERS.items())
@@ -74,9 +88,11 @@ def read_current_revisions(run_query: QueryRunner) -> list[str]:
     if min(_MARKERS) not in found:
         return []
     if max(found) == "0014" and any(run_query("SELECT obj_description(to_regclass('outbox_events'), 'pg_class')")):
-        if _has_cancel_function(run_query):
-            return [_CANCEL_VERSION]
-        return [TABLES_VERSION]
+        if not _has_cancel_function(run_query):
+            return [TABLES_VERSION]
+        if all(run_query(_HAS_REPLACES_COLUMNS_SQL)):
+            return [_REPLACES_VERSION]
+        return [_CANCEL_VERSION]
     return [max(found)]
 
 

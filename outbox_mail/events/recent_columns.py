@@ -1,0 +1,18 @@
+"""Lets one query read the columns of migration 0017 both before and after that migration.
+
+PostgreSQL resolves an unqualified column name in an outer query if the inner one lacks it, and parses a prepared
+statement again after a migration. So name the column without its table, in a subquery::
+
+    SELECT (SELECT required_entities FROM outbox_events e WHERE e.id = %s) FROM {RECENT_COLUMN_DEFAULTS_SQL} defaults
+
+A statement that writes one of these columns must run only if an event has used the column.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+RECENT_COLUMN_DEFAULTS_SQL: Final = (
+    "(SELECT NULL::text[] AS required_entities, NULL::text[] AS replaced_types, NULL::boolean AS is_replacing)"
+)
+"""A subquery with one row, which supplies NULL for each column that the database does not have yet."""
