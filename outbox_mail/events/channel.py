@@ -36,6 +36,7 @@ class EventMessage(ClaimedMessage):
     event_id: UUID
     destination: str
     ordering_seq: int
+    """The place in the entity's line. It is lower than the event's number if the event has replaced another."""
     event: Any
     """The columns read from ``outbox_events``, such as the data and version. ``prepare()`` validates them."""
     may_be_duplicate: bool = False
@@ -119,7 +120,7 @@ class EventChannel:
                 type=message.type,
                 version=event["version"],
                 entity=(event["entity_type"], event["entity_id"]),
-                sequence=message.ordering_seq,
+                sequence=event["seq"],
                 occurred_at=datetime.fromisoformat(event["occurred_at"]),
                 data=data,
                 destination=message.destination,

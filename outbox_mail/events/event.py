@@ -24,7 +24,7 @@ class Event:
     entity: tuple[str, str]
     """The type and id of the business object that the event is about, such as ``("order", "42")``."""
     sequence: int
-    """The sequence number of the event within its entity, starting at 1. A gap indicates a missing event."""
+    """The sequence number of the event within its entity, starting at 1. The numbers received can have gaps."""
     occurred_at: datetime
     data: Any
 
@@ -45,7 +45,7 @@ class OutgoingEvent:
     destination: str
     trace_context: Mapping[str, str] | None = None
     may_be_duplicate: bool = False
-    """Whether an earlier attempt to deliver this event to the destination may have taken effect."""
+    """Whether an earlier attempt to deliver this event, or a failed event of its entity, may have taken effect."""
     remote_id: str | None = None
     """The id that the destination most recently returned for an event of this entity."""
     at_most_once: bool = False

@@ -7,14 +7,40 @@ from typing import Final
 from outbox_mail.events import related_entities, remote_ids
 from outbox_mail.outbox.deliver.byte_budget import SMALL_MESSAGE_BYTES
 from outbox_mail.outbox.records import EVENT_FAILED, FAILURE_ENTITY_TYPE, FailureEventSql, Outbox, RelatedSql
+from outbox_mail.outbox.status import Status
 
 REPLAY_TAG: Final = "replay"
 """The tag on deliveries created by a replay."""
 
+MAX_FAILURES_EXAMINED: Final = 500
+"""The number of an entity's failed deliveries that a claim reads. Beyond those, it assumes that one made a call."""
+
+# The ordering key matches the partial index of failed deliveries, and the entity matches an index that exists before
+# migration 0017.
+_LAST_FAILED_CALL: Final = f"""
+    SELECT failure.ordering_seq, failure.failed_at FROM (
+        SELECT f.ordering_seq, f.failed_at, f.claims > coalesce(f.unsent_claims, 0) AS was_called,
+            row_number() OVER (ORDER BY f.ordering_seq DESC ROWS UNBOUNDED PRECEDING) AS number
+        FROM outbox_event_deliveries f
+        WHERE f.ordering_key = m.ordering_key AND f.status = '{Status.FAILED}'
+            AND f.entity_type = m.entity_type AND f.entity_id = m.entity_id
+        ORDER BY f.ordering_seq DESC LIMIT {MAX_FAILURES_EXAMINED}) failure
+    WHERE failure.was_called OR failure.number = {MAX_FAILURES_EXAMINED} LIMIT 1"""
+
+# Reading through the events starts at the failure, whereas the deliveries' index would start at the entity's first
+# event.
+_FOLLOWS_FAILED_CALL: Final = f"""EXISTS (
+    SELECT FROM ({_LAST_FAILED_CALL}) failed WHERE NOT EXISTS (
+        SELECT FROM outbox_events later
+        WHERE later.entity_type = m.entity_type AND later.entity_id = m.entity_id AND later.seq > failed.ordering_seq
+            AND (SELECT s.status = '{Status.SENT}' AND s.sent_at > failed.failed_at FROM outbox_event_deliveries s
+                WHERE s.event_id = later.id AND s.destination = m.destination)
+        OFFSET 0))"""
+
 # Every earlier claim counts unless its worker recorded that it never called the destination, so a crash or an older
 # worker can only cause a false alarm. A replayed or backfilled event may have had a delivery that no longer exists.
 _MAY_BE_DUPLICATE: Final = f"""(m.claims - 1 > coalesce(m.unsent_claims, 0)
-    OR m.tags && ARRAY['{REPLAY_TAG}', 'backfill']) AS may_be_duplicate"""
+    OR m.tags && ARRAY['{REPLAY_TAG}', 'backfill'] OR {_FOLLOWS_FAILED_CALL}) AS may_be_duplicate"""
 
 EVENTS: Final = Outbox(
     name="events",
@@ -27,7 +53,7 @@ EVENTS: Final = Outbox(
     claimed_expressions=(
         # A claim leaves large data in the database until the byte budget has room for it.
         f"""(SELECT json_build_object('version', e.version, 'entity_type', e.entity_type, 'entity_id', e.entity_id,
-            'occurred_at', e.occurred_at, 'data_bytes', octet_length(e.data::text),
+            'seq', e.seq, 'occurred_at', e.occurred_at, 'data_bytes', octet_length(e.data::text),
             'data', CASE WHEN octet_length(e.data::text) <= {SMALL_MESSAGE_BYTES} THEN e.data::text END)
           FROM outbox_events e WHERE e.id = m.event_id) AS event""",
         _MAY_BE_DUPLICATE,

@@ -17,7 +17,7 @@ class ApiEvent(Event):
     """An event with information about earlier deliveries to the same destination."""
 
     may_be_duplicate: bool = False
-    """Whether an earlier attempt may have taken effect. If so, look for the document before creating it."""
+    """Whether an earlier attempt for the entity may have taken effect. If so, look for the document first."""
     remote_id: str | None = None
     """The id that the function most recently returned for an event of this entity."""
     related_remote_ids: Mapping[tuple[str, str], str] = field(default_factory=dict, hash=False)
