@@ -11,7 +11,8 @@ import pytest
 from sqlalchemy import create_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, sessionmaker
 
-from outbox_mail import InvalidRequestError, emit
+from outbox_mail import InvalidRequestError, emit, emit_many
+from outbox_mail.constants import Priority
 from outbox_mail.events import types
 from tests.handles import driver_url
 
@@ -24,6 +25,12 @@ class Order(Base):
     __tablename__ = "orders"
     id: Mapped[int] = mapped_column(primary_key=True)
     status: Mapped[str]
+
+
+class Customer(Base):
+    __tablename__ = "customers"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    country: Mapped[str]
 
 
 def test_examples_emit_the_expected_events(
@@ -52,3 +59,22 @@ def test_examples_emit_the_expected_events(
     ]
     with pytest.raises(InvalidRequestError, match=r"data\.parcels"):
         emit(connection, "order.shipped", {"order": 42, "parcels": "one"}, entity=("order", 42))
+
+
+def test_repeated_load_emits_each_existing_row_once(
+    root: Path, database_url: str, connection: psycopg.Connection[Any]
+) -> None:
+    section = (root / "docs/how-to/emit-events.md").read_text().partition("## Load existing rows")[2]
+    example, *_ = re.findall(r"```python\n(.*?)```", section, re.DOTALL)
+    engine = create_engine(driver_url(database_url, "psycopg"))
+    Base.metadata.create_all(engine)
+    connection.execute("INSERT INTO customers SELECT id, 'TR' FROM generate_series(1, 5) id")
+    names: dict[str, Any] = {"Session": sessionmaker(engine), "Customer": Customer, "emit_many": emit_many}
+
+    exec(example, names)
+    names["load_customers"](batch_size=2)
+    names["load_customers"]()
+    engine.dispose()
+
+    events = connection.execute("SELECT data, priority FROM outbox_events ORDER BY position").fetchall()
+    assert events == [({"customer": id_, "country": "TR"}, Priority.BULK) for id_ in range(1, 6)]
