@@ -176,10 +176,20 @@ class Event(_StrictModel):
         description='The type and id of the business entity that the event is about, such as `["order", 42]`. '
         "Events for the same entity are delivered in order."
     )
+    requires: list[Entity] | None = Field(
+        None,
+        description='Entities that the destination must have first, such as `[["customer", 7]]`. The event waits only '
+        "while an entity's creation there is outstanding or rejected.",
+    )
     after: list[Entity] | None = Field(
         None,
         description='Related entities, such as `[["customer", 7]]`. At each destination, the event waits for the '
         "events that were emitted for them before it.",
+    )
+    replaces: list[str] | None = Field(
+        None,
+        description='Up to 100 exact event types, such as `["order.changed"]`. The event replaces the waiting and '
+        "rejected events of those types for its entity. The token must be allowed to emit each of them.",
     )
     version: Version | None = Field(None, description="The schema version of the payload. Default: 1.")
     occurred_at: Timestamp | None = Field(None, description="When the event occurred, if earlier than the request.")

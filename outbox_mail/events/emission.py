@@ -39,9 +39,16 @@ def emit(
     ``entity``
         The subject of the event, as (type, id). Each destination receives the events of an entity in commit
         order, numbered 1, 2, 3 and so on.
+    ``requires``
+        Entities that the destination must have first, such as ``[("customer", 7)]``. The event waits only while an
+        entity's creation there is outstanding or rejected. An API function also receives their remote ids.
     ``after``
-        Related entities, such as ``[("customer", 7)]``. At each destination, the event waits for the events that
-        were emitted for those entities before it. An API function also receives their remote ids.
+        Like ``requires``, but the event waits for all the events that were emitted for those entities before it. An
+        entity that is in both arguments, or is the event's own, counts as ``after``. Together they can name 1,000.
+    ``replaces``
+        Up to 100 exact event types, such as ``["order.placed", "order.changed"]``, for an event that carries the
+        entity's whole state. At each destination that receives it, the event replaces the entity's waiting and
+        rejected events of those types.
     ``occurred_at``
         An aware datetime, for an event that occurred before this transaction.
     ``idempotency_key``

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from typing import Final
 
+RECENT_COLUMNS: Final = frozenset({"required_entities", "replaced_types", "is_replacing"})
 RECENT_COLUMN_DEFAULTS_SQL: Final = (
     "(SELECT NULL::text[] AS required_entities, NULL::text[] AS replaced_types, NULL::boolean AS is_replacing)"
 )

@@ -9,7 +9,7 @@ from uuid import UUID
 
 from outbox_mail.constants import Priority
 from outbox_mail.errors import InvalidRequestError
-from outbox_mail.events.types import validate_event_against_declaration, validate_type_name
+from outbox_mail.events.types import validate_event_against_declaration, validate_replaced_type, validate_type_name
 from outbox_mail.outbox.records import FAILURE_ENTITY_TYPE
 from outbox_mail.outbox.write.json_object import encode_json_object
 from outbox_mail.outbox.write.options import (
@@ -87,7 +87,7 @@ def build_event_row(request: Mapping[str, Any]) -> Row:
     if "after" in given or "requires" in given:
         row |= _build_related_columns(given, f"{row['entity_type']}:{row['entity_id']}")
     if "replaces" in given:
-        replaced_types = _validate_replaced_types(given["replaces"])
+        replaced_types = _validate_replaced_types(given["replaces"], row["type"])
         if replaced_types:
             row["replaced_types"] = encode_array(replaced_types)
     occurred_at = validate_datetime("occurred_at", given.get("occurred_at"))
@@ -126,16 +126,13 @@ def _build_related_columns(arguments: Mapping[str, Any], own_entity: str) -> Row
     return columns
 
 
-def _validate_replaced_types(value: object) -> list[str]:
+def _validate_replaced_types(value: object, emitted_type: str) -> list[str]:
     """Return the distinct event types in ``replaces``."""
     if not isinstance(value, (list, tuple, set, frozenset)):
         raise InvalidRequestError("replaces", "must be a list of event types", "Pass a list, as in ['order.changed']")
     types: dict[str, None] = {}
     for index, name in enumerate(value):
-        field = f"replaces[{index}]"
-        if isinstance(name, str) and "*" in name:
-            raise InvalidRequestError(field, "must not contain a wildcard", "List each event type by its full name")
-        types[validate_type_name(name, field)] = None
+        types[validate_replaced_type(f"replaces[{index}]", name, emitted_type=emitted_type)] = None
         if len(types) > MAX_REPLACED_TYPES:
             raise InvalidRequestError(
                 "replaces",

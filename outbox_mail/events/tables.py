@@ -247,6 +247,12 @@ outbox_event_deliveries: Final = define_outbox_table(
     Index(
         f"{_DELIVERIES}_unsent", "ordering_key", "ordering_seq", postgresql_where=text(f"status = '{Status.FAILED}'")
     ),
+    # An outage can leave an entity with many replaced deliveries, which each further replacement must not read again.
+    Index(
+        f"{_DELIVERIES}_unreplaced",
+        "ordering_key",
+        postgresql_where=text(f"status = '{Status.FAILED}' AND error_code <> 'replaced'"),
+    ),
     blocks=True,
     comment="The event outbox, with one row for each event and destination",
 )

@@ -35,7 +35,8 @@ def event_type(name: str, *, version: int = 1, schema: Any = None) -> None:
 
     ``emit`` then rejects undeclared versions of the type, and data that does not match the version's ``schema``: a
     pydantic model, or a JSON Schema as a dict or file path (which requires ``outbox-mail[schema]``). Undeclared types
-    are not validated. Declaring a version again replaces the earlier declaration.
+    are not validated. Declaring a version again replaces the earlier declaration. An event of a declared type can name
+    only declared types in ``replaces``.
 
     Data sent to other systems cannot be recalled, so refer to people by id.
 
@@ -89,6 +90,21 @@ def validate_event_against_declaration(type_: str, version: int, data: str, data
         raise InvalidRequestError(
             f"data{path}", problem, f"Pass data that matches the schema for version {version} of {type_}"
         )
+
+
+def validate_replaced_type(field: str, value: object, *, emitted_type: str) -> str:
+    """Return ``value`` if an event of ``emitted_type`` may replace it. Otherwise raise ``InvalidRequestError``.
+
+    A misspelled type would silently replace nothing, so a declared type may replace only declared types.
+    """
+    if isinstance(value, str) and "*" in value:
+        raise InvalidRequestError(field, "must not contain a wildcard", "List each event type by its full name")
+    name = validate_type_name(value, field)
+    if emitted_type in _declared and name not in _declared:
+        raise InvalidRequestError(
+            field, f"{name} is not a declared event type", "Check the spelling, or declare it with event_type()"
+        )
+    return name
 
 
 def _build_validator(schema: Any) -> _Validator:

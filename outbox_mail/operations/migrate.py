@@ -60,9 +60,13 @@ Your Alembic autogenerate would drop the outbox tables, including pending email.
 """The warning to print if ``needs_alembic_warning`` returns True."""
 
 _PREBUILT_INDEXES: Final = {
-    "held_ahead ON email_messages (hold_id, priority, due_at) WHERE hold_id IS NOT NULL": "0003",
-    "created_ahead ON email_messages (created_at, id)": "0005",
-    "errors_ahead ON email_messages (error_code, created_at) WHERE error_code IS NOT NULL": "0005",
+    "email_messages_held_ahead ON email_messages (hold_id, priority, due_at) WHERE hold_id IS NOT NULL": "0003",
+    "email_messages_created_ahead ON email_messages (created_at, id)": "0005",
+    "email_messages_errors_ahead ON email_messages (error_code, created_at) WHERE error_code IS NOT NULL": "0005",
+    "outbox_event_deliveries_unsent_ahead ON outbox_event_deliveries (ordering_key, ordering_seq) "
+    "WHERE status = 'FAILED'": "0017",
+    "outbox_event_deliveries_unreplaced_ahead ON outbox_event_deliveries (ordering_key) "
+    "WHERE status = 'FAILED' AND error_code <> 'replaced'": "0017",
 }
 """The indexes that are built concurrently before migrating, so that building them does not block writes.
 
@@ -164,7 +168,7 @@ def upgrade_schema(
             if pending:
                 if schema and not connection.exec_driver_sql("SELECT current_schema()").scalar():
                     connection.exec_driver_sql(f"CREATE SCHEMA {quote_schema(schema)}")
-                if indexes := _list_indexes_to_prebuild(pending):
+                if indexes := _list_indexes_to_prebuild(run_query, pending):
                     # A parameterised statement holds its snapshot until the next statement, which would block the index
                     # build.
                     quoted_schema = connection.exec_driver_sql(_TABLE_SCHEMA_SQL).scalar_one()
@@ -224,10 +228,13 @@ def read_pending_migrations(connection: psycopg.Connection[Any]) -> list[Revisio
     return list_revisions_after(read_current_revisions(make_query_runner(connection)))
 
 
-def _list_indexes_to_prebuild(pending: Sequence[Revision]) -> list[str]:
+def _list_indexes_to_prebuild(run_query: QueryRunner, pending: Sequence[Revision]) -> list[str]:
     ids = {revision.id for revision in pending}
     if "0001" in ids:
         return []
+    # A table that is created or recreated by this run is empty, so its index can be built in the transaction.
+    if list_missing_tables(run_query, ["email_messages", "outbox_event_deliveries"]):
+        ids.discard("0017")
     return [index for index, version in _PREBUILT_INDEXES.items() if version in ids]
 
 
@@ -308,8 +315,8 @@ def _prebuild_indexes(
     statements: list[str] = []
     for index in indexes:
         name, _, definition = index.partition(" ON ")
-        statements.append(f"DROP INDEX CONCURRENTLY IF EXISTS {quoted_schema}.email_messages_{name}")
-        statements.append(f"CREATE INDEX CONCURRENTLY email_messages_{name} ON {quoted_schema}.{definition}")
+        statements.append(f"DROP INDEX CONCURRENTLY IF EXISTS {quoted_schema}.{name}")
+        statements.append(f"CREATE INDEX CONCURRENTLY {name} ON {quoted_schema}.{definition}")
 
     def watch_build() -> None:
         _report_blocking_processes(database_url, connection, on_wait)

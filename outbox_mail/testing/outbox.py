@@ -168,6 +168,23 @@ class RecordedEvent(RecordedMessage):
         data: dict[str, Any] = self.row["data"]
         return data
 
+    @property
+    def requires(self) -> list[tuple[str, str]]:
+        """The entities in ``requires``, such as ``[("customer", "7")]``, except those that count as ``after``."""
+        return [_parse_entity(name) for name in self.row.get("required_entities") or ()]
+
+    @property
+    def after(self) -> list[tuple[str, str]]:
+        """The entities in ``after``, such as ``[("customer", "7")]``."""
+        related = [_parse_entity(name) for name in self.row["related_entities"] or ()]
+        required = set(self.requires)
+        return [entity for entity in related if entity not in required]
+
+    @property
+    def replaces(self) -> list[str]:
+        """The event types in ``replaces``."""
+        return list(self.row.get("replaced_types") or ())
+
     def __repr__(self) -> str:
         return self._format_repr(self.type, f"data {_SHORT.repr(self.data)}")
 
@@ -301,6 +318,11 @@ def _normalize_addresses(mailboxes: Iterable[str]) -> set[str]:
 
 def _normalize_entity(entity: tuple[str, object]) -> tuple[str, str]:
     return entity[0], str(entity[1])
+
+
+def _parse_entity(name: str) -> tuple[str, str]:
+    type_, _, id_ = name.partition(":")
+    return type_, id_
 
 
 def _round_trip_json(name: str, values: Mapping[str, Any] | None) -> dict[str, Any] | None:

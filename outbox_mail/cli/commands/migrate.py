@@ -67,7 +67,11 @@ def migrate(
 def _check_migrations(schema: str, *, json: bool) -> None:
     from outbox_mail.operations import migrate as migrations
     from outbox_mail.operations.schema.revisions import format_upgrade_advice
-    from outbox_mail.operations.schema.version import describe_newer_revision
+    from outbox_mail.operations.schema.version import (
+        OPTIONAL_FEATURES,
+        describe_newer_revision,
+        describe_optional_revisions,
+    )
 
     state = migrations.read_schema_state(read_database_url(), schema=schema)
     if state.newer_revision:
@@ -81,6 +85,9 @@ def _check_migrations(schema: str, *, json: bool) -> None:
         print_json({"pending": state.pending})
     else:
         _print_revisions("pending", state.pending, "No pending migrations.")
+        pending_ids = [revision.id for revision in state.pending]
+        if pending_ids and OPTIONAL_FEATURES.keys() >= set(pending_ids):
+            typer.echo(f"{describe_optional_revisions(pending_ids)}.")
         if state.pending:
             with connect_database() as connection:
                 typer.echo(f"→ {format_upgrade_advice(migrations.make_query_runner(connection), state.pending)}")

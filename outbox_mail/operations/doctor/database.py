@@ -28,7 +28,8 @@ from outbox_mail.operations.schema.revisions import Revision, format_upgrade_adv
 from outbox_mail.operations.schema.search_path import QueryRunner, build_set_search_path_sql
 from outbox_mail.operations.schema.version import (
     LATEST_VERSION,
-    TABLES_VERSION,
+    OPTIONAL_FEATURES,
+    describe_optional_revisions,
     find_newer_revision,
     read_current_revisions,
 )
@@ -111,7 +112,7 @@ def check_migrations(connection: Connection[Any]) -> CheckResult:
 
 def _check_revision(run_query: QueryRunner, pending: list[Revision]) -> CheckResult:
     listed = ", ".join(f"{revision.id} ({revision.title})" for revision in pending)
-    if any(revision.id <= TABLES_VERSION for revision in pending):
+    if any(revision.id not in OPTIONAL_FEATURES for revision in pending):
         return report_problem("migrations", f"not applied: {listed}", format_upgrade_advice(run_query, pending))
     if missing_tables := list_missing_tables(run_query):
         return report_problem(
@@ -122,7 +123,7 @@ def _check_revision(run_query: QueryRunner, pending: list[Revision]) -> CheckRes
     if pending:
         return report_warning(
             "migrations",
-            f"not applied: {listed}. Delivery works, but cancel() does not",
+            f"not applied: {listed}. {describe_optional_revisions([revision.id for revision in pending])}",
             format_upgrade_advice(run_query, pending),
         )
     if newer_revision := find_newer_revision(read_current_revisions(run_query)):

@@ -13,6 +13,7 @@ from psycopg import Connection
 
 from outbox_mail.config.environment import clean_environment_value
 from outbox_mail.events.outbox import EVENTS
+from outbox_mail.events.recent_columns import RECENT_COLUMN_DEFAULTS_SQL
 from outbox_mail.events.routes import HEARTBEAT_KEY, IS_RUNNING_SQL
 from outbox_mail.operations.filters import validate_text
 from outbox_mail.operations.messages.actions import validate_actor, validate_reason
@@ -75,6 +76,10 @@ _ERASE_SQL: Final = f"""
         UPDATE {EVENTS.archive} d SET {_ERASED_RESPONSES}
         WHERE d.event_id IN (SELECT f.id FROM forgotten f))
     SELECT f.id FROM forgotten f"""
+
+_REQUIRING_EVENTS_SQL: Final = f"""
+    SELECT found.id FROM {RECENT_COLUMN_DEFAULTS_SQL} defaults,
+        LATERAL (SELECT e.id FROM outbox_events e WHERE e.id = ANY (%s) AND required_entities IS NOT NULL) found"""
 
 # Starting from the few undelivered events avoids a scan of all events.
 _UNDELIVERED_DEPENDENTS_SQL: Final = f"""
@@ -267,6 +272,7 @@ def _erase_matching_events(
         connection.execute("SELECT pg_advisory_xact_lock(%s)", [AdvisoryLock.ROUTING])
         query = _ERASE_SQL.format(condition=condition.format("e"), erasable=build_erasable_sql())
         events = [id_ for (id_,) in connection.execute(query, parameters)]
+        update_requiring_events(connection, events, "required_entities = NULL")
         rows = connection.execute(_ERASE_REMOTE_IDS_SQL.format(condition=condition.format("r")), parameters)
         remote_id_rows = [id_ for (id_,) in rows]
         _erase_addresses_in_keys(connection, condition.format("e"), parameters)
@@ -319,6 +325,16 @@ def _erase_addresses_in_keys(connection: Connection[Any], condition: str, parame
         _rename_erased_entity(connection, {"type": type_, "id": id_, "new_id": f"erased-{uuid4()}"})
 
 
+def update_requiring_events(
+    connection: Connection[Any], ids: Sequence[UUID], assignment: str, **parameters: str
+) -> None:
+    """Apply a SQL assignment to those of the events that have ``required_entities``, which may not exist yet."""
+    requiring = [id_ for (id_,) in connection.execute(_REQUIRING_EVENTS_SQL, [list(ids)])]
+    if requiring:
+        query = f"UPDATE outbox_events SET {assignment} WHERE id = ANY (%(ids)s)"
+        connection.execute(query, {"ids": requiring, **parameters})
+
+
 def _rename_erased_entity(connection: Connection[Any], parameters: Mapping[str, str]) -> None:
     """Give an entity a random id, unless one of its events still has data or an undelivered event names it."""
     names = {"old": f"{parameters['type']}:{parameters['id']}", "new": f"{parameters['type']}:{parameters['new_id']}"}
@@ -336,10 +352,12 @@ def _rename_erased_entity(connection: Connection[Any], parameters: Mapping[str, 
                 FROM outbox_events e WHERE d.event_id = e.id AND {entity} AND d.ordering_key IS NOT NULL""",
             parameters,
         )
-    connection.execute(
+    renamed = connection.execute(
         """UPDATE outbox_events SET related_entities = array_replace(related_entities, %(old)s, %(new)s)
-            WHERE %(old)s = ANY (related_entities)""",
+            WHERE %(old)s = ANY (related_entities) RETURNING id""",
         names,
     )
+    assignment = "required_entities = array_replace(required_entities, %(old)s, %(new)s)"
+    update_requiring_events(connection, [id_ for (id_,) in renamed], assignment, **names)
     for table in ("outbox_events", "outbox_event_entities"):
         connection.execute(f"UPDATE {table} e SET entity_id = %(new_id)s WHERE {entity}", parameters)

@@ -10,6 +10,7 @@ from uuid import UUID
 from psycopg import Connection
 
 from outbox_mail.events.outbox import EVENTS
+from outbox_mail.events.recent_columns import RECENT_COLUMNS
 from outbox_mail.mail.feedback.matching import is_table_unused
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.privacy.address_matcher import AddressMatcher
@@ -35,7 +36,7 @@ SEARCHED_COLUMNS: Final[Mapping[str, tuple[str, ...]]] = {
     MAIL.attempts: ("error_message",),
     "email_search": ("words",),
     **FEEDBACK_COLUMNS,
-    "outbox_events": ("entity_id", "idempotency_key", "trace_context", "related_entities", "data"),
+    "outbox_events": ("entity_id", "idempotency_key", "trace_context", "related_entities", "required_entities", "data"),
     EVENTS.table: (*_SHARED, "history"),
     EVENTS.archive: (*_SHARED, "history"),
     EVENTS.attempts: ("error_message",),
@@ -119,13 +120,25 @@ def build_candidates_sql(table: str, key: str, columns: Sequence[str]) -> str:
         WHERE {condition}"""
 
 
+def fetch_column_types(connection: Connection[Any], table: str, columns: Sequence[str]) -> dict[str, str]:
+    """Return the SQL type of each of the columns that the table has."""
+    rows = connection.execute(
+        """SELECT attname, format_type(atttypid, NULL) FROM pg_attribute
+            WHERE attrelid = %s::regclass AND attname = ANY (%s)""",
+        [table, list(columns)],
+    )
+    return dict(rows.fetchall())
+
+
 def find_mentions(connection: Connection[Any], address: str) -> list[Mention]:
     """Return every row that contains ``address``. This reads all messages and events, without locking them."""
     matcher = load_address_matcher(connection, address)
     found: list[Mention] = []
-    for table, columns in {**SEARCHED_COLUMNS, **IMMUTABLE_COLUMNS}.items():
+    for table, names in {**SEARCHED_COLUMNS, **IMMUTABLE_COLUMNS}.items():
         if table in FEEDBACK_COLUMNS and is_table_unused(connection, table):
             continue
+        existing = fetch_column_types(connection, table, names)
+        columns = [name for name in names if name in existing or name not in RECENT_COLUMNS]
         query = build_candidates_sql(table, _OWNER_ID_SQL.get(table, "NULL"), columns)
         query += f" AND {_IS_ORPHAN}" if table == "email_search" else ""
         with begin_unlimited_transaction(connection), connection.cursor("mentions") as cursor:

@@ -15,12 +15,13 @@ from outbox_mail.mail.search.subject_terms import SUBJECT_TERMS_SQL
 from outbox_mail.mail.search.terms import INDEXED_TERMS_SQL
 from outbox_mail.operations.privacy import erasure_log
 from outbox_mail.operations.privacy.address_matcher import AddressMatcher
-from outbox_mail.operations.privacy.erase_events import build_erasable_sql
+from outbox_mail.operations.privacy.erase_events import build_erasable_sql, update_requiring_events
 from outbox_mail.operations.privacy.erasure import split_into_batches
 from outbox_mail.operations.privacy.mentions import (
     SEARCHED_COLUMNS,
     begin_unlimited_transaction,
     build_candidates_sql,
+    fetch_column_types,
     load_address_matcher,
 )
 from outbox_mail.operations.privacy.ownership import is_same_mailbox
@@ -96,6 +97,10 @@ def redact_address(
                 pending = _redact_pending_emails(connection, matcher, redactable, replacement)
                 finished = [id_ for id_ in redactable if id_ not in pending]
                 _replace_sender(connection, finished, address, replacement)
+            else:
+                # Columns are rewritten one at a time, but those of an unrouted event must match. Such an event is
+                # redactable only if there is no destination to route it to.
+                update_requiring_events(connection, finished, "routed_at = coalesce(routed_at, now())")
             for table, condition in _CONDITIONS[outbox.name].items():
                 columns = [name for name in SEARCHED_COLUMNS[table] if name not in _RECIPIENTS]
                 redact_columns(connection, matcher, table, columns, replacement, condition=condition, ids=finished)
@@ -174,12 +179,7 @@ def redact_columns(
 
     Call this in a transaction, because the rows are locked between reading and writing them.
     """
-    types = connection.execute(
-        """SELECT attname, format_type(atttypid, NULL) FROM pg_attribute
-            WHERE attrelid = %s::regclass AND attname = ANY (%s)""",
-        [table, list(columns)],
-    ).fetchall()
-    for column, type_ in types:
+    for column, type_ in fetch_column_types(connection, table, columns).items():
         query = f"{build_candidates_sql(table, 't.ctid', [column])} AND {condition} FOR UPDATE OF t"
         for row, value in connection.execute(query, {"pattern": matcher.pattern, "ids": list(ids)}):
             if (replaced := matcher.replace_in_json(value, replacement, column)) == value:

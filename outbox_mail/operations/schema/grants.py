@@ -15,9 +15,11 @@ from typing import Final, NamedTuple
 from outbox_mail.constants import ORDERING_SEQUENCE, VERSION_TABLE
 from outbox_mail.errors import UsageError
 from outbox_mail.events.outbox import EVENTS
+from outbox_mail.events.recent_columns import RECENT_COLUMNS
 from outbox_mail.mail.cancel_function import build_grant_function_sql
 from outbox_mail.mail.enqueue import EMAIL_MESSAGES
 from outbox_mail.mail.outbox import MAIL
+from outbox_mail.operations.schema import role_script
 from outbox_mail.operations.schema.audit_log_guard import AUDIT_LOG_GUARD_SQL
 from outbox_mail.operations.schema.search_path import quote_schema
 from outbox_mail.operations.schema.secrecy_function import build_secrecy_function_sql
@@ -212,7 +214,7 @@ _READ_STATUSES: Final = (
     ),
     Grant(_READ, ("outbox_events",), ("seq", "position", "created_at", "routed_at", "related_entities")),
     Grant(_READ, ("outbox_events",), ("required_entities", "replaced_types")),
-    Grant(_READ, _ROUTES, ("destination", "events", "backfill_cursor", "retired_at")),
+    Grant(_READ, _ROUTES, ("destination", "events", "backfill_cursor", "registered_at", "retired_at")),
     Grant(_READ, _REMOTE_IDS, ("entity_type", "entity_id", "destination", "remote_id", "seq", "stale")),
 )
 
@@ -236,7 +238,7 @@ _RELAY: Final = (
     # Needed to release old dead letters when a destination switches to after_failure = "skip".
     Grant("UPDATE", (EVENTS.table,), ("blocks",)),
     # Needed to put a replacement in the place of the deliveries that it replaces.
-    Grant("UPDATE", (EVENTS.table,), ("priority", "ordering_seq", "is_replacing")),
+    Grant("UPDATE", (EVENTS.table,), ("priority", "ordering_seq", "due_at", "is_replacing")),
     # Needed to tell whether a destination has a required entity.
     Grant(_READ, _REMOTE_IDS, ("entity_type", "entity_id", "destination", "seq", "stale")),
     Grant("INSERT", (EVENTS.table,), (*_STATE_COLUMNS, *_DELIVERY_COLUMNS)),
@@ -310,6 +312,8 @@ _CONSOLE: Final = (
     Grant(_ALL, _REMOTE_IDS),
     *_TRANSITION_GRANTS,
     Grant("INSERT", (EVENTS.table,), (*_STATE_COLUMNS, *_DELIVERY_COLUMNS, "error_message", "history")),
+    # A replayed event replaces earlier ones again.
+    Grant("UPDATE", (EVENTS.table,), ("is_replacing",)),
     Grant("UPDATE", (EVENTS.archive,), ("error_message", "outcomes", "history", "provider_message_id")),
     Grant(_READ, ("outbox_events",)),
     Grant("UPDATE", ("outbox_events",), ("data", "trace_context", "routed_at")),
@@ -437,18 +441,28 @@ def build_roles_sql(schema: str = "", *, prefix: str | None = None) -> str:
 def _generate_role_statements(schema: str, prefix: str) -> Iterator[str]:
     roles = [f"{prefix}{name}" for name in DATABASE_ROLES]
     all_roles = ", ".join(roles)
-    yield _HEADER_SQL.format(prefix=prefix)
+    yield role_script.HEADER_SQL.format(prefix=prefix)
     yield "BEGIN;"
     if schema:
         yield f"SET LOCAL search_path = {quote_schema(schema)};"
-    yield _CREATE_ROLES_SQL.format(lock=AdvisoryLock.ROLES, roles=", ".join(f"'{role}'" for role in roles))
-    yield _BEGIN_GRANTS_SQL.format(version_table=VERSION_TABLE, version=LATEST_VERSION, prefix=prefix)
+    yield role_script.CREATE_ROLES_SQL.format(lock=AdvisoryLock.ROLES, roles=", ".join(f"'{role}'" for role in roles))
+    yield role_script.BEGIN_GRANTS_SQL.format(version_table=VERSION_TABLE, version=LATEST_VERSION, prefix=prefix)
     tables = ", ".join(list_granted_tables())
     yield _wrap_long_statement(f"REVOKE ALL ON {tables} FROM {all_roles};")
     yield _wrap_long_statement(f"REVOKE ALL ON {_SEQUENCES} FROM {all_roles};")
+    recent_grants = []
     for name, definition in DATABASE_ROLES.items():
-        grants = (_build_grant_sql(grant, f"{prefix}{name}") for grant in definition.grants)
-        yield "\n".join([f"-- {prefix}{name} {definition.restrictions}.", *grants])
+        role = f"{prefix}{name}"
+        lines = [f"-- {role} {definition.restrictions}."]
+        for grant in definition.grants:
+            older_columns = tuple(column for column in grant.columns if column not in RECENT_COLUMNS)
+            recent_columns = tuple(column for column in grant.columns if column in RECENT_COLUMNS)
+            if older_columns or not grant.columns:
+                lines.append(_build_grant_sql(grant._replace(columns=older_columns), role))
+            if recent_columns:
+                recent_grants.append(_build_grant_sql(grant._replace(columns=recent_columns), role))
+        yield "\n".join(lines)
+    yield role_script.RECENT_GRANTS_SQL.format(grants="\n".join(dict.fromkeys(recent_grants)))
     yield build_secrecy_function_sql(f"{prefix}api")
     yield build_grant_function_sql([f"{prefix}producer", f"{prefix}api"])
     yield AUDIT_LOG_GUARD_SQL
@@ -464,43 +478,3 @@ def _build_grant_sql(grant: Grant, role: str) -> str:
 
 def _wrap_long_statement(statement: str) -> str:
     return textwrap.fill(statement, 120, subsequent_indent="    ", break_long_words=False, break_on_hyphens=False)
-
-
-_HEADER_SQL: Final = """\
--- Least-privilege roles for the components of outbox-mail. Run this as the owner of the tables, who must be allowed
--- to create roles on the first run. Run it again after each upgrade.
---
--- These roles cannot log in. Give each program its own login role and make that a member:
---     CREATE ROLE shop LOGIN PASSWORD '…' IN ROLE {prefix}producer;
---     GRANT {prefix}producer TO shop;    -- if the role already exists"""
-
-_BEGIN_GRANTS_SQL: Final = """\
-DO $grants$
-BEGIN
-
--- After a rollback, keep the privileges on the newer schema. The statements below would revoke those on new columns.
-IF to_regclass('{version_table}') IS NOT NULL AND has_table_privilege('{prefix}worker', 'email_messages', 'SELECT') THEN
-    IF EXISTS (SELECT FROM {version_table} WHERE version_num > '{version}') THEN
-        RAISE NOTICE 'A newer release has migrated the outbox, so the privileges of the roles were left as they are.';
-        RETURN;
-    END IF;
-END IF;"""
-
-_CREATE_ROLES_SQL: Final = """\
-DO $$
-DECLARE
-    part text;
-    place oid := (SELECT relnamespace FROM pg_class WHERE oid = 'email_messages'::regclass);
-BEGIN
-    PERFORM pg_advisory_xact_lock({lock});
-    FOREACH part IN ARRAY ARRAY[
-        {roles}
-    ] LOOP
-        IF NOT EXISTS (SELECT FROM pg_roles WHERE rolname = part) THEN
-            EXECUTE format('CREATE ROLE %I NOLOGIN', part);
-        END IF;
-        IF NOT has_schema_privilege(part, place, 'USAGE') THEN
-            EXECUTE format('GRANT USAGE ON SCHEMA %s TO %I', place::regnamespace, part);
-        END IF;
-    END LOOP;
-END $$;"""

@@ -39,7 +39,7 @@ _CANCEL_VERSION: Final = "0016"
 """The revision that adds the function behind ``cancel()``. No process requires it."""
 _REPLACES_VERSION: Final = "0017"
 """The revision that adds the columns behind ``requires`` and ``replaces``. No process requires it."""
-OPTIONAL_FEATURES: Final = {_CANCEL_VERSION: "cancel()", _REPLACES_VERSION: "emit() with requires or replaces"}
+OPTIONAL_FEATURES: Final = {_CANCEL_VERSION: "cancel()", _REPLACES_VERSION: "emit(requires=..., replaces=...)"}
 """Maps each revision that no process requires to the feature that does."""
 LATEST_VERSION: Final = max(REQUIRED_VERSION, *OPTIONAL_FEATURES)
 """The last revision that this release contains."""
@@ -66,6 +66,12 @@ def describe_newer_revision(revision: str) -> str:
     )
 
 
+def describe_optional_revisions(pending: Sequence[str]) -> str:
+    """Return a sentence that names what does not work until the given ``OPTIONAL_FEATURES`` revisions are applied."""
+    features = " or ".join(OPTIONAL_FEATURES[revision] for revision in pending)
+    return f"Delivery works, but you cannot use {features} yet"
+
+
 def read_current_revisions(run_query: QueryRunner) -> list[str]:
     """Return a list that contains the database's current revision id, or an empty list if no migration has run.
 
@@ -88,12 +94,17 @@ def read_current_revisions(run_query: QueryRunner) -> list[str]:
     if min(_MARKERS) not in found:
         return []
     if max(found) == "0014" and any(run_query("SELECT obj_description(to_regclass('outbox_events'), 'pg_class')")):
-        if not _has_cancel_function(run_query):
-            return [TABLES_VERSION]
-        if all(run_query(_HAS_REPLACES_COLUMNS_SQL)):
-            return [_REPLACES_VERSION]
-        return [_CANCEL_VERSION]
+        return [_find_optional_revision(run_query)]
     return [max(found)]
+
+
+def _find_optional_revision(run_query: QueryRunner) -> str:
+    """Return the revision of a schema that has reached ``TABLES_VERSION``."""
+    if not _has_cancel_function(run_query):
+        return TABLES_VERSION
+    if not all(run_query(_HAS_REPLACES_COLUMNS_SQL)):
+        return _CANCEL_VERSION
+    return _REPLACES_VERSION
 
 
 def _has_cancel_function(run_query: QueryRunner) -> bool:

@@ -17,8 +17,8 @@ from tests.logins import build_role_url
 Connection = psycopg.Connection[Any]
 
 
-def test_every_migration_is_required_unless_it_only_changes_comments_or_adds_cancel() -> None:
-    assert {revision.id for revision in list_revisions_after([REQUIRED_VERSION])} <= {"0015", "0016"}
+def test_every_migration_is_required_unless_it_only_changes_comments_or_adds_a_feature() -> None:
+    assert {revision.id for revision in list_revisions_after([REQUIRED_VERSION])} <= {"0015", "0016", "0017"}
 
 
 @pytest.mark.parametrize("role", ["worker", "relay"])
@@ -30,6 +30,19 @@ def test_roles_wait_for_their_grants_after_a_migration(connection: Connection, d
 
         connection.execute(build_roles_sql().encode())
         assert find_schema_problem(restricted) is None
+
+
+def test_relay_waits_for_its_grant_on_the_columns_of_an_optional_migration(
+    connection: Connection, database_url: str
+) -> None:
+    with psycopg.connect(build_role_url("relay", database_url), autocommit=True) as relay:
+        downgrade(database_url, "0016")
+        connection.execute(build_roles_sql().encode())
+        assert find_schema_problem(relay) is None
+
+        migrate(database_url)
+
+        assert "migrate --roles" in (find_schema_problem(relay) or "")
 
 
 @pytest.mark.parametrize("role", ["worker", "producer", "api", "console"])
