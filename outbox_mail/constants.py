@@ -104,7 +104,10 @@ OPERATOR_ACTION_CODES: Final = ("cancelled", "discarded", "skipped")
 APPLICATION_CANCEL_CODE: Final = "cancelled_by_application"
 """The error code of an email that the application has cancelled. It cannot be requeued."""
 
-DISMISSED_CODES: Final = (*OPERATOR_ACTION_CODES, APPLICATION_CANCEL_CODE)
+REPLACED_CODE: Final = "replaced"
+"""The error code of an event delivery that a later event has replaced. It cannot be requeued."""
+
+DISMISSED_CODES: Final = (*OPERATOR_ACTION_CODES, APPLICATION_CANCEL_CODE, REPLACED_CODE)
 """The error codes of FAILED messages that were stopped on purpose, and so are not failures."""
 
 PARTLY_SENT_CODE: Final = "some_recipients_refused"

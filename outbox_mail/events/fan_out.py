@@ -11,6 +11,8 @@ from psycopg.types.json import Jsonb
 from outbox_mail.constants import Priority
 from outbox_mail.events.destinations.config import DestinationConfig
 from outbox_mail.events.destinations.patterns import build_is_subscribed_sql, to_like_pattern
+from outbox_mail.events.recent_columns import RECENT_COLUMN_DEFAULTS_SQL
+from outbox_mail.events.replacement import HAS_REPLACEMENTS_SQL, replace_deliveries
 from outbox_mail.events.routes import GAP_PREFIX, Subscription, list_routes, merge_routes, register_routes
 from outbox_mail.outbox.claim_conditions import build_hold_is_active_sql
 from outbox_mail.outbox.db.locks import AdvisoryLock
@@ -68,14 +70,20 @@ _ROUTES_UNCHANGED: Final = """
     SELECT bool_and(r.destination || ' ' || r.fingerprint = ANY (%(versions)s))
     FROM outbox_event_routes r WHERE r.retired_at IS NULL"""
 
+_FIND_WORK: Final = f"SELECT EXISTS (SELECT FROM outbox_events WHERE routed_at IS NULL), {HAS_REPLACEMENTS_SQL}"
+
+_REPLACEMENT_IDS: Final = """ARRAY(
+    SELECT i.id FROM inserted i WHERE i.event_id IN (SELECT b.id FROM batch b WHERE b.replaced_types <> '{}'))"""
+
 # This statement must not fail on any event's content, because that would block all later events.
 _ROUTE: Final = f"""
     WITH wanted AS MATERIALIZED ({_SUBSCRIPTIONS}),
     batch AS MATERIALIZED (
-        SELECT e.id, e.position, e.type, e.priority, e.entity_type, e.entity_id, e.seq, e.trace_context, e.created_at,
-            e.related_entities IS NOT NULL AS has_related_entities
-        FROM outbox_events e WHERE e.routed_at IS NULL AND ({_ROUTES_UNCHANGED})
-        ORDER BY e.position LIMIT %(limit)s),
+        SELECT e.* FROM {RECENT_COLUMN_DEFAULTS_SQL} defaults CROSS JOIN LATERAL (
+            SELECT e.id, e.position, e.type, e.priority, e.entity_type, e.entity_id, e.seq, e.trace_context,
+                e.created_at, e.related_entities IS NOT NULL AS has_related_entities, replaced_types
+            FROM outbox_events e WHERE e.routed_at IS NULL AND ({_ROUTES_UNCHANGED})
+            ORDER BY e.position LIMIT %(limit)s) e),
     inserted AS (
         INSERT INTO outbox_event_deliveries (id, event_id, destination, type, priority, entity_type, entity_id,
             ordering_key, ordering_seq, trace_context, blocks, created_at, due_at, hold_id, has_related_entities)
@@ -86,8 +94,11 @@ _ROUTE: Final = f"""
         FROM batch b JOIN wanted d ON {_IS_SUBSCRIBED}
         WHERE d.seq IS NULL OR (b.entity_type, b.entity_id, b.seq) <= (d.entity_type, d.entity_id, d.seq)
         ORDER BY b.position
-        ON CONFLICT (event_id, destination) DO NOTHING)
-    UPDATE outbox_events e SET routed_at = statement_timestamp() WHERE e.id = ANY (ARRAY(SELECT b.id FROM batch b))"""
+        ON CONFLICT (event_id, destination) DO NOTHING RETURNING id, event_id),
+    routed AS (
+        UPDATE outbox_events e SET routed_at = statement_timestamp()
+        WHERE e.id = ANY (ARRAY(SELECT b.id FROM batch b)) RETURNING 1)
+    SELECT count(*), {_REPLACEMENT_IDS} FROM routed"""
 
 # The relay's role cannot read event data, so it finds erased events in the audit log. Events from before a gap are
 # excluded by time, because retention may have removed their deliveries. Deliveries that were cancelled during the gap
@@ -95,9 +106,9 @@ _ROUTE: Final = f"""
 _BACKFILL: Final = f"""
     WITH wanted AS MATERIALIZED ({_SUBSCRIPTIONS}),
     batch AS MATERIALIZED (
-        SELECT e.* FROM wanted d CROSS JOIN LATERAL (
+        SELECT e.* FROM wanted d CROSS JOIN {RECENT_COLUMN_DEFAULTS_SQL} defaults CROSS JOIN LATERAL (
             SELECT e.id, e.type, e.priority, e.entity_type, e.entity_id, e.seq, e.trace_context, e.routed_at,
-                e.related_entities IS NOT NULL AS has_related_entities
+                e.related_entities IS NOT NULL AS has_related_entities, replaced_types
             FROM outbox_events e WHERE (e.entity_type, e.entity_id, e.seq) > (d.entity_type, d.entity_id, d.seq)
             ORDER BY e.entity_type, e.entity_id, e.seq LIMIT %(limit)s) e),
     erased AS (
@@ -125,8 +136,9 @@ _BACKFILL: Final = f"""
             CASE WHEN b.routed_at < d.registered_at THEN ARRAY['backfill'] ELSE '{{}}' END, d.hold_id,
             b.has_related_entities
         FROM candidates b CROSS JOIN wanted d WHERE b.routed_at >= b.gap_started_at
-        ON CONFLICT (event_id, destination) DO NOTHING)
-    SELECT b.entity_type, b.entity_id, b.seq FROM batch b ORDER BY 1, 2, 3 OFFSET %(limit)s - 1"""
+        ON CONFLICT (event_id, destination) DO NOTHING RETURNING id, event_id)
+    SELECT (SELECT json_build_array(b.entity_type, b.entity_id, b.seq) FROM batch b
+        ORDER BY b.entity_type, b.entity_id, b.seq OFFSET %(limit)s - 1), {_REPLACEMENT_IDS}"""
 
 _ADVANCE_CURSORS: Final = """
     UPDATE outbox_event_routes SET backfill_cursor = %(cursor)s
@@ -141,17 +153,25 @@ def route_events(
     """Create a delivery row for each subscriber of each new event, and return the number of events processed.
 
     Registers the given destinations, then processes up to ``limit`` events, oldest first. Returns 0 if there are no
-    active routes or another relay holds the routing lock.
+    active routes or another relay holds the routing lock. Superseded deliveries are replaced in the same transaction,
+    so no worker sees a replacement before it has taken its place.
     """
-    if not connection.execute("SELECT FROM outbox_events WHERE routed_at IS NULL LIMIT 1").rowcount:
+    [(has_events, has_replacements)] = connection.execute(_FIND_WORK).fetchall()
+    if not (has_events or has_replacements):
         return 0
     register_routes(connection, destinations)
     with connection.transaction():
-        if not _try_acquire_routing_lock(connection) or not (routes := list_routes(connection)):
+        if not _try_acquire_routing_lock(connection):
             return 0
-        parameters = _build_routing_parameters(merge_routes(routes), limit)
-        parameters["versions"] = [f"{each.destination} {each.fingerprint}" for each in routes]
-        return connection.execute(_ROUTE, parameters).rowcount
+        routed, replacement_ids = 0, []
+        routes = list_routes(connection)
+        if routes and has_events:
+            parameters = _build_routing_parameters(merge_routes(routes), limit)
+            parameters["versions"] = [f"{each.destination} {each.fingerprint}" for each in routes]
+            [(routed, replacement_ids)] = connection.execute(_ROUTE, parameters).fetchall()
+        if replacement_ids or has_replacements:
+            replace_deliveries(connection, replacement_ids)
+    return routed
 
 
 def create_backfill_deliveries(connection: Connection[Any], *, limit: int = BATCH_SIZE) -> bool:
@@ -164,8 +184,11 @@ def create_backfill_deliveries(connection: Connection[Any], *, limit: int = BATC
         if not _try_acquire_routing_lock(connection):
             return False
         for name, subscription in merge_routes(each for each in list_routes(connection) if each.backfilling).items():
-            # The statement returns the last event of a full batch, and nothing at the end of the table.
-            cursor = connection.execute(_BACKFILL, _build_routing_parameters({name: subscription}, limit)).fetchone()
+            # The statement returns the last event of a full batch, and NULL at the end of the table.
+            parameters = _build_routing_parameters({name: subscription}, limit)
+            [(cursor, replacement_ids)] = connection.execute(_BACKFILL, parameters).fetchall()
+            if replacement_ids:
+                replace_deliveries(connection, replacement_ids)
             connection.execute(_ADVANCE_CURSORS, {"cursor": cursor and Jsonb(cursor), "destination": name})
             more = more or cursor is not None
     return more

@@ -9,6 +9,7 @@ from typing import Any, Final, NamedTuple
 from urllib.parse import urlsplit
 
 from outbox_mail.config.toml_table import TomlKeys
+from outbox_mail.constants import REPLACED_CODE
 from outbox_mail.errors import ConfigurationError, DeliveryError, ErrorClass
 
 MAX_REMOTE_ID_LENGTH: Final = 255
@@ -25,26 +26,32 @@ CLAIM_SQL: Final = """(
 
 _SAME_KEY: Final = "(n.entity_type, n.entity_id, n.destination) = (r.entity_type, r.entity_id, r.destination)"
 
+# A replaced delivery that is accepted late shares its place with its replacement, but is the older event. The subquery
+# sees the row as it was before the acceptance.
+_WAS_REPLACED: Final = f"""(SELECT old.error_code FROM outbox_event_deliveries old WHERE old.id = {{}}.id)
+    IS NOT DISTINCT FROM '{REPLACED_CODE}' AS was_replaced"""
+
 # A call stores nothing if an operator or a replay has changed the row since its claim. An older event overwrites a
 # newer event's id only if it is a replay, that id is still the one that it saw, and no later event assigned it.
-_MAY_OVERWRITE: Final = """coalesce(n.revision, 0) = r.revision
+_MAY_OVERWRITE: Final = """coalesce(n.revision, 0) = r.revision AND (n.seq > r.seq OR NOT n.was_replaced)
         AND (n.seq >= r.seq OR (n.replaces = r.remote_id AND n.seq >= coalesce(r.assigned_seq, r.seq)))"""
 
 REPLACEMENT_SQL: Final = f"""(
     SELECT jsonb_build_object('replaced_remote_id', r.remote_id) FROM outbox_event_remote_ids r, (
-        SELECT m.entity_type, m.entity_id, m.destination, m.ordering_seq AS seq, c.*
+        SELECT m.entity_type, m.entity_id, m.destination, m.ordering_seq AS seq, c.*, {_WAS_REPLACED.format("m")}
         FROM jsonb_to_record(%(remote_ids)s::jsonb -> m.id::text) AS c (remote_id text, revision integer, replaces text)
     ) n WHERE {_SAME_KEY} AND n.remote_id <> r.remote_id AND {_MAY_OVERWRITE})"""
 
 # Sorting makes concurrent batches lock their rows in the same order. An erased delivery has no provider_message_id.
 STORE_SQL: Final = f"""
     WITH returned AS (
-        SELECT DISTINCT ON (1, 2, 3) s.entity_type, s.entity_id, s.destination, s.ordering_seq AS seq, c.*
+        SELECT DISTINCT ON (1, 2, 3) s.entity_type, s.entity_id, s.destination, s.ordering_seq AS seq, c.*,
+            {_WAS_REPLACED.format("s")}
         FROM sent s, jsonb_to_record(%(remote_ids)s::jsonb -> s.id::text)
             AS c (remote_id text, url_hash text, revision integer, replaces text)
         WHERE c.remote_id IS NOT NULL AND s.entity_type IS NOT NULL AND s.ordering_seq IS NOT NULL
             AND s.provider_message_id IS NOT NULL
-        ORDER BY 1, 2, 3, 4 DESC)
+        ORDER BY 1, 2, 3, 4 DESC, was_replaced)
     INSERT INTO outbox_event_remote_ids AS r
         (entity_type, entity_id, destination, seq, first_seq, assigned_seq, remote_id, url_hash)
     SELECT n.entity_type, n.entity_id, n.destination, n.seq, n.seq, n.seq, n.remote_id, n.url_hash FROM returned n

@@ -13,6 +13,7 @@ from outbox_mail.events.destinations.config import DestinationConfig
 from outbox_mail.events.fan_out import BATCH_SIZE, create_backfill_deliveries, route_events
 from outbox_mail.events.maintenance_holds import MaintenancePlanner
 from outbox_mail.events.missing_destinations import HAS_MISSING_SQL, pause_unconfigured_destinations
+from outbox_mail.events.replacement import HAS_REPLACEMENTS_SQL
 from outbox_mail.events.routes import (
     compute_route_fingerprints,
     describe_ignored_backfills,
@@ -49,11 +50,13 @@ ROUTING_STATE_SQL: Final = f"""CASE
             ORDER BY d.ordering_key LIMIT 1) d
         WHERE r.retired_at IS NULL AND r.after_failure <> 'wait') THEN NULL
     WHEN {HAS_MISSING_SQL} THEN NULL
+    WHEN {HAS_REPLACEMENTS_SQL} THEN NULL
     ELSE ARRAY(SELECT r.destination || ' ' || r.fingerprint FROM outbox_event_routes r WHERE r.retired_at IS NULL)
     END"""
 """An expression that lists the active routes.
 
-It is NULL if there is an event to route, a backfill to continue, a dead letter to unblock, or a missing destination.
+It is NULL if there is an event to route, a backfill or replacement to continue, a dead letter to unblock, or a missing
+destination.
 """
 
 

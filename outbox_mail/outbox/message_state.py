@@ -76,6 +76,8 @@ class MessageState(StrEnum):
     """Failed, and then marked as reviewed by an operator."""
     SKIPPED = "skipped", Status.FAILED, Tone.NEUTRAL
     """Failed, and then skipped by an operator so that later events could be delivered."""
+    REPLACED = "replaced", Status.FAILED, Tone.NEUTRAL
+    """An event that was waiting or had failed when a later event replaced it."""
 
     @property
     def is_dismissed(self) -> bool:
@@ -92,7 +94,7 @@ DISMISSED_STATES: Final = {
     **{state.value: state for state in MessageState if state.is_dismissed},
     APPLICATION_CANCEL_CODE: MessageState.CANCELLED,
 }
-"""The states that an operator's action or the application's cancellation leads to, by the stored error code."""
+"""The states that the action of an operator or the application leads to, by the stored error code."""
 
 
 def derive_state(status: str, error_code: str | None, feedback_state: MessageState | None = None) -> MessageState:
