@@ -1,32 +1,105 @@
-"""The SQL that makes a delivery wait for the entities that ``emit(after=...)`` names.
+"""The SQL that makes a delivery wait for the entities that ``emit`` names in ``after`` and ``requires``.
 
-An event waits only for events with a lower ``position``, as it does within its own entity. Cycles are therefore
-impossible, and a producer stores only the names of the entities, without reading or locking anything.
+With ``after``, an event waits for an entity's earlier events. With ``requires``, it waits only until the destination
+has the entity. A producer stores only the names of the entities, without reading or locking anything.
 
-Each query reads the delivery aliased as ``m``.
+Each query reads the delivery aliased as ``m``. ``LIMIT`` and ``OFFSET 0`` keep the planner to one index lookup at a
+time, whatever the statistics say.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
+from outbox_mail.events.destinations.patterns import build_is_subscribed_sql
+from outbox_mail.events.recent_columns import RECENT_COLUMN_DEFAULTS_SQL
 from outbox_mail.outbox.status import Status
 
 ENTITY_TYPE_SQL: Final = "split_part(related.entity, ':', 1)"
 ENTITY_ID_SQL: Final = "substr(related.entity, strpos(related.entity, ':') + 1)"
+_ENTITY: Final = f"({ENTITY_TYPE_SQL}, {ENTITY_ID_SQL})"
 
-# The conditions on the blocker match the partial index on the ordering key.
+# The concatenation decompresses a large array once, instead of once for each related entity.
+_OWN_EVENT: Final = f"""
+    SELECT e.* FROM {RECENT_COLUMN_DEFAULTS_SQL} defaults CROSS JOIN LATERAL (
+        SELECT e.position, e.entity_type || ':' || e.entity_id AS entity, e.related_entities,
+            required_entities || '{{}}'::text[] AS required_entities
+        FROM outbox_events e WHERE e.id = m.event_id OFFSET 0) e"""
+
+# The conditions of these two queries match the partial indexes on the ordering key.
+_DELIVERIES: Final = """
+    SELECT b.id, b.event_id, b.status, b.error_code, b.ordering_seq FROM outbox_event_deliveries b
+    WHERE b.ordering_key = left(m.destination || ':' || related.entity, 255)"""
+_FIRST_UNFINISHED: Final = f"""{_DELIVERIES} AND b.ordering_key IS NOT NULL
+        AND (b.status IN ('{Status.PENDING}', '{Status.SENDING}') OR b.status = '{Status.FAILED}' AND b.blocks)
+    ORDER BY b.ordering_seq LIMIT 1"""
+_FAILED: Final = f"{_DELIVERIES} AND b.status = '{Status.FAILED}'"
+
+# An operator has given up a cancelled or discarded event, and a replaced one is represented by its replacement.
+_LAST_REJECTED: Final = f"""{_FAILED} AND related.is_required
+        AND b.error_code NOT IN ('cancelled', 'discarded', 'replaced')
+    ORDER BY b.ordering_seq DESC LIMIT 1"""
+
+_HISTORY: Final = f"""outbox_events e LEFT JOIN LATERAL (
+        SELECT d.status FROM outbox_event_deliveries d
+        WHERE d.event_id = e.id AND d.destination = m.destination LIMIT 1) d ON true
+    WHERE (e.entity_type, e.entity_id) = {_ENTITY}"""
+
+_WAS_TOLD_EARLIER: Final = f"""
+    (SELECT e.position FROM {_HISTORY} AND d.status IS NOT NULL ORDER BY e.seq LIMIT 1) < own.position"""
+
+_LIKE_PATTERNS: Final = (
+    r"string_to_array(replace(replace(array_to_string(r.events, ' '), '_', E'\\_'), '*', chr(37)), ' ')"
+)
+_WAS_ROUTED_HERE: Final = f"""EXISTS (
+    SELECT FROM outbox_event_routes r WHERE r.destination = m.destination AND r.registered_at <= e.routed_at
+        AND (r.retired_at IS NULL OR r.retired_at > e.routed_at) AND {build_is_subscribed_sql("e", _LIKE_PATTERNS)}
+    OFFSET 0)"""
+
+# If an event was routed here and has no delivery, retention has deleted or archived that delivery.
+_HAS_ACCEPTED_AN_EVENT: Final = f"""(
+    SELECT true FROM {_HISTORY} AND (d.status = '{Status.SENT}' OR d.status IS NULL AND {_WAS_ROUTED_HERE})
+    ORDER BY e.seq LIMIT 1) IS TRUE"""
+
+# Deleted events leave no date, but they are older than the oldest SENT delivery that retention has kept.
+_HAD_DELETED_EVENTS: Final = f"""
+    (SELECT e.seq FROM outbox_events e WHERE (e.entity_type, e.entity_id) = {_ENTITY} ORDER BY e.seq LIMIT 1) > 1
+    AND (SELECT min(r.registered_at) FROM outbox_event_routes r WHERE r.destination = m.destination) <= coalesce((
+        SELECT d.sent_at FROM outbox_event_deliveries d WHERE d.status = '{Status.SENT}' ORDER BY d.sent_at LIMIT 1
+    ), 'infinity')"""
+
+# A remote id decides the question. If it is stale, a replay has put the accepted events in doubt too.
+_DESTINATION_HAS_ENTITY: Final = f"""coalesce(
+    (SELECT NOT r.stale FROM outbox_event_remote_ids r
+        WHERE (r.entity_type, r.entity_id) = {_ENTITY} AND r.destination = m.destination),
+    {_HAD_DELETED_EVENTS} OR {_HAS_ACCEPTED_AN_EVENT}, false)"""
+
+# The history is read only for an entity with an unsent delivery, and its first event usually gives the answer.
+_IS_MISSING: Final = f"""CASE
+    WHEN NOT EXISTS (({_FIRST_UNFINISHED}) UNION ALL ({_FAILED} ORDER BY b.ordering_seq LIMIT 1)) THEN false
+    WHEN {_DESTINATION_HAS_ENTITY} THEN false
+    ELSE {_WAS_TOLD_EARLIER} END"""
+
+# A replacement has the ordering_seq of the event whose place it took. Retention may have deleted that event.
+_POSITION_IN_LINE: Final = """(
+    SELECT coalesce((
+        SELECT place.position FROM outbox_events place
+        WHERE (place.entity_type, place.entity_id, place.seq) = (e.entity_type, e.entity_id, blocker.ordering_seq)), 0)
+    FROM outbox_events e WHERE e.id = blocker.event_id)"""
+
 BLOCKERS_SQL: Final = f"""
-    SELECT related.entity, blocker.event_id, blocker.status
-    FROM outbox_events own CROSS JOIN unnest(own.related_entities) AS related (entity)
-    CROSS JOIN LATERAL (
-        SELECT b.event_id, b.status FROM outbox_event_deliveries b
-        WHERE b.ordering_key = left(m.destination || ':' || related.entity, 255) AND b.ordering_key IS NOT NULL
-            AND (b.status IN ('{Status.PENDING}', '{Status.SENDING}') OR b.status = '{Status.FAILED}' AND b.blocks)
-        ORDER BY b.ordering_seq LIMIT 1) blocker
-    WHERE own.id = m.event_id
-        AND (SELECT earlier.position FROM outbox_events earlier WHERE earlier.id = blocker.event_id) < own.position"""
-"""A query for the first unfinished delivery of each related entity, if its event is older than that of ``m``."""
+    SELECT related.entity, related.is_required, blocker.id, blocker.event_id, blocker.status, blocker.error_code
+    FROM ({_OWN_EVENT}) own CROSS JOIN LATERAL (
+        SELECT related.* FROM (
+            SELECT entity, (entity = ANY (own.required_entities) AND entity <> own.entity) IS TRUE AS is_required
+            FROM unnest(own.related_entities) AS entity OFFSET 0) related
+        WHERE CASE WHEN related.is_required THEN {_IS_MISSING} ELSE true END OFFSET 0) related
+    CROSS JOIN LATERAL (({_FIRST_UNFINISHED}) UNION ALL ({_LAST_REJECTED}) LIMIT 1) blocker
+    WHERE (related.is_required OR {_POSITION_IN_LINE} < own.position)"""
+"""A query for the delivery that ``m`` waits for in each related entity.
+
+That is the entity's first unfinished delivery or, if a required entity has none, its last rejected one.
+"""
 
 AWAITING_BACKFILL_SQL: Final = f"""
     SELECT related.entity FROM outbox_events own CROSS JOIN unnest(own.related_entities) AS related (entity)
