@@ -7,6 +7,8 @@ from typing import Any, Final
 
 from psycopg import Connection
 
+from outbox_mail.constants import Priority
+from outbox_mail.events.priority_inheritance import Cursor, raise_blocker_priorities
 from outbox_mail.operations.holds.expiry import process_expired_holds
 from outbox_mail.outbox import transitions
 from outbox_mail.outbox.holds import circuit_breaker, parking
@@ -46,22 +48,28 @@ class Housekeeping:
         self._batch = settings.relay_batch_size
         self._admission = admission
         self._key: str | None = None
-        self.jobs = (
+        self._priority_cursors = dict.fromkeys((Priority.HIGH, Priority.NORMAL), Cursor())
+        self.jobs = [
             self.fail_expired_messages,
             self._release_unblocked_messages,
             self._find_backlogs,
             self._release_due_probes,
-        )
+        ]
+        if self._outbox.related:
+            self.jobs.append(self._raise_blocker_priorities)
 
     def find_needed_jobs(self, survey: Survey) -> dict[Callable[[Connection[Any]], float], bool]:
         """Return each job, and whether it may have anything to do."""
-        return {
+        needed: dict[Callable[[Connection[Any]], float], bool] = {
             self.process_ended_holds: survey.has_ended_holds,
             self.fail_expired_messages: survey.has_expired,
             self._release_unblocked_messages: survey.has_parked,
             self._find_backlogs: survey.has_parked or bool(self._admission.backlogs),
             self._release_due_probes: survey.has_open_breakers,
         }
+        if self._outbox.related:
+            needed[self._raise_blocker_priorities] = survey.has_parked
+        return needed
 
     def fail_expired_messages(self, connection: Connection[Any]) -> float:
         """Mark a batch of expired messages as FAILED. Return the number of seconds until this job should run again."""
@@ -94,3 +102,15 @@ class Housekeeping:
             self._publish()
             return BUSY_SECONDS
         return IDLE_SECONDS if self._key is None else NEXT_PAGE_SECONDS
+
+    def _raise_blocker_priorities(self, connection: Connection[Any]) -> float:
+        total = 0
+        for priority, cursor in self._priority_cursors.items():
+            raised, self._priority_cursors[priority] = raise_blocker_priorities(
+                connection, priority, limit=KEYS_PER_BATCH, after=cursor
+            )
+            total += raised
+        if total:
+            self._publish()
+            return BUSY_SECONDS
+        return IDLE_SECONDS

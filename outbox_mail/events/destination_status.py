@@ -15,7 +15,7 @@ from outbox_mail.constants import MAX_COUNTED_ROWS, ORDERING_HOLD_ID
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.remote_ids import STALE_CODE, URL_CHANGED_CODE
 from outbox_mail.outbox.audit_log import IS_PAUSE_END
-from outbox_mail.outbox.claim_conditions import IS_REPORTED, build_hold_is_active_sql
+from outbox_mail.outbox.claim_conditions import IS_REPORTED, build_hold_is_active_sql, build_is_first_of_key_sql
 from outbox_mail.outbox.status import Status
 
 
@@ -67,6 +67,8 @@ class DestinationStatus:
     """The number of events that wait because a replay has put a remote id in doubt."""
     waiting_after_url_change: int = 0
     """The number of events that wait because a remote id was assigned under another URL."""
+    waiting_for_related_entities: int = 0
+    """The number of events that are next in their own entity, but wait for one named in ``after`` or ``requires``."""
 
     @property
     def state_description(self) -> str:
@@ -124,7 +126,7 @@ _STATUSES: Final = f"""
         FROM (SELECT m.destination, m.error_code FROM {EVENTS.table} m
             WHERE m.status = '{Status.FAILED}' ORDER BY m.failed_at DESC LIMIT {MAX_COUNTED_ROWS + 1}) m
         WHERE m.error_code NOT IN ('cancelled', 'discarded', 'skipped') GROUP BY 1)
-    SELECT n.name, backlog.waiting, backlog.stale, backlog.url_changed,
+    SELECT n.name, backlog.waiting, backlog.stale, backlog.url_changed, backlog.related,
         extract(epoch FROM now() - ({_OLDEST_WAITING}))::float8 AS age_seconds,
         (SELECT count(DISTINCT b.ordering_key) FROM (SELECT m.ordering_key FROM {EVENTS.table} m
             WHERE m.destination = n.name AND {_IS_BLOCKING} LIMIT {MAX_COUNTED_ROWS + 1}) b) AS blocked,
@@ -136,10 +138,13 @@ _STATUSES: Final = f"""
         UNION SELECT f.destination FROM failures f) n
     LEFT JOIN failures ON failures.destination = n.name
     CROSS JOIN LATERAL (
-        SELECT count(*) AS waiting, count(*) FILTER (WHERE w.error_code = '{STALE_CODE}') AS stale,
-            count(*) FILTER (WHERE w.error_code = '{URL_CHANGED_CODE}') AS url_changed
-        FROM (SELECT m.error_code FROM {EVENTS.table} m
-            WHERE m.destination = n.name AND {_IS_WAITING} LIMIT {MAX_COUNTED_ROWS + 1}) w) backlog
+        SELECT count(*) AS waiting, count(*) FILTER (WHERE m.error_code = '{STALE_CODE}') AS stale,
+            count(*) FILTER (WHERE m.error_code = '{URL_CHANGED_CODE}') AS url_changed,
+            count(*) FILTER (WHERE m.hold_id = {ORDERING_HOLD_ID} AND m.has_related_entities
+                AND {build_is_first_of_key_sql(EVENTS)}) AS related
+        FROM (SELECT m.error_code, m.hold_id, m.has_related_entities, m.ordering_key, m.ordering_seq
+            FROM {EVENTS.table} m
+            WHERE m.destination = n.name AND {_IS_WAITING} LIMIT {MAX_COUNTED_ROWS + 1}) m) backlog
     ORDER BY n.name"""
 
 _IS_REQUESTED: Final = "(h.early_probe_at IS NULL AND coalesce(h.error_code, '') IN ('retry_later', 'http_429'))"
@@ -185,6 +190,7 @@ def list_destination_statuses(connection: Connection[Any]) -> Sequence[Destinati
                 unknown_outcomes=row.unknown,
                 waiting_for_stale_ids=row.stale,
                 waiting_after_url_change=row.url_changed,
+                waiting_for_related_entities=row.related,
             )
         )
     return found

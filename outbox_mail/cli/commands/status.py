@@ -174,6 +174,10 @@ def _render_sections(snapshot: _StatusSnapshot) -> Iterator[RenderableType]:
         yield _render_limits(limits, outbox)
     if found.destinations:
         yield _render_destinations(found.destinations, snapshot.verdict.troubled_destinations)
+    for destination in found.destinations:
+        if destination.waiting_for_related_entities:
+            count = format_capped_count(destination.waiting_for_related_entities)
+            yield build_text(f"Events waiting for a related entity at {destination.destination}: {count}", "yellow")
     if found.unrouted_events:
         subject = "event is" if found.unrouted_events == 1 else "events are"
         yield build_text(f"{format_capped_count(found.unrouted_events)} {subject} waiting for a relay.", "yellow")

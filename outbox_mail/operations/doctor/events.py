@@ -39,6 +39,12 @@ from outbox_mail.operations.events.rename_checks import find_possible_renames
 from outbox_mail.operations.formatting import format_capped_count
 from outbox_mail.operations.holds.listing import list_holds
 from outbox_mail.operations.holds.scope import HoldScope
+from outbox_mail.operations.messages.related_waits import (
+    CYCLE_ADVICE,
+    MISSING_ENTITY_ADVICE,
+    describe_cycle,
+    find_stuck_waits,
+)
 from outbox_mail.operations.status.processes import list_processes, read_process_health
 from outbox_mail.outbox.process_registry import FRESH_SECONDS, LIMIT_KEYS
 from outbox_mail.settings import Settings
@@ -203,6 +209,7 @@ def assess_destinations(
     found = report_pauses(connection, EVENTS, "event holds", others)
     for status in statuses:
         found += _assess_destination(
+            connection,
             status,
             configured,
             check_health=not is_all_paused or status.destination in own,
@@ -212,7 +219,12 @@ def assess_destinations(
 
 
 def _assess_destination(
-    status: DestinationStatus, configured: Collection[str] | None, *, check_health: bool, has_old_pause: bool
+    connection: Connection[Any],
+    status: DestinationStatus,
+    configured: Collection[str] | None,
+    *,
+    check_health: bool,
+    has_old_pause: bool,
 ) -> list[CheckResult]:
     """Report the state of one destination, followed by the problems that need an operator's decision."""
     if configured is None:
@@ -220,6 +232,7 @@ def _assess_destination(
     else:
         is_missing = status.destination not in configured
     decisions = [*_check_remote_ids(status), *_check_unknown_outcomes(status), *_check_blocked_entities(status)]
+    decisions += _check_related_waits(connection, status)
     if is_missing and status.waiting:
         return [_report_missing_destination(status), *decisions]
     if not check_health:
@@ -352,6 +365,36 @@ def _check_blocked_entities(status: DestinationStatus) -> Iterator[CheckResult]:
             commands=f"Run outbox-mail events list --destination {status.destination} --status failed, "
             f"then outbox-mail events requeue ID --destination {status.destination} --reason fixed "
             f"or outbox-mail events skip ID --destination {status.destination} --reason corrected",
+        )
+
+
+def _check_related_waits(connection: Connection[Any], status: DestinationStatus) -> Iterator[CheckResult]:
+    """Report the waits for related entities that cannot end by themselves.
+
+    The summaries name no entity, because they are shown to people who may not read messages.
+    """
+    if not status.waiting_for_related_entities:
+        return
+    name = f"destination {status.destination}"
+    stuck = find_stuck_waits(connection, status.destination)
+    if stuck.cycle:
+        yield report_problem(
+            name,
+            f"events wait for each other in a cycle: {describe_cycle(stuck.cycle)}",
+            CYCLE_ADVICE,
+            f"events wait for each other in a cycle at {name}",
+        ).about(
+            Topic.DESTINATION, status.destination, commands=f"Run outbox-mail events show {stuck.cycle[0].event_id}"
+        )
+    # With after=, the failed event is among the blocked entities, which have their own advice.
+    if stuck.rejected:
+        yield report_problem(
+            name,
+            f"events require {stuck.rejected.entity}, whose event {stuck.rejected.event_id} failed",
+            MISSING_ENTITY_ADVICE,
+            f"events wait for a required entity that {name} has rejected",
+        ).about(
+            Topic.DESTINATION, status.destination, commands=f"Run outbox-mail events show {stuck.rejected.event_id}"
         )
 
 
