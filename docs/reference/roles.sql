@@ -30,7 +30,7 @@ BEGIN
 
 -- After a rollback, keep the privileges on the newer schema. The statements below would revoke those on new columns.
 IF to_regclass('outbox_alembic_version') IS NOT NULL AND has_table_privilege('outbox_worker', 'email_messages', 'SELECT') THEN
-    IF EXISTS (SELECT FROM outbox_alembic_version WHERE version_num > '0016') THEN
+    IF EXISTS (SELECT FROM outbox_alembic_version WHERE version_num > '0017') THEN
         RAISE NOTICE 'A newer release has migrated the outbox, so the privileges of the roles were left as they are.';
         RETURN;
     END IF;
@@ -72,7 +72,8 @@ GRANT SELECT (id, kind, scope, value, starts_at, until, probe_id, early_probe_at
 GRANT SELECT (message_id, provider_message_id, provider, event_key, recipient, kind, code, detail, occurred_at,
     received_at) ON email_feedback TO outbox_producer;
 GRANT SELECT (seq, position, created_at, routed_at, related_entities) ON outbox_events TO outbox_producer;
-GRANT SELECT (destination, events, backfill_cursor, retired_at) ON outbox_event_routes TO outbox_producer;
+GRANT SELECT (destination, events, backfill_cursor, registered_at, retired_at) ON outbox_event_routes TO
+    outbox_producer;
 GRANT SELECT (entity_type, entity_id, destination, remote_id, seq, stale) ON outbox_event_remote_ids TO outbox_producer;
 
 -- outbox_api cannot read parameters or event data, or change messages except by cancelling emails.
@@ -97,7 +98,7 @@ GRANT SELECT (id, kind, scope, value, starts_at, until, probe_id, early_probe_at
 GRANT SELECT (message_id, provider_message_id, provider, event_key, recipient, kind, code, detail, occurred_at,
     received_at) ON email_feedback TO outbox_api;
 GRANT SELECT (seq, position, created_at, routed_at, related_entities) ON outbox_events TO outbox_api;
-GRANT SELECT (destination, events, backfill_cursor, retired_at) ON outbox_event_routes TO outbox_api;
+GRANT SELECT (destination, events, backfill_cursor, registered_at, retired_at) ON outbox_event_routes TO outbox_api;
 GRANT SELECT (entity_type, entity_id, destination, remote_id, seq, stale) ON outbox_event_remote_ids TO outbox_api;
 GRANT SELECT (id, status, priority, created_at, send_at, due_at, expires_at, published_at, locked_at, sent_at,
     failed_at, claims, reap_count, attempt_count, at_most_once, error_code, hold_id, ordering_key, ordering_seq, tags,
@@ -141,6 +142,8 @@ GRANT SELECT (id, status, priority, created_at, send_at, due_at, expires_at, pub
 GRANT UPDATE (status, published_at, locked_at, sent_at, failed_at, error_code, error_message, hold_id) ON
     email_messages, outbox_event_deliveries TO outbox_relay;
 GRANT UPDATE (blocks) ON outbox_event_deliveries TO outbox_relay;
+GRANT UPDATE (priority, ordering_seq, due_at) ON outbox_event_deliveries TO outbox_relay;
+GRANT SELECT (entity_type, entity_id, destination, seq, stale) ON outbox_event_remote_ids TO outbox_relay;
 GRANT INSERT (id, status, priority, created_at, send_at, due_at, expires_at, published_at, locked_at, sent_at,
     failed_at, claims, reap_count, attempt_count, at_most_once, error_code, hold_id, ordering_key, ordering_seq, tags,
     staging, trace_context, provider, bound_until, failure_history, refund_claim, event_id, destination, type,
@@ -279,6 +282,27 @@ GRANT SELECT ON email_feedback, email_suppressions TO outbox_support;
 GRANT SELECT, INSERT ON email_template_versions, email_template_files, email_template_activations TO outbox_author;
 GRANT SELECT ON outbox_journal TO outbox_author;
 GRANT INSERT (channel, action, done_by, reason, about, messages, message_ids) ON outbox_journal TO outbox_author;
+
+-- These columns exist from migration 0017, and the services also run without them.
+IF EXISTS (SELECT FROM pg_attribute WHERE attrelid = 'outbox_events'::regclass AND attname = 'replaced_types') THEN
+GRANT INSERT (required_entities, replaced_types) ON outbox_events TO outbox_producer;
+GRANT SELECT (required_entities, replaced_types) ON outbox_events TO outbox_producer;
+GRANT INSERT (required_entities, replaced_types) ON outbox_events TO outbox_api;
+GRANT SELECT (required_entities, replaced_types) ON outbox_events TO outbox_api;
+GRANT SELECT (is_replacing) ON outbox_event_deliveries TO outbox_api;
+GRANT SELECT (is_replacing) ON outbox_event_deliveries_archive TO outbox_api;
+GRANT SELECT (is_replacing) ON outbox_event_deliveries TO outbox_relay;
+GRANT UPDATE (is_replacing) ON outbox_event_deliveries TO outbox_relay;
+GRANT INSERT (is_replacing) ON outbox_event_deliveries TO outbox_relay;
+GRANT SELECT (required_entities, replaced_types) ON outbox_events TO outbox_relay;
+GRANT INSERT (required_entities, replaced_types) ON outbox_events TO outbox_worker;
+GRANT INSERT (is_replacing) ON outbox_event_deliveries TO outbox_console;
+GRANT UPDATE (is_replacing) ON outbox_event_deliveries TO outbox_console;
+GRANT UPDATE (required_entities) ON outbox_events TO outbox_console;
+GRANT SELECT (is_replacing) ON outbox_event_deliveries TO outbox_support;
+GRANT SELECT (is_replacing) ON outbox_event_deliveries_archive TO outbox_support;
+GRANT SELECT (required_entities, replaced_types) ON outbox_events TO outbox_support;
+END IF;
 
 -- Feedback about an email without secrets is stored unmasked. This function reveals nothing else about parameters.
 DO $$

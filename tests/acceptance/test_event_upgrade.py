@@ -1,4 +1,4 @@
-"""Upgrading from database format 5 neither loses nor duplicates events."""
+"""Upgrading from database format 5, or rolling back to 0.4.0, neither loses nor duplicates events."""
 
 from __future__ import annotations
 
@@ -7,10 +7,12 @@ import sys
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
+from typing import Any
 
 import psycopg
 import pytest
 
+from outbox_mail import emit
 from outbox_mail.embedded import PostgresServer
 from outbox_mail.operations.migrate import migrate
 from outbox_mail.testing.deployment import Deployment
@@ -18,6 +20,13 @@ from tests.integration.events.conftest import EventPipeline
 from tests.integration.events.receiver import Receiver
 
 RUN = ("tests.integration.events.plugin_launcher", "relay.alone")
+ARCHIVE = """
+import sys, psycopg
+from outbox_mail.events.retention import apply_event_retention
+from outbox_mail.outbox.signals import Signals
+with psycopg.connect(sys.argv[1], autocommit=True) as connection:
+    apply_event_retention(connection, Signals(), sent_days=0, failed_days=0, batch_size=10, archive=True)
+"""
 
 
 @pytest.fixture
@@ -66,3 +75,25 @@ def test_sent_pending_and_unrouted_events_survive_the_upgrade(
         for name in ("erp", "bus", "crm"):
             assert receiver.list_sequences(name) == {f"order/{n}": [1, 2, 3] for n in (1, 2, 3)}
             assert len(receiver.requests[name]) == 9
+
+
+def test_0_4_0_delivers_and_archives_events_that_use_the_newer_options(
+    deployment: Deployment, format_13_release: Path, connection: psycopg.Connection[Any], tmp_path: Path
+) -> None:
+    with Receiver() as receiver, ExitStack() as cleanup:
+        pipeline = EventPipeline(deployment, receiver, tmp_path)
+        pipeline.write_destinations(erp={})
+        (tmp_path / "old").mkdir()
+        environment = deployment.environment | {"PYTHONPATH": str(format_13_release)}
+        old = Deployment(format_13_release, tmp_path / "old", environment, deployment.database_url, deployment.sink)
+        cleanup.callback(old.end)
+        pipeline.emit(entities=2)
+        emit(connection, "order.changed", {}, entity=("order", 1), requires=[("order", 2)], replaces=["order.placed"])
+
+        old.start(*RUN)
+        old.wait_until(lambda: pipeline.all_accepted("erp"))
+        old.end()
+        subprocess.run([sys.executable, "-c", ARCHIVE, old.database_url], cwd=old.root, env=environment, check=True)
+
+        assert receiver.list_sequences("erp") == {"order/1": [1, 2], "order/2": [1]}
+        assert connection.execute("SELECT FROM outbox_event_deliveries_archive").rowcount == 3

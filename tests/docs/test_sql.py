@@ -15,7 +15,7 @@ from outbox_mail.mail.enqueue import EMAIL_MESSAGES
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.migrate import _build_alembic_config, _open_transaction
 from outbox_mail.outbox.write.insert import build_insert_sql
-from tests.support.event_worker import Worker, worker
+from tests.support.event_worker import Worker, reject_order, worker
 from tests.support.leases import claim_message
 
 __all__ = ["worker"]
@@ -49,6 +49,17 @@ def test_event_inserted_with_plain_sql_waits_for_its_related_entity(worker: Work
     assert worker.deliver(order).related_remote_ids == {("customer", "7"): "C-7"}
 
 
+def test_event_inserted_with_plain_sql_replaces_a_rejected_one(worker: Worker, root: Path) -> None:
+    worker.deliver(worker.emit(entity=("customer", "7")), "C-7")
+    worker.emit(entity=("customer", "7"))
+    reject_order(worker, 42)
+    worker.connection.execute(read_sql_example(root, "correction").encode())
+    [(correction,)] = worker.connection.execute("SELECT id FROM outbox_events WHERE type = 'order.changed'")
+    worker.emit()
+
+    assert worker.deliver(correction).related_remote_ids == {("customer", "7"): "C-7"}
+
+
 def test_notify_wakes_an_idle_relay(connection: psycopg.Connection[Any], root: Path) -> None:
     connection.execute("INSERT INTO outbox_relay_state (asleep) VALUES (true)")
     connection.execute("LISTEN outbox_mail_doorbell")
@@ -70,13 +81,14 @@ def test_migration_reuses_prebuilt_indexes(database_url: str, root: Path) -> Non
     with _open_transaction(database_url) as before:
         command.downgrade(_build_alembic_config(before), "0004")
     with psycopg.connect(database_url, autocommit=True) as connection:
-        for statement in read_sql_example(root, "ahead", "upgrade").split(";")[:-1]:
+        sql = read_sql_example(root, "ahead", "upgrade") + read_sql_example(root, "events-ahead", "upgrade")
+        for statement in sql.split(";")[:-1]:
             connection.execute(statement.encode())
 
     with _open_transaction(database_url) as upgraded:
         command.upgrade(_build_alembic_config(upgraded), "head")
         command.check(_build_alembic_config(upgraded))
-        ahead = "SELECT count(*) FROM pg_class WHERE relname LIKE 'email_messages_%%_ahead'"
+        ahead = "SELECT count(*) FROM pg_class WHERE relname LIKE '%%_ahead'"
         assert upgraded.exec_driver_sql(ahead).scalar() == 0
 
 

@@ -42,6 +42,25 @@ def test_event_names_its_related_entities(api: ApiClient, api_connection) -> Non
     assert rejected.json["field"] == "after[0]"
 
 
+def test_event_requires_entities_and_replaces_types(api: ApiClient, api_connection) -> None:
+    id_ = api("POST", "/events", EVENT | {"requires": [["customer", 7]], "replaces": ["order.placed"]}).json["id"]
+
+    query = "SELECT required_entities, replaced_types FROM outbox_events WHERE id = %s"
+    assert api_connection.execute(query, [id_]).fetchall() == [(["customer:7"], ["order.placed"])]
+
+
+@pytest.mark.parametrize(
+    ("replaces", "status", "field"),
+    [(["salary.paid"], 403, "replaces[0]"), (["order.*"], 422, "replaces[0]"), ("order.placed", 422, "replaces")],
+)
+def test_event_replaces_only_exact_types_that_its_token_may_emit(
+    api: ApiClient, replaces: object, status: int, field: str
+) -> None:
+    answer = api("POST", "/events", EVENT | {"replaces": replaces})
+
+    assert (answer.status, answer.json["field"]) == (status, field)
+
+
 def test_event_status_needs_permission_for_the_type(api: ApiClient, api_connection) -> None:
     own = api("POST", "/events", EVENT).json["id"]
     other = emit(api_connection, "salary.paid", {}, entity=("employee", 1))

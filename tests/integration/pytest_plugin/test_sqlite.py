@@ -56,6 +56,17 @@ def test_commits_rollbacks_and_savepoints(engine: sa.Engine, outbox: RecordedOut
     assert outbox.event("order.placed", data={"order": 1}).row["seq"] == 1
 
 
+def test_event_options_are_recorded(engine: sa.Engine, connection: Any, outbox: RecordedOutbox) -> None:
+    options: Any = {"after": [("sku", "a:b")], "requires": [("customer", 7)], "replaces": ["order.placed"]}
+    with engine.begin() as sqlite:
+        for handle in (sqlite, connection):
+            emit(handle, "order.placed", {}, entity=("order", 1))
+            emit(handle, "order.changed", {}, entity=("order", 1), **options)
+
+    recorded = [(event.after, event.requires, event.replaces) for event in outbox.events]
+    assert recorded == [([], [], []), ([("sku", "a:b")], [("customer", "7")], ["order.placed"])] * 2
+
+
 def test_content_is_rendered_with_the_types_of_parameters(
     engine: sa.Engine, connection: Any, hello: Path, outbox: RecordedOutbox
 ) -> None:
