@@ -11,9 +11,10 @@ from typing import Any, Final, NamedTuple
 from psycopg import Connection
 from psycopg.rows import namedtuple_row
 
-from outbox_mail.constants import MAX_COUNTED_ROWS, ORDERING_HOLD_ID
+from outbox_mail.constants import MAX_COUNTED_ROWS, ORDERING_HOLD_ID, REPLACED_CODE
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.remote_ids import STALE_CODE, URL_CHANGED_CODE
+from outbox_mail.events.upcast import VERSION_ERROR_CODE
 from outbox_mail.outbox.audit_log import IS_PAUSE_END
 from outbox_mail.outbox.claim_conditions import IS_REPORTED, build_hold_is_active_sql, build_is_first_of_key_sql
 from outbox_mail.outbox.status import Status
@@ -69,6 +70,8 @@ class DestinationStatus:
     """The number of events that wait because a remote id was assigned under another URL."""
     waiting_for_related_entities: int = 0
     """The number of events that are next in their own entity, but wait for one named in ``after`` or ``requires``."""
+    waiting_for_version: int = 0
+    """The number of events that wait for code that supports their schema version."""
 
     @property
     def state_description(self) -> str:
@@ -124,9 +127,10 @@ _STATUSES: Final = f"""
     WITH hold_ends AS MATERIALIZED ({_HOLD_ENDS}), failures AS (
         SELECT m.destination, count(*) AS failed, count(*) FILTER (WHERE m.error_code = 'outcome_unknown') AS unknown
         FROM (SELECT m.destination, m.error_code FROM {EVENTS.table} m
-            WHERE m.status = '{Status.FAILED}' ORDER BY m.failed_at DESC LIMIT {MAX_COUNTED_ROWS + 1}) m
+            WHERE m.status = '{Status.FAILED}' AND m.error_code <> '{REPLACED_CODE}'
+            ORDER BY m.failed_at DESC LIMIT {MAX_COUNTED_ROWS + 1}) m
         WHERE m.error_code NOT IN ('cancelled', 'discarded', 'skipped') GROUP BY 1)
-    SELECT n.name, backlog.waiting, backlog.stale, backlog.url_changed, backlog.related,
+    SELECT n.name, backlog.waiting, backlog.stale, backlog.url_changed, backlog.newer, backlog.related,
         extract(epoch FROM now() - ({_OLDEST_WAITING}))::float8 AS age_seconds,
         (SELECT count(DISTINCT b.ordering_key) FROM (SELECT m.ordering_key FROM {EVENTS.table} m
             WHERE m.destination = n.name AND {_IS_BLOCKING} LIMIT {MAX_COUNTED_ROWS + 1}) b) AS blocked,
@@ -140,6 +144,7 @@ _STATUSES: Final = f"""
     CROSS JOIN LATERAL (
         SELECT count(*) AS waiting, count(*) FILTER (WHERE m.error_code = '{STALE_CODE}') AS stale,
             count(*) FILTER (WHERE m.error_code = '{URL_CHANGED_CODE}') AS url_changed,
+            count(*) FILTER (WHERE m.error_code = '{VERSION_ERROR_CODE}') AS newer,
             count(*) FILTER (WHERE m.hold_id = {ORDERING_HOLD_ID} AND m.has_related_entities
                 AND {build_is_first_of_key_sql(EVENTS)}) AS related
         FROM (SELECT m.error_code, m.hold_id, m.has_related_entities, m.ordering_key, m.ordering_seq
@@ -190,6 +195,7 @@ def list_destination_statuses(connection: Connection[Any]) -> Sequence[Destinati
                 unknown_outcomes=row.unknown,
                 waiting_for_stale_ids=row.stale,
                 waiting_after_url_change=row.url_changed,
+                waiting_for_version=row.newer,
                 waiting_for_related_entities=row.related,
             )
         )

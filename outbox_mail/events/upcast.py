@@ -20,6 +20,8 @@ INFER_VERSIONS: Final[Mapping[str, int]] = MappingProxyType({})
 It means that the receiver expects the latest version that the registered ``@upcast`` functions produce.
 """
 
+VERSION_ERROR_CODE: Final = "event_version"
+
 _steps: Final[dict[str, dict[int, Step]]] = defaultdict(dict)
 
 

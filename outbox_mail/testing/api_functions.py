@@ -10,12 +10,14 @@ from uuid import uuid4
 
 import httpx
 
+from outbox_mail.config.module_loader import load_module
 from outbox_mail.config.toml_table import TomlKeys
 from outbox_mail.events.destinations.api import ApiDestination
 from outbox_mail.events.destinations.api_functions import UserFunction, validate_function
 from outbox_mail.events.destinations.api_script import ApiFunctionResult, ResponseScript
 from outbox_mail.events.destinations.api_session import ApiSession
 from outbox_mail.events.destinations.http_config import read_http_config
+from outbox_mail.events.destinations.upcasting import UpcastingDestination
 from outbox_mail.events.event import OutgoingEvent
 from outbox_mail.outbox.write.text_encoding import encode_json
 from outbox_mail.text import format_quantity
@@ -33,6 +35,7 @@ def run_api_function(
     login: UserFunction | None = None,
     url: str = "https://api.example/",
     version: int = 1,
+    upcasts: str | None = None,
     remote_id: str | None = None,
     related_remote_ids: Mapping[tuple[str, Any], str] | None = None,
     may_be_duplicate: bool = False,
@@ -45,6 +48,7 @@ def run_api_function(
     exactly one response for each request.
 
     ``related_remote_ids`` maps the entities in ``emit(after=...)``, such as ``("customer", 7)``, to their remote ids.
+    ``upcasts`` names the module with the upcasters, like the destination's key of that name.
     """
     validate_function("call", function)
     if login:
@@ -68,7 +72,11 @@ def run_api_function(
         at_most_once=at_most_once,
     )
     session = ApiSession(event.destination, config, login, base_url=config.url, sender=script.answer)
-    result = script.deliver(ApiDestination(event.destination, function, session), event)
+    destination: Any = ApiDestination(event.destination, function, session)
+    if upcasts is not None:
+        load_module(upcasts)
+        destination = UpcastingDestination(destination)
+    result = script.deliver(destination, event)
     if request := script.unanswered:
         raise AssertionError(f"No response is left for {request.method} {request.url}. Add one to responses")
     if script.unused:

@@ -231,7 +231,12 @@ def _assess_destination(
         is_missing = status.state == DestinationState.HELD and status.reason == DESTINATION_MISSING
     else:
         is_missing = status.destination not in configured
-    decisions = [*_check_remote_ids(status), *_check_unknown_outcomes(status), *_check_blocked_entities(status)]
+    decisions = [
+        *_check_remote_ids(status),
+        *_check_versions(status),
+        *_check_unknown_outcomes(status),
+        *_check_blocked_entities(status),
+    ]
     decisions += _check_related_waits(connection, status)
     if is_missing and status.waiting:
         return [_report_missing_destination(status), *decisions]
@@ -330,6 +335,17 @@ def _check_remote_ids(status: DestinationStatus) -> Iterator[CheckResult]:
         ).about(Topic.DESTINATION, name)
 
 
+def _check_versions(status: DestinationStatus) -> Iterator[CheckResult]:
+    if status.waiting_for_version:
+        name, events = status.destination, _format_event_count(status.waiting_for_version)
+        yield report_problem(
+            f"destination {name}",
+            f"{events} waiting, because the workers' code does not support the schema version",
+            "Deploy workers that support the version and have an @upcast function that produces it",
+            f"{events} waiting for a schema version that destination {name} does not support yet",
+        ).about(Topic.DESTINATION, name, commands=f"Run outbox-mail events list --destination {name} --status pending")
+
+
 def _check_unknown_outcomes(status: DestinationStatus) -> Iterator[CheckResult]:
     if status.unknown_outcomes:
         name, events = status.destination, _format_event_count(status.unknown_outcomes)
@@ -357,14 +373,14 @@ def _check_blocked_entities(status: DestinationStatus) -> Iterator[CheckResult]:
             name,
             f"entities blocked by a rejected event: {blocked}",
             "Find out why the events were rejected. If the cause is at the destination, fix it and requeue them. "
-            "If an event's data is wrong, emit a corrected event, then skip the rejected one",
+            "If an event's data is wrong, emit a corrected event that names its type in replaces",
             f"rejected events block {blocked} {'entity' if status.blocked_entities == 1 else 'entities'} at {name}",
         ).about(
             Topic.DESTINATION,
             status.destination,
             commands=f"Run outbox-mail events list --destination {status.destination} --status failed, "
             f"then outbox-mail events requeue ID --destination {status.destination} --reason fixed "
-            f"or outbox-mail events skip ID --destination {status.destination} --reason corrected",
+            f"or outbox-mail events skip ID --destination {status.destination} --reason obsolete",
         )
 
 
