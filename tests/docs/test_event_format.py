@@ -9,9 +9,12 @@ import socket
 import sqlite3
 import subprocess
 import sys
+import time
 from base64 import b64encode
 from collections.abc import Iterator
+from contextlib import closing
 from datetime import UTC, datetime
+from http.client import HTTPConnection
 from pathlib import Path
 from uuid import UUID
 
@@ -24,6 +27,7 @@ from outbox_mail.errors import ErrorClass, ProviderError
 from outbox_mail.events.cloudevents import serialize_cloudevent
 from outbox_mail.events.destinations.http import HttpDestination
 from outbox_mail.events.event import OutgoingEvent
+from outbox_mail.events.signing import sign
 from outbox_mail.outbox.deliver.provider import Deadline
 from outbox_mail.testing.waiting import wait_until
 
@@ -102,3 +106,12 @@ def test_example_receiver_verifies_and_deduplicates(receiver: int, tmp_path: Pat
     database = sqlite3.connect(tmp_path / "receiver.db")
     assert database.execute("SELECT order_id FROM refunds").fetchall() == [(42,)]
     database.close()
+
+
+@pytest.mark.parametrize("body", [b"<xml/>", b"[]", b'{"type": "invoice.paid"}'])
+def test_example_receiver_answers_400_to_a_foreign_format(receiver: int, body: bytes) -> None:
+    headers = sign([NEW], "msg_1", int(time.time()), body)
+
+    with closing(HTTPConnection("127.0.0.1", receiver)) as connection:
+        connection.request("POST", "/", body, headers)
+        assert connection.getresponse().status == 400

@@ -84,6 +84,16 @@ def test_updates_by_id_use_primary_key(populated_db: Connection, statement: str)
     assert indexes <= {"email_messages_pkey", "email_messages_turn"}
 
 
+def test_event_claim_finds_failed_calls_through_the_partial_index(populated_db: Connection) -> None:
+    statement = transitions._build_claim_sql(EVENTS, wait_for_lock=False)
+
+    used = explain(populated_db, statement, PARAMETERS | {"ids": [UUID(int=1)], "leases": "{}"})
+
+    indexes = {index for _, index in used}
+    assert "outbox_event_deliveries_unsent" in indexes
+    assert not indexes & {f"outbox_event_deliveries_{name}" for name in ("failed", "entity", "destination")}
+
+
 def test_reaper_uses_claimed_index(populated_db: Connection) -> None:
     used = explain(
         populated_db,

@@ -10,7 +10,7 @@ from typing import Any
 import psycopg
 
 from examples.demo.receivers.effect_log import record_effect
-from outbox_mail.errors import SignatureError
+from outbox_mail.errors import EventFormatError, SignatureError
 from outbox_mail.events import Inbox
 
 
@@ -45,6 +45,8 @@ class Erp(ThreadingHTTPServer):
                     record_effect(connection, "erp", event)
         except SignatureError:
             return 401
+        except EventFormatError:
+            return 400
         return 504 if self.drops_responses else 204
 
     def stop(self) -> None:

@@ -4,21 +4,22 @@ from __future__ import annotations
 
 from uuid import UUID
 
+from outbox_mail import emit
 from outbox_mail.errors import ErrorClass, FailureScope, ProviderError
+from outbox_mail.events.destinations.config import read_destinations
+from outbox_mail.events.event import OutgoingEvent
 from outbox_mail.events.outbox import EVENTS, MAX_FAILURES_EXAMINED
+from outbox_mail.events.router import route_events
 from outbox_mail.operations.messages.actions import SKIP, apply_action
-from tests.support.event_worker import Worker, worker
+from tests.support.event_worker import ORDER, Worker, worker
 
 __all__ = ["worker"]
 
+REJECTION = ProviderError("event_refused", "line 2", error_class=ErrorClass.PERMANENT, reach=FailureScope.ONE)
+
 
 def reject_and_skip(worker: Worker, event: UUID) -> None:
-    rejection = ProviderError("event_refused", "line 2", error_class=ErrorClass.PERMANENT, reach=FailureScope.ONE)
-    worker.deliver(event, rejection)
-    skip(worker, event)
-
-
-def skip(worker: Worker, event: UUID) -> None:
+    worker.deliver(event, REJECTION)
     apply_action(worker.connection, SKIP, worker.fetch(event)["id"], by="ada", reason="corrected", outbox=EVENTS)
 
 
@@ -77,10 +78,17 @@ def test_rejection_counts_behind_any_number_of_unsent_events(worker: Worker) -> 
     assert worker.deliver(worker.emit("order.changed")).may_be_duplicate is True
 
 
-def test_sequence_is_the_number_of_the_event_and_not_its_place_in_line(worker: Worker) -> None:
-    worker.emit()
-    fail_without_a_call(worker)
-    correction = worker.emit("order.changed")
-    worker.connection.execute(f"UPDATE {EVENTS.table} SET ordering_seq = 1 WHERE event_id = %s", [correction])
+def deliver_correction_and_payment(worker: Worker) -> list[OutgoingEvent]:
+    worker.deliver(worker.emit(), REJECTION)
+    payment = worker.emit("order.paid")
+    correction = emit(worker.connection, "order.changed", {}, entity=ORDER, replaces=["order.placed"])
+    route_events(worker.connection, read_destinations(worker.file, {}).configs)
+    return [worker.deliver(correction), worker.deliver(payment)]
 
-    assert worker.deliver(correction).sequence == 2
+
+def test_replacement_and_blocked_event_keep_their_own_numbers(worker: Worker) -> None:
+    assert [event.sequence for event in deliver_correction_and_payment(worker)] == [3, 2]
+
+
+def test_replacement_may_be_a_duplicate_but_the_event_behind_it_is_not(worker: Worker) -> None:
+    assert [event.may_be_duplicate for event in deliver_correction_and_payment(worker)] == [True, False]
