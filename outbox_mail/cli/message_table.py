@@ -93,8 +93,8 @@ def _build_entity_cell(message: Mapping[str, Any]) -> Text | str:
         return "–"
     entity_id = message["entity_id"] or ""
     full = f"{message['entity_type']}:{entity_id}"
-    if message["ordering_seq"] is not None:
-        full += f" #{message['ordering_seq']}"
+    if message["sequence"] is not None:
+        full += f" #{message['sequence']}"
     if len(entity_id) > _MAX_ENTITY_ID_CHARS:
         entity_id = f"...{entity_id[-8:]}"
     return build_compactable_text(full, f"{message['entity_type']}:{entity_id}")

@@ -7,6 +7,7 @@ from typing import Any, Final
 
 from psycopg import Connection
 
+from outbox_mail.constants import REPLACED_CODE
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.outbox.retention import DAY_SECONDS, apply_retention, run_batches, sleep
 from outbox_mail.outbox.signals import Signals
@@ -40,12 +41,20 @@ def apply_event_retention(
     An event is kept while it has any deliveries, and a failed delivery is kept while it blocks later events. If
     ``archive`` is true, deliveries are moved to the archive table and no events are deleted.
     """
-    for status, days in ((Status.SENT, sent_days), (Status.FAILED, failed_days)):
+    periods: list[tuple[Status, str | None, float]] = [
+        (Status.SENT, None, sent_days),
+        (Status.FAILED, None, failed_days),
+    ]
+    if sent_days < failed_days:
+        # If a replaced event outlived its replacement, a backfill would send outdated data.
+        periods.insert(0, (Status.FAILED, REPLACED_CODE, sent_days))
+    for status, error_code, days in periods:
         apply_retention(
             connection,
             EVENTS,
             signals,
             status=status,
+            error_code=error_code,
             older_than_days=days,
             batch_size=batch_size,
             archive=archive,

@@ -2,6 +2,7 @@
 
 It returns three kinds of row: deliveries, events whose delivery the relay has yet to create, and remote ids, which
 outlive both. One statement reads them all, so that an event cannot be missed while the relay routes it.
+Until the final select list, a delivery's ``seq`` is its place in line, which a replacement takes from an earlier event.
 """
 
 from __future__ import annotations
@@ -67,14 +68,15 @@ def build_event_statuses_sql(parameter_names: Collection[str], *, latest: bool) 
     if "ids" not in names:
         sources.append(_build_remote_ids_sql(names))
     return f"""
-        SELECT s.source, s.event_id, s.entity_type, s.entity_id, s.seq, s.destination, s.patterns,
-            event.*, to_json(delivery) AS delivery, ({_REMOTE_ID}) AS remote_id,
+        SELECT s.source, s.event_id, s.entity_type, s.entity_id, coalesce(event.seq, s.seq) AS seq, s.destination,
+            s.patterns, event.type, event.created_at, event.is_routed, to_json(delivery) AS delivery,
+            ({_REMOTE_ID}) AS remote_id,
             CASE WHEN s.source = 'event' OR delivery.status = '{Status.PENDING}' THEN ({_WAITS}) END AS waits
         FROM unnest(ARRAY(SELECT to_json(u) FROM ({" UNION ALL ".join(sources)}) u)) AS chosen (fields)
         CROSS JOIN LATERAL json_to_record(chosen.fields) AS s (
             source text, event_id uuid, entity_type text, entity_id text, seq bigint, destination text, patterns json)
         LEFT JOIN LATERAL (
-            SELECT e.type, e.created_at AT TIME ZONE 'UTC' AS created_at, e.routed_at IS NOT NULL AS is_routed
+            SELECT e.type, e.seq, e.created_at AT TIME ZONE 'UTC' AS created_at, e.routed_at IS NOT NULL AS is_routed
             FROM outbox_events e WHERE e.id = s.event_id LIMIT 1) event ON true
         LEFT JOIN LATERAL (
             SELECT m.sent_at AT TIME ZONE 'UTC' AS sent_at, m.failed_at AT TIME ZONE 'UTC' AS failed_at,
@@ -102,7 +104,8 @@ def _build_deliveries_sql(names: Collection[str], *, latest: bool) -> str:
                 SELECT * FROM recent UNION ALL ({of_entity} AND (NOT EXISTS (SELECT FROM recent) OR EXISTS (
                     SELECT FROM outbox_event_routes r WHERE {_match_destination(names, "r")}
                         AND r.destination NOT IN (SELECT destination FROM recent))))) candidates
-            ORDER BY destination, ordering_seq DESC) d"""
+            ORDER BY destination,
+                coalesce((SELECT e.seq FROM outbox_events e WHERE e.id = event_id), ordering_seq) DESC) d"""
     else:
         rows = f"({ENTITIES_SQL}) requested CROSS JOIN LATERAL ({of_entity} OFFSET 0) d"
     return f"""SELECT 'delivery' AS source, d.event_id, d.entity_type, d.entity_id, d.ordering_seq AS seq,

@@ -9,7 +9,7 @@ from datetime import datetime, timedelta
 from typing import Any, Final
 from uuid import UUID
 
-from outbox_mail.constants import APPLICATION_CANCEL_CODE
+from outbox_mail.constants import APPLICATION_CANCEL_CODE, REPLACED_CODE
 from outbox_mail.errors import UsageError
 from outbox_mail.mail.addresses import MailboxError, parse_mailbox
 from outbox_mail.mail.feedback.conditions import build_latest_report_sql
@@ -160,11 +160,12 @@ class MessageFilter:
         return replace(self, created_since=start, created_until=end)
 
     def exclude_application_cancellations(self) -> MessageFilter:
-        """Return a filter for FAILED emails without those that the application cancelled, unless it names a code."""
+        """Leave out the FAILED messages that the application cancelled or replaced, unless the filter names a code."""
         names_code = self.error_code is not None or self.error_codes is not None
-        if self.outbox is not MAIL or self.implied_status is not Status.FAILED or names_code:
+        if self.implied_status is not Status.FAILED or names_code:
             return self
-        return replace(self, excluded_error_codes=(APPLICATION_CANCEL_CODE,))
+        code = REPLACED_CODE if self.outbox.has_destinations else APPLICATION_CANCEL_CODE
+        return replace(self, excluded_error_codes=(code,))
 
     def build_indexed_conditions_sql(self, column: str) -> list[str]:
         """Return the filter's SQL conditions that can use an index when the results are sorted by ``column``."""

@@ -11,7 +11,7 @@ from typing import Any
 import psycopg
 import pytest
 
-from outbox_mail import emit
+from outbox_mail import emit, emit_many
 from outbox_mail.constants import Priority
 from outbox_mail.events.channel import EventChannel
 from outbox_mail.events.destinations.config import DestinationConfig
@@ -112,3 +112,19 @@ def test_fan_out_checks_an_empty_throttle_without_a_scan(populated_db: Connectio
 
     with sessions.open() as relay, assert_reads_at_most(relay, EVENTS, 20):
         assert route_events(relay, destinations) == 1
+
+
+@pytest.mark.parametrize(("earlier", "new"), [(2000, 1), (1, 500)], ids=["during an outage", "in one batch"])
+def test_replacement_reads_a_few_rows_for_each_new_event(
+    populated_db: Connection, database_url: str, earlier: int, new: int
+) -> None:
+    change: Any = {"type": "stock.changed", "data": {}, "entity": ("product", 1), "replaces": ["stock.changed"]}
+    destinations = {"crm": DestinationConfig("crm", ("*",), make=lambda: None)}
+    emit_many(populated_db, [change] * earlier)
+    route_events(populated_db, destinations, limit=earlier)
+    populated_db.execute(f"VACUUM ANALYZE {EVENTS.table}")
+    emit_many(populated_db, [change] * new)
+    sessions = build_session_factory(load_settings(database_url=database_url))
+
+    with sessions.open() as relay, assert_reads_at_most(relay, EVENTS, 30 + 15 * new):
+        assert route_events(relay, destinations) == new

@@ -163,7 +163,7 @@ def list_events(
         failed_until=failed_end,
         outbox=EVENTS,
     )
-    criteria = _filter_by_state(criteria, status)
+    criteria = _filter_by_state(criteria, status).exclude_application_cancellations()
     if csv:
         _print_csv(criteria, limit=limit, after=after, json=json)
     else:

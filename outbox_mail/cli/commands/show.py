@@ -229,8 +229,9 @@ def _print_dead_letter_advice(event_id: UUID, delivery: dict[str, Any]) -> None:
         f"Later events of this entity wait at {name}.",
         "If the cause is at the destination, fix it, then send the same data again:",
         f"  outbox-mail events requeue {event_id} --destination {name} --reason fixed",
-        "If the data is wrong, emit a corrected event from which the receiver can create the document, then run:",
-        f"  outbox-mail events skip {event_id} --destination {name} --reason corrected",
+        "If the data is wrong, emit a corrected event with the entity's whole state and this event's type in replaces.",
+        "If the destination does not need this event, run:",
+        f"  outbox-mail events skip {event_id} --destination {name} --reason obsolete",
     )
     out = create_console()
     out.print()

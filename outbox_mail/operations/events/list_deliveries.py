@@ -17,7 +17,7 @@ from outbox_mail.outbox.message_state import DISMISSED_STATES
 from outbox_mail.outbox.status import Status
 
 DISMISSED: Final = "DISMISSED"
-"""The name under which cancelled, discarded and skipped deliveries are counted separately from other failures."""
+"""The name under which cancelled, discarded, skipped and replaced deliveries are counted separately from failures."""
 _MAX_COUNTED_ROWS: Final = 5_000
 _IS_DISMISSED: Final = "coalesce(m.error_code = ANY (%(dismissed_codes)s), false)"
 _ADVICE: Final = "Filter by status or entity"

@@ -5,23 +5,24 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from itertools import groupby
-from operator import itemgetter
 from typing import Any, Final, Protocol
 from uuid import UUID
 
 from psycopg import Connection
 from psycopg.types.json import Jsonb
 
-from outbox_mail.constants import Priority
+from outbox_mail.constants import REPLACED_CODE, Priority
 from outbox_mail.errors import RefusedError, UsageError
 from outbox_mail.events.destinations.config import DestinationConfig
 from outbox_mail.events.destinations.patterns import build_is_subscribed_sql, to_like_pattern
 from outbox_mail.events.fan_out import build_delivery_id_sql, build_ordering_key_sql
 from outbox_mail.events.outbox import EVENTS, REPLAY_TAG
+from outbox_mail.events.recent_columns import RECENT_COLUMN_DEFAULTS_SQL
+from outbox_mail.events.replacement import flag_replacements
 from outbox_mail.events.routes import list_routes, merge_routes
 from outbox_mail.operations.audit_log import redact_filter
 from outbox_mail.operations.events.remote_ids import resume_waiting_events
+from outbox_mail.operations.events.replay_order import STORED_PLACE_SQL, count_out_of_order_events, sort_for_replay
 from outbox_mail.operations.events.stale_ids import RANGE_IS_NOT_EMPTY_SQL, find_stale_ids, mark_stale
 from outbox_mail.operations.filters import (
     Moment,
@@ -42,10 +43,12 @@ from outbox_mail.text import format_quantity
 _BATCH_SIZE: Final = 1000
 
 _FIND_SQL: Final = f"""
-    SELECT e.id, e.type FROM outbox_events e LEFT JOIN {EVENTS.table} d
+    SELECT e.id, e.type, e.position FROM outbox_events e LEFT JOIN {EVENTS.table} d
         ON d.event_id = e.id AND d.destination = %(destination)s
     WHERE e.routed_at IS NOT NULL AND e.data IS NOT NULL AND (d.id IS NULL OR d.status = '{Status.SENT}')
         AND {build_is_subscribed_sql("e", "%(wanted)s")} AND e.type LIKE %(type)s
+        AND NOT EXISTS (SELECT FROM {EVENTS.archive} a WHERE a.event_id = e.id AND a.destination = %(destination)s
+            AND a.error_code = '{REPLACED_CODE}' OFFSET 0)
         AND {{conditions}}
     ORDER BY e.position LIMIT %(limit)s"""
 
@@ -62,19 +65,9 @@ _SINCE_SQL: Final = f"""e.id IN (
         AND NOT EXISTS (SELECT FROM {EVENTS.table} d WHERE d.destination = %(destination)s
             AND d.status = '{Status.SENT}' AND d.sent_at < {build_timestamp_sql("since")}))"""
 
-# All events of the selected entities, newest first. `|| ''` keeps a planner with outdated statistics from choosing
-# the partial index on the destination, which it would scan once per event.
-_HISTORY_SQL: Final = f"""
-    SELECT k.entity_type, k.entity_id, e.id, EXISTS (
-        SELECT FROM {EVENTS.table} d WHERE d.event_id = e.id AND d.destination = %(destination)s
-            AND d.status || '' IN ('{Status.SENT}', '{Status.SENDING}')
-        UNION ALL SELECT FROM {EVENTS.archive} a
-        WHERE a.event_id = e.id AND a.destination = %(destination)s AND a.status = '{Status.SENT}')
-    FROM (SELECT DISTINCT entity_type, entity_id FROM outbox_events WHERE id = ANY (%(ids)s)) k
-    CROSS JOIN LATERAL (
-        SELECT e.id, e.seq FROM outbox_events e
-        WHERE e.entity_type = k.entity_type AND e.entity_id = k.entity_id ORDER BY e.seq) e
-    ORDER BY k.entity_type, k.entity_id, e.seq DESC"""
+_REPLACEMENT_PLACES_SQL: Final = f"""
+    SELECT e.id::text, {STORED_PLACE_SQL} FROM {RECENT_COLUMN_DEFAULTS_SQL} defaults CROSS JOIN LATERAL (
+        SELECT e.id FROM outbox_events e WHERE e.id = ANY (%(ids)s) AND replaced_types IS NOT NULL OFFSET 0) e"""
 
 # A delivery that an older release sent has no history, so its acceptance becomes the first entry.
 _DELETE_SENT_SQL: Final = f"""
@@ -92,12 +85,13 @@ _INSERT_DELIVERIES_SQL: Final = f"""
         ordering_seq, trace_context, blocks, has_related_entities, tags, history, error_message, due_at)
     SELECT {build_delivery_id_sql("e")}, e.id, %(destination)s, e.type, {Priority.BULK.value},
         e.entity_type, e.entity_id,
-        {build_ordering_key_sql("%(destination)s::text", "e")}, e.seq, e.trace_context, %(blocks)s,
+        {build_ordering_key_sql("%(destination)s::text", "e")},
+        coalesce((%(places)s::jsonb ->> e.id::text)::bigint, e.seq), e.trace_context, %(blocks)s,
         e.related_entities IS NOT NULL, ARRAY['{REPLAY_TAG}'], {_CONTINUED_HISTORY_SQL},
         %(note)s, now() + make_interval(secs => coalesce(
             (%(before)s + row_number() OVER (ORDER BY e.position) - 1) / %(rate)s::float8, 0))
     FROM outbox_events e WHERE e.id = ANY (%(ids)s) AND e.data IS NOT NULL ORDER BY e.position
-    ON CONFLICT (event_id, destination) DO NOTHING RETURNING event_id"""
+    ON CONFLICT (event_id, destination) DO NOTHING RETURNING event_id, id"""
 
 
 class ReplayTarget(Protocol):
@@ -165,7 +159,7 @@ def plan_replay(
 
     An event is included if it matches ``criteria`` and the destination subscribes to its type. Events with a pending
     delivery are left out because they will be sent anyway. Events with a failed delivery are left out because they
-    must be requeued instead. The query may scan the whole events table.
+    must be requeued instead, and so are replaced events. The query may scan the whole events table.
 
     ``event_id`` selects a single event. With a ``limit``, the query has a timeout, and ``RefusedError`` is raised if
     more events match.
@@ -201,30 +195,14 @@ def plan_replay(
             raise RefusedError(
                 f"events: more than {limit:,} events match. Narrow the filter, or use outbox-mail events replay"
             )
-        ids = [id_ for id_, _ in rows]
+        ids = sort_for_replay(connection, destination.name, {id_: position for id_, _, position in rows})
         stale = find_stale_ids(connection, destination.name, ids, criteria)
-        out_of_order = _count_out_of_order_events(connection, destination.name, ids)
+        set_transaction_parameters(connection, INDEX_SCAN_SETTINGS)
+        out_of_order = count_out_of_order_events(connection, destination.name, ids)
+    types = {id_: type_ for id_, type_, _ in rows}
     return ReplayPlan(
-        ids, Counter(type_ for _, type_ in rows), out_of_order, len(stale), len(stale) - sum(stale.values())
+        ids, Counter(types[id_] for id_ in ids), out_of_order, len(stale), len(stale) - sum(stale.values())
     )
-
-
-def _count_out_of_order_events(connection: Connection[Any], destination: str, ids: list[UUID]) -> int:
-    """Count the replayed events that would arrive after a newer event for the same entity.
-
-    A previously delivered event is not counted if all the newer events are replayed with it.
-    """
-    set_transaction_parameters(connection, INDEX_SCAN_SETTINGS)
-    rows = connection.execute(_HISTORY_SQL, {"destination": destination, "ids": ids})
-    selected, count = set(ids), 0
-    for _, history in groupby(rows, key=itemgetter(0, 1)):
-        later_sent = later_not_repeated = False
-        for *_, id_, sent in history:
-            if id_ in selected and (later_not_repeated if sent else later_sent):
-                count += 1
-            later_sent |= sent
-            later_not_repeated |= sent and id_ not in selected
-    return count
 
 
 def replay_events(
@@ -275,15 +253,26 @@ def replay_events(
                 "before": start,
                 "rate": rate,
             }
-            with connection.transaction():
-                set_transaction_parameters(connection, INDEX_SCAN_SETTINGS)
-                parameters["histories"] = Jsonb(dict(connection.execute(_DELETE_SENT_SQL, parameters).fetchall()))
-                inserted = connection.execute(_INSERT_DELIVERIES_SQL, parameters).fetchall()
-            done.extend(event_id for (event_id,) in inserted)
+            done.extend(_queue_batch(connection, parameters))
     if stale:
         with extend_timeout(connection):
             resume_waiting_events(connection, destination.name, criteria.entity)
     return len(done)
+
+
+def _queue_batch(connection: Connection[Any], parameters: Mapping[str, Any]) -> list[UUID]:
+    """Create the deliveries of one batch in one transaction, and return the ids of their events."""
+    with connection.transaction():
+        set_transaction_parameters(connection, INDEX_SCAN_SETTINGS)
+        places = dict(connection.execute(_REPLACEMENT_PLACES_SQL, parameters).fetchall())
+        histories = dict(connection.execute(_DELETE_SENT_SQL, parameters).fetchall())
+        inserted = connection.execute(
+            _INSERT_DELIVERIES_SQL, {**parameters, "places": Jsonb(places), "histories": Jsonb(histories)}
+        ).fetchall()
+        # If no delivery recorded a replacement's place, the relay finds one, as it does for a new event.
+        unplaced = {event_id for event_id, place in places.items() if place is None}
+        flag_replacements(connection, [id_ for event_id, id_ in inserted if str(event_id) in unplaced])
+    return [event_id for event_id, _ in inserted]
 
 
 def describe_unreplayed_events(count: int) -> str:

@@ -14,6 +14,7 @@ from psycopg import Connection
 from outbox_mail.events.destinations.patterns import to_like_pattern
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.operations.events.remote_ids import build_lock_sql
+from outbox_mail.operations.events.replay_order import PLACE_SQL
 from outbox_mail.operations.filters import Moment, build_timestamp_parameters, build_timestamp_sql
 from outbox_mail.outbox.records import format_uuid_array
 from outbox_mail.outbox.status import Status
@@ -26,7 +27,7 @@ RANGE_IS_NOT_EMPTY_SQL: Final = f"({build_timestamp_sql('since')} < {build_times
 # older than every delivery that remains.
 _FIND_SQL: Final = f"""
     WITH replayed AS MATERIALIZED (
-        SELECT e.entity_type, e.entity_id, array_agg(e.seq) AS seqs FROM outbox_events e
+        SELECT e.entity_type, e.entity_id, array_agg({PLACE_SQL}) AS seqs FROM outbox_events e
         WHERE e.id = ANY (%(ids)s::uuid[]) GROUP BY 1, 2),
     related AS MATERIALIZED (
         SELECT DISTINCT unnest(e.related_entities) AS entity FROM outbox_events e WHERE e.id = ANY (%(ids)s::uuid[]))

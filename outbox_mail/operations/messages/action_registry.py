@@ -10,7 +10,7 @@ from dataclasses import KW_ONLY, dataclass
 from inspect import cleandoc
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
-from outbox_mail.constants import APPLICATION_CANCEL_CODE
+from outbox_mail.constants import APPLICATION_CANCEL_CODE, REPLACED_CODE
 from outbox_mail.constants import DISMISSED_CODES as DISMISSED_CODES  # noqa: PLC0414 - public here
 from outbox_mail.errors import UsageError
 from outbox_mail.outbox.records import MAX_ERROR_MESSAGE_CHARS, Outbox
@@ -25,6 +25,8 @@ DISCARDED: Final = "discarded"
 SKIPPED: Final = "skipped"
 APPLICATION_CANCEL_NOTICE: Final = "The application cancelled this email, which removed its content"
 """The reason why such an email cannot be shown. No action applies to it either."""
+_FINAL_CODES: Final = (APPLICATION_CANCEL_CODE, REPLACED_CODE)
+"""The error codes of the messages to which no action applies."""
 
 
 class ActionHandler(Protocol):
@@ -85,7 +87,7 @@ class MessageAction:
 
     def applies_to(self, status: str, error_code: str | None = None, blocks: bool = True) -> bool:
         """Return whether a page should offer the action for a message."""
-        if error_code == APPLICATION_CANCEL_CODE:
+        if error_code in _FINAL_CODES:
             return False
         is_excluded = error_code in self.excluded_codes or (self.requires_blocking and not blocks)
         return status == self.status and not is_excluded
@@ -115,6 +117,13 @@ def describe_application_cancellations(action: MessageAction) -> str:
     return f"Emails that the application cancelled will not be sent, and need not be {action.done}."
 
 
+def describe_replaced_deliveries(action: MessageAction) -> str:
+    """Return a sentence that says why an action does not apply to replaced deliveries."""
+    if action.resumes_delivery:
+        return f"Replaced deliveries cannot be {action.done}, because a later event has newer data."
+    return f"Replaced deliveries will not be sent, and need not be {action.done}."
+
+
 _ANNOTATED_ERROR_SQL: Final = f"""left(concat(%(reason)s::text, ' (was ', error_code, ': ', error_message, ')'),
                     {MAX_ERROR_MESSAGE_CHARS})"""
 
@@ -122,9 +131,9 @@ _ANNOTATED_ERROR_SQL: Final = f"""left(concat(%(reason)s::text, ' (was ', error_
 def _requeue_message(connection: Connection[Any], outbox: Outbox, id_: UUID, *, reason: str) -> bool:
     from outbox_mail.outbox import transitions  # noqa: PLC0415
 
-    # The lock keeps the application from cancelling the email between this check and the update.
+    # The lock keeps the application from cancelling or replacing the message between this check and the update.
     row = connection.execute(f"SELECT error_code FROM {outbox.table} WHERE id = %s FOR NO KEY UPDATE", [id_]).fetchone()
-    if row is None or row[0] == APPLICATION_CANCEL_CODE:
+    if row is None or row[0] in _FINAL_CODES:
         return False
     requeued = transitions.requeue(connection, outbox, id_, reason=reason)
     if requeued and outbox.has_destinations:
@@ -163,7 +172,7 @@ def _discard_message(connection: Connection[Any], outbox: Outbox, id_: UUID, *, 
         connection.execute(
             f"""UPDATE {outbox.table} SET error_code = '{DISCARDED}', error_message = {_ANNOTATED_ERROR_SQL}{unblocked}
                 WHERE id = %(id)s AND status = '{Status.FAILED}'
-                    AND error_code NOT IN ('{DISCARDED}', '{APPLICATION_CANCEL_CODE}')""",
+                    AND error_code NOT IN ('{DISCARDED}', '{APPLICATION_CANCEL_CODE}', '{REPLACED_CODE}')""",
             {"id": id_, "reason": reason},
         ).rowcount
         == 1
@@ -194,7 +203,8 @@ REQUEUE: Final = MessageAction(
     Each delivery becomes PENDING and its attempt count is reset. If later events of its entity were delivered in the
     meantime, the event arrives out of order.
 
-    Filters do not match cancelled, discarded or skipped deliveries. Pass their ids or use --error-code.
+    Filters do not match cancelled, discarded or skipped deliveries. Pass their ids or use --error-code. A delivery
+    that a later event has replaced cannot be requeued.
     """,
 )
 """The action that moves a FAILED message back to PENDING and resets its attempt count."""

@@ -16,7 +16,7 @@ from uuid import UUID
 from psycopg import Connection
 from psycopg.pq import TransactionStatus
 
-from outbox_mail.constants import APPLICATION_CANCEL_CODE
+from outbox_mail.constants import APPLICATION_CANCEL_CODE, REPLACED_CODE
 from outbox_mail.errors import NotFoundError, OutboxMailError, RefusedError, UsageError
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
@@ -29,6 +29,7 @@ from outbox_mail.operations.filters import MessageFilter
 from outbox_mail.operations.formatting import format_command
 from outbox_mail.operations.messages.action_registry import (
     APPLICATION_CANCEL_NOTICE,
+    describe_replaced_deliveries,
     format_rows,
     get_row_noun,
 )
@@ -109,6 +110,9 @@ def build_action_error(
         return RefusedError(
             f"The application has cancelled this email, so it will not be sent and need not be {action.done}"
         )
+    if row[1] == REPLACED_CODE:
+        command = f"{format_command(outbox, 'show')} {id_}"
+        return RefusedError(f"{describe_replaced_deliveries(action)} To find the replacement, run: {command}")
     subject = f"the {get_row_noun(outbox)}"
     if action.waits_for_workers and row[0] in action.selected_statuses:
         return RefusedError(

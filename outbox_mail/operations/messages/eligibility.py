@@ -8,10 +8,14 @@ from uuid import UUID
 
 from psycopg import Connection
 
-from outbox_mail.constants import APPLICATION_CANCEL_CODE
+from outbox_mail.constants import APPLICATION_CANCEL_CODE, REPLACED_CODE
 from outbox_mail.errors import RefusedError, UsageError
 from outbox_mail.operations.filters import MessageFilter
-from outbox_mail.operations.messages.action_registry import MessageAction, describe_application_cancellations
+from outbox_mail.operations.messages.action_registry import (
+    MessageAction,
+    describe_application_cancellations,
+    describe_replaced_deliveries,
+)
 from outbox_mail.operations.messages.queries import build_oldest_message_ids_sql
 from outbox_mail.outbox.status import Status
 
@@ -34,6 +38,7 @@ def build_eligibility_sql(action: MessageAction, criteria: MessageFilter | None)
     if action.status is Status.FAILED:
         # Unlike "<>", two ranges let the index on the error code skip any number of cancelled emails.
         excluded.append(f"(m.error_code < '{APPLICATION_CANCEL_CODE}' OR m.error_code > '{APPLICATION_CANCEL_CODE}')")
+        excluded.append(f"m.error_code <> '{REPLACED_CODE}'")
     statuses = ", ".join(f"'{status}'" for status in action.selected_statuses)
     eligible = " AND ".join(
         [f"m.status IN ({statuses})", *excluded, *(["m.blocks"] if action.requires_blocking else [])]
@@ -69,6 +74,8 @@ def build_matching_ids_sql(action: MessageAction, criteria: MessageFilter) -> tu
         raise UsageError("status", action.describe_eligibility(criteria.outbox), "Remove the status filter")
     if criteria.error_code == APPLICATION_CANCEL_CODE:
         raise RefusedError(f"error_code: nothing was {action.done}. {describe_application_cancellations(action)}")
+    if criteria.error_code == REPLACED_CODE:
+        raise RefusedError(f"error_code: nothing was {action.done}. {describe_replaced_deliveries(action)}")
     conditions, parameters = replace(criteria, status=None).to_sql()
     return build_oldest_message_ids_sql(
         criteria.outbox,

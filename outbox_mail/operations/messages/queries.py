@@ -95,6 +95,7 @@ def list_messages(
                 cursor, criteria, position, limit + 1, may_stop_early=may_stop_early
             )
             states = read_message_states(cursor, criteria.outbox, rows[:limit])
+            sequences = _read_sequences(connection, criteria.outbox, rows[:limit])
     except psycopg.DataError:
         if after is None:
             raise
@@ -102,12 +103,24 @@ def list_messages(
     if not rows or len(criteria.recipients) > 1:
         criteria.validate_recipients(parts=True)
     columns = (*get_message_list_columns(criteria.outbox), *(["reported_at"] if order is BY_REPORT else []))
+    messages = [{name: row[name] for name in columns} | {"state": states[row["id"]]} for row in rows[:limit]]
+    if criteria.outbox.has_destinations:
+        for message in messages:
+            message["sequence"] = sequences.get(message["event_id"], message["ordering_seq"])
     return MessagePage(
-        [{name: row[name] for name in columns} | {"state": states[row["id"]]} for row in rows[:limit]],
+        messages,
         encode_cursor(order, rows[limit - 1]) if len(rows) > limit else scan_cursor,
         complete,
         is_cut_short=scan_cursor is not None,
     )
+
+
+def _read_sequences(connection: Connection[Any], outbox: Outbox, rows: Sequence[Mapping[str, Any]]) -> dict[UUID, int]:
+    """Return the number of each row's event. A replacement's ``ordering_seq`` is that of an earlier event."""
+    if not outbox.has_destinations or not rows:
+        return {}
+    ids = [row["event_id"] for row in rows]
+    return dict(connection.execute("SELECT id, seq FROM outbox_events WHERE id = ANY (%s)", [ids]).fetchall())
 
 
 def fetch_message(

@@ -13,7 +13,7 @@ from uuid import UUID
 
 from psycopg import Connection, Cursor
 
-from outbox_mail.constants import APPLICATION_CANCEL_CODE, ORDERING_HOLD_ID
+from outbox_mail.constants import APPLICATION_CANCEL_CODE, ORDERING_HOLD_ID, REPLACED_CODE
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.audit_log import AuditEntry, list_audit_entries
 from outbox_mail.operations.feedback.delivery_state import fetch_delivery_states
@@ -322,6 +322,13 @@ def _describe_outcome(
         is_time_known = not attempts and not logged_actions & {"cancel", "discard"}
         step = TimelineEntry(row["failed_at"] if is_time_known else None, "cancelled", "by the application")
         yield _SortableEntry(row["failed_at"] if is_time_known else FAR_FUTURE, step)
+    elif row["error_code"] == REPLACED_CODE:
+        # A dead letter keeps the time of its failure, so the time of the replacement is known only without attempts.
+        details = _join_details([to, (row["error_message"] or "").removeprefix("replaced ")])
+        if attempts:
+            yield _SortableEntry(FAR_FUTURE, TimelineEntry(None, "replaced", details))
+        else:
+            yield _make_entry(row["failed_at"], "replaced", details)
     elif row["status"] == Status.FAILED:
         code, message = row["error_code"], row["error_message"] or ""
         # Discarding or skipping happened later and has its own entry.

@@ -12,7 +12,7 @@ from uuid import UUID
 from psycopg import Connection
 from psycopg.rows import args_row, class_row
 
-from outbox_mail.constants import APPLICATION_CANCEL_CODE, DISMISSED_CODES, PARTLY_SENT_CODE
+from outbox_mail.constants import APPLICATION_CANCEL_CODE, DISMISSED_CODES, PARTLY_SENT_CODE, REPLACED_CODE
 from outbox_mail.events.destination_status import DestinationStatus, list_destination_statuses, measure_unrouted_backlog
 from outbox_mail.mail.feedback.model import FeedbackGroup
 from outbox_mail.mail.outbox import MAIL
@@ -169,9 +169,17 @@ def list_recent_failures(connection: Connection[Any], outbox: Outbox = MAIL, *, 
     with open_tolerant_cursor(connection, args_row(FailedMessage)) as cursor:
         return cursor.execute(
             f"""SELECT m.id, m.{outbox.kind}, m.error_code, m.failed_at FROM {outbox.table} m
-                WHERE m.status = '{Status.FAILED}' ORDER BY m.failed_at DESC, m.id DESC LIMIT %s""",
+                WHERE {_build_is_failed_sql(outbox)} ORDER BY m.failed_at DESC, m.id DESC LIMIT %s""",
             [limit],
         ).fetchall()
+
+
+def _build_is_failed_sql(outbox: Outbox) -> str:
+    """Return the condition for a FAILED message. It leaves out replaced events, which could crowd out failures."""
+    condition = f"m.status = '{Status.FAILED}'"
+    if outbox.has_destinations:
+        condition += f" AND m.error_code <> '{REPLACED_CODE}'"
+    return condition
 
 
 def _summarize_failures(connection: Connection[Any], outbox: Outbox) -> tuple[list[DeadLetterGroup], bool]:
@@ -225,7 +233,7 @@ def _group_failures(connection: Connection[Any], outbox: Outbox, also: Sequence[
         return cursor.execute(
             f"""SELECT provider, kind, error_code, count(*) AS messages, min(failed_at) AS first_failed_at,
                     max(failed_at) AS last_failed_at
-                FROM (({select} WHERE m.status = '{Status.FAILED}' ORDER BY m.failed_at DESC LIMIT {RECENT_FAILURES})
+                FROM (({select} WHERE {_build_is_failed_sql(outbox)} ORDER BY m.failed_at DESC LIMIT {RECENT_FAILURES})
                     {others}) newest
                 WHERE status = '{Status.FAILED}' GROUP BY 1, 2, 3 ORDER BY 4 DESC, 3, 2, 1""",
             {"ids": list(also)},

@@ -11,7 +11,7 @@ from uuid import UUID
 
 from psycopg import Connection
 
-from outbox_mail.constants import APPLICATION_CANCEL_CODE, MAX_COUNTED_ROWS, ORDERING_HOLD_ID, Priority
+from outbox_mail.constants import APPLICATION_CANCEL_CODE, MAX_COUNTED_ROWS, ORDERING_HOLD_ID, REPLACED_CODE, Priority
 from outbox_mail.outbox.audit_log import IS_PAUSE_END
 from outbox_mail.outbox.claim_conditions import build_active_hold_ids_sql
 from outbox_mail.outbox.holds.parking import build_backlogs_sql
@@ -62,7 +62,7 @@ class QueueCounts:
     sending: RowCount
     sent: RowCount
     failed: RowCount
-    """The FAILED messages, except those that the application cancelled."""
+    """The FAILED messages, except those that the application cancelled or replaced."""
     cancelled_by_application: RowCount = field(default=RowCount(0))
 
     def get_pending_counts(self) -> dict[str, RowCount]:
@@ -111,6 +111,9 @@ class _Bucket(NamedTuple):
 def _build_buckets(outbox: Outbox) -> dict[str, _Bucket]:
     throttles = f"ARRAY(SELECT h.id FROM {outbox.holds} h WHERE h.kind = 'pace')"
     ended = f"ARRAY(SELECT b.id FROM ({build_backlogs_sql(outbox)}) b WHERE NOT b.is_throttle)"
+    failed = _Bucket(f"m.status = '{Status.FAILED}'", "failed")
+    if outbox.has_destinations:
+        failed = _Bucket(f"{failed.condition} AND m.error_code <> '{REPLACED_CODE}'", "unreplaced")
     return {
         "due": _Bucket(f"{_UNPUBLISHED} AND m.priority IN ({_PRIORITIES}) AND m.due_at <= now()", "due"),
         "scheduled": _Bucket(f"{_UNPUBLISHED} AND m.priority IN ({_PRIORITIES}) AND m.due_at > now()", "due"),
@@ -124,7 +127,7 @@ def _build_buckets(outbox: Outbox) -> dict[str, _Bucket]:
         "resumed": _Bucket(f"m.hold_id > {ORDERING_HOLD_ID} AND m.hold_id = ANY ({ended})", "held"),
         "sending": _Bucket(f"m.status = '{Status.SENDING}'", "locked"),
         "sent": _Bucket(f"m.status = '{Status.SENT}'", "sent"),
-        "failed": _Bucket(f"m.status = '{Status.FAILED}'", "failed"),
+        "failed": failed,
     }
 
 
