@@ -33,12 +33,12 @@ from outbox_mail.outbox.write.text_encoding import encode_array, validate_single
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EventWait:
-    """An earlier event that holds up another one at the same destination."""
+    """An event that holds up another one at the same destination."""
 
     entity: Entity
-    """The ``(type, id)`` of the waiting event's own entity, or of one that it names in ``after``."""
+    """The ``(type, id)`` of the waiting event's own entity, or of one that it names in ``after`` or ``requires``."""
     event_id: UUID | None
-    """The entity's first unfinished event, or None if the destination's backfill has not yet passed the entity."""
+    """The entity's unfinished or rejected event, or None if the destination's backfill has not passed the entity."""
     state: MessageState
     """The state of that event, such as ``"retrying"`` or ``"failed"``."""
     error: str | None
@@ -79,7 +79,7 @@ class EventStatus:
     error: str | None
     """The text of that error, or None. Values that it quotes from the event's data are masked."""
     waiting_for: tuple[EventWait, ...] = ()
-    """The earlier events that hold this one up, starting with those that have failed."""
+    """The events that hold this one up, starting with those that have failed."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -216,8 +216,8 @@ def test_destination_status_skips_finished_rows(populated_db: Connection, plan_r
 
     assert found == {"crm": (0, 0), "erp": (9310, 200)}
     read = {index.removeprefix(f"{EVENTS.table}_") for _, _, index in plan_recorder.scans if EVENTS.table in index}
-    # Dead letters are rare, so scanning their whole index is acceptable.
-    assert "destination" in read <= {"destination", "blocking", "failed"}
+    # Dead letters are rare, so scanning one of their indexes is acceptable. "turn" has only unfinished deliveries.
+    assert "destination" in read <= {"destination", "turn", "blocking", "failed", "unsent", "unreplaced"}
 
 
 def test_large_counts_are_estimated_from_statistics(

@@ -20,6 +20,11 @@ from outbox_mail.events.priority_inheritance import Cursor, raise_blocker_priori
 from outbox_mail.operations.doctor.events import check_destination_status
 from outbox_mail.outbox.holds.parking import get_or_create_throttle, release_unblocked_messages
 from outbox_mail.outbox.relay_queries import take_due_rows
+from outbox_mail.outbox.relay_survey import survey_channel
+from outbox_mail.outbox.signals import Signals
+from relay.admission import Admission
+from relay.broker import ChannelConfig
+from relay.housekeeping import Housekeeping
 from tests.logins import build_role_url
 from tests.support.event_worker import Connection, Worker
 
@@ -118,6 +123,14 @@ def test_rejected_stock_level_does_not_stop_an_order(worker: Worker, remote_id: 
     received = worker.deliver(place_order(worker, PRODUCT))
 
     assert received.related_remote_ids.get(PRODUCT) == remote_id
+
+
+def test_next_stock_level_replaces_the_rejected_one(worker: Worker) -> None:
+    worker.deliver(emit_routed(worker, PRODUCT), "P-1")
+    reject(worker, PRODUCT)
+    place_order(worker, PRODUCT)
+
+    assert worker.deliver(emit_routed(worker, PRODUCT, replaces=["thing_changed"])).remote_id == "P-1"
 
 
 def test_order_does_not_wait_for_queued_stock_levels(worker: Worker) -> None:
@@ -356,6 +369,22 @@ def test_customer_of_an_urgent_order_goes_ahead_of_a_bulk_load(
 
     assert read_urgent_events(relay) == {order, customers[59]}
     assert poll(relay, limit=2) == [Priority.HIGH, Priority.BULK]
+
+
+def test_relay_raises_priorities_once_a_delivery_is_parked(worker: Worker, relay: Connection) -> None:
+    config = ChannelConfig(EVENTS, "deliver", {})
+    housekeeping = Housekeeping(config, worker.settings, Signals(), Admission(EVENTS), lambda: None)
+    emit_routed(worker, CUSTOMER, priority=Priority.BULK)
+    place_order(worker, CUSTOMER)
+    assert not any(housekeeping.find_needed_jobs(survey_channel(relay, EVENTS, finds_due=True)).values())
+    poll(relay)
+
+    needed = housekeeping.find_needed_jobs(survey_channel(relay, EVENTS, finds_due=True))
+    for job in housekeeping.jobs:
+        if needed[job]:
+            job(relay)
+
+    assert poll(relay) == [Priority.NORMAL]
 
 
 def test_published_blocker_is_published_again_as_urgent(worker: Worker, relay: Connection) -> None:
