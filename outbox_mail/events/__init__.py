@@ -7,7 +7,7 @@ from outbox_mail.events.emission import aemit, aemit_many, emit, emit_many
 from outbox_mail.events.event import Event
 from outbox_mail.events.inbox import Inbox
 from outbox_mail.events.types import event_type
-from outbox_mail.events.upcast import upcast
+from outbox_mail.events.upcast import upcast, wait_for_unknown_versions
 
 __all__ = [
     "ApiEvent",
@@ -24,4 +24,5 @@ __all__ = [
     "emit_many",
     "event_type",
     "upcast",
+    "wait_for_unknown_versions",
 ]

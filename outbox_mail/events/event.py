@@ -52,8 +52,6 @@ class OutgoingEvent:
     """Whether the event must fail instead of being sent again when the outcome of an attempt is unknown."""
     related_remote_ids: Mapping[tuple[str, str], str] = field(default_factory=dict, hash=False)
     """The destination's ids for those of the entities in ``emit(after=...)`` that have one."""
-    is_newer_than_upcasters: bool = False
-    """Whether the destination has upcasters for the event's type, and they end at an older version."""
 
     @property
     def follows_failure(self) -> bool:

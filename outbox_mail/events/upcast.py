@@ -23,6 +23,7 @@ It means that the receiver expects the latest version that the registered ``@upc
 VERSION_ERROR_CODE: Final = "event_version"
 
 _steps: Final[dict[str, dict[int, Step]]] = defaultdict(dict)
+_waiting_modules: Final[set[str]] = set()
 
 
 def upcast(type_: str, version: int) -> Callable[[StepT], StepT]:
@@ -50,6 +51,25 @@ def upcast(type_: str, version: int) -> Callable[[StepT], StepT]:
         return step
 
     return register
+
+
+def wait_for_unknown_versions(module_name: str) -> None:
+    """Keep events of an unknown version from the destinations whose ``upcasts`` key names this module.
+
+    Call it at the top of the module::
+
+        wait_for_unknown_versions(__name__)
+
+    A version is unknown if it is newer than the ``@upcast`` functions produce, or newer than 1 if the type has none.
+    Such an event waits for a worker that knows its version, and uses no attempt. Without this call, it is sent
+    unchanged.
+    """
+    _waiting_modules.add(module_name)
+
+
+def is_waiting_for_unknown_versions(module_name: str) -> bool:
+    """Return whether ``wait_for_unknown_versions()`` was called for the module."""
+    return module_name in _waiting_modules
 
 
 def get_function_path(function: Callable[..., Any]) -> str:

@@ -74,8 +74,7 @@ def run_api_function(
     session = ApiSession(event.destination, config, login, base_url=config.url, sender=script.answer)
     destination: Any = ApiDestination(event.destination, function, session)
     if upcasts is not None:
-        load_module(upcasts)
-        destination = UpcastingDestination(destination)
+        destination = UpcastingDestination(destination, load_module(upcasts).__name__)
     result = script.deliver(destination, event)
     if request := script.unanswered:
         raise AssertionError(f"No response is left for {request.method} {request.url}. Add one to responses")

@@ -12,8 +12,6 @@ from dataclasses import replace
 from typing import Any, Final, Self
 from uuid import UUID
 
-import httpx
-
 from outbox_mail.config.toml_table import TomlKeys
 from outbox_mail.errors import (
     ConfigurationError,
@@ -38,7 +36,6 @@ from outbox_mail.events.destinations.api_functions import UserFunction, call_fun
 from outbox_mail.events.destinations.api_secrets import find_environment_secrets, mask_credentials
 from outbox_mail.events.destinations.api_session import ApiSession, read_login
 from outbox_mail.events.destinations.api_transport import ApiTransport
-from outbox_mail.events.destinations.api_versions import call_with_newer_event
 from outbox_mail.events.destinations.application_database import release_application_connections
 from outbox_mail.events.destinations.base import DestinationCapabilities
 from outbox_mail.events.destinations.http_config import read_http_config
@@ -142,7 +139,7 @@ class ApiDestination:
             return call_function(self.function, ApiEvent.from_outgoing_event(event, deadline.at), None)
         with session.open_client(transport, deadline) as client:
             try:
-                return self._call_with_client(event, client, deadline)
+                return call_function(self.function, ApiEvent.from_outgoing_event(event, deadline.at), client)
             except SessionExpiredError:
                 if session.login is None:
                     raise
@@ -153,12 +150,7 @@ class ApiDestination:
         session.renew(client.login_state, deadline)
         event = replace(event, may_be_duplicate=event.may_be_duplicate or transport.write_count > 0)
         with session.open_client(transport, deadline) as client:
-            return self._call_with_client(event, client, deadline)
-
-    def _call_with_client(self, event: OutgoingEvent, client: httpx.Client, deadline: Deadline) -> object:
-        if event.is_newer_than_upcasters:
-            return call_with_newer_event(self.function, event, client, deadline)
-        return call_function(self.function, ApiEvent.from_outgoing_event(event, deadline.at), client)
+            return call_function(self.function, ApiEvent.from_outgoing_event(event, deadline.at), client)
 
     def _classify_failure(
         self, event: OutgoingEvent, error: BaseException, deadline: Deadline, transport: ApiTransport | None

@@ -60,9 +60,9 @@ def build_destination(name: str, table: Mapping[str, Any], environment: Mapping[
     if _UPCASTS not in table:
         return destination
     with prefix_errors(f"{_UPCASTS}: "):
-        load_module(TomlKeys(table, environment).text(_UPCASTS))
+        module = load_module(TomlKeys(table, environment).text(_UPCASTS))
     # The wrapper lacks only ``from_table``, which is not needed after construction.
-    return cast("Destination", UpcastingDestination(destination))
+    return cast("Destination", UpcastingDestination(destination, module.__name__))
 
 
 def is_local_destination(table: Mapping[str, Any], environment: Mapping[str, str]) -> bool:

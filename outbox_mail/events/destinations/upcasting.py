@@ -2,37 +2,83 @@
 
 from __future__ import annotations
 
+import logging
 from dataclasses import replace
+from threading import Lock
+from typing import Final
 
-from outbox_mail.errors import ErrorClass, EventVersionError, ProviderError
+from outbox_mail.errors import ErrorClass, EventVersionError, FailureScope, ProviderError
 from outbox_mail.events.destinations.base import Destination
 from outbox_mail.events.event import OutgoingEvent
-from outbox_mail.events.upcast import VERSION_ERROR_CODE, get_latest_version, upcast_event
+from outbox_mail.events.upcast import (
+    VERSION_ERROR_CODE,
+    get_latest_version,
+    is_waiting_for_unknown_versions,
+    upcast_event,
+)
 from outbox_mail.net.oauth_store import find_oauth_client
 from outbox_mail.outbox.deliver.provider import Deadline, SendResult
 from outbox_mail.outbox.write.text_encoding import encode_json
+
+_log: Final = logging.getLogger(__name__)
+
+_RETRY_SECONDS: Final = 30.0
 
 
 class UpcastingDestination:
     """Wraps a destination and converts each event to its latest version with the registered ``@upcast`` functions."""
 
-    def __init__(self, destination: Destination) -> None:
+    def __init__(self, destination: Destination, module_name: str = "") -> None:
         self.destination = destination
+        self.module_name = module_name
         self.capabilities = destination.capabilities
         self.oauth_client = find_oauth_client(destination)
+        self._logged_versions: set[tuple[str, int]] = set()
+        self._lock = Lock()
 
     def send(self, event: OutgoingEvent, deadline: Deadline) -> SendResult:
-        """Convert the event to its latest schema version and send it. Any other event keeps its version and data."""
+        """Convert the event to its latest schema version and send it.
+
+        A newer event is sent unchanged, unless the module has called ``wait_for_unknown_versions()``.
+        """
         latest = get_latest_version(event.type)
         if event.version < latest:
             event = _upcast_to_latest_version(event)
-        elif event.version > latest > 1:
-            event = replace(event, is_newer_than_upcasters=True)
+        elif event.version > latest:
+            if is_waiting_for_unknown_versions(self.module_name):
+                raise _build_wait_error(event, latest)
+            self._log_unknown_version(event)
         return self.destination.send(event, deadline)
 
     def close(self) -> None:
         """Close the wrapped destination."""
         self.destination.close()
+
+    def _log_unknown_version(self, event: OutgoingEvent) -> None:
+        with self._lock:
+            if (event.type, event.version) in self._logged_versions:
+                return
+            self._logged_versions.add((event.type, event.version))
+        _log.warning(
+            "unknown_event_version_sent",
+            extra={
+                "destination": event.destination,
+                "type": event.type,
+                "version": event.version,
+                "reason": f"to make such events wait, call wait_for_unknown_versions(__name__) in {self.module_name}",
+            },
+        )
+
+
+def _build_wait_error(event: OutgoingEvent, latest: int) -> ProviderError:
+    return ProviderError(
+        VERSION_ERROR_CODE,
+        f"{event.type} has version {event.version}, but {event.destination} expects version {latest}. "
+        f'Deploy workers that support the new version and define @upcast("{event.type}", {latest})',
+        error_class=ErrorClass.UNAVAILABLE,
+        retry_after_seconds=_RETRY_SECONDS,
+        reach=FailureScope.ONE,
+    )
 
 
 def _upcast_to_latest_version(event: OutgoingEvent) -> OutgoingEvent:

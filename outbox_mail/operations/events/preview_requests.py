@@ -123,8 +123,8 @@ def preview_requests(
         config = replace(config, tokens=None, headers={**config.headers, "Authorization": f"Bearer {MASK}"})
     session = ApiSession(api.name, config, None, base_url=config.url, sender=script.answer)
     offline: Any = ApiDestination(api.name, api.function, session)
-    if api is not destination:
-        offline = UpcastingDestination(offline)
+    if isinstance(destination, UpcastingDestination):
+        offline = UpcastingDestination(offline, destination.module_name)
     result = script.deliver(cast("Destination", offline), event)
     secrets = {
         secret

@@ -1,11 +1,16 @@
-"""An API function and an event whose version is newer than the destination's upcasters produce."""
+"""A destination and an event whose version is newer than its upcasters produce."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import suppress
-from dataclasses import asdict
+import json
+import sys
+from collections import defaultdict
+from collections.abc import Iterator
+from dataclasses import replace
+from importlib import import_module
+from pathlib import Path
 from typing import Any
+from uuid import UUID
 
 import httpx
 import pytest
@@ -13,64 +18,116 @@ import pytest
 from outbox_mail import emit
 from outbox_mail.events import ApiEvent, upcast
 from outbox_mail.events.destinations.config import read_destinations
+from outbox_mail.events.destinations.registry import build_destination
 from outbox_mail.events.router import route_events
+from outbox_mail.operations.events.preview_requests import preview_requests
 from outbox_mail.testing.api_functions import ApiFunctionResult, run_api_function
-from tests.support.api_destinations import build, server
+from outbox_mail.testing.apis.server import ReceivedRequest, Reply
+from outbox_mail.testing.destinations import build_sample_event
+from tests.integration.inbox.receiver_process import read_snippet
+from tests.support.api_destinations import build, catch_failure, deliver, server
 from tests.support.event_worker import Worker, worker
 
 __all__ = ["build", "server", "worker"]
 
 TYPE = "order.priced"
-Function = Callable[[ApiEvent, httpx.Client], Any]
+WAITING, RELEASED, DOCUMENTED = "waiting_upcasts", "released_upcasts", "documented_upcasts"
+RELEASED_SOURCE = f"""
+from outbox_mail.events import upcast
+
+@upcast("{TYPE}", 1)
+def rename_amount(data):
+    return {{"total": data["amount"]}}
+"""
+WAITING_SOURCE = f"""
+import {RELEASED}
+from outbox_mail.events import wait_for_unknown_versions
+
+wait_for_unknown_versions(__name__)
+"""
 
 
-@upcast(TYPE, 1)
-def rename_amount(data: dict[str, int]) -> dict[str, int]:
-    return {"total": data["amount"]}
+@pytest.fixture(autouse=True)
+def upcast_modules(root: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Write two modules whose upcasters end at version 2, and the guide's module."""
+    sources = {
+        WAITING: WAITING_SOURCE,
+        RELEASED: RELEASED_SOURCE,
+        DOCUMENTED: read_snippet(root, "destination-upcasts"),
+    }
+    for name, source in sources.items():
+        (tmp_path / f"{name}.py").write_text(source)
+    monkeypatch.syspath_prepend(tmp_path)
+    registry = import_module("outbox_mail.events.upcast")
+    monkeypatch.setattr(registry, "_steps", defaultdict(dict))
+    monkeypatch.setattr(registry, "_waiting_modules", set())
+    yield
+    for name in sources:
+        sys.modules.pop(name, None)
+
+
+@pytest.fixture
+def bodies(server) -> list[Any]:
+    """The JSON bodies that the server receives."""
+    received = []
+
+    def respond(request: ReceivedRequest) -> Reply:
+        received.append(json.loads(request.body))
+        return Reply(200, {})
+
+    server.api.respond = respond
+    return received
 
 
 def send_euros(event: ApiEvent, client: httpx.Client) -> None:
     client.post("orders", json={"euros": event.data["total"]})
 
 
-def send_euros_or_cents(event: ApiEvent, client: httpx.Client) -> None:
-    total = event.data["total"]
-    if event.version == 3:
-        total //= 100
-    client.post("orders", json={"euros": total})
+def send_cents_as_euros(event: ApiEvent, client: httpx.Client) -> None:
+    client.post("orders", json={"euros": event.data["total"] // 100})
 
 
-def run(function: Function, *, requests: int, **arguments: Any) -> ApiFunctionResult:
-    defaults = {"type": TYPE, "version": 3, "data": {"total": 1200}, "upcasts": __name__}
+def run(*, requests: int, **arguments: Any) -> ApiFunctionResult:
+    defaults = {"type": TYPE, "version": 3, "data": {"total": 1200}, "upcasts": WAITING}
     responses = [httpx.Response(200, json={})] * requests
-    return run_api_function(function, entity=("order", 1), responses=responses, **(defaults | arguments))
+    return run_api_function(send_euros, entity=("order", 1), responses=responses, **(defaults | arguments))
 
 
-def emit_order(worker: Worker, number: int, *, version: int, total: int) -> Any:
-    id_ = emit(worker.connection, TYPE, {"total": total}, entity=("order", number), version=version)
+def emit_order(worker: Worker, number: int, *, version: int, **data: Any) -> UUID:
+    id_ = emit(worker.connection, TYPE, data, entity=("order", number), version=version)
     route_events(worker.connection, read_destinations(worker.file, {}).configs)
     return id_
 
 
-def test_newer_event_waits_for_a_worker_that_knows_its_version(worker: Worker, build, server) -> None:
-    worker.destinations["erp"] = build(send_euros, upcasts=__name__)
+def test_newer_event_waits_without_using_an_attempt(worker: Worker, build, bodies) -> None:
+    worker.destinations["erp"] = build(send_euros, upcasts=WAITING)
     event = emit_order(worker, 1, version=3, total=1200)
 
-    worker.deliver(event)
+    for number in range(2, 12):
+        worker.deliver(event)
+        worker.deliver(emit_order(worker, number, version=2, total=12))
 
     delivery = worker.fetch(event)
     assert (delivery["status"], delivery["error_code"], delivery["attempt_count"]) == ("PENDING", "event_version", 0)
     assert f'@upcast("{TYPE}", 2)' in delivery["error_message"]
-    assert server.connections == 0
+    assert bodies == [{"euros": 12}] * 10
 
-    worker.destinations["erp"] = build(send_euros_or_cents, upcasts=__name__)
+
+def test_waiting_event_is_sent_once_a_worker_knows_its_version(worker: Worker, build, bodies) -> None:
+    worker.destinations["erp"] = build(send_euros, upcasts=WAITING)
+    event = emit_order(worker, 1, version=3, total=1200)
+    worker.deliver(event)
+
+    upcast(TYPE, 2)(lambda data: {"total": data["total"] * 100})
+    worker.destinations["erp"] = build(send_cents_as_euros, upcasts=WAITING)
     worker.deliver(event)
 
     assert worker.fetch(event)["status"] == "SENT"
+    assert bodies == [{"euros": 12}]
 
 
 def test_newer_events_do_not_stop_other_entities(worker: Worker, build) -> None:
-    worker.destinations["erp"] = build(send_euros, upcasts=__name__)
+    worker.destinations["erp"] = build(send_euros, upcasts=WAITING)
     for number in range(10):
         worker.deliver(emit_order(worker, number, version=3, total=1200))
     assert worker.connection.execute("SELECT kind FROM outbox_event_holds").fetchall() == []
@@ -82,7 +139,7 @@ def test_newer_events_do_not_stop_other_entities(worker: Worker, build) -> None:
 
 
 def test_status_reports_the_wait_and_its_remedy(worker: Worker, build) -> None:
-    worker.destinations["erp"] = build(send_euros, upcasts=__name__)
+    worker.destinations["erp"] = build(send_euros, upcasts=WAITING)
     worker.deliver(emit_order(worker, 1, version=3, total=1200))
 
     output = " ".join(worker.run("status").out.split())
@@ -91,67 +148,82 @@ def test_status_reports_the_wait_and_its_remedy(worker: Worker, build) -> None:
     assert "@upcast" in output
 
 
-def test_function_that_reads_the_version_handles_it() -> None:
-    [request] = run(send_euros_or_cents, requests=1).requests
+def test_additive_version_is_sent_if_only_another_module_opts_in(worker: Worker, build, bodies) -> None:
+    build(send_euros, upcasts=WAITING)
+    worker.destinations["erp"] = build(send_euros, upcasts=RELEASED)
 
-    assert request.content == b'{"euros":12}'
+    worker.deliver(emit_order(worker, 1, version=3, total=12, note="Gift"))
 
-
-def test_function_may_look_up_a_document_before_it_reads_the_version() -> None:
-    def send(event: ApiEvent, client: httpx.Client) -> None:
-        client.post("search", json=event.data, extensions={"read_only": True})
-        send_euros_or_cents(event, client)
-
-    assert run(send, requests=2).outcome == "sent"
+    assert bodies == [{"euros": 12}]
 
 
-def test_function_may_forward_the_whole_event() -> None:
-    def send(event: ApiEvent, client: httpx.Client) -> None:
-        client.post("orders", json=asdict(event) | {"occurred_at": None, "deadline_at": None})
+def test_unknown_version_is_logged_once(build, caplog: pytest.LogCaptureFixture) -> None:
+    destination = build(send_euros, upcasts=RELEASED)
 
-    assert run(send, requests=1).outcome == "sent"
+    for type_, version in [(TYPE, 2), (TYPE, 3), (TYPE, 3), (TYPE, 4), ("order.paid", 1), ("order.paid", 3)]:
+        deliver(destination, type=type_, version=version, data='{"total": 12}')
 
-
-def test_function_that_needs_no_data_handles_any_version() -> None:
-    assert run(lambda _, client: client.post("cancel").close(), requests=1).outcome == "sent"
-
-
-@pytest.mark.parametrize("arguments", [{"type": "order.never-upcast"}, {"upcasts": None}], ids=["type", "destination"])
-def test_any_version_is_sent_without_upcasters(arguments: dict[str, Any]) -> None:
-    assert run(send_euros, requests=1, **arguments).outcome == "sent"
+    warnings = [record for record in caplog.records if record.message == "unknown_event_version_sent"]
+    assert [(record.type, record.version) for record in warnings] == [(TYPE, 3), (TYPE, 4), ("order.paid", 3)]
+    assert f"wait_for_unknown_versions(__name__) in {RELEASED}" in warnings[0].reason
 
 
-def test_logging_the_event_does_not_count_as_reading_its_version() -> None:
-    def send(event: ApiEvent, client: httpx.Client) -> None:
-        assert "version=3" in repr(event)
-        send_euros(event, client)
+@pytest.mark.parametrize(
+    ("scheme", "keys"), [("http", {"secrets": [], "allow": ["127.0.0.1"]}), ("redis", {"stream": "orders"})]
+)
+def test_newer_event_is_kept_from_a_webhook_or_broker(server, scheme: str, keys: dict[str, Any]) -> None:
+    table = {"url": server.url.replace("http", scheme), "upcasts": WAITING, **keys}
+    destination = build_destination("erp", table, {})
 
-    assert run(send, requests=0).outcome == "wait"
+    error = catch_failure(destination, type=TYPE, version=3)
+    destination.close()
 
-
-def test_function_cannot_swallow_the_wait() -> None:
-    def send(event: ApiEvent, client: httpx.Client) -> None:
-        with suppress(Exception):
-            send_euros(event, client)
-
-    assert run(send, requests=0).outcome == "wait"
+    assert error.code == "event_version"
+    assert server.connections == 0
 
 
-def test_function_that_cannot_read_newer_data_uses_no_attempt() -> None:
-    assert run(send_euros, requests=0, data={"cents": 1200}).outcome == "wait"
+def test_preview_shows_no_request_for_a_newer_event(build) -> None:
+    event = replace(build_sample_event('{"total": 1200}'), type=TYPE, version=3)
+
+    assert preview_requests(build(send_euros, upcasts=WAITING), event, []).requests == []
+
+
+def test_type_without_upcasters_waits_above_version_1() -> None:
+    assert run(requests=0, type="order.paid", version=2).outcome == "wait"
+
+
+def test_type_without_upcasters_is_sent_in_version_1() -> None:
+    assert run(requests=1, type="order.paid", version=1).outcome == "sent"
+
+
+@pytest.mark.parametrize("upcasts", [RELEASED, None])
+def test_newer_event_is_sent_without_the_call(upcasts: str | None) -> None:
+    assert run(requests=1, upcasts=upcasts).outcome == "sent"
 
 
 def test_at_most_once_event_waits_too() -> None:
-    assert run(send_euros, requests=0, at_most_once=True).outcome == "wait"
+    assert run(requests=0, at_most_once=True).outcome == "wait"
+
+
+def test_documented_module_converts_an_old_version() -> None:
+    [request] = run(requests=1, upcasts=DOCUMENTED, type="order.placed", version=1, data={"total": 12}).requests
+
+    assert request.content == b'{"euros":1200}'
+
+
+def test_documented_module_makes_a_newer_event_wait() -> None:
+    assert run(requests=0, upcasts=DOCUMENTED, type="order.placed").outcome == "wait"
 
 
 def test_run_api_function_applies_upcasters() -> None:
-    [request] = run(send_euros, requests=1, version=1, data={"amount": 12}).requests
+    [request] = run(requests=1, version=1, data={"amount": 12}).requests
 
     assert request.content == b'{"euros":12}'
 
 
 def test_run_api_function_applies_no_upcasters_unless_the_destination_would() -> None:
-    [request] = run(send_euros, requests=1, version=1, data={"total": 12}, upcasts=None).requests
+    import_module(WAITING)
+
+    [request] = run(requests=1, version=1, data={"total": 12}, upcasts=None).requests
 
     assert request.content == b'{"euros":12}'
