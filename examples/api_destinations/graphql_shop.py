@@ -1,4 +1,8 @@
-"""Set stock levels in a GraphQL shop that reports throttling and errors with status 200."""
+"""Set stock levels in a GraphQL shop that reports throttling and errors with status 200.
+
+Emit ``stock.counted`` with ``replaces=["stock.counted"]``, so that only the latest level is sent after an outage or a
+rejection.
+"""
 
 import httpx
 

@@ -1,7 +1,11 @@
-"""Create and update customers, and create, update and cancel draft sales in the Tryton ERP, through its JSON-RPC API.
+"""Keep customers, draft sales and stock levels up to date in the Tryton ERP, through its JSON-RPC API.
 
-Emit ``order.placed`` with ``after=[("customer", code)]``, so that an order waits for its customer and gets their id.
-``order.changed`` and ``customer.changed`` carry the whole record, so they can replace a rejected event.
+Emit an order's events with ``requires=[("customer", code)]``, so that they wait until Tryton has the customer, and get
+the customer's id. These events carry the whole record, so emit them with ``replaces`` to correct rejected data:
+
+- ``customer.changed`` with ``replaces=["customer.registered", "customer.changed"]``
+- ``order.changed`` with ``replaces=["order.placed", "order.changed"]``
+- ``stock.counted``, whose entity is ``("product", code)``, with ``replaces=["stock.counted"]``
 """
 
 import os
@@ -10,6 +14,9 @@ from typing import Any
 import httpx
 
 from outbox_mail.events import ApiEvent, EventRefusedError
+
+STORAGE_LOCATION = "STO"
+"""The code of the location whose stock the shop counts."""
 
 
 def login(client: httpx.Client) -> None:
@@ -22,6 +29,8 @@ def send(event: ApiEvent, client: httpx.Client) -> str | None:
     """Apply the event, and return the id of the entity's record."""
     if event.entity[0] == "customer":
         return str(save_customer(event, client))
+    if event.type == "stock.counted":
+        return str(count_stock(event, client))
     sale_id = find_record_id(event, client, "sale.sale", "reference")
     if sale_id is None:
         if event.type == "order.cancelled":
@@ -38,7 +47,7 @@ def find_record_id(event: ApiEvent, client: httpx.Client, model: str, field: str
         return int(event.remote_id)
     if event.type in {"customer.registered", "order.placed"} and not event.may_be_duplicate:
         return None
-    # An earlier attempt or a skipped event may have created the record, or someone may have entered it by hand.
+    # An earlier attempt or a replaced event may have created the record, or someone may have entered it by hand.
     found = call(client, f"{model}.search", [[field, "=", event.entity[1]]])
     return int(found[0]) if found else None
 
@@ -51,6 +60,19 @@ def save_customer(event: ApiEvent, client: httpx.Client) -> int:
     if event.type == "customer.changed":
         call(client, "party.party.write", [party_id], {"name": event.data["name"]})
     return party_id
+
+
+def count_stock(event: ApiEvent, client: httpx.Client) -> int:
+    """Set the product's stock level with an inventory, and return the product's id."""
+    [product] = find_by_code(client, "product.product", [event.entity[1]], [])
+    [location] = find_by_code(client, "stock.location", [STORAGE_LOCATION], [])
+    context = call(client, "res.user.get_preferences", True)
+    # An absolute quantity is safe to send twice, and an inventory that was left unconfirmed moves no stock.
+    line = {"product": product["id"], "quantity": event.data["quantity"]}
+    inventory = {"location": location["id"], "lines": [["create", [line]]]}
+    inventory_ids = call(client, "stock.inventory.create", [inventory], context=context)
+    call(client, "stock.inventory.confirm", inventory_ids, context=context)
+    return int(product["id"])
 
 
 def update_sale(event: ApiEvent, client: httpx.Client, sale_id: int) -> None:

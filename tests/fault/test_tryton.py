@@ -68,7 +68,7 @@ class Shop:
                 type=event_type,
                 entity=("order", reference),
                 data=data,
-                after=[("customer", CUSTOMER)],
+                requires=[("customer", CUSTOMER)],
             )
 
 
@@ -137,7 +137,7 @@ def place_first_order(database_url: str, customer: str, reference: str) -> None:
     order = {"customer": customer, "lines": [{"sku": SKUS[0], "quantity": 1, "price": "19.90"}]}
     with psycopg.connect(database_url) as connection:
         emit(connection, type="customer.registered", entity=("customer", customer), data={"name": customer})
-        emit(connection, type="order.placed", entity=("order", reference), data=order, after=[("customer", customer)])
+        emit(connection, "order.placed", order, entity=("order", reference), requires=[("customer", customer)])
 
 
 def wait_for_deliveries(deployment: Deployment, count: int) -> None:
@@ -330,6 +330,66 @@ def test_customer_who_was_rejected_for_their_data_is_repaired(
     wait_for_deliveries(deployment, 3)
 
     assert tryton.query("SELECT name FROM party_party WHERE code = 'ada'") == [("Ada King",)]
+
+
+def emit_order(connection: psycopg.Connection[Any], type_: str, reference: str, customer: str, sku: str) -> None:
+    emit(
+        connection,
+        type_,
+        {"customer": customer, "lines": [{"sku": sku, "quantity": 1, "price": "19.90"}]},
+        entity=("order", reference),
+        requires=[("customer", customer), ("product", sku)],
+        replaces=["order.placed", "order.changed"] if type_ == "order.changed" else None,
+    )
+
+
+def emit_stock_level(connection: psycopg.Connection[Any], sku: str, quantity: int) -> None:
+    emit(connection, "stock.counted", {"quantity": quantity}, entity=("product", sku), replaces=["stock.counted"])
+
+
+def test_application_alone_corrects_a_rejected_customer_order_and_stock_level(
+    deployment: Deployment, connection: psycopg.Connection[Any], tryton: Tryton, shop: Shop
+) -> None:
+    mug, plate = SKUS[-2:]
+    deployment.start_worker()
+    emit_stock_level(connection, mug, 5)
+    wait_for_deliveries(deployment, 1)
+
+    emit(connection, "customer.registered", {"name": "Grace\nHopper"}, entity=("customer", "grace"))
+    emit_order(connection, "order.placed", "first", "grace", mug)
+    emit_order(connection, "order.placed", "mistyped", CUSTOMER, UNSALABLE_SKU)
+    emit(connection, "order.cancelled", {}, entity=("order", "mistyped"))
+    emit_stock_level(connection, mug, -1)
+    deployment.wait_until(lambda: len(list_errors(deployment)) == 3)
+
+    # While all three are rejected, other orders arrive, even for the product whose stock level was rejected.
+    emit_order(connection, "order.placed", "other-mug", CUSTOMER, mug)
+    emit_order(connection, "order.placed", "other-plate", CUSTOMER, plate)
+    deployment.wait_until(lambda: count_deliveries(deployment) == {"SENT": 3, "FAILED": 3, "PENDING": 2})
+    assert [reference for reference, _, _ in tryton.read_sales()] == ["other-mug", "other-plate"]
+
+    replaces = ["customer.registered", "customer.changed"]
+    emit(connection, "customer.changed", {"name": "Grace Hopper"}, entity=("customer", "grace"), replaces=replaces)
+    emit_order(connection, "order.changed", "mistyped", CUSTOMER, plate)
+    emit_stock_level(connection, mug, 4)
+    wait_for_deliveries(deployment, 11)
+
+    price = Decimal("19.90")
+    assert tryton.read_sales() == [
+        ("first", "draft", [(mug, 1, price)]),
+        ("mistyped", "cancelled", [(plate, 1, price)]),
+        ("other-mug", "draft", [(mug, 1, price)]),
+        ("other-plate", "draft", [(plate, 1, price)]),
+    ]
+    assert tryton.query(
+        "SELECT party.name, sale.reference FROM party_party AS party"
+        " LEFT JOIN sale_sale AS sale ON sale.party = party.id WHERE party.code = 'grace'"
+    ) == [("Grace Hopper", "first")]
+    assert tryton.read_inventories() == [(mug, 5, "done"), (mug, 4, "done")]
+    failures = deployment.query("SELECT error_code FROM outbox_event_deliveries WHERE status = 'FAILED'")
+    assert failures == [("replaced",)] * 3
+    # Every operator action is recorded in the audit log.
+    assert deployment.query("SELECT action FROM outbox_journal") == []
 
 
 @pytest.mark.parametrize("damaged", [False, True], ids=["paused in time", "paused after damage"])

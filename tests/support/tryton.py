@@ -76,7 +76,7 @@ class Tryton:
             return call(client, method, *arguments)
 
     def create_master_data(self) -> None:
-        """Create a company, a customer, the products and a user who may only work with sales."""
+        """Create a company, a customer, the products and a user who may only work with sales and stock."""
         [currency] = self.call("currency.currency.create", [{"name": "Euro", "code": "EUR", "symbol": "€"}])
         owner, _ = self.call("party.party.create", [{"name": "Shop"}, {"name": "Ayşe", "code": CUSTOMER}])
         [company] = self.call("company.company.create", [{"party": owner, "currency": currency}])
@@ -86,7 +86,7 @@ class Tryton:
             "product.template.create",
             [product | {"name": sku, "code": sku, "salable": sku in SKUS} for sku in (*SKUS, UNSALABLE_SKU)],
         )
-        groups = self.call("res.group.search", [["name", "=", "Sales"]])
+        groups = self.call("res.group.search", [["name", "in", ["Sales", "Stock"]]])
         access = {"groups": [["add", groups]], "companies": [["add", [company]]], "company": company}
         self.call("res.user.create", [{"name": USER, "login": USER, "password": PASSWORD} | access])
 
@@ -99,6 +99,14 @@ class Tryton:
         """Return every sale in Tryton's tables, ordered by reference."""
         sales = self.query("SELECT id, reference, state FROM sale_sale ORDER BY reference")
         return [(reference, state, self._read_lines(id_)) for id_, reference, state in sales]
+
+    def read_inventories(self) -> list[tuple[str, float, str]]:
+        """Return the SKU, counted quantity and state of every inventory line, oldest first."""
+        return self.query(
+            "SELECT product.code, line.quantity, inventory.state FROM stock_inventory AS inventory"
+            " JOIN stock_inventory_line AS line ON line.inventory = inventory.id"
+            " JOIN product_product AS product ON product.id = line.product ORDER BY line.id"
+        )
 
     def find_sale_id(self, reference: str) -> int:
         [(id_,)] = self.query("SELECT id FROM sale_sale WHERE reference = ?", reference)
