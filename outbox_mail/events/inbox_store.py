@@ -43,6 +43,9 @@ _IDLE: Final = 0
 def record_event(handle: Any, consumer: str, source: str, event_id: str) -> bool:
     """Record the event for ``consumer`` in the transaction of ``handle``. Return False for a duplicate.
 
+    ``handle`` accepts the same types as in ``emit``. Handle the event in the same transaction. ``consumer`` names the
+    receiver and ``source`` the sender, and neither may ever change. ``event_id`` must be unique within the source.
+
     Blocks while another transaction records the same event. Raises ``InvalidRequestError`` if the handle is unsupported
     or in autocommit mode. Driver errors propagate.
     """
@@ -56,7 +59,7 @@ def record_event(handle: Any, consumer: str, source: str, event_id: str) -> bool
 
 
 async def record_event_async(handle: Any, consumer: str, source: str, event_id: str) -> bool:
-    """Record the event in the inbox using an async connection or session. Return False for a duplicate."""
+    """Record the event on an async connection or session. Return False for a duplicate. See ``record_event()``."""
     if callable(handle):
         # Calling SQLAlchemy's async_scoped_session returns the current task's session.
         handle = handle()

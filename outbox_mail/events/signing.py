@@ -58,9 +58,13 @@ def verify(
 ) -> None:
     """Raise ``SignatureError`` unless the request was recently signed with one of ``secrets``.
 
+    ``secrets`` is a ``whsec_…`` secret, or several during rotation. A malformed one raises ``ConfigurationError``.
     Header names are case-insensitive. ``body`` must be the raw bytes, because re-serialising changes the signature.
-    ``now`` is a Unix timestamp and defaults to the system time.
+    The request's timestamp may differ by ``tolerance_seconds`` from ``now``, a Unix timestamp that defaults to the
+    system time.
     """
+    if isinstance(secrets, str):
+        secrets = [secrets]
     given = {name.lower(): value for name, value in headers.items()}
     for name in _HEADERS:
         if not given.get(name):

@@ -13,7 +13,9 @@ import pytest
 from fastapi.testclient import TestClient
 from standardwebhooks import Webhook
 
+from outbox_mail.errors import SignatureError
 from outbox_mail.events import Event
+from outbox_mail.events.signing import verify
 from tests.integration.inbox.receiver_process import SECRET, read_snippet
 
 Connection = psycopg.Connection[Any]
@@ -71,6 +73,13 @@ def test_fastapi_inbox_answers_400_to_a_foreign_format(fastapi) -> None:
     assert fastapi.post("/events", content=WEBHOOK, headers=sign(WEBHOOK)).status_code == 400
 
 
+def test_verify_accepts_a_single_secret() -> None:
+    verify(SECRET, sign(WEBHOOK), WEBHOOK.encode())
+
+    with pytest.raises(SignatureError):
+        verify(SECRET, sign("{}"), WEBHOOK.encode())
+
+
 def test_foreign_webhook_takes_effect_once(flask, connection: Connection) -> None:
     for _ in range(2):
         assert flask.post("/erp", data=WEBHOOK, headers=sign(WEBHOOK)).status_code == 204
@@ -115,12 +124,24 @@ def test_cloudevents_of_different_sources_may_share_an_id(fastapi, connection: C
     assert list_payments(connection) == [7, 7]
 
 
+def test_structured_cloudevent_may_repeat_its_attributes_as_headers(fastapi, connection: Connection) -> None:
+    headers = TOKEN | {"Content-Type": "application/cloudevents+json", "ce-id": "A-1"}
+
+    assert fastapi.post("/erp", content=json.dumps(CLOUDEVENT), headers=headers).status_code == 204
+    assert list_payments(connection) == [7]
+
+
+def test_cloudevent_of_another_type_is_acknowledged(fastapi, connection: Connection) -> None:
+    assert fastapi.post("/erp", json=CLOUDEVENT | {"type": "invoice.sent"}, headers=TOKEN).status_code == 204
+    assert list_payments(connection) == []
+
+
 def test_cloudevent_needs_the_token(fastapi, connection: Connection) -> None:
     assert fastapi.post("/erp", json=CLOUDEVENT).status_code == 401
     assert list_payments(connection) == []
 
 
-@pytest.mark.parametrize("body", ["<xml/>", "[]", WEBHOOK, json.dumps(CLOUDEVENT | {"id": 1})])
+@pytest.mark.parametrize("body", ["<xml/>", "[]", WEBHOOK, *(json.dumps(CLOUDEVENT | {"id": id_}) for id_ in (1, ""))])
 def test_cloudevent_receiver_answers_400_to_another_format(fastapi, body: str) -> None:
     assert fastapi.post("/erp", content=body, headers=TOKEN).status_code == 400
 
