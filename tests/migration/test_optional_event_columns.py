@@ -8,14 +8,17 @@ from typing import Any
 import psycopg
 import pytest
 
-from outbox_mail import emit, emit_many, get_event_statuses
+from outbox_mail import Priority, emit, emit_many, get_event_statuses
 from outbox_mail.events.destinations.config import read_destinations
 from outbox_mail.events.fan_out import route_events
+from outbox_mail.events.outbox import EVENTS
+from outbox_mail.events.router import ROUTING_STATE_SQL
 from outbox_mail.operations.doctor.database import check_migrations
 from outbox_mail.operations.doctor.finding import Severity
 from outbox_mail.operations.migrate import migrate
 from outbox_mail.operations.privacy.personal_data import erase_personal_data
 from outbox_mail.operations.schema.grants import build_roles_sql
+from outbox_mail.outbox.relay_queries import take_due_rows
 from tests.integration.tasks.downgrades import downgrade
 from tests.logins import build_role_url
 from tests.support.commands import InProcessRunner
@@ -33,7 +36,12 @@ def use_released_features(worker: Worker, producer: Connection, relay: Connectio
     customer = emit(producer, "order.opened", {}, entity=("customer", 7))
     order = emit(producer, "order.placed", {}, entity=("order", 1), after=[("customer", 7)])
     route_events(relay, configs)
+    assert relay.execute(f"SELECT {ROUTING_STATE_SQL}".encode()).fetchone() != (None,)
+    with relay.transaction():
+        take_due_rows(relay, EVENTS, dict.fromkeys(Priority, 10), limit=10, provider=None)
     assert read_states(producer, ("order", "1")) == ["blocked"]
+    [status] = get_event_statuses(producer, ids=[order])
+    assert [wait.event_id for wait in status.waiting_for] == [customer]
     assert worker.run("status").code == 0
     assert "customer:7" in worker.run("show", str(order)).out
     assert worker.deliver(order) is None
