@@ -103,10 +103,13 @@ def list_messages(
     if not rows or len(criteria.recipients) > 1:
         criteria.validate_recipients(parts=True)
     columns = (*get_message_list_columns(criteria.outbox), *(["reported_at"] if order is BY_REPORT else []))
-    messages = [{name: row[name] for name in columns} | {"state": states[row["id"]]} for row in rows[:limit]]
-    if criteria.outbox.has_destinations:
-        for message in messages:
-            message["sequence"] = sequences.get(message["event_id"], message["ordering_seq"])
+    messages = []
+    for row in rows[:limit]:
+        message = {name: row[name] for name in columns}
+        message["state"] = states[row["id"]]
+        if criteria.outbox.has_destinations:
+            message["sequence"] = sequences.get(row["event_id"], row["ordering_seq"])
+        messages.append(message)
     return MessagePage(
         messages,
         encode_cursor(order, rows[limit - 1]) if len(rows) > limit else scan_cursor,

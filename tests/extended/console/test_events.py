@@ -49,6 +49,22 @@ def test_event_page_links_to_the_related_event_that_it_waits_for(worker: Worker,
     assert "order:1, &lt;b&gt;:3" in page
 
 
+def test_replaced_event_is_dismissed_and_its_page_offers_no_action(worker: Worker, browse) -> None:
+    rejected = reject_order(worker, 1)
+    console = browse()
+    assert ">Requeue<" in console.get(f"/events/{rejected}").text
+    corrected = emit(worker.connection, "order.changed", {}, entity=("order", 1), replaces=["order.placed"])
+    worker.emit(entity=("order", "2"))
+
+    page = console.get(f"/events/{rejected}").text
+
+    assert f"replaced by event {corrected}" in page
+    assert "unknown currency" in page
+    assert ">Requeue<" not in page
+    assert find_orders(console.get("/events?status=FAILED")) == []
+    assert find_orders(console.get("/events?status=DISMISSED")) == ["1"]
+
+
 def test_list_filters_and_separates_dismissed_events(worker: Worker, browse) -> None:
     accept_order(worker, 1)
     reject_order(worker, 2)
