@@ -13,6 +13,7 @@ from outbox_mail.events.destinations.config import read_destinations
 from outbox_mail.events.fan_out import route_events
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.router import ROUTING_STATE_SQL
+from outbox_mail.events.routes import register_routes
 from outbox_mail.operations.doctor.database import check_migrations
 from outbox_mail.operations.doctor.finding import Severity
 from outbox_mail.operations.migrate import migrate
@@ -33,6 +34,7 @@ def read_states(connection: Connection, entity: tuple[str, str]) -> list[str]:
 
 def use_released_features(worker: Worker, producer: Connection, relay: Connection) -> None:
     configs = read_destinations(worker.file, {}).configs
+    register_routes(relay, configs)
     customer = emit(producer, "order.opened", {}, entity=("customer", 7))
     order = emit(producer, "order.placed", {}, entity=("order", 1), after=[("customer", 7)])
     route_events(relay, configs)
