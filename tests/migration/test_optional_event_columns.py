@@ -38,7 +38,6 @@ def use_released_features(worker: Worker, producer: Connection, relay: Connectio
     customer = emit(producer, "order.opened", {}, entity=("customer", 7))
     order = emit(producer, "order.placed", {}, entity=("order", 1), after=[("customer", 7)])
     route_events(relay, configs)
-    assert relay.execute(f"SELECT {ROUTING_STATE_SQL}".encode()).fetchone() != (None,)
     with relay.transaction():
         take_due_rows(relay, EVENTS, dict.fromkeys(Priority, 10), limit=10, provider=None)
     assert read_states(producer, ("order", "1")) == ["blocked"]
@@ -56,6 +55,7 @@ def use_released_features(worker: Worker, producer: Connection, relay: Connectio
     rejected = reject_order(worker, 2)
     assert read_states(producer, ("order", "2")) == ["failed"]
     assert json.loads(worker.run("show", rejected, "--json").out)["deliveries"][0]["error_code"] == "http_422"
+    assert relay.execute(f"SELECT {ROUTING_STATE_SQL}".encode()).fetchone() != (None,), "the relay has work left"
     assert "erp" in worker.run("status").out
     worker.apply_retention(archive=True)
     assert worker.connection.execute("SELECT FROM outbox_event_deliveries_archive").rowcount == 2
