@@ -19,6 +19,7 @@ from outbox_mail.operations.doctor.finding import Severity
 from outbox_mail.operations.migrate import migrate
 from outbox_mail.operations.privacy.personal_data import erase_personal_data
 from outbox_mail.operations.schema.grants import build_roles_sql
+from outbox_mail.outbox.holds.parking import release_unblocked_messages
 from outbox_mail.outbox.relay_queries import take_due_rows
 from tests.integration.tasks.downgrades import downgrade
 from tests.logins import build_role_url
@@ -48,6 +49,7 @@ def use_released_features(worker: Worker, producer: Connection, relay: Connectio
     assert worker.deliver(order) is None
 
     worker.deliver(customer, "C-7")
+    release_unblocked_messages(relay, EVENTS, keys=10)
     assert worker.deliver(order).related_remote_ids == {("customer", "7"): "C-7"}
     worker.replay("--entity", "order:1")
     assert worker.deliver(order) is not None
