@@ -146,6 +146,8 @@ def test_events_stay_in_order_when_receivers_fail_and_processes_die(cluster: Clu
     assert events.find_violations() == {}, events.details
     assert events.orders > 0 < events.rolled_back
     assert events.with_prerequisites > 0
+    assert events.with_requirements > 0
+    assert events.replaced > 0
 
 
 @pytest.mark.parametrize("names", TOGETHER, ids=" and ".join)

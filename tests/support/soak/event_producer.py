@@ -1,6 +1,8 @@
 """Event traffic: concurrent transactions on the same orders, a third of which roll back.
 
-Some events name other orders in ``after``. Two orders can name each other, which must not block either.
+Some events name other orders in ``after`` or ``requires``. Two orders can name each other, which must not block either.
+Other events are corrections, which replace their order's changes but not its notes. A correction names no other order,
+because that could form a cycle that only an operator can resolve.
 """
 
 from __future__ import annotations
@@ -19,10 +21,14 @@ _ACTIVE_ORDERS: Final = 20
 """Size of the sliding window of orders that receive events."""
 _EVENTS_PER_ORDER: Final = 3
 _MAX_BATCH: Final = 4
-"""Maximum number of events in one transaction."""
+"""Maximum number of events in one transaction, not counting a correction."""
 _ROLLBACK_SHARE: Final = 1 / 3
 _RELATED_SHARE: Final = 1 / 4
-"""Share of the events that are emitted with ``after``."""
+"""Share of the events that are emitted with ``after``, and also of those with ``requires``."""
+_CORRECTION_SHARE: Final = 1 / 3
+"""Share of the transactions that end with a correction."""
+_CHANGED: Final = "order.changed"
+_TYPES: Final = (_CHANGED, _CHANGED, "order.noted")
 _MAX_OPEN_SECONDS: Final = 0.1
 """Maximum time a transaction stays open after emitting."""
 
@@ -39,6 +45,12 @@ class EmittedEvents:
     """Committed events that kill the process running the Python consumer."""
     prerequisites: dict[UUID, set[UUID]] = field(default_factory=dict)
     """For each event with ``after``, the events that its related entities are known to have had when it was emitted."""
+    requirements: dict[UUID, set[UUID]] = field(default_factory=dict)
+    """For each event with ``requires``, the events that its required entities are known to have had."""
+    corrections: set[UUID] = field(default_factory=set)
+    """Events with ``replaces``."""
+    replaceable: set[UUID] = field(default_factory=set)
+    """Events of the type that corrections replace."""
 
 
 class EventProducer(Producer):
@@ -50,6 +62,9 @@ class EventProducer(Producer):
 
     def _transact(self, connection: psycopg.Connection[Any]) -> int:
         events = [self._build_event() for _ in range(self._random.randint(1, _MAX_BATCH))]
+        if self._random.random() < _CORRECTION_SHARE:
+            entity = self._random.choice([events[0], self._build_event()])["entity"]
+            events.append({"type": _CHANGED, "data": {"order": entity[1]}, "entity": entity, "replaces": [_CHANGED]})
         ids = self._emit(connection, events)
         # Hold the locks, so that other producers contend for the same orders.
         self._stopping.wait(self._random.uniform(0, _MAX_OPEN_SECONDS))
@@ -69,20 +84,34 @@ class EventProducer(Producer):
         """Emit the events, and record their prerequisites without relying on what ``emit_many`` stores."""
         # Read first: an event that another producer commits in between may or may not be waited for.
         related = {entity for event in events for entity in event.get("after") or ()}
+        related |= {entity for event in events for entity in event.get("requires") or ()}
         known = {entity: _find_event_ids(connection, entity) for entity in related}
         ids = emit_many(connection, events)
         for id_, event in zip(ids, events, strict=True):
             for entity in event.get("after") or ():
                 self._emitted.prerequisites.setdefault(id_, set()).update(known[entity])
+            for entity in event.get("requires") or ():
+                self._emitted.requirements.setdefault(id_, set()).update(known[entity])
+            if event.get("replaces"):
+                self._emitted.corrections.add(id_)
+            if event["type"] == _CHANGED:
+                self._emitted.replaceable.add(id_)
             known.setdefault(event["entity"], set()).add(id_)
         return ids
 
     def _build_event(self) -> EventRequest:
         first = len(self._emitted.committed) // _EVENTS_PER_ORDER + 1
-        order, *others = self._random.sample(range(first, first + _ACTIVE_ORDERS), self._random.randint(2, 3))
-        event: EventRequest = {"type": "order.changed", "data": {"order": order}, "entity": ("order", order)}
+        window = range(first, first + _ACTIVE_ORDERS)
+        order, required, *others = self._random.sample(window, self._random.randint(3, 4))
+        event: EventRequest = {
+            "type": self._random.choice(_TYPES),
+            "data": {"order": order},
+            "entity": ("order", order),
+        }
         if self._random.random() < _RELATED_SHARE:
             event["after"] = [("order", other) for other in others]
+        if self._random.random() < _RELATED_SHARE:
+            event["requires"] = [("order", required)]
         return event
 
 

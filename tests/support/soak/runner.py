@@ -41,7 +41,7 @@ _EMAILS_SQL: Final = """
 _DELIVERIES_SQL: Final = """
     SELECT d.event_id, d.destination, d.status,
         (SELECT count(*) FROM outbox_event_attempts a WHERE a.message_id = d.id AND a.error_class = 'unknown'),
-        d.error_code
+        d.error_code, d.ordering_seq
     FROM outbox_event_deliveries d"""
 _LEASE_EXPIRED_SQL: Final = "SELECT id FROM email_messages WHERE id = ANY (%s) AND reap_count > 0"
 

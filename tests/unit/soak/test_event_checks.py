@@ -176,3 +176,129 @@ def test_only_the_delivery_that_crashes_ends_as_poison(
     )
 
     assert found == expected
+
+
+# Order 9 has a change, a note and two corrections. The event of order 8 names it in ``after`` or ``requires``.
+CHANGE, NOTE, CORRECTION, LAST_CORRECTION = (EventRecord(UUID(int=10 + number), 9, number) for number in range(1, 5))
+CORRECTED = (CHANGE, NOTE, CORRECTION, LAST_CORRECTION, OTHER)
+
+
+def find_correction_violations(
+    requests: Sequence[EventRecord],
+    replaced: Sequence[EventRecord],
+    *,
+    accepted: Sequence[EventRecord] | None = None,
+    unknown: int = 0,
+    earlier_events: Sequence[EventRecord] = (),
+    after: Sequence[EventRecord] = (),
+    requires: Sequence[EventRecord] = (),
+) -> dict[str, int]:
+    """Check a run in which every request was accepted unless its event was replaced."""
+    emitted = EmittedEvents(
+        committed={event.id for event in CORRECTED},
+        corrections={CORRECTION.id, LAST_CORRECTION.id},
+        replaceable={CHANGE.id, CORRECTION.id, LAST_CORRECTION.id},
+        prerequisites={OTHER.id: {event.id for event in after}},
+        requirements={OTHER.id: {event.id for event in requires}},
+    )
+    rows = [DeliveryRow(event.id, "erp", "FAILED", unknown, "replaced") for event in replaced]
+    rows += [DeliveryRow(event.id, "erp", "SENT") for event in set(requests) - set(replaced)]
+    if accepted is None:
+        accepted = [event for event in requests if event not in replaced]
+    log = DestinationLog(requests, accepted, earlier_events=frozenset(event.id for event in earlier_events))
+    return check_events(emitted, CORRECTED, rows, {"erp": log}).find_violations()
+
+
+@pytest.mark.parametrize(
+    ("requests", "replaced", "expected"),
+    [
+        ([CHANGE, NOTE, CORRECTION, LAST_CORRECTION], [], {}),
+        ([CORRECTION, NOTE, LAST_CORRECTION], [CHANGE], {}),
+        ([CHANGE, CORRECTION, NOTE, LAST_CORRECTION], [CHANGE], {}),
+        ([LAST_CORRECTION, NOTE], [CHANGE, CORRECTION], {}),
+        ([CHANGE, NOTE, LAST_CORRECTION], [CORRECTION], {}),
+        ([NOTE, CORRECTION, LAST_CORRECTION], [CHANGE], {"wrong_order": 1}),
+        ([CHANGE, CORRECTION, NOTE, LAST_CORRECTION], [], {"wrong_order": 1}),
+        ([CORRECTION, LAST_CORRECTION, NOTE], [CHANGE], {"wrong_order": 1}),
+        ([CORRECTION, CHANGE, NOTE, LAST_CORRECTION], [CHANGE], {"after_replacement": 1}),
+        ([CHANGE, CORRECTION, LAST_CORRECTION], [NOTE], {"wrongly_replaced": 1, "wrong_order": 1}),
+        ([CHANGE, NOTE, CORRECTION], [LAST_CORRECTION], {"wrongly_replaced": 1, "wrong_order": 1}),
+    ],
+    ids=[
+        "nothing was left to replace",
+        "a waiting event is replaced",
+        "a rejected event is replaced",
+        "a correction is replaced",
+        "behind a delivered event",
+        "the note overtakes the correction",
+        "a correction that replaced nothing overtakes",
+        "the second correction overtakes too",
+        "the replaced event comes afterwards",
+        "another type is replaced",
+        "the last state is replaced",
+    ],
+)
+def test_correction_must_take_the_place_of_the_first_event_that_it_replaces(
+    requests: Sequence[EventRecord], replaced: Sequence[EventRecord], expected: dict[str, int]
+) -> None:
+    assert find_correction_violations([*requests, OTHER], replaced) == expected
+
+
+@pytest.mark.parametrize(("unknown", "expected"), [(0, {"sent_but_unrecorded": 1}), (1, {})])
+def test_replaced_event_takes_effect_only_after_an_unknown_outcome(unknown: int, expected: dict[str, int]) -> None:
+    received = [CHANGE, CORRECTION, NOTE, LAST_CORRECTION, OTHER]
+
+    assert find_correction_violations(received, [CHANGE], accepted=received, unknown=unknown) == expected
+
+
+@pytest.mark.parametrize(
+    ("requests", "expected"),
+    [
+        ([CORRECTION, OTHER, NOTE, LAST_CORRECTION], {}),
+        ([CHANGE, OTHER, CORRECTION, NOTE, LAST_CORRECTION], {"before_related": 1}),
+    ],
+)
+def test_event_that_waited_for_a_replaced_event_must_follow_the_correction(
+    requests: Sequence[EventRecord], expected: dict[str, int]
+) -> None:
+    assert find_correction_violations(requests, [CHANGE], after=[CHANGE]) == expected
+
+
+@pytest.mark.parametrize(
+    ("requests", "expected"),
+    [
+        ([CORRECTION, OTHER, NOTE, LAST_CORRECTION], {}),
+        ([OTHER, CORRECTION, NOTE, LAST_CORRECTION], {"before_required": 1}),
+        ([CHANGE, OTHER, CORRECTION, NOTE, LAST_CORRECTION], {"before_required": 1}),
+    ],
+    ids=["after one later event", "too early", "after a rejected request"],
+)
+def test_event_must_follow_one_accepted_event_of_its_required_entity(
+    requests: Sequence[EventRecord], expected: dict[str, int]
+) -> None:
+    assert find_correction_violations(requests, [CHANGE], requires=[CHANGE, NOTE]) == expected
+
+
+def test_entity_that_an_added_destination_was_never_told_about_is_not_required() -> None:
+    requests = [OTHER, NOTE, CORRECTION, LAST_CORRECTION]
+
+    assert find_correction_violations(requests, [], earlier_events=[CHANGE], requires=[CHANGE]) == {}
+
+
+@pytest.mark.parametrize(("unknown", "expected"), [(1, {}), (0, {"wrong_order": 1})])
+def test_correction_keeps_the_place_of_an_event_whose_acceptance_was_recorded_late(
+    unknown: int, expected: dict[str, int]
+) -> None:
+    received = [CHANGE, CORRECTION, NOTE]
+    emitted = EmittedEvents(
+        committed={event.id for event in received}, corrections={CORRECTION.id}, replaceable={CHANGE.id}
+    )
+    rows = [
+        DeliveryRow(CHANGE.id, "erp", "SENT", unknown, place=1),
+        DeliveryRow(CORRECTION.id, "erp", "SENT", place=1),
+        DeliveryRow(NOTE.id, "erp", "SENT", place=2),
+    ]
+
+    summary = check_events(emitted, received, rows, {"erp": DestinationLog(received, received)})
+
+    assert summary.find_violations() == expected
