@@ -45,8 +45,19 @@ _HISTORY: Final = f"""outbox_events e LEFT JOIN LATERAL (
         WHERE d.event_id = e.id AND d.destination = m.destination LIMIT 1) d ON true
     WHERE (e.entity_type, e.entity_id) = {_ENTITY}"""
 
+# A replacement has the ordering_seq of the event whose place it took. Retention may have deleted that event.
+_POSITION_IN_LINE: Final = """(
+    SELECT coalesce((
+        SELECT place.position FROM outbox_events place
+        WHERE (place.entity_type, place.entity_id, place.seq) = (e.entity_type, e.entity_id, blocker.ordering_seq)), 0)
+    FROM outbox_events e WHERE e.id = blocker.event_id)"""
+
 _WAS_TOLD_EARLIER: Final = f"""
-    (SELECT e.position FROM {_HISTORY} AND d.status IS NOT NULL ORDER BY e.seq LIMIT 1) < own.position"""
+    (SELECT e.position FROM {_HISTORY} AND d.status IS NOT NULL ORDER BY e.seq LIMIT 1) < own.position
+    OR (SELECT {_POSITION_IN_LINE} FROM ({_FIRST_UNFINISHED}) blocker) < own.position"""
+
+# Events from this place on were not accepted, even if retention has removed them: they were replaced.
+_FIRST_UNFINISHED_PLACE: Final = f"(SELECT b.ordering_seq FROM ({_FIRST_UNFINISHED}) b)"
 
 _LIKE_PATTERNS: Final = (
     r"string_to_array(replace(replace(array_to_string(r.events, ' '), '_', E'\\_'), '*', chr(37)), ' ')"
@@ -58,12 +69,14 @@ _WAS_ROUTED_HERE: Final = f"""EXISTS (
 
 # If an event was routed here and has no delivery, retention has deleted or archived that delivery.
 _HAS_ACCEPTED_AN_EVENT: Final = f"""(
-    SELECT true FROM {_HISTORY} AND (d.status = '{Status.SENT}' OR d.status IS NULL AND {_WAS_ROUTED_HERE})
+    SELECT true FROM {_HISTORY} AND (d.status = '{Status.SENT}'
+        OR d.status IS NULL AND (e.seq >= {_FIRST_UNFINISHED_PLACE}) IS NOT TRUE AND {_WAS_ROUTED_HERE})
     ORDER BY e.seq LIMIT 1) IS TRUE"""
 
 # Deleted events leave no date, but they are older than the oldest SENT delivery that retention has kept.
 _HAD_DELETED_EVENTS: Final = f"""
-    (SELECT e.seq FROM outbox_events e WHERE (e.entity_type, e.entity_id) = {_ENTITY} ORDER BY e.seq LIMIT 1) > 1
+    least({_FIRST_UNFINISHED_PLACE}, (
+        SELECT e.seq FROM outbox_events e WHERE (e.entity_type, e.entity_id) = {_ENTITY} ORDER BY e.seq LIMIT 1)) > 1
     AND (SELECT min(r.registered_at) FROM outbox_event_routes r WHERE r.destination = m.destination) <= coalesce((
         SELECT d.sent_at FROM outbox_event_deliveries d WHERE d.status = '{Status.SENT}' ORDER BY d.sent_at LIMIT 1
     ), 'infinity')"""
@@ -79,13 +92,6 @@ _IS_MISSING: Final = f"""CASE
     WHEN NOT EXISTS (({_FIRST_UNFINISHED}) UNION ALL ({_FAILED} ORDER BY b.ordering_seq LIMIT 1)) THEN false
     WHEN {_DESTINATION_HAS_ENTITY} THEN false
     ELSE {_WAS_TOLD_EARLIER} END"""
-
-# A replacement has the ordering_seq of the event whose place it took. Retention may have deleted that event.
-_POSITION_IN_LINE: Final = """(
-    SELECT coalesce((
-        SELECT place.position FROM outbox_events place
-        WHERE (place.entity_type, place.entity_id, place.seq) = (e.entity_type, e.entity_id, blocker.ordering_seq)), 0)
-    FROM outbox_events e WHERE e.id = blocker.event_id)"""
 
 BLOCKERS_SQL: Final = f"""
     SELECT related.entity, related.is_required, blocker.id, blocker.event_id, blocker.status, blocker.error_code

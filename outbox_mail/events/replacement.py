@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
+from operator import attrgetter
 from typing import Any, Final
 from uuid import UUID
 
@@ -36,15 +37,22 @@ HAS_REPLACEMENTS_SQL: Final = f"""(
 _FLAG: Final = f"UPDATE {EVENTS.table} SET is_replacing = true WHERE id = ANY (%s::uuid[])"
 _FIND_FLAGGED: Final = f"SELECT id FROM {EVENTS.table} WHERE is_replacing ORDER BY id LIMIT {_BATCH_SIZE}"
 
-# The unfinished deliveries and dead letters of the replacements' entities, each through its own partial index.
+_REPLACED_TYPES: Final = f"""ARRAY(
+    SELECT DISTINCT unnest((SELECT e.replaced_types FROM outbox_events e WHERE e.id = f.event_id))
+    FROM {EVENTS.table} f WHERE f.is_replacing)"""
+
+# The unfinished deliveries and dead letters of the replacements' entities, each through its own partial index. Other
+# types are left out, because an entity may have a long backlog of them.
 _FIND_RELATED: Final = f"""
     SELECT d.id FROM (SELECT DISTINCT ordering_key FROM {EVENTS.table} WHERE id = ANY (%s::uuid[])) k
     CROSS JOIN LATERAL (
-        SELECT m.id FROM {EVENTS.table} m
+        SELECT m.id, m.type FROM {EVENTS.table} m
         WHERE m.ordering_key = k.ordering_key AND m.ordering_key IS NOT NULL AND {build_is_unfinished_sql(EVENTS, "m")}
-        UNION ALL SELECT m.id FROM {EVENTS.table} m
+        UNION ALL SELECT m.id, m.type FROM {EVENTS.table} m
         WHERE m.ordering_key = k.ordering_key AND m.status = '{Status.FAILED}' AND m.error_code <> '{REPLACED_CODE}'
-            AND NOT m.blocks) d"""
+            AND NOT m.blocks
+        OFFSET 0) d
+    WHERE d.type = ANY ({_REPLACED_TYPES})"""
 
 # A producer that uses SQL may store a nested array, which unnest() flattens. Only a requeue sets expires_at.
 _READ: Final = f"""
@@ -192,17 +200,14 @@ def _plan_line(line: Sequence[_Delivery], changes: _Changes, *, locked: Collecti
     earlier: defaultdict[str, list[_Delivery]] = defaultdict(list)
     for delivery in line:
         if delivery.is_replacing and delivery.id in locked and delivery.status != Status.SENDING:
-            replaced: list[_Delivery] = []
-            delivery.is_replacing = False
+            candidates: list[_Delivery] = []
             if not delivery.is_abandoned:
                 for type_ in set(delivery.replaced_types):
-                    candidates, earlier[type_] = earlier[type_], []
-                    for candidate in candidates:
-                        if _can_replace_now(delivery, candidate, locked):
-                            replaced.append(candidate)
-                        else:
-                            earlier[type_].append(candidate)
-                            delivery.is_replacing = True
+                    candidates += earlier.pop(type_, [])
+            replaced, postponed = _split_candidates(delivery, candidates, locked)
+            delivery.is_replacing = bool(postponed)
+            for candidate in postponed:
+                earlier[candidate.type].append(candidate)
             for candidate in replaced:
                 changes.replaced[candidate.id] = delivery.event_id
                 _inherit(delivery, candidate, last_sent_place)
@@ -210,6 +215,25 @@ def _plan_line(line: Sequence[_Delivery], changes: _Changes, *, locked: Collecti
                 changes.replacements.append(delivery)
         if delivery.is_replaceable:
             earlier[delivery.type].append(delivery)
+
+
+def _split_candidates(
+    replacement: _Delivery, candidates: Sequence[_Delivery], locked: Collection[UUID]
+) -> tuple[list[_Delivery], list[_Delivery]]:
+    """Return the candidates to replace now, and those to leave for a later call.
+
+    Candidates ahead of one that must be left are left too. Otherwise the replacement would overtake that one, whose
+    outdated data could then arrive last.
+    """
+    replaced: list[_Delivery] = []
+    postponed: list[_Delivery] = []
+    for candidate in sorted(candidates, key=attrgetter("place"), reverse=True):
+        would_overtake = candidate.is_unfinished and bool(postponed)
+        if would_overtake or not _can_replace_now(replacement, candidate, locked):
+            postponed.append(candidate)
+        else:
+            replaced.append(candidate)
+    return replaced, postponed
 
 
 def _can_replace_now(replacement: _Delivery, candidate: _Delivery, locked: Collection[UUID]) -> bool:

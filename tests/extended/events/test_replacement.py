@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from typing import Any
+from unittest.mock import Mock
 from uuid import UUID
 
 import psycopg
@@ -13,7 +14,7 @@ from sqlalchemy import NullPool, create_engine
 from sqlalchemy.orm import sessionmaker
 
 from outbox_mail import Priority, emit, emit_many
-from outbox_mail.events import fan_out
+from outbox_mail.events import fan_out, replacement
 from outbox_mail.events.fan_out import create_backfill_deliveries
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.routes import register_routes
@@ -325,3 +326,38 @@ def test_correction_in_the_guide_repairs_a_rejected_order(shop: Shop, database_u
 
     shop.drain()
     assert [event.type for event in shop.worker.received] == ["order.placed", "order.changed", "order.paid"]
+
+
+def test_replacement_does_not_overtake_a_locked_event_that_it_replaces(shop: Shop, database_url: str) -> None:
+    shop.reject()
+    outdated = shop.emit("order.changed")
+    with psycopg.connect(database_url) as other_process:
+        other_process.execute(f"SELECT FROM {EVENTS.table} WHERE event_id = %s FOR UPDATE", [outdated])
+        corrected = shop.correct()
+
+    assert shop.worker.deliver(corrected) is None
+    assert shop.drain() == [corrected]
+
+
+@pytest.mark.parametrize("archive", [False, True])
+def test_required_entity_is_still_missing_after_retention_of_its_replaced_creation(shop: Shop, archive: bool) -> None:
+    shop.reject()
+    invoice = shop.emit("invoice.issued", ("invoice", 1), requires=[ORDER])
+    shop.worker.deliver(shop.correct(), REJECTION)
+
+    shop.worker.apply_retention(archive=archive)
+
+    assert shop.drain() == []
+    assert [shop.correct(), invoice] == shop.drain()
+
+
+def test_waiting_events_of_other_types_are_not_loaded(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    shop.reject()
+    note: Any = {"type": "order.noted", "data": {}, "entity": ORDER}
+    emit_many(shop.connection, [note] * 50)
+    read_lines = Mock(wraps=replacement._read_lines)
+    monkeypatch.setattr(replacement, "_read_lines", read_lines)
+
+    shop.correct()
+
+    assert {len(call.args[1]) for call in read_lines.call_args_list} == {2}
