@@ -18,8 +18,8 @@ MAX_FAILURES_EXAMINED: Final = 500
 # The ordering key matches the partial index of failed deliveries, and the entity matches an index that exists before
 # migration 0017.
 _LAST_FAILED_CALL: Final = f"""
-    SELECT failure.ordering_seq, failure.failed_at FROM (
-        SELECT f.ordering_seq, f.failed_at, f.claims > coalesce(f.unsent_claims, 0) AS was_called,
+    SELECT failure.ordering_seq FROM (
+        SELECT f.ordering_seq, f.claims > coalesce(f.unsent_claims, 0) AS was_called,
             row_number() OVER (ORDER BY f.ordering_seq DESC ROWS UNBOUNDED PRECEDING) AS number
         FROM outbox_event_deliveries f
         WHERE f.ordering_key = m.ordering_key AND f.status = '{Status.FAILED}'
@@ -27,15 +27,12 @@ _LAST_FAILED_CALL: Final = f"""
         ORDER BY f.ordering_seq DESC LIMIT {MAX_FAILURES_EXAMINED}) failure
     WHERE failure.was_called OR failure.number = {MAX_FAILURES_EXAMINED} LIMIT 1"""
 
-# Reading through the events starts at the failure, whereas the deliveries' index would start at the entity's first
-# event.
+# Only a remote id shows that the document has been found since. An accepted event may have been about something else.
 _FOLLOWS_FAILED_CALL: Final = f"""EXISTS (
     SELECT FROM ({_LAST_FAILED_CALL}) failed WHERE NOT EXISTS (
-        SELECT FROM outbox_events later
-        WHERE later.entity_type = m.entity_type AND later.entity_id = m.entity_id AND later.seq > failed.ordering_seq
-            AND (SELECT s.status = '{Status.SENT}' AND s.sent_at > failed.failed_at FROM outbox_event_deliveries s
-                WHERE s.event_id = later.id AND s.destination = m.destination)
-        OFFSET 0))"""
+        SELECT FROM outbox_event_remote_ids r
+        WHERE (r.entity_type, r.entity_id, r.destination) = (m.entity_type, m.entity_id, m.destination)
+            AND r.seq >= failed.ordering_seq OFFSET 0))"""
 
 # Every earlier claim counts unless its worker recorded that it never called the destination, so a crash or an older
 # worker can only cause a false alarm. A replayed or backfilled event may have had a delivery that no longer exists.

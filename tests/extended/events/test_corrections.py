@@ -48,9 +48,16 @@ def test_rejection_does_not_affect_other_destinations(worker: Worker) -> None:
     assert worker.deliver(worker.emit("invoice.issued")).may_be_duplicate is False
 
 
-def test_accepted_correction_ends_the_doubt(worker: Worker) -> None:
+def test_accepted_event_without_a_remote_id_does_not_end_the_doubt(worker: Worker) -> None:
     reject_and_skip(worker, worker.emit())
-    worker.deliver(worker.emit("order.changed"))
+    worker.deliver(worker.emit("order.viewed"))
+
+    assert worker.deliver(worker.emit("order.changed")).may_be_duplicate is True
+
+
+def test_remote_id_from_the_correction_ends_the_doubt(worker: Worker) -> None:
+    reject_and_skip(worker, worker.emit())
+    worker.deliver(worker.emit("order.changed"), "SO-1")
 
     assert worker.deliver(worker.emit("order.paid")).may_be_duplicate is False
 
@@ -83,7 +90,7 @@ def deliver_correction_and_payment(worker: Worker) -> list[OutgoingEvent]:
     payment = worker.emit("order.paid")
     correction = emit(worker.connection, "order.changed", {}, entity=ORDER, replaces=["order.placed"])
     route_events(worker.connection, read_destinations(worker.file, {}).configs)
-    return [worker.deliver(correction), worker.deliver(payment)]
+    return [worker.deliver(correction, "SO-1"), worker.deliver(payment)]
 
 
 def test_replacement_and_blocked_event_keep_their_own_numbers(worker: Worker) -> None:
