@@ -94,6 +94,10 @@ def _build_deliveries_sql(names: Collection[str], *, latest: bool) -> str:
     if "ids" in names:
         rows = f"({_build_events_by_id_sql(names)}) event CROSS JOIN LATERAL ({of_event}) d"
     elif latest:
+        # A replacement is sent ahead of older events, so its success must not hide that one of them is unfinished.
+        first_unfinished = build_first_unfinished_sql(EVENTS, _ORDERING_KEY, f"{columns}, e.type")
+        overtaken = f"""SELECT {columns} FROM ({first_unfinished}) e
+            WHERE e.ordering_seq > s.ordering_seq AND {_match_type(names)}"""
         # No index orders an entity's deliveries. They are all read only if a destination has none of the newest events.
         rows = f"""({ENTITIES_SQL}) requested CROSS JOIN LATERAL (
             WITH recent AS MATERIALIZED (
@@ -105,7 +109,8 @@ def _build_deliveries_sql(names: Collection[str], *, latest: bool) -> str:
                     SELECT FROM outbox_event_routes r WHERE {_match_destination(names, "r")}
                         AND r.destination NOT IN (SELECT destination FROM recent))))) candidates
             ORDER BY destination,
-                coalesce((SELECT e.seq FROM outbox_events e WHERE e.id = event_id), ordering_seq) DESC) d"""
+                coalesce((SELECT e.seq FROM outbox_events e WHERE e.id = event_id), ordering_seq) DESC) s
+            CROSS JOIN LATERAL ({overtaken} UNION ALL SELECT s.* ORDER BY ordering_seq DESC LIMIT 1) d"""
     else:
         rows = f"({ENTITIES_SQL}) requested CROSS JOIN LATERAL ({of_entity} OFFSET 0) d"
     return f"""SELECT 'delivery' AS source, d.event_id, d.entity_type, d.entity_id, d.ordering_seq AS seq,

@@ -117,7 +117,8 @@ def get_event_statuses(
     ``destination=None``
         The name of a destination, which narrows the other arguments.
     ``latest=False``
-        Whether to keep only each entity's newest matching event at each destination.
+        Whether to keep only each entity's newest matching event at each destination. If that event is a replacement
+        that was sent ahead of older ones, the first of them that is unfinished is kept instead.
 
     An empty list matches nothing. Raises ``InvalidRequestError`` if an argument is invalid, or if neither
     ``entities`` nor ``ids`` is given.

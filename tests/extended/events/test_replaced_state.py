@@ -15,7 +15,7 @@ from outbox_mail.events.retention import apply_event_retention
 from outbox_mail.operations.events.replay import ReplayFilter, plan_replay
 from outbox_mail.operations.status.overview import read_overview
 from outbox_mail.outbox.signals import Signals
-from tests.support.correcting_shop import Shop, shop, start
+from tests.support.correcting_shop import REJECTION, Shop, shop, start
 from tests.support.event_worker import ORDER
 
 __all__ = ["shop", "start"]
@@ -52,6 +52,15 @@ def test_latest_status_is_that_of_the_replacement(shop: Shop, order: Order) -> N
     [latest] = get_event_statuses(shop.connection, entities=[ORDER], latest=True)
 
     assert latest.event_id == order.corrected
+
+
+def test_latest_status_is_not_sent_while_an_event_behind_the_replacement_is_rejected(shop: Shop, order: Order) -> None:
+    shop.worker.deliver(order.corrected, "SO-1")
+    shop.drain(REJECTION)
+
+    [latest] = get_event_statuses(shop.connection, entities=[ORDER], latest=True)
+
+    assert (latest.event_id, latest.state, latest.remote_id) == (order.paid, MessageState.FAILED, "SO-1")
 
 
 @pytest.mark.usefixtures("order")
