@@ -11,7 +11,7 @@ import pytest
 from outbox_mail import emit
 from outbox_mail.console.auth import AccessPolicy
 from outbox_mail.constants import ORDERING_HOLD_ID
-from outbox_mail.errors import ErrorClass
+from outbox_mail.errors import ErrorClass, FailureScope, ProviderError
 from outbox_mail.events.destinations.config import read_destinations
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.retention import apply_event_retention
@@ -63,6 +63,23 @@ def test_replaced_event_is_dismissed_and_its_page_offers_no_action(worker: Worke
     assert ">Requeue<" not in page
     assert find_orders(console.get("/events?status=FAILED")) == []
     assert find_orders(console.get("/events?status=DISMISSED")) == ["1"]
+
+
+def test_delivered_correction_causes_no_warning_about_the_order_of_events(worker: Worker, browse) -> None:
+    rejected = reject_order(worker, 1)
+    paid = emit(worker.connection, "order.paid", {}, entity=("order", 1))
+    corrected = emit(worker.connection, "order.changed", {}, entity=("order", 1), replaces=["order.placed"])
+    worker.emit(entity=("order", "2"))
+    worker.deliver(corrected)
+    worker.deliver(paid, ProviderError("http_422", "closed", error_class=ErrorClass.PERMANENT, reach=FailureScope.ONE))
+    console = browse()
+
+    replaced_page, paid_page = console.get(f"/events/{rejected}").text, console.get(f"/events/{paid}").text
+
+    assert ">Requeue<" in paid_page
+    assert "out of order" not in paid_page
+    assert "out of order" not in console.get("/events").text
+    assert 'name="reason"' not in replaced_page
 
 
 def test_list_filters_and_separates_dismissed_events(worker: Worker, browse) -> None:
