@@ -231,6 +231,27 @@ def test_only_the_creating_event_returns_an_id() -> None:
     assert run_api_function(send, type="order.paid", entity=order).outcome == "failed"
 
 
+def test_cancellation_of_an_order_that_was_never_created_is_not_a_dead_letter() -> None:
+    send = load_function("Handle several event types")
+
+    result = run_api_function(send, type="order.cancelled", entity=("order", 42), data={})
+
+    assert result.outcome == "sent"
+    assert not result.requests
+
+
+def test_correction_updates_the_order_that_the_replaced_event_created() -> None:
+    send = load_function("Handle several event types")
+    responses = [httpx.Response(200, json=[{"id": 7}]), httpx.Response(204)]
+
+    result = run_api_function(
+        send, type="order.changed", entity=("order", 42), data={}, may_be_duplicate=True, responses=responses
+    )
+
+    assert [(each.method, each.url.path) for each in result.requests] == [("GET", "/orders"), ("PUT", "/orders/7")]
+    assert result.remote_id == "7"
+
+
 def test_correction_creates_a_rejected_order_and_updates_an_existing_one() -> None:
     send = load_function("Handle several event types")
     event = {"type": "order.changed", "entity": ("order", 42), "data": {}}
