@@ -52,8 +52,10 @@ _POSITION_IN_LINE: Final = """(
         WHERE (place.entity_type, place.entity_id, place.seq) = (e.entity_type, e.entity_id, blocker.ordering_seq)), 0)
     FROM outbox_events e WHERE e.id = blocker.event_id)"""
 
-_WAS_TOLD_EARLIER: Final = f"""
-    (SELECT e.position FROM {_HISTORY} AND d.status IS NOT NULL ORDER BY e.seq LIMIT 1) < own.position
+# A later creation counts only if it waits for nothing, or two new entities that require each other would deadlock.
+_WAS_TOLD: Final = f"""
+    (SELECT e.position < own.position OR e.related_entities IS NULL
+        FROM {_HISTORY} AND d.status IS NOT NULL ORDER BY e.seq LIMIT 1)
     OR (SELECT {_POSITION_IN_LINE} FROM ({_FIRST_UNFINISHED}) blocker) < own.position"""
 
 # Events from this place on were not accepted, even if retention has removed them: they were replaced.
@@ -91,7 +93,7 @@ _DESTINATION_HAS_ENTITY: Final = f"""coalesce(
 _IS_MISSING: Final = f"""CASE
     WHEN NOT EXISTS (({_FIRST_UNFINISHED}) UNION ALL ({_FAILED} ORDER BY b.ordering_seq LIMIT 1)) THEN false
     WHEN {_DESTINATION_HAS_ENTITY} THEN false
-    ELSE {_WAS_TOLD_EARLIER} END"""
+    ELSE {_WAS_TOLD} END"""
 
 BLOCKERS_SQL: Final = f"""
     SELECT related.entity, related.is_required, blocker.id, blocker.event_id, blocker.status, blocker.error_code

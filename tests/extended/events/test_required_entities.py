@@ -182,12 +182,30 @@ def test_order_waits_for_a_rejected_customer_although_the_destination_skips(
     assert worker.deliver(place_order(worker, CUSTOMER)) is None
 
 
-def test_entity_that_is_first_emitted_later_causes_no_wait(worker: Worker) -> None:
+def test_entity_that_the_destination_was_never_told_about_causes_no_wait(worker: Worker) -> None:
     emit_routed(worker, CUSTOMER, "unsubscribed")
     order = place_order(worker, CUSTOMER, PRODUCT)
-    emit_routed(worker, CUSTOMER)
 
     assert worker.deliver(order).related_remote_ids == {}
+
+
+def test_order_waits_for_a_customer_that_is_emitted_after_it(worker: Worker) -> None:
+    order = place_order(worker, CUSTOMER)
+    customer = emit_routed(worker, CUSTOMER)
+    assert worker.deliver(order) is None
+
+    worker.deliver(customer, "C-7")
+
+    assert list(worker.deliver(order).related_remote_ids.values()) == ["C-7"]
+
+
+def test_new_entities_that_require_each_other_are_sent_in_order(worker: Worker) -> None:
+    order = place_order(worker, CUSTOMER)
+    customer = emit_routed(worker, CUSTOMER, requires=[ORDER])
+
+    assert worker.deliver(customer) is None
+    assert worker.deliver(order) is not None
+    assert worker.deliver(customer) is not None
 
 
 def test_event_that_was_not_routed_here_does_not_count_as_accepted(worker: Worker) -> None:
