@@ -11,4 +11,4 @@ def test_every_migration_has_django_counterpart(root: Path) -> None:
     code = "".join(path.read_text() for path in (root / "outbox_mail/django/migrations").glob("0*.py"))
 
     # File names prove nothing, because Django has extra migrations that only change model state.
-    assert set(re.findall(r'build_(?:upgrade|function)_operation\("(\d+)"', code)) == revisions
+    assert set(re.findall(r'build_(?:upgrade|optional)_operation\("(\d+)"', code)) == revisions
