@@ -29,7 +29,7 @@ ifneq ($(shell cat .venv/.checkout 2>/dev/null),$(CURDIR))
 $(shell rm -f .venv/.installed-*)
 endif
 
-.PHONY: help demo check test slow test-all coverage matrix release-check simulate soak bench lint platforms docs format lock clean
+.PHONY: help demo check test slow alone test-all coverage matrix release-check simulate soak bench lint platforms docs format lock clean
 .DELETE_ON_ERROR:
 
 help:
@@ -37,6 +37,7 @@ help:
 	@echo 'make check   run lint, unit and contract tests (about a minute)'
 	@echo 'make test    run the first tier of tests, with a private PostgreSQL and Redis   ARGS="tests/unit -x"'
 	@echo 'make slow    run the second tier: services, browsers, faults and old releases   ARGS="-k tryton"'
+	@echo 'make alone   run the tests of the second tier that need an idle machine'
 	@echo 'make test-all  run both tiers'
 	@echo 'make coverage  report the line and branch coverage of each tier   TIERS=test for the first alone'
 	@echo 'make matrix  test on other Python versions, and on the minimum and newest dependency versions'
@@ -69,12 +70,17 @@ test: .venv/.installed-dev
 
 # These tests often wait, so fewer processes leave two cores idle. With more, they starve each other.
 slow: .venv/.installed-dev
-	@$(TESTS) --numprocesses=5 -m 'not matrix' --override-ini 'testpaths=$(SECOND_TIER)' $(ARGS)
+	@$(TESTS) --numprocesses=5 -m 'not matrix and not alone' --override-ini 'testpaths=$(SECOND_TIER)' $(ARGS)
+
+# Workers that are short of CPU time cannot keep to a rate, so these tests of the second tier run by themselves.
+alone: .venv/.installed-dev
+	@exec $(PYTEST) -m alone $$(grep -rlF --include='test_*.py' mark.alone tests) $(ARGS)
 
 # These are not prerequisites, because make --jobs would run them concurrently.
 test-all:
 	@$(MAKE) --no-print-directory test
 	@$(MAKE) --no-print-directory slow
+	@$(MAKE) --no-print-directory alone
 
 TIERS := test slow
 COVERAGE_FOLDER := .state/coverage

@@ -19,7 +19,7 @@ from tests.support.throttled_deployments import (
     start_throttled_deployment,
 )
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.alone, pytest.mark.timeout(600)]
 each_provider = pytest.mark.parametrize("provider", PROVIDERS)
 each_setup = pytest.mark.parametrize("setup", SETUPS)
 
