@@ -1,6 +1,6 @@
 """At default settings, every kind of deployment slows to what a throttling provider allows.
 
-The deployments run once, side by side, and the tests examine the logs of their servers. Throughput and recovery depend
+The deployments run once, in turn, and the tests examine the logs of their servers. Throughput and recovery depend
 on the machine's speed, so the ``throttling`` benchmark measures them.
 """
 
@@ -28,22 +28,15 @@ each_setup = pytest.mark.parametrize("setup", SETUPS)
 def finished(postgres, root, tmp_path_factory):
     """The deployments by setup, after each has sent all its messages."""
     with ExitStack() as stack:
-        deployments = {
-            setup: stack.enter_context(
-                start_throttled_deployment(setup, postgres, root, tmp_path_factory.mktemp(setup))
-            )
-            for setup in SETUPS
-        }
-        unfinished = list(deployments.values())
-
-        def advance_all():
-            unfinished[:] = [each for each in unfinished if not each.advance()]
-            return not unfinished
-
-        try:
-            wait_until(advance_all, 300, every_seconds=0.1)
-        except TimeoutError:
-            pytest.fail("\n".join(each.describe_progress() for each in unfinished))
+        deployments = {}
+        for setup in SETUPS:
+            folder = tmp_path_factory.mktemp(setup)
+            deployment = stack.enter_context(start_throttled_deployment(setup, postgres, root, folder))
+            try:
+                wait_until(deployment.advance, 180, every_seconds=0.1)
+            except TimeoutError:
+                pytest.fail(deployment.describe_progress())
+            deployments[setup] = deployment
         yield deployments
 
 
