@@ -59,7 +59,8 @@ def test_burst_of_150_emails_is_delivered(shop: Deployment, mail_server: MailSer
     }
     [(claims,)] = shop.query("SELECT sum(claims) FROM email_messages")
     # Exim accepts 20 connections, and the other 40 threads may connect before the worker has learned that limit.
-    assert claims <= len(ends) + 40
+    # It then tries more connections from time to time, which may cost one refusal for every ten emails.
+    assert claims <= len(ends) + 40 + len(ends) // 10
     received = Counter(message_id for _, message_id in mail_server.copies().elements())
     assert received == {message_id: 1 for message_id, promise in promised.items() if promise.end is FinalState.SENT}
 
