@@ -24,8 +24,8 @@ from tests.logins import build_role_url
 from tests.polling import LeastPrivilegeDeployment
 
 SETUPS = ("run", "workers", "prefork")
-LEARNING_ACCEPTANCES = {"resend": 50, "ses": 150, "connections": 100}
-NEWSLETTER_SIZES = {"resend": 150, "ses": 280, "connections": 300}
+LEARNING_ACCEPTANCES = {"resend": 50, "ses": 150, "connections": 250}
+NEWSLETTER_SIZES = {"resend": 150, "ses": 280, "connections": 500}
 OVERTAKING_LIMITS = {"resend": 25, "ses": 40, "connections": 90}
 """The number of emails that each provider accepts in three to five seconds. It allows for a busy machine."""
 EVENTS = 50
