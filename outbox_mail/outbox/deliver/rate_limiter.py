@@ -224,7 +224,7 @@ class RateLimiter:
         if limit:
             self._store.release([limit, limit._replace(is_early=True)], token="", refund=True)
             if released:
-                # Waiting messages try at once for the rate of an unused slot.
+                # Releasing an unused slot wakes the waiting messages, so that one can take the refunded share.
                 released.is_used = False
 
     def may_move_elsewhere(self, freed: Slot) -> bool:

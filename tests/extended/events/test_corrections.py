@@ -1,4 +1,4 @@
-"""What a destination is told about an event that follows a failed event of its entity."""
+"""The sequence number and duplicate flag of an event that follows a failed event of its entity."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What operators and the application see of a replaced event, and what a replay does with it."""
+"""The state of a replaced event in commands, status calls and replays."""
 
 from __future__ import annotations
 
