@@ -20,6 +20,7 @@ SET enable_seqscan = off SET jit = off AS $function$
 DECLARE
     lock_count int := coalesce(nullif(current_setting('outbox_mail.cancel_locks', true), ''), '0');
     selected uuid[];
+    mailings text[];
 BEGIN
     IF NOT has_column_privilege('email_messages', 'status', 'UPDATE') THEN
         RAISE insufficient_privilege USING MESSAGE = 'permission denied to cancel emails. As the owner of the tables, '
@@ -54,6 +55,9 @@ BEGIN
             AND (template IS NULL OR m.template = template
                 OR (template, m.template) = ('outbox_mail/ready_made', 'outbox_mail/ready_made_readable'))
             AND (tag IS NULL OR tag = ANY (m.tags)));
+    mailings := ARRAY(
+        SELECT m.template FROM email_messages m WHERE m.id = ANY (selected) AND (m.idempotency_key IS NOT NULL) IS TRUE
+        GROUP BY m.template HAVING pg_catalog.count(DISTINCT m."to") > 1);
 
     -- FAILED emails are included, so that no operator can requeue them. Only a template knows which parameters are
     -- secret, so all are removed. Workers of every release fail an email whose secret is null, instead of sending it.
@@ -63,12 +67,11 @@ BEGIN
         idempotency_key = NULL, parameters = '{"$secrets": {"content": null}}', parameter_types = NULL
     WHERE m.id = ANY (selected) AND (m.status IN ('PENDING') OR m.status = 'FAILED') IS TRUE;
 
-    -- A replacement must be sent even if the cancellation was too late. An entity alone also selects unrelated
-    -- emails, such as a receipt, whose keys must keep preventing duplicates.
-    IF pg_catalog.num_nonnulls(id, idempotency_key, template) > 0 THEN
-        UPDATE email_messages m SET idempotency_key = NULL
-        WHERE m.id = ANY (selected) AND (m.idempotency_key IS NOT NULL) IS TRUE;
-    END IF;
+    -- A replacement must be sent even if the cancellation was too late. The keys of a mailing must keep preventing
+    -- duplicates, and so must those of the unscheduled emails, such as a receipt, that an entity alone selects.
+    UPDATE email_messages m SET idempotency_key = NULL
+    WHERE m.id = ANY (selected) AND (m.idempotency_key IS NOT NULL AND m.template <> ALL (mailings)
+        AND (pg_catalog.num_nonnulls(id, idempotency_key, template) > 0 OR m.send_at IS NOT NULL)) IS TRUE;
 
     -- Adding zero keeps the planner from reading the whole index on created_at to avoid a sort.
     RETURN QUERY

@@ -60,7 +60,9 @@ def cancel(
     that had already failed. Later calls skip it.
 
     To move an email, cancel it and enqueue it again. The key of an email that is too late is freed too, so that its
-    replacement is sent, unless ``entity`` is the only argument.
+    replacement is sent. There are two exceptions, which prevent duplicates. If the selected emails of one template go
+    to different recipients, as a newsletter does, the sent ones keep their keys. If ``entity`` is the only argument, so
+    do the sent emails without ``send_at``, such as a receipt.
 
     Args:
         handle: As in ``enqueue()``.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from contextlib import ExitStack
 from dataclasses import asdict
@@ -77,20 +77,23 @@ class SqliteOutbox:
     def cancel(self, connection: Any, selector: EmailSelector) -> CancelResult:
         """Cancel emails in the connection's transaction, as the database function does."""
         criteria = {name: value for name, value in asdict(selector).items() if value is not None}
-        frees_sent_keys = not criteria.keys().isdisjoint(("id", "idempotency_key", "template"))
+        names_emails = not criteria.keys().isdisjoint(("id", "idempotency_key", "template"))
         accepted_values = {name: [value] for name, value in criteria.items()}
         if selector.template is not None:
             accepted_values["template"] = MAIL.list_covered_kinds(selector.template)
-        result = CancelResult(cancelled=[], too_late=[])
-        updates = []
+        selected = []
         for row in self.list_rows(EMAIL_MESSAGES.name):
             is_selected = all(row[name] in values for name, values in accepted_values.items())
-            if not is_selected or row.get("error_code") == APPLICATION_CANCEL_CODE:
-                continue
+            if is_selected and row.get("error_code") != APPLICATION_CANCEL_CODE:
+                selected.append(row)
+        mailings = _find_mailings(selected)
+        result = CancelResult(cancelled=[], too_late=[])
+        updates = []
+        for row in selected:
             id_ = UUID(row["id"])
             if row.get("sent_at"):
                 result.too_late.append(id_)
-                if frees_sent_keys:
+                if row["template"] not in mailings and (names_emails or row["send_at"]):
                     updates.append(_Update(uuid4(), id_, {"idempotency_key": None}))
             else:
                 result.cancelled.append(id_)
@@ -133,6 +136,15 @@ class SqliteOutbox:
         if connection not in self._trackers:
             self._trackers[connection] = TransactionTracker(connection, self.committed, self._cleanup)
         self._trackers[connection].add(ids)
+
+
+def _find_mailings(rows: Iterable[StoredRow]) -> set[str]:
+    """Return the templates whose emails with idempotency keys go to different recipients."""
+    recipients = defaultdict(set)
+    for row in rows:
+        if row["idempotency_key"] is not None:
+            recipients[row["template"]].add(tuple(row["to"]))
+    return {template for template, addresses in recipients.items() if len(addresses) > 1}
 
 
 def parse_time(text: str | None) -> datetime | None:

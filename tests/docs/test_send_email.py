@@ -136,8 +136,8 @@ def test_postponing_a_digest_cannot_send_two_at_repeatable_read(database_url, co
             postpone_digest(slower, 1)
 
 
-@pytest.mark.parametrize(("template", "readers"), [(None, ["can"]), ("NEWSLETTER", ["ayse", "can"])])
-def test_stopped_newsletter_is_repeated_only_if_cancel_names_its_template(connection, template, readers):
+@pytest.mark.parametrize("template", [None, "NEWSLETTER"])
+def test_stopped_newsletter_resumes_with_the_remaining_readers(connection, template):
     def send(reader):
         return enqueue(
             connection, to=f"{reader}@example.com", template="NEWSLETTER", entity=("news", 7), idempotency_key=reader
@@ -151,7 +151,7 @@ def test_stopped_newsletter_is_repeated_only_if_cancel_names_its_template(connec
     send("can")
 
     pending = connection.execute("SELECT idempotency_key FROM email_messages WHERE status = 'PENDING' ORDER BY 1")
-    assert [key for (key,) in pending] == readers
+    assert [key for (key,) in pending] == ["can"]
 
 
 def test_emails_example(session, connection, capsys):

@@ -46,7 +46,7 @@ def warn_if_send_at_differs(id_: str, stored: str | None, requested: str | None)
     if abs(_compute_due_at(stored, now) - _compute_due_at(requested, now)) > _SEND_AT_TOLERANCE:
         warn_caller(
             f"idempotency_key: already used by message {id_}, which has a different send_at, so this request changes "
-            "nothing. To move the email, cancel it first"
+            "nothing. To move the email, cancel it first, by its key or id"
         )
 
 

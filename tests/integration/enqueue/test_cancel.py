@@ -188,6 +188,45 @@ def test_move_enqueues_the_replacement_under_the_same_key(connection, status, se
     assert list_pending_times(connection) == [THREE]
 
 
+def test_entity_alone_moves_a_scheduled_email_that_was_sent(connection):
+    insert_email(connection, "SENT", send_at=timedelta(hours=-1), **STORED)
+
+    cancel(connection, entity=APPOINTMENT)
+    enqueue(connection, send_at=THREE, **REMINDER)
+
+    assert list_pending_times(connection) == [THREE]
+
+
+def test_sent_reminder_moves_again_after_its_address_was_corrected(connection):
+    for address in ("asye@example.com", "ayse@example.com"):
+        insert_email(connection, "SENT", to=[address], **STORED)
+        cancel(connection, entity=APPOINTMENT, template="REMINDER")
+
+    enqueue(connection, send_at=THREE, **REMINDER)
+
+    assert list_pending_times(connection) == [THREE]
+
+
+@pytest.mark.parametrize(
+    ("selector", "kept_keys"),
+    [
+        ({"entity": APPOINTMENT}, ["ayse", "can"]),
+        ({"entity": APPOINTMENT, "template": "NEWS"}, ["ayse", "can", "reminder-7"]),
+        ({"idempotency_key": "ayse"}, ["can", "reminder-7"]),
+    ],
+)
+def test_sent_emails_of_a_mailing_keep_their_keys_unless_one_is_named(connection, selector, kept_keys):
+    insert_email(connection, "SENT", send_at=timedelta(hours=-1), **STORED)
+    for reader in ("ayse", "can"):
+        columns = STORED | {"template": "NEWS", "to": [f"{reader}@example.com"], "idempotency_key": reader}
+        insert_email(connection, "SENT", send_at=timedelta(hours=-1), **columns)
+
+    cancel(connection, **selector)
+
+    keys = connection.execute("SELECT idempotency_key FROM email_messages WHERE idempotency_key IS NOT NULL ORDER BY 1")
+    assert [key for (key,) in keys] == kept_keys
+
+
 def test_entity_alone_keeps_the_key_of_a_sent_email(connection):
     id_ = insert_email(connection, "SENT", **STORED)
 

@@ -155,6 +155,31 @@ def test_sent_email_is_too_late(
     assert outbox.mail().id == id_
 
 
+@pytest.mark.parametrize("template", [None, "HELLO"])
+def test_stopped_mailing_resumes_without_duplicates(
+    session: Session, outbox_delivers: InlineDelivery, template: str | None
+) -> None:
+    remind(session, to="ada@example.com", idempotency_key="ada", send_at=PAST)
+    outbox_delivers()
+    remind(session, to="can@example.com", idempotency_key="can", send_at=PAST)
+
+    cancel(session, entity=ENTITY, template=template)
+    for reader in ("ada", "can"):
+        remind(session, to=f"{reader}@example.com", idempotency_key=reader)
+
+    assert [mail.header("To") for mail in outbox_delivers()] == ["ada@example.com", "can@example.com"]
+
+
+def test_entity_alone_moves_a_sent_reminder(session: Session, outbox_delivers: InlineDelivery) -> None:
+    remind(session, idempotency_key="k", send_at=PAST)
+    outbox_delivers()
+
+    cancel(session, entity=ENTITY)
+    remind(session, idempotency_key="k", send_at=TOMORROW)
+
+    assert len(outbox_delivers(at=TOMORROW)) == 2
+
+
 def test_reused_key_warns_only_about_a_different_time(session: Session) -> None:
     remind(session, idempotency_key="k", send_at=TOMORROW)
     remind(session, idempotency_key="k", send_at=TOMORROW + timedelta(seconds=30))
