@@ -20,6 +20,7 @@ from outbox_mail.outbox.deliver.classify import (
     get_overload,
     was_any_recipient_accepted,
 )
+from outbox_mail.outbox.deliver.connection_limit import RETRY_SECONDS, URGENT_DELAY_SECONDS, ConnectionLimitError
 from outbox_mail.outbox.deliver.job import DeliveryJob
 from outbox_mail.outbox.deliver.outcomes import describe_call
 from outbox_mail.outbox.deliver.provider import Deadline, PreparedMessage, Provider, RecipientState, Sender, SendResult
@@ -284,6 +285,12 @@ class Dispatcher:
         Returns the decision, and the id of the breaker's hold if this failure found or left it open.
         """
         _, message, prepared, build_attempt = request
+        if isinstance(error, ConnectionLimitError):
+            if not self.limiter.limit_connections(name, error.connections).is_outage:
+                # The relay publishes the message again, perhaps to a worker that has a connection.
+                delay_seconds = URGENT_DELAY_SECONDS if message.priority == Priority.HIGH else RETRY_SECONDS
+                return FailureDecision(FailureAction.THROTTLE, delay_seconds), None
+            error.overload = None
         failure = classify_error(error)
         stalled = result is None and time.monotonic() > deadline.at + _STALL_SECONDS
         if is_message_specific(failure) or (stalled and error.error_class is ErrorClass.UNKNOWN):

@@ -20,6 +20,7 @@ from uuid import uuid4
 
 from outbox_mail.constants import Priority
 from outbox_mail.errors import BusyError, Overload
+from outbox_mail.outbox.deliver.connection_limit import ConnectionLimit
 from outbox_mail.outbox.deliver.limit_learner import LimitLearner
 from outbox_mail.outbox.deliver.rate_limit_store import (
     AppliedLimit,
@@ -79,6 +80,7 @@ class RateLimiter:
         self._thread_limits = thread_limits or {}
         self._lock = threading.Lock()
         self._threads = Counter[str]()
+        self._connection_limits: dict[str, ConnectionLimit] = {}
         self._accepted: defaultdict[str, RecentCount] = defaultdict(RecentCount)
         self._learners: dict[str, dict[Overload, LimitLearner]] = {}
         """The learners of each provider that has ever signalled an overload."""
@@ -107,7 +109,7 @@ class RateLimiter:
         """
         errors: list[BusyError] = []
         for provider in lane.providers:
-            if not self._add_thread(provider):
+            if not self._add_thread(provider, priority):
                 # A busy process is no reason to use a fallback provider.
                 errors.append(_make_thread_limit_error(provider))
                 break
@@ -165,7 +167,7 @@ class RateLimiter:
         # A thread that has given up its slot counts against the fallback, or a hung fallback could take all threads.
         has_added_thread = False
         if reserved and reserved.is_released:
-            has_added_thread = self._add_thread(provider)
+            has_added_thread = self._add_thread(provider, priority)
             if not has_added_thread:
                 raise _make_thread_limit_error(provider)
         try:
@@ -185,6 +187,13 @@ class RateLimiter:
     def pause(self, provider: str, seconds: float) -> None:
         """Pause sending through ``provider`` in all workers, as the provider requested."""
         self._store.pause(provider, seconds)
+
+    def limit_connections(self, provider: str, connections: int) -> ConnectionLimit:
+        """Limit a provider's threads in this process, because its server refused more than ``connections``."""
+        with self._lock:
+            previous = self._connection_limits.get(provider, ConnectionLimit())
+            self._connection_limits[provider] = previous.add_refusal(connections, time.monotonic())
+            return self._connection_limits[provider]
 
     def record_acceptance(self, provider: str, started_at: float) -> None:
         """Note that a provider accepted a send that began at the monotonic time ``started_at``."""
@@ -247,6 +256,9 @@ class RateLimiter:
                 limit = limit._replace(concurrency=int(min(concurrency, configured.concurrency or concurrency)))
             if rate or concurrency:
                 limits[provider] = limit
+        for provider, refusal in self._connection_limits.copy().items():
+            if refusal.connections and not refusal.is_forgotten(time.monotonic()):
+                limits[provider] = limits.get(provider, LearnedLimit())._replace(own_connections=refusal.connections)
         return limits
 
     def _find_limits(self, provider: str, domains: Collection[str], priority: int) -> list[AppliedLimit]:
@@ -292,10 +304,12 @@ class RateLimiter:
             raise _make_busy_error(provider, result, lead_seconds / 2)
         return Slot(provider, limits, token)
 
-    def _add_thread(self, provider: str) -> bool:
+    def _add_thread(self, provider: str, priority: int) -> bool:
         """Count one more thread for a provider. Return False if that would exceed its thread limit."""
         most = self._thread_limits.get(provider, math.inf)
         with self._lock:
+            if provider in self._connection_limits:
+                most = min(most, self._connection_limits[provider].get_thread_limit(priority, time.monotonic()))
             if self._threads[provider] >= most:
                 return False
             self._threads[provider] += 1

@@ -11,7 +11,6 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.providers.registry import provider_from_url
 from outbox_mail.outbox import relay_queries
 from outbox_mail.outbox.deliver import thread_pool
-from outbox_mail.outbox.deliver.rate_limit_store import LocalRateLimitStore
 from outbox_mail.outbox.deliver.rate_limits import RateLimits
 from outbox_mail.settings import Settings
 from outbox_mail.testing.sink import Fault, FaultAction, Sink, SinkBehaviour, SmtpStep
@@ -75,6 +74,7 @@ def test_a_connection_limit_is_detected_on_a_cold_start(harness, start, step, re
     [(claims,)] = harness.connection.execute("SELECT sum(claims) FROM email_messages").fetchall()
     # Each thread may be refused before the limit is known, and a few more while it is being tested.
     assert 100 < claims < 100 + 2 * CONCURRENCY
+    assert harness.delivery.dispatch.limiter.get_learned_limits()["smtp"].own_connections in (1, 2, 3)
 
 
 @pytest.mark.parametrize(
@@ -102,10 +102,9 @@ def test_a_session_limit_leads_to_a_reconnect(harness, start, step, reply, limit
 def test_a_worker_without_a_connection_gets_one_during_another_workers_backlog(harness, start, monkeypatch):
     with Sink(SinkBehaviour(connections=3, latency_seconds=0.1)) as sink, ExitStack() as stack:
         first, second = replace(harness), replace(harness)
-        shared_store = LocalRateLimitStore()
         for worker in (first, second):
             worker.use_provider(stack.enter_context(closing(provider_from_url(f"{sink.url}&keep_seconds=3600"))))
-            worker.use_limits(RateLimits(), store=shared_store)
+            worker.use_limits(RateLimits())
         backlog = [harness.enqueue(priority=Priority.BULK, to=f"reader{n}@example.com") for n in range(300)]
         monkeypatch.setattr(thread_pool, "QUEUED_PER_THREAD", len(backlog))
         busy_pool, other_pool = start(8), start(1)

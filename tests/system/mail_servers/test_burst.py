@@ -67,8 +67,8 @@ def test_connection_limit_costs_no_attempt(
     assert deployment.query("SELECT FROM email_attempts") == []
     assert deployment.query("SELECT error_code FROM outbox_holds WHERE kind <> 'pace'") == []
     [(claims,)] = deployment.query("SELECT sum(claims) FROM email_messages")
-    # Each thread may be refused once before its worker knows the limit, and others while the workers settle on it.
-    assert claims <= 150 + 2 * 60 + 120
+    # Each thread may be refused once before its worker knows the limit, and a few more when it probes the limit.
+    assert claims <= 150 + 2 * 60 + 50
 
 
 def test_client_slows_down_at_server_rate_limit(burst: Burst, deployment: Deployment, serve: Serve) -> None:

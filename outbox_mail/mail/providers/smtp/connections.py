@@ -10,10 +10,11 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from outbox_mail.errors import ErrorClass, Overload, ProviderError
+from outbox_mail.errors import Overload, ProviderError
 from outbox_mail.mail.providers.base import Deadline
 from outbox_mail.mail.providers.smtp.connection_failures import may_be_connection_limit
 from outbox_mail.mail.providers.smtp.session import SmtpSession
+from outbox_mail.outbox.deliver.connection_limit import ConnectionLimitError
 
 _CONTENDED_SECONDS: Final = 10.0
 """How long after a refused connection the pool assumes that other processes are waiting for one."""
@@ -33,7 +34,7 @@ class ConnectionPool:
     """A pool of SMTP connections.
 
     The most recently used connection is reused first, so that unneeded connections expire. A send never waits for
-    another send's connection. If the server refuses a new one, the error has ``Overload.CONCURRENCY``, and the rate
+    another send's connection. If the server refuses a new one, the pool raises ``ConnectionLimitError``, and the rate
     limiter, which knows priorities, decides which email gets the next free connection.
     """
 
@@ -131,9 +132,7 @@ class ConnectionPool:
     def _open_or_reuse_session(self, token: object, deadline: Deadline, until: float) -> SmtpSession:
         try:
             return self._open_session(token, deadline, until)
-        except ProviderError as error:
-            if error.overload is not Overload.CONCURRENCY:
-                raise
+        except ConnectionLimitError:
             # Another send may have finished during the handshake.
             session = self._take_reusable_session(deadline)
             if session is None:
@@ -150,9 +149,7 @@ class ConnectionPool:
                 self._mark_handshake_finished(token)
                 if isinstance(error, ProviderError) and self._is_connection_limit_error(error, until):
                     self._record_contention()
-                    raise ProviderError(
-                        error.code, str(error), error_class=ErrorClass.UNAVAILABLE, overload=Overload.CONCURRENCY
-                    ) from None
+                    raise ConnectionLimitError(error, self._open) from None
             raise
         with self._lock:
             self._completed_handshakes += 1
