@@ -66,7 +66,7 @@ BEGIN
             AND (tag IS NULL OR tag = ANY (m.tags)));
     mailings := ARRAY(
         SELECT m.template FROM email_messages m WHERE m.id = ANY (selected) AND (m.idempotency_key IS NOT NULL) IS TRUE
-        GROUP BY m.template HAVING pg_catalog.count(DISTINCT m."to") > 1);
+        GROUP BY m.template HAVING pg_catalog.count(DISTINCT ROW(m."to", m.cc, m.bcc)) > 1);
 
     -- FAILED emails are included, so that no operator can requeue them. Only a template knows which parameters are
     -- secret, so all are removed. Workers of every release fail an email whose secret is null, instead of sending it.

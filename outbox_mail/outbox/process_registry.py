@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import socket
-from collections import Counter
 from collections.abc import Mapping
 from secrets import token_hex
 from typing import Any, Final
@@ -143,25 +142,14 @@ def record_learned_limit(connection: Connection[Any], channel: str, provider: st
 
 
 def read_learned_limits(connection: Connection[Any], channel: str) -> dict[str, LearnedLimit]:
-    """Return the latest limit that any worker has recently reported for each of a channel's providers.
-
-    If the workers know only their own connections, the concurrency is the sum of those.
-    """
+    """Return the latest limit that any worker has recently reported for each of a channel's providers."""
     rows = connection.execute(
         f"""SELECT learned.value FROM outbox_processes p, {_FRESH_LEARNED_LIMITS} AND learned.value ->> 'channel' = %s
             ORDER BY (learned.value ->> 'at')::timestamptz""",
         [channel],
     )
-    shared: dict[str, LearnedLimit] = {}
-    connections = Counter[str]()
-    for (entry,) in rows:
-        limit = LearnedLimit(entry.get("rate_per_second"), entry.get("concurrency"))
-        if any(limit) or entry["provider"] not in shared:
-            shared[entry["provider"]] = limit
-        connections[entry["provider"]] += entry.get("own_connections") or 0
     return {
-        provider: limit._replace(concurrency=limit.concurrency or connections[provider] or None)
-        for provider, limit in shared.items()
+        entry["provider"]: LearnedLimit(entry.get("rate_per_second"), entry.get("concurrency")) for (entry,) in rows
     }
 
 

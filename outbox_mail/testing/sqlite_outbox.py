@@ -143,7 +143,7 @@ def _find_mailings(rows: Iterable[StoredRow]) -> set[str]:
     recipients = defaultdict(set)
     for row in rows:
         if row["idempotency_key"] is not None:
-            recipients[row["template"]].add(tuple(row["to"]))
+            recipients[row["template"]].add(json.dumps([row["to"], row["cc"], row["bcc"]]))
     return {template for template, addresses in recipients.items() if len(addresses) > 1}
 
 

@@ -258,7 +258,7 @@ class RateLimiter:
                 limits[provider] = limit
         for provider, refusal in self._connection_limits.copy().items():
             if refusal.connections and not refusal.is_forgotten(time.monotonic()):
-                limits[provider] = limits.get(provider, LearnedLimit())._replace(own_connections=refusal.connections)
+                limits[provider] = limits.get(provider, LearnedLimit())._replace(concurrency=refusal.connections)
         return limits
 
     def _find_limits(self, provider: str, domains: Collection[str], priority: int) -> list[AppliedLimit]:

@@ -47,8 +47,6 @@ class LearnedLimit(NamedTuple):
 
     rate_per_second: float | None = None
     concurrency: int | None = None
-    own_connections: int | None = None
-    """The connections that this process had when the server recently refused another."""
 
 
 class Feedback(NamedTuple):

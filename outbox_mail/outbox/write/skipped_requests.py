@@ -43,17 +43,16 @@ def warn_about_skipped_requests(table: TableSpec, skipped: Mapping[str, Row]) ->
 def warn_if_send_at_differs(id_: str, stored: str | None, requested: str | None) -> None:
     """Warn if a skipped request asks for a clearly different time. Both times are in ISO 8601 format, or None."""
     now = datetime.now(UTC)
-    if abs(_compute_due_at(stored, now) - _compute_due_at(requested, now)) > _SEND_AT_TOLERANCE:
+    stored_at = datetime.fromisoformat(stored) if stored else now
+    requested_at = datetime.fromisoformat(requested) if requested else now
+    if stored_at <= now and abs(requested_at - now) <= _SEND_AT_TOLERANCE:
+        # The request asks for the current time, and the existing message is already due.
+        return
+    if abs(stored_at - requested_at) > _SEND_AT_TOLERANCE:
         warn_caller(
             f"idempotency_key: already used by message {id_}, which has a different send_at, so this request changes "
             "nothing. To move the email, cancel it first, by its key or id"
         )
-
-
-def _compute_due_at(send_at: str | None, now: datetime) -> datetime:
-    if send_at is None:
-        return now
-    return max(datetime.fromisoformat(send_at), now)
 
 
 def _warn_about_failed_message(id_: str, error_code: str) -> None:

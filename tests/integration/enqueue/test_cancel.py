@@ -227,6 +227,16 @@ def test_sent_emails_of_a_mailing_keep_their_keys_unless_one_is_named(connection
     assert [key for (key,) in keys] == kept_keys
 
 
+@pytest.mark.parametrize("field", ["cc", "bcc"])
+def test_batches_with_one_visible_recipient_are_a_mailing(connection, field):
+    for reader in ("ayse", "can"):
+        insert_email(connection, "SENT", **STORED | {field: [f"{reader}@example.com"], "idempotency_key": reader})
+
+    cancel(connection, entity=APPOINTMENT, template="REMINDER")
+
+    assert connection.execute("SELECT count(idempotency_key) FROM email_messages").fetchall() == [(2,)]
+
+
 def test_entity_alone_keeps_the_key_of_a_sent_email(connection):
     id_ = insert_email(connection, "SENT", **STORED)
 

@@ -50,7 +50,7 @@ def schedule_after(connection: Connection, delay: timedelta | None) -> UUID:
     return enqueue(connection, to="ayse@example.com", template="REMINDER", idempotency_key="r-1", send_at=send_at)
 
 
-@pytest.mark.parametrize(("first", "second"), [(DAY, 2 * DAY), (DAY, None), (None, DAY), (-DAY, DAY)])
+@pytest.mark.parametrize(("first", "second"), [(DAY, 2 * DAY), (DAY, None), (None, DAY), (-DAY, DAY), (-2 * DAY, -DAY)])
 def test_key_with_a_different_send_at_warns(connection: Connection, first, second) -> None:
     id_ = schedule_after(connection, first)
 
@@ -58,6 +58,12 @@ def test_key_with_a_different_send_at_warns(connection: Connection, first, secon
         assert schedule_after(connection, second) == id_
 
 
-@pytest.mark.parametrize(("first", "second"), [(DAY, DAY + timedelta(seconds=30)), (-DAY, None), (-2 * DAY, -DAY)])
+def test_retry_that_asks_for_the_current_time_does_not_warn(connection: Connection) -> None:
+    id_ = schedule_after(connection, -DAY)
+
+    assert schedule_after(connection, datetime.now(UTC) - NOW) == id_
+
+
+@pytest.mark.parametrize(("first", "second"), [(DAY, DAY + timedelta(seconds=30)), (-DAY, None), (-DAY, -DAY)])
 def test_key_with_an_equivalent_send_at_does_not_warn(connection: Connection, first, second) -> None:
     assert schedule_after(connection, first) == schedule_after(connection, second)

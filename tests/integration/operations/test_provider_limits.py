@@ -23,7 +23,7 @@ from outbox_mail.operations.status.providers import build_limit_details
 from outbox_mail.outbox.deliver.monitors import report_learned_limits
 from outbox_mail.outbox.holds.parking import get_or_create_throttle
 from outbox_mail.outbox.policy.adaptive_limit import LearnedLimit
-from outbox_mail.outbox.process_registry import PROVIDERS, read_learned_limits, record_heartbeat
+from outbox_mail.outbox.process_registry import PROVIDERS, record_heartbeat
 from outbox_mail.outbox.stats.provider_limits import list_limits, measure_backlogs
 from outbox_mail.settings import load_settings
 from outbox_mail.telemetry.gauge_queries import read_gauges
@@ -97,15 +97,6 @@ def test_configured_rate_gives_an_estimate(connection: Connection, database_url:
 
     assert not limit.is_learned
     assert limit.backlog_seconds == 25
-
-
-def test_connections_of_all_workers_add_up_to_the_learned_concurrency(connection: Connection) -> None:
-    report_learned_limit(connection, MAIL, "smtp", LearnedLimit(rate_per_second=5, own_connections=2))
-    connection.execute("UPDATE outbox_processes SET name = 'other', pid = 0 WHERE kind = 'worker'")
-    write_heartbeats(connection)
-    report_learned_limit(connection, MAIL, "smtp", LearnedLimit(own_connections=1))
-
-    assert read_learned_limits(connection, MAIL.name) == {"smtp": LearnedLimit(rate_per_second=5, concurrency=3)}
 
 
 def test_concurrency_limit_uses_the_measured_throughput(connection: Connection) -> None:

@@ -170,6 +170,17 @@ def test_stopped_mailing_resumes_without_duplicates(
     assert [mail.header("To") for mail in outbox_delivers()] == ["ada@example.com", "can@example.com"]
 
 
+def test_batches_with_one_visible_recipient_are_a_mailing(session: Session, outbox_delivers: InlineDelivery) -> None:
+    for reader in ("ada", "can"):
+        remind(session, bcc=f"{reader}@example.com", idempotency_key=reader, send_at=PAST)
+    outbox_delivers()
+
+    cancel(session, entity=ENTITY)
+    remind(session, bcc="ada@example.com", idempotency_key="ada", send_at=PAST)
+
+    assert len(outbox_delivers()) == 2
+
+
 def test_entity_alone_moves_a_sent_reminder(session: Session, outbox_delivers: InlineDelivery) -> None:
     remind(session, idempotency_key="k", send_at=PAST)
     outbox_delivers()
