@@ -5,6 +5,7 @@ from collections import Counter
 import pytest
 
 from outbox_mail.operations.holds.pause_resume import list_holds
+from outbox_mail.outbox.deliver import connection_limit
 from outbox_mail.outbox.deliver.rate_limits import RateLimits
 from outbox_mail.testing.sink import Fault, FaultAction, SmtpStep
 
@@ -76,7 +77,6 @@ def test_account_rejection_costs_no_attempt(harness, smtp_server, step, outcome,
 @pytest.mark.parametrize(
     ("step", "reply"),
     [
-        ("connect", "421 4.7.0 too many connections"),
         ("mail", "450 4.2.1 Peak SMTP relay limit exceeded for customer"),
         ("mail", "450 4.7.1 Error: too much mail from 192.0.2.1"),
         ("rcpt", "450 4.7.1 Error: too many recipients from 192.0.2.1"),
@@ -98,6 +98,30 @@ def test_throttling_opens_the_circuit_breaker_only_after_a_minute(harness, smtp_
 
     [hold] = list_holds(harness.connection)
     assert hold.error_code == f"smtp_{reply[:3]}"
+    assert harness.fetch_row(id_)["attempt_count"] == 0
+
+
+def test_connections_left_after_a_refusal_are_reported_as_the_learned_concurrency(harness):
+    limiter = harness.delivery.dispatch.limiter
+
+    limiter.limit_connections("smtp", 3)
+
+    assert limiter.get_learned_limits()["smtp"].concurrency == 3
+
+
+def test_refused_connections_open_the_circuit_breaker_only_when_they_last(harness, smtp_server, monkeypatch):
+    reply = b"421 4.7.0 too many connections\r\n"
+    smtp_server.behaviour.faults.append(Fault(SmtpStep.CONNECT, FaultAction.REPLY, reply, times=None))
+    id_ = harness.enqueue()
+    harness.deliver(id_)
+    assert list_holds(harness.connection) == []
+
+    monkeypatch.setattr(connection_limit, "_OUTAGE_SECONDS", -1)
+    harness.make_all_due()
+    harness.deliver(id_)
+
+    [hold] = list_holds(harness.connection)
+    assert hold.error_code == "smtp_421"
     assert harness.fetch_row(id_)["attempt_count"] == 0
 
 

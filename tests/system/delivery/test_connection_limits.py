@@ -74,7 +74,6 @@ def test_a_connection_limit_is_detected_on_a_cold_start(harness, start, step, re
     [(claims,)] = harness.connection.execute("SELECT sum(claims) FROM email_messages").fetchall()
     # Each thread may be refused before the limit is known, and a few more while it is being tested.
     assert 100 < claims < 100 + 2 * CONCURRENCY
-    assert harness.delivery.dispatch.limiter.get_learned_limits()["smtp"].concurrency in (1, 2, 3)
 
 
 @pytest.mark.parametrize(
