@@ -79,7 +79,8 @@ def test_notification_is_read_while_the_other_channel_is_busy(
     enqueue(connection, to="a@example.com", template="T")
 
     wait_until(lambda: broker.has(1))
-    assert rows.count_published() == 1
+    # The relay commits after it has published.
+    wait_until(lambda: rows.count_published() == 1)
 
 
 def test_polls_with_and_without_floors_share_one_plan(relays: Any) -> None:
