@@ -14,20 +14,20 @@ from outbox_mail.constants import Priority
 from outbox_mail.errors import ErrorClass, Overload, ProviderError
 
 RETRY_SECONDS: Final = 0.5
-"""How often a process without a connection tries to get one. It must be well below ``_YIELD_SECONDS``."""
+"""The retry interval of a process that has no connection. It must be well below ``_YIELD_SECONDS``."""
 URGENT_DELAY_SECONDS: Final = 0.01
 """The delay of a refused urgent message. Without any, it would stay first in line in the process that was refused."""
 _URGENT_RETRY_SECONDS: Final = 0.1
 """The retry interval for urgent messages. Each refusal passes one of them on to another worker."""
 _YIELD_SECONDS: Final = 1.5
-"""How long messages that are not urgent leave one connection to other processes."""
+"""The time for which messages that are not urgent leave one connection to other processes."""
 _PROBE_SECONDS: Final = 5.0
 """The time until one more connection is tried. The number of extra connections then doubles every second."""
 _URGENT_PROBE_DELAY_SECONDS: Final = 0.25
 """The head start of other messages for an extra connection, which the server will probably refuse."""
 _FORGET_SECONDS: Final = 15.0
 _OUTAGE_SECONDS: Final = 15.0
-"""How long a process may be refused every connection before that counts as a failure of the provider."""
+"""The time without any connection after which refusals count as a failure of the provider."""
 
 
 class ConnectionLimitError(ProviderError):
@@ -46,7 +46,7 @@ class ConnectionLimit(NamedTuple):
     connections: int = 0
     refused_at: float = -math.inf
     excluded_since: float = math.inf
-    """Since when the process has been refused without having any connection."""
+    """The time of the first consecutive refusal that left the process without a connection."""
 
     @property
     def is_outage(self) -> bool:

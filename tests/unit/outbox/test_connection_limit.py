@@ -1,4 +1,4 @@
-"""How a refused connection limits a provider's threads over time."""
+"""A refused connection limits a provider's threads, and the limit then rises."""
 
 import math
 
