@@ -260,11 +260,16 @@ class LocaleFilters:
         return self._select_locale(locale)
 
     def _select_locale(self, locale: object) -> Locale:
-        if locale is None:
+        if _is_blank(locale):
             return self._default
         if not isinstance(locale, str) or not build_locale_chain(locale):
             raise _build_value_error("locale", "the value must be a language tag, such as tr-TR", locale)
         return resolve_locale(locale, str(self._default).replace("_", "-"))
+
+
+def _is_blank(option: object) -> bool:
+    # Applications often store a user's missing preference as an empty string.
+    return option is None or option == ""
 
 
 def _accept_absent_value(function: Callable[..., str]) -> Callable[..., str]:
@@ -348,7 +353,7 @@ def _report_invalid_pattern(name: str, pattern: object) -> Iterator[None]:
 
 def _read_moment(name: str, value: object, timezone: object, *, is_labelled_utc: bool) -> datetime | time:
     """Return the value of a date filter, in the time zone in which it is to be printed."""
-    zone = None if timezone is None else _load_timezone(name, timezone)
+    zone = None if _is_blank(timezone) else _load_timezone(name, timezone)
     try:
         moment = _parse_moment(name, value)
         if not isinstance(moment, (datetime, time)):

@@ -196,6 +196,20 @@ def test_invalid_filter_input_is_permanent_and_names_the_filter(write: Write, ex
     assert "secret" not in str(caught.value)
 
 
+@pytest.mark.parametrize("blank", [None, ""])
+@pytest.mark.parametrize(
+    ("expression", "expected"),
+    [
+        ("'2026-07-01T22:30:00+03:00' | time(timezone=choice)", "22:30"),
+        ("'2026-07-01T01:30:00+03:00' | date(timezone=choice)", "01.07.2026"),
+        ("'2026-07-01T22:30:00+03:00' | datetime('HH:mm', timezone=choice)", "22:30"),
+        ("1234.5 | decimal(locale=choice)", "1.234,5"),
+    ],
+)
+def test_blank_timezone_or_locale_selects_the_default(render, expression, expected, blank):
+    assert render(expression, "de", choice=blank) == expected
+
+
 @pytest.mark.parametrize(
     "expression",
     [
