@@ -55,9 +55,15 @@ BEGIN
             AND (template IS NULL OR m.template = template
                 OR (template, m.template) = ('outbox_mail/ready_made', 'outbox_mail/ready_made_readable'))
             AND (tag IS NULL OR tag = ANY (m.tags)));
+
+    -- In a mailing, no single email reaches all the recipients.
     mailings := ARRAY(
-        SELECT m.template FROM email_messages m WHERE m.id = ANY (selected) AND (m.idempotency_key IS NOT NULL) IS TRUE
-        GROUP BY m.template HAVING pg_catalog.count(DISTINCT ROW(m."to", m.cc, m.bcc)) > 1);
+        SELECT m.template
+        FROM email_messages m, pg_catalog.array_cat(m."to", pg_catalog.array_cat(m.cc, m.bcc)) recipients,
+            pg_catalog.unnest(recipients) recipient
+        WHERE m.id = ANY (selected) AND (m.idempotency_key IS NOT NULL) IS TRUE
+        GROUP BY m.template
+        HAVING pg_catalog.count(DISTINCT recipient) > pg_catalog.max(pg_catalog.cardinality(recipients)));
 
     -- FAILED emails are included, so that no operator can requeue them. Only a template knows which parameters are
     -- secret, so all are removed. Workers of every release fail an email whose secret is null, instead of sending it.

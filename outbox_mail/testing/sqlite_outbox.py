@@ -67,7 +67,13 @@ class SqliteOutbox:
                 earlier = json.dumps([first[name] for name in table.identity.columns])
                 require_same_request(table, rows, index, ids[-1], earlier)
                 if "send_at" in first and ids[-1] not in new and not first.get("failed_at"):
-                    warn_if_send_at_differs(first["id"], first["send_at"], row.get("send_at"))
+                    warn_if_send_at_differs(
+                        first["id"],
+                        first["send_at"],
+                        row.get("send_at"),
+                        created_at=first["created_at"],
+                        is_sent=bool(first.get("sent_at")),
+                    )
         self._add_to_transaction(connection, new)
         for id_ in new:
             self.update(id_, created_at=datetime.now(UTC))
@@ -139,12 +145,16 @@ class SqliteOutbox:
 
 
 def _find_mailings(rows: Iterable[StoredRow]) -> set[str]:
-    """Return the templates whose emails with idempotency keys go to different recipients."""
+    """Return the templates for which no single email with an idempotency key reaches all the recipients."""
     recipients = defaultdict(set)
+    largest_counts = Counter[str]()
     for row in rows:
         if row["idempotency_key"] is not None:
-            recipients[row["template"]].add(json.dumps([row["to"], row["cc"], row["bcc"]]))
-    return {template for template, addresses in recipients.items() if len(addresses) > 1}
+            template = row["template"]
+            addresses = [*row["to"], *row["cc"], *row["bcc"]]
+            recipients[template].update(addresses)
+            largest_counts[template] = max(largest_counts[template], len(addresses))
+    return {template for template, count in largest_counts.items() if len(recipients[template]) > count}
 
 
 def parse_time(text: str | None) -> datetime | None:

@@ -15,6 +15,7 @@ from outbox_mail.outbox.write.text_encoding import encode_json
 
 _SEND_AT_TOLERANCE: Final = timedelta(minutes=1)
 """A retried request that computes its ``send_at`` from the current time differs a little from the original."""
+_ISO_FORMAT_SQL: Final = """'YYYY-MM-DD"T"HH24:MI:SS"Z"'"""
 
 
 def warn_about_skipped_requests(table: TableSpec, skipped: Mapping[str, Row]) -> Generator[Statement, Rows]:
@@ -22,33 +23,53 @@ def warn_about_skipped_requests(table: TableSpec, skipped: Mapping[str, Row]) ->
     # A refused query would abort the caller's transaction.
     [(may_read,)] = yield Statement(
         f"""SELECT bool_and(has_column_privilege('{table.name}', name, 'SELECT'))
-            FROM unnest(ARRAY['status', 'error_code', 'send_at']) name""",
+            FROM unnest(ARRAY['status', 'error_code', 'send_at', 'created_at']) name""",
         {},
     )
     if not may_read:
         return
     existing = yield Statement(
-        f"""SELECT id::text, status, error_code, to_char(send_at AT TIME ZONE 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS"Z"')
+        f"""SELECT id::text, status, error_code,
+                to_char(send_at AT TIME ZONE 'UTC', {_ISO_FORMAT_SQL}),
+                to_char(created_at AT TIME ZONE 'UTC', {_ISO_FORMAT_SQL})
             FROM {table.name}
             WHERE id = ANY (ARRAY(SELECT json_array_elements_text(CAST(%(ids)s AS json))::uuid))""",
         {"ids": encode_json(list(skipped))},
     )
-    for id_, status, error_code, send_at in existing:
+    for id_, status, error_code, send_at, created_at in existing:
         if status == Status.FAILED:
             _warn_about_failed_message(id_, error_code)
         else:
-            warn_if_send_at_differs(id_, send_at, skipped[id_].get("send_at"))
+            warn_if_send_at_differs(
+                id_,
+                send_at,
+                skipped[id_].get("send_at"),
+                created_at=datetime.fromisoformat(created_at),
+                is_sent=status == Status.SENT,
+            )
 
 
-def warn_if_send_at_differs(id_: str, stored: str | None, requested: str | None) -> None:
+def warn_if_send_at_differs(
+    id_: str, stored: str | None, requested: str | None, *, created_at: datetime, is_sent: bool
+) -> None:
     """Warn if a skipped request asks for a clearly different time. Both times are in ISO 8601 format, or None."""
     now = datetime.now(UTC)
-    stored_at = datetime.fromisoformat(stored) if stored else now
+    stored_at = datetime.fromisoformat(stored) if stored else created_at
     requested_at = datetime.fromisoformat(requested) if requested else now
     if stored_at <= now and abs(requested_at - now) <= _SEND_AT_TOLERANCE:
         # The request asks for the current time, and the existing message is already due.
         return
-    if abs(stored_at - requested_at) > _SEND_AT_TOLERANCE:
+    # A retried job asks for the same time, or for the same delay from the time at which it runs.
+    is_same_time = abs(stored_at - requested_at) <= _SEND_AT_TOLERANCE
+    is_same_delay = abs((stored_at - created_at) - (requested_at - now)) <= _SEND_AT_TOLERANCE
+    if is_same_time or is_same_delay:
+        return
+    if is_sent:
+        warn_caller(
+            f"idempotency_key: already used by message {id_}, which had a different send_at and was already sent, so "
+            "this request sends nothing. Only if its recipients should receive it again, cancel it by its key or id"
+        )
+    else:
         warn_caller(
             f"idempotency_key: already used by message {id_}, which has a different send_at, so this request changes "
             "nothing. To move the email, cancel it first, by its key or id"

@@ -237,6 +237,24 @@ def test_batches_with_one_visible_recipient_are_a_mailing(connection, field):
     assert connection.execute("SELECT count(idempotency_key) FROM email_messages").fetchall() == [(2,)]
 
 
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        ({}, {"cc": ["doctor@example.com"]}),
+        ({}, {"bcc": ["archive@example.com"]}),
+        ({"to": ["ayse@example.com"]}, {"to": ["ayse@example.com", "can@example.com"]}),
+        ({"cc": ["a@example.com", "b@example.com"]}, {"cc": ["b@example.com", "a@example.com"]}),
+    ],
+)
+def test_reminders_are_not_a_mailing_if_one_reaches_every_recipient(connection, first, second):
+    insert_email(connection, "SENT", **STORED | first | {"idempotency_key": "week-before"})
+    insert_email(connection, **STORED | second | {"idempotency_key": "day-before"})
+
+    cancel(connection, entity=APPOINTMENT, template="REMINDER")
+
+    assert connection.execute("SELECT count(idempotency_key) FROM email_messages").fetchall() == [(0,)]
+
+
 def test_entity_alone_keeps_the_key_of_a_sent_email(connection):
     id_ = insert_email(connection, "SENT", **STORED)
 

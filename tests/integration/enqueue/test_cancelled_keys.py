@@ -58,6 +58,16 @@ def test_key_with_a_different_send_at_warns(connection: Connection, first, secon
         assert schedule_after(connection, second) == id_
 
 
+@pytest.mark.parametrize("delay", [timedelta(minutes=10), 3 * DAY, timedelta(minutes=-5)], ids=str)
+def test_later_retry_with_the_same_delay_does_not_warn(connection: Connection, delay) -> None:
+    id_ = schedule_after(connection, datetime.now(UTC) - NOW + delay)
+    connection.execute(
+        "UPDATE email_messages SET created_at = created_at - '1 h'::interval, send_at = send_at - '1 h'::interval"
+    )
+
+    assert schedule_after(connection, datetime.now(UTC) - NOW + delay) == id_
+
+
 def test_retry_that_asks_for_the_current_time_does_not_warn(connection: Connection) -> None:
     id_ = schedule_after(connection, -DAY)
 

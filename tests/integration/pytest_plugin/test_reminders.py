@@ -171,14 +171,33 @@ def test_stopped_mailing_resumes_without_duplicates(
 
 
 def test_batches_with_one_visible_recipient_are_a_mailing(session: Session, outbox_delivers: InlineDelivery) -> None:
-    for reader in ("ada", "can"):
+    for reader in ("bo", "can"):
         remind(session, bcc=f"{reader}@example.com", idempotency_key=reader, send_at=PAST)
     outbox_delivers()
 
     cancel(session, entity=ENTITY)
-    remind(session, bcc="ada@example.com", idempotency_key="ada", send_at=PAST)
+    remind(session, bcc="bo@example.com", idempotency_key="bo", send_at=PAST)
 
     assert len(outbox_delivers()) == 2
+
+
+def test_sent_reminder_moves_although_a_later_one_has_a_copy(session: Session, outbox_delivers: InlineDelivery) -> None:
+    remind(session, idempotency_key="first", send_at=PAST)
+    remind(session, idempotency_key="second", send_at=TOMORROW, cc="doctor@example.com")
+    outbox_delivers()
+
+    cancel(session, entity=ENTITY)
+    remind(session, idempotency_key="first", send_at=TOMORROW)
+
+    assert len(outbox_delivers(at=TOMORROW)) == 2
+
+
+def test_warning_says_that_the_email_was_sent(session: Session, outbox_delivers: InlineDelivery) -> None:
+    remind(session, idempotency_key="k", send_at=PAST)
+    outbox_delivers()
+
+    with pytest.warns(UserWarning, match="already sent, .*should receive it again"):
+        remind(session, idempotency_key="k", send_at=TOMORROW)
 
 
 def test_entity_alone_moves_a_sent_reminder(session: Session, outbox_delivers: InlineDelivery) -> None:
