@@ -54,6 +54,7 @@ def assert_all_sent_without_attempts(harness, start, behaviour, count):
     assert harness.connection.execute("SELECT * FROM outbox_holds WHERE kind = 'breaker'").fetchall() == []
     assert sink.copies == dict.fromkeys(addresses, 1)
     assert sink.violations == []
+    return sink
 
 
 @pytest.mark.parametrize(
@@ -69,8 +70,9 @@ def test_a_connection_limit_is_detected_on_a_cold_start(harness, start, step, re
     slow_handshake = Fault(SmtpStep.EHLO, FaultAction.DELAY, seconds=0.2, times=None)
     behaviour = SinkBehaviour(connections=3, place_taken_at=step, connection_limit_reply=reply, faults=[slow_handshake])
 
-    assert_all_sent_without_attempts(harness, start, behaviour, 100)
+    sink = assert_all_sent_without_attempts(harness, start, behaviour, 100)
 
+    assert 3 < sink.connections < 1.5 * CONCURRENCY
     [(claims,)] = harness.connection.execute("SELECT sum(claims) FROM email_messages").fetchall()
     # Each thread may be refused before the limit is known, and a few more while it is being tested.
     assert 100 < claims < 100 + 2 * CONCURRENCY
