@@ -255,7 +255,7 @@ class LocaleFilters:
         return _format_number("plural", numbers.format_decimal, number, locale=selected, decimal_quantization=False)
 
     def _select_text_locale(self, locale: object) -> Locale:
-        if locale is None:
+        if _is_blank(locale):
             return self.text_locale
         return self._select_locale(locale)
 

@@ -210,6 +210,20 @@ def test_blank_timezone_or_locale_selects_the_default(render, expression, expect
     assert render(expression, "de", choice=blank) == expected
 
 
+@pytest.mark.parametrize("blank", [None, ""])
+def test_blank_locale_keeps_words_in_the_language_of_the_text(write, blank):
+    body = (
+        "Your order of {{ 21 | plural(one='# item', other='# items', locale=choice) }} "
+        "was sent on {{ '2026-07-01' | date('long', locale=choice) }}"
+    )
+    translation = {"T/de/subject.txt": "Ihre Bestellung", "T/de/body.txt": "Ihre Bestellung"}
+    templates = write({"T/subject.txt": "Your order", "T/body.txt": body} | translation)
+
+    content = templates.render("T", {"choice": blank}, locale="ru")
+
+    assert content.text == "Your order of 21 items was sent on July 1, 2026"
+
+
 @pytest.mark.parametrize(
     "expression",
     [
