@@ -5,12 +5,12 @@ from __future__ import annotations
 import base64
 import json
 import re
-import socket
 import sys
 import threading
 import time
 from collections import Counter, deque
 from collections.abc import Sequence
+from functools import cached_property
 from pathlib import Path
 from typing import Final
 from uuid import UUID
@@ -32,7 +32,6 @@ class MailServer:
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
-        self._port = ports.pick_free_port()
         self._journal = folder / f"{time.strftime('%Y%m%d-%H%M%S')}.jsonl"
         self._read_bytes = 0
         self._count = 0
@@ -47,20 +46,21 @@ class MailServer:
             old.unlink()
         self._journal.write_bytes(b"")
 
+    @cached_property
+    def port(self) -> int:
+        """The server's port. It is picked on first use, which leaves other programs little time to take it."""
+        return ports.pick_free_port()
+
     @property
     def url(self) -> str:
         """The provider URL for this server."""
-        return f"smtp://127.0.0.1:{self._port}?tls=none"
+        return f"smtp://127.0.0.1:{self.port}?tls=none"
 
     @property
     def command(self) -> Sequence[str]:
         """The command that starts the server. A restart reuses the port and the journal."""
         sink = [sys.executable, "-m", "outbox_mail.testing.sink"]
-        return [*sink, "--port", str(self._port), "--journal", str(self._journal), "--journal-data"]
-
-    def is_listening(self) -> bool:
-        """Return whether the server accepts connections."""
-        return is_listening(self._port)
+        return [*sink, "--port", str(self.port), "--journal", str(self._journal), "--journal-data"]
 
     def received(self) -> list[ReceivedEmail]:
         """Return the most recent emails of this run, in order of arrival."""
@@ -87,13 +87,6 @@ class MailServer:
                 self._last.append(
                     ReceivedEmail(self._count, entry["sender"], entry["recipients"], base64.b64decode(entry["data"]))
                 )
-
-
-def is_listening(port: int) -> bool:
-    """Return whether ``port`` accepts connections on 127.0.0.1."""
-    with socket.socket() as client:
-        client.settimeout(1)
-        return client.connect_ex(("127.0.0.1", port)) == 0
 
 
 def _parse_row_id(message_id: str) -> UUID:

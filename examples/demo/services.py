@@ -7,7 +7,7 @@ import secrets
 import shlex
 import sys
 from contextlib import ExitStack
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, Self
@@ -16,11 +16,11 @@ from uuid import UUID
 import psycopg
 
 from examples.demo.event_checks import EventTracker
-from examples.demo.mailserver import MailServer, is_listening
+from examples.demo.mailserver import MailServer
 from examples.demo.options import STANDALONE
 from examples.demo.queries import fetch_unfinished_ids
 from examples.demo.receivers.start import Receivers
-from examples.demo.supervisor import Program, Supervisor
+from examples.demo.supervisor import Program, Supervisor, is_listening
 from outbox_mail.embedded import PostgresServer, RedisServer, ports
 from outbox_mail.embedded.process import acquire_file_lock, release_file_lock
 from outbox_mail.operations.auth.console_roles import Role
@@ -79,8 +79,6 @@ class DemoServices:
         self._broker_restarts = 0
         self._workers_killed = 0
         self._supervisor = Supervisor(folder / "logs")
-        self._flower_port = ports.pick_free_port()
-        self._console_port = ports.pick_free_port()
         self._password = secrets.token_hex(8)
         self._exit = ExitStack()
         self._inbox: MailViewer
@@ -110,7 +108,11 @@ class DemoServices:
                 self._broker.start()
             self._write_environment()
             stack.callback(self._supervisor.stop, _STOP_SECONDS)
-            for program in self._build_programs():
+            smtp, *other_programs = self._build_programs()
+            # Nothing may send until the SMTP server holds its port, or another program could receive the emails.
+            self._supervisor.start(smtp)
+            self._supervisor.wait_ready(_READY_SECONDS)
+            for program in other_programs:
                 self._supervisor.start(program)
             self._supervisor.wait_ready(_READY_SECONDS)
             self._exit = stack.pop_all()
@@ -178,6 +180,14 @@ class DemoServices:
         """Return the restart count of each process."""
         return ({_BROKER: self._broker_restarts} if self._broker else {}) | self._supervisor.restarts()
 
+    @cached_property
+    def _console_port(self) -> int:
+        return ports.pick_free_port()
+
+    @cached_property
+    def _flower_port(self) -> int:
+        return ports.pick_free_port()
+
     def _lock_directory(self, stack: ExitStack) -> None:
         self.folder.mkdir(parents=True, exist_ok=True)
         lock = acquire_file_lock(self.folder / "demo.lock", patience_seconds=0)
@@ -196,6 +206,7 @@ class DemoServices:
             self.connection.execute(f"ALTER ROLE {PREFIX}{role} LOGIN PASSWORD '{password}'".encode())
 
     def _build_programs(self) -> list[Program]:
+        """Return the programs to run, with the SMTP server first."""
         python = sys.executable
         environment = self._build_environment() | {
             "HOME": os.environ.get("HOME", str(self.folder)),
@@ -203,7 +214,8 @@ class DemoServices:
             "PYTHONPATH": str(CHECKOUT),
             "PYTHONUNBUFFERED": "1",
         }
-        smtp = Program("smtp", self.mail_server.command, environment, ready=lambda _: self.mail_server.is_listening())
+        is_smtp_ready = partial(is_listening, self.mail_server.port)
+        smtp = Program("smtp", self.mail_server.command, environment, ready=is_smtp_ready)
         console = self._build_console(environment)
         if not self._broker:
             ready = partial(self._has_heartbeat, "worker")
@@ -229,7 +241,7 @@ class DemoServices:
                 ready=lambda pid: self._has_heartbeat("worker", pid),
             ),
             Program("beat", [*celery, "beat", "--loglevel=INFO"], beat),
-            Program("flower", [*celery, "flower"], beat | flower, ready=lambda _: is_listening(self._flower_port)),
+            Program("flower", [*celery, "flower"], beat | flower, ready=partial(is_listening, self._flower_port)),
         ]
 
     def _build_console(self, environment: dict[str, str]) -> Program:
@@ -241,7 +253,7 @@ class DemoServices:
             "console",
             [sys.executable, "-m", "outbox_mail.console", *options],
             environment | self._build_database_environment("console") | {f"{ENV_PREFIX}CONSOLE_USERS": str(users)},
-            ready=lambda _: is_listening(self._console_port),
+            ready=partial(is_listening, self._console_port),
         )
 
     def _build_database_environment(self, role: str) -> dict[str, str]:

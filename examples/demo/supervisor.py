@@ -11,6 +11,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
+import psutil
+
 from outbox_mail.embedded.process import spawn_child_process
 
 _RESTART_PAUSES_SECONDS = (0.2, 0.5, 1.0, 2.0, 5.0)
@@ -135,6 +137,15 @@ class Supervisor:
             return spawn_child_process(
                 program.command, log=log, death_signal=signal.SIGKILL, environ=program.environment
             )
+
+
+def is_listening(port: int, pid: int) -> bool:
+    """Return whether the given process listens on ``port``. Another process that took the port does not count."""
+    try:
+        sockets = psutil.Process(pid).net_connections("tcp")
+    except (psutil.NoSuchProcess, psutil.AccessDenied):  # Either can be raised for a process that is exiting.
+        return False
+    return any(socket.status == psutil.CONN_LISTEN and socket.laddr.port == port for socket in sockets)
 
 
 def _describe_exit(code: int) -> str:

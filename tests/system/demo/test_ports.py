@@ -1,0 +1,42 @@
+"""The demo refuses to start if another program takes one of its ports."""
+
+from __future__ import annotations
+
+import socket
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import pytest
+
+from examples.demo.services import DemoServices
+from examples.demo.supervisor import NotReadyError
+from outbox_mail.embedded.ports import LOOPBACK
+
+pytestmark = pytest.mark.timeout(300)
+
+
+def test_no_sender_starts_if_the_smtp_port_is_taken(tmp_path: Path) -> None:
+    services = DemoServices(tmp_path)
+    port = urlsplit(services.mail_server.url).port
+
+    with (
+        socket.create_server((LOOPBACK, port)),
+        pytest.raises(NotReadyError, match=r"(?s)^smtp exited.*ddress already in use"),
+        services,
+    ):
+        pass
+
+    assert [log.name for log in (tmp_path / "logs").iterdir()] == ["smtp.log"]
+
+
+@pytest.mark.parametrize("program", ["console", "flower"])
+def test_demo_does_not_start_if_the_console_or_flower_port_is_taken(tmp_path: Path, program: str) -> None:
+    services = DemoServices(tmp_path)
+    port = getattr(services, f"_{program}_port")
+
+    with (
+        socket.create_server((LOOPBACK, port)),
+        pytest.raises(NotReadyError, match=rf"(?s)^{program} exited.*already in use"),
+        services,
+    ):
+        pass
