@@ -21,7 +21,11 @@ from outbox_mail.errors import EmbeddedServerError
 
 
 def main() -> int:
-    """Run the demo. Return 0 if all checks passed, 1 if any failed, or 2 if the demo could not start."""
+    """Run the demo and return its exit code.
+
+    The code is 0 if all checks passed, 1 if any failed, 2 if the demo could not start, or 130 if it was interrupted
+    during startup.
+    """
     options = parse(sys.argv[1:])
     interrupted = threading.Event()
 
@@ -47,6 +51,9 @@ def _run_demo(options: Options, interrupted: threading.Event) -> int:
     servers = "PostgreSQL, Redis" if options.broker else "PostgreSQL"
     print(f"Starting {servers} and the other services. Logs: {options.folder / 'logs'}", file=sys.stderr)
     with DemoServices(options.folder, broker=options.broker) as services:
+        if interrupted.is_set():
+            print("Interrupted during startup. No orders were placed.", file=sys.stderr)
+            return 128 + signal.SIGINT
         run = Run(options, services, interrupted)
         run.watch()
         outcome = run.check_results()

@@ -102,6 +102,17 @@ class BackgroundDemo:
         return self.log.read_text()
 
 
+def test_demo_that_is_interrupted_during_startup_does_not_report_success(tmp_path: Path) -> None:
+    folder = tmp_path / "demo"
+    with BackgroundDemo(folder, "--orders", "10", "--exit", "--no-broker") as demo:
+        demo.wait_for_output("^Starting")
+        demo.process.send_signal(signal.SIGINT)
+        assert demo.process.wait(120) == 130, demo.read_output()
+    assert "Interrupted during startup" in demo.read_output()
+    assert "All checks passed." not in demo.read_output()
+    assert find_demo_processes(folder) == {}
+
+
 def test_killed_demo_leaves_no_processes_and_next_run_succeeds(tmp_path: Path) -> None:
     folder = tmp_path / "demo"
     with BackgroundDemo(folder) as demo:
