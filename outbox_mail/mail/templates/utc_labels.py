@@ -17,6 +17,8 @@ _FILTERS: Final = frozenset({"date", "time", "datetime"})
 _GAP: Final = r"(?:[ \xa0]|&nbsp;|</?(?:b|i|em|span|strong)>)*"
 # "UTC+3" and "UTC -5" name other zones.
 _LABEL: Final = re.compile(rf"{_GAP}\(?UTC\b(?![-+\u2212]| [-+\u2212] ?\d| \+)")
+# In "UTC{{ offset }}" and "(UTC: {{ other_time }})", the word belongs to the expression that follows it.
+_PREFIX: Final = re.compile(rf"{_GAP}(?:UTC|\(UTC:?{_GAP})")
 _RANGE_SEPARATOR: Final = re.compile(rf"{_GAP}(?:[-\u2013\u2014]|&ndash;|to|and|until){_GAP}")
 
 
@@ -41,9 +43,8 @@ def _find_labelled_values(parts: list[nodes.Expr]) -> Iterator[nodes.Expr | None
     following: nodes.Expr | None = None
     for part in reversed(parts):
         if isinstance(part, nodes.TemplateData):
-            # In "UTC{{ offset }}", the zone's name continues.
-            is_continued = following is not None and part.data.endswith("UTC")
-            starts_label = _LABEL.match(part.data) is not None and not is_continued
+            is_prefix = following is not None and _PREFIX.fullmatch(part.data) is not None
+            starts_label = _LABEL.match(part.data) is not None and not is_prefix
             is_labelled = starts_label or (is_labelled and _RANGE_SEPARATOR.fullmatch(part.data) is not None)
         elif is_labelled and isinstance(part, nodes.Filter) and _uses_default_zone(part):
             yield part.node
