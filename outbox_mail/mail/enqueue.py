@@ -119,8 +119,8 @@ def enqueue(  # type: ignore[empty-body]
         idempotency_key: Enqueueing again with the same key writes nothing and returns the original message id.
             Parameters and content are not compared. A key stays in use until retention deletes its row or ``cancel()``
             frees it, even if the email fails or an operator cancels it. Reusing the key of such an email issues a
-            ``UserWarning``, as does a ``send_at`` that differs by more than a minute. A retry that asks for the same
-            delay, such as ten minutes from now, issues no warning.
+            ``UserWarning``, as does a ``send_at`` that differs by more than a minute. No warning is issued if both
+            calls set ``send_at`` the same interval ahead, such as ten minutes from now.
         ordering_key: Messages with the same key are sent in commit order, so a message with ``send_at`` delays later
             messages. The key is locked until the transaction ends. To avoid deadlocks, flush a SQLAlchemy session
             first.
