@@ -2,11 +2,14 @@
 
 from contextlib import closing
 from dataclasses import replace
+from uuid import UUID
 
 import pytest
 
 from outbox_mail.constants import Priority
+from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.providers.registry import provider_from_url
+from outbox_mail.outbox import relay_queries
 from outbox_mail.outbox.deliver.rate_limits import RateLimits
 from outbox_mail.testing.sink import Sink, SinkBehaviour, SmtpStep
 from outbox_mail.testing.waiting import wait_until
@@ -19,14 +22,19 @@ def test_urgent_email_gets_the_next_free_connection(harness, smtp_server, start,
     harness.use_limits(RateLimits())
     addresses = [f"reader{number}@example.com" for number in range(90)]
     newsletter = [harness.enqueue(to=address, priority=Priority.BULK) for address in addresses]
-    reset = harness.enqueue(to="reset@example.com", priority=Priority.HIGH)
+    harness.enqueue(to="reset@example.com", priority=Priority.HIGH)
     pool = start(48)
     pool.submit_nowait(harness.delivery, Priority.BULK, newsletter)
     wait_until(lambda: len(smtp_server.accepted) >= 6 and count_sending(harness) <= 4)
 
-    pool.submit_nowait(harness.delivery, Priority.HIGH, [reset])
+    def is_delivered():
+        # If the server refuses the email's connection, the worker leaves the email for the relay to publish again.
+        relay_urgent_email(harness, pool)
+        return "reset@example.com" in smtp_server.copies
+
+    relay_urgent_email(harness, pool)
     accepted_before = len(smtp_server.accepted)
-    wait_until(lambda: "reset@example.com" in smtp_server.copies)
+    wait_until(is_delivered)
     pool.shutdown()
     pool.wait_for_deliveries()
 
@@ -36,6 +44,13 @@ def test_urgent_email_gets_the_next_free_connection(harness, smtp_server, start,
     assert set(smtp_server.copies.values()) == {1}
     assert harness.connection.execute("SELECT * FROM email_attempts").fetchall() == []
     assert harness.connection.execute("SELECT * FROM outbox_holds WHERE kind = 'breaker'").fetchall() == []
+
+
+def relay_urgent_email(harness, pool):
+    with harness.connection.transaction():
+        taken = relay_queries.take_due_rows(harness.connection, MAIL, {Priority.HIGH: 1}, limit=1, provider=None)
+    if taken.rows:
+        pool.submit_nowait(harness.delivery, Priority.HIGH, [UUID(row.id) for row in taken.rows])
 
 
 def count_sending(harness):
