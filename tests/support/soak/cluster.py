@@ -15,6 +15,7 @@ from urllib.parse import quote, urlsplit
 from uuid import UUID
 
 import psycopg
+import redis
 import trustme
 
 from outbox_mail.embedded import PostgresServer, RedisServer
@@ -301,6 +302,16 @@ class Cluster:
             return self.has_heartbeat(*(child for _, child in self.list_processes()))
 
         self.wait_until(is_ready, _START_SECONDS, "every process sends a heartbeat")
+
+    def wait_until_workers_consume(self) -> None:
+        """Wait until every worker is fetching tasks from Redis."""
+        with redis.Redis.from_url(self.redis.url) as client:
+
+            def are_consuming() -> bool:
+                consumers = [each for each in client.client_list() if each["cmd"] == "brpop"]
+                return len(consumers) >= len(self.running["worker"])
+
+            self.wait_until(are_consuming, _START_SECONDS, "every worker fetches tasks from Redis")
 
     def _enable_smtp_tls(self) -> str:
         """Enable STARTTLS on the SMTP server and return its URL, with credentials."""

@@ -147,6 +147,8 @@ def run_soak(
         try:
             # The previous fault may have replaced a process, and this one may stop the only other one of its kind.
             cluster.wait_until_ready()
+            # After a Redis outage, ``run`` can empty the outbox while the workers are still waiting to reconnect.
+            cluster.wait_until_workers_consume()
             injected_at = time.monotonic()
             result = inject(cluster, group, seconds=rng.uniform(0.5, _MAX_FAULT_SECONDS))
             delays = measure_urgent_email(cluster, group, since=injected_at)
