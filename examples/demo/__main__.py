@@ -24,7 +24,7 @@ def main() -> int:
     """Run the demo and return its exit code.
 
     The code is 0 if all checks passed, 1 if any failed, 2 if the demo could not start, or 130 if it was interrupted
-    during startup.
+    before it could check any email.
     """
     options = parse(sys.argv[1:])
     interrupted = threading.Event()
@@ -51,12 +51,12 @@ def _run_demo(options: Options, interrupted: threading.Event) -> int:
     servers = "PostgreSQL, Redis" if options.broker else "PostgreSQL"
     print(f"Starting {servers} and the other services. Logs: {options.folder / 'logs'}", file=sys.stderr)
     with DemoServices(options.folder, broker=options.broker) as services:
-        if interrupted.is_set():
-            print("Interrupted during startup. No orders were placed.", file=sys.stderr)
-            return 128 + signal.SIGINT
         run = Run(options, services, interrupted)
         run.watch()
         outcome = run.check_results()
+    if outcome.ok and not (outcome.sent or outcome.failed):
+        print("Interrupted before any email was finished. Nothing was checked.", file=sys.stderr)
+        return 128 + signal.SIGINT
     seconds = time.monotonic() - started_at
     print_outcome(Console(stderr=options.json), outcome, seconds)
     if options.json:

@@ -102,13 +102,14 @@ class BackgroundDemo:
         return self.log.read_text()
 
 
-def test_demo_that_is_interrupted_during_startup_does_not_report_success(tmp_path: Path) -> None:
+@pytest.mark.parametrize("output", ["^Starting", "^orders 0 "], ids=["during startup", "before the first order"])
+def test_demo_that_checked_no_email_does_not_report_success(tmp_path: Path, output: str) -> None:
     folder = tmp_path / "demo"
-    with BackgroundDemo(folder, "--orders", "10", "--exit", "--no-broker") as demo:
-        demo.wait_for_output("^Starting")
+    with BackgroundDemo(folder, "--orders", "10", "--rate", "0.001", "--exit", "--no-broker") as demo:
+        demo.wait_for_output(output)
         demo.process.send_signal(signal.SIGINT)
         assert demo.process.wait(120) == 130, demo.read_output()
-    assert "Interrupted during startup" in demo.read_output()
+    assert "Nothing was checked." in demo.read_output()
     assert "All checks passed." not in demo.read_output()
     assert find_demo_processes(folder) == {}
 
