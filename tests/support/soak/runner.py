@@ -6,6 +6,7 @@ import random
 import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
+from dataclasses import replace
 from typing import Final
 from uuid import UUID
 
@@ -147,10 +148,9 @@ def run_soak(
         try:
             # The previous fault may have replaced a process, and this one may stop the only other one of its kind.
             cluster.wait_until_ready()
-            # After a Redis outage, ``run`` can empty the outbox while the workers are still waiting to reconnect.
-            cluster.wait_until_workers_consume()
             injected_at = time.monotonic()
             result = inject(cluster, group, seconds=rng.uniform(0.5, _MAX_FAULT_SECONDS))
+            result = _include_worker_recovery(cluster, result)
             delays = measure_urgent_email(cluster, group, since=injected_at)
         except (AssertionError, TimeoutError, psycopg.Error) as error:
             violations.append(f"{name}: {error}")
@@ -177,6 +177,16 @@ def run_soak(
     if emails.copies > max_duplicates:
         violations.append(f"copies: {emails.copies} (limit {max_duplicates})")
     return Report(seed, time.monotonic() - started_at, injections, emails, violations, events, urgent)
+
+
+def _include_worker_recovery(cluster: Cluster, result: Injection) -> Injection:
+    """Wait until every worker fetches tasks again, and add that time to the fault's recovery.
+
+    ``run`` needs no broker, so it can empty the outbox while the workers are still disconnected from Redis.
+    """
+    started_at = time.monotonic()
+    cluster.wait_until_workers_consume()
+    return replace(result, recovery_seconds=result.recovery_seconds + time.monotonic() - started_at)
 
 
 def _read_emails(cluster: Cluster) -> dict[UUID, EmailRow]:
