@@ -6,6 +6,7 @@ checks that each of them exists in the installed version.
 Surviving broker outages:
 
 - ``celery.worker.consumer:Consumer.create_task_handler``
+- ``celery.worker.consumer:Consumer.ensure_connected``
 - ``celery.worker.consumer:Consumer.on_connection_error_before_connected``
 - ``celery.worker.consumer:Consumer.on_connection_error_after_connected``
 
@@ -41,6 +42,7 @@ from outbox_mail.outbox.deliver.pre_send_errors import describe_exception
 
 from ._redis_qos import MALFORMED_MESSAGE_ERRORS
 
+_CONNECT_INTERVAL_SECONDS: Final = 1.0
 _RECONNECT_DELAY_SECONDS: Final = 2.0
 _RECEIVE_PAUSE_SECONDS: Final = 1.0
 _HEARTBEAT_EVENT_SECONDS: Final = 10.0
@@ -141,6 +143,16 @@ class Consumer(CeleryConsumer):
             message.requeue()
         # Lets a healthy worker fetch the task first.
         time.sleep(_RECEIVE_PAUSE_SECONDS)
+
+    def ensure_connected(self, conn: Any) -> Any:
+        """Connect to the broker, retrying at a short, constant interval.
+
+        kombu's default interval grows to 30 s, so urgent email could wait that long after an outage has ended.
+        """
+        conn.ensure_connection = partial(
+            conn.ensure_connection, interval_start=_CONNECT_INTERVAL_SECONDS, interval_step=0
+        )
+        return super().ensure_connected(conn)
 
     def on_connection_error_before_connected(self, exc: Exception) -> None:
         """Wait briefly before reconnecting to the broker.

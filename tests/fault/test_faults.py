@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import signal
 import subprocess
 from collections.abc import Iterator
@@ -52,6 +53,26 @@ def test_processes_that_start_with_a_full_broker_wait_for_it(deployment: Deploym
     assert deployment.query("SELECT sum(attempt_count)::int FROM email_messages") == [(0,)]
     assert deployment.build_delivery_report().copies == 0
     assert [child.poll() for child in children] == [None] * 3
+
+
+def test_worker_retries_a_stopped_broker_every_second(deployment: Deployment, tmp_path: Path) -> None:
+    with RedisServer(tmp_path / "redis") as server:
+        deployment.environment |= {"OUTBOX_MAIL_BROKER_URL": server.url, "OUTBOX_MAIL_RELAY_BACKOFF_MAX_SECONDS": "1"}
+        deployment.start_relay()
+        worker = deployment.start_worker()
+        fill(deployment.database_url, 1)
+        deployment.wait_until(deployment.all_sent(1), TIMEOUT_SECONDS)
+
+        def find_announced_pauses() -> list[str]:
+            return re.findall(r"Trying again in ([\d.]+) second", deployment.log(worker))
+
+        server.kill()
+        deployment.wait_until(lambda: len(find_announced_pauses()) >= 3, TIMEOUT_SECONDS)
+        fill(deployment.database_url, 1)
+        server.start()
+
+        deployment.wait_until(deployment.all_sent(2), TIMEOUT_SECONDS)
+        assert set(find_announced_pauses()) == {"1.00"}
 
 
 def test_a_message_that_kills_its_worker_each_time_ends_failed_and_the_rest_is_sent(deployment: Deployment) -> None:
