@@ -11,7 +11,7 @@ from functools import lru_cache
 from io import BytesIO
 from typing import Any, Final
 
-from outbox_mail.constants import MAX_RECIPIENTS, MAX_SUBJECT_CHARS
+from outbox_mail.constants import MAX_RECIPIENTS, MAX_SUBJECT_CHARS, Priority
 from outbox_mail.errors import ComposeError, ErrorClass
 from outbox_mail.mail.addresses import Mailbox, MailboxError, parse_mailbox
 from outbox_mail.mail.attachments.content import LoadedAttachment
@@ -127,6 +127,7 @@ def compose(
         data=mail.getvalue(),
         needs_smtputf8=not head.isascii(),
         template_snapshot_id=content.template_snapshot.id if content.template_snapshot else None,
+        is_urgent=message.priority == Priority.HIGH,
     )
 
 

@@ -61,6 +61,8 @@ class ComposedEmail:
     """Whether every MIME part is as sensitive as ``secrets``."""
     tracking_is_optional: bool = False
     """Whether a provider that cannot apply ``tracking`` sends the email anyway."""
+    is_urgent: bool = field(default=False, compare=False)
+    """Whether the email has high priority."""
 
     @property
     def domains(self) -> Sequence[str]:

@@ -15,6 +15,7 @@ from uuid import UUID
 
 import pytest
 
+from outbox_mail.constants import Priority
 from outbox_mail.errors import ComposeError, ErrorClass
 from outbox_mail.mail.compose import LoadedAttachment, RenderedContent, compose
 from outbox_mail.mail.providers.base import ComposedEmail
@@ -138,6 +139,11 @@ def test_sender_precedence_is_row_template_settings() -> None:
     assert by_row.envelope_sender == "row@xn--rnek-4qa.example"
     assert parse_headers(by_row)["from"] == "Row <row@xn--rnek-4qa.example>"
     assert parse_headers(by_row)["reply-to"] == "own@x.test"
+
+
+@pytest.mark.parametrize("priority", Priority)
+def test_only_high_priority_email_is_urgent(priority: Priority) -> None:
+    assert compose_email(priority=priority).is_urgent is (priority is Priority.HIGH)
 
 
 def test_bcc_recipients_are_not_in_message() -> None:

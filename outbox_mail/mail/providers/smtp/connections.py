@@ -1,4 +1,4 @@
-"""An SMTP connection pool that opens one connection per concurrent send, and reports the server's connection limit."""
+"""An SMTP connection pool that grows to one connection per concurrent send, and reports the server's limit."""
 
 from __future__ import annotations
 
@@ -15,7 +15,14 @@ from outbox_mail.mail.providers.base import Deadline
 from outbox_mail.mail.providers.smtp.connection_failures import may_be_connection_limit
 from outbox_mail.mail.providers.smtp.session import SmtpSession
 from outbox_mail.outbox.deliver.connection_limit import ConnectionLimitError
+from outbox_mail.outbox.recent_count import RecentCount
 
+_MAX_HANDSHAKES: Final = 4
+"""The number of connections by which the pool may grow at the same time."""
+_HANDSHAKE_WAIT_SECONDS: Final = 2.0
+"""The longest time that a send waits for other handshakes, which may be hanging."""
+_HANDSHAKE_WAIT_FRACTION: Final = 0.25
+"""The largest fraction of a send's remaining time that this wait may take."""
 _CONTENDED_SECONDS: Final = 10.0
 """How long after a refused connection the pool assumes that other processes are waiting for one."""
 _CONTENDED_KEEP_SECONDS: Final = 0.2
@@ -33,9 +40,11 @@ class _IdleSession(NamedTuple):
 class ConnectionPool:
     """A pool of SMTP connections.
 
-    The most recently used connection is reused first, so that unneeded connections expire. A send never waits for
-    another send's connection. If the server refuses a new one, the pool raises ``ConnectionLimitError``, and the rate
-    limiter, which knows priorities, decides which email gets the next free connection.
+    The most recently used connection is reused first, so that unneeded connections expire. The pool opens only a
+    few connections at a time, because a burst of TLS handshakes would delay every send, including urgent ones.
+
+    If the server refuses a new connection, the pool raises ``ConnectionLimitError``, and the rate limiter decides which
+    email gets the next free connection.
     """
 
     def __init__(self, connect: Callable[[Deadline], SmtpSession]) -> None:
@@ -47,27 +56,33 @@ class ConnectionPool:
         self._handshakes: set[object] = set()
         """A marker object for each connection whose handshake is in progress. These are counted in ``_open``."""
         self._completed_handshakes = 0
+        self._recently_closed = RecentCount()
+        """The connections that were closed although they were still needed, such as those that reach ``max_mails``."""
         self._contended_until = -math.inf
         self._cleanup_running = False
         self._lock = threading.Lock()
         self._cleanup_needed = threading.Condition(self._lock)
         self._handshake_ended = threading.Condition(self._lock)
+        self._connection_available = threading.Condition(self._lock)
 
-    def acquire(self, deadline: Deadline, *, until: float, fresh: bool = False) -> SmtpSession:
+    def acquire(self, deadline: Deadline, *, until: float, fresh: bool = False, urgent: bool = False) -> SmtpSession:
         """Check out an idle connection, or open a new one. If ``fresh`` is true, a new connection is preferred.
+
+        While other handshakes are in progress, this may wait briefly, unless ``fresh`` or ``urgent`` is true.
 
         Raises ``ProviderError`` if connecting fails. Finding out whether the cause is the server's connection limit may
         take until the monotonic time ``until``.
         """
-        if not fresh:
-            session = self._take_reusable_session(deadline)
+        wait_until = time.monotonic()
+        if not (fresh or urgent):
+            wait_until += min(_HANDSHAKE_WAIT_SECONDS, deadline.remaining_seconds() * _HANDSHAKE_WAIT_FRACTION)
+        token = object()
+        while True:
+            session = None if fresh else self._take_reusable_session(deadline)
             if session is not None:
                 return session
-        token = object()
-        with self._lock:
-            self._open += 1
-            self._handshakes.add(token)
-        return self._open_or_reuse_session(token, deadline, until)
+            if self._wait_to_start_handshake(token, wait_until):
+                return self._open_or_reuse_session(token, deadline, until)
 
     def reconnect(self, session: SmtpSession, deadline: Deadline, *, until: float) -> SmtpSession:
         """Close the given connection and return a new one in its place. Raises the same errors as ``acquire()``."""
@@ -129,6 +144,26 @@ class ConnectionPool:
                 return session
             self.disconnect(session)
 
+    def _wait_to_start_handshake(self, token: object, wait_until: float) -> bool:
+        """Wait until a new connection may be opened, and count it. Return False if one becomes idle first."""
+        with self._lock:
+            while (now := time.monotonic()) < wait_until:
+                if self._idle:
+                    return False
+                if self._may_start_handshake(now):
+                    break
+                self._connection_available.wait(wait_until - now)
+            self._open += 1
+            self._handshakes.add(token)
+            return True
+
+    def _may_start_handshake(self, now: float) -> bool:
+        if now < self._contended_until:
+            # A waiting send would occupy one of the few threads that the rate limiter allows after a refusal.
+            return True
+        # Replacements are not limited, or a server that takes few emails per connection would get much less email.
+        return len(self._handshakes) < _MAX_HANDSHAKES + round(self._recently_closed.read(now))
+
     def _open_or_reuse_session(self, token: object, deadline: Deadline, until: float) -> SmtpSession:
         try:
             return self._open_session(token, deadline, until)
@@ -159,6 +194,7 @@ class ConnectionPool:
     def _mark_handshake_finished(self, token: object) -> None:
         self._handshakes.remove(token)
         self._handshake_ended.notify_all()
+        self._connection_available.notify_all()
 
     def _is_connection_limit_error(self, error: ProviderError, until: float) -> bool:
         """Return whether a connection attempt failed because of the server's connection limit.
@@ -188,6 +224,7 @@ class ConnectionPool:
             if session.is_expired(now):
                 return False
             self._idle.append(_IdleSession(session, now))
+            self._connection_available.notify()
             if not self._cleanup_running:
                 # The email was accepted, so this must not fail. Without the thread, the next send cleans up.
                 with suppress(RuntimeError):
@@ -198,10 +235,13 @@ class ConnectionPool:
     def _release_connection_slot(self) -> None:
         with self._lock:
             self._open -= 1
+            self._recently_closed.add(1, time.monotonic())
+            self._connection_available.notify()
 
     def _record_contention(self) -> None:
         self._contended_until = time.monotonic() + _CONTENDED_SECONDS
         self._cleanup_needed.notify()
+        self._connection_available.notify_all()
 
     def _take_all_idle_sessions(self) -> list[SmtpSession]:
         with self._lock:
@@ -213,7 +253,9 @@ class ConnectionPool:
     def _close_expired_sessions(self) -> None:
         """Close idle connections as they expire, so that they do not use up the server's connection limit."""
         while (session := self._wait_for_expired_session()) is not None:
-            self.disconnect(session)
+            session.quit(wait=False)
+            with self._lock:
+                self._open -= 1
 
     def _wait_for_expired_session(self) -> SmtpSession | None:
         """Wait for an idle connection to expire, then remove and return it. Return None if no connections are idle."""

@@ -83,7 +83,9 @@ class SmtpProvider:
             try:
                 with translate_pre_send_errors(connecting=True):
                     if session is None:
-                        session = connections.acquire(transmit_by, until=cutoff_at, fresh=disconnected)
+                        session = connections.acquire(
+                            transmit_by, until=cutoff_at, fresh=disconnected, urgent=mail.is_urgent
+                        )
                     elif not session.usable:
                         # reconnect() closes the old session, which must not be released below if it raises.
                         exhausted, session = session, None

@@ -1,0 +1,105 @@
+"""The pool opens only a few connections at a time, and urgent email does not wait for them."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from dataclasses import replace
+
+import pytest
+
+from outbox_mail.errors import Overload, ProviderError
+from outbox_mail.mail.providers.base import Deadline
+from outbox_mail.mail.providers.smtp import connections
+from outbox_mail.testing.sample_emails import build_composed_email
+from outbox_mail.testing.sink import Fault, FaultAction, SmtpStep
+from outbox_mail.testing.waiting import wait_until
+
+HANGING = 4
+TIMEOUT_SECONDS = 60
+
+
+@pytest.fixture
+def unlimited_wait(monkeypatch):
+    monkeypatch.setattr(connections, "_HANDSHAKE_WAIT_SECONDS", 3600)
+
+
+def send(provider, *, urgent=False, seconds=3600):
+    return provider.send(replace(build_composed_email(), is_urgent=urgent), Deadline.after(seconds))
+
+
+@contextmanager
+def hang_handshakes(sink, provider):
+    """Start as many handshakes as the pool allows, which the server never answers. Yield an executor."""
+    silence = Fault(SmtpStep.CONNECT, FaultAction.SILENCE, times=HANGING)
+    sink.behaviour.faults.append(silence)
+    with ThreadPoolExecutor(32) as executor:
+        try:
+            for _ in range(HANGING):
+                executor.submit(send, provider)
+            wait_until(lambda: silence.struck == HANGING)
+            yield executor
+        finally:
+            sink.drop_connections()
+
+
+@pytest.fixture
+def url(sink):
+    return f"{sink.url}&connect_seconds=600"
+
+
+@pytest.mark.usefixtures("unlimited_wait")
+def test_backlog_waits_and_reuses_the_connection_of_an_urgent_email(sink, connect, url):
+    provider = connect(url)
+    sink.behaviour.latency_seconds = 0.02
+    with hang_handshakes(sink, provider) as executor:
+        backlog = [executor.submit(send, provider) for _ in range(20)]
+
+        executor.submit(send, provider, urgent=True).result(TIMEOUT_SECONDS)
+
+        for future in backlog:
+            future.result(TIMEOUT_SECONDS)
+        assert len(sink.accepted) == 21
+        assert sink.connections == HANGING + 1
+
+
+def test_hanging_handshakes_do_not_block_other_sends(sink, connect, url):
+    provider = connect(url)
+    with hang_handshakes(sink, provider) as executor:
+        executor.submit(send, provider).result(TIMEOUT_SECONDS)
+
+        assert len(sink.accepted) == 1
+
+
+@pytest.mark.usefixtures("unlimited_wait")
+def test_wait_leaves_time_to_send_before_the_deadline(sink, connect, url):
+    provider = connect(url)
+    with hang_handshakes(sink, provider) as executor:
+        executor.submit(send, provider, seconds=8).result(TIMEOUT_SECONDS)
+
+        assert len(sink.accepted) == 1
+
+
+@pytest.mark.usefixtures("unlimited_wait")
+def test_exhausted_connections_are_replaced_without_waiting(sink, connect, url):
+    provider = connect(f"{url}&max_mails=1")
+    with hang_handshakes(sink, provider) as executor:
+        waiting = executor.submit(send, provider)
+
+        wait_until(lambda: send(provider, urgent=True) and waiting.done(), TIMEOUT_SECONDS)
+
+        assert waiting.exception() is None
+
+
+@pytest.mark.usefixtures("unlimited_wait")
+def test_waiting_ends_when_the_server_refuses_a_connection(sink, connect, url):
+    provider = connect(url)
+    with hang_handshakes(sink, provider) as executor:
+        refusal = b"421 4.7.0 Too many connections\r\n"
+        sink.behaviour.faults.append(Fault(SmtpStep.CONNECT, FaultAction.REPLY_AND_CLOSE, refusal, times=None))
+        waiting = executor.submit(send, provider)
+
+        with pytest.raises(ProviderError):
+            send(provider, urgent=True)
+
+        assert waiting.exception(TIMEOUT_SECONDS).overload is Overload.CONCURRENCY
