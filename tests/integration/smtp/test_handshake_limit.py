@@ -1,7 +1,8 @@
-"""The pool opens only a few connections at a time, and urgent email does not wait for them."""
+"""The pool opens only a few connections at a time, and urgent email is exempt from that limit."""
 
 from __future__ import annotations
 
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import replace
@@ -49,18 +50,23 @@ def url(sink):
 
 
 @pytest.mark.usefixtures("unlimited_wait")
-def test_backlog_waits_and_reuses_the_connection_of_an_urgent_email(sink, connect, url):
-    provider = connect(url)
-    sink.behaviour.latency_seconds = 0.02
+def test_backlog_waits_and_leaves_a_released_connection_for_the_next_urgent_email(sink, connect, url):
+    """When every thread is busy, an urgent email gets the first thread to finish, and needs that connection too."""
+    provider = connect(f"{url}&keep_seconds=60")
+    sink.behaviour.latency_seconds = 0.2
     with hang_handshakes(sink, provider) as executor:
         backlog = [executor.submit(send, provider) for _ in range(20)]
 
-        executor.submit(send, provider, urgent=True).result(TIMEOUT_SECONDS)
+        for _ in range(2):
+            send(provider, urgent=True)
+            # A worker records the outcome, and then claims and renders its next email.
+            time.sleep(0.1)
 
-        for future in backlog:
-            future.result(TIMEOUT_SECONDS)
-        assert len(sink.accepted) == 21
-        assert sink.connections == HANGING + 1
+        assert (len(sink.accepted), sink.connections) == (2, HANGING + 1)
+
+    for future in backlog:
+        future.result()
+    assert len(sink.accepted) >= 22
 
 
 def test_hanging_handshakes_do_not_block_other_sends(sink, connect, url):

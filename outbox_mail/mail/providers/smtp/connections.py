@@ -63,7 +63,7 @@ class ConnectionPool:
         self._lock = threading.Lock()
         self._cleanup_needed = threading.Condition(self._lock)
         self._handshake_ended = threading.Condition(self._lock)
-        self._connection_available = threading.Condition(self._lock)
+        self._handshake_possible = threading.Condition(self._lock)
 
     def acquire(self, deadline: Deadline, *, until: float, fresh: bool = False, urgent: bool = False) -> SmtpSession:
         """Check out an idle connection, or open a new one. If ``fresh`` is true, a new connection is preferred.
@@ -145,14 +145,14 @@ class ConnectionPool:
             self.disconnect(session)
 
     def _wait_to_start_handshake(self, token: object, wait_until: float) -> bool:
-        """Wait until a new connection may be opened, and count it. Return False if one becomes idle first."""
+        """Wait until a new connection may be opened, and count it. Return False if an idle one is found."""
         with self._lock:
             while (now := time.monotonic()) < wait_until:
                 if self._idle:
                     return False
                 if self._may_start_handshake(now):
                     break
-                self._connection_available.wait(wait_until - now)
+                self._handshake_possible.wait(wait_until - now)
             self._open += 1
             self._handshakes.add(token)
             return True
@@ -161,7 +161,7 @@ class ConnectionPool:
         if now < self._contended_until:
             # A waiting send would occupy one of the few threads that the rate limiter allows after a refusal.
             return True
-        # Replacements are not limited, or a server that takes few emails per connection would get much less email.
+        # Without the allowance for replacements, a server that takes few emails per connection would get much less.
         return len(self._handshakes) < _MAX_HANDSHAKES + round(self._recently_closed.read(now))
 
     def _open_or_reuse_session(self, token: object, deadline: Deadline, until: float) -> SmtpSession:
@@ -194,7 +194,7 @@ class ConnectionPool:
     def _mark_handshake_finished(self, token: object) -> None:
         self._handshakes.remove(token)
         self._handshake_ended.notify_all()
-        self._connection_available.notify_all()
+        self._handshake_possible.notify_all()
 
     def _is_connection_limit_error(self, error: ProviderError, until: float) -> bool:
         """Return whether a connection attempt failed because of the server's connection limit.
@@ -223,8 +223,8 @@ class ConnectionPool:
             now = time.monotonic()
             if session.is_expired(now):
                 return False
+            # Waiting sends are not woken, because this thread's next email may be urgent and need the connection.
             self._idle.append(_IdleSession(session, now))
-            self._connection_available.notify()
             if not self._cleanup_running:
                 # The email was accepted, so this must not fail. Without the thread, the next send cleans up.
                 with suppress(RuntimeError):
@@ -236,12 +236,12 @@ class ConnectionPool:
         with self._lock:
             self._open -= 1
             self._recently_closed.add(1, time.monotonic())
-            self._connection_available.notify()
+            self._handshake_possible.notify()
 
     def _record_contention(self) -> None:
         self._contended_until = time.monotonic() + _CONTENDED_SECONDS
         self._cleanup_needed.notify()
-        self._connection_available.notify_all()
+        self._handshake_possible.notify_all()
 
     def _take_all_idle_sessions(self) -> list[SmtpSession]:
         with self._lock:
