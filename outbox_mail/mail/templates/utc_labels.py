@@ -19,6 +19,7 @@ _GAP: Final = r"(?:[ \xa0]|&nbsp;|</?(?:b|i|em|span|strong)>)*"
 _LABEL: Final = re.compile(rf"{_GAP}\(?UTC\b(?![-+\u2212]| [-+\u2212] ?\d| \+)")
 # In "UTC{{ offset }}" and "(UTC: {{ other_time }})", the word belongs to the expression that follows it.
 _PREFIX: Final = re.compile(rf"{_GAP}(?:UTC|\(UTC:?{_GAP})")
+_OPEN_PARENTHESIS: Final = re.compile(rf"{_GAP}\(UTC[^)]*")
 _RANGE_SEPARATOR: Final = re.compile(rf"{_GAP}(?:[-\u2013\u2014]|&ndash;|to|and|until){_GAP}")
 
 
@@ -43,7 +44,7 @@ def _find_labelled_values(parts: list[nodes.Expr]) -> Iterator[nodes.Expr | None
     following: nodes.Expr | None = None
     for part in reversed(parts):
         if isinstance(part, nodes.TemplateData):
-            is_prefix = following is not None and _PREFIX.fullmatch(part.data) is not None
+            is_prefix = following is not None and _introduces_expression(part.data, following)
             starts_label = _LABEL.match(part.data) is not None and not is_prefix
             is_labelled = starts_label or (is_labelled and _RANGE_SEPARATOR.fullmatch(part.data) is not None)
         elif is_labelled and isinstance(part, nodes.Filter) and _uses_default_zone(part):
@@ -53,6 +54,17 @@ def _find_labelled_values(parts: list[nodes.Expr]) -> Iterator[nodes.Expr | None
         following = part
 
 
+def _introduces_expression(text: str, expression: nodes.Expr) -> bool:
+    """Return whether the "UTC" in ``text`` describes the expression after it rather than the value before it."""
+    prints_utc = isinstance(expression, nodes.Filter) and _get_timezone_argument(expression) == nodes.Const("UTC")
+    return bool(_PREFIX.fullmatch(text) or (prints_utc and _OPEN_PARENTHESIS.fullmatch(text)))
+
+
 def _uses_default_zone(node: nodes.Filter) -> bool:
-    has_timezone = len(node.args) > 1 or any(keyword.key == "timezone" for keyword in node.kwargs)
-    return node.name in _FILTERS and not has_timezone
+    return node.name in _FILTERS and _get_timezone_argument(node) is None
+
+
+def _get_timezone_argument(node: nodes.Filter) -> nodes.Expr | None:
+    if len(node.args) > 1:
+        return node.args[1]
+    return next((keyword.value for keyword in node.kwargs if keyword.key == "timezone"), None)
