@@ -42,7 +42,7 @@ from outbox_mail.outbox.deliver.pre_send_errors import describe_exception
 
 from ._redis_qos import MALFORMED_MESSAGE_ERRORS
 
-_CONNECT_INTERVAL_SECONDS: Final = 1.0
+_CONNECT_INTERVALS_SECONDS: Final = {"interval_start": 1.0, "interval_step": 0.1, "interval_max": 15.0}
 _RECONNECT_DELAY_SECONDS: Final = 2.0
 _RECEIVE_PAUSE_SECONDS: Final = 1.0
 _HEARTBEAT_EVENT_SECONDS: Final = 10.0
@@ -145,13 +145,12 @@ class Consumer(CeleryConsumer):
         time.sleep(_RECEIVE_PAUSE_SECONDS)
 
     def ensure_connected(self, conn: Any) -> Any:
-        """Connect to the broker, retrying at a short, constant interval.
+        """Connect to the broker, retrying at an interval that grows slowly.
 
-        kombu's default interval grows to 30 s, so urgent email could wait that long after an outage has ended.
+        kombu's default interval grows by 2 s per attempt, which delays urgent email after a short outage. A constant
+        interval would flood the log during a long one.
         """
-        conn.ensure_connection = partial(
-            conn.ensure_connection, interval_start=_CONNECT_INTERVAL_SECONDS, interval_step=0
-        )
+        conn.ensure_connection = partial(conn.ensure_connection, **_CONNECT_INTERVALS_SECONDS)
         return super().ensure_connected(conn)
 
     def on_connection_error_before_connected(self, exc: Exception) -> None:

@@ -55,7 +55,7 @@ def test_processes_that_start_with_a_full_broker_wait_for_it(deployment: Deploym
     assert [child.poll() for child in children] == [None] * 3
 
 
-def test_worker_retries_a_stopped_broker_every_second(deployment: Deployment, tmp_path: Path) -> None:
+def test_worker_retries_a_stopped_broker_at_a_slowly_growing_interval(deployment: Deployment, tmp_path: Path) -> None:
     with RedisServer(tmp_path / "redis") as server:
         deployment.environment |= {"OUTBOX_MAIL_BROKER_URL": server.url, "OUTBOX_MAIL_RELAY_BACKOFF_MAX_SECONDS": "1"}
         deployment.start_relay()
@@ -72,7 +72,7 @@ def test_worker_retries_a_stopped_broker_every_second(deployment: Deployment, tm
         server.start()
 
         deployment.wait_until(deployment.all_sent(2), TIMEOUT_SECONDS)
-        assert set(find_announced_pauses()) == {"1.00"}
+        assert find_announced_pauses()[:3] == ["1.00", "1.10", "1.20"]
 
 
 def test_a_message_that_kills_its_worker_each_time_ends_failed_and_the_rest_is_sent(deployment: Deployment) -> None:
