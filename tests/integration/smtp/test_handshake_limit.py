@@ -1,4 +1,4 @@
-"""The pool opens only a few connections at a time, and urgent email is exempt from that limit."""
+"""The pool opens only a few connections at a time, and gives urgent email precedence."""
 
 from __future__ import annotations
 
@@ -109,3 +109,44 @@ def test_waiting_ends_when_the_server_refuses_a_connection(sink, connect, url):
             send(provider, urgent=True)
 
         assert waiting.exception(TIMEOUT_SECONDS).overload is Overload.CONCURRENCY
+
+
+@contextmanager
+def occupy_connection(sink, provider, fault):
+    """Start a send that meets ``fault`` after its handshake. Yield an executor."""
+    sink.behaviour.faults.append(fault)
+    with ThreadPoolExecutor(4) as executor:
+        try:
+            executor.submit(send, provider)
+            wait_until(lambda: fault.struck)
+            yield executor
+        finally:
+            sink.drop_connections()
+
+
+def test_urgent_email_takes_the_next_released_connection(sink, connect, url, monkeypatch):
+    monkeypatch.setattr(connections, "_URGENT_WAIT_SECONDS", TIMEOUT_SECONDS)
+    provider = connect(f"{url}&keep_seconds=60")
+    with occupy_connection(sink, provider, Fault(SmtpStep.END, FaultAction.DELAY, seconds=1)):
+        send(provider, urgent=True)
+
+        assert (len(sink.accepted), sink.connections) == (2, 1)
+
+
+def test_urgent_email_opens_a_connection_if_none_is_released(sink, connect, url):
+    provider = connect(url)
+    with occupy_connection(sink, provider, Fault(SmtpStep.END, FaultAction.SILENCE)) as executor:
+        executor.submit(send, provider, urgent=True).result(TIMEOUT_SECONDS)
+
+        assert sink.connections == 2
+
+
+def test_only_one_urgent_email_waits_for_a_released_connection(sink, connect, url, monkeypatch):
+    monkeypatch.setattr(connections, "_URGENT_WAIT_SECONDS", 2 * TIMEOUT_SECONDS)
+    provider = connect(f"{url}&keep_seconds=60")
+    with occupy_connection(sink, provider, Fault(SmtpStep.END, FaultAction.SILENCE)) as executor:
+        futures = [executor.submit(send, provider, urgent=True) for _ in range(2)]
+
+        for future in futures:
+            future.result(TIMEOUT_SECONDS)
+        assert sink.connections == 2

@@ -23,6 +23,8 @@ _HANDSHAKE_WAIT_SECONDS: Final = 2.0
 """The longest time that a send waits for other handshakes, which may be hanging."""
 _HANDSHAKE_WAIT_FRACTION: Final = 0.25
 """The largest fraction of a send's remaining time that this wait may take."""
+_URGENT_WAIT_SECONDS: Final = 0.3
+"""The longest time that an urgent send waits for a busy connection before it opens its own."""
 _CONTENDED_SECONDS: Final = 10.0
 """How long after a refused connection the pool assumes that other processes are waiting for one."""
 _CONTENDED_KEEP_SECONDS: Final = 0.2
@@ -60,15 +62,18 @@ class ConnectionPool:
         """The connections that were closed although they were still needed, such as those that reach ``max_mails``."""
         self._contended_until = -math.inf
         self._cleanup_running = False
+        self._urgent_send_is_waiting = False
         self._lock = threading.Lock()
         self._cleanup_needed = threading.Condition(self._lock)
         self._handshake_ended = threading.Condition(self._lock)
         self._handshake_possible = threading.Condition(self._lock)
+        self._connection_released = threading.Condition(self._lock)
 
     def acquire(self, deadline: Deadline, *, until: float, fresh: bool = False, urgent: bool = False) -> SmtpSession:
         """Check out an idle connection, or open a new one. If ``fresh`` is true, a new connection is preferred.
 
-        While other handshakes are in progress, this may wait briefly, unless ``fresh`` or ``urgent`` is true.
+        Unless ``fresh`` is true, this may wait briefly: an ``urgent`` send for a busy connection, and any other send
+        for its turn to connect.
 
         Raises ``ProviderError`` if connecting fails. Finding out whether the cause is the server's connection limit may
         take until the monotonic time ``until``.
@@ -78,7 +83,7 @@ class ConnectionPool:
             wait_until += min(_HANDSHAKE_WAIT_SECONDS, deadline.remaining_seconds() * _HANDSHAKE_WAIT_FRACTION)
         token = object()
         while True:
-            session = None if fresh else self._take_reusable_session(deadline)
+            session = None if fresh else self._take_reusable_session(deadline, urgent=urgent)
             if session is not None:
                 return session
             if self._wait_to_start_handshake(token, wait_until):
@@ -134,15 +139,28 @@ class ConnectionPool:
         for idle in self._idle:
             idle.session.close_without_quit()
 
-    def _take_reusable_session(self, deadline: Deadline) -> SmtpSession | None:
+    def _take_reusable_session(self, deadline: Deadline, *, urgent: bool = False) -> SmtpSession | None:
         while True:
             with self._lock:
+                if urgent:
+                    self._wait_for_busy_connection()
                 if not self._idle:
                     return None
                 session = self._idle.pop().session
             if session.is_reusable(deadline):
                 return session
             self.disconnect(session)
+
+    def _wait_for_busy_connection(self) -> None:
+        """Wait briefly until a connection is idle, which is usually faster than a handshake. Requires the lock."""
+        # Only one send waits, so that the pool still grows if most email is urgent.
+        if self._urgent_send_is_waiting or self._open == len(self._handshakes):
+            return
+        self._urgent_send_is_waiting = True
+        try:
+            self._connection_released.wait_for(lambda: self._idle, _URGENT_WAIT_SECONDS)
+        finally:
+            self._urgent_send_is_waiting = False
 
     def _wait_to_start_handshake(self, token: object, wait_until: float) -> bool:
         """Wait until a new connection may be opened, and count it. Return False if an idle one is found."""
@@ -223,8 +241,9 @@ class ConnectionPool:
             now = time.monotonic()
             if session.is_expired(now):
                 return False
-            # Waiting sends are not woken, because this thread's next email may be urgent and need the connection.
             self._idle.append(_IdleSession(session, now))
+            # Only an urgent send is woken, because this thread's next email may be urgent and need the connection.
+            self._connection_released.notify()
             if not self._cleanup_running:
                 # The email was accepted, so this must not fail. Without the thread, the next send cleans up.
                 with suppress(RuntimeError):
