@@ -19,7 +19,7 @@ _GAP: Final = r"(?:[ \xa0]|&nbsp;|</?(?:b|i|em|span|strong)>)*"
 _LABEL: Final = re.compile(rf"{_GAP}\(?UTC\b(?![-+\u2212]| [-+\u2212] ?\d| \+)")
 # In "UTC{{ offset }}" and "(UTC: {{ other_time }})", the word belongs to the expression that follows it.
 _PREFIX: Final = re.compile(rf"{_GAP}(?:UTC|\(UTC:?{_GAP})")
-_OPEN_PARENTHESIS: Final = re.compile(rf"{_GAP}\(UTC[^)]*")
+_OPEN_PARENTHESIS: Final = re.compile(rf"{_GAP}\(UTC(?![,;])[^)]*")
 _RANGE_SEPARATOR: Final = re.compile(rf"{_GAP}(?:[-\u2013\u2014]|&ndash;|to|and|until){_GAP}")
 
 

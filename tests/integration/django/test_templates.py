@@ -78,6 +78,8 @@ def send(value: object) -> None:
         (NEW_YEAR, "{{ v | time('H') }} (UTC time =\n{{ v | time('H', 'UTC') }})", "0 (UTC time =\n23)"),
         (NEW_YEAR, "{{ v | time('H') }} (UTC: <b id=u>{{ v | time('H', timezone='UTC') }})", "0 (UTC: <b id=u>23)"),
         (NEW_YEAR, "{{ v | time('H') }} (UTC, or {{ v | time('H', 'Asia/Tokyo') }})", "23 (UTC, or 8)"),
+        (NEW_YEAR, "{{ v | time('H') }} (UTC, {{ v | date(timezone='UTC') }})", "23 (UTC, Dec 31, 2026)"),
+        (NEW_YEAR, "{{ v | time('H') }} (UTC; ends {{ v | time('H', 'UTC') }})", "23 (UTC; ends 23)"),
         (NEW_YEAR, "{{ v | time('H') }} (UTC) on {{ v | date(timezone='UTC') }}", "23 (UTC) on Dec 31, 2026"),
         (NEW_YEAR, "{{ v | time('H') }} (UTC {{ '+01:00' }})", "0 (UTC +01:00)"),
         (NEW_YEAR, "{{ v | time('H') }} UTC: {{ 'launch' }}", "23 UTC: launch"),
