@@ -64,9 +64,13 @@ _FIRST_UNFINISHED_PLACE: Final = f"(SELECT b.ordering_seq FROM ({_FIRST_UNFINISH
 _LIKE_PATTERNS: Final = (
     r"string_to_array(replace(replace(array_to_string(r.events, ' '), '_', E'\\_'), '*', chr(37)), ' ')"
 )
+# A returning route keeps its first date. Its absence is in a gap row, whose retired_at precedes its registered_at.
 _WAS_ROUTED_HERE: Final = f"""EXISTS (
     SELECT FROM outbox_event_routes r WHERE r.destination = m.destination AND r.registered_at <= e.routed_at
         AND (r.retired_at IS NULL OR r.retired_at > e.routed_at) AND {build_is_subscribed_sql("e", _LIKE_PATTERNS)}
+    OFFSET 0) AND NOT EXISTS (
+    SELECT FROM outbox_event_routes gap
+    WHERE gap.destination = m.destination AND gap.retired_at <= e.routed_at AND e.routed_at < gap.registered_at
     OFFSET 0)"""
 
 # If an event was routed here and has no delivery, retention has deleted or archived that delivery.

@@ -275,6 +275,24 @@ def test_new_destination_does_not_have_an_entity_whose_events_were_deleted(start
     assert [wait.entity for wait in status.waiting_for] == [PRODUCT]
 
 
+def test_returning_destination_lacks_only_the_entities_created_while_it_was_retired(
+    start_worker: Callable[..., Worker],
+) -> None:
+    other, worker = start_worker(name="other"), start_worker()
+    emit_routed(other, ("order", 0))
+    worker.deliver(emit_routed(worker, PRODUCT))
+    worker.connection.execute("DELETE FROM outbox_event_deliveries WHERE destination = 'erp'")
+    assert other.run("retire", "erp", "--reason", "contract ended", "--yes").code == 0
+    emit_routed(other, CUSTOMER)
+
+    emit_routed(worker, PRODUCT)
+    emit_routed(worker, CUSTOMER)
+    order = place_order(worker, CUSTOMER, PRODUCT)
+
+    [status] = get_event_statuses(worker.connection, ids=[order], destination="erp")
+    assert [wait.entity for wait in status.waiting_for] == [("customer", "7")]
+
+
 @pytest.mark.parametrize("remote_id", ["C-9", None])
 def test_replayed_order_waits_for_its_customer_again(worker: Worker, remote_id: str | None) -> None:
     customer = emit_routed(worker, CUSTOMER)
