@@ -62,7 +62,7 @@ TESTS := exec $(PYTEST) --dist=loadfile --no-loadscope-reorder
 SECOND_TIER := $(addprefix tests/,acceptance docs examples extended fault hostile live plan simulation system)
 
 check: lint
-	@$(TESTS) --numprocesses=2 --quiet tests/unit tests/contract $(ARGS)
+	@$(TESTS) --numprocesses=2 --quiet tests/unit $(ARGS)
 
 # Each process has its own servers. Use more processes than cores, because tests also wait.
 test: .venv/.installed-dev
@@ -103,7 +103,7 @@ release-check:
 	@exec bash .ci/release-check
 
 simulate: .venv/.installed-dev
-	@exec $(RUN) -m tests.simulation $(ARGS)
+	@exec $(RUN) -m tests.system.simulation $(ARGS)
 
 soak: .venv/.installed-dev
 	@exec $(RUN) -m tests.support.soak $(ARGS)

@@ -2,7 +2,7 @@
 
 They rely on undocumented APIs: kombu's ``Channel.conn_or_acquire``, ``Channel._create_client`` and
 ``SentinelChannel._sentinel_managed_pool``, and redis-py's ``Connection._connect`` and ``SentinelConnectionPool.proxy``.
-``tests/acceptance/test_minimum_versions.py`` also exercises them with the oldest supported versions.
+``tests/system/installation/test_minimum_versions.py`` also exercises them with the oldest supported versions.
 """
 
 # mypy: allow-untyped-calls

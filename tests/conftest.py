@@ -26,10 +26,10 @@ from outbox_mail.operations.migrate import migrate
 from outbox_mail.testing.deployment import Deployment, build_service_environment
 from outbox_mail.testing.sink import Sink
 from outbox_mail.testing.waiting import wait_until
-from tests.logins import make_logins
-from tests.polling import LeastPrivilegeDeployment, PersistentConnection
+from tests.support.logins import make_logins
+from tests.support.polling import LeastPrivilegeDeployment, PersistentConnection
 
-pytest_plugins = ["tests.bounds", "tests.skips"]
+pytest_plugins = ["tests.support.bounds", "tests.support.skips", "tests.support.tiers"]
 
 # Nothing in a test database outlives the run: durability would only cost time.
 _UNSAFE = {"fsync": "off", "synchronous_commit": "off", "full_page_writes": "off"}
@@ -48,18 +48,19 @@ settings.load_profile("seeded")
 _get_literals = providers._get_local_constants
 providers._get_local_constants = lambda: providers.Constants() if settings.default.derandomize else _get_literals()
 _LONGEST = (
-    "tests/fault/test_every_fault.py",
-    "tests/fault/",
-    "tests/acceptance/",
+    "tests/system/fault/test_every_fault.py",
+    "tests/system/fault/",
+    "tests/system/installation/",
+    "tests/system/demo/",
+    "tests/system/delivery/",
+    "tests/compat/",
     "tests/docs/",
-    "tests/examples/",
-    "tests/hostile/",
-    "tests/plan/",
+    "tests/system/hostile/",
+    "tests/system/plan/",
     "tests/system/",
-    "tests/end_to_end/",
-    "tests/contract/providers/test_conformance.py",
+    "tests/integration/end_to_end/",
+    "tests/integration/providers/test_conformance.py",
     "tests/integration/relay/",
-    "tests/property/",
     "tests/integration/",
 )
 
@@ -118,10 +119,10 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> Any:
 
     class Scheduling(LoadFileScheduling):
         def _split_scope(self, nodeid: str) -> str:
-            if nodeid.startswith("tests/plan/"):
+            if nodeid.startswith("tests/system/plan/"):
                 # One process fills their tables once.
-                return "tests/plan"
-            if nodeid.startswith("tests/simulation/"):
+                return "tests/system/plan"
+            if nodeid.startswith("tests/system/simulation/"):
                 # One file holds hundreds of scenarios, which would take too long in one process.
                 return nodeid
             return nodeid.partition("::")[0]

@@ -21,7 +21,7 @@ from outbox_mail.outbox import transitions
 from outbox_mail.testing.command import CommandResult, CommandRunner
 from outbox_mail.testing.deployment import Deployment
 from tests.integration.events.receiver import Receiver
-from tests.logins import build_role_url
+from tests.support.logins import build_role_url
 
 DOCS = Path(__file__).parents[2] / "docs/operations"
 RUNBOOK = (DOCS / "runbooks.md").read_text().partition("\n## A backup was restored\n")[2].partition("\n## ")[0]

@@ -22,8 +22,8 @@ from outbox_mail.operations.migrate import migrate
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.runtime.wiring import build_email_delivery
 from outbox_mail.settings import load_settings
-from tests.logins import build_role_url, make_logins
 from tests.support.doctor_checks import filter_denied, run_database_checks
+from tests.support.logins import build_role_url, make_logins
 
 PAGE = (Path(__file__).parents[2] / "docs/operations/database.md").read_text()
 BACK_UP, RESTORE, RESTORE_WITHOUT_ROLES, REPLICATE, CUT_OVER, COPY_SEQUENCES = re.findall(

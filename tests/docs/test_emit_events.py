@@ -14,7 +14,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, sessionmaker
 from outbox_mail import InvalidRequestError, emit, emit_many
 from outbox_mail.constants import Priority
 from outbox_mail.events import types
-from tests.handles import driver_url
+from tests.support.handles import driver_url
 
 
 class Base(DeclarativeBase):

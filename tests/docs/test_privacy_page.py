@@ -14,9 +14,9 @@ from outbox_mail.mail.attachments.stores import AttachmentStores
 from outbox_mail.mail.retention import apply_email_retention
 from outbox_mail.operations.privacy.mentions import IMMUTABLE_COLUMNS, SEARCHED_COLUMNS
 from outbox_mail.outbox.signals import Signals
-from tests.logins import build_role_url
 from tests.support.commands import InProcessRunner
 from tests.support.event_worker import Worker, worker  # noqa: F401 - a fixture
+from tests.support.logins import build_role_url
 
 Connection = psycopg.Connection[Any]
 PAGE = (Path(__file__).parents[2] / "docs/explanation/privacy.md").read_text()

@@ -14,7 +14,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 from outbox_mail import enqueue
 from outbox_mail.testing.sink import Sink
-from tests.handles import driver_url
+from tests.support.handles import driver_url
 from tests.support.tutorials import TutorialRunner
 
 

@@ -15,9 +15,9 @@ from sqlalchemy.orm import Session
 from outbox_mail import Attachment, Priority, cancel, enqueue
 from outbox_mail.mail.attachments.deserialize import parse_attachment_refs
 from outbox_mail.mail.attachments.stores import AttachmentStores
-from tests.handles import driver_url
 from tests.support.emails import insert_email, read_statuses
 from tests.support.guides import GUIDES
+from tests.support.handles import driver_url
 
 EXAMPLES = dict(
     re.findall(r"<!-- tested: (\w+) -->\n```python\n(.*?)```", (GUIDES / "send-email.md").read_text(), re.DOTALL)

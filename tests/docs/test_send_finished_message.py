@@ -13,8 +13,8 @@ from flask_sqlalchemy import SQLAlchemy
 
 from outbox_mail import enqueue_message
 from outbox_mail.testing.deliver_inline import InlineDelivery
-from tests.handles import driver_url
 from tests.support.guides import read_section
+from tests.support.handles import driver_url
 
 SECTION = read_section("send-without-a-template", "Send a finished message")
 SMTPLIB_EXAMPLE, FLASK_MAIL_EXAMPLE = re.findall(r"```python\n(.*?)```", SECTION, re.DOTALL)

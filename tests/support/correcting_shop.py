@@ -17,9 +17,9 @@ from outbox_mail.events.fan_out import route_events
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.router import ROUTING_STATE_SQL
 from outbox_mail.outbox.holds.parking import release_unblocked_messages
-from tests.logins import build_role_url
 from tests.support.event_routes import set_workers
 from tests.support.event_worker import ORDER, Connection, Response, Worker
+from tests.support.logins import build_role_url
 
 WHOLE_ORDER = ["order.placed", "order.changed"]
 REJECTION = ProviderError("http_422", "no such SKU", error_class=ErrorClass.PERMANENT, reach=FailureScope.ONE)

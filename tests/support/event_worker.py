@@ -26,8 +26,8 @@ from outbox_mail.outbox.deliver.provider import Deadline, SendResult
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.runtime.wiring import build_database, build_event_delivery
 from outbox_mail.settings import Settings
-from tests.logins import build_role_url
 from tests.support.commands import InProcessRunner
+from tests.support.logins import build_role_url
 
 Connection = psycopg.Connection[Any]
 Response = str | None | Exception | Callable[[], str | None]

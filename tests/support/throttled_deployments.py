@@ -20,8 +20,8 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.outbox.process_registry import read_worker_details
 from outbox_mail.outbox.stats.provider_limits import list_limits
 from outbox_mail.testing.sink import Sink
-from tests.logins import build_role_url
-from tests.polling import LeastPrivilegeDeployment
+from tests.support.logins import build_role_url
+from tests.support.polling import LeastPrivilegeDeployment
 
 SETUPS = ("run", "workers", "prefork")
 LEARNING_ACCEPTANCES = {"resend": 50, "ses": 150, "connections": 250}

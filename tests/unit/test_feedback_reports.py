@@ -11,7 +11,7 @@ from uuid import uuid4
 import pytest
 
 from outbox_mail.mail.feedback.reports import MAX_REPORT_BYTES, InvalidReportError, parse_report
-from tests.sample_reports import build_complaint, build_dsn, build_notice, build_report
+from tests.support.sample_reports import build_complaint, build_dsn, build_notice, build_report
 
 ID = uuid4()
 ADA = "ada@example.com"

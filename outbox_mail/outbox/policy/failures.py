@@ -1,7 +1,7 @@
 """Decides whether a failure was caused by the message or by the provider, and what happens next.
 
-All functions are pure. ``docs/explanation/failure-policy.md`` states the rules, and ``tests/simulation`` checks that
-each of them is needed.
+All functions are pure. ``docs/explanation/failure-policy.md`` states the rules, and ``tests/system/simulation``
+checks that each of them is needed.
 """
 
 from __future__ import annotations

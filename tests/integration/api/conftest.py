@@ -14,7 +14,7 @@ from outbox_mail.embedded import PostgresServer
 from outbox_mail.operations.auth.api_tokens import hash_token
 from tests.integration.api.client import ApiClient
 from tests.integration.api.threaded_server import run_api_in_thread
-from tests.logins import build_role_url
+from tests.support.logins import build_role_url
 
 TOKENS = f"""
 [tokens.shop]

@@ -19,7 +19,7 @@ from outbox_mail.outbox.write.caller_warnings import collect_warnings, warn_call
 from outbox_mail.testing.waiting import wait_until
 from tests.integration.api.client import ApiClient, ApiResponse
 from tests.integration.api.threaded_server import run_api_in_thread
-from tests.logins import build_role_url
+from tests.support.logins import build_role_url
 
 Connection = psycopg.Connection[Any]
 

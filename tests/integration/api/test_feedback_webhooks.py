@@ -20,8 +20,8 @@ from outbox_mail.api.json_body import MAX_BODY_BYTES
 from outbox_mail.mail.feedback.model import FeedbackKind
 from tests.integration.api.client import ApiClient, ApiResponse
 from tests.integration.api.threaded_server import run_api_in_thread
-from tests.logins import build_role_url
 from tests.support.feedback_notifications import BUILDERS, TOPIC, build_notification
+from tests.support.logins import build_role_url
 
 SECRETS = {name: f"the:secret-of-{name}" for name in BUILDERS} | {"resend": "whsec_" + "QUJD" * 8}
 WRONG_SECRET = "whsec_" + "WFla" * 8

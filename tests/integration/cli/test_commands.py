@@ -18,7 +18,7 @@ from outbox_mail.mail.search.indexer import update_search_index
 from outbox_mail.mail.templates.names import PRERENDERED
 from outbox_mail.outbox.process_registry import record_heartbeat
 from outbox_mail.outbox.records import AttemptFailure
-from tests.circuits import open_circuit
+from tests.support.circuits import open_circuit
 from tests.support.commands import InProcessRunner
 from tests.support.emails import insert_email
 

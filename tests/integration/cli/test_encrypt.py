@@ -9,8 +9,8 @@ from typing import Any
 import psycopg
 
 from outbox_mail import enqueue
-from tests.logins import build_role_url
 from tests.support.commands import InProcessRunner
+from tests.support.logins import build_role_url
 
 
 def test_encrypt_reports_counts_and_removes_secrets_without_key(

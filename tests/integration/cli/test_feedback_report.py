@@ -11,9 +11,9 @@ import pytest
 from outbox_mail import enqueue
 from outbox_mail.embedded import ports
 from outbox_mail.outbox.process_registry import SUPPRESSION, record_heartbeat
-from tests.logins import build_role_url
-from tests.sample_reports import build_complaint, build_dsn, build_notice
 from tests.support.commands import InProcessRunner
+from tests.support.logins import build_role_url
+from tests.support.sample_reports import build_complaint, build_dsn, build_notice
 
 STORED = "SELECT message_id, recipient, kind FROM email_feedback ORDER BY received_at"
 

@@ -14,8 +14,8 @@ from outbox_mail.operations.feedback.suppressions import SuppressionKind
 from outbox_mail.outbox.process_registry import record_heartbeat
 from outbox_mail.runtime.wiring import build_heartbeat_details
 from outbox_mail.settings import load_settings
-from tests.logins import build_role_url
 from tests.support.commands import InProcessRunner
+from tests.support.logins import build_role_url
 
 
 def fetch_kinds(connection: psycopg.Connection[Any]) -> dict[str, str]:

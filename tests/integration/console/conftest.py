@@ -22,7 +22,7 @@ from outbox_mail.operations.messages import resend, sent_content, subjects
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.runtime.wiring import build_database
 from outbox_mail.settings import load_settings
-from tests.logins import build_role_url
+from tests.support.logins import build_role_url
 
 Ask = Callable[..., TestClient]
 

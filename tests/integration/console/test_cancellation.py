@@ -14,8 +14,8 @@ from outbox_mail.operations.messages import actions
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status
 from outbox_mail.testing.waiting import wait_until
-from tests.contract.outbox.channels import Connection, insert
 from tests.integration.console.conftest import Browser
+from tests.integration.outbox.channels import Connection, insert
 
 
 @pytest.fixture

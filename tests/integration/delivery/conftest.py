@@ -40,7 +40,7 @@ from outbox_mail.outbox.holds import circuit_breaker
 from outbox_mail.outbox.policy.model import ProbePolicy
 from outbox_mail.outbox.signals import Signal, Signals
 from outbox_mail.testing.sink import Sink
-from tests.circuits import age_failures
+from tests.support.circuits import age_failures
 from tests.support.holds import release_ended_holds
 from tests.support.limiters import NoLimits
 

@@ -20,8 +20,8 @@ from outbox_mail.outbox.deliver.batch_filler import BatchFiller, renew_waiting_m
 from outbox_mail.outbox.deliver.thread_pool import DeliveryThreadPool
 from outbox_mail.testing.waiting import wait_until
 from tests.integration.delivery.conftest import DeliveryHarness
-from tests.logins import build_role_url
 from tests.support.emails import insert_emails
+from tests.support.logins import build_role_url
 
 Connection = psycopg.Connection[Any]
 THREADS = 4

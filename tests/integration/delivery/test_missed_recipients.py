@@ -27,8 +27,8 @@ from outbox_mail.testing.apis.postmark import PostmarkApi
 from outbox_mail.testing.apis.server import ApiServer
 from outbox_mail.testing.apis.sparkpost import SparkPostApi
 from outbox_mail.testing.sink.server import Sink
-from tests.logins import build_role_url
 from tests.support.emails import Connection, insert_email
+from tests.support.logins import build_role_url
 from tests.support.sample_emails import report_feedback
 
 WorkerFactory = Callable[..., DeliveryPipeline]

@@ -20,7 +20,7 @@ from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.signals import Accepted, Failed
 from outbox_mail.runtime.periodic_jobs import PeriodicJobs
 from outbox_mail.settings import load_settings
-from tests.logins import build_role_url
+from tests.support.logins import build_role_url
 
 DeliveryHarness = Any
 TO, BCC = "ada@example.com", "archive@example.org"

@@ -36,7 +36,7 @@ from outbox_mail.testing.apis.server import ApiServer, Fault
 from outbox_mail.testing.apis.sparkpost import SparkPostApi
 from outbox_mail.testing.apis.webhook import WebhookApi
 from outbox_mail.testing.sink.server import Sink
-from tests.logins import build_role_url
+from tests.support.logins import build_role_url
 
 Connection = psycopg.Connection[Any]
 WorkerFactory = Callable[..., DeliveryPipeline]

@@ -11,8 +11,8 @@ import psycopg
 import pytest
 from django.db import connections
 
-from tests.handles import django_connection
 from tests.integration.django.smtp_backends import Backends
+from tests.support.handles import django_connection
 
 # The system tests run the sample project's tests with Django's test runner.
 collect_ignore = ["project"]

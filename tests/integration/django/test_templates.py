@@ -26,7 +26,7 @@ from outbox_mail.mail.templates.sources import EMPTY_SOURCE
 from outbox_mail.testing.deliver_inline import InlineDelivery
 from outbox_mail.testing.enqueued_messages import list_enqueued_messages, render_message
 from outbox_mail.testing.recorder import OutboxRecorder
-from tests.handles import django_connection
+from tests.support.handles import django_connection
 
 Connection = psycopg.Connection[Any]
 

@@ -11,8 +11,8 @@ import pytest
 from psycopg.types.json import Jsonb
 
 from outbox_mail import CancelResult, InvalidRequestError, acancel, aenqueue, cancel, enqueue
-from tests.handles import ASYNC_HANDLES, HANDLES
 from tests.support.emails import insert_email, read_statuses
+from tests.support.handles import ASYNC_HANDLES, HANDLES
 
 TEN = datetime.now(UTC).replace(hour=10, minute=0, second=0, microsecond=0) + timedelta(days=2)
 THREE = TEN.replace(hour=15)

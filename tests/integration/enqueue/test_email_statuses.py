@@ -28,9 +28,9 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.statuses import build_email_status_query, fetch_email_statuses
 from outbox_mail.operations.messages.queries import fetch_message
 from outbox_mail.operations.messages.state import fetch_message_states
-from tests.handles import ASYNC_HANDLES, HANDLES, asyncpg_connection, sqlalchemy_session
-from tests.logins import build_role_url
 from tests.support.emails import insert_email
+from tests.support.handles import ASYNC_HANDLES, HANDLES, asyncpg_connection, sqlalchemy_session
+from tests.support.logins import build_role_url
 
 HOUR = timedelta(hours=1)
 SEND_AT = datetime(2099, 3, 4, 5, 6, 7, 890, tzinfo=UTC)

@@ -27,7 +27,7 @@ from outbox_mail import (
     enqueue_many,
 )
 from outbox_mail.events.inbox_store import record_event
-from tests.handles import HANDLES, Handle, driver_url
+from tests.support.handles import HANDLES, Handle, driver_url
 
 Connection = psycopg.Connection[Any]
 

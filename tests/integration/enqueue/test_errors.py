@@ -9,7 +9,7 @@ from typing import Any
 import psycopg
 
 from outbox_mail import aenqueue, emit, enqueue, enqueue_many
-from tests.handles import ASYNC_HANDLES, HANDLES
+from tests.support.handles import ASYNC_HANDLES, HANDLES
 
 CODE = "424242"
 MESSAGE: Any = {"to": "ayse@example.com", "template": "CODE", "parameters": {"code": CODE}}

@@ -27,7 +27,7 @@ from outbox_mail import (
 from outbox_mail.events.inbox_store import record_event, record_event_async
 from outbox_mail.outbox.write.rows import MIN_COPY_ROWS
 from outbox_mail.testing.outbox import RecordedOutbox
-from tests.handles import driver_url
+from tests.support.handles import driver_url
 
 Connection = psycopg.Connection[Any]
 DATA = {"name": 'Ayşe "$1" %(id)s'}

@@ -13,7 +13,7 @@ import pytest
 
 from outbox_mail import IdempotencyKeyError, InvalidRequestError, MessageRequest, aenqueue, enqueue, enqueue_many
 from outbox_mail.outbox.write.rows import MIN_COPY_ROWS
-from tests.handles import ASYNC_HANDLES, HANDLES, Handle
+from tests.support.handles import ASYNC_HANDLES, HANDLES, Handle
 
 Connection = psycopg.Connection[Any]
 

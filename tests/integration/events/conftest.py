@@ -15,9 +15,9 @@ import pytest
 from outbox_mail.events.destinations.patterns import matches_any_pattern
 from outbox_mail.testing.deployment import Deployment
 from tests.integration.events.receiver import Receiver
-from tests.logins import build_role_url
-from tests.polling import LeastPrivilegeDeployment
 from tests.support.commands import InProcessRunner
+from tests.support.logins import build_role_url
+from tests.support.polling import LeastPrivilegeDeployment
 
 _EMIT = """
     WITH entity AS (

@@ -11,8 +11,8 @@ from outbox_mail import emit
 from outbox_mail.errors import ErrorClass, FailureScope, ProviderError
 from outbox_mail.events.destinations.config import read_destinations
 from outbox_mail.events.fan_out import route_events
-from tests.logins import build_role_url
 from tests.support.event_worker import Worker, worker  # noqa: F401 - a fixture
+from tests.support.logins import build_role_url
 from tests.support.table_dump import dump_readable_columns
 
 DATA = {"name": "Gülşen Okonkwo", "iban": "DE89370400440532013000", "lines": [{"price": 7318.25, "currency": "XAU"}]}

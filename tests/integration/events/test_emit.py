@@ -18,7 +18,7 @@ import pytest
 from psycopg.rows import dict_row
 
 from outbox_mail import IdempotencyKeyError, Priority, aemit, aemit_many, emit, emit_many
-from tests.handles import ASYNC_HANDLES, HANDLES, Handle
+from tests.support.handles import ASYNC_HANDLES, HANDLES, Handle
 
 Connection = psycopg.Connection[Any]
 every_handle = pytest.mark.parametrize("handle", HANDLES, ids=lambda handle: handle.__name__)

@@ -13,9 +13,9 @@ from outbox_mail.events import types
 from outbox_mail.events.destinations.config import read_destinations
 from outbox_mail.events.routes import register_routes
 from outbox_mail.operations.privacy.personal_data import erase_personal_data
-from tests.handles import ASYNC_HANDLES, HANDLES
-from tests.logins import build_role_url
 from tests.support.event_worker import ORDER, Connection, Worker, worker
+from tests.support.handles import ASYNC_HANDLES, HANDLES
+from tests.support.logins import build_role_url
 
 __all__ = ["worker"]
 

@@ -12,10 +12,10 @@ from outbox_mail.errors import ErrorClass, FailureScope, ProviderError
 from outbox_mail.events.fan_out import route_events
 from outbox_mail.events.routes import register_routes
 from outbox_mail.events.statuses import build_event_status_query, fetch_event_statuses
-from tests.handles import asyncpg_connection
-from tests.logins import build_role_url
 from tests.support.event_routes import configure
 from tests.support.event_worker import worker
+from tests.support.handles import asyncpg_connection
+from tests.support.logins import build_role_url
 from tests.support.remote_id_worker import URL_CHANGED, assert_waits, start_worker
 
 __all__ = ["start_worker", "worker"]

@@ -33,7 +33,6 @@ from outbox_mail.outbox.partial_delivery import finalize_expired_messages
 from outbox_mail.outbox.records import FAILURE_ENTITY_TYPE
 from outbox_mail.outbox.signals import Signals
 from tests.integration.delivery.conftest import make_delivery
-from tests.logins import build_role_url
 from tests.support.event_routes import configure, emit_and_route, set_workers
 from tests.support.final_failures import (
     ADDRESS,
@@ -51,6 +50,7 @@ from tests.support.final_failures import (
     reject,
 )
 from tests.support.leases import claim_message
+from tests.support.logins import build_role_url
 
 Connection = psycopg.Connection[Any]
 SUBSCRIBER = configure("app", "mail.failed", "event.failed")

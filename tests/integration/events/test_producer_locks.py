@@ -17,8 +17,8 @@ import sqlalchemy as sa
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, scoped_session, sessionmaker
 
 from outbox_mail import IdempotencyKeyError, aemit, aemit_many, aenqueue, emit, emit_many, enqueue, enqueue_many
-from tests.handles import ASYNC_HANDLES, HANDLES, async_sqlalchemy_session, driver_url
-from tests.logins import build_role_url
+from tests.support.handles import ASYNC_HANDLES, HANDLES, async_sqlalchemy_session, driver_url
+from tests.support.logins import build_role_url
 
 Connection = psycopg.Connection[Any]
 Writer = Callable[..., list[UUID]]

@@ -27,9 +27,9 @@ from outbox_mail.outbox.holds.circuit_breaker import lock_circuit
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.settings import load_settings
 from outbox_mail.testing.waiting import wait_until
-from tests.logins import build_role_url
 from tests.support.commands import InProcessRunner
 from tests.support.event_routes import File, configure, emit_and_route, set_workers
+from tests.support.logins import build_role_url
 
 Connection = psycopg.Connection[Any]
 CONFIRMED = ("--reason", "test", "--yes", "--json")

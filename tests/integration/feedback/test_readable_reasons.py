@@ -8,8 +8,8 @@ from uuid import UUID, uuid4
 import psycopg
 import pytest
 
-from tests.logins import build_role_url
 from tests.support.emails import Connection, insert_email
+from tests.support.logins import build_role_url
 from tests.support.sample_emails import report_feedback
 
 REASON = "554 5.7.1 Listed by Kryptonite (KL-77). Apply for removal at https://lists.example/query?ip=192.0.2.7"

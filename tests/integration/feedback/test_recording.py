@@ -30,8 +30,8 @@ from outbox_mail.outbox.signals import Signals
 from outbox_mail.runtime.periodic_jobs import PeriodicJobs
 from outbox_mail.runtime.wiring import build_database
 from outbox_mail.settings import load_settings
-from tests.logins import build_role_url
 from tests.support.commands import InProcessRunner
+from tests.support.logins import build_role_url
 
 Connection = psycopg.Connection[Any]
 ADA, BOB = "ada@example.com", "bob@example.com"

@@ -26,8 +26,8 @@ from outbox_mail.operations.feedback.recording import RecordedFeedback, record_f
 from outbox_mail.testing.conformance import build_email
 from outbox_mail.testing.sample_emails import build_composed_email
 from outbox_mail.testing.sink import Fault, FaultAction, Sink, SinkBehaviour, SmtpStep
-from tests.logins import build_role_url
 from tests.support.feedback_notifications import OCCURRED_AT, build_notification, build_ses_event
+from tests.support.logins import build_role_url
 
 Connection = psycopg.Connection[Any]
 ADA, BOB = "ada@example.com", "bob@example.com"

@@ -19,9 +19,9 @@ from outbox_mail.events.event import OutgoingEvent
 from outbox_mail.events.request import MAX_DATA_BYTES
 from outbox_mail.events.tables import inbox_metadata
 from outbox_mail.testing.waiting import wait_until
-from tests.handles import ASYNC_HANDLES, HANDLES, Handle, django_connection, driver_url
 from tests.support.commands import InProcessRunner
 from tests.support.consumers import SECRET, sign_request
+from tests.support.handles import ASYNC_HANDLES, HANDLES, Handle, django_connection, driver_url
 
 
 @pytest.fixture

@@ -9,8 +9,8 @@ import psycopg
 import pytest
 
 from outbox_mail import emit, enqueue
-from tests.logins import build_role_url
 from tests.support.commands import InProcessRunner
+from tests.support.logins import build_role_url
 
 Connection = psycopg.Connection[Any]
 

@@ -29,7 +29,7 @@ from outbox_mail.operations.messages.actions import (
 )
 from outbox_mail.operations.privacy import erasure
 from outbox_mail.outbox.records import AttemptFailure
-from tests.circuits import open_circuit, pass_probe
+from tests.support.circuits import open_circuit, pass_probe
 
 Connection = psycopg.Connection[Any]
 Make = Callable[..., UUID]

@@ -10,8 +10,8 @@ import psycopg
 
 from outbox_mail.operations.doctor import Severity
 from outbox_mail.outbox.process_registry import record_heartbeat
-from tests.logins import build_role_url
 from tests.support.doctor_checks import read_connection_limit, run_connections_check
+from tests.support.logins import build_role_url
 
 
 def test_idle_workers_that_could_fill_the_server_are_a_warning(

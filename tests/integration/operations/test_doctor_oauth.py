@@ -16,8 +16,8 @@ from outbox_mail.settings import Settings, load_settings
 from outbox_mail.testing.apis.oauth import TokenApi
 from outbox_mail.testing.apis.server import ApiServer
 from outbox_mail.testing.sink import Sink, SinkBehaviour
-from tests.logins import build_role_url
 from tests.support.commands import InProcessRunner
+from tests.support.logins import build_role_url
 
 
 @pytest.fixture

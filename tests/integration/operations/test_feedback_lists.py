@@ -20,9 +20,9 @@ from outbox_mail.operations.messages import feedback_search, search
 from outbox_mail.operations.messages.feedback_search import count_emails_by_feedback
 from outbox_mail.operations.messages.queries import list_messages
 from outbox_mail.outbox.status import Status
-from tests.logins import build_role_url
 from tests.support.commands import InProcessRunner
 from tests.support.emails import Connection, insert_email, insert_emails
+from tests.support.logins import build_role_url
 from tests.support.sample_emails import report_feedback
 
 BOUNCED, COMPLAINED = FeedbackGroup.BOUNCED, FeedbackGroup.COMPLAINED

@@ -12,7 +12,7 @@ import pytest
 
 from outbox_mail import enqueue
 from outbox_mail.operations.privacy.final_check import Occurrence, find_occurrences
-from tests.logins import build_role_url
+from tests.support.logins import build_role_url
 
 Connection = psycopg.Connection[Any]
 ADA = "ada@bücher.example"

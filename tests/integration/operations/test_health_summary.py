@@ -20,7 +20,7 @@ from outbox_mail.operations.holds.pause_resume import pause, resume
 from outbox_mail.outbox.process_registry import record_heartbeat
 from outbox_mail.outbox.records import AttemptFailure
 from outbox_mail.settings import Settings, load_settings
-from tests.circuits import open_circuit
+from tests.support.circuits import open_circuit
 
 Connection = psycopg.Connection[Any]
 Make = Callable[..., UUID]

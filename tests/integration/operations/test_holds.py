@@ -21,7 +21,7 @@ from outbox_mail.operations.holds.pause_resume import HoldScope, change_hold, li
 from outbox_mail.operations.status.overview import read_overview
 from outbox_mail.outbox import transitions
 from outbox_mail.outbox.records import AttemptFailure
-from tests.circuits import open_circuit, pass_probe
+from tests.support.circuits import open_circuit, pass_probe
 from tests.support.leases import claim_message
 
 Connection = psycopg.Connection[Any]

@@ -27,12 +27,12 @@ from outbox_mail.outbox.process_registry import PROVIDERS, record_heartbeat
 from outbox_mail.outbox.stats.provider_limits import list_limits, measure_backlogs
 from outbox_mail.settings import load_settings
 from outbox_mail.telemetry.gauge_queries import read_gauges
-from tests.logins import build_role_url
 from tests.support.commands import InProcessRunner
 from tests.support.emails import insert_email, insert_emails
 from tests.support.event_routes import configure, emit_and_route, set_workers
 from tests.support.event_worker import Worker, worker
 from tests.support.learned_limits import move_report, report_learned_limit
+from tests.support.logins import build_role_url
 
 __all__ = ["worker"]
 

@@ -19,7 +19,7 @@ from outbox_mail.errors import TemplateError
 from outbox_mail.mail.templates.names import PRERENDERED
 from outbox_mail.testing.deliver_inline import InlineDelivery
 from outbox_mail.testing.outbox import RecordedOutbox
-from tests.handles import ASYNC_HANDLES, HANDLES, Handle, driver_url
+from tests.support.handles import ASYNC_HANDLES, HANDLES, Handle, driver_url
 
 
 @pytest.fixture

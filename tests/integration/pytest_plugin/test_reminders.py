@@ -33,7 +33,7 @@ from outbox_mail import (
 from outbox_mail.errors import InvalidRequestError
 from outbox_mail.testing.deliver_inline import InlineDelivery
 from outbox_mail.testing.outbox import RecordedOutbox
-from tests.handles import driver_url
+from tests.support.handles import driver_url
 
 pytestmark = [pytest.mark.usefixtures("outbox"), pytest.mark.filterwarnings("error::UserWarning")]
 

@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 
-from tests.logins import build_role_url
+from tests.support.logins import build_role_url
 
 Login = Callable[[str], str]
 

@@ -11,7 +11,7 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.holds.expiry import process_expired_holds
 from outbox_mail.operations.schema.grants import DATABASE_ROLES
 from outbox_mail.outbox import audit_log
-from tests.logins import build_role_url
+from tests.support.logins import build_role_url
 
 _UPDATE = "UPDATE outbox_journal SET"
 _FORGERIES = (

@@ -21,7 +21,7 @@ from outbox_mail.outbox.signals import Signals
 from outbox_mail.runtime.periodic_jobs import PeriodicJobs
 from outbox_mail.runtime.wiring import build_attachment_stores, build_database
 from outbox_mail.settings import load_settings
-from tests.contract.outbox.channels import insert
+from tests.integration.outbox.channels import insert
 from tests.integration.roles.conftest import Login
 from tests.integration.roles.destinations import build_destinations_toml
 

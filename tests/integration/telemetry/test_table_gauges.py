@@ -24,7 +24,7 @@ from outbox_mail.settings import load_settings
 from outbox_mail.telemetry.gauges import GAUGES, MAIL_GAUGES, UP, DatabaseGaugeCollector
 from outbox_mail.telemetry.setup import configure_telemetry, make_connection_factory
 from outbox_mail.testing.waiting import wait_until
-from tests.circuits import open_circuit
+from tests.support.circuits import open_circuit
 from tests.support.database_urls import extend_connect_timeout, reserve_refusing_url
 from tests.support.emails import insert_email
 from tests.support.table_gauges import build_collector

@@ -9,7 +9,7 @@ import pytest
 
 from tests.integration.api.client import ApiClient, run_api
 from tests.integration.api.conftest import api_database, api_settings, folder
-from tests.logins import build_role_url
+from tests.support.logins import build_role_url
 
 __all__ = ["api_database", "api_settings", "folder"]
 

@@ -20,9 +20,9 @@ from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.outbox.process_registry import record_heartbeat
 from outbox_mail.outbox.records import AttemptFailure
 from outbox_mail.testing.command import CommandRunner
-from tests.circuits import open_circuit
-from tests.logins import build_role_url
+from tests.support.circuits import open_circuit
 from tests.support.console_server import Console, run_console
+from tests.support.logins import build_role_url
 from tests.support.sample_emails import insert_dead_letter
 
 HOSTILE = "</td><script>alert(1)</script><img src=x onerror=alert(1)>\"'{{ 7*7 }}\u202e"

@@ -8,7 +8,7 @@ from outbox_mail import Priority, enqueue_many
 from outbox_mail.testing.apis import brevo, postmark
 from outbox_mail.testing.apis.server import ApiServer, Reply
 from outbox_mail.testing.sink import Fault, FaultAction, Sink, SinkBehaviour, SmtpStep
-from tests.circuits import use_default_settings
+from tests.support.circuits import use_default_settings
 
 
 class Service:

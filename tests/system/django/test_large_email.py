@@ -9,8 +9,8 @@ from django.db import connections
 
 from outbox_mail.django import EmailBackend
 from outbox_mail.testing.deployment import Deployment
-from tests.handles import django_connection
 from tests.integration.django.sample_messages import build_message
+from tests.support.handles import django_connection
 
 
 def test_large_emails_need_no_attachment_store(deployment: Deployment, database_url: str) -> None:

@@ -17,7 +17,7 @@ from outbox_mail.operations.schema.role_script import build_roles_sql
 from outbox_mail.settings import load_settings
 from outbox_mail.testing.waiting import wait_until
 from tests.integration.events.conftest import EventPipeline
-from tests.logins import build_role_url
+from tests.support.logins import build_role_url
 
 Connection = psycopg.Connection[Any]
 REQUEST: Any = {"to": "a@example.com", "template": "HELLO", "parameters": {"name": "x"}}

@@ -25,11 +25,11 @@ from packaging.requirements import Requirement
 from outbox_mail import enqueue
 from outbox_mail.embedded import ports
 from outbox_mail.testing.waiting import wait_until
-from tests.logins import build_role_url
-from tests.sample_reports import build_dsn
 from tests.support.commands import InProcessRunner
 from tests.support.emails import insert_email
 from tests.support.guides import read_section
+from tests.support.logins import build_role_url
+from tests.support.sample_reports import build_dsn
 
 GUIDE = read_section("track-delivery", "Receive SMTP bounces")
 USER = "outbox"

@@ -18,8 +18,8 @@ from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.operations.migrate import migrate
 from outbox_mail.testing.command import CommandRunner
 from outbox_mail.testing.deployment import Deployment
-from tests.logins import make_logins
 from tests.support.emails import insert_email, insert_emails
+from tests.support.logins import make_logins
 
 HELLO: dict[str, Any] = {"to": "a@example.com", "template": "HELLO", "parameters": {"name": "x"}}
 

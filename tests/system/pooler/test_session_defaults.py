@@ -21,7 +21,7 @@ from outbox_mail.telemetry.setup import make_connection_factory
 from outbox_mail.testing.command import CommandRunner
 from outbox_mail.testing.deployment import Deployment
 from relay.database import build_session_factory
-from tests.handles import sqlalchemy_session
+from tests.support.handles import sqlalchemy_session
 
 HELLO: dict[str, Any] = {"to": "a@example.com", "template": "HELLO", "parameters": {"name": "Ayşe"}}
 _SETTINGS = (

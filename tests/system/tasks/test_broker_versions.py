@@ -1,6 +1,6 @@
 """Worker behaviour that differs between the supported versions of Celery, kombu and redis-py.
 
-``tests/acceptance/test_minimum_versions.py`` runs these tests again with the oldest versions.
+``tests/system/installation/test_minimum_versions.py`` runs these tests again with the oldest versions.
 """
 
 from __future__ import annotations

@@ -17,8 +17,8 @@ from celery import Celery
 
 from outbox_mail import constants, emit_many, enqueue_many
 from outbox_mail.testing.deployment import Deployment
-from tests.logins import build_role_url
 from tests.support.doctor_checks import run_connections_check
+from tests.support.logins import build_role_url
 from tests.support.proxy import Proxy
 from tests.support.sink_gate import SinkGate
 

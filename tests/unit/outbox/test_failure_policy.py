@@ -9,7 +9,7 @@ from outbox_mail.outbox.deliver.classify import classify_error
 from outbox_mail.outbox.policy.failures import FailurePolicy
 from outbox_mail.outbox.policy.model import FailureAction, FailureDecision, ProbePolicy, ProviderRecord
 from outbox_mail.settings import Settings
-from tests.circuits import make_attempt
+from tests.support.circuits import make_attempt
 
 NOW = 1000.0
 REFUSED = classify_error(ProviderError("smtp_connect_failed", "refused", error_class=ErrorClass.UNAVAILABLE))

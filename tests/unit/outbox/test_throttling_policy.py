@@ -12,7 +12,7 @@ from outbox_mail.outbox.deliver.classify import classify_error
 from outbox_mail.outbox.deliver.redaction import redact_send_error
 from outbox_mail.outbox.policy.failures import FailurePolicy
 from outbox_mail.outbox.policy.model import FailureAction, FailureHistory, ProbePolicy, ProviderRecord
-from tests.circuits import make_attempt
+from tests.support.circuits import make_attempt
 
 NOW = 1000.0
 POLICY = FailurePolicy(ProbePolicy(), 5)

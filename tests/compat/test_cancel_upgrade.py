@@ -1,0 +1,95 @@
+"""Version 0.4.0 never sends a cancelled email, and the current version runs on its schema."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from email.message import EmailMessage
+from pathlib import Path
+from typing import Any
+from uuid import UUID
+
+import psycopg
+
+from outbox_mail import cancel, enqueue, enqueue_message
+from outbox_mail.operations.migrate import migrate
+from outbox_mail.testing.deployment import Deployment
+from tests.compat.releases import open_shell
+from tests.integration.operations.empty_database import empty_url
+from tests.integration.tasks.downgrades import downgrade
+from tests.support.commands import InProcessRunner
+from tests.support.emails import read_statuses
+
+__all__ = ["empty_url"]
+
+Connection = psycopg.Connection[Any]
+
+CREATE_TABLES = """
+import sys, sqlalchemy
+from outbox_mail.events.tables import metadata as events
+from outbox_mail.mail.tables import metadata as mail
+engine = sqlalchemy.create_engine(sys.argv[1].replace("postgresql:", "postgresql+psycopg:"))
+mail.create_all(engine)
+events.create_all(engine)
+"""
+
+
+def enqueue_each_kind(connection: Connection) -> list[UUID]:
+    message = EmailMessage()
+    message["From"], message["To"], message["Subject"] = "shop@example.com", "ada@example.com", "Hello"
+    message.set_content("Hello")
+    return [
+        enqueue(connection, to="ada@example.com", template="HELLO", parameters={"name": "Ada"}),
+        enqueue(connection, to="ada@example.com", template="FIXED"),
+        enqueue(connection, to="ada@example.com", subject="Hello", text="Hello"),
+        enqueue_message(connection, message),
+    ]
+
+
+def test_0_4_0_does_not_send_a_cancelled_email_that_its_operator_requeues(
+    deployment: Deployment, format_13_release: Path, connection: Connection, hello: Path
+) -> None:
+    (hello / "FIXED").mkdir()
+    (hello / "FIXED/subject.txt").write_text("No parameters")
+    (hello / "FIXED/body.txt").write_text("No parameters")
+    kept, cancelled = enqueue_each_kind(connection), enqueue_each_kind(connection)
+    for id_ in cancelled:
+        cancel(connection, id=id_)
+    environment = deployment.environment | {"PYTHONPATH": str(format_13_release)}
+    old = type(deployment)(format_13_release, deployment.folder, environment, deployment.database_url, deployment.sink)
+
+    with open_shell(format_13_release, environment) as shell:
+        shell.run(f"requeue {' '.join(map(str, cancelled))} --reason mistake")
+    assert set(read_statuses(connection).values()) == {"PENDING"}
+    try:
+        old.start_relay()
+        old.start_worker()
+        old.wait_until(lambda: old.count_by_status().keys() <= {"SENT", "FAILED"})
+    finally:
+        old.end()
+
+    assert read_statuses(connection) == dict.fromkeys(kept, "SENT") | dict.fromkeys(cancelled, "parameter_gone")
+    assert len(deployment.sink.accepted) == len(kept)
+
+
+def test_services_are_healthy_before_the_migration(deployment: Deployment, connection: Connection) -> None:
+    outbox_mail = InProcessRunner(OUTBOX_MAIL_DATABASE_URL=deployment.database_url)
+    downgrade(deployment.database_url, "0015")
+    enqueue(connection, to="ada@example.com", template="HELLO", parameters={"name": "Ada"})
+
+    deployment.start_relay()
+    deployment.start_worker()
+
+    deployment.wait_until(deployment.all_sent(1))
+    deployment.wait_until(lambda: outbox_mail("health", "relay", "worker").code == 0)
+    assert outbox_mail("status").code == 0
+
+
+def test_tables_from_the_metadata_of_0_4_0_are_upgraded(format_13_release: Path, empty_url: str) -> None:
+    subprocess.run([sys.executable, "-c", CREATE_TABLES, empty_url], cwd=format_13_release, check=True)
+
+    assert migrate(empty_url)[0].id == "0016"
+
+    with psycopg.connect(empty_url) as connection:
+        id_ = enqueue(connection, to="ada@example.com", template="HELLO")
+        assert cancel(connection, id=id_).cancelled == [id_]

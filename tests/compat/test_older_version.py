@@ -1,0 +1,235 @@
+"""An older version and the current one can share a database and Redis without losing or duplicating email."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, datetime, timedelta
+from email import message_from_bytes, policy
+from pathlib import Path
+from typing import Any
+
+import psycopg
+import pytest
+
+from outbox_mail import enqueue_many
+from outbox_mail.testing.deployment import Deployment
+from outbox_mail.testing.sink import AcceptedEmail, Fault, FaultAction, Sink, SmtpStep
+from tests.compat.releases import Shell, open_shell
+
+RATE = 100
+NO_REPUBLISH = {"OUTBOX_MAIL_REPUBLISH_SECONDS": "600"}
+"""Delays republishing, which would otherwise hide a task that the other version's worker cannot parse."""
+
+PRODUCER = """
+import sys
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+import psycopg
+
+import outbox_mail
+from outbox_mail import Attachment, Priority, enqueue, enqueue_many
+
+source, url, file, count = sys.argv[1:]
+assert Path(outbox_mail.__file__).is_relative_to(source), outbox_mail.__file__
+with psycopg.connect(url) as connection:
+    print(enqueue(
+        connection,
+        to=("Ayşe Yılmaz", "ayse@example.com"),
+        cc="cc@example.com",
+        bcc=["bcc@example.com"],
+        template="HELLO",
+        parameters={"name": "Ayşe"},
+        locale="tr",
+        sender="Shop <shop@example.com>",
+        reply_to="help@example.com",
+        headers={"X-Shop": "7"},
+        attachments=[Attachment.ref(filename="sales.csv", storage_ref=Path(file).as_uri())],
+        priority=Priority.HIGH,
+        send_at=datetime.now(UTC) + timedelta(seconds=1),
+        expires_at=datetime.now(UTC) + timedelta(hours=1),
+        idempotency_key="order-7",
+        ordering_key="customer-1",
+        tags=["orders"],
+        entity=("order", 7),
+    ))
+    plain = {"to": "ben@example.com", "template": "HELLO"}
+    enqueue_many(connection, [plain | {"parameters": {"name": f"{n}"}, "ordering_key": "customer-1"} for n in range(2)])
+    enqueue_many(connection, [plain | {"parameters": {"name": "all"}}] * int(count))
+"""
+
+
+@pytest.fixture
+def older(request: pytest.FixtureRequest, deployment: Deployment, tmp_path: Path) -> Iterator[Deployment]:
+    """Yield a deployment that shares the database and Redis of ``deployment``. By default, it runs 0.1.0."""
+    released = request.getfixturevalue(getattr(request, "param", "released"))
+    folder = tmp_path / "older"
+    folder.mkdir()
+    deployment.environment |= NO_REPUBLISH | {"OUTBOX_MAIL_ATTACHMENT_STORES": tmp_path.as_uri()}
+    environment = deployment.environment | {"PYTHONPATH": str(released)}
+    old_deployment = Deployment(released, folder, environment, deployment.database_url, deployment.sink)
+    yield old_deployment
+    old_deployment.end()
+
+
+@pytest.fixture
+def shells(deployment: Deployment, older: Deployment) -> Iterator[list[Shell]]:
+    """Yield a shell for 0.1.0 and one for the current version."""
+    with open_shell(older.root, older.environment) as old, open_shell(deployment.root, deployment.environment) as new:
+        yield [old, new]
+
+
+def start_worker(version: Deployment, **environment: str) -> subprocess.Popen[bytes]:
+    """Start a worker with the command that 0.1.0 documents."""
+    return version.start("celery", "-A", "tasks", "worker", **environment)
+
+
+def run_producer(version: Deployment, folder: Path, count: int) -> str:
+    """Enqueue three ordered and ``count`` unordered emails. Return the id of the first, which uses every option."""
+    file = folder / "sales.csv"
+    file.write_text("Mug,2\n")
+    script = [sys.executable, "-c", PRODUCER, version.root, version.database_url, file, str(count)]
+    return subprocess.run(
+        script, cwd=version.root, env=version.environment, capture_output=True, text=True, check=True
+    ).stdout.strip()
+
+
+def count_parked(deployment: Deployment) -> int:
+    [(count,)] = deployment.query("SELECT count(*) FROM email_messages WHERE hold_id > 0")
+    return int(count)
+
+
+def assert_delivered_intact(accepted: Sequence[AcceptedEmail], id_: str) -> None:
+    """Assert that the emails from two producer runs arrived once each, in order and with their content intact."""
+    assert [found for found, count in Counter(mail.message_id for mail in accepted).items() if count > 1] == []
+    mails = [message_from_bytes(mail.data, policy=policy.default) for mail in accepted]
+    subjects = [mail["Subject"] for mail in mails if mail["Subject"] != "Hello all"]
+    assert subjects == ["Hello Ayşe", "Hello 0", "Hello 1", "Hello 0", "Hello 1"]
+    first = [str(mail["Subject"]) for mail in mails].index("Hello Ayşe")
+    assert accepted[first].message_id.startswith(f"<{id_.replace('-', '')}@")
+    assert sorted(accepted[first].recipients) == ["ayse@example.com", "bcc@example.com", "cc@example.com"]
+    wanted = {"From": "Shop <shop@example.com>", "Reply-To": "help@example.com", "X-Shop": "7"}
+    assert {name: str(mails[first][name]) for name in wanted} == wanted
+    assert [part.get_content() for part in mails[first].iter_attachments()] == ["Mug,2\n"]
+
+
+@pytest.mark.parametrize("downgrade", [False, True], ids=["upgrade", "downgrade"])
+def test_upgrade_during_provider_outage_sends_each_email_once(
+    deployment: Deployment, older: Deployment, tmp_path: Path, downgrade: bool
+) -> None:
+    first, second = (deployment, older) if downgrade else (older, deployment)
+    deployment.sink.behaviour.faults = [
+        Fault(SmtpStep.CONNECT, FaultAction.REPLY_AND_CLOSE, b"421 4.3.2 down\r\n", times=None)
+    ]
+    id_ = run_producer(first, tmp_path, 20)
+    stopped = [first.start_relay(), start_worker(first)]
+    deployment.wait_until(lambda: count_parked(deployment) >= 15)
+
+    first.end()
+    assert [process.returncode for process in stopped] == [0, 0]
+    assert run_producer(second, tmp_path, 20) == id_, "a repeated idempotency key must return the same id"
+    second.start_relay()
+    start_worker(second)
+    tried = deployment.sink.connections
+    deployment.wait_until(lambda: count_parked(deployment) >= 35 and deployment.sink.connections > tried)
+    deployment.sink.behaviour.faults = []
+    deployment.wait_until(deployment.all_sent(45))
+    assert_delivered_intact(deployment.sink.accepted, id_)
+
+
+@pytest.mark.parametrize("older_relay", [True, False], ids=["0.1.0 relay", "current relay"])
+def test_a_producer_wakes_the_relay_of_the_other_version(
+    deployment: Deployment, older: Deployment, tmp_path: Path, older_relay: bool
+) -> None:
+    relay_version, producer = (older, deployment) if older_relay else (deployment, older)
+    relay_version.start_relay(OUTBOX_MAIL_RELAY_POLL_SECONDS="600", OUTBOX_MAIL_HEALTH_STALE_SECONDS="1800")
+    deployment.wait_until(lambda: deployment.query("SELECT FROM outbox_relay_state WHERE asleep"))
+
+    run_producer(producer, tmp_path, 1)
+    deployment.wait_until(lambda: deployment.query("SELECT FROM email_messages WHERE published_at IS NOT NULL"))
+
+
+@pytest.mark.parametrize("older", ["released", "format_10_release"], ids=["0.1.0", "0.3.0"], indirect=True)
+def test_both_versions_share_the_backlog_and_rate_limit(
+    deployment: Deployment, older: Deployment, tmp_path: Path
+) -> None:
+    file = tmp_path / "providers.toml"
+    file.write_text(f'[providers.shop]\nurl_variable = "SHOP_URL"\nrate_per_second = {RATE}\n')
+    with Sink() as other:
+        for version, sink in ((older, deployment.sink), (deployment, other)):
+            del version.environment["OUTBOX_MAIL_PROVIDER_URL"]
+            version.environment |= {"OUTBOX_MAIL_PROVIDERS": str(file), "SHOP_URL": sink.url}
+            version.start_relay()
+            start_worker(version)
+        # Wait for all processes: the current version starts faster and would otherwise send everything.
+        deployment.wait_until(lambda: deployment.query("SELECT count(*) FROM outbox_processes") == [(4,)])
+        # Run the producers concurrently, or the first batch could be sent before the second producer starts.
+        with ThreadPoolExecutor() as producers:
+            id_, same = producers.map(lambda version: run_producer(version, tmp_path, 200), (older, deployment))
+        assert id_ == same
+        deployment.wait_until(lambda: min(len(deployment.sink.accepted), len(other.accepted)) >= 10)
+        # The current version must take over the messages that the older processes had queued.
+        older.end()
+        deployment.wait_until(deployment.all_sent(405))
+        accepted = sorted([*deployment.sink.accepted, *other.accepted], key=lambda mail: mail.accepted_at)
+
+    assert_delivered_intact(accepted, id_)
+    ahead = [count - RATE * 1.05 * (mail.accepted_at - accepted[0].accepted_at) for count, mail in enumerate(accepted)]
+    assert max(ahead) <= 0.05 * RATE + 8
+    assert deployment.query("SELECT max(attempt_count) FROM email_messages") == [(0,)]
+    assert deployment.query("SELECT count(error_code) FROM email_messages") == [(0,)]
+
+
+def find_missing_keys(old: Any, new: Any, path: str = "") -> set[str]:
+    """Return the paths of the keys in ``old`` that ``new`` lacks. Lists are compared by their first element."""
+    if isinstance(old, dict) and isinstance(new, dict):
+        deeper = [find_missing_keys(value, new[key], f"{path}.{key}") for key, value in old.items() if key in new]
+        return {f"{path}.{key}" for key in old.keys() - new.keys()}.union(*deeper)
+    if isinstance(old, list) and isinstance(new, list):
+        return find_missing_keys(old[0], new[0], f"{path}[]") if old and new else set()
+    return set()
+
+
+def test_the_commands_of_both_versions_work_on_one_outbox(deployment: Deployment, shells: list[Shell]) -> None:
+    later = datetime.now(UTC) + timedelta(days=1)
+    mail: Any = {"template": "HELLO", "parameters": {"name": "x"}, "tags": ["shop"]}
+    refused = [mail | {"to": "refused@example.com"}] * 2
+    with psycopg.connect(deployment.database_url, autocommit=True) as connection:
+        ids = enqueue_many(connection, [*refused, *[mail | {"to": "ayse@example.com", "send_at": later}] * 2])
+    bad, other_bad, waiting, other_waiting = map(str, ids)
+    deployment.start_relay()
+    start_worker(deployment)
+    deployment.wait_until(lambda: deployment.count_by_status() == {"FAILED": 2, "PENDING": 2})
+
+    def compare_commands(*pairs: tuple[Sequence[str], Sequence[str]]) -> None:
+        """Run each pair on 0.1.0 and the current version, and compare exit codes and JSON keys."""
+        for pair in pairs:
+            old, new = (shell.call("run_command", *each, "--json") for shell, each in zip(shells, pair, strict=True))
+            assert old["code"] == new["code"], (pair, old, new)
+            lost = find_missing_keys(json.loads(old["output"]), json.loads(new["output"]))
+            # The old commands print whole rows, including data that only the current version stores.
+            assert lost <= {".parameter_types", ".alive.worker[].details.templates"}, pair
+
+    commands = "status", "list", f"show {bad} --parameters", "providers", "health relay worker", "health beat", "doctor"
+    compare_commands(*((arguments.split(), arguments.split()) for arguments in commands))
+    options = "--reason", "test", "--yes"
+    compare_commands(
+        (["pause", "template", "HELLO", *options[:2]], ["pause", "tag", "shop", *options[:2]]),
+        (["cancel", waiting, *options], ["cancel", other_waiting, *options]),
+        (["requeue", other_waiting, *options], ["requeue", waiting, *options]),
+    )
+    # Unlike 0.1.0, the current version preserves send_at on requeue, so make the messages due.
+    deployment.query("UPDATE email_messages SET due_at = now() WHERE status = 'PENDING' RETURNING id")
+    deployment.wait_until(lambda: count_parked(deployment) == 2)
+    compare_commands((["resume", "tag", "shop"], ["resume", "template", "HELLO"]))
+    deployment.wait_until(lambda: deployment.count_by_status() == {"FAILED": 2, "SENT": 2})
+    compare_commands(
+        (["discard", bad, *options], ["discard", other_bad, *options]),
+        (["erase", other_bad, "--yes"], ["erase", bad, "--yes"]),
+    )
+    assert deployment.count_by_status() == {"SENT": 2}

@@ -1,0 +1,119 @@
+"""The upgrade guide's steps roll a release back and forward again, and each pending email is sent once."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import psycopg
+import pytest
+
+from outbox_mail import enqueue_many
+from outbox_mail.operations.schema.role_script import build_roles_sql
+from outbox_mail.operations.schema.version import LATEST_VERSION
+from outbox_mail.testing.deployment import Deployment
+from tests.compat.releases import open_shell
+from tests.support.commands import InProcessRunner
+from tests.support.guides import read_section
+
+Connection = psycopg.Connection[Any]
+
+NEXT_VERSION = f"{int(LATEST_VERSION) + 1:04}"
+NEXT_MIGRATION = f"""
+    ALTER TABLE email_messages ADD future text;
+    GRANT INSERT (future) ON email_messages TO outbox_producer;
+    UPDATE outbox_alembic_version SET version_num = '{NEXT_VERSION}'"""
+READ_SCHEMA = """
+    SELECT version_num, has_column_privilege('outbox_producer', 'email_messages', 'future', 'INSERT')
+    FROM outbox_alembic_version"""
+DJANGO_MIGRATE = """
+import os, django, psycopg
+from django.conf import settings
+from django.core.management import call_command
+options = psycopg.conninfo.conninfo_to_dict(os.environ["OUTBOX_MAIL_DATABASE_URL"])
+database = {"ENGINE": "django.db.backends.postgresql", "NAME": options.pop("dbname"), "OPTIONS": options}
+settings.configure(INSTALLED_APPS=["outbox_mail.django"], DATABASES={"default": database})
+django.setup()
+call_command("migrate")
+"""
+
+
+@pytest.fixture
+def older(format_10_release: Path, deployment: Deployment, tmp_path: Path) -> Iterator[Deployment]:
+    """Yield a deployment of 0.3.0 that shares the database, its roles and Redis with ``deployment``."""
+    folder = tmp_path / "older"
+    folder.mkdir()
+    environment = deployment.environment | {"PYTHONPATH": str(format_10_release)}
+    older = type(deployment)(format_10_release, folder, environment, deployment.database_url, deployment.sink)
+    yield older
+    older.end()
+
+
+def read_health_command() -> str:
+    [command] = re.findall(r"`outbox-mail (health [^`]*)`", read_section("upgrade", "Roll back"))
+    return str(command)
+
+
+def enqueue_emails(connection: Connection) -> None:
+    enqueue_many(connection, [{"to": "ayse@example.com", "template": "HELLO", "parameters": {"name": "Ayşe"}}] * 5)
+
+
+def leave_pending_emails(deployment: Deployment, connection: Connection) -> None:
+    """Stop the processes, with five emails in the broker and five that no relay has seen."""
+    enqueue_emails(connection)
+    deployment.start_relay()
+    deployment.wait_until(lambda: not deployment.query("SELECT FROM email_messages WHERE published_at IS NULL"))
+    deployment.end()
+    enqueue_emails(connection)
+
+
+def deliver(deployment: Deployment, total: int) -> None:
+    deployment.start_relay()
+    deployment.start_worker()
+    deployment.wait_until(deployment.all_sent(total))
+
+
+def run_django_migrations(deployment: Deployment) -> None:
+    subprocess.run([sys.executable, "-c", DJANGO_MIGRATE], cwd=deployment.root, env=deployment.environment, check=True)
+
+
+def test_rollback_to_this_release_needs_no_change_to_the_entry_point(
+    deployment: Deployment, connection: Connection
+) -> None:
+    outbox_mail = InProcessRunner(OUTBOX_MAIL_DATABASE_URL=deployment.database_url)
+    connection.execute(NEXT_MIGRATION.encode())
+    leave_pending_emails(deployment, connection)
+
+    # Compose runs both of these before it starts a service.
+    migrated = outbox_mail("migrate")
+    connection.execute(build_roles_sql().encode())
+    deliver(deployment, 10)
+    deployment.wait_until(lambda: outbox_mail(*read_health_command().split()).code == 0)
+
+    assert migrated.code == 0
+    assert NEXT_VERSION in migrated.err
+    assert connection.execute(READ_SCHEMA).fetchall() == [(NEXT_VERSION, True)]
+    assert len(deployment.sink.accepted) == 10
+
+
+def test_rollback_to_0_3_0_and_forward_again(deployment: Deployment, older: Deployment, connection: Connection) -> None:
+    run_django_migrations(deployment)
+    leave_pending_emails(deployment, connection)
+
+    with open_shell(older.root, older.environment) as shell:
+        assert shell.call("run_command", "migrate")["code"] == 1, "the guide says to remove this command"
+        run_django_migrations(older)
+        deliver(older, 10)
+        older.wait_until(lambda: shell.call("run_command", *read_health_command().split())["code"] == 0)
+    older.end()
+    enqueue_emails(connection)
+
+    assert InProcessRunner(OUTBOX_MAIL_DATABASE_URL=deployment.database_url)("migrate").code == 0
+    connection.execute(build_roles_sql().encode())
+    deliver(deployment, 15)
+
+    assert len(deployment.sink.accepted) == 15

@@ -1,5 +1,0 @@
-"""The tests in ``examples/with_fastapi``."""
-
-from tests.examples.example_loader import get_example_folder, load_example_tests
-
-globals().update(load_example_tests(get_example_folder(__file__)))

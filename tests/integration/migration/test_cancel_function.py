@@ -1,0 +1,124 @@
+"""Every way to migrate creates the function behind ``cancel()``, in the schema of its tables."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import psycopg
+import pytest
+import sqlalchemy as sa
+from alembic.operations import Operations
+from alembic.runtime.migration import MigrationContext
+from sqlalchemy.ext.asyncio import create_async_engine
+
+from outbox_mail import cancel, enqueue
+from outbox_mail.alembic import upgrade
+from outbox_mail.mail.cancel_function import CREATE_FUNCTION_SQL
+from outbox_mail.operations.doctor.database import check_migrations
+from outbox_mail.operations.doctor.finding import Severity
+from outbox_mail.operations.migrate import migrate
+from outbox_mail.operations.schema.role_script import build_roles_sql
+from outbox_mail.operations.schema.version import LATEST_VERSION
+from outbox_mail.operations.schema.version_check import find_schema_problem
+from tests.integration.tasks.downgrades import downgrade
+from tests.support.commands import InProcessRunner
+from tests.support.handles import driver_url
+
+Connection = psycopg.Connection[Any]
+
+
+def assert_function_is_current(connection: Connection) -> None:
+    query = "SELECT pg_get_functiondef('outbox_cancel_emails'::regproc)"
+    migrated = connection.execute(query).fetchall()
+    connection.execute(CREATE_FUNCTION_SQL.encode())
+    assert migrated == connection.execute(query).fetchall(), "A change to the function needs a migration"
+
+
+def run_application_revision(connection: sa.Connection) -> None:
+    with Operations.context(MigrationContext.configure(connection)):
+        upgrade(LATEST_VERSION)
+
+
+def test_migration_after_a_downgrade_creates_the_current_function(connection: Connection, database_url: str) -> None:
+    downgrade(database_url, "0015")
+
+    migrate(database_url)
+
+    assert_function_is_current(connection)
+
+
+def test_application_revision_restores_the_function_with_psycopg2(connection: Connection, database_url: str) -> None:
+    connection.execute("DROP FUNCTION outbox_cancel_emails")
+
+    with sa.create_engine(driver_url(database_url, "psycopg2"), poolclass=sa.NullPool).begin() as theirs:
+        run_application_revision(theirs)
+
+    assert_function_is_current(connection)
+
+
+def test_application_revision_creates_the_function_with_asyncpg(connection: Connection, database_url: str) -> None:
+    downgrade(database_url, "0015")
+
+    async def run() -> None:
+        async with create_async_engine(driver_url(database_url, "asyncpg"), poolclass=sa.NullPool).begin() as theirs:
+            await theirs.run_sync(run_application_revision)
+
+    asyncio.run(run())
+
+    assert_function_is_current(connection)
+
+
+@pytest.mark.parametrize("loss", ["", "DROP TABLE outbox_alembic_version", "DROP TABLE email_messages CASCADE"])
+def test_command_restores_a_missing_function(connection: Connection, database_url: str, loss: str) -> None:
+    """Without the version table, this is also what the metadata of 0.4.0 creates."""
+    outbox_mail = InProcessRunner(OUTBOX_MAIL_DATABASE_URL=database_url)
+    connection.execute(f"DROP FUNCTION outbox_cancel_emails; {loss}".encode())
+
+    assert outbox_mail("migrate", "--check").code == 1
+    assert "--roles" in outbox_mail("migrate").out
+    assert outbox_mail("migrate", "--check").code == 0
+    assert_function_is_current(connection)
+
+
+def test_services_start_and_doctor_only_warns_before_the_migration(connection: Connection, database_url: str) -> None:
+    downgrade(database_url, "0015")
+
+    result = check_migrations(connection)
+
+    assert find_schema_problem(connection) is None
+    assert (result.level, result.advice) == (Severity.WARNING, "Run outbox-mail migrate")
+    assert "0016" in result.found
+
+
+def test_doctor_reports_a_missing_table_before_the_migration(connection: Connection, database_url: str) -> None:
+    downgrade(database_url, "0015")
+    connection.execute("DROP TABLE email_suppressions")
+
+    assert check_migrations(connection).level is Severity.PROBLEM
+
+
+def test_each_outbox_in_a_database_has_its_own_function(connection: Connection, database_url: str) -> None:
+    migrate(f"{database_url}?options=-csearch_path%3Dmail", schema="mail")
+    connection.execute(build_roles_sql("mail").encode())
+    connection.execute("SET ROLE outbox_producer")
+    ids = {}
+    for path in ("public, mail", "mail, public"):
+        connection.execute(f"SET search_path = {path}".encode())
+        ids[path] = enqueue(connection, to="ada@example.com", template="HELLO", entity=("order", 1))
+
+    for path, id_ in ids.items():
+        connection.execute(f"SET search_path = {path}".encode())
+        assert cancel(connection, entity=("order", 1)).cancelled == [id_]
+
+
+def test_function_of_another_outbox_is_ignored(connection: Connection, database_url: str) -> None:
+    migrate(f"{database_url}?options=-csearch_path%3Dmail", schema="mail")
+    connection.execute("DROP FUNCTION mail.outbox_cancel_emails; SET search_path = mail, public")
+    query = "SELECT proconfig FROM pg_proc WHERE proname = 'outbox_cancel_emails'"
+    before = connection.execute(query).fetchall()
+
+    connection.execute(build_roles_sql().encode())
+
+    assert connection.execute(query).fetchall() == before
+    assert "0016" in check_migrations(connection).found

@@ -1,0 +1,162 @@
+"""The installed package runs outside a checkout on each supported Python version and with each extra."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+import pytest
+
+from outbox_mail.testing.deployment import Deployment
+from tests.integration.events.receiver import Receiver
+from tests.support.dev_process import start_dev
+from tests.system.installation.environments import PROJECT, ROOT, UV, create_environment, list_packages, run_command
+
+PRODUCER = """
+import os, psycopg, outbox_mail
+from sqlalchemy import create_engine
+from sqlalchemy.orm import Session
+engine = create_engine(os.environ["OUTBOX_MAIL_DATABASE_URL"].replace("://", "+psycopg://"))
+with Session(engine) as session:
+    outbox_mail.enqueue(session, to="Ayşe <info@örnek.example>", template="HELLO", parameters={"name": "Ayşe"})
+    outbox_mail.emit(session, "order.placed", {"total": 1}, entity=("order", 1))
+    session.commit()
+print(outbox_mail.__file__)
+"""
+DESTINATIONS = """
+[destinations.erp]
+url = "http://127.0.0.1:{port}/erp"
+events = ["*"]
+allow = ["127.0.0.1"]
+secrets = []
+"""
+README_EXTRAS = sorted(set(re.findall(r"outbox-mail\[(.+?)\]", (ROOT / "README.md").read_text())))
+BROKER_CLIENTS = {"amqp", "celery", "kombu", "redis"}
+
+pytestmark = [pytest.mark.matrix, pytest.mark.usefixtures("public_authorities")]
+
+
+@pytest.fixture(scope="module")
+def dist_folder(root: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Build the source distribution and the wheel, and return their folder."""
+    folder = tmp_path_factory.mktemp("built")
+    run_command(
+        *UV, "build", "--no-build-isolation", "--python", sys.executable, "--out-dir", folder, root, folder=folder
+    )
+    return folder
+
+
+def test_wheel_works_with_minimum_dependency_versions(
+    dist_folder: Path, tmp_path: Path, deployment: Deployment
+) -> None:
+    # The requirements are named so that uv treats them as direct.
+    lowest = ["--resolution=lowest-direct", *dist_folder.glob("*.whl"), *PROJECT["dependencies"]]
+    extras = PROJECT["optional-dependencies"]
+    (tmp_path / "producer").mkdir()
+    producer = create_environment(tmp_path / "producer", *lowest, "psycopg[binary]>=3.2.4")
+    service = create_environment(tmp_path, *lowest, *extras["cli"], *extras["http"])
+
+    assert_delivers_email_and_event(deployment, producer, service, tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("version", "origin"), [("3.12", "the source archive"), ("3.13", "a git address"), ("3.14", "the wheel")]
+)
+def test_fresh_install_delivers_on_each_python_version(
+    version: str, origin: str, root: Path, dist_folder: Path, tmp_path: Path, deployment: Deployment
+) -> None:
+    python = shutil.which(f"python{version}")
+    if not python or subprocess.run([python, "-c", ""], capture_output=True, check=False).returncode:
+        pytest.skip(f"Python {version} is not installed")
+    [archive], [wheel] = dist_folder.glob("*.tar.gz"), dist_folder.glob("*.whl")
+    address = {
+        "the source archive": f"{archive}[service,http]",
+        "a git address": f"outbox-mail[service,http] @ git+{root.as_uri()}",
+        "the wheel": f"{wheel}[service,http]",
+    }[origin]
+    programs = create_environment(tmp_path, address, python=python)
+
+    assert_delivers_email_and_event(deployment, programs, programs, tmp_path)
+
+
+@pytest.mark.parametrize("extras", README_EXTRAS)
+@pytest.mark.parametrize("origin", ["wheel", "git"])
+def test_extras_in_the_readme_install_and_send(
+    origin: str, extras: str, dist_folder: Path, tmp_path: Path, deployment: Deployment
+) -> None:
+    [wheel] = dist_folder.glob("*.whl")
+    url = {"wheel": wheel.as_uri(), "git": f"git+{ROOT.as_uri()}"}[origin]
+    programs = create_environment(tmp_path, f"outbox-mail[{extras}] @ {url}")
+    uses_celery = "service" in extras
+
+    assert list_packages(programs).keys() & BROKER_CLIENTS == (BROKER_CLIENTS if uses_celery else set())
+    assert_delivers_email(deployment, programs, tmp_path, *(("relay", "worker") if uses_celery else ("run",)))
+    if "embedded" in extras:
+        (project := tmp_path / "project").mkdir()
+        run_command(programs / "outbox-mail", "init", folder=project)
+        with start_dev(project, "--", "python", "send_welcome.py", program=programs / "outbox-mail") as dev:
+            dev.wait_for_email("Welcome, Ada")
+            assert "console" not in extras or "developer" in dev.read_page("Console")
+
+
+def test_cli_extra_leaves_the_applications_celery_unchanged(
+    dist_folder: Path, tmp_path: Path, deployment: Deployment
+) -> None:
+    # This redis-py is older than the service extra allows.
+    programs = create_environment(tmp_path, "celery[redis]==5.5.*", "redis==4.6.*")
+    before = list_packages(programs)
+    [wheel] = dist_folder.glob("*.whl")
+
+    run_command(*UV, "pip", "install", "--python", programs / "python", f"{wheel}[cli]", folder=tmp_path)
+
+    assert before.items() <= list_packages(programs).items()
+    run_command(*UV, "pip", "check", "--python", programs / "python", folder=tmp_path)
+    assert_delivers_email(deployment, programs, tmp_path, "run")
+    beat = subprocess.run([programs / "outbox-mail", "beat", "--help"], capture_output=True, text=True, check=False)
+    assert "Install outbox-mail[service]" in beat.stderr
+
+
+@contextmanager
+def start_service(program: Path, command: str, folder: Path, environment: dict[str, str]) -> Iterator[subprocess.Popen]:
+    """Run a service during the block, and assert that it then shuts down cleanly."""
+    process = subprocess.Popen([program, command], cwd=folder, env=os.environ | environment)
+    try:
+        yield process
+    finally:
+        process.terminate()
+        assert process.wait(60) == 0
+
+
+def assert_delivers_email(deployment: Deployment, programs: Path, folder: Path, *services: str) -> None:
+    """Assert that an environment's services deliver an email that it has enqueued."""
+    environment = {name: value for name, value in deployment.environment.items() if name.startswith("OUTBOX_MAIL_")}
+    assert str(programs.parent) in run_command(programs / "python", "-c", PRODUCER, folder=folder, **environment)
+    with ExitStack() as stack:
+        started = [
+            stack.enter_context(start_service(programs / "outbox-mail", name, folder, environment)) for name in services
+        ]
+        deployment.wait_until(lambda: any(each.poll() is not None for each in started) or deployment.all_sent(1)())
+    assert [mail.recipients for mail in deployment.sink.accepted] == [("info@xn--rnek-4qa.example",)]
+
+
+def assert_delivers_email_and_event(deployment: Deployment, producer: Path, service: Path, folder: Path) -> None:
+    """Assert that the ``service`` environment delivers an email and an event from the ``producer`` environment."""
+    environment = {name: value for name, value in deployment.environment.items() if name.startswith("OUTBOX_MAIL_")}
+    assert str(producer.parent) in run_command(producer / "python", "-c", PRODUCER, folder=folder, **environment)
+    run_command(service / "outbox-mail", "migrate", "--check", folder=folder, **environment)
+    with Receiver() as receiver:
+        destinations = folder / "destinations.toml"
+        destinations.write_text(DESTINATIONS.format(port=receiver.port))
+        environment["OUTBOX_MAIL_DESTINATIONS"] = str(destinations)
+        with start_service(service / "outbox-mail", "run", folder, environment) as process:
+            deployment.wait_until(
+                lambda: process.poll() is not None or (deployment.all_sent(1)() and receiver.list_accepted("erp"))
+            )
+    assert [mail.recipients for mail in deployment.sink.accepted] == [("info@xn--rnek-4qa.example",)]
+    assert receiver.list_sequences("erp") == {"order/1": [1]}
