@@ -12,17 +12,8 @@ import pytest
 
 # The beginnings of skip reasons that do not indicate a failed installation.
 _EXPECTED_REASONS = (
-    # Conformance tests that do not apply to a provider or destination.
-    "the provider does not ",
-    "the provider supports ",
-    "the server cannot simulate ",
-    "the server does not support ",
-    "the receiver cannot ",
-    "the destination does not ",
     # Tests of a feature that an older Django in the version matrix lacks.
     "Django 5.1 added ",
-    # Tests that need an account with a real provider.
-    "OUTBOX_MAIL_LIVE_",
     # Tests that depend on the user, privileges or signal handling of the process.
     "root may read everything",
     "only root ",

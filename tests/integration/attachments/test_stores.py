@@ -22,6 +22,7 @@ from outbox_mail.mail.attachments.deserialize import parse_attachment_refs
 from outbox_mail.mail.attachments.reference import Attachment
 from outbox_mail.mail.attachments.stores import AttachmentStores
 from tests.integration.attachments.loading import capture_load_error, make_ref
+from tests.support.file_permissions import enforce_file_permissions
 
 
 @pytest.fixture(params=["file", "memory"])
@@ -234,13 +235,12 @@ def test_missing_or_empty_store_is_not_blamed_on_email(tmp_path: Path, there: bo
         assert not stores.remove(f"{store}/2026/a.txt"), "it was gone"
 
 
-@pytest.mark.skipif(os.geteuid() == 0, reason="root may read everything")
 def test_unreadable_file_is_not_blamed_on_email(folder: Path) -> None:
     (folder / "a.txt").chmod(0)
-    assert (
-        capture_load_error(AttachmentStores([f"file://{folder}"]), f"file://{folder}/a.txt").error_class
-        is ErrorClass.UNAVAILABLE
-    )
+    stores = AttachmentStores([f"file://{folder}"])
+    with enforce_file_permissions():
+        error = capture_load_error(stores, f"file://{folder}/a.txt")
+    assert error.error_class is ErrorClass.UNAVAILABLE
 
 
 def test_size_error_is_permanent_and_names_limit(store: str) -> None:

@@ -23,13 +23,17 @@ from outbox_mail.events.destinations.registry import build_destination
 from outbox_mail.events.event import Event
 from outbox_mail.events.inbox_store import build_create_inbox_table_sql
 from outbox_mail.testing.apis.server import ApiServer, FakeApi, Fault, ReceivedRequest, Reply
-from outbox_mail.testing.destinations import DeliveredEvent, DestinationCase, DestinationConformance
+from outbox_mail.testing.destinations import DeliveredEvent, DestinationCase
+from tests.support.conformance import BuiltInDestinationConformance
 
 _numbers = itertools.count(1)
 
 
-class TestPython(DestinationConformance):
+class TestPython(BuiltInDestinationConformance):
     """Conformance of a Python function that has an inbox in its own database."""
+
+    error_classes = (ErrorClass.PERMANENT, ErrorClass.TRANSIENT)
+    test_events_go_on_after_the_other_side_was_restarted = None
 
     @pytest.fixture
     def case(self, database_url: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[DestinationCase]:
@@ -80,8 +84,10 @@ class Receiver(FakeApi):
         return Reply(204)
 
 
-class TestHttp(DestinationConformance):
+class TestHttp(BuiltInDestinationConformance):
     """Conformance of an HTTP endpoint whose keep-alive connections close on restart."""
+
+    test_a_repeat_within_its_promise_has_no_second_effect = None
 
     @pytest.fixture
     def case(self) -> Iterator[DestinationCase]:
@@ -120,8 +126,10 @@ def post_document(event: ApiEvent, client: httpx.Client) -> int:
     return client.post("documents", content=json.dumps(body, default=str)).json()["id"]
 
 
-class TestApi(DestinationConformance):
+class TestApi(BuiltInDestinationConformance):
     """Conformance of a function that calls an API."""
+
+    test_a_repeat_within_its_promise_has_no_second_effect = None
 
     @pytest.fixture
     def case(self) -> Iterator[DestinationCase]:

@@ -15,11 +15,15 @@ from outbox_mail.errors import ErrorClass, EventRefusedError
 from outbox_mail.events.consumers import consumer
 from outbox_mail.events.destinations.registry import build_destination
 from outbox_mail.events.event import Event
-from outbox_mail.testing.destinations import DeliveredEvent, DestinationCase, DestinationConformance
+from outbox_mail.testing.destinations import DeliveredEvent, DestinationCase
+from tests.support.conformance import BuiltInDestinationConformance
 from tests.support.proxy import Proxy
 
 
-class TestConsumer(DestinationConformance):
+class TestConsumer(BuiltInDestinationConformance):
+    error_classes = (ErrorClass.PERMANENT, ErrorClass.TRANSIENT, ErrorClass.OPERATOR, ErrorClass.UNAVAILABLE)
+    test_events_go_on_after_the_other_side_was_restarted = None
+
     @pytest.fixture
     def case(
         self, finance_url: str, finance: psycopg.Connection[Any], monkeypatch: pytest.MonkeyPatch

@@ -16,6 +16,7 @@ import pytest
 import trustme
 
 from outbox_mail.errors import ErrorClass
+from outbox_mail.mail.feedback.parsers.registry import find_parser
 from outbox_mail.mail.providers.console import ConsoleProvider
 from outbox_mail.mail.providers.memory import MemoryProvider
 from outbox_mail.mail.providers.registry import provider_from_url
@@ -178,6 +179,13 @@ class StandardWebhookApi(webhook.WebhookApi):
     key = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"
 
 
+WEBHOOK_REFUSALS = {
+    REFUSED: Reply(422, {"code": "no_such_customer", "message": "nobody"}),
+    OURS: Reply(401, {"code": "bad_signature"}),
+    FAILED: Reply(500),
+    BUSY: Reply(503),
+    IN_DOUBT: Reply(504),
+}
 CASES = {
     "smtp": _plain,
     "smtp, step by step": _without_pipelining,
@@ -265,30 +273,47 @@ CASES = {
             IN_DOUBT: Reply(200, b"<html>Welcome</html>"),
         },
     ),
-    "webhook": _api(
-        "webhook://{key}@{host}/mails?tls=none",
-        webhook.WebhookApi,
-        {
-            REFUSED: Reply(422, {"code": "no_such_customer", "message": "nobody"}),
-            OURS: Reply(401, {"code": "bad_signature"}),
-            FAILED: Reply(500),
-            BUSY: Reply(503),
-            IN_DOUBT: Reply(504),
-        },
-    ),
+    "webhook": _api("webhook://{key}@{host}/mails?tls=none", webhook.WebhookApi, WEBHOOK_REFUSALS),
+    "webhook, standard secret": _api("webhook://{key}@{host}/mails?tls=none", StandardWebhookApi, WEBHOOK_REFUSALS),
 }
-CASES["webhook, standard secret"] = _api("webhook://{key}@{host}/mails?tls=none", StandardWebhookApi, {})
+
+WITH_SERVER = CASES.keys() - {"folder", "memory", "another package's", "console"}
+WITH_RAW_MIME = CASES.keys() - {"postmark", "sendgrid", "resend", "brevo"}
+WITH_IDEMPOTENCY = {"resend", "brevo", "sparkpost", "webhook", "webhook, standard secret"}
+WITHOUT_UTF8_ADDRESSES = {"postmark", "sendgrid", "resend", "mailgun", "brevo", "sparkpost", "ses"}
+# Any other test applies to every provider.
+APPLICABLE_CASES = {
+    "test_feedback_names_the_email_and_the_recipient": BUILDERS,
+    "test_malformed_feedback_raises_only_value_error": BUILDERS,
+    "test_the_bytes_of_a_raw_mail_arrive_as_they_were_composed": WITH_RAW_MIME,
+    "test_a_repeat_within_the_tokens_life_reaches_nobody_twice": WITH_IDEMPOTENCY,
+    "test_one_address_that_it_can_not_carry_is_refused_alone": WITHOUT_UTF8_ADDRESSES,
+    "test_what_happens_after_the_mail_was_sent_is_unknown": WITH_SERVER,
+    "test_what_happens_before_may_pass": WITH_SERVER,
+    "test_a_refusal_has_the_class_of_its_reason": WITH_SERVER,
+}
 
 
 class TestProviders(ProviderConformance):
     """Run the conformance suite against every built-in provider."""
 
-    @pytest.fixture(params=CASES.values(), ids=list(CASES))
-    def case(self, request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[ProviderCase]:
+    def pytest_generate_tests(self, metafunc: pytest.Metafunc) -> None:
+        metafunc.parametrize("case_name", sorted(APPLICABLE_CASES.get(metafunc.function.__name__, CASES)))
+
+    @pytest.fixture
+    def case(self, case_name: str, tmp_path: Path) -> Iterator[ProviderCase]:
         """A provider and the server or store that receives its emails."""
         with ExitStack() as stack:
-            made: ProviderCase = request.param(stack, tmp_path)
+            made: ProviderCase = CASES[case_name](stack, tmp_path)
             if made.provider.name in BUILDERS:
                 made.build_notification = partial(build_notification, made.provider.name)
             yield made
             made.provider.close()
+
+    def test_no_applicable_case_is_omitted(self, case_name: str, case: ProviderCase) -> None:
+        capabilities = case.provider.capabilities
+        assert (case_name in BUILDERS) == (find_parser(case.provider) is not None)
+        assert (case_name in WITH_SERVER) == bool(case.fail_next or case.refuse_next)
+        assert (case_name in WITH_RAW_MIME) == capabilities.raw
+        assert (case_name in WITH_IDEMPOTENCY) == bool(capabilities.idempotency_seconds)
+        assert (case_name in WITHOUT_UTF8_ADDRESSES) != capabilities.utf8_addresses

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from outbox_mail.errors import ConfigurationError, ErrorClass, Overload, ProviderError
+from outbox_mail.mail.feedback.parsers.registry import find_parser
 from outbox_mail.mail.providers.base import Deadline
 from outbox_mail.mail.providers.capability_check import check_and_send
 from outbox_mail.mail.providers.registry import provider_from_url, redact_url
@@ -45,6 +46,11 @@ def send(provider, mail):
 
 
 class TestGraph(ProviderConformance):
+    test_feedback_names_the_email_and_the_recipient = None
+    test_malformed_feedback_raises_only_value_error = None
+    test_the_bytes_of_a_raw_mail_arrive_as_they_were_composed = None
+    test_a_repeat_within_the_tokens_life_reaches_nobody_twice = None
+
     @pytest.fixture
     def case(self, server, provider):
         # Fetch the token now, so that the short deadlines of the fault tests apply only to the email.
@@ -60,6 +66,11 @@ class TestGraph(ProviderConformance):
         refusals = {error_class: partial(server.next, reply) for error_class, reply in replies.items()}
         with ExitStack() as stack:
             yield ProviderCase(provider, lambda: server.api.taken, partial(inject_api_fault, stack, server), refusals)
+
+    def test_no_applicable_case_is_omitted(self, provider):
+        assert find_parser(provider) is None
+        assert not provider.capabilities.raw
+        assert not provider.capabilities.idempotency_seconds
 
     def test_what_happens_before_may_pass(self, case):
         """An email within Graph's size limit fits in the socket buffers, so its loss may be noticed only later."""

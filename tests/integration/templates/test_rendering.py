@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import threading
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -13,6 +12,7 @@ from markupsafe import escape
 
 from outbox_mail.errors import ConfigurationError, ErrorClass, TemplateError
 from outbox_mail.mail.templates import Templates, library
+from tests.support.file_permissions import enforce_file_permissions
 
 Write = Callable[[Mapping[str, str]], Templates]
 
@@ -407,11 +407,11 @@ def test_message_waits_while_the_folders_have_no_template_at_all(tmp_path: Path)
     assert render_expecting_error(templates, "T").code == "template_not_found"
 
 
-@pytest.mark.skipif(os.geteuid() == 0, reason="root may read everything")
 def test_unreadable_file_is_not_a_message_error(write: Write, folder: Path) -> None:
     templates = write({"T/subject.txt": "s", "T/body.txt": "t"})
     (folder / "T/body.txt").chmod(0)
-    error = render_expecting_error(templates, "T")
+    with enforce_file_permissions():
+        error = render_expecting_error(templates, "T")
     assert error.code == "template_unreadable"
     assert error.error_class == ErrorClass.UNAVAILABLE
     (folder / "T/body.txt").chmod(0o644)

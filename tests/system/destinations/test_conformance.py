@@ -12,7 +12,8 @@ from outbox_mail.embedded import RedisServer
 from outbox_mail.errors import ErrorClass
 from outbox_mail.events import cloudevents
 from outbox_mail.events.destinations.registry import build_destination
-from outbox_mail.testing.destinations import DeliveredEvent, DestinationCase, DestinationConformance
+from outbox_mail.testing.destinations import DeliveredEvent, DestinationCase
+from tests.support.conformance import BuiltInDestinationConformance
 from tests.support.proxy import Proxy
 
 
@@ -23,7 +24,10 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RedisServer]:
         yield server
 
 
-class TestStream(DestinationConformance):
+class TestStream(BuiltInDestinationConformance):
+    error_classes = (ErrorClass.UNAVAILABLE, ErrorClass.OPERATOR)
+    test_a_repeat_within_its_promise_has_no_second_effect = None
+
     @pytest.fixture
     def case(self, server: RedisServer) -> Iterator[DestinationCase]:
         def arrived() -> list[DeliveredEvent]:

@@ -22,9 +22,10 @@ from outbox_mail.events.destinations.config import read_destinations
 from outbox_mail.events.destinations.registry import build_destination
 from outbox_mail.events.request import MAX_DATA_BYTES
 from outbox_mail.outbox.deliver.provider import Deadline, SendResult
-from outbox_mail.testing.destinations import DeliveredEvent, DestinationCase, DestinationConformance, build_sample_event
+from outbox_mail.testing.destinations import DeliveredEvent, DestinationCase, build_sample_event
 from outbox_mail.testing.waiting import wait_until
 from tests.integration.events.conftest import EventPipeline
+from tests.support.conformance import BuiltInDestinationConformance
 from tests.support.guides import read_section
 from tests.support.kafka import INIT_PRODUCER_ID, PARTITIONS, PRODUCE, MockCluster, SecureGateway
 
@@ -41,7 +42,10 @@ def destination(cluster: MockCluster) -> Iterator[Destination]:
         yield destination
 
 
-class TestKafka(DestinationConformance):
+class TestKafka(BuiltInDestinationConformance):
+    error_classes = (ErrorClass.PERMANENT, ErrorClass.OPERATOR, ErrorClass.UNAVAILABLE)
+    test_a_repeat_within_its_promise_has_no_second_effect = None
+
     @pytest.fixture
     def case(self, cluster: MockCluster, destination: Destination) -> DestinationCase:
         def restart() -> None:

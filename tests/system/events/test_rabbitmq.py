@@ -26,10 +26,11 @@ from outbox_mail.events.event import OutgoingEvent
 from outbox_mail.events.inbox_store import build_create_inbox_table_sql
 from outbox_mail.outbox.deliver.classify import classify_error
 from outbox_mail.outbox.deliver.provider import Deadline
-from outbox_mail.testing.destinations import DeliveredEvent, DestinationCase, DestinationConformance, build_sample_event
+from outbox_mail.testing.destinations import DeliveredEvent, DestinationCase, build_sample_event
 from outbox_mail.testing.rabbitmq import RabbitServer
 from outbox_mail.testing.waiting import wait_until
 from tests.integration.events.conftest import EventPipeline
+from tests.support.conformance import BuiltInDestinationConformance
 from tests.support.guides import read_section
 from tests.support.proxy import Proxy
 
@@ -114,7 +115,10 @@ def consumer(server: RabbitServer) -> Iterator[Consumer]:
     consumer.close()
 
 
-class TestRabbit(DestinationConformance):
+class TestRabbit(BuiltInDestinationConformance):
+    error_classes = (ErrorClass.UNAVAILABLE, ErrorClass.OPERATOR)
+    test_a_repeat_within_its_promise_has_no_second_effect = None
+
     @pytest.fixture
     def case(self, consumer: Consumer) -> Iterator[DestinationCase]:
         server = consumer.server

@@ -17,14 +17,14 @@ from outbox_mail.mail.providers.registry import list_builtin_schemes, provider_f
 from outbox_mail.testing.conformance import build_email
 
 NAMES = [scheme for scheme in list_builtin_schemes() if scheme not in {"console", "folder", "memory", "smtps"}]
+URLS = {name: url for name in NAMES if (url := os.environ.get(f"OUTBOX_MAIL_LIVE_{name.upper()}_URL"))}
+# Without an account, pytest collects nothing from this module.
+__test__ = bool(URLS)
 
 
-@pytest.fixture(params=NAMES)
+@pytest.fixture(params=list(URLS))
 def provider(request: pytest.FixtureRequest) -> Iterator[Provider]:
-    url = os.environ.get(f"OUTBOX_MAIL_LIVE_{request.param.upper()}_URL")
-    if not url:
-        pytest.skip(f"OUTBOX_MAIL_LIVE_{request.param.upper()}_URL is not set")
-    provider = provider_from_url(url)
+    provider = provider_from_url(URLS[request.param])
     yield provider
     provider.close()
 
@@ -34,7 +34,7 @@ def parties() -> dict[str, object]:
     """Sender and recipient that the account may use."""
     named = {name: os.environ.get(f"OUTBOX_MAIL_LIVE_{name}") for name in ("SENDER", "TO")}
     if missing := [name for name, value in named.items() if not value]:
-        pytest.skip(f"OUTBOX_MAIL_LIVE_{missing[0]} is not set")
+        pytest.fail(f"OUTBOX_MAIL_LIVE_{missing[0]} is not set")
     return {"sender": named["SENDER"], "to": [named["TO"]]}
 
 
