@@ -1,16 +1,15 @@
-"""Shared fixtures: private PostgreSQL and Redis servers, and a freshly migrated database per test."""
+"""Shared fixtures: private PostgreSQL and Redis servers, and an empty, migrated database for each test."""
 
 from __future__ import annotations
 
 import fcntl
 import gc
-import itertools
 import os
 import shutil
 import signal
 import threading
 from collections.abc import Callable, Generator, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -26,6 +25,7 @@ from outbox_mail.operations.migrate import migrate
 from outbox_mail.testing.deployment import Deployment, build_service_environment
 from outbox_mail.testing.sink import Sink
 from outbox_mail.testing.waiting import wait_until
+from tests.support.databases import ReusableDatabase
 from tests.support.logins import make_logins
 from tests.support.polling import LeastPrivilegeDeployment, PersistentConnection
 
@@ -35,14 +35,15 @@ pytest_plugins = ["tests.support.bounds", "tests.support.skips", "tests.support.
 _UNSAFE = {"fsync": "off", "synchronous_commit": "off", "full_page_writes": "off"}
 _MIN_FREE_BYTES = 8_000_000_000
 _TEMPLATE = "migrated"
-_numbers = itertools.count(1)
 # Loading the system's CA certificates into a TLS context takes longer than most tests, which don't need them.
 _AUTHORITIES = os.environ.get("SSL_CERT_FILE")
 os.environ["SSL_CERT_FILE"] = os.devnull
 # Deadlines would fail on a loaded machine.
 settings.register_profile("explore", derandomize=False, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 # Every run tests the same examples. For others, pass --hypothesis-profile=explore, and optionally --hypothesis-seed=N.
-settings.register_profile("seeded", settings.get_profile("explore"), derandomize=True)
+settings.register_profile("full", settings.get_profile("explore"), derandomize=True)
+# `make nightly` uses the full profile, which has 100 examples.
+settings.register_profile("seeded", settings.get_profile("full"), max_examples=20)
 settings.load_profile("seeded")
 # Hypothesis also draws literals from the modules imported so far, which would tie the examples to the order of tests.
 _get_literals = providers._get_local_constants
@@ -192,16 +193,17 @@ def redis_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RedisServ
         yield server
 
 
+@pytest.fixture(scope="session")
+def reusable_database(postgres: PostgresServer) -> Iterator[ReusableDatabase]:
+    with closing(ReusableDatabase(postgres, _TEMPLATE)) as database:
+        yield database
+
+
 @pytest.fixture
-def database_url(postgres: PostgresServer, server_owner: PersistentConnection) -> Iterator[str]:
-    """The URL of a freshly migrated database, which is dropped after the test."""
-    name = f"test_{next(_numbers)}"
-    owner = server_owner.connected()
-    # file_copy takes half the work of the default wal_log strategy.
-    strategy = "STRATEGY file_copy" if owner.info.server_version >= 150000 else ""
-    owner.execute(f"CREATE DATABASE {name} TEMPLATE {_TEMPLATE} {strategy}".encode())
-    yield postgres.get_database_url(name)
-    server_owner.connected().execute(f"DROP DATABASE {name} WITH (FORCE)".encode())
+def database_url(reusable_database: ReusableDatabase, server_owner: PersistentConnection) -> Iterator[str]:
+    """The URL of an empty, migrated database."""
+    with reusable_database.use(server_owner) as url:
+        yield url
 
 
 @pytest.fixture

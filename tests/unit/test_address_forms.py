@@ -12,6 +12,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from outbox_mail.mail.addresses import MailboxError, build_mailbox, parse_mailbox
+from tests.support.example_counts import scale_examples
 
 _WRITTEN = st.characters(exclude_categories=["Cs", "Cc"])
 _NAMES = st.lists(
@@ -24,7 +25,7 @@ _NAMES = st.lists(
 _ADDRESSES = st.sampled_from(["a@example.com", '"a b"@example.com', '"<\\">"@x.test', "A.b+c@örnek.example"])
 
 
-@settings(max_examples=200)
+@settings(max_examples=scale_examples(200))
 @given(_NAMES, _ADDRESSES)
 @example("ş" * 320, "a@example.com")
 @example("👨‍👩‍👧" * 60, '"a b"@example.com')
@@ -46,7 +47,7 @@ def test_standard_library_parses_formatted_mailbox(name: str, address: str) -> N
         assert data.decode(charset)
 
 
-@settings(max_examples=200)
+@settings(max_examples=scale_examples(200))
 @given(
     st.text(_WRITTEN | st.sampled_from('\u037e\u1fef\u212a\u2126\u0338\u0301<>=;,"\\ .@'), min_size=1, max_size=12),
     st.booleans(),
@@ -63,7 +64,7 @@ def test_any_local_part_round_trips(characters: str, quoted: bool) -> None:
     assert unicodedata.is_normalized("NFC", mailbox.local_part)
 
 
-@settings(max_examples=200)
+@settings(max_examples=scale_examples(200))
 @given(st.text(_WRITTEN | st.sampled_from("abc-.\u3002\u00df\u0130\u200d\u0661"), max_size=12))
 def test_domain_of_any_characters_has_one_ascii_form(domain: str) -> None:
     try:

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 
 from outbox_mail.mail.addresses import MailboxError, build_mailbox, parse, parse_mailbox
 from outbox_mail.mail.providers.smtp.envelope import is_valid_smtp_address
+from tests.support.example_counts import scale_examples
 
 _ATOM = st.text(string.ascii_letters + string.digits + "!#$%&'*+/=?^_`{|}~-.", min_size=1, max_size=66)
 _HOST = st.text(string.ascii_letters + string.digits + "-.", min_size=1, max_size=70)
@@ -28,7 +29,7 @@ _ADDRESSES = st.sampled_from(
 )
 
 
-@settings(max_examples=200)
+@settings(max_examples=scale_examples(200))
 @given(_PIECES, _PIECES)
 @example("a", "xn--a.com")
 @example("a", "b--c.com")
@@ -55,7 +56,7 @@ def test_fast_path_agrees_with_validator(local_part: str, domain: str) -> None:
     assert not valid.smtputf8
 
 
-@settings(max_examples=200)
+@settings(max_examples=scale_examples(200))
 @given(_NAMES, _ADDRESSES)
 def test_display_name_round_trips_through_storage(name: str, address: str) -> None:
     try:
@@ -67,7 +68,7 @@ def test_display_name_round_trips_through_storage(name: str, address: str) -> No
     assert mailbox.format_header().isascii() is not mailbox.needs_smtputf8
 
 
-@settings(max_examples=200)
+@settings(max_examples=scale_examples(200))
 @given(
     st.lists(_NAMES | _ADDRESSES | st.sampled_from(["<", ">", '"', " ", "\t", "@", ",", "."]), max_size=6).map("".join)
 )

@@ -15,6 +15,7 @@ from outbox_mail.operations.doctor.delivery import check_operator_errors
 from outbox_mail.outbox.holds import circuit_breaker
 from outbox_mail.settings import load_settings
 from tests.support.circuits import age_failures
+from tests.support.example_counts import scale_examples
 from tests.support.holds import release_ended_holds
 
 
@@ -353,7 +354,9 @@ STEPS = st.lists(
 
 
 @given(steps=STEPS)
-@settings(max_examples=15, suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
+@settings(
+    max_examples=scale_examples(15), suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow]
+)
 def test_random_account_and_template_failures_are_attributed_correctly(harness, account, steps):
     """In any sequence of steps, every email ends SENT unless the email itself is rejected."""
     harness.connection.execute("TRUNCATE email_messages, email_attempts, outbox_holds, outbox_provider_records CASCADE")

@@ -7,6 +7,7 @@ from typing import Any
 from uuid import UUID
 
 import psycopg
+import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import (
@@ -28,6 +29,7 @@ from outbox_mail.outbox.records import AttemptFailure, ProviderAcceptance
 from outbox_mail.outbox.retention import apply_retention
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.outbox.status import REMOVABLE_STATUSES, STATUS_TIMESTAMPS, TRANSITIONS, Status
+from tests.support.example_counts import scale_examples
 from tests.support.leases import claim_message
 
 MAX_REAPS = 3
@@ -259,9 +261,12 @@ class LifecycleMachine(RuleBasedStateMachine):
         self.seen = now
 
 
+@pytest.mark.hypothesis
 def test_every_interleaving_matches_the_model(connection: psycopg.Connection[Any]) -> None:
     machine = type("Lived", (LifecycleMachine,), {"connection": connection})
     run_state_machine_as_test(
         machine,
-        settings=settings(max_examples=35, stateful_step_count=40, suppress_health_check=list(HealthCheck)),
+        settings=settings(
+            max_examples=scale_examples(35), stateful_step_count=40, suppress_health_check=list(HealthCheck)
+        ),
     )

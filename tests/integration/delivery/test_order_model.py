@@ -7,6 +7,7 @@ from typing import Any
 from uuid import UUID
 
 import psycopg
+import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import Bundle, RuleBasedStateMachine, initialize, precondition, rule, run_state_machine_as_test
@@ -18,6 +19,7 @@ from outbox_mail.outbox import relay_queries, transitions
 from outbox_mail.outbox.holds import parking
 from outbox_mail.outbox.records import AttemptFailure, ProviderAcceptance
 from outbox_mail.outbox.status import Status
+from tests.support.example_counts import scale_examples
 from tests.support.leases import claim_message
 
 KEYS = ("a", "b", None)
@@ -181,6 +183,7 @@ class OrderingMachine(RuleBasedStateMachine):
         assert left == []
 
 
+@pytest.mark.hypothesis
 def test_ordering_is_preserved_without_starvation(connection: psycopg.Connection[Any]) -> None:
     class Here(OrderingMachine):
         pass
@@ -189,7 +192,7 @@ def test_ordering_is_preserved_without_starvation(connection: psycopg.Connection
     run_state_machine_as_test(
         Here,
         settings=settings(
-            max_examples=45,
+            max_examples=scale_examples(45),
             stateful_step_count=30,
             suppress_health_check=[HealthCheck.too_slow, HealthCheck.filter_too_much],
         ),

@@ -28,6 +28,7 @@ from outbox_mail import (
 )
 from outbox_mail.outbox.write import rows
 from outbox_mail.outbox.write.rows import MIN_COPY_ROWS
+from tests.support.example_counts import scale_examples
 
 Connection = psycopg.Connection[Any]
 LATER = datetime.now(UTC) + timedelta(days=1)
@@ -105,7 +106,7 @@ def test_single_enqueue_matches_batch(connection: Connection, message: MessageRe
 _TEXT = st.text(st.characters(exclude_categories=["Cs"], exclude_characters="\0"), max_size=12)
 
 
-@settings(max_examples=25, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(max_examples=scale_examples(25), suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(
     st.lists(
         st.fixed_dictionaries(

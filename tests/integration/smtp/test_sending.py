@@ -13,6 +13,7 @@ from outbox_mail.errors import ErrorClass, ProviderError
 from outbox_mail.mail.providers.base import Deadline, Provider, RecipientState
 from outbox_mail.testing.sample_emails import build_composed_email
 from outbox_mail.testing.sink import Fault, FaultAction, Sink, SinkBehaviour, SmtpStep
+from tests.support.example_counts import scale_examples
 
 
 def make_deadline() -> Deadline:
@@ -237,7 +238,7 @@ def test_bare_line_ending_is_rejected_to_prevent_smuggling(body: bytes, sink: Si
 _lines = st.lists(st.one_of(st.sampled_from([b"", b".", b"..", b".a", b"a."]), st.binary(max_size=20)), max_size=8)
 
 
-@settings(max_examples=150, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(max_examples=scale_examples(150), suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(lines=_lines, ends=st.booleans())
 def test_any_body_arrives_unchanged(lines: list[bytes], ends: bool, sink: Sink, provider: Provider) -> None:
     body = b"\r\n".join(line.translate(None, b"\r\n") for line in lines) + (b"\r\n" if ends else b"")

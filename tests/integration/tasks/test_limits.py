@@ -22,6 +22,7 @@ from outbox_mail.outbox.deliver.rate_limit_store import (
 from outbox_mail.outbox.deliver.rate_limits import RateLimits, SendLimit
 from outbox_mail.testing.waiting import wait_until
 from tests.integration.tasks.limiters import busy_seconds, connect_limiter, connect_store
+from tests.support.example_counts import scale_examples
 
 pytestmark = pytest.mark.usefixtures("required_settings")
 
@@ -126,7 +127,7 @@ def is_released(client: redis.Redis, token: str) -> bool:
     return not any(client.zscore(key, token) for key in client.keys("*:sends"))
 
 
-@settings(max_examples=50, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(max_examples=scale_examples(50), suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(STEPS)
 def test_redis_and_local_stores_agree(redis_url: str, steps: list[tuple[Any, ...]]) -> None:
     client = redis.Redis.from_url(redis_url)

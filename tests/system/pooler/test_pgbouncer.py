@@ -36,7 +36,7 @@ def pooled(deployment: Deployment, pooler: Pooler) -> Deployment:
 def count_sessions(deployment: Deployment) -> int:
     [(count,)] = deployment.query(
         "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()"
-        " AND backend_type = 'client backend'"
+        " AND backend_type = 'client backend' AND application_name <> 'test cleanup'"
     )
     return int(count)
 

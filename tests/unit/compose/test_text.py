@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 from outbox_mail.mail.compose.base64 import estimate_base64_size, write_base64
 from outbox_mail.mail.compose.mime_tree import LeafPart
 from outbox_mail.mail.compose.text_parts import build_text_part
+from tests.support.example_counts import scale_examples
 
 STEM: Final = b"=_0198f0a12b3c7d4e8f5061728394a5b6"
 
@@ -98,7 +99,7 @@ _AWKWARD = st.lists(
 ).map("".join)
 
 
-@settings(max_examples=300)
+@settings(max_examples=scale_examples(300))
 @given(_AWKWARD)
 @example("é" + "x" * 69 + " \n")
 @example("é" + "x" * 68 + "\t\n")
@@ -118,14 +119,14 @@ def test_any_text_round_trips(text: str) -> None:
         assert not any(line.endswith((b" ", b"\t")) for line in lines)
 
 
-@settings(max_examples=300)
+@settings(max_examples=scale_examples(300))
 @given(st.lists(st.integers(0, 40) | st.integers(995, 1002) | st.integers(1990, 2010), min_size=1, max_size=12))
 def test_overlong_line_is_detected_at_any_position(lengths: list[int]) -> None:
     leaf = build_text_part("plain", "\n".join(["x" * length for length in lengths]), STEM)
     assert (get_encoding(leaf) == "7bit") == (max(lengths) <= 998)
 
 
-@settings(max_examples=200)
+@settings(max_examples=scale_examples(200))
 @given(st.integers(0, 400) | st.integers(57 * 1024 - 60, 57 * 1024 + 60) | st.integers(57 * 2048 - 2, 57 * 2048 + 2))
 def test_base64_has_76_character_lines_and_predicted_size(size: int) -> None:
     data = bytes(range(256)) * (size // 256 + 1)

@@ -9,6 +9,7 @@ from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
 from outbox_mail.mail.templates.html_tokenizer import tokenize_html
+from tests.support.example_counts import scale_examples
 
 SHOWN = ["<img src='a'>", '<img alt="x > y" src=b>', "<IMG\nSRC = c />", "<img/src='d'/>", "<img src=e"]
 AROUND = (
@@ -18,7 +19,7 @@ AROUND = (
 _MARKING = CSSInliner(load_remote_stylesheets=False, keep_style_tags=False)
 
 
-@settings(max_examples=300)
+@settings(max_examples=scale_examples(300))
 @given(st.lists(st.sampled_from([*SHOWN, *AROUND.split("|")]), max_size=12).map("".join))
 def test_images_are_found_where_a_browser_finds_them(html: str) -> None:
     # Attributes on closing tags are ignored, because real documents have none.

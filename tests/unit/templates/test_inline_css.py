@@ -11,6 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from outbox_mail.mail.templates.inline_css import apply_style_sheets, get_inlining_skip_reason, inline_css
+from tests.support.example_counts import scale_examples
 
 MOST = 2_000_000
 
@@ -185,7 +186,7 @@ BLOCKS = st.lists(st.sampled_from(DECLARATIONS + [f"{text}!important" for text i
 )
 
 
-@settings(max_examples=50)
+@settings(max_examples=scale_examples(50))
 @given(weak=BLOCKS, strong=BLOCKS, hover=BLOCKS, own_style=BLOCKS)
 def test_inlining_twice_changes_nothing(weak: str, strong: str, hover: str, own_style: str) -> None:
     html = f'<style>.a{{{strong}}} p{{{weak}}} p:hover{{{hover}}}</style><p class=a style="{own_style}">x<p>y'
