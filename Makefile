@@ -29,19 +29,20 @@ ifneq ($(shell cat .venv/.checkout 2>/dev/null),$(CURDIR))
 $(shell rm -f .venv/.installed-*)
 endif
 
-.PHONY: help demo check test slow alone test-all coverage matrix release-check simulate soak bench lint platforms docs format lock clean
+.PHONY: help demo check test slow alone nightly test-all coverage matrix release-check simulate soak bench lint platforms docs format lock clean
 .DELETE_ON_ERROR:
 
 help:
 	@echo 'make demo    run the end-to-end demo until Ctrl-C   ARGS="--orders 200 --exit"'
-	@echo 'make check   run lint, unit and contract tests (about a minute)'
-	@echo 'make test    run the first tier of tests, with a private PostgreSQL and Redis   ARGS="tests/unit -x"'
-	@echo 'make slow    run the second tier: services, browsers, faults and old releases   ARGS="-k tryton"'
-	@echo 'make alone   run the tests of the second tier that need an idle machine'
-	@echo 'make test-all  run both tiers'
-	@echo 'make coverage  report the line and branch coverage of each tier   TIERS=test for the first alone'
+	@echo 'make check   run lint and the quick unit tests'
+	@echo 'make test    run the quick tests, or all tests of a path   ARGS="tests/integration/relay -x"'
+	@echo 'make slow    run the other tests of CI: databases, services, browsers and faults   ARGS="-k tryton"'
+	@echo 'make alone   run the slow tests that need an idle machine'
+	@echo 'make test-all  run the quick and the slow tests'
+	@echo 'make nightly  run further seeds and examples, volume tests and the programs of older releases'
+	@echo 'make coverage  report the line and branch coverage of test and slow   TIERS=test for the first alone'
 	@echo 'make matrix  test on other Python versions, and on the minimum and newest dependency versions'
-	@echo 'make release-check  install the servers and other Pythons, and run every version matrix (needs root)'
+	@echo 'make release-check  install the servers and other Pythons, and run nightly and matrix (needs root)'
 	@echo 'make simulate  check failures and delays in new random scenarios  ARGS="--seconds 60 --seed 7"'
 	@echo 'make soak    inject random faults under email and event load   ARGS="--seconds 60 --seed 7 --json"'
 	@echo 'make bench   benchmark against comparable projects   ARGS="relay --json"; names: ARGS=--help'
@@ -58,23 +59,29 @@ demo: .venv/.installed-demo
 # Distribute by file, in the order set by tests/conftest.py, so that shared fixtures are built once.
 PYTEST := $(RUN) -m pytest
 TESTS := exec $(PYTEST) --dist=loadfile --no-loadscope-reorder
-# The first tier is `testpaths` in pyproject.toml. A path in ARGS replaces either list.
-SECOND_TIER := $(addprefix tests/,acceptance docs examples extended fault hostile live plan simulation system)
+# Collecting a file is slow, so a target that selects tests by a marker names the files that contain it.
+find_marked = $$(grep -rlF --include='test_*.py' mark.$(1) $(2))
+# A path in ARGS replaces the target's own selection, and all of its tests run.
+select = $(if $(findstring tests/,$(filter-out -%,$(ARGS))),,$(1)) $(ARGS)
 
 check: lint
-	@$(TESTS) --numprocesses=2 --quiet tests/unit $(ARGS)
+	@$(TESTS) --numprocesses=2 --quiet $(call select,--tier=quick tests/unit)
 
-# Each process has its own servers. Use more processes than cores, because tests also wait.
+# Each process has its own servers.
 test: .venv/.installed-dev
-	@$(TESTS) --numprocesses=3 -m 'not matrix' $(ARGS)
+	@$(TESTS) --numprocesses=2 -m 'not matrix' $(call select,--tier=quick tests/unit $(call find_marked,quick,tests/integration))
 
 # These tests often wait, so fewer processes leave two cores idle. With more, they starve each other.
 slow: .venv/.installed-dev
-	@$(TESTS) --numprocesses=5 -m 'not matrix and not alone' --override-ini 'testpaths=$(SECOND_TIER)' $(ARGS)
+	@$(TESTS) --numprocesses=5 -m 'not matrix and not alone' $(call select,--tier=slow)
 
-# Workers that are short of CPU time cannot keep to a rate, so these tests of the second tier run by themselves.
+# Workers that are short of CPU time cannot keep to a rate, so these tests run by themselves.
 alone: .venv/.installed-dev
-	@exec $(PYTEST) -m alone $$(grep -rlF --include='test_*.py' mark.alone tests) $(ARGS)
+	@exec $(PYTEST) -m alone $(call select,--tier=slow $(call find_marked,alone,tests))
+
+# Hypothesis marks the property tests, which the other tiers run with a fifth of their examples.
+nightly: .venv/.installed-dev
+	@$(TESTS) --numprocesses=3 --hypothesis-profile=full -m '(release or hypothesis) and not matrix' $(ARGS)
 
 # These are not prerequisites, because make --jobs would run them concurrently.
 test-all:
@@ -95,9 +102,8 @@ coverage: .venv/.installed-dev
 	done; \
 	$(RUN) -m tests.support.coverage_report $(COVERAGE_FOLDER) $(TIERS) && exit $$status
 
-# Name the files, because collecting the whole suite in each process is slow.
 matrix: .venv/.installed-dev
-	@$(TESTS) --numprocesses=3 --dist=load -m matrix $$(grep -rlF --include='test_*.py' mark.matrix tests) $(ARGS)
+	@$(TESTS) --numprocesses=3 --dist=load -m matrix $(call select,$(call find_marked,matrix,tests))
 
 release-check:
 	@exec bash .ci/release-check
@@ -153,14 +159,17 @@ clean:
 	rm -rf .venv .venv-bench .state .mypy_cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis
 
 # Most installed modules are never imported, so Python compiles them on first use instead.
-INSTALLER = $(RUN) -m pip install --disable-pip-version-check --no-compile
-INSTALL = $(INSTALLER) --quiet --constraint $(PINS)
+PIP_INSTALL = $(RUN) -m pip install --disable-pip-version-check --no-compile --quiet --constraint $(PINS)
+UV_INSTALL = .venv/bin/uv --system-certs pip install --python $(RUN) --quiet --constraint $(PINS)
 PACKAGES = --no-build-isolation --editable '.[$(EXTRAS_$*)]'
 # make lock must work while pyproject.toml contradicts the pins.
 .venv/.installed-lock: PACKAGES = uv
 
 # The build backends are installed first, because an isolated build would ignore the pins.
-# .installing exists while pip runs, so that an interrupted install restarts from an empty environment.
+install_with = $(1) hatchling editables setuptools && $(1) $(PACKAGES)
+
+# uv is several times faster than pip, but does not read pip's configuration, such as a company's index.
+# .installing exists while either runs, so that an interrupted install restarts from an empty environment.
 .venv/.installed-%: pyproject.toml $(PINS)
 	@test -n "$(PYTHON)" || { echo 'No Python 3.11 or newer was found. Install one, or name it: make $(MAKECMDGOALS) PYTHON=/path/to/python3' >&2; exit 1; }
 	@if [ -e .venv/.installing ] || ! $(RUN) -c 'import pip' 2>/dev/null; then \
@@ -169,9 +178,10 @@ PACKAGES = --no-build-isolation --editable '.[$(EXTRAS_$*)]'
 			echo 'The venv module does not work. On Debian and Ubuntu: apt-get install python3-venv' >&2; rm -rf .venv; exit 1; }; \
 	fi
 	@touch .venv/.installing
-	@echo 'Installing into .venv (a minute or two the first time)' >&2
-	@$(INSTALL) hatchling editables setuptools >&2
-	@$(INSTALL) $(PACKAGES) >&2
+	@echo 'Installing into .venv' >&2
+	@{ $(PIP_INSTALL) --only-binary uv uv && $(call install_with,$(UV_INSTALL)); } >&2 || { \
+		echo 'uv could not install the packages. Trying pip, which takes a few minutes.'; \
+		$(call install_with,$(PIP_INSTALL)); } >&2
 	@printf '%s' "$$CHECKOUT" > .venv/.checkout
 	@rm -f .venv/.installing
 	@touch $@

@@ -28,7 +28,7 @@ jobs:
           cache-dependency-path: requirements/dev.txt
       - run: make lint platforms docs
 
-  first-tier:
+  quick-tests:
     runs-on: ubuntu-24.04
     timeout-minutes: 20
     steps:
@@ -42,8 +42,8 @@ jobs:
           cache-dependency-path: requirements/dev.txt
       - run: make coverage TIERS=test ARGS=--strict-skips
 
-  both-tiers:
-    needs: [lint, first-tier]
+  all-tests:
+    needs: [lint, quick-tests]
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     # .ci/run installs Debian packages as root. Tests that kill processes need an init process to reap them.
@@ -65,5 +65,5 @@ jobs:
           init-shell: none
       # The checkout belongs to the runner's user, and the tests also clone it.
       - run: git config --system safe.directory '*'
-      - name: Both tiers of tests, with every server installed
+      - name: Quick and slow tests, with every server installed
         run: bash .ci/run

@@ -58,7 +58,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="package")
 def api_database(postgres: PostgresServer) -> str:
     """The URL of the shared server's database."""
-    # Each tier has its own instance of this fixture.
+    # The system tests have their own instance of this fixture.
     name = f"api_{uuid4().hex}"
     postgres.create_database(name, template="migrated")
     return postgres.get_database_url(name)

@@ -1,4 +1,4 @@
-"""Fixtures for running the CLI against a freshly migrated database, and the data that both tiers use."""
+"""Fixtures for running the CLI against a freshly migrated database, and the data that the system tests share."""
 
 from __future__ import annotations
 

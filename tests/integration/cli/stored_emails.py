@@ -1,4 +1,4 @@
-"""Emails that the CLI tests of both tiers act on and display."""
+"""Emails that the CLI tests act on and display."""
 
 from __future__ import annotations
 

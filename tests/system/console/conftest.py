@@ -1,4 +1,4 @@
-"""The console fixtures that both tiers use."""
+"""The console fixtures of the integration tests."""
 
 from __future__ import annotations
 

@@ -16,6 +16,8 @@ from outbox_mail import Attachment, enqueue
 from outbox_mail.constants import Priority
 from outbox_mail.testing.deployment import Deployment
 
+pytestmark = pytest.mark.release
+
 
 class DiscardingApi(ThreadingHTTPServer):
     """Accepts emails as SendGrid does, without storing them. Large ones get no response until the gate opens."""

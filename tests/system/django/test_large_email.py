@@ -5,12 +5,15 @@ from __future__ import annotations
 import random
 from email import message_from_bytes
 
+import pytest
 from django.db import connections
 
 from outbox_mail.django import EmailBackend
 from outbox_mail.testing.deployment import Deployment
 from tests.integration.django.sample_messages import build_message
 from tests.support.handles import django_connection
+
+pytestmark = pytest.mark.release
 
 
 def test_large_emails_need_no_attachment_store(deployment: Deployment, database_url: str) -> None:

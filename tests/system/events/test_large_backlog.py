@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
+
 from outbox_mail import emit
 from outbox_mail.events.request import MAX_DATA_BYTES
 from tests.integration.events.conftest import EventPipeline
+
+pytestmark = pytest.mark.release
 
 LARGEST = {"note": "ş" * ((MAX_DATA_BYTES - len('{"note":""}')) // 2)}
 

@@ -1,4 +1,4 @@
-"""The operations fixtures that both tiers use."""
+"""The operations fixtures of the integration tests."""
 
 from __future__ import annotations
 

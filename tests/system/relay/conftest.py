@@ -1,4 +1,4 @@
-"""The relay fixtures of the first tier."""
+"""The relay fixtures of the integration tests."""
 
 from tests.integration.relay.conftest import broker, relays, rows
 

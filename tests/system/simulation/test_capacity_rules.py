@@ -24,6 +24,8 @@ from tests.system.simulation.scenarios import (
 )
 from tests.system.simulation.urgent_cases import trickle
 
+pytestmark = pytest.mark.release
+
 AT_A_RATE_LIMIT = Scenario(tuple(repeat(12, 0)), rate_per_second=5, stop_at=4)
 BESIDE_A_SLOW_DESTINATION = Scenario(
     (*repeat(4, 0, kind=CUSTOMER_CHANGED), Message(1, PLACED)), (Fault(CRM, 0, 1, Reply("SLOW")),), stop_at=5

@@ -15,7 +15,9 @@ from tests.system.simulation.scenarios import PRIMARY, Fault, Message, Scenario,
 from tests.system.simulation.shrinking import explain_failure
 
 
-@pytest.mark.parametrize("seed", range(100))
+@pytest.mark.parametrize(
+    "seed", [*range(10), *(pytest.param(seed, marks=pytest.mark.release) for seed in range(10, 100))]
+)
 @pytest.mark.timeout(900)  # A few scenarios retry a message thousands of times.
 def test_invariants_hold(simulator, seed):
     scenario = generate_scenario(seed)

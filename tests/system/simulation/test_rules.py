@@ -8,6 +8,8 @@ from outbox_mail.outbox.policy import adaptive_limit, failures, throttling
 from tests.system.simulation.cases import CASES
 from tests.system.simulation.throttling_cases import THROTTLING_CASES
 
+pytestmark = pytest.mark.release
+
 # Each rule is removed by replacing a piece of the source. The last item is the start of the case that then fails.
 RULES = {
     "explicit rejections are final": ("failure.reach is FailureScope.ONE and", "False and", "an_unknown_user"),

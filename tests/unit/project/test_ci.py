@@ -51,7 +51,8 @@ def list_test_targets(result: subprocess.CompletedProcess[str]) -> list[str]:
 
 
 @pytest.mark.parametrize(
-    ("script", "targets"), [("run", ["test", "slow", "alone", "test"]), ("release-check", ["matrix", "test"])]
+    ("script", "targets"),
+    [("run", ["test", "slow", "alone", "test"]), ("release-check", ["nightly", "matrix", "test"])],
 )
 def test_script_runs_its_tests_with_strict_skips(script: str, targets: list[str], tmp_path: Path) -> None:
     result = run_script(script, tmp_path)
@@ -65,7 +66,7 @@ def test_failed_installer_fails_the_run(failing: str, tmp_path: Path) -> None:
     result = run_script("release-check" if failing == "pythons" else "run", tmp_path, failing)
 
     assert result.returncode == 1
-    assert {"slow", "matrix"}.isdisjoint(list_test_targets(result))
+    assert {"slow", "nightly", "matrix"}.isdisjoint(list_test_targets(result))
     assert result.stdout.endswith(f"no such package\n.ci/{failing} failed.\n")
 
 

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import ast
-import re
-import tomllib
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
+
+from tests.support.tiers import get_tier
 
 
 def find_imported_tests(source: str) -> list[str]:
@@ -21,16 +22,35 @@ def find_imported_tests(source: str) -> list[str]:
     return [name for name in names if any(part.startswith("test_") for part in name.split("."))]
 
 
-def test_each_test_file_is_in_exactly_one_tier(root: Path) -> None:
-    first_tier = tomllib.loads((root / "pyproject.toml").read_text())["tool"]["pytest"]["ini_options"]["testpaths"]
-    [names] = re.findall(r"^SECOND_TIER := \$\(addprefix tests/,(.+)\)$", (root / "Makefile").read_text(), re.MULTILINE)
-    second_tier = [f"tests/{name}" for name in names.split()]
+def test_make_test_collects_every_file_with_a_quick_marker(root: Path) -> None:
+    """A quick test that ``make test`` does not collect would run in no tier."""
+    marked = [file for file in (root / "tests").rglob("*.py") if "mark.quick" in file.read_text(encoding="utf-8")]
 
-    folders_with_tests = {"/".join(file.relative_to(root).parts[:2]) for file in (root / "tests").rglob("test_*.py")}
-
-    assert sorted(first_tier + second_tier) == sorted(folders_with_tests)
+    assert {file.relative_to(root).parts[1] for file in marked} == {"integration", "unit"}
+    assert [file for file in marked if not file.name.startswith("test_")] == []
 
 
+@pytest.mark.parametrize(
+    ("folder", "markers", "tier"),
+    [
+        ("unit", [], "quick"),
+        ("integration", [], "slow"),
+        ("integration", ["quick"], "quick"),
+        ("unit", ["slow"], "slow"),
+        ("integration", ["quick", "slow"], "slow"),
+        ("system", ["slow", "release"], "release"),
+    ],
+)
+def test_latest_marker_decides_the_tier(folder: str, markers: list[str], tier: str) -> None:
+    item = SimpleNamespace(
+        nodeid=f"tests/{folder}/test_file.py::test_function",
+        iter_markers=lambda: [getattr(pytest.mark, name) for name in markers],
+    )
+
+    assert get_tier(item) == tier
+
+
+@pytest.mark.slow
 def test_nothing_imports_a_test_module(root: Path) -> None:
     sources = {file.relative_to(root): file.read_text(encoding="utf-8") for file in (root / "tests").rglob("*.py")}
 
