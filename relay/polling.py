@@ -135,8 +135,9 @@ class ChannelPoller:
         if allowances.backlogs:
             # Backlogs fill only half of a batch.
             is_batch_full = 2 * batch.total >= max(1, min(limit, max(capacity.values())))
-            # Rows that were merely moved out of a backlog have not used its allowance.
-            more = more or batch.total > len(batch.rows) + batch.expired
+        if self.is_full or allowances.backlogs:
+            # Rows that were parked or expired used no capacity or allowance, so the rows behind them can have it.
+            more = more or batch.total > len(batch.rows)
         window.batch_size.record_poll(batch.total, poll_seconds, is_full=is_batch_full)
         return more or is_batch_full
 
