@@ -64,12 +64,15 @@ def psycopg2_connection(url: str) -> Iterator[Any]:
 
 @contextmanager
 def django_connection(url: str) -> Iterator[Any]:
+    from django.apps import apps
     from django.conf import settings
     from django.db.backends.postgresql.base import DatabaseWrapper
     from django.db.utils import load_backend
 
     if not settings.configured:
         settings.configure(USE_TZ=True, TIME_ZONE="UTC")
+    # Django warns about queries until its apps are loaded. django.setup() would also reconfigure logging.
+    apps.populate(settings.INSTALLED_APPS)
     parts = psycopg.conninfo.conninfo_to_dict(url)
     backend = load_backend("django.db.backends.postgresql")
     assert backend.DatabaseWrapper is DatabaseWrapper

@@ -90,7 +90,6 @@ def test_keys_may_be_enums() -> None:
     assert repr(totals) == repr({"net": Decimal(1), "t": Decimal(2)})
 
 
-@pytest.mark.filterwarnings("ignore:parameters. .* has aliases")
 def test_model_keeps_its_aliases_keys_and_serializers() -> None:
     class Invoice(BaseModel):
         tax_by_rate: dict[int, Decimal] = Field(serialization_alias="taxes")
@@ -103,7 +102,8 @@ def test_model_keeps_its_aliases_keys_and_serializers() -> None:
 
     invoice = Invoice(tax_by_rate={19: Decimal(2), 7: Decimal(1)}, days={date(2026, 7, 1)}, total=Decimal(3))
 
-    restored = round_trip(invoice)
+    with pytest.warns(UserWarning, match="Invoice has aliases"):
+        restored = round_trip(invoice)
 
     assert repr(restored["taxes"]) == repr({"19": Decimal(2), "7": Decimal(1)})
     assert restored["days"] == [date(2026, 7, 1)]

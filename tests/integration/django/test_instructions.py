@@ -193,9 +193,9 @@ def test_ignored_attribute_leaves_the_others_in_force(
     assert connection.execute("SELECT tags FROM email_messages").fetchall() == [(["orders"],)]
 
 
-@pytest.mark.filterwarnings("ignore:track_opens")
 def test_request_for_tracking_does_not_turn_it_off(connection: Connection, tmp_path: Path) -> None:
-    send(track_opens=True)
+    with pytest.warns(UserWarning, match="^track_opens: "):
+        send(track_opens=True)
 
     assert compose(connection, tmp_path).tracking is None
 
@@ -300,7 +300,6 @@ def test_handler_that_emails_warnings_does_not_loop(connection: Connection) -> N
         warnings.catch_warnings(),
     ):
         warnings.simplefilter("always", UserWarning)
-        warnings.filterwarnings("ignore", category=RuntimeWarning)
         # As logging.captureWarnings() does.
         warnings.showwarning = lambda *_: handler.handle(logging.makeLogRecord({}))
         send()

@@ -206,9 +206,6 @@ def test_render_message_uses_the_template_settings(
 def test_inline_delivery_uses_the_default_from_email(
     monkeypatch: pytest.MonkeyPatch, hello: Path, settings: dict[str, str], expected: str
 ) -> None:
-    # Calling django.setup() would reconfigure logging for all later tests.
-    monkeypatch.setattr(apps, "ready", True)
-    monkeypatch.setattr(apps, "apps_ready", True)
     monkeypatch.setitem(apps.app_configs, "outbox_mail", AppConfig.create("outbox_mail.django"))
     record = OutboxRecorder()
     with record.recording(), override_settings(DEFAULT_FROM_EMAIL="shop@example.com"):

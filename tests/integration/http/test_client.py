@@ -218,6 +218,7 @@ def test_errors_and_logs_omit_api_key(client: HttpClient, server: ApiServer, cap
     assert SECRET not in caplog.text
 
 
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
 def test_a_forked_child_opens_connections_of_its_own(client: HttpClient, server: ApiServer) -> None:
     post(client, server)
     read, write = os.pipe()

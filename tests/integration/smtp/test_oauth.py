@@ -367,7 +367,7 @@ def test_forked_child_gets_a_token_of_its_own(api: TokenApi, sink: Sink, url: st
     provider = connect(url)
     send(provider)
     with provider._options.tokens._request_lock, warnings.catch_warnings():  # held by a parent thread
-        warnings.simplefilter("ignore", DeprecationWarning)
+        warnings.filterwarnings("ignore", "This process .* is multi-threaded", DeprecationWarning)
         child = os.fork()
         if child == 0:
             signal.alarm(60)

@@ -35,7 +35,7 @@ def test_short_lived_threads_leak_no_connections(provider: Provider, sink: Sink)
 def test_forked_child_opens_its_own_connection_and_leaves_the_parents_alone(provider: Provider, sink: Sink) -> None:
     provider.send(build_composed_email(), Deadline.after(60))
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore", DeprecationWarning)
+        warnings.filterwarnings("ignore", "This process .* is multi-threaded", DeprecationWarning)
         child = os.fork()
     if child == 0:
         signal.alarm(60)
