@@ -1,4 +1,4 @@
-"""Backlogs, hung calls and dead workers do not stall other traffic, with real Celery workers and Redis.
+"""Backlogs, hung calls and dead workers do not stall other traffic, on Celery and under ``run``.
 
 Timeouts are generous, but far shorter than the stalls that they rule out.
 """
@@ -9,6 +9,7 @@ import subprocess
 import threading
 import time
 from collections.abc import Iterable, Iterator
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import psycopg
@@ -17,22 +18,30 @@ import redis
 
 from outbox_mail import emit, enqueue_many
 from outbox_mail.constants import EVENT_QUEUES
+from outbox_mail.events.outbox import EVENTS
 from outbox_mail.operations.holds import pause_resume
 from outbox_mail.testing.deployment import Deployment
 from outbox_mail.testing.sink import Fault, FaultAction, SmtpStep
 from tests.integration.events.receiver import Receiver
 
 SDK = {"call": "tests.support.sdk_functions:send"}
+WAITING = 1000
+"""Under ``run``, a relay that rested after each poll would need a minute to get past this many messages."""
 SETTLE_SECONDS = 1.5
 """How long to watch for a call that must not happen."""
-WATCH_SECONDS = [SETTLE_SECONDS, 20]
+WATCH_SECONDS = [SETTLE_SECONDS, pytest.param(20, marks=pytest.mark.release)]
 """The longer time exceeds the 15 s after which a slot expires unless its worker renews it."""
+only_on_celery = pytest.mark.parametrize("mode", ["celery"])
+"""For tests of pools and countdowns, which ``run`` does not have."""
 
 
 class System:
     """A deployment with one receiver for all destinations. The event type ``erp.changed`` goes to ``erp``."""
 
-    def __init__(self, deployment: Deployment, receiver: Receiver, connection: psycopg.Connection[Any]) -> None:
+    def __init__(
+        self, deployment: Deployment, receiver: Receiver, connection: psycopg.Connection[Any], mode: str
+    ) -> None:
+        self.mode = mode
         self.deployment, self.receiver, self.connection = deployment, receiver, connection
         self.hung_calls: list[dict[str, Any]] = []
         self.release = threading.Event()
@@ -54,16 +63,22 @@ class System:
         self.set(destinations=path)
 
     def start(self, workers: int = 1) -> list[subprocess.Popen[bytes]]:
-        """Start a relay and the workers, and wait for the workers' first heartbeats."""
-        self.deployment.start_relay()
-        started = [self.deployment.start_worker("-n", f"worker{number}@%h") for number in range(workers)]
+        """Start the workers, with a relay if they need one, and wait for their first heartbeats."""
+        if self.mode == "celery":
+            self.deployment.start_relay()
+        started = [self.start_worker(f"worker{number}") for number in range(workers)]
         self.deployment.wait_until(lambda: self.count("outbox_processes", "kind = 'worker'") == workers)
         return started
+
+    def start_worker(self, name: str) -> subprocess.Popen[bytes]:
+        if self.mode == "run":
+            return self.deployment.start("relay.standalone")
+        return self.deployment.start_worker("-n", f"{name}@%h")
 
     def replace_worker(self, worker: subprocess.Popen[bytes]) -> None:
         worker.kill()
         worker.wait()
-        self.deployment.start_worker("-n", "replacement@%h")
+        self.start_worker("replacement")
 
     def emit(self, destination: str, entities: Iterable[object], priority: str = "normal") -> None:
         with self.connection.transaction():
@@ -90,10 +105,15 @@ class System:
         self.deployment.wait_until(lambda: len(self.receiver.list_accepted(destination)) >= count, seconds)
 
 
+@pytest.fixture(params=["celery", "run"])
+def mode(request: pytest.FixtureRequest) -> str:
+    return str(request.param)
+
+
 @pytest.fixture
-def system(deployment: Deployment, connection: psycopg.Connection[Any]) -> Iterator[System]:
+def system(deployment: Deployment, connection: psycopg.Connection[Any], mode: str) -> Iterator[System]:
     with Receiver() as receiver:
-        yield (made := System(deployment, receiver, connection))
+        yield (made := System(deployment, receiver, connection, mode))
         made.release.set()
 
 
@@ -114,6 +134,16 @@ def test_an_urgent_event_passes_bulk_events_that_queue_behind_a_mailing(system: 
     assert system.count_deliveries("status = 'PENDING'") > 1000
 
 
+def add_a_marketing_provider(system: System, route_condition: str) -> None:
+    url = system.deployment.environment.pop("OUTBOX_MAIL_PROVIDER_URL")
+    (path := system.deployment.folder / "providers.toml").write_text(
+        f'[providers.main]\nurl = "{url}"\n[providers.marketing]\nurl = "{url}"\n'
+        f'[[routes]]\n{route_condition}\nproviders = ["marketing"]\n'
+        '[[routes]]\ntemplates = ["*"]\nproviders = ["main"]\n'
+    )
+    system.set(providers=path)
+
+
 def limit_a_domain(system: System) -> None:
     url = system.deployment.environment.pop("OUTBOX_MAIL_PROVIDER_URL")
     (path := system.deployment.folder / "providers.toml").write_text(
@@ -122,6 +152,65 @@ def limit_a_domain(system: System) -> None:
     system.set(providers=path)
 
 
+@pytest.mark.parametrize(
+    "obstacle",
+    [
+        "paused template",
+        "limited domain",
+        pytest.param("paused provider", marks=pytest.mark.release),
+        pytest.param("ordering key", marks=pytest.mark.release),
+    ],
+)
+def test_waiting_email_does_not_hold_up_other_email(system: System, obstacle: str) -> None:
+    if obstacle == "paused template":
+        pause_resume.pause(system.connection, "template", "NEWS", reason="a wrong campaign", by="test")
+        system.enqueue(WAITING, template="NEWS")
+    elif obstacle == "limited domain":
+        limit_a_domain(system)
+        system.enqueue(WAITING, to="ada@slow.example")
+    elif obstacle == "paused provider":
+        add_a_marketing_provider(system, 'tags = ["news"]')
+        pause_resume.pause(system.connection, "provider", "marketing", reason="a wrong campaign", by="test")
+        system.enqueue(WAITING, tags=["news"])
+    else:
+        system.enqueue(1, ordering_key="course", send_at=datetime.now(UTC) + timedelta(hours=1))
+        system.enqueue(WAITING, ordering_key="course")
+    system.enqueue(1, to="buyer@example.com")
+
+    system.start()
+
+    is_sent = "'buyer@example.com' = ANY (\"to\") AND status = 'SENT'"
+    system.deployment.wait_until(lambda: system.count("email_messages", is_sent), 40)
+    assert system.count("email_messages", "status = 'PENDING'") > 0.9 * WAITING
+
+
+@pytest.mark.parametrize(
+    "obstacle",
+    [
+        "pause",
+        pytest.param("rate limit", marks=pytest.mark.release),
+        pytest.param("rejected predecessor", marks=pytest.mark.release),
+    ],
+)
+def test_waiting_events_do_not_hold_up_other_events(system: System, obstacle: str) -> None:
+    system.write_destinations(erp={"rate_per_second": 1} if obstacle == "rate limit" else {}, crm={})
+    entities = list(range(WAITING))
+    if obstacle == "pause":
+        pause_resume.pause(system.connection, "provider", "erp", reason="maintenance", by="test", outbox=EVENTS)
+    elif obstacle == "rejected predecessor":
+        system.receiver.responders["erp"] = lambda _: 422
+        entities = [1] * WAITING
+    system.emit("erp", entities)
+    system.start()
+    system.deployment.wait_until(lambda: system.count_deliveries() == WAITING)
+
+    system.emit("crm", ["a"])
+
+    system.wait_for_events("crm", 1, seconds=40)
+    assert system.count_deliveries("status = 'PENDING'") > 0.9 * WAITING
+
+
+@only_on_celery
 @pytest.mark.parametrize("pool", ["solo", "prefork"])
 def test_a_limited_domain_does_not_occupy_a_pool_of_processes(system: System, pool: str) -> None:
     limit_a_domain(system)
@@ -168,6 +257,7 @@ def kill_a_worker_that_holds_eight_countdowns(system: System, redis_url: str) ->
     del system.receiver.responders["erp"]
 
 
+@only_on_celery
 def test_the_countdowns_of_a_dead_worker_do_not_hold_up_new_events(system: System, redis_url: str) -> None:
     kill_a_worker_that_holds_eight_countdowns(system, redis_url)
 
@@ -176,6 +266,7 @@ def test_the_countdowns_of_a_dead_worker_do_not_hold_up_new_events(system: Syste
     system.deployment.wait_until(lambda: {"erp/a", "erp/b", "erp/c"} <= system.receiver.list_sequences("erp").keys())
 
 
+@only_on_celery
 def test_the_countdowns_of_a_dead_worker_are_published_again_when_its_heartbeat_stops(
     system: System, redis_url: str
 ) -> None:
@@ -238,13 +329,7 @@ def test_a_hung_call_is_not_taken_for_a_crash_and_may_still_succeed(system: Syst
 
 def test_a_recovery_releases_no_email_that_waits_for_a_paused_provider(system: System) -> None:
     deployment, sink, waiting = system.deployment, system.deployment.sink, 400
-    (path := deployment.folder / "providers.toml").write_text(
-        f'[providers.main]\nurl = "{sink.url}"\n[providers.marketing]\nurl = "{sink.url}"\n'
-        '[[routes]]\npriorities = ["bulk"]\nproviders = ["marketing"]\n'
-        '[[routes]]\ntemplates = ["*"]\nproviders = ["main"]\n'
-    )
-    del deployment.environment["OUTBOX_MAIL_PROVIDER_URL"]
-    system.set(providers=path)
+    add_a_marketing_provider(system, 'priorities = ["bulk"]')
     sink.behaviour.faults = [Fault(SmtpStep.CONNECT, FaultAction.REPLY_AND_CLOSE, b"421 4.3.2 Down\r\n", times=None)]
     system.start()
     pause = pause_resume.pause(system.connection, "provider", "marketing", by="ayse", reason="a wrong campaign")
@@ -292,7 +377,8 @@ def let_a_call_outlive_its_lease(system: System, **keys: int) -> None:
     system.write_destinations(erp=SDK | keys)
     system.set(send_deadline_seconds=2, lease_seconds=3, reap_interval_seconds=0.5)
     system.receiver.responders["erp"] = lambda event: 202 if system.hung_calls else system.hang(event)
-    system.deployment.start_beat()
+    if system.mode == "celery":
+        system.deployment.start_beat()
     system.start(workers=2)
     system.emit("erp", ["sku", "sku"])
     # If the reaper is two seconds late, the worker reports the hung call itself, which uses an attempt.

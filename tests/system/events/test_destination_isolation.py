@@ -4,18 +4,29 @@ from __future__ import annotations
 
 import time
 
+import pytest
+
 from outbox_mail import enqueue_many
 from tests.integration.events.conftest import EventPipeline
 
+pytestmark = pytest.mark.parametrize("mode", ["celery", "run"])
 
-def test_slow_destination_does_not_delay_others(pipeline: EventPipeline) -> None:
+
+def start_services(pipeline: EventPipeline, mode: str) -> None:
+    if mode == "run":
+        pipeline.deployment.start("relay.standalone")
+    else:
+        pipeline.deployment.start_relay()
+        pipeline.deployment.start_worker()
+
+
+def test_slow_destination_does_not_delay_others(pipeline: EventPipeline, mode: str) -> None:
     pipeline.receiver.responders["erp"] = lambda _: time.sleep(1) or 200
     pipeline.write_destinations(erp={"events": ["order.*"]}, bus={"events": ["stock.*"]})
     pipeline.emit("order.placed", entities=400)
     pipeline.emit("stock.moved", entities=100)
     pipeline.deployment.environment["OUTBOX_MAIL_WORKER_CONCURRENCY"] = "8"
-    pipeline.deployment.start_relay()
-    pipeline.deployment.start_worker()
+    start_services(pipeline, mode)
     mail = {"to": "a@example.com", "template": "HELLO", "parameters": {"name": "x"}}
     with pipeline.connect() as connection:
         enqueue_many(connection, [mail] * 50)
@@ -30,12 +41,11 @@ def test_slow_destination_does_not_delay_others(pipeline: EventPipeline) -> None
     pipeline.assert_nothing_is_lost()
 
 
-def test_outage_costs_no_attempt_and_recovery_is_throttled(pipeline: EventPipeline) -> None:
+def test_outage_costs_no_attempt_and_recovery_is_throttled(pipeline: EventPipeline, mode: str) -> None:
     pipeline.write_destinations(erp={"events": ["order.*"]}, bus={"events": ["stock.*"]})
     pipeline.receiver.stop()
     pipeline.deployment.environment["OUTBOX_MAIL_WORKER_CONCURRENCY"] = "16"
-    pipeline.deployment.start_relay()
-    pipeline.deployment.start_worker()
+    start_services(pipeline, mode)
     pipeline.emit("order.placed", entities=100, each=3)
     held = "SELECT count(*) FROM outbox_event_holds WHERE value = 'erp' AND kind = 'breaker' AND until IS NULL"
     pipeline.deployment.wait_until(lambda: pipeline.deployment.query(held) == [(1,)])
