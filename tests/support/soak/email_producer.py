@@ -15,7 +15,7 @@ from outbox_mail.constants import Priority
 from outbox_mail.mail.cancellation import cancel
 from outbox_mail.mail.enqueue import enqueue_many
 from outbox_mail.mail.request import MessageRequest
-from tests.support.soak.configuration import ROUTES
+from tests.support.soak.configuration import BACKLOG, ROUTES
 from tests.support.soak.poison import POISON_TEMPLATE
 from tests.support.soak.producer import Producer
 from tests.support.soak.recipients import build_address
@@ -98,12 +98,11 @@ class EmailProducer(Producer):
         self.enqueued = EnqueuedEmails()
         self.priorities = list(Priority)
         """The priorities of the steady traffic."""
-        self._backlog = 0
         self._reminder_keys: list[str] = []
 
-    def request_backlog(self, count: int) -> None:
-        """Have the background thread enqueue ``count`` bulk emails in one transaction."""
-        self._backlog = count
+    def enqueue_backlog(self) -> set[UUID]:
+        """Commit a backlog of bulk email for the SMTP server and return the ids."""
+        return self.enqueue_batch(["bulk"] * BACKLOG, expected_provider="smtp")
 
     def enqueue_batch(self, kinds: Sequence[str], *, expected_provider: str | None = None) -> set[UUID]:
         """Commit one email per item of ``kinds`` and return the ids. Equal priority keeps them adjacent."""
@@ -116,13 +115,10 @@ class EmailProducer(Producer):
         return set(ids)
 
     def _transact(self, connection: psycopg.Connection[Any]) -> int:
-        backlog, self._backlog = self._backlog, 0
         while self._reminder_keys:
             self._cancel_reminder(connection, self._reminder_keys.pop())
         count = self._random.randint(1, 4)
         self._enqueue(connection, self._random.choices(list(_KINDS), list(_KINDS.values()), k=count))
-        if backlog:
-            self._enqueue(connection, ["bulk"] * backlog)
         return count
 
     def _cancel_reminder(self, connection: psycopg.Connection[Any], key: str) -> None:

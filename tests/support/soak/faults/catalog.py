@@ -8,7 +8,6 @@ from contextlib import contextmanager
 from typing import Final
 
 from tests.support.soak.cluster import Cluster
-from tests.support.soak.configuration import BACKLOG
 from tests.support.soak.faults.base import Fault, define_fault
 from tests.support.soak.faults.messages import POISON_FAULT, RECIPIENT_FAULTS
 from tests.support.soak.faults.processes import CUT_OFF_FAULT, PROCESS_FAULTS, SLOW_CALLS_FAULT
@@ -23,7 +22,7 @@ from tests.support.soak.faults.throttling import THROTTLING_FAULTS
 @contextmanager
 def _create_backlog(cluster: Cluster) -> Iterator[None]:
     """Make the relays, workers and reapers compete for a backlog, which must not cause duplicates."""
-    cluster.emails.request_backlog(BACKLOG)
+    cluster.emails.enqueue_backlog()
     yield
 
 
@@ -75,4 +74,5 @@ def schedule_faults(rng: random.Random, faults: Sequence[Fault]) -> Iterator[lis
             yield [fault]
             if number % 4 == 0 and len(groups) > 1:
                 pair = [rng.choice(group) for group in rng.sample(groups, 2)]
-                yield sorted(pair, key=lambda fault: not fault.needs_traffic)
+                # A database fault comes last, because the other fault may have to commit a backlog.
+                yield sorted(pair, key=lambda fault: (fault.name.startswith("PostgreSQL"), not fault.needs_traffic))

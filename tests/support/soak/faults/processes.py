@@ -116,7 +116,7 @@ def _abandon_claim(cluster: Cluster, _child: _Child) -> None:
 def _maintain_backlog(cluster: Cluster, child: _Child) -> None:
     """Keep enough email waiting that tasks carry several ids and SENT is committed with the next claim."""
     if cluster.has_heartbeat(child) and len(cluster.find_unfinished_emails()) < BACKLOG / 4:
-        cluster.emails.request_backlog(BACKLOG)
+        cluster.emails.enqueue_backlog()
 
 
 def _provoke_group_commit(cluster: Cluster, child: _Child) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Final
+from uuid import UUID
 
 import psycopg
 
@@ -27,7 +28,7 @@ _FIRST_BACKLOG_ORDER: Final = 1_000_000
 _HANG_SECONDS: Final = 6.0
 
 
-def emit_event_backlog(cluster: Cluster) -> None:
+def emit_event_backlog(cluster: Cluster) -> set[UUID]:
     """Emit events for so many new orders that their deliveries could occupy every thread of every process."""
     first = _FIRST_BACKLOG_ORDER + len(cluster.emitted.committed)
     events: list[EventRequest] = [
@@ -36,6 +37,7 @@ def emit_event_backlog(cluster: Cluster) -> None:
     with psycopg.connect(cluster.postgres.url) as connection:
         ids = emit_many(connection, events)
     cluster.emitted.committed.update(ids)
+    return set(ids)
 
 
 @contextmanager

@@ -11,7 +11,7 @@ import psycopg
 
 from outbox_mail.embedded import PostgresServer, RedisServer
 from tests.support.soak.cluster import Cluster
-from tests.support.soak.configuration import BACKLOG, LEASE_SECONDS, MAX_IN_FLIGHT
+from tests.support.soak.configuration import LEASE_SECONDS, MAX_IN_FLIGHT
 from tests.support.soak.faults.base import define_fault, without_urgent_limit
 from tests.support.soak.urgent_checks import FAILING_WORKER_LIMIT_SECONDS
 
@@ -84,7 +84,7 @@ def _exhaust_connections(cluster: Cluster) -> Iterator[None]:
 def _make_read_only(cluster: Cluster) -> Iterator[None]:
     """Reject every write, as a managed server does when its disk is full."""
     # The producers cannot write either, so give the workers ids to fail on.
-    cluster.emails.enqueue_batch(["bulk"] * BACKLOG)
+    cluster.emails.enqueue_backlog()
     with suppress(TimeoutError):  # a concurrent fault may block all email
         cluster.wait_for_sending(_TRAFFIC_WAIT_SECONDS)
     with psycopg.connect(cluster.postgres.url, autocommit=True) as connection:

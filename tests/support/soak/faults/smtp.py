@@ -10,7 +10,7 @@ from outbox_mail.constants import Priority
 from outbox_mail.testing.sink import Fault as SinkFault
 from outbox_mail.testing.sink import FaultAction, SmtpStep
 from tests.support.soak.cluster import Cluster
-from tests.support.soak.configuration import BACKLOG, MAX_IN_FLIGHT
+from tests.support.soak.configuration import MAX_IN_FLIGHT
 from tests.support.soak.faults.base import IsFinished, define_fault, without_urgent_limit
 from tests.support.soak.faults.processes import shut_down
 from tests.support.soak.faults.servers import disrupt_network
@@ -84,7 +84,7 @@ def _limit_connections_during_backlog(cluster: Cluster) -> Iterator[None]:
     cluster.emails.priorities = [Priority.NORMAL, Priority.BULK]
     try:
         with _apply_limits(cluster, connections=3, latency_seconds=_SLOT_SECONDS):
-            cluster.emails.request_backlog(BACKLOG)
+            cluster.emails.enqueue_backlog()
             yield
             if cluster.active_faults == 1:  # a concurrent fault may block all email
                 _drain_backlog(cluster)

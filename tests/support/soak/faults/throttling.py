@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
+from uuid import UUID
 
 from outbox_mail.constants import Priority
 from outbox_mail.testing.apis.server import Reply
 from tests.support.soak.cluster import Cluster
-from tests.support.soak.configuration import BACKLOG
 from tests.support.soak.faults.base import define_fault
 from tests.support.soak.faults.receivers import emit_event_backlog
 from tests.support.soak.rate_limits import LimitedApiServer, SmtpRateLimit, TokenBucket
@@ -21,6 +21,12 @@ _API_BACKLOG: Final = 40
 _LIMIT_SECONDS: Final = 8.0
 
 
+def _require_backlog(cluster: Cluster, ids: set[UUID]) -> None:
+    """Fail unless the database shows the backlog as waiting. The steady traffic alone may never reach a limit."""
+    if not ids & cluster.find_unfinished():
+        raise AssertionError("no backlog is waiting behind the limit")
+
+
 @contextmanager
 def _limit_smtp_rate(cluster: Cluster) -> Iterator[None]:
     limit = SmtpRateLimit(TokenBucket(_SMTP_RATE))
@@ -28,7 +34,7 @@ def _limit_smtp_rate(cluster: Cluster) -> Iterator[None]:
     cluster.emails.priorities = [Priority.NORMAL, Priority.BULK]
     cluster.sink.behaviour.faults.append(limit)
     try:
-        cluster.emails.request_backlog(BACKLOG)
+        _require_backlog(cluster, cluster.emails.enqueue_backlog())
         yield
     finally:
         cluster.sink.behaviour.faults.remove(limit)
@@ -47,14 +53,14 @@ def _limit_http_rate(server: LimitedApiServer, rate_per_second: float, refusal: 
 @contextmanager
 def _limit_api_rate(cluster: Cluster) -> Iterator[None]:
     with _limit_http_rate(cluster.api, _API_RATE, Reply(429, b"", {"Retry-After": "1"})):
-        cluster.emails.enqueue_batch(["api"] * _API_BACKLOG)
+        _require_backlog(cluster, cluster.emails.enqueue_batch(["api"] * _API_BACKLOG))
         yield
 
 
 @contextmanager
 def _limit_receiver_rate(cluster: Cluster) -> Iterator[None]:
     with _limit_http_rate(cluster.destinations.receivers["warehouse"], _RECEIVER_RATE, Reply(429)):
-        emit_event_backlog(cluster)
+        _require_backlog(cluster, emit_event_backlog(cluster))
         yield
 
 
