@@ -127,14 +127,17 @@ def _check_revision(run_query: QueryRunner, pending: list[Revision]) -> CheckRes
 
 
 def check_constraints_and_indexes(connection: Connection[Any]) -> CheckResult:
-    """Check that all CHECK constraints and indexes on the outbox tables exist and are valid."""
+    """Check that all CHECK constraints and indexes on the outbox tables exist and are in effect.
+
+    A ``NOT VALID`` constraint is in effect for every write. Migrations add constraints that way to avoid a table scan.
+    """
     checks: set[str] = set()
     indexes: set[str] = set()
     for table in (*mail.tables.values(), *events.tables.values()):
         checks.update(str(check.name) for check in table.constraints if isinstance(check, CheckConstraint))
         indexes.update(str(index.name) for index in table.indexes)
     valid = connection.execute(
-        """SELECT conname FROM pg_constraint WHERE contype = 'c' AND convalidated
+        """SELECT conname FROM pg_constraint WHERE contype = 'c'
                 AND connamespace = (SELECT relnamespace FROM pg_class WHERE oid = to_regclass(%(table)s))
             UNION SELECT c.relname FROM pg_index i JOIN pg_class c ON c.oid = i.indexrelid
             WHERE i.indisvalid AND i.indisready
@@ -142,14 +145,20 @@ def check_constraints_and_indexes(connection: Connection[Any]) -> CheckResult:
         {"table": MAIL.table},
     ).fetchall()
     missing = sorted((checks | indexes) - {row[0] for row in valid})
+    if missing and read_pending_migrations(connection):
+        return report_warning(
+            "schema",
+            f"missing or invalid: {', '.join(missing)}",
+            "Apply the pending migrations, which may create them, and run doctor again",
+        )
     if missing:
         return report_problem(
             "schema",
             f"missing or invalid: {', '.join(missing)}",
             "Recreate missing constraints and indexes with the statements from outbox-mail migrate --sql. "
-            "Repair invalid ones with VALIDATE CONSTRAINT or REINDEX",
+            "Repair invalid indexes with REINDEX",
         )
-    return report_ok("schema", f"{len(checks)} CHECKs and {len(indexes)} indexes are valid")
+    return report_ok("schema", f"{len(checks)} CHECKs and {len(indexes)} indexes are in effect")
 
 
 def check_vacuum(connection: Connection[Any]) -> CheckResult:

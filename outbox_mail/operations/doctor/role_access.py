@@ -11,11 +11,13 @@ from outbox_mail.operations.schema.grants import DATABASE_ROLES, list_granted_ta
 from outbox_mail.operations.schema.public_access import find_public_access
 from outbox_mail.operations.schema.version_check import has_outdated_grants
 
+# A column that a pending migration adds has no attnum yet, so its privileges do not count as missing.
 _MISSING_PRIVILEGES_SQL: Final = """
     SELECT DISTINCT privilege || ' ON ' || table_name
     FROM unnest(%s::text[], %s::text[], %s::text[]) needed (privilege, table_name, column_name)
+        LEFT JOIN pg_attribute ON attrelid = to_regclass(table_name) AND attname = column_name
     WHERE NOT CASE column_name WHEN '' THEN has_table_privilege(to_regclass(table_name), privilege)
-        ELSE has_column_privilege(to_regclass(table_name), column_name, privilege) END
+        ELSE has_column_privilege(attrelid, attnum, privilege) END
     ORDER BY 1"""
 
 # Role 0 in a policy stands for PUBLIC.

@@ -16,15 +16,16 @@ from alembic import command
 from psycopg.sql import SQL
 from pydantic import SecretStr
 
-from outbox_mail import enqueue
+from outbox_mail import emit, enqueue
 from outbox_mail.constants import WAITS_FOR_BROKER
 from outbox_mail.embedded import ports
 from outbox_mail.errors import ConfigurationError
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.templates.sources import EMPTY_SOURCE
 from outbox_mail.operations.doctor import CheckResult, Severity, configuration, examine
-from outbox_mail.operations.migrate import _build_alembic_config
+from outbox_mail.operations.migrate import _build_alembic_config, migrate
 from outbox_mail.operations.schema.migration_connection import open_transaction
+from outbox_mail.operations.schema.version import OPTIONAL_FEATURES
 from outbox_mail.operations.status.processes import PROCESS_KINDS
 from outbox_mail.outbox.process_registry import record_heartbeat
 from outbox_mail.outbox.records import AttemptFailure
@@ -33,6 +34,7 @@ from outbox_mail.runtime.wiring import build_email_delivery
 from outbox_mail.settings import Settings, load_settings
 from outbox_mail.testing.apis.oauth import TokenApi
 from outbox_mail.testing.apis.server import ApiServer, Reply
+from tests.integration.tasks.downgrades import downgrade
 from tests.support.circuits import open_circuit
 from tests.support.emails import insert_email, insert_emails
 
@@ -242,13 +244,31 @@ def test_schema_damage_is_detected(
     assert list(find_problems(settings)) == [name]
 
 
-def test_unvalidated_constraint_is_reported(settings: Settings, heartbeats: None, connection: Connection) -> None:
-    connection.execute("ALTER TABLE email_messages DROP CONSTRAINT email_messages_counters_check")
-    connection.execute(
-        "ALTER TABLE email_messages ADD CONSTRAINT email_messages_counters_check CHECK (claims >= 0) NOT VALID"
-    )
+def test_database_that_was_migrated_with_an_event_passes(
+    settings: Settings, heartbeats: None, connection: Connection, database_url: str
+) -> None:
+    emit(connection, "order.paid", {}, entity=("order", 1))
+    downgrade(database_url, "0015")
+    migrate(database_url)
 
-    assert "email_messages_counters_check" in run_doctor(settings)["schema"].found
+    assert run_doctor(settings)["schema"].level is Severity.OK
+
+
+@pytest.mark.parametrize("revision", OPTIONAL_FEATURES)
+def test_pending_optional_migration_is_only_a_warning(
+    settings: Settings, heartbeats: None, database_url: str, revision: str
+) -> None:
+    downgrade(database_url, f"{revision}-1")
+
+    problems = find_problems(settings)
+
+    assert problems == dict.fromkeys(["migrations", *problems], Severity.WARNING)
+
+
+def test_invalid_index_is_a_problem(settings: Settings, heartbeats: None, connection: Connection) -> None:
+    connection.execute("UPDATE pg_index SET indisvalid = false WHERE indexrelid = 'email_messages_created'::regclass")
+
+    assert find_problems(settings) == {"schema": Severity.PROBLEM}
 
 
 def test_a_long_transaction_is_named(
