@@ -12,6 +12,8 @@ from typing import Final
 
 import pytest
 
+from tests.compat.releases import PREVIOUS_VERSION, RELEASES, list_release_cases
+
 RELEASE: Final = "0a40a7e53963f7fc2d02b89769eee33b326511c6"
 """Version 0.1.0."""
 FORMAT_5_RELEASE: Final = "e6c9391a964c8623cf7bee88d47a7229f01d611b"
@@ -22,6 +24,8 @@ FORMAT_10_RELEASE: Final = "619e609a26080a2641f6a9a3a19bf96d3963f601"
 """Version 0.3.0."""
 FORMAT_13_RELEASE: Final = "0ba4afcdffdd1bd2c0ab7b2d61669d7a1f562f06"
 """Version 0.4.0."""
+FORMAT_15_RELEASE: Final = "cd5ea5c6a51d34b36f302b8d573b915e9bb19a81"
+"""Version 0.5.0."""
 
 
 @pytest.fixture(scope="session")
@@ -54,25 +58,31 @@ def format_13_release(root: Path, tmp_path_factory: pytest.TempPathFactory) -> P
     return _check_out(root, FORMAT_13_RELEASE, tmp_path_factory)
 
 
-@pytest.fixture(
-    params=[
-        pytest.param("released", id="0.1.0"),
-        pytest.param("format_5_release", id="0.2.0"),
-        pytest.param("format_8_release", id="0.3.0.dev0"),
-        pytest.param("format_10_release", id="0.3.0"),
-        pytest.param("format_13_release", id="0.4.0"),
-    ]
-)
+@pytest.fixture(scope="session")
+def format_15_release(root: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A checkout of the release with database format 15, in which applications cancel emails and replace events."""
+    return _check_out(root, FORMAT_15_RELEASE, tmp_path_factory)
+
+
+@pytest.fixture
+def previous_release(request: pytest.FixtureRequest) -> Path:
+    """A checkout of the most recent release."""
+    return request.getfixturevalue(RELEASES[PREVIOUS_VERSION])
+
+
+@pytest.fixture(params=list(RELEASES))
+def each_data_release(request: pytest.FixtureRequest) -> Path:
+    """A checkout of each release in turn, for tests of its data. CI runs all of them."""
+    return request.getfixturevalue(RELEASES[request.param])
+
+
+@pytest.fixture(params=list_release_cases())
 def each_release(request: pytest.FixtureRequest) -> Path:
-    """A checkout of each release in turn."""
+    """A checkout of each release in turn, for tests of its programs. CI runs only the previous release."""
     return request.getfixturevalue(request.param)
 
 
-@pytest.fixture(
-    scope="session",
-    params=["format_5_release", "format_8_release", "format_10_release", "format_13_release"],
-    ids=["0.2.0", "0.3.0.dev0", "0.3.0", "0.4.0"],
-)
+@pytest.fixture(params=list_release_cases(since="0.2.0"))
 def each_release_with_events(request: pytest.FixtureRequest) -> Path:
     """A checkout of each release since 0.2.0 in turn."""
     return request.getfixturevalue(request.param)

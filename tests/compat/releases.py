@@ -1,4 +1,4 @@
-"""Reads and runs the checkout of a release."""
+"""Lists the releases, and reads and runs their checkouts."""
 
 from __future__ import annotations
 
@@ -10,7 +10,29 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
+
+import pytest
+
+RELEASES: Final = {
+    "0.1.0": "released",
+    "0.2.0": "format_5_release",
+    "0.3.0.dev0": "format_8_release",
+    "0.3.0": "format_10_release",
+    "0.4.0": "format_13_release",
+    "0.5.0": "format_15_release",
+}
+"""Maps each version, oldest first, to the fixture that checks it out."""
+PREVIOUS_VERSION: Final = list(RELEASES)[-1]
+
+
+def list_release_cases(since: str = "0.1.0") -> list[Any]:
+    """Return the releases' fixture names as test cases. CI runs the last one, and the release check runs the others."""
+    versions = list(RELEASES)
+    return [
+        pytest.param(RELEASES[version], id=version, marks=() if version == PREVIOUS_VERSION else pytest.mark.release)
+        for version in versions[versions.index(since) :]
+    ]
 
 
 def read_manual(checkout: Path) -> str:

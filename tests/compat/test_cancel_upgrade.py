@@ -10,6 +10,7 @@ from typing import Any
 from uuid import UUID
 
 import psycopg
+import pytest
 
 from outbox_mail import cancel, enqueue, enqueue_message
 from outbox_mail.operations.migrate import migrate
@@ -46,6 +47,7 @@ def enqueue_each_kind(connection: Connection) -> list[UUID]:
     ]
 
 
+@pytest.mark.release
 def test_0_4_0_does_not_send_a_cancelled_email_that_its_operator_requeues(
     deployment: Deployment, format_13_release: Path, connection: Connection, hello: Path
 ) -> None:

@@ -18,6 +18,8 @@ import psycopg
 import pytest
 
 from outbox_mail.embedded import PostgresServer
+from outbox_mail.operations.doctor import Severity
+from outbox_mail.operations.doctor.database import check_constraints_and_indexes
 from outbox_mail.testing.deployment import Deployment
 from outbox_mail.testing.sink import Fault, FaultAction, SmtpStep
 from tests.compat.releases import Shell, open_shell
@@ -139,20 +141,20 @@ def new(deployment: Deployment, postgres: PostgresServer, tmp_path: Path) -> Ite
 
 
 @pytest.fixture
-def old(new: Deployment, each_release: Path, hello: Path, tmp_path: Path) -> Iterator[OldOutbox]:
+def old(new: Deployment, each_data_release: Path, hello: Path, tmp_path: Path) -> Iterator[OldOutbox]:
     """Yield a running release, with each feature that it has turned on for both versions."""
     functions = {}
-    if (each_release / "outbox_mail/events").exists():
+    if (each_data_release / "outbox_mail/events").exists():
         functions |= {"erp": "python", "bus": "python"}
         new.environment["OUTBOX_MAIL_DESTINATIONS"] = str(tmp_path / "destinations.toml")
         new.environment["OUTBOX_MAIL_PARAMETER_KEYS"] = f"first:{b64encode(os.urandom(32)).decode()}"
-    if (each_release / "outbox_mail/mail/feedback").exists():
+    if (each_data_release / "outbox_mail/mail/feedback").exists():
         functions["crm"] = "call"
         new.environment["OUTBOX_MAIL_SUPPRESSION"] = "true"
     tables = (f'[destinations.{n}]\n{key} = "receivers:{n}"\nevents = ["order.*"]\n' for n, key in functions.items())
     (tmp_path / "destinations.toml").write_text("".join(tables))
     environment = new.environment | {
-        "PYTHONPATH": f"{each_release}{os.pathsep}{tmp_path}",
+        "PYTHONPATH": f"{each_data_release}{os.pathsep}{tmp_path}",
         "IS_BROKEN": "1",
         "OUTBOX_MAIL_RETRY_SCHEDULE_SECONDS": "3600",
         "OUTBOX_MAIL_WORKER_CONCURRENCY": "16",
@@ -162,10 +164,10 @@ def old(new: Deployment, each_release: Path, hello: Path, tmp_path: Path) -> Ite
         **({"OUTBOX_MAIL_RETENTION_EVENT_SENT_DAYS": "0.00000001"} if functions else {}),
     }
     (tmp_path / "old").mkdir()
-    deployment = Deployment(each_release, tmp_path / "old", environment, new.database_url, new.sink)
+    deployment = Deployment(each_data_release, tmp_path / "old", environment, new.database_url, new.sink)
     with ExitStack() as cleanup:
         cleanup.callback(kill_processes, deployment)
-        shell = cleanup.enter_context(open_shell(each_release, environment))
+        shell = cleanup.enter_context(open_shell(each_data_release, environment))
         shell.run("migrate")
         shell.run(f"templates push {hello} --reason first")
         if functions:
@@ -326,6 +328,8 @@ def test_data_survives_the_upgrade(old: OldOutbox, new: Deployment, deployment: 
 
         assert read_tables(new, columns) == before
         assert new.query(PRIVILEGES) == deployment.query(PRIVILEGES)
+        with psycopg.connect(new.database_url) as connection:
+            assert check_constraints_and_indexes(connection).level is Severity.OK
         assert_opens_whole(old, shell, new, shown)
 
         # Skip the wait for leases to expire and for retries to become due.

@@ -15,6 +15,8 @@ from outbox_mail import enqueue
 from outbox_mail.testing.asked import asked_for
 from tests.support.guide_provider import assert_sends_and_classifies_errors
 
+pytestmark = pytest.mark.release
+
 
 @pytest.fixture(scope="module")
 def sql(released: Path) -> dict[str, bytes]:

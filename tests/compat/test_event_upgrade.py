@@ -77,6 +77,7 @@ def test_sent_pending_and_unrouted_events_survive_the_upgrade(
             assert len(receiver.requests[name]) == 9
 
 
+@pytest.mark.release
 def test_0_4_0_delivers_and_archives_events_that_use_the_newer_options(
     deployment: Deployment, format_13_release: Path, connection: psycopg.Connection[Any], tmp_path: Path
 ) -> None:

@@ -12,11 +12,11 @@ BRACES = {"headers": {"X-Order": "{{ 42 }}"}}
 LONG_NAME = {"sender": '"Öztürk Gıda İnşaat Sanayi ve Ticaret A.Ş." <shop@example.com>'}
 
 
-def test_tokens_and_bodies_survive_the_upgrade(each_release: Path, root: Path) -> None:
+def test_tokens_and_bodies_survive_the_upgrade(each_data_release: Path, root: Path) -> None:
     emails = [(url, row) for url in URLS for row in ({}, ROW)]
     forwarding = [(f"{url}?forward_id=true&forward_tags=true", row) for url, row in emails]
 
-    before = run_script("provider_requests.py", each_release, emails)
+    before = run_script("provider_requests.py", each_data_release, emails)
     after = run_script("provider_requests.py", root, emails + forwarding)
 
     assert after[: len(emails)] == before

@@ -19,8 +19,9 @@ import pytest
 from outbox_mail import enqueue_many
 from outbox_mail.testing.deployment import Deployment
 from outbox_mail.testing.sink import AcceptedEmail, Fault, FaultAction, Sink, SmtpStep
-from tests.compat.releases import Shell, open_shell
+from tests.compat.releases import PREVIOUS_VERSION, RELEASES, Shell, open_shell
 
+VERSIONS = [pytest.param("0.1.0", marks=pytest.mark.release), PREVIOUS_VERSION]
 RATE = 100
 NO_REPUBLISH = {"OUTBOX_MAIL_REPUBLISH_SECONDS": "600"}
 """Delays republishing, which would otherwise hide a task that the other version's worker cannot parse."""
@@ -67,7 +68,7 @@ with psycopg.connect(url) as connection:
 @pytest.fixture
 def older(request: pytest.FixtureRequest, deployment: Deployment, tmp_path: Path) -> Iterator[Deployment]:
     """Yield a deployment that shares the database and Redis of ``deployment``. By default, it runs 0.1.0."""
-    released = request.getfixturevalue(getattr(request, "param", "released"))
+    released = request.getfixturevalue(RELEASES[getattr(request, "param", "0.1.0")])
     folder = tmp_path / "older"
     folder.mkdir()
     deployment.environment |= NO_REPUBLISH | {"OUTBOX_MAIL_ATTACHMENT_STORES": tmp_path.as_uri()}
@@ -119,6 +120,7 @@ def assert_delivered_intact(accepted: Sequence[AcceptedEmail], id_: str) -> None
 
 
 @pytest.mark.parametrize("downgrade", [False, True], ids=["upgrade", "downgrade"])
+@pytest.mark.parametrize("older", VERSIONS, indirect=True)
 def test_upgrade_during_provider_outage_sends_each_email_once(
     deployment: Deployment, older: Deployment, tmp_path: Path, downgrade: bool
 ) -> None:
@@ -142,7 +144,8 @@ def test_upgrade_during_provider_outage_sends_each_email_once(
     assert_delivered_intact(deployment.sink.accepted, id_)
 
 
-@pytest.mark.parametrize("older_relay", [True, False], ids=["0.1.0 relay", "current relay"])
+@pytest.mark.parametrize("older_relay", [True, False], ids=["older relay", "current relay"])
+@pytest.mark.parametrize("older", VERSIONS, indirect=True)
 def test_a_producer_wakes_the_relay_of_the_other_version(
     deployment: Deployment, older: Deployment, tmp_path: Path, older_relay: bool
 ) -> None:
@@ -154,7 +157,7 @@ def test_a_producer_wakes_the_relay_of_the_other_version(
     deployment.wait_until(lambda: deployment.query("SELECT FROM email_messages WHERE published_at IS NOT NULL"))
 
 
-@pytest.mark.parametrize("older", ["released", "format_10_release"], ids=["0.1.0", "0.3.0"], indirect=True)
+@pytest.mark.parametrize("older", [*VERSIONS, pytest.param("0.3.0", marks=pytest.mark.release)], indirect=True)
 def test_both_versions_share_the_backlog_and_rate_limit(
     deployment: Deployment, older: Deployment, tmp_path: Path
 ) -> None:
@@ -195,6 +198,7 @@ def find_missing_keys(old: Any, new: Any, path: str = "") -> set[str]:
     return set()
 
 
+@pytest.mark.release
 def test_the_commands_of_both_versions_work_on_one_outbox(deployment: Deployment, shells: list[Shell]) -> None:
     later = datetime.now(UTC) + timedelta(days=1)
     mail: Any = {"template": "HELLO", "parameters": {"name": "x"}, "tags": ["shop"]}

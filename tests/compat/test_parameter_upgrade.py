@@ -114,6 +114,7 @@ def test_current_worker_sends_the_rows_of_0_3_0(
     assert_sends_receipts(upgraded, list(TEMPLATES))
 
 
+@pytest.mark.release
 def test_worker_of_0_3_0_sends_current_rows(deployment: Deployment, format_10_release: Path, hello: Path) -> None:
     templates = ["UNDECLARED", "DECLARED"]
     enqueue_receipts(deployment.root, deployment.database_url, hello, templates)

@@ -1,9 +1,10 @@
-"""The examples of 0.2.0 and 0.3.0.dev0 run unchanged against the current code."""
+"""The examples of earlier releases run unchanged against the current code."""
 
 from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 from pathlib import Path
 
@@ -13,17 +14,21 @@ from outbox_mail.embedded import PostgresServer
 from outbox_mail.testing.deployment import Deployment
 from outbox_mail.testing.dev import build_libpq_environment
 from outbox_mail.testing.fork_server import start_python
+from tests.compat.releases import PREVIOUS_VERSION, RELEASES
 from tests.support.mock_apis.accounting import MockAccounting
 from tests.support.mock_apis.erp import MockErp
 from tests.support.mock_apis.example_deployment import ORDER, SECRETS, count_deliveries, emit_events, redirect_to_mock
 from tests.support.mock_apis.shop import MockShop
 
+VERSIONS_WITH_APIS = [pytest.param("0.3.0.dev0", marks=pytest.mark.release), PREVIOUS_VERSION]
+VERSIONS = [pytest.param("0.2.0", marks=pytest.mark.release), *VERSIONS_WITH_APIS]
 
-@pytest.fixture(scope="module", params=["format_5_release", "format_8_release"], ids=["0.2.0", "0.3.0.dev0"])
+
+@pytest.fixture(scope="module", params=VERSIONS)
 def checkout(request: pytest.FixtureRequest, root: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return a folder with the released examples beside the current code."""
     folder = tmp_path_factory.mktemp("examples")
-    shutil.copytree(request.getfixturevalue(request.param) / "examples", folder / "examples")
+    shutil.copytree(request.getfixturevalue(RELEASES[request.param]) / "examples", folder / "examples")
     for name in ("outbox_mail", "relay", "tasks", "migrations", "celeryconfig.py", "redis-users.acl"):
         (folder / name).symlink_to(root / name)
     return folder
@@ -44,11 +49,20 @@ def run_module(folder: Path, *arguments: str, **variables: str) -> str:
     return output
 
 
-@pytest.mark.parametrize("name", ["django", "fastapi", "flask", "own_celery", "plain_sql"])
-def test_example_passes_its_own_tests(checkout: Path, postgres: PostgresServer, tmp_path: Path, name: str) -> None:
+def run_example_tests(checkout: Path, postgres: PostgresServer, tmp_path: Path, name: str) -> None:
     options = (f"--basetemp={tmp_path}", "-W", "error:outbox_mail.:DeprecationWarning")
 
     run_module(checkout / f"examples/with_{name}", "pytest", *options, **build_libpq_environment(postgres.url))
+
+
+@pytest.mark.parametrize("name", ["django", "fastapi", "flask", "own_celery", "plain_sql"])
+def test_example_passes_its_own_tests(checkout: Path, postgres: PostgresServer, tmp_path: Path, name: str) -> None:
+    run_example_tests(checkout, postgres, tmp_path, name)
+
+
+@pytest.mark.parametrize("checkout", [PREVIOUS_VERSION], indirect=True)
+def test_reminders_example_passes_its_own_tests(checkout: Path, postgres: PostgresServer, tmp_path: Path) -> None:
+    run_example_tests(checkout, postgres, tmp_path, "fastapi_reminders")
 
 
 def test_demo_delivers_every_email_and_event(checkout: Path, tmp_path: Path) -> None:
@@ -62,12 +76,18 @@ def test_demo_delivers_every_email_and_event(checkout: Path, tmp_path: Path) -> 
     assert outcome["orders"] == 20
 
 
-def test_api_destinations_call_their_apis(deployment: Deployment, format_8_release: Path, tmp_path: Path) -> None:
+@pytest.mark.parametrize("version", VERSIONS_WITH_APIS)
+def test_api_destinations_call_their_apis(
+    request: pytest.FixtureRequest, deployment: Deployment, version: str, tmp_path: Path
+) -> None:
+    release = request.getfixturevalue(RELEASES[version])
     # Another package name ensures that the current examples are not imported instead.
-    folder = shutil.copytree(format_8_release / "examples/api_destinations", tmp_path / "released_apis")
+    folder = shutil.copytree(release / "examples/api_destinations", tmp_path / "released_apis")
     file = folder / "destinations.toml"
     with MockErp() as erp, MockShop(["A-1"]) as shop, MockAccounting() as accounting:
         text = file.read_text().replace("examples.api_destinations", folder.name)
+        # Tryton has no mock.
+        text = re.sub(r"(?ms)^\[destinations\.tryton\b.*?(?=^\[|\Z)", "", text)
         for name, api in {"erp": erp, "shop": shop, "accounting": accounting}.items():
             text = redirect_to_mock(text, name, api)
         file.write_text(text)

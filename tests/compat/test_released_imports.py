@@ -180,6 +180,7 @@ def test_every_released_module_and_name_resolves(
     assert set(unresolved) == {f"{module}:{name}" for module, names in REMOVED_NAMES.items() for name in names.split()}
 
 
+@pytest.mark.release
 def test_modules_and_names_of_0_1_0_resolve(released: Path) -> None:
     lines = [line.split() for line in Path(__file__).with_name("removed_in_0_2_0.txt").read_text().splitlines()[1:]]
     paths = [path for path in list_import_paths(released) if [path.partition(":")[0]] not in lines]
@@ -189,6 +190,18 @@ def test_modules_and_names_of_0_1_0_resolve(released: Path) -> None:
     assert len(paths) > 1000
     removed_later = {f"{module}:{name}" for module, names in REMOVED_NAMES.items() for name in names.split()}
     assert set(unresolved) - removed_later == {f"{module}:{name}" for module, *names in lines for name in names}
+
+
+def test_public_aliases_of_the_previous_release_resolve(previous_release: Path) -> None:
+    program = """
+import json
+from outbox_mail.compat import read_import_aliases
+print(json.dumps([alias.old for alias in read_import_aliases().values() if alias.is_public]))
+"""
+    paths = run_python("-c", program, folder=previous_release)
+
+    assert "outbox_mail.http.answers" in json.loads(paths)
+    assert run_python("-c", PRINT_UNRESOLVED, stdin=paths) == ""
 
 
 def test_public_aliases_do_not_warn() -> None:

@@ -40,9 +40,11 @@ def describe_revision(connection: psycopg.Connection[Any], checkout: Path, revis
         return [line for (line,) in connection.execute(DESCRIBE_SCHEMA)]
 
 
-def test_alembic_revisions_are_unchanged(connection: psycopg.Connection[Any], root: Path, each_release: Path) -> None:
-    revision = max(each_release.glob("migrations/versions/0*.py")).name[:4]
-    released_schema = describe_revision(connection, each_release, revision)
+def test_alembic_revisions_are_unchanged(
+    connection: psycopg.Connection[Any], root: Path, each_data_release: Path
+) -> None:
+    revision = max(each_data_release.glob("migrations/versions/0*.py")).name[:4]
+    released_schema = describe_revision(connection, each_data_release, revision)
 
     assert any(line.startswith("email_messages r p {fillfactor=80") for line in released_schema)
     assert describe_revision(connection, root, revision) == released_schema

@@ -15,9 +15,11 @@ import pytest
 from outbox_mail import enqueue
 from outbox_mail.manifests import Manifests
 from outbox_mail.providers import ApiRejection, ErrorClass, HttpProvider, HttpResponse
+from tests.compat.releases import list_release_cases
 from tests.support.guide_provider import assert_sends_and_classifies_errors
 
 
+@pytest.mark.release
 def test_documented_destination_works_without_pydantic(root: Path, format_5_release: Path) -> None:
     guide = (format_5_release / "docs/how-to/add-a-destination.md").read_text()
     lines = (
@@ -41,9 +43,7 @@ def test_documented_provider_sends_and_classifies_errors(each_release_with_event
     assert_sends_and_classifies_errors(namespace["PigeonProvider"])
 
 
-@pytest.mark.parametrize(
-    "release", ["format_8_release", "format_10_release", "format_13_release"], ids=["0.3.0.dev0", "0.3.0", "0.4.0"]
-)
+@pytest.mark.parametrize("release", list_release_cases(since="0.3.0.dev0"))
 def test_documented_destination_passes_its_documented_test(
     request: pytest.FixtureRequest, release: str, tmp_path: Path
 ) -> None:

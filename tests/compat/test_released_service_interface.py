@@ -31,9 +31,9 @@ def describe(postgres: PostgresServer, tmp_path_factory: pytest.TempPathFactory)
 
 @pytest.mark.parametrize("kind", ["commands", "options", "routes", "json", "tasks"])
 def test_released_interface_is_still_available(
-    describe: Describe, root: Path, each_release: Path, format_5_release: Path, kind: str
+    describe: Describe, root: Path, each_release: Path, previous_release: Path, kind: str
 ) -> None:
-    assert describe(format_5_release)[kind]
+    assert describe(previous_release)[kind]
     assert sorted(describe(each_release)[kind] - describe(root)[kind]) == []
 
 
@@ -43,8 +43,8 @@ def test_no_option_became_required(describe: Describe, root: Path, each_release:
     assert [name for name in new["required"] - old["required"] if name.partition(":")[0] in old["commands"]] == []
 
 
-def test_scenario_records_feedback(describe: Describe, format_8_release: Path) -> None:
-    old = describe(format_8_release)
+def test_scenario_records_feedback(describe: Describe, previous_release: Path) -> None:
+    old = describe(previous_release)
 
     assert "api: POST /feedback/postmark" in old["routes"]
     assert any(key.startswith("/feedback/postmark 200") for key in old["json"])

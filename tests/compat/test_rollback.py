@@ -16,7 +16,7 @@ from outbox_mail import enqueue_many
 from outbox_mail.operations.schema.role_script import build_roles_sql
 from outbox_mail.operations.schema.version import LATEST_VERSION
 from outbox_mail.testing.deployment import Deployment
-from tests.compat.releases import open_shell
+from tests.compat.releases import PREVIOUS_VERSION, RELEASES, open_shell
 from tests.support.commands import InProcessRunner
 from tests.support.guides import read_section
 
@@ -43,12 +43,13 @@ call_command("migrate")
 
 
 @pytest.fixture
-def older(format_10_release: Path, deployment: Deployment, tmp_path: Path) -> Iterator[Deployment]:
-    """Yield a deployment of 0.3.0 that shares the database, its roles and Redis with ``deployment``."""
+def older(request: pytest.FixtureRequest, deployment: Deployment, tmp_path: Path) -> Iterator[Deployment]:
+    """Yield a deployment of the given version that shares the database, its roles and Redis with ``deployment``."""
+    checkout = request.getfixturevalue(RELEASES[request.param])
     folder = tmp_path / "older"
     folder.mkdir()
-    environment = deployment.environment | {"PYTHONPATH": str(format_10_release)}
-    older = type(deployment)(format_10_release, folder, environment, deployment.database_url, deployment.sink)
+    environment = deployment.environment | {"PYTHONPATH": str(checkout)}
+    older = type(deployment)(checkout, folder, environment, deployment.database_url, deployment.sink)
     yield older
     older.end()
 
@@ -100,12 +101,20 @@ def test_rollback_to_this_release_needs_no_change_to_the_entry_point(
     assert len(deployment.sink.accepted) == 10
 
 
-def test_rollback_to_0_3_0_and_forward_again(deployment: Deployment, older: Deployment, connection: Connection) -> None:
+@pytest.mark.parametrize(
+    ("older", "migrate_exit_code"),
+    # The guide says to remove the migrate command of 0.4.0 and earlier, because it fails.
+    [pytest.param("0.3.0", 1, marks=pytest.mark.release), (PREVIOUS_VERSION, 0)],
+    indirect=["older"],
+)
+def test_rollback_and_forward_again(
+    deployment: Deployment, older: Deployment, connection: Connection, migrate_exit_code: int
+) -> None:
     run_django_migrations(deployment)
     leave_pending_emails(deployment, connection)
 
     with open_shell(older.root, older.environment) as shell:
-        assert shell.call("run_command", "migrate")["code"] == 1, "the guide says to remove this command"
+        assert shell.call("run_command", "migrate")["code"] == migrate_exit_code
         run_django_migrations(older)
         deliver(older, 10)
         older.wait_until(lambda: shell.call("run_command", *read_health_command().split())["code"] == 0)

@@ -1,51 +1,129 @@
-"""The upgrade from 0.4.0 is a migration and a deploy: the old processes need not be stopped first."""
+"""The upgrade guide's steps work on a database with rows in every table, while the old processes keep delivering."""
 
 from __future__ import annotations
 
+import re
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Any
 
 import psycopg
+import pytest
 
-from outbox_mail import enqueue_many
-from outbox_mail.operations.migrate import migrate
-from outbox_mail.operations.schema.role_script import build_roles_sql
+from outbox_mail import emit, enqueue_many
+from outbox_mail.operations.schema.version import LATEST_VERSION
 from outbox_mail.testing.deployment import Deployment
-from tests.integration.events.conftest import EventPipeline
-from tests.integration.events.receiver import Receiver
-from tests.integration.tasks.downgrades import downgrade
-from tests.support.logins import build_role_url
+from tests.compat.releases import PREVIOUS_VERSION, RELEASES, open_shell
+from tests.integration.operations.empty_database import empty_url
+from tests.support.guides import GUIDES
 
-RUN = ("tests.integration.events.plugin_launcher", "relay.alone")
+__all__ = ["empty_url"]
+
 EMAILS = [{"to": "ada@example.com", "template": "HELLO", "parameters": {"name": "Ada"}}] * 10
+RECEIVER = """
+from outbox_mail.events import consumer
+
+@consumer("erp", database="RECEIVER_URL")
+def receive(event, connection):
+    connection.execute("INSERT INTO received VALUES (%s)", [event.id])
+"""
+# Successful deliveries leave these tables empty, or fill them only when a periodic job runs.
+FILL_OTHER_TABLES = """
+INSERT INTO email_attempts (message_id, claim, error_class, error_code, error_message)
+    SELECT id, 0, 'transient', 'timeout', 'Timed out' FROM email_messages LIMIT 1;
+INSERT INTO outbox_event_attempts (message_id, claim, error_class, error_code, error_message)
+    SELECT id, 0, 'transient', 'timeout', 'Timed out' FROM outbox_event_deliveries LIMIT 1;
+INSERT INTO email_messages_archive (id) VALUES (gen_random_uuid());
+INSERT INTO outbox_event_deliveries_archive (id) VALUES (gen_random_uuid());
+INSERT INTO outbox_event_holds (scope, value, reason, held_by) VALUES ('provider', 'crm', 'moving', 'ada');
+INSERT INTO outbox_event_remote_ids (entity_type, entity_id, destination, remote_id, seq)
+    VALUES ('order', '1', 'erp', '7001', 1);
+INSERT INTO outbox_provider_records (channel, provider) VALUES ('mail', 'former');
+INSERT INTO outbox_minutes (at, channel, provider, sent, failed, retried, waited_seconds, send_seconds)
+    VALUES (date_trunc('minute', now()), 'mail', 'former', 1, 0, 0, 1, 1);
+INSERT INTO outbox_oauth_tokens (id, claims, saved_claim) VALUES ('crm', 1, 1);
+INSERT INTO email_search (message_id, created_at, words)
+    SELECT id, created_at, 'ada' FROM email_messages LIMIT 1 ON CONFLICT DO NOTHING;
+INSERT INTO outbox_turns DEFAULT VALUES;
+INSERT INTO email_search_progress (id) VALUES (1) ON CONFLICT DO NOTHING;
+INSERT INTO email_files_to_remove (storage_ref) VALUES ('file:///nonexistent/receipt.pdf');
+INSERT INTO email_template_retention (template, place, passed_at) VALUES ('HELLO', 'email_messages', now());
+INSERT INTO email_feedback (provider, event_key, recipient, kind) VALUES ('smtp', '1', 'ada@example.com', 'delivered');
+"""
 
 
-def test_0_4_0_keeps_delivering_after_the_migration(
-    deployment: Deployment, format_13_release: Path, connection: psycopg.Connection[Any], tmp_path: Path
+def read_guide_commands() -> list[str]:
+    steps = (GUIDES / "upgrade.md").read_text().partition("\n## ")[0]
+    return re.findall(r"[Rr]un\s+`outbox-mail ([^`|]*\w)", steps)
+
+
+def list_empty_tables(deployment: Deployment) -> list[str]:
+    tables = deployment.query("SELECT tablename FROM pg_tables WHERE schemaname = 'public'")
+    assert ("outbox_events",) in tables
+    return [table for (table,) in tables if not deployment.query(f"SELECT FROM {table} LIMIT 1")]
+
+
+def deliver(deployment: Deployment, total: int) -> None:
+    """Add ten emails and ten events, and wait until ``total`` of each have arrived."""
+    with psycopg.connect(deployment.database_url) as connection:
+        enqueue_many(connection, EMAILS)
+        for number in range(10):
+            emit(connection, "order.paid", {}, entity=("order", number))
+    deployment.wait_until(deployment.all_sent(total))
+    sent_events = "SELECT count(*) FROM outbox_event_deliveries WHERE status = 'SENT'"
+    deployment.wait_until(lambda: deployment.query(sent_events) == [(total,)])
+    assert len(deployment.sink.accepted) == total
+    assert deployment.query("SELECT count(*) FROM received") == [(total,)]
+
+
+@pytest.mark.parametrize("version", ["0.4.0", PREVIOUS_VERSION])
+def test_delivery_continues_and_doctor_passes(
+    request: pytest.FixtureRequest, deployment: Deployment, empty_url: str, hello: Path, tmp_path: Path, version: str
 ) -> None:
-    url = deployment.database_url
-    downgrade(url, "0015")
-    with Receiver() as receiver, ExitStack() as cleanup:
-        pipeline = EventPipeline(deployment, receiver, tmp_path)
-        pipeline.write_destinations(erp={})
-        (tmp_path / "old").mkdir()
-        environment = deployment.environment | {"PYTHONPATH": str(format_13_release)}
-        old = Deployment(format_13_release, tmp_path / "old", environment, url, deployment.sink)
+    release = request.getfixturevalue(RELEASES[version])
+    migrate, print_roles, doctor = read_guide_commands()
+    (tmp_path / "erp.py").write_text(RECEIVER)
+    (tmp_path / "destinations.toml").write_text('[destinations.erp]\npython = "erp:receive"\nevents = ["order.*"]')
+    (tmp_path / "old").mkdir()
+    environment = deployment.environment | {
+        "OUTBOX_MAIL_DATABASE_URL": empty_url,
+        "OUTBOX_MAIL_DESTINATIONS": str(tmp_path / "destinations.toml"),
+        "OUTBOX_MAIL_DEFAULT_SENDER": "shop@example.com",
+        "PYTHONPATH": str(tmp_path),
+        "RECEIVER_URL": empty_url,
+    }
+    old_environment = environment | {"PYTHONPATH": f"{release}:{tmp_path}"}
+    old = type(deployment)(release, tmp_path / "old", old_environment, empty_url, deployment.sink)
+    new = type(deployment)(deployment.root, tmp_path, environment, empty_url, deployment.sink)
+    with (
+        psycopg.connect(empty_url, autocommit=True) as connection,
+        open_shell(old.root, old.environment) as old_shell,
+        open_shell(new.root, new.environment) as shell,
+        ExitStack() as cleanup,
+    ):
         cleanup.callback(old.end)
+        cleanup.callback(new.end)
+        old_shell.run("migrate")
+        connection.execute(old_shell.run("migrate --roles").encode())
+        connection.execute("CREATE TABLE received (event_id text)")
+        old_shell.run(f"templates push {hello} --reason first")
+        old_shell.run("pause tag later --reason waiting")
+        old_shell.run("suppressions add blocked@example.com --reason asked")
+        old.start("relay.standalone")
+        deliver(old, 10)
+        connection.execute(FILL_OTHER_TABLES)
+        assert list_empty_tables(old) == []
 
-        def deliver(total: int) -> None:
-            enqueue_many(connection, EMAILS)
-            pipeline.emit(entities=10)
-            old.wait_until(old.all_sent(total))
-            old.wait_until(lambda: pipeline.all_accepted("erp"))
+        shell.run(migrate)
+        assert new.query("SELECT version_num FROM outbox_alembic_version") == [(LATEST_VERSION,)]
+        deliver(old, 20)
 
-        old.start(*RUN, OUTBOX_MAIL_DATABASE_URL=build_role_url("run", url))
-        deliver(10)
-        assert [migration.id for migration in migrate(url)][:2] == ["0016", "0017"]
-        deliver(20)
-        connection.execute(build_roles_sql().encode())
-        deliver(30)
+        connection.execute(shell.run(print_roles).encode())
+        deliver(old, 30)
 
-        assert len(deployment.sink.accepted) == 30
-        assert len(receiver.requests["erp"]) == 30
+        old.end()
+        new.start("relay.standalone")
+        deliver(new, 40)
+        new.wait_until(lambda: shell.call("run_command", "health", "relay", "worker", "beat")["code"] == 0)
+
+        result = shell.call("run_command", *doctor.split())
+        assert result["code"] == 0, result["output"]
