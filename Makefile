@@ -60,7 +60,7 @@ demo: .venv/.installed-demo
 PYTEST := $(RUN) -m pytest
 TESTS := exec $(PYTEST) --dist=loadfile --no-loadscope-reorder
 # Collecting a file is slow, so a target that selects tests by a marker names the files that contain it.
-find_marked = $$(grep -rlF --include='test_*.py' mark.$(1) $(2))
+find_marked = $$(grep -rlF --include='test_*.py' mark.$(1) $(2) | sort)
 # A path in ARGS replaces the target's own selection, and all of its tests run.
 select = $(if $(findstring tests/,$(filter-out -%,$(ARGS))),,$(1)) $(ARGS)
 

@@ -15,7 +15,6 @@ _EXPECTED_REASONS = (
     # Tests of a feature that an older Django in the version matrix lacks.
     "Django 5.1 added ",
     # Tests that depend on the user, privileges or signal handling of the process.
-    "root may read everything",
     "only root ",
     "no Python is accessible to user ",
     "needs root, iproute2 and permission to create network namespaces",

@@ -90,6 +90,7 @@ def test_mistyped_home_folder_is_a_missing_file() -> None:
         apply_env_files(["--env-file", "~.env"])
 
 
+@pytest.mark.slow
 def test_value_that_the_locale_cannot_encode_is_named(file: Path) -> None:
     file.write_text("SENDER=Ayşe", "utf-8")
     result = CommandRunner()("--env-file", str(file), "--version", LC_ALL="C", PYTHONUTF8="0")

@@ -203,6 +203,7 @@ def test_size_limit():
         parse_report(DSN.encode().ljust(MAX_REPORT_BYTES + 1, b"x"))
 
 
+@pytest.mark.slow
 def test_damaged_reports_raise_no_other_error():
     generator = random.Random(1)
     pieces = [b"", b"\n", b"\r", b"\0", b"\xff", b'"', b"*=", b"*0*=x'", b";", b"<", b"\xc5\x9f", rb"\x{D800}"]

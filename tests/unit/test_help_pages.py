@@ -16,6 +16,7 @@ def test_every_command_is_in_exactly_one_section() -> None:
     assert all(f"\n{title}:\n" in output for title in SECTIONS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", [[], ["events"], ["templates"]])
 def test_summaries_are_not_truncated(path: list[str]) -> None:
     group = get_group(app).commands[path[0]] if path else get_group(app)

@@ -37,6 +37,7 @@ def fetch_row(api_connection: Connection, answer: ApiResponse, columns: str = "*
     ).fetchone()
 
 
+@pytest.mark.quick
 def test_accepted_email_is_committed(api: ApiClient, api_connection: Connection) -> None:
     answer = api.post_email(
         to=[{"name": "Yılmaz, Ayşe", "address": "ayse@example.com"}, "b@example.com"],
@@ -68,11 +69,13 @@ def test_accepted_email_is_committed(api: ApiClient, api_connection: Connection)
     assert answer.headers["Location"] == f"/messages/{answer.json['id']}"
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(("model", "request_"), [(Message, MessageRequest), (Event, EventRequest)])
 def test_request_model_has_every_python_argument(model: type[BaseModel], request_: type) -> None:
     assert set(model.model_fields) == set(request_.__annotations__)
 
 
+@pytest.mark.quick
 def test_message_inherits_request_trace(api: ApiClient, api_connection: Connection) -> None:
     trace = f"00-{uuid4().hex}-{'1' * 16}-01"
     body = {"to": "a@example.com", "template": "HELLO", "parameters": {"name": "x"}}
@@ -83,6 +86,7 @@ def test_message_inherits_request_trace(api: ApiClient, api_connection: Connecti
     )
 
 
+@pytest.mark.quick
 def test_batch_is_atomic(api: ApiClient, api_connection: Connection) -> None:
     good = {"to": "a@example.com", "template": "HELLO", "parameters": {"name": "x"}, "ordering_key": str(uuid4())}
     answer = api("POST", "/messages", [good, good])

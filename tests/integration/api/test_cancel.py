@@ -45,6 +45,7 @@ def mark_sent(connection: Connection, id_: str) -> None:
     connection.execute("UPDATE email_messages SET status = 'SENT', sent_at = now() WHERE id = %s", [id_])
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("field", ["id", "idempotency_key", "entity"])
 def test_selected_email_is_cancelled(api: ApiClient, key: str, field: str) -> None:
     fields = {"idempotency_key": key, "entity": ["appointment", key]}

@@ -13,6 +13,7 @@ from tests.integration.api.client import ApiClient
 EVENT = {"type": "order.paid", "data": {"card": "private"}, "entity": ["order", "status"]}
 
 
+@pytest.mark.quick
 def test_event_status_shows_each_destination_without_content(api: ApiClient, api_connection) -> None:
     id_ = api("POST", "/events", EVENT).json["id"]
     assert api("GET", f"/events/{id_}").json["deliveries"] == []

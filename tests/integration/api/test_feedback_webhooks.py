@@ -63,6 +63,7 @@ def receiver(api_database: str, folder: Path) -> Iterator[ApiClient]:
         yield api
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("provider", BUILDERS)
 def test_early_repeated_and_reordered_bounce_reaches_the_message(
     provider: str, api: ApiClient, receiver: ApiClient, api_connection: psycopg.Connection[Any]

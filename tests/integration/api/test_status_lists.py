@@ -46,6 +46,7 @@ def reject_event(connection: Connection, event_id: UUID) -> None:
     )
 
 
+@pytest.mark.quick
 def test_emails_of_each_entity_are_listed(api: ApiClient, order: str) -> None:
     waiting = api.post_email(entity=["order", order], idempotency_key=order).json["id"]
     scheduled = api.post_email(entity=[order, 7], send_at="2099-07-01T10:00:00Z").json["id"]

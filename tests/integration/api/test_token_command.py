@@ -9,6 +9,8 @@ import pytest
 
 from tests.support.commands import InProcessRunner
 
+pytestmark = pytest.mark.quick
+
 
 def test_generated_token_entry_is_valid(tmp_path: Path) -> None:
     made = InProcessRunner()("api-token", "shop", "--template", "ORDER_*", "--event", "order.*")

@@ -24,6 +24,8 @@ from outbox_mail.mail.attachments.stores import AttachmentStores
 from tests.integration.attachments.loading import capture_load_error, make_ref
 from tests.support.file_permissions import enforce_file_permissions
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.fixture(params=["file", "memory"])
 def store(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str]:

@@ -13,6 +13,8 @@ from relay.broker import BrokerError, SharedBrokerError
 from relay.publisher import Publisher
 from tests.integration.broker.conftest import Backend
 
+pytestmark = pytest.mark.quick
+
 
 def test_broker_is_intact_for_every_relay_once_marked(app: Celery, publisher: Publisher) -> None:
     assert not publisher.is_intact(None)

@@ -15,6 +15,8 @@ from relay.broker import EMPTY, BrokerError, ChannelConfig, DeliveryTask
 from relay.publisher import Publisher
 from tests.integration.broker.conftest import Backend
 
+pytestmark = pytest.mark.quick
+
 CONFIG = ChannelConfig(MAIL, DELIVER_TASK, QUEUES)
 PUBLISHED_AT = datetime(2025, 1, 1, tzinfo=UTC)
 TRACEPARENT = f"00-{'a' * 32}-{'b' * 16}-01"

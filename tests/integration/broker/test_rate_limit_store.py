@@ -5,12 +5,15 @@ from __future__ import annotations
 from typing import Any
 from uuid import uuid4
 
+import pytest
 import redis
 
 from outbox_mail.constants import Priority
 from outbox_mail.outbox.deliver.rate_limit_store import FULL_SHARE, AppliedLimit, LocalRateLimitStore, SlotRequestResult
 from outbox_mail.testing.waiting import wait_until
 from tests.integration.broker.conftest import Backend
+
+pytestmark = pytest.mark.quick
 
 RATE = AppliedLimit("ses", None, interval_seconds=1000)
 ONE_AT_A_TIME = AppliedLimit("@example.com", "example.com", interval_seconds=0, concurrency=1)

@@ -24,6 +24,7 @@ from tests.support.commands import InProcessRunner
 Connection = psycopg.Connection[Any]
 
 
+@pytest.mark.quick
 def test_dry_run_reports_without_changes(run: InProcessRunner, connection: Connection) -> None:
     oldest = insert_failed(connection, 3)[0]
     insert_failed(connection, 2, code="smtp_550")

@@ -49,6 +49,7 @@ def fetch_status(connection: Connection, id_: UUID) -> tuple[str, str | None, st
     return found  # type: ignore[no-any-return]
 
 
+@pytest.mark.quick
 def test_status_prints_counts_as_text_and_json(run: InProcessRunner, failed_id: UUID, connection: Connection) -> None:
     insert_message(connection)
     record_heartbeat(connection, "relay", "idle", started=True)
@@ -85,6 +86,7 @@ def test_status_prints_counts_as_text_and_json(run: InProcessRunner, failed_id: 
     assert told.json["failed_by_code"] == {"smtp_550": 1}
 
 
+@pytest.mark.quick
 def test_list_filters_by_status_and_paginates(run: InProcessRunner, connection: Connection) -> None:
     made = {str(insert_message(connection)) for _ in range(5)}
     found: set[str] = set()
@@ -108,6 +110,7 @@ def test_list_filters_by_status_and_paginates(run: InProcessRunner, connection: 
         assert all(id_ in several.out for id_ in made)
 
 
+@pytest.mark.quick
 def test_list_finds_a_quoted_subject(run: InProcessRunner, failed_id: UUID, connection: Connection) -> None:
     update_search_index(connection, render_subjects=lambda ids: dict.fromkeys(ids, "Invoice INV-2026-0042"))
 

@@ -15,6 +15,7 @@ from tests.support.emails import Connection, insert_emails
 CONFIRMED = ("--reason", "r", "--yes")
 
 
+@pytest.mark.quick
 def test_cancel_covers_every_match(
     run: InProcessRunner, connection: Connection, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -18,7 +18,7 @@ from outbox_mail.testing.dev_stack.environment import provide_development_key
 from outbox_mail.testing.dev_stack.supervisor import handle_stop_signals
 from tests.support.commands import InProcessRunner
 
-pytestmark = pytest.mark.usefixtures("empty_project")
+pytestmark = [pytest.mark.quick, pytest.mark.usefixtures("empty_project")]
 
 cli = InProcessRunner()
 

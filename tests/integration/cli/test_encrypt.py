@@ -7,12 +7,14 @@ from pathlib import Path
 from typing import Any
 
 import psycopg
+import pytest
 
 from outbox_mail import enqueue
 from tests.support.commands import InProcessRunner
 from tests.support.logins import build_role_url
 
 
+@pytest.mark.quick
 def test_encrypt_reports_counts_and_removes_secrets_without_key(
     run: InProcessRunner, connection: psycopg.Connection[Any], database_url: str, hello: Path
 ) -> None:

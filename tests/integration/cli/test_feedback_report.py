@@ -18,6 +18,7 @@ from tests.support.sample_reports import build_complaint, build_dsn, build_notic
 STORED = "SELECT message_id, recipient, kind FROM email_feedback ORDER BY received_at"
 
 
+@pytest.mark.quick
 def test_report_is_recorded_once(run, connection, database_url):
     id_ = enqueue(connection, to="Ada <Ada@example.com>", bcc="bob@example.com", template="HELLO")
     role = {"OUTBOX_MAIL_DATABASE_URL": build_role_url("api", database_url)}

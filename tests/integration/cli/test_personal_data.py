@@ -30,6 +30,7 @@ def insert_sent(connection: Connection, **options: Any) -> UUID:
     return id_
 
 
+@pytest.mark.quick
 def test_export_is_complete_and_omits_other_people(
     run: InProcessRunner, connection: Connection, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

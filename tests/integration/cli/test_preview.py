@@ -70,6 +70,7 @@ def command(run: InProcessRunner, templates: Path, sink: Sink) -> Preview:
     return run_command
 
 
+@pytest.mark.quick
 def test_preview_shows_subject_and_bodies_without_a_database(command: Preview) -> None:
     shown = command(
         "preview", "HELLO", "--parameters", "-", stdin=NAME, OUTBOX_MAIL_DEFAULT_SENDER="Shop <shop@example.com>"

@@ -53,6 +53,7 @@ def command(run: InProcessRunner, body_file: Path) -> Callable[..., CommandResul
     return lambda *arguments: run(*arguments, OUTBOX_MAIL_TEMPLATES=str(body_file.parent.parent))
 
 
+@pytest.mark.quick
 def test_show_prints_sent_time_and_read_hint(command: Callable[..., CommandResult], sent_id: UUID) -> None:
     shown = command("show", str(sent_id)).out
 
@@ -66,6 +67,7 @@ def test_show_prints_sent_time_and_read_hint(command: Callable[..., CommandResul
     ]
 
 
+@pytest.mark.quick
 def test_read_shows_the_mail_as_it_was_sent(command: Callable[..., CommandResult], sent_id: UUID) -> None:
     shown = command("read", str(sent_id))
 

@@ -22,10 +22,12 @@ def fetch_kinds(connection: psycopg.Connection[Any]) -> dict[str, str]:
     return dict(connection.execute("SELECT address, reason FROM email_suppressions").fetchall())
 
 
+@pytest.mark.quick
 def test_every_kind_is_a_choice() -> None:
     assert list(map(str, KindChoice)) == list(map(str, SuppressionKind))
 
 
+@pytest.mark.quick
 def test_operator_commands_are_audited_without_addresses(
     connection: psycopg.Connection[Any], database_url: str
 ) -> None:

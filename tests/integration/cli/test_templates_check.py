@@ -30,6 +30,7 @@ def parse_findings(ran: CommandResult) -> list[tuple[Any, ...]]:
     return [(one["code"], one["error"], one["locale"], one["file"], one["line"]) for one in ran.json["findings"]]
 
 
+@pytest.mark.quick
 def test_valid_template_passes(write: Any, check: Check) -> None:
     write("GOOD", GOOD)
 

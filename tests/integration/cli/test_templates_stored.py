@@ -13,6 +13,7 @@ from outbox_mail.mail.templates.sources import EMPTY_SOURCE
 from tests.support.commands import InProcessRunner
 
 
+@pytest.mark.quick
 def test_push_list_history_and_activate(run: InProcessRunner, hello: Path) -> None:
     done = run("templates", "push", str(hello), "--reason", "first", "--json")
     assert done.code == 0

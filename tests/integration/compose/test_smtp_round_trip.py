@@ -18,6 +18,8 @@ from outbox_mail.mail.providers.registry import provider_from_url
 from outbox_mail.testing.sample_rows import build_claimed_message
 from outbox_mail.testing.sink import Sink, SinkBehaviour
 
+pytestmark = pytest.mark.quick
+
 CONTENTS: Final = [
     RenderedContent("Plain", "Hello\n", None),
     RenderedContent("Dots", ".\n..\n.leading\n\n.\n", "<p>\n.\n</p>"),

@@ -32,6 +32,7 @@ __all__ = ["extend_lockout_window", "fast_hash_users_file", "users_file"]
 Browse = Callable[..., Browser]
 
 
+@pytest.mark.quick
 def test_throttle_is_per_user_behind_proxy(browse: Browse, fast_hash_users_file: Path) -> None:
     proxied = browse(AccessPolicy(users=read_users_file(fast_hash_users_file)), client="10.0.0.7")
     for number in range(MAX_FAILURES):

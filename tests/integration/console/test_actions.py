@@ -39,6 +39,7 @@ def insert_failed(connection: Connection, to: str = "ada@example.com", template:
     return str(insert_email(connection, "FAILED", to=[to], template=template, **error))
 
 
+@pytest.mark.quick
 def test_failure_group_is_requeued_and_audited(connection: Connection, browse: Browse) -> None:
     ids = {insert_failed(connection) for _ in range(3)}
     other = insert_failed(connection, template="ORDER_CONFIRMED")

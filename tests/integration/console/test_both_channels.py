@@ -35,6 +35,7 @@ EVENTS = {"destinations": "destinations.toml"}
 LIVE = "Events are delivered to real destinations."
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("workers", "banner"),
     [

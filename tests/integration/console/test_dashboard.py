@@ -40,6 +40,7 @@ def find_counts(html: str) -> dict[str, str]:
     return {title: count for count, title in re.findall(r'>([\d,]+)<span class="sr"> ([^<]+)</span>', html)}
 
 
+@pytest.mark.quick
 def test_dismissed_email_is_counted_apart_from_failures(browse: Browse, connection: Connection) -> None:
     for code in ("smtp_550", "cancelled", "cancelled", "discarded", "discarded", "discarded"):
         insert_dead_letter(connection, code=code)

@@ -38,6 +38,7 @@ def find_orders(response: Any) -> list[str]:
     return sorted(re.findall(r">order:(\d+)<", response.text))
 
 
+@pytest.mark.quick
 def test_event_page_links_to_the_related_event_that_it_waits_for(worker: Worker, browse) -> None:
     first = reject_order(worker, 1)
     second = emit(worker.connection, "order.placed", {}, entity=("order", 2), after=[("order", 1), ("<b>", 3)])

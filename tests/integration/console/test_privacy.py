@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 
+import pytest
+
 from outbox_mail.console.auth import AccessPolicy
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.operations.holds.pause_resume import pause
@@ -13,6 +15,8 @@ from outbox_mail.operations.templates.versions import push_templates
 from tests.integration.console.conftest import Browser
 from tests.support.emails import Connection
 from tests.support.event_routes import configure, emit_and_route, set_workers
+
+pytestmark = pytest.mark.quick
 
 Browse = Callable[..., Browser]
 ADA = "ada@example.com"

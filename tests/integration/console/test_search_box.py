@@ -49,6 +49,7 @@ def list_ids(html: str) -> list[UUID]:
     return [UUID(id_) for id_ in re.findall(r'href="[./]*messages/([0-9a-f-]{36})"', html)]
 
 
+@pytest.mark.quick
 def test_an_identifier_leads_straight_to_its_page(connection: Connection, console: Browser) -> None:
     insert_email(connection, "SENT", provider_message_id="other", idempotency_key="other")
     email = insert_email(connection, "SENT", provider_message_id="<A'b\\1@mx.example>", idempotency_key="receipt 42")
@@ -67,6 +68,7 @@ def test_an_identifier_leads_straight_to_its_page(connection: Connection, consol
     assert {term: search(console, term).url.path.removeprefix("/mail/") for term in expected} == expected
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("term", ["ADA@example.com", "ada"])
 def test_a_recipient_is_listed_and_stays_out_of_the_url(connection: Connection, console: Browser, term: str) -> None:
     sent, failed = insert_email(connection, "SENT"), insert_email(connection, "FAILED")

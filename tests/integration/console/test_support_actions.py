@@ -68,6 +68,7 @@ def dkim_keys(monkeypatch: pytest.MonkeyPatch) -> str:
     return keys
 
 
+@pytest.mark.quick
 def test_redirected_copy_is_linked_audited_and_created_once(connection: Connection, browse: Browse) -> None:
     id_ = insert_sent(connection, cc="grace@example.com", bcc="linus@example.com", idempotency_key="order-42")
     console = browse()

@@ -73,6 +73,7 @@ def settle_beside_healthy_traffic(harness, ids):
         harness.deliver(*ids)
 
 
+@pytest.mark.quick
 def test_identically_rejected_emails_wait_for_account_recovery(harness, account):
     account.closed = True
     ids = [harness.enqueue(to=f"reader{n}@example.com") for n in range(6)]

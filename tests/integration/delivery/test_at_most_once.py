@@ -38,6 +38,7 @@ def expire_leases(harness: DeliveryHarness) -> None:
     transitions.reap_expired_leases(harness.connection, MAIL, lease_seconds=0, max_reaps=5, limit=10)
 
 
+@pytest.mark.quick
 def test_lost_response_is_not_retried(harness: DeliveryHarness, id_: UUID) -> None:
     def drop_connection(*_: object) -> None:
         raise ProviderError("connection_lost", "no response", error_class=ErrorClass.UNKNOWN)
@@ -50,6 +51,7 @@ def test_lost_response_is_not_retried(harness: DeliveryHarness, id_: UUID) -> No
     assert row["error_code"] == "outcome_unknown"
 
 
+@pytest.mark.quick
 def test_email_of_killed_worker_is_not_retried(harness: DeliveryHarness, id_: UUID) -> None:
     def kill_worker(*_: object) -> None:
         raise WorkerKilled

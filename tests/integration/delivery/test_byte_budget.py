@@ -69,6 +69,7 @@ def keep_sending(harness: DeliveryHarness, id_: UUID) -> Iterator[list[UUID]]:
         resumed += [each for _, each in future.result().resumed]
 
 
+@pytest.mark.quick
 def test_email_above_the_budget_is_sent_alone_in_its_turn(harness: DeliveryHarness) -> None:
     first, huge, later, small = (enqueue_files(harness, size) for size in (400_000, 2_000_000, 400_000, 200_000))
 

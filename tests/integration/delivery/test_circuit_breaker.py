@@ -80,6 +80,7 @@ def release_held_messages(harness: DeliveryHarness) -> int:
     return freed + release_ended_holds(harness.connection, MAIL)
 
 
+@pytest.mark.quick
 def test_unreachable_provider_opens_circuit_without_using_attempt(harness: DeliveryHarness) -> None:
     first, second = harness.enqueue(), harness.enqueue()
     fail(harness.provider, UNREACHABLE)
@@ -92,6 +93,7 @@ def test_unreachable_provider_opens_circuit_without_using_attempt(harness: Deliv
     assert harness.list_signal_names() == ["Claimed", "ProviderHeld", "Released", "Withdrawn"]
 
 
+@pytest.mark.quick
 def test_invalid_key_is_reported_on_first_message_if_provider_is_idle(harness: DeliveryHarness) -> None:
     ids = [harness.enqueue() for _ in range(4)]
     fail(harness.provider, WRONG_KEY, 4)
@@ -106,6 +108,7 @@ def test_invalid_key_is_reported_on_first_message_if_provider_is_idle(harness: D
     assert fetch_states(harness, *ids) == [HELD] * 4
 
 
+@pytest.mark.quick
 def test_unverified_sender_does_not_block_other_senders(harness: DeliveryHarness) -> None:
     unknown = harness.enqueue(sender="new@example.com")
     for _ in range(3):

@@ -66,6 +66,7 @@ def pool(harness: DeliveryHarness, request: pytest.FixtureRequest) -> Iterator[P
     pool.senders.wait_for_deliveries()
 
 
+@pytest.mark.quick
 def test_suspects_in_a_backlog_run_alone(harness: DeliveryHarness, pool: Pool) -> None:
     ids = [harness.enqueue() for _ in range(160)]
     suspects = [make_suspect(harness, id_) for id_ in ids[::8]]

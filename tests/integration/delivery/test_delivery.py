@@ -23,6 +23,8 @@ from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.signals import Claimed, DatabaseUnavailable, Signal
 from outbox_mail.testing.waiting import wait_until
 
+pytestmark = pytest.mark.quick
+
 DeliveryHarness = Any
 Send = Callable[[ComposedEmail, Deadline], SendResult]
 

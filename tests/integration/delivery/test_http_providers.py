@@ -59,6 +59,7 @@ def resend_api(harness: DeliveryHarness) -> Iterator[ApiServer]:
         yield server
 
 
+@pytest.mark.quick
 def test_accepted_email_stores_provider_id(harness: DeliveryHarness, postmark_api: ApiServer) -> None:
     id_ = harness.enqueue(to=["a@example.com"], cc=["c@example.com"], bcc=["hidden@example.com"])
     harness.deliver(id_)
@@ -73,6 +74,7 @@ def test_accepted_email_stores_provider_id(harness: DeliveryHarness, postmark_ap
     assert mail.message_id == f"<{id_.hex}@mail.example.com>"
 
 
+@pytest.mark.quick
 def test_invalid_key_holds_provider_until_fixed(harness: DeliveryHarness, postmark_api: ApiServer) -> None:
     id_ = harness.enqueue()
     postmark_api.next(postmark.build_error_response(10, "Bad or missing API token", 401))

@@ -19,6 +19,8 @@ from outbox_mail.outbox.deliver.rate_limiter import Lane, RateLimiter
 from outbox_mail.outbox.deliver.rate_limits import RateLimits, SendLimit
 from outbox_mail.outbox.policy.adaptive_limit import FORGET_SECONDS, LearnedLimit
 
+pytestmark = pytest.mark.quick
+
 ConnectStore = Callable[[], LocalRateLimitStore]
 SES = Lane(("ses",))
 KEY = "outbox_mail:limit:ses:learned_rate:estimate"

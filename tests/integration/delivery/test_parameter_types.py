@@ -91,6 +91,7 @@ def deliver_lines(harness: DeliveryHarness, id_: UUID) -> list[str]:
     return split_lines(message_from_bytes(harness.provider.sent[-1].data, policy=policy.default).get_content())
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("template", ["RECEIPT", "DECLARED"])
 @pytest.mark.parametrize("parameters", [PARAMETERS, Receipt(**PARAMETERS)], ids=["dict", "model"])
 def test_template_sees_types_and_order(harness: DeliveryHarness, template: str, parameters: Any) -> None:

@@ -80,6 +80,7 @@ def fail_temporarily(harness: DeliveryHarness) -> None:
 ABANDONED = "status = 'SENDING', locked_at = now() - interval '1 hour'"
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("assignments", "end", "cause"),
     [

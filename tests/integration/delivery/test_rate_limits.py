@@ -38,6 +38,7 @@ def deliver(harness: DeliveryHarness, start: Any) -> Deliver:
     return lambda *ids: wait_for_summary(submit_batch(pool, harness.delivery, *ids))
 
 
+@pytest.mark.quick
 def test_emails_over_limit_are_parked_unclaimed(harness: DeliveryHarness, deliver: Deliver) -> None:
     harness.use_limits(RateLimits(providers={"memory": SendLimit(RARELY)}))
     first, *others = [harness.enqueue() for _ in range(5)]

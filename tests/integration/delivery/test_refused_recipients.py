@@ -15,6 +15,7 @@ REFUSED = RecipientOutcome(RecipientState.REFUSED, "550", "5.1.1 no such user")
 DEFERRED = RecipientOutcome(RecipientState.DEFERRED, "451", "4.7.1 greylisted")
 
 
+@pytest.mark.quick
 def test_a_refused_recipient_is_recorded_and_the_rest_is_sent(harness: DeliveryHarness) -> None:
     id_ = harness.enqueue(to=["a@example.com", "b@example.com"])
     harness.provider.answer("b@example.com", REFUSED)

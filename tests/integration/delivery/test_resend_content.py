@@ -136,6 +136,7 @@ def shop(connection: Connection, database_url: str, hello: Path) -> Iterator[Sho
         yield made
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     "change",
     [

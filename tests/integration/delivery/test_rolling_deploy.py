@@ -89,6 +89,7 @@ def list_delays(harness: DeliveryHarness) -> list[float]:
     return [signal.delay_seconds for signal in harness.signals if isinstance(signal, Released)]
 
 
+@pytest.mark.quick
 def test_email_is_left_to_the_worker_that_has_its_template(harness: DeliveryHarness, other: OtherWorker) -> None:
     other.start("NEW", manifest='delivery = "at_most_once"\nmax_attempts = 1')
     id_ = harness.enqueue(template="NEW")

@@ -35,6 +35,8 @@ from outbox_mail.outbox.transitions import mark_messages_sent, requeue
 from outbox_mail.runtime.periodic_jobs import PeriodicJobs
 from outbox_mail.settings import load_settings
 
+pytestmark = pytest.mark.quick
+
 DeliveryHarness = Any
 CODE = "424242"
 

@@ -3,6 +3,7 @@
 from pathlib import Path
 from typing import Any, cast
 
+import pytest
 from pydantic import SecretStr
 
 from outbox_mail.mail.message import ESSENTIAL_TAG
@@ -11,6 +12,8 @@ from outbox_mail.runtime.wiring import build_email_delivery
 from outbox_mail.settings import Settings
 from outbox_mail.testing.apis.postmark import PostmarkApi
 from outbox_mail.testing.apis.server import ApiServer
+
+pytestmark = pytest.mark.quick
 
 
 def test_template_settings_reach_the_routed_provider(harness: Any, database_url: str, tmp_path: Path) -> None:

@@ -5,9 +5,13 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
+import pytest
+
 from outbox_mail.errors import ProviderError
 from outbox_mail.mail.addresses import parse_mailbox
 from outbox_mail.mail.staging_safeguards import GuardedProvider, StagingRestrictions
+
+pytestmark = pytest.mark.quick
 
 DeliveryHarness = Any
 

@@ -94,6 +94,7 @@ def list_envelopes(sink: Sink) -> list[tuple[str, ...]]:
     return [mail.recipients for mail in sink.accepted]
 
 
+@pytest.mark.quick
 def test_other_recipients_get_the_email(connection: Connection, start_worker: WorkerFactory, sink: Sink) -> None:
     suppress(connection, "ali@example.com", "can@xn--rnek-4qa.example", "Ece@Örnek.example", "efe@example.com")
 
@@ -112,6 +113,7 @@ def test_other_recipients_get_the_email(connection: Connection, start_worker: Wo
     assert list(outcomes.values()).count("suppressed") == 4
 
 
+@pytest.mark.quick
 def test_email_without_recipients_fails_and_can_be_requeued(
     connection: Connection, start_worker: WorkerFactory, sink: Sink
 ) -> None:

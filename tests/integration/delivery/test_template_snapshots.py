@@ -66,6 +66,7 @@ def wait_for_versions(harness: DeliveryHarness, versions: int) -> None:
     )
 
 
+@pytest.mark.quick
 def test_email_is_reconstructed_after_template_deletion(harness: DeliveryHarness, settings: Settings) -> None:
     (harness.folder.parent / "files/a.txt").write_text("an invoice")
     invoice = Attachment.ref(filename="invoice.txt", storage_ref=f"file://{harness.folder.parent}/files/a.txt")

@@ -21,6 +21,8 @@ from outbox_mail.testing.waiting import wait_until
 from tests.support.api_destinations import Api, build, catch_failure, deliver, server
 from tests.support.monotonic_clock import freeze_clock
 
+pytestmark = pytest.mark.quick
+
 __all__ = ["build", "server"]
 
 OK = Reply(200, {})

@@ -13,6 +13,8 @@ from outbox_mail.events.destinations.api_errors import describe_error
 from outbox_mail.testing.apis.server import Fault, ReceivedRequest, Reply
 from tests.support.api_destinations import build, catch_failure, deliver, server
 
+pytestmark = pytest.mark.quick
+
 __all__ = ["build", "server"]
 
 

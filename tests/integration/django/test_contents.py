@@ -27,6 +27,8 @@ from outbox_mail.testing.enqueued_messages import list_enqueued_messages
 from tests.integration.django.sample_messages import build_inline_image, build_message
 from tests.support.handles import django_connection
 
+pytestmark = pytest.mark.quick
+
 PICTURE = b"\x89PNG" + bytes(range(256))
 
 

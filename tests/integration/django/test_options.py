@@ -27,6 +27,8 @@ from tests.integration.django.sample_messages import build_message
 from tests.integration.django.smtp_backends import Backends
 from tests.support.handles import django_connection
 
+pytestmark = pytest.mark.quick
+
 Connection = psycopg.Connection[Any]
 
 

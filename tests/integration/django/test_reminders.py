@@ -7,12 +7,15 @@ from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 from typing import Any
 
+import pytest
 from django.db import connection
 from django.test import override_settings
 
 from outbox_mail import get_email_statuses
 from tests.integration.django.smtp_backends import Backends
 from tests.support.guides import read_section
+
+pytestmark = pytest.mark.quick
 
 DAY = timedelta(days=1)
 

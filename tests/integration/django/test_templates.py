@@ -56,6 +56,7 @@ def send(value: object) -> None:
     enqueue(connections["default"], to="ada@example.com", template="T", parameters={"v": value})
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("value", "source", "expected"),
     [

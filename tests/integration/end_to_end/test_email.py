@@ -5,9 +5,12 @@ from __future__ import annotations
 from typing import Any
 
 import psycopg
+import pytest
 
 from outbox_mail import enqueue, enqueue_many
 from outbox_mail.testing.deployment import Deployment
+
+pytestmark = pytest.mark.quick
 
 Connection = psycopg.Connection[Any]
 

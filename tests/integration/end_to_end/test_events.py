@@ -19,6 +19,8 @@ from outbox_mail.testing.command import COMMAND
 from outbox_mail.testing.deployment import Deployment
 from tests.support.http_destinations import NEW, Receiver
 
+pytestmark = pytest.mark.quick
+
 Connection = psycopg.Connection[Any]
 
 

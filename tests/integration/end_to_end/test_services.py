@@ -18,6 +18,8 @@ from outbox_mail.settings import load_settings
 from outbox_mail.testing.deployment import Deployment
 from tests.support.sink_gate import SinkGate
 
+pytestmark = pytest.mark.quick
+
 Connection = psycopg.Connection[Any]
 REQUEST: Any = {"to": "a@example.com", "template": "HELLO", "parameters": {"name": "x"}}
 

@@ -88,6 +88,7 @@ def enqueue_with_insert(connection: Connection, asked: list[MessageRequest]) -> 
     return fetch_rows(connection)
 
 
+@pytest.mark.quick
 def test_copy_matches_insert_for_edge_cases(connection: Connection) -> None:
     copied, inserted = enqueue_with_both_methods(connection, AWKWARD * MIN_COPY_ROWS)
 

@@ -25,6 +25,7 @@ def list_pending_times(connection):
     return [at for (at,) in connection.execute("SELECT send_at FROM email_messages WHERE status = 'PENDING'")]
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("handle", HANDLES, ids=lambda handle: handle.__name__)
 def test_commit_cancels_the_email(handle, database_url, connection):
     id_ = enqueue(connection, send_at=TEN, **REMINDER)
@@ -40,6 +41,7 @@ def test_commit_cancels_the_email(handle, database_url, connection):
     ]
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("handle", ASYNC_HANDLES, ids=lambda handle: handle.__name__)
 def test_email_moves_on_async_handles(handle, database_url, connection):
     id_ = enqueue(connection, send_at=TEN, **REMINDER)

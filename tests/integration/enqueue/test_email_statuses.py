@@ -68,6 +68,7 @@ def list_ids(producer, **arguments):
     return [status.id for status in get_email_statuses(producer, **arguments)]
 
 
+@pytest.mark.quick
 def test_invitations_page_shows_sent_or_bounced_with_one_query(connection, producer_url):
     ids = [insert_email(connection, "SENT", entity_type="invitation", entity_id=str(n)) for n in range(50)]
     insert_feedback(connection, ids[7], "hard_bounce", code="5.1.1", detail="no such user")

@@ -29,6 +29,8 @@ from outbox_mail import (
 from outbox_mail.events.inbox_store import record_event
 from tests.support.handles import HANDLES, Handle, driver_url
 
+pytestmark = pytest.mark.quick
+
 Connection = psycopg.Connection[Any]
 
 

@@ -82,6 +82,7 @@ def count_messages(connection: Connection) -> int:
     return count
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("name", samples.SAMPLES)
 def test_receiver_gets_the_same_email_as_from_smtplib(server: Backends, name: str) -> None:
     build, arguments = samples.SAMPLES[name]
@@ -104,6 +105,7 @@ def test_receiver_gets_the_same_email_as_from_smtplib(server: Backends, name: st
     assert received.content.isascii()
 
 
+@pytest.mark.quick
 def test_message_is_not_modified(connection: Connection) -> None:
     for build, arguments in [*samples.SAMPLES.values(), (Message, {"to_addrs": "ada@example.com"})]:
         message = build()

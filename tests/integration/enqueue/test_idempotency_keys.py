@@ -15,6 +15,8 @@ from outbox_mail import IdempotencyKeyError, InvalidRequestError, MessageRequest
 from outbox_mail.outbox.write.rows import MIN_COPY_ROWS
 from tests.support.handles import ASYNC_HANDLES, HANDLES, Handle
 
+pytestmark = pytest.mark.quick
+
 Connection = psycopg.Connection[Any]
 
 KEY = {"idempotency_key": "order-7"}

@@ -46,6 +46,7 @@ def fetch_rows(connection: Connection) -> list[dict[str, Any]]:
         return cursor.execute("SELECT * FROM email_messages ORDER BY id").fetchall()
 
 
+@pytest.mark.quick
 def test_manifest_supplies_defaults(connection: Connection, folder: Path) -> None:
     manifests = Manifests(folder)
     before = datetime.now(UTC)
@@ -76,6 +77,7 @@ def test_manifest_supplies_defaults(connection: Connection, folder: Path) -> Non
     assert free["schema_version"] == 1
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("message", "field"),
     [

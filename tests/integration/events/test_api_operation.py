@@ -62,6 +62,7 @@ def attempt(connection, database_url, path):
     return attempt_with
 
 
+@pytest.mark.quick
 def test_dry_run_does_not_call_the_function(attempt, connection, server) -> None:
     delivery = attempt(dry_run=True)
     assert delivery.status == "SENT"

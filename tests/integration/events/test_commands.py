@@ -92,6 +92,7 @@ def blocked_entity(connection: Connection) -> tuple[UUID, UUID]:
     return first, second
 
 
+@pytest.mark.quick
 def test_status_includes_unrouted_events(connection: Connection, run: Callable[..., Any]) -> None:
     emit_event(connection)
     assert "1 event is waiting for a relay" in run("status").out
@@ -99,6 +100,7 @@ def test_status_includes_unrouted_events(connection: Connection, run: Callable[.
     assert "for a relay" not in run("status").out
 
 
+@pytest.mark.quick
 def test_generated_secret_signs_and_verifies(run: Callable[..., Any]) -> None:
     made = [run("secret").out.strip() for _ in range(2)]
     assert made[0] != made[1]

@@ -20,6 +20,8 @@ from psycopg.rows import dict_row
 from outbox_mail import IdempotencyKeyError, Priority, aemit, aemit_many, emit, emit_many
 from tests.support.handles import ASYNC_HANDLES, HANDLES, Handle
 
+pytestmark = pytest.mark.quick
+
 Connection = psycopg.Connection[Any]
 every_handle = pytest.mark.parametrize("handle", HANDLES, ids=lambda handle: handle.__name__)
 every_async_handle = pytest.mark.parametrize("handle", ASYNC_HANDLES, ids=lambda handle: handle.__name__)

@@ -43,6 +43,7 @@ def summarize(producer, **arguments):
     return [(status.sequence, status.destination, status.state) for status in statuses]
 
 
+@pytest.mark.quick
 def test_order_page_shows_the_remote_id(worker, producer):
     event = worker.emit(entity=ORDER)
     worker.deliver(event, "S-1")
@@ -54,6 +55,7 @@ def test_order_page_shows_the_remote_id(worker, producer):
     assert status.sent_at == worker.fetch(event)["sent_at"]
 
 
+@pytest.mark.quick
 def test_order_page_shows_the_rejection_without_the_event_data(worker, producer):
     event = emit(producer, "order.placed", {"sku": "AB-12"}, entity=ORDER)
     worker.emit(entity=("order", 1))

@@ -64,6 +64,7 @@ def schema(request: pytest.FixtureRequest, tmp_path: Path) -> Any:
     return str(path)
 
 
+@pytest.mark.quick
 def test_schema_error_names_path_but_not_value(schema: Any, connection: Connection) -> None:
     event_type("order.placed", version=2, schema=schema)
 

@@ -100,6 +100,7 @@ def deliver_all_events(connection: Connection) -> None:
     connection.execute(f"UPDATE {EVENTS.table} SET status = 'SENT', sent_at = now(), failed_at = NULL, hold_id = NULL")
 
 
+@pytest.mark.quick
 @pytest.mark.usefixtures("subscribed")
 @pytest.mark.parametrize(("code", "end"), ENDINGS.items())
 def test_every_final_failure_of_an_email_is_reported(

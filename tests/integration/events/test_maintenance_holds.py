@@ -36,6 +36,7 @@ def try_claim(connection, ids: list[UUID]) -> set[UUID]:
     return set(transitions.claim_messages(connection, EVENTS, ids, provider=None))
 
 
+@pytest.mark.quick
 def test_upcoming_windows_get_one_hold_each(connection) -> None:
     # now() is constant in a transaction, so no window can end between the calls.
     with connection.transaction():

@@ -20,6 +20,8 @@ from outbox_mail.testing.destinations import build_sample_event
 from tests.integration.events.stream_destination import is_connection_failure, open_stream_destination
 from tests.support.guides import read_section
 
+pytestmark = pytest.mark.quick
+
 
 def _capture_failure(destination: Destination) -> tuple[ErrorClass, str]:
     with pytest.raises(ProviderError) as caught:

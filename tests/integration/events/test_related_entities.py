@@ -72,6 +72,7 @@ def read_related_entities(connection: Connection) -> list[Any]:
     ]
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("handle", HANDLES, ids=lambda handle: handle.__name__)
 @pytest.mark.parametrize("count", [1, 2, 250])
 def test_every_handle_stores_related_entities(
@@ -87,6 +88,7 @@ def test_every_handle_stores_related_entities(
     assert read_related_entities(connection) == [["customer:7", 'sku:a:"ü",\\{']] + [None] * (count - 1)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("handle", ASYNC_HANDLES, ids=lambda handle: handle.__name__)
 def test_every_async_handle_stores_related_entities(handle: Any, database_url: str, connection: Connection) -> None:
     async def produce() -> None:
@@ -100,6 +102,7 @@ def test_every_async_handle_stores_related_entities(handle: Any, database_url: s
     assert read_related_entities(connection) == [["customer:7"], None]
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("after", "field"),
     [

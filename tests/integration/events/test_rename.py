@@ -70,6 +70,7 @@ def list_deliveries(connection: Connection, table: str = EVENTS.table) -> list[t
     return connection.execute(query).fetchall()
 
 
+@pytest.mark.quick
 def test_everything_that_is_stored_under_the_name_moves(connection: Connection, run: InProcessRunner) -> None:
     set_workers(connection, ERP | configure("erp2", "order.changed"))
     emit_and_route(connection)

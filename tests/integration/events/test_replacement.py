@@ -39,6 +39,7 @@ def correct_during_call(shop: Shop, placed: UUID, finish: Callable[[], str | Non
     return corrections[0]
 
 
+@pytest.mark.quick
 def test_correction_and_the_events_behind_it_are_delivered_without_an_operator(shop: Shop) -> None:
     placed = shop.reject()
     paid = shop.emit("order.paid")
@@ -51,6 +52,7 @@ def test_correction_and_the_events_behind_it_are_delivered_without_an_operator(s
     assert not shop.has_routing_work()
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("is_routed_together", [True, False])
 def test_only_the_last_of_100_changes_is_sent(shop: Shop, is_routed_together: bool) -> None:
     change: Any = {"type": "stock.changed", "data": {}, "entity": ("product", 1), "replaces": ["stock.changed"]}

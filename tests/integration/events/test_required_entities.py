@@ -115,6 +115,7 @@ def create_cycle(worker: Worker) -> tuple[UUID, UUID]:
     return order, emit_routed(worker, CUSTOMER, requires=[ORDER])
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("remote_id", ["P-1", None])
 def test_rejected_stock_level_does_not_stop_an_order(worker: Worker, remote_id: str | None) -> None:
     worker.deliver(emit_routed(worker, PRODUCT), remote_id)

@@ -13,6 +13,8 @@ from outbox_mail.events.fan_out import route_events
 from outbox_mail.events.retention import apply_event_retention
 from outbox_mail.outbox.signals import Signals
 
+pytestmark = pytest.mark.quick
+
 _END: dict[str, str] = {
     "sent": "status = 'SENT', claims = 1, sent_at = now() - interval '40 days'",
     "dead": "status = 'FAILED', error_code = 'x', failed_at = now() - interval '400 days'",

@@ -56,12 +56,14 @@ def list_held(connection: Connection, kind: str) -> set[str]:
     return {name for (name,) in connection.execute(query, [kind])}
 
 
+@pytest.mark.quick
 def test_events_wait_for_the_first_route(connection: Connection) -> None:
     assert emit_and_route(connection) == set()
     set_workers(connection, ERP)
     assert route_events(connection, {}) == 1
 
 
+@pytest.mark.quick
 def test_restarting_with_the_old_file_keeps_new_destinations_and_patterns(connection: Connection) -> None:
     old, new = configure("erp", "order.*"), configure("erp", "order.*", "stock.*") | CRM
     set_workers(connection, old)

@@ -6,6 +6,7 @@ import time
 from typing import Any, Final
 
 import psycopg
+import pytest
 
 from outbox_mail import emit, emit_many
 from outbox_mail.events.destinations.config import DestinationConfig
@@ -14,6 +15,8 @@ from outbox_mail.events.outbox import EVENTS
 from outbox_mail.operations.filters import MessageFilter
 from outbox_mail.operations.messages.queries import list_messages
 from outbox_mail.outbox.db.locks import AdvisoryLock
+
+pytestmark = pytest.mark.quick
 
 Connection = psycopg.Connection[Any]
 

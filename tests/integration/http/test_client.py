@@ -31,6 +31,8 @@ from outbox_mail.testing.waiting import wait_until
 from tests.integration.http.echo_server import SECRET, Echo, client, post, server
 from tests.support.monotonic_clock import freeze_clock, freeze_clock_until
 
+pytestmark = pytest.mark.quick
+
 __all__ = ["client", "server"]
 
 

@@ -37,6 +37,8 @@ from tests.support.http_destinations import (
 )
 from tests.support.monotonic_clock import freeze_clock_until
 
+pytestmark = pytest.mark.quick
+
 __all__ = ["destination", "server"]
 
 

@@ -22,6 +22,8 @@ from outbox_mail.net.http.request import InvalidRequestError, encode_request, pa
 from outbox_mail.outbox.deliver.provider import Deadline
 from tests.support.raw_http_server import OK, SIZED, reply_and_close, serve
 
+pytestmark = pytest.mark.quick
+
 CHUNKED = b"Transfer-Encoding: chunked\r\n\r\n"
 
 

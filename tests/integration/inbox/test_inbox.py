@@ -23,6 +23,8 @@ from tests.support.commands import InProcessRunner
 from tests.support.consumers import SECRET, sign_request
 from tests.support.handles import ASYNC_HANDLES, HANDLES, Handle, django_connection, driver_url
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.fixture
 def inbox() -> Inbox:

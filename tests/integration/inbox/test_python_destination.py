@@ -58,6 +58,7 @@ def destination(finance_url: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[M
         one.close()
 
 
+@pytest.mark.quick
 def test_duplicate_event_is_processed_once(
     destination: Make, make_event: Any, refunds: Any, duplicate_counts: Any
 ) -> None:

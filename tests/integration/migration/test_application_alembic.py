@@ -22,6 +22,7 @@ from tests.support.commands import InProcessRunner
 from tests.support.handles import driver_url
 
 
+@pytest.mark.quick
 def test_migrate_advises_once_when_only_database_reveals_alembic(database_url: str) -> None:
     """In production, ``migrate`` runs on every release."""
     migrate = InProcessRunner(OUTBOX_MAIL_DATABASE_URL=database_url)
@@ -33,6 +34,7 @@ def test_migrate_advises_once_when_only_database_reveals_alembic(database_url: s
     assert "include_name" not in migrate("migrate").out
 
 
+@pytest.mark.quick
 def test_autogenerate_ignores_models_of_outbox_tables(database_url: str) -> None:
     models = MetaData()
     Table("email_messages", models, Column("id", Uuid, primary_key=True))

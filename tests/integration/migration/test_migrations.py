@@ -66,6 +66,7 @@ def describe_schema(connection: sa.Connection) -> list[tuple[str, ...]]:
     return [tuple(row) for row in connection.execute(sa.text(query)) if "alembic" not in row[1]]
 
 
+@pytest.mark.quick
 def test_migrations_match_metadata(engine: sa.Engine, root: Path) -> None:
     with engine.begin() as connection:
         for metadata in EACH:

@@ -25,6 +25,8 @@ from outbox_mail.operations.messages.canary import apply_with_canary
 from outbox_mail.operations.messages.queries import fetch_message
 from outbox_mail.outbox.status import Status
 
+pytestmark = pytest.mark.quick
+
 Connection = psycopg.Connection[Any]
 Make = Callable[..., UUID]
 

@@ -36,6 +36,7 @@ Make = Callable[..., UUID]
 WHO: dict[str, Any] = {"by": "ayse", "reason": "the template is fixed"}
 
 
+@pytest.mark.quick
 def test_audit_entry_outlives_message(connection: Connection, make_message: Make) -> None:
     cancelled, other = make_message(), make_message()
     apply_action(connection, CANCEL, cancelled, by="ayse", reason="order withdrawn")

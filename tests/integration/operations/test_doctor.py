@@ -91,11 +91,13 @@ def find_problems(settings: Settings, **changes: Any) -> dict[str, Severity]:
     return {name: check.level for name, check in found.items() if check.level is not Severity.OK}
 
 
+@pytest.mark.quick
 def test_healthy_service_passes_all_checks(settings: Settings, heartbeats: None) -> None:
     assert find_problems(settings) == {}
     assert len(run_doctor(settings)) >= 16
 
 
+@pytest.mark.quick
 def test_missing_processes_are_reported(settings: Settings) -> None:
     assert find_problems(settings) == dict.fromkeys(("relay", "worker", "beat"), Severity.PROBLEM)
 

@@ -46,6 +46,7 @@ def archive_all(connection: Connection) -> None:
         apply_retention(connection, MAIL, Signals(), status=status, older_than_days=-1, batch_size=100, archive=True)
 
 
+@pytest.mark.quick
 def test_erasure_deletes_only_messages_to_address(connection: Connection, make_message: Make) -> None:
     archived = {make_message("SENT", to="Ayşe <AYSE@example.com>"), make_message("FAILED", to="ayse@example.com")}
     other_archived = make_message("SENT", to="xayse@example.com")
@@ -68,6 +69,7 @@ def test_erasure_deletes_only_messages_to_address(connection: Connection, make_m
     assert erasure.find_messages_to_erase(connection, HERS) == []
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("in_the_row", "typed"),
     [

@@ -114,6 +114,7 @@ def enqueue_invoice(connection: Connection) -> UUID:
         )
 
 
+@pytest.mark.quick
 def test_customer_is_exported_and_erased_completely(connection: Connection, run: InProcessRunner) -> None:
     others = find_rows(connection, "Babbage|Somerville")
     query = """SELECT id::text FROM email_messages WHERE parameters ->> 'name' = %(name)s

@@ -34,6 +34,7 @@ def settings(database_url: str, connection: Connection) -> Settings:
     return load_settings(database_url=database_url)
 
 
+@pytest.mark.quick
 def test_stopped_service_is_unhealthy(connection: Connection, database_url: str) -> None:
     found = assess_health(connection, load_settings(database_url=database_url))
     assert found.ok is False

@@ -24,6 +24,8 @@ from outbox_mail.outbox.records import AttemptFailure
 from tests.support.circuits import open_circuit, pass_probe
 from tests.support.leases import claim_message
 
+pytestmark = pytest.mark.quick
+
 Connection = psycopg.Connection[Any]
 Make = Callable[..., UUID]
 

@@ -35,6 +35,7 @@ def advance_time(connection: Connection, **time: float) -> None:
     )
 
 
+@pytest.mark.quick
 def test_backlog_and_drain_are_audited(connection: Connection, make_message: Make) -> None:
     pause(connection, "provider", "smtp", starts=timedelta(hours=1), until=timedelta(hours=1), **PLAN)
     assert claim_message(connection, MAIL, make_message(), provider="smtp") is not None

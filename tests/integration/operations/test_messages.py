@@ -43,6 +43,7 @@ def fetch_all_pages(connection: Connection, wanted: MessageFilter | None, limit:
         after = page.next
 
 
+@pytest.mark.quick
 def test_each_filter_selects_only_matching_messages(connection: Connection, make_message: Make) -> None:
     ayse = make_message(template="ORDER", tags=("vip",), entity=("order", "42"), ordering_key="k")
     fatma = make_message("FAILED", template="CODE", to="Fatma <FATMA@Example.com>", code="smtp_550")

@@ -34,6 +34,7 @@ def list_revision_ids(*, after: str = "") -> list[str]:
     return sorted(script.revision for script in scripts if script.revision > after)
 
 
+@pytest.mark.quick
 def test_migrate_reports_revisions_and_is_idempotent(empty_url: str) -> None:
     assert next(revision.id for revision in list_pending_migrations(empty_url)) == "0001"
     assert list_pending_migrations(empty_url) == migrate(empty_url)

@@ -33,6 +33,7 @@ def fetch_timeline(connection: Connection, id_: UUID, **options: Any) -> list[tu
     return [(step.what, step.details) for step in build_timeline(connection, id_, **options).events]
 
 
+@pytest.mark.quick
 def test_timeline_shows_retry_and_success(connection: Connection, make_message: Make) -> None:
     id_ = make_message()
     connection.execute("UPDATE email_messages SET published_at = now() WHERE id = %s", [id_])

@@ -67,6 +67,7 @@ def add_worker(connection: Connection, name: str, *, silent_seconds: float, up_s
     )
 
 
+@pytest.mark.quick
 def test_email_that_no_worker_starts_is_reported(connection: Connection, settings: Settings) -> None:
     add_urgent(connection, published_at=NOW)
 

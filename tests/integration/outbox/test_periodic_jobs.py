@@ -16,6 +16,8 @@ from outbox_mail.outbox.stats import queue_counts
 from outbox_mail.outbox.status import Status
 from tests.integration.outbox.channels import insert, insert_hold
 
+pytestmark = pytest.mark.quick
+
 Connection = psycopg.Connection[Any]
 
 

@@ -34,6 +34,8 @@ from relay.loop import Relay
 from relay.standalone import InProcessBroker
 from tests.integration.outbox.channels import NOTES
 
+pytestmark = pytest.mark.quick
+
 WRITTEN: Final = TableSpec("notes", {"topic": "text", "body": "text"}, defaults={})
 
 

@@ -17,6 +17,8 @@ from outbox_mail.outbox.status import STATUS_TIMESTAMPS, TRANSITIONS, Status, Tr
 from tests.integration.outbox.channels import CLAIMS, fetch_row, insert, insert_hold
 from tests.support.leases import claim_message
 
+pytestmark = pytest.mark.quick
+
 Connection = psycopg.Connection[Any]
 
 FAILURE = AttemptFailure("transient", "smtp_451", "try later", provider="memory")

@@ -20,6 +20,8 @@ from tests.support.circuits import open_circuit
 from tests.support.holds import release_ended_holds
 from tests.support.leases import claim_message
 
+pytestmark = pytest.mark.quick
+
 Connection = psycopg.Connection[Any]
 
 

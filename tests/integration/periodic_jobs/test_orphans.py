@@ -36,6 +36,7 @@ def store_old_file(harness: CleanupHarness, days: float) -> dict[str, Any]:
     return {"filename": "a", "storage_ref": f"{harness.store}/{at.date().isoformat()}/{name}", "owned": True}
 
 
+@pytest.mark.quick
 def test_orphans_are_swept_when_they_are_old_enough(harness: CleanupHarness) -> None:
     orphan, young, named = store_old_file(harness, 8), store_old_file(harness, 6), store_old_file(harness, 8)
     harness.insert(Status.PENDING, 8, named)

@@ -29,6 +29,7 @@ from tests.support.owned_files import list_removal_signals, run_file_removal
 CleanupHarness = Any
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("archive", [False, True])
 @pytest.mark.parametrize("status", [Status.SENT, Status.FAILED])
 def test_owned_file_is_deleted_with_row(harness: CleanupHarness, status: Status, archive: bool) -> None:
@@ -44,6 +45,7 @@ def test_owned_file_is_deleted_with_row(harness: CleanupHarness, status: Status,
     assert list_removal_signals(harness) == [FilesRemoved(1, 0)]
 
 
+@pytest.mark.quick
 def test_unowned_file_is_kept(harness: CleanupHarness) -> None:
     lent, refused = harness.store_owned_file(), harness.store_owned_file()
     del lent["owned"]

@@ -14,6 +14,8 @@ from outbox_mail.outbox.signals import Failed, Reaped, Signals
 from outbox_mail.outbox.stats.per_minute import MinuteStats
 from outbox_mail.outbox.status import Status
 
+pytestmark = pytest.mark.quick
+
 CleanupHarness = Any
 
 HOUR = 1 / 24

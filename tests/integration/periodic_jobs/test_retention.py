@@ -23,6 +23,7 @@ from outbox_mail.outbox.status import Status
 CleanupHarness = Any
 
 
+@pytest.mark.quick
 def test_sent_and_failed_rows_have_separate_retention(harness: CleanupHarness) -> None:
     old = [harness.insert(Status.SENT, 61), harness.insert(Status.FAILED, 91)]
     young = {harness.insert(Status.SENT, 59), harness.insert(Status.FAILED, 61), harness.insert(Status.FAILED, 89)}
@@ -33,6 +34,7 @@ def test_sent_and_failed_rows_have_separate_retention(harness: CleanupHarness) -
     assert harness.emitted_signals == [Retained("SENT", 1, archived=False), Retained("FAILED", 1, archived=False)]
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("archive", [False, True])
 def test_unfinished_rows_are_never_deleted(harness: CleanupHarness, archive: bool) -> None:
     unfinished = {harness.insert(Status.PENDING, 3000), harness.insert(Status.SENDING, 3000)}

@@ -41,6 +41,7 @@ def search_ids(connection: Connection) -> set[UUID]:
     return {row["id"] for row in list_messages(connection, ADA).messages}
 
 
+@pytest.mark.quick
 def test_new_mail_is_found_after_a_run(connection: Connection) -> None:
     update_search_index(connection)
     new = insert(connection)

@@ -5,6 +5,8 @@ import pytest
 from outbox_mail.errors import ErrorClass
 from outbox_mail.testing.conformance import build_email
 
+pytestmark = pytest.mark.quick
+
 
 def test_wrong_api_key_is_an_operator_error(provider_name, connect):
     line = connect(provider_name, key="another-key-than-theirs")

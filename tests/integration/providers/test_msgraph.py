@@ -20,6 +20,8 @@ from outbox_mail.testing.apis.server import ApiServer, Reply
 from outbox_mail.testing.conformance import Fault, ProviderCase, ProviderConformance, build_email
 from tests.integration.providers.stalls import inject_api_fault
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.fixture
 def server():

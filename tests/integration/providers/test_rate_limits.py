@@ -7,6 +7,8 @@ from outbox_mail.testing.apis import postmark, resend, ses, sparkpost
 from outbox_mail.testing.apis.server import Reply
 from outbox_mail.testing.conformance import build_email
 
+pytestmark = pytest.mark.quick
+
 LIMITED = "Domain mg.example.com is not allowed to send: recipient limit exceeded, try again after"
 
 

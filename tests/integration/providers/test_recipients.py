@@ -7,6 +7,8 @@ from outbox_mail.mail.providers.base import RecipientState
 from outbox_mail.testing.apis.server import Reply
 from outbox_mail.testing.conformance import build_email
 
+pytestmark = pytest.mark.quick
+
 
 def states(result):
     return {address: outcome.state for address, outcome in result.outcomes.items()}

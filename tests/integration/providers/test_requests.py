@@ -15,6 +15,8 @@ from outbox_mail.testing.conformance import build_email
 from outbox_mail.testing.sample_emails import build_composed_email
 from outbox_mail.testing.sample_rows import build_claimed_message
 
+pytestmark = pytest.mark.quick
+
 
 def test_request_is_deterministic(provider_name, connect):
     line = connect(provider_name)

@@ -18,6 +18,8 @@ from outbox_mail.mail.providers.webhook import build_signature_header, compute_r
 from outbox_mail.testing.apis.server import ApiServer, FakeApi, ReceivedRequest, Reply
 from outbox_mail.testing.conformance import build_email
 
+pytestmark = pytest.mark.quick
+
 # These secrets cover the whole base64 alphabet, including padding.
 STANDARD = "whsec_" + b64encode(b"\xfb\xff\xbf" * 8 + b"x").decode()
 PLAIN = "a-secret-of-tests"

@@ -31,6 +31,7 @@ def enqueue_hello(handle: Any, name: str, **more: Any) -> None:
     enqueue(handle, to=f"{name} <{name.lower()}@example.com>", template="HELLO", parameters={"name": name}, **more)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("handle", HANDLES, ids=lambda handle: handle.__name__)
 def test_outbox_distinguishes_committed_uncommitted_and_rolled_back(
     handle: Handle, database_url: str, outbox: RecordedOutbox
@@ -56,6 +57,7 @@ def test_outbox_distinguishes_committed_uncommitted_and_rolled_back(
     assert outbox.mails == [bob]
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("handle", ASYNC_HANDLES, ids=lambda handle: handle.__name__)
 def test_async_connections_are_recorded(handle: Handle, database_url: str, outbox: RecordedOutbox) -> None:
     async def work() -> None:
@@ -71,6 +73,7 @@ def test_async_connections_are_recorded(handle: Handle, database_url: str, outbo
     assert outbox.event("order.placed").committed
 
 
+@pytest.mark.quick
 def test_application_commits_are_visible_inside_test_transaction(database_url: str, outbox: RecordedOutbox) -> None:
     engine = create_engine(driver_url(database_url, "psycopg"))
     with engine.connect() as connection, connection.begin() as outer:

@@ -18,6 +18,8 @@ from outbox_mail.errors import IdempotencyKeyError
 from outbox_mail.testing.deliver_inline import InlineDelivery
 from outbox_mail.testing.outbox import RecordedOutbox
 
+pytestmark = pytest.mark.quick
+
 EMAIL: Any = {"to": ("Öz, Ada", "ada@example.com"), "template": "HELLO", "parameters": {"name": "Ada"}}
 EVENT: Any = {"type": "order.placed", "data": {"order": 1}, "entity": ("order", 1)}
 

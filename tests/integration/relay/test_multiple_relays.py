@@ -10,6 +10,7 @@ from typing import Any
 from uuid import UUID
 
 import psycopg
+import pytest
 import redis
 
 from outbox_mail.constants import QUEUES, Priority
@@ -22,6 +23,7 @@ from outbox_mail.testing.waiting import wait_until
 from tests.support.leases import claim_message
 
 
+@pytest.mark.quick
 def test_two_relays_publish_every_row_once(relays: Any, broker: Any, rows: Any) -> None:
     expected = rows.add(1000)
     both = [relays.start(relay_window=10_000, relay_batch_size=50) for _ in range(2)]

@@ -18,6 +18,8 @@ from outbox_mail.outbox.signals import Failed, Published
 from relay.backpressure import MIN_TASKS
 from tests.support.emails import insert_email
 
+pytestmark = pytest.mark.quick
+
 
 def test_due_row_is_published_and_marked(relays: Any, broker: Any, rows: Any) -> None:
     (id_,) = rows.add()

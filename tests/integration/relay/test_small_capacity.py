@@ -20,6 +20,8 @@ from relay.broker import Broker, ChannelConfig, DeliveryTask
 from relay.loop import Relay
 from tests.integration.outbox.channels import insert
 
+pytestmark = pytest.mark.quick
+
 CAPACITY = 4
 WAITING_ROWS = 40
 

@@ -34,6 +34,7 @@ def list_batch_sizes(signals: list[Signal]) -> list[int]:
     return [signal.count for signal in signals if isinstance(signal, Published)]
 
 
+@pytest.mark.quick
 def test_backlog_is_published_in_small_batches(relays: Any, rows: Any) -> None:
     rows.add(1500, priority=Priority.BULK)
 

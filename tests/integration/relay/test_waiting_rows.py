@@ -52,6 +52,7 @@ def count_candidates(connection: Connection) -> int:
         ).total
 
 
+@pytest.mark.quick
 def test_only_the_head_of_an_ordering_key_is_published(relays: Any, broker: Any, rows: Any) -> None:
     first, *later = rows.add(5, ordering_key="order-1")
     other, *_ = rows.add(2, ordering_key="order-2")
@@ -63,6 +64,7 @@ def test_only_the_head_of_an_ordering_key_is_published(relays: Any, broker: Any,
     assert [rows.column("hold_id", id_) for id_ in later] == [ORDERING_HOLD_ID] * 4
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("finish", [deliver, fail])
 def test_next_row_of_key_is_published_when_predecessor_finishes(
     relays: Any, broker: Any, rows: Any, connection: Connection, finish: Any

@@ -33,6 +33,7 @@ def is_asleep(rows: Any) -> bool:
     return found
 
 
+@pytest.mark.quick
 def test_notify_publishes_before_next_poll(relays: Any, broker: Any, rows: Any, connection: Connection) -> None:
     relays.start(relay_poll_seconds=3600, relay_busy_poll_seconds=3600)
     wait_until(lambda: is_asleep(rows))

@@ -18,6 +18,8 @@ from outbox_mail.operations.schema.grants import DATABASE_ROLES
 from outbox_mail.operations.schema.role_script import build_roles_sql
 from tests.integration.roles.conftest import Login
 
+pytestmark = pytest.mark.quick
+
 _PARAMETERS = "SELECT parameters FROM email_messages"
 _ARCHIVED = "SELECT parameters FROM email_messages_archive"
 _DATA = "SELECT data FROM outbox_events"

@@ -25,6 +25,8 @@ from tests.integration.outbox.channels import insert
 from tests.integration.roles.conftest import Login
 from tests.integration.roles.destinations import build_destinations_toml
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.mark.parametrize("outbox", [MAIL, EVENTS], ids=lambda outbox: outbox.name)
 def test_relay_admits_backlogs_with_its_role(connection: psycopg.Connection[Any], login: Login, outbox: Outbox) -> None:

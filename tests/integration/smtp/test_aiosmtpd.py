@@ -16,6 +16,8 @@ from outbox_mail.errors import ErrorClass, ProviderError
 from outbox_mail.mail.providers.base import Deadline, Provider, RecipientState
 from outbox_mail.testing.sample_emails import build_composed_email
 
+pytestmark = pytest.mark.quick
+
 Connect = Callable[[str], Provider]
 
 

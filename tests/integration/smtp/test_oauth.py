@@ -69,6 +69,7 @@ def send_expecting_error(provider: Provider, seconds: float = 60) -> ProviderErr
     return caught.value
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("mechanism", ["XOAUTH2", "OAUTHBEARER"])
 @pytest.mark.parametrize("token_bytes", [100, 2500])
 def test_authenticates_with_access_token(
@@ -90,6 +91,7 @@ def test_authenticates_with_access_token(
     }
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("secret", "written"), [("a+b/c~d", "a+b/c~d"), ("a+b&c%d#", "a%2Bb%26c%25d%23"), ("a b", "a%20b")]
 )

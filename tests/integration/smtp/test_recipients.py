@@ -11,6 +11,8 @@ from outbox_mail.testing.sample_emails import build_composed_email
 from outbox_mail.testing.sink import Fault, FaultAction, SmtpStep
 from tests.support.monotonic_clock import freeze_clock
 
+pytestmark = pytest.mark.quick
+
 BUSY = b"421 4.7.0 not you\r\n"
 
 

@@ -15,6 +15,8 @@ from outbox_mail.testing.sample_emails import build_composed_email
 from outbox_mail.testing.sink import Fault, FaultAction, Sink, SinkBehaviour, SmtpStep
 from tests.support.example_counts import scale_examples
 
+pytestmark = pytest.mark.quick
+
 
 def make_deadline() -> Deadline:
     return Deadline.after(60)

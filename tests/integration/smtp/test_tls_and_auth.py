@@ -16,6 +16,8 @@ from outbox_mail.testing.sample_emails import build_composed_email
 from outbox_mail.testing.sink import Fault, FaultAction, Sink, SinkBehaviour, SmtpStep
 from tests.support.monotonic_clock import freeze_clock
 
+pytestmark = pytest.mark.quick
+
 Connect = Callable[[str], Provider]
 PASSWORD = "p@ss/w:rd #1"
 ENCODED = "p%40ss%2Fw%3Ard%20%231"

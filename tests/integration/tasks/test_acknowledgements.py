@@ -12,6 +12,8 @@ from kombu.transport.redis import Channel
 
 from tasks._redis_qos import OutboxQoS
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.fixture
 def client(redis_url: str) -> Iterator[redis.Redis]:

@@ -18,6 +18,8 @@ from outbox_mail.service.tasks.countdowns import CeleryRetryScheduler
 from outbox_mail.service.tasks.hosted import _count_child_email_threads
 from outbox_mail.settings import Settings
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.mark.filterwarnings("error::celery.exceptions.CDeprecationWarning")
 def test_periodic_jobs_expire_if_the_scheduler_drops_their_options(redis_url: str) -> None:

@@ -17,6 +17,7 @@ from tests.support.stopped_clock import StoppedClock
 Connection = psycopg.Connection[Any]
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("details", "uptime", "healthy"),
     [

@@ -11,6 +11,7 @@ from datetime import timedelta
 from typing import Any
 
 import psycopg
+import pytest
 from prometheus_client import CollectorRegistry
 
 from outbox_mail.embedded import ports
@@ -38,6 +39,7 @@ def registry(gauges: DatabaseGaugeCollector) -> CollectorRegistry:
     return made
 
 
+@pytest.mark.quick
 def test_empty_outbox_exports_all_gauges(database_url: str) -> None:
     found = registry(build_collector(database_url))
 
@@ -56,6 +58,7 @@ def test_empty_outbox_exports_all_gauges(database_url: str) -> None:
     assert found.get_sample_value("outbox_mail_messages", {"status": "FAILED"}) == 0
 
 
+@pytest.mark.quick
 def test_event_gauges_report_each_destination(database_url: str, connection: Connection) -> None:
     started_at = time.time()
     connection.execute(

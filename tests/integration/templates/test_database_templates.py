@@ -95,6 +95,7 @@ def push_files(connection: Connection, folder: Path) -> Callable[[Mapping[str, s
 Push = Callable[[Mapping[str, str | bytes]], list[PushResult]]
 
 
+@pytest.mark.quick
 def test_pushed_template_renders_with_layout_locale_and_manifest(templates: Templates, push_files: Push) -> None:
     assert push_files(FILES) == [PushResult("PAID", 1, True), PushResult("_layouts", 1, True)]
     rendered = templates.render("PAID", {"n": "<1>"}, locale="tr-TR")
@@ -105,6 +106,7 @@ def test_pushed_template_renders_with_layout_locale_and_manifest(templates: Temp
     assert templates.list_locales("PAID") == ("tr",)
 
 
+@pytest.mark.quick
 def test_push_applies_to_next_render_and_versions_only_changes(
     templates: Templates, push_files: Push, connection: Connection
 ) -> None:

@@ -18,6 +18,8 @@ from outbox_mail.mail.templates.sent_templates import build_templates_from_snaps
 from outbox_mail.operations.templates.folder_reader import read_folder
 from outbox_mail.operations.templates.lint import check_templates
 
+pytestmark = pytest.mark.quick
+
 Write = Callable[[Mapping[str, str]], Templates]
 PATH = "_translations/pl/LC_MESSAGES/messages.po"
 POLISH = r"""#, fuzzy

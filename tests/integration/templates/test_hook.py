@@ -15,6 +15,8 @@ from outbox_mail.errors import ConfigurationError, TemplateError
 from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.hook import load_template_hook
 
+pytestmark = pytest.mark.quick
+
 Write = Callable[[Mapping[str, str]], Templates]
 
 

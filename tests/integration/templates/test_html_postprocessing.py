@@ -12,6 +12,8 @@ from outbox_mail.mail.compose import LoadedAttachment, RenderedContent, compose
 from outbox_mail.mail.templates import Templates
 from outbox_mail.testing.sample_rows import build_claimed_message
 
+pytestmark = pytest.mark.quick
+
 Write = Callable[[Mapping[str, str]], Templates]
 
 STYLED = "<style>p{margin:0}</style><p>{{ name }} &amp; co, <a href='https://x.example'>here</a></p>"

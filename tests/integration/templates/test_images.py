@@ -17,6 +17,8 @@ from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.images import MAX_IMAGES
 from outbox_mail.testing.sample_rows import build_claimed_message
 
+pytestmark = pytest.mark.quick
+
 Write = Callable[[Mapping[str, str]], Templates]
 PNG = base64.b64decode(
     "iVBORw0KGgoAAAANSUhEUgAAAAEAAAABCAYAAAAfFcSJAAAADUlEQVR42mNkYPhfDwAChwGA60e6kgAAAABJRU5ErkJggg=="

@@ -14,6 +14,8 @@ from outbox_mail.errors import ConfigurationError, ErrorClass, TemplateError
 from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.locale_filters import resolve_locale
 
+pytestmark = pytest.mark.quick
+
 Write = Callable[[Mapping[str, str]], Templates]
 Render = Callable[..., str]
 SPACES = str.maketrans({"\u00a0": " ", "\u202f": " "})

@@ -13,6 +13,8 @@ import pytest
 from outbox_mail.errors import ConfigurationError, TemplateError
 from outbox_mail.mail.templates import Templates
 
+pytestmark = pytest.mark.quick
+
 _numbers = itertools.count()
 FILES = {
     "mails/_layouts/base.html": "<p>package {% block b %}{% endblock %}</p>",

@@ -14,6 +14,8 @@ from outbox_mail.errors import ConfigurationError, ErrorClass, TemplateError
 from outbox_mail.mail.templates import Templates, library
 from tests.support.file_permissions import enforce_file_permissions
 
+pytestmark = pytest.mark.quick
+
 Write = Callable[[Mapping[str, str]], Templates]
 
 SECRET = "4929-secret-value"

@@ -15,6 +15,8 @@ from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.typed_values import convert_scalar
 from tests.integration.templates.conftest import Write
 
+pytestmark = pytest.mark.quick
+
 Render = Callable[..., str | None]
 
 VALUES = {

@@ -6,7 +6,7 @@ import asyncio
 import re
 import tracemalloc
 from base64 import b64encode
-from contextlib import ExitStack, closing
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +19,7 @@ from outbox_mail.mail.attachments.stores import AttachmentStores
 from outbox_mail.mail.secrets.bulk_update import encrypt_or_remove_stored_secrets
 from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.manifest import PRERENDERED_MANIFEST
-from outbox_mail.mail.templates.names import PLAIN, PRERENDERED
+from outbox_mail.mail.templates.names import PRERENDERED
 from outbox_mail.mail.templates.snapshots import save_snapshot
 from outbox_mail.manifests import Manifests
 from outbox_mail.operations.doctor.templates import check_templates, check_templates_in_use
@@ -28,11 +28,10 @@ from outbox_mail.runtime.periodic_jobs import PeriodicJobs
 from outbox_mail.runtime.wiring import build_database
 from outbox_mail.settings import load_settings
 from outbox_mail.testing.deliver_inline import InlineDelivery
-from outbox_mail.testing.deployment import Deployment
 from outbox_mail.testing.enqueued_messages import list_enqueued_messages, render_message
 from outbox_mail.testing.outbox import RecordedOutbox
 from tests.support.commands import InProcessRunner
-from tests.support.emails import insert_email, insert_emails
+from tests.support.emails import insert_emails
 
 Connection = psycopg.Connection[Any]
 TO = "ayse@example.com"
@@ -172,31 +171,3 @@ def test_secrets_of_large_emails_are_removed_in_bounded_memory(connection: Conne
         assert tracemalloc.get_traced_memory()[1] < 30_000_000
     finally:
         tracemalloc.stop()
-
-
-def test_email_that_an_old_worker_rejected_is_sent_by_a_service_without_templates(
-    deployment: Deployment, connection: Connection, database_url: str, format_5_release: Path
-) -> None:
-    environment = deployment.environment | {"PYTHONPATH": str(format_5_release)}
-    old = Deployment(format_5_release, Path.cwd(), environment, database_url, deployment.sink)
-    enqueue(connection, to=TO, subject="Hi", text=JINJA)
-    enqueue(connection, to=TO, template="HELLO", parameters={"name": "Ada"})
-    with ExitStack() as cleanup:
-        cleanup.callback(old.end)
-        old.start("relay.alone")
-        old.wait_until(lambda: old.count_by_status() == {"SENT": 1, "FAILED": 1})
-    InProcessRunner(OUTBOX_MAIL_DATABASE_URL=database_url, USER="ayse")(
-        "requeue", "--template", PLAIN, "--reason", "upgraded", "--yes"
-    )
-    assert old.count_by_status() == {"SENT": 1, "PENDING": 1}
-    enqueue(connection, to=TO, template="HELLO", parameters={"name": "Ada"})
-    malformed = [{"subject": "a\nBcc: b@example.com", "text": ""}, {"subject": "a"}, {"subject": "a", "html": 1}]
-    for parameters in malformed:
-        insert_email(connection, to=[TO], template=PLAIN, parameters=parameters)
-
-    del deployment.environment["OUTBOX_MAIL_TEMPLATES"]
-    deployment.start("relay.standalone")
-
-    expected = [("SENT", None)] * 2 + [("PENDING", "template_unreadable")] + [("FAILED", "invalid_content")] * 3
-    sql = "SELECT status, error_code FROM email_messages ORDER BY created_at"
-    deployment.wait_until(lambda: deployment.query(sql) == expected)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os.path
 from typing import Any
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -30,6 +31,7 @@ _json = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(_refs)
 def test_storage_ref_cannot_escape_its_folder(text: str) -> None:
     try:
@@ -43,6 +45,7 @@ def test_storage_ref_cannot_escape_its_folder(text: str) -> None:
         assert os.path.normpath(path) == path
 
 
+@pytest.mark.slow
 @given(
     st.lists(
         st.fixed_dictionaries(

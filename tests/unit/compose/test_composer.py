@@ -90,6 +90,7 @@ print(hashlib.sha256(mail.data).hexdigest())
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("seed", "zone", "language"),
     [("0", "UTC", "C"), ("1", "Asia/Tokyo", "C.UTF-8"), ("77", "America/St_Johns", "tr_TR")],

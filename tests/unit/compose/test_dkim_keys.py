@@ -97,6 +97,7 @@ def test_default_sender_without_required_key_fails_startup(tmp_path: Path) -> No
         )
 
 
+@pytest.mark.slow
 def test_cryptography_is_not_imported_without_keys() -> None:
     program = "import sys, outbox_mail.runtime.wiring; print('cryptography' in sys.modules)"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)

@@ -13,6 +13,7 @@ from email.utils import getaddresses, parsedate_to_datetime
 from typing import Any
 from uuid import UUID
 
+import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
@@ -144,6 +145,7 @@ def _subject(text: str) -> str:
     return re.sub(r"[\x00-\x20\x7f-\x9f\u2028\u2029]+", " ", text).strip(" ")
 
 
+@pytest.mark.slow
 @given(
     to=st.lists(_MAILBOX, min_size=1, max_size=4),
     cc=st.lists(_MAILBOX, max_size=2),
@@ -191,6 +193,7 @@ def test_headers_round_trip(
     assert composed.envelope_sender == parse_mailbox(sender).envelope
 
 
+@pytest.mark.slow
 @given(
     text=st.none() | _TEXT,
     html=_TEXT,

@@ -75,6 +75,7 @@ def test_config_error_is_reported_without_secrets(table: dict[str, Any], words: 
     assert "s3cret" not in str(caught.value)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("table", "strangers"),
     [

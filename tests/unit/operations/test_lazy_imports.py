@@ -5,7 +5,10 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import pytest
 
+
+@pytest.mark.slow
 def test_health_summary_does_not_import_doctor_dependencies() -> None:
     code = "import sys, outbox_mail.operations.health; print({'alembic', 'jinja2', 'sqlalchemy'} & sys.modules.keys())"
 

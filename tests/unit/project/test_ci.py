@@ -22,7 +22,7 @@ def test_marker(): pass
 
 def test_call(): pytest.skip("no server")
 
-def test_expected(): pytest.skip("root may read everything")
+def test_expected(): pytest.skip("only root can become another user")
 
 @pytest.mark.xfail
 def test_known_failure(): assert False
@@ -77,6 +77,7 @@ def test_installer_that_fails_once_is_tried_again(tmp_path: Path) -> None:
     assert result.returncode == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "status", "summary"),
     [([], 0, "4 skipped, 1 xfailed"), (["--strict-skips"], 1, "1 failed, 1 skipped, 1 xfailed, 2 errors")],

@@ -59,6 +59,7 @@ def test_no_import_cycles() -> None:
     TopologicalSorter({module: graph.find_modules_directly_imported_by(module) for module in graph.modules}).prepare()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("module", ["outbox_mail.providers", "outbox_mail.destinations"])
 def test_plugin_api_imports_without_the_http_extra_and_has_all_its_names(module: str) -> None:
     program = f"import sys, {module}; assert 'httptools' not in sys.modules; from {module} import *"

@@ -43,6 +43,7 @@ def mails() -> list[RandomMail]:
     return list(random_mails(20261204, _MAILS))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", range(_MAILS))
 def test_random_email_round_trips(mails: list[RandomMail], number: int) -> None:
     mail = mails[number]

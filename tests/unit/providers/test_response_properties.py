@@ -59,6 +59,7 @@ def interpret_response(name: str, mail: ComposedEmail, answer: HttpResponse) -> 
         return error
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", list(URLS))
 @example(status=200, body=b'{"ErrorCode": []}', headers={})
 @example(status=400, body=b'{"errors": [{"field": "personalizations.9.to.9.email"}]}', headers={})

@@ -22,6 +22,7 @@ def _isolate_aws_settings(monkeypatch, tmp_path):
     monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("location", "settings", "expected"),
     [
@@ -48,6 +49,7 @@ def test_unusable_endpoint_names_the_setting(endpoint, monkeypatch):
     assert endpoint not in str(caught.value)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("status", "code"), [(400, "BadRequest"), (403, "AccessDenied"), (501, "NotImplemented")])
 def test_endpoint_of_an_s3_store_is_an_operator_error(status, code, monkeypatch):
     body = f'<?xml version="1.0" encoding="UTF-8"?>\n<Error><Code>{code}</Code><Resource>/v2</Resource></Error>'

@@ -260,6 +260,7 @@ def _this_module() -> object:
     return module
 
 
+@pytest.mark.slow
 def test_registry_imports_providers_lazily() -> None:
     code = (
         "import sys, outbox_mail.mail.providers.registry\n"

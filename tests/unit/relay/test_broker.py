@@ -5,7 +5,10 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import pytest
 
+
+@pytest.mark.slow
 def test_loop_needs_neither_celery_nor_redis() -> None:
     code = "import sys, relay.loop; print({'celery', 'kombu', 'redis'} & set(sys.modules) or 'none of them')"
     out = subprocess.run([sys.executable, "-c", code], check=True, capture_output=True, text=True).stdout

@@ -74,6 +74,7 @@ def test_large_window_is_refilled_when_a_batch_is_free(outstanding: int, expecte
     assert room[Priority.BULK] == expected
 
 
+@pytest.mark.slow
 @given(ROWS, st.integers(1, 100))
 def test_packing_keeps_every_id_once_and_never_mixes_priorities(rows: list[DueRow], most: int) -> None:
     tasks = pack_into_tasks(FEED, rows, most, {})
@@ -83,6 +84,7 @@ def test_packing_keeps_every_id_once_and_never_mixes_priorities(rows: list[DueRo
     assert all(1 <= len(task.ids) <= most for task in tasks)
 
 
+@pytest.mark.slow
 @given(ROWS, st.integers(1, 100))
 def test_packing_puts_the_urgent_and_then_the_oldest_first(rows: list[DueRow], most: int) -> None:
     age = {row.id: row.age_seconds for row in rows}
@@ -91,6 +93,7 @@ def test_packing_puts_the_urgent_and_then_the_oldest_first(rows: list[DueRow], m
     assert order == sorted(order)
 
 
+@pytest.mark.slow
 @given(ROWS, st.integers(1, 100))
 def test_only_single_row_tasks_have_trace_context(rows: list[DueRow], most: int) -> None:
     context: dict[str, object] = {row.id: row.trace_context for row in rows}
@@ -107,6 +110,7 @@ def test_batch_size_grows_with_row_count(count: int, most: int) -> None:
     assert compute_ids_per_task(count + 1, most) >= size
 
 
+@pytest.mark.slow
 @given(ROWS, st.integers(1, 100), st.dictionaries(PRIORITIES, st.integers(0, 10_000)))
 def test_worker_backlog_only_increases_batch_size(rows: list[DueRow], most: int, out: dict[Priority, int]) -> None:
     tasks = pack_into_tasks(FEED, rows, most, out)

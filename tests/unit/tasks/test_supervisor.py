@@ -6,6 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 WATCH = Path(__file__).parents[3] / "tasks" / "supervisor.py"
 AS_PARENT = """
 import os, signal, sys, time
@@ -26,6 +28,7 @@ os.execv(sys.executable, [sys.executable, sys.argv[1], str(worker)])
 """
 
 
+@pytest.mark.slow
 def test_exit_of_unrelated_child_is_ignored() -> None:
     """PID 1 in a container inherits all orphaned processes."""
     ended = subprocess.run([sys.executable, "-c", AS_PARENT, str(WATCH)], timeout=90, check=False)

@@ -168,6 +168,7 @@ def test_names_and_labels_follow_one_scheme() -> None:
     assert len({metric.name for metric in metric_definitions.METRICS}) == len(metric_definitions.METRICS)
 
 
+@pytest.mark.slow
 def test_prefork_parent_aggregates_child_metrics(tmp_path: Path) -> None:
     code = textwrap.dedent("""
         import os

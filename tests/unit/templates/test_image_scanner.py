@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 
+import pytest
 from css_inline import CSSInliner
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
@@ -19,6 +20,7 @@ AROUND = (
 _MARKING = CSSInliner(load_remote_stylesheets=False, keep_style_tags=False)
 
 
+@pytest.mark.slow
 @settings(max_examples=scale_examples(300))
 @given(st.lists(st.sampled_from([*SHOWN, *AROUND.split("|")]), max_size=12).map("".join))
 def test_images_are_found_where_a_browser_finds_them(html: str) -> None:

@@ -46,6 +46,7 @@ def templates(tmp_path_factory: pytest.TempPathFactory) -> Templates:
     return Templates([folder], limits=RenderLimits(output_chars=20_000, work=200_000, cpu_seconds=60))
 
 
+@pytest.mark.slow
 @given(
     data=st.data(),
     parameters=st.fixed_dictionaries({}, optional={"a": _json, "b": _json, "c": _json, "d": _json}),
