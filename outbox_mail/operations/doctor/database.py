@@ -29,6 +29,7 @@ from outbox_mail.operations.schema.search_path import QueryRunner, build_set_sea
 from outbox_mail.operations.schema.version import (
     LATEST_VERSION,
     OPTIONAL_FEATURES,
+    OPTIONAL_OBJECTS,
     describe_optional_revisions,
     find_newer_revision,
     read_current_revisions,
@@ -136,6 +137,9 @@ def check_constraints_and_indexes(connection: Connection[Any]) -> CheckResult:
     for table in (*mail.tables.values(), *events.tables.values()):
         checks.update(str(check.name) for check in table.constraints if isinstance(check, CheckConstraint))
         indexes.update(str(index.name) for index in table.indexes)
+    for revision in read_pending_migrations(connection):
+        checks.difference_update(OPTIONAL_OBJECTS.get(revision.id, ()))
+        indexes.difference_update(OPTIONAL_OBJECTS.get(revision.id, ()))
     valid = connection.execute(
         """SELECT conname FROM pg_constraint WHERE contype = 'c'
                 AND connamespace = (SELECT relnamespace FROM pg_class WHERE oid = to_regclass(%(table)s))
@@ -145,12 +149,6 @@ def check_constraints_and_indexes(connection: Connection[Any]) -> CheckResult:
         {"table": MAIL.table},
     ).fetchall()
     missing = sorted((checks | indexes) - {row[0] for row in valid})
-    if missing and read_pending_migrations(connection):
-        return report_warning(
-            "schema",
-            f"missing or invalid: {', '.join(missing)}",
-            "Apply the pending migrations, which may create them, and run doctor again",
-        )
     if missing:
         return report_problem(
             "schema",

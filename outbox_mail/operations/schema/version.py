@@ -41,6 +41,15 @@ _REPLACES_VERSION: Final = "0017"
 """The revision that adds the columns behind ``requires`` and ``replaces``. No process requires it."""
 OPTIONAL_FEATURES: Final = {_CANCEL_VERSION: "cancel()", _REPLACES_VERSION: "emit(requires=..., replaces=...)"}
 """Maps each revision that no process requires to the feature that does."""
+OPTIONAL_OBJECTS: Final = {
+    _REPLACES_VERSION: (
+        "outbox_event_deliveries_replacing",
+        "outbox_event_deliveries_unreplaced",
+        "outbox_event_deliveries_unsent",
+        "outbox_events_required_entities_check",
+    ),
+}
+"""Maps each optional revision to the indexes and CHECK constraints that it creates."""
 LATEST_VERSION: Final = max(REQUIRED_VERSION, *OPTIONAL_FEATURES)
 """The last revision that this release contains."""
 

@@ -264,7 +264,19 @@ def test_pending_optional_migration_is_only_a_warning(
 
     problems = find_problems(settings)
 
-    assert problems == dict.fromkeys(["migrations", *problems], Severity.WARNING)
+    assert problems == {"migrations": Severity.WARNING}
+
+
+def test_pending_migration_excuses_no_other_missing_index(
+    settings: Settings, heartbeats: None, database_url: str, connection: Connection
+) -> None:
+    downgrade(database_url, "0016")
+    connection.execute("DROP INDEX email_messages_idempotency_key")
+
+    result = run_doctor(settings)["schema"]
+
+    assert result.level is Severity.PROBLEM
+    assert result.found == "missing or invalid: email_messages_idempotency_key"
 
 
 def test_invalid_index_is_a_problem(settings: Settings, heartbeats: None, connection: Connection) -> None:
