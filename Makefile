@@ -62,7 +62,8 @@ TESTS := exec $(PYTEST) --dist=loadfile --no-loadscope-reorder
 # Collecting a file is slow, so a target that selects tests by a marker names the files that contain it.
 find_marked = $$(grep -rlF --include='test_*.py' mark.$(1) $(2) | sort)
 # A path in ARGS replaces the target's own selection, and all of its tests run.
-select = $(if $(findstring tests/,$(filter-out -%,$(ARGS))),,$(1)) $(ARGS)
+POSITIONAL_ARGS = $(filter-out -%,$(subst --ignore ,--ignore=,$(subst --deselect ,--deselect=,$(ARGS))))
+select = $(if $(findstring tests/,$(POSITIONAL_ARGS)),,$(1)) $(ARGS)
 
 check: lint
 	@$(TESTS) --numprocesses=2 --quiet $(call select,--tier=quick tests/unit)

@@ -40,7 +40,7 @@ _CATALOGS = {
 _SCHEMA_PARTS = [
     *(f"SELECT xmin::text FROM {catalog} WHERE {key} >= {_FIRST_USER_OID}" for catalog, key in _CATALOGS.items()),
     "SELECT xmin::text FROM pg_namespace",
-    f"""SELECT (relname, relnamespace, relowner, relacl, reloptions, relpersistence, relrowsecurity, relreplident)::text
+    f"""SELECT (relname, relnamespace, relowner, relacl, reloptions, relrowsecurity, relforcerowsecurity)::text
         FROM pg_class WHERE oid >= {_FIRST_USER_OID}""",
     """SELECT (datdba, datacl, datconnlimit, setconfig)::text
         FROM pg_database LEFT JOIN pg_db_role_setting ON setdatabase = oid WHERE datname = current_database()""",

@@ -68,6 +68,7 @@ def test_bulk_requeue_leaves_out_an_email_that_was_resent_to_a_corrected_address
     assert [row[0] for row in list_pending(connection) if row[1] != ["ada@example.com"]] == [other]
 
 
+@pytest.mark.quick
 def test_console_discards_the_original_once(connection: Connection, browse: Callable[..., Browser]) -> None:
     original, console = insert_failed(connection, "smtp_550"), browse()
 

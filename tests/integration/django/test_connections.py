@@ -189,6 +189,7 @@ def test_open_connection_stays_open() -> None:
     assert not session.closed
 
 
+@pytest.mark.quick
 @pytest.mark.usefixtures("databases")
 @pytest.mark.parametrize("commits", [True, False])
 def test_atomic_block_decides_whether_the_email_is_sent(connection: Connection, commits: bool) -> None:

@@ -152,6 +152,7 @@ def test_application_revisions_create_the_same_tables(engine: sa.Engine, root: P
         assert theirs.primary_key.name == "pk_orders"
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("as_sql", [False, True])
 def test_application_revisions_support_another_schema(engine: sa.Engine, as_sql: bool) -> None:
     output = io.StringIO()

@@ -15,8 +15,6 @@ from outbox_mail.mail.providers.registry import provider_from_url
 from outbox_mail.testing.apis import brevo, mailgun, postmark, resend, sendgrid, ses, sparkpost, webhook
 from outbox_mail.testing.apis.server import ApiServer, FakeApi
 
-pytest.register_assert_rewrite("outbox_mail.testing.conformance")
-
 APIS: dict[str, tuple[type[FakeApi], str]] = {
     "postmark": (postmark.PostmarkApi, "postmark://{key}@?api={api}"),
     "sendgrid": (sendgrid.SendGridApi, "sendgrid://{key}@?api={api}"),

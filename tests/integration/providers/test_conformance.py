@@ -310,6 +310,10 @@ class TestProviders(ProviderConformance):
             yield made
             made.provider.close()
 
+    @pytest.mark.quick
+    def test_every_recipient_is_served_once_and_has_an_outcome(self, case: ProviderCase) -> None:
+        super().test_every_recipient_is_served_once_and_has_an_outcome(case)
+
     def test_no_applicable_case_is_omitted(self, case_name: str, case: ProviderCase) -> None:
         capabilities = case.provider.capabilities
         assert (case_name in BUILDERS) == (find_parser(case.provider) is not None)

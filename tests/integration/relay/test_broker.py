@@ -69,6 +69,7 @@ def test_first_start_reports_no_loss(relays: Any, redis_server: RedisServer, row
     assert mark == rows.value("SELECT broker_mark FROM outbox_relay_state")
 
 
+@pytest.mark.quick
 def test_rows_are_republished_once_after_broker_flush(
     relays: Any, redis_server: RedisServer, rows: Any, broker: Any
 ) -> None:

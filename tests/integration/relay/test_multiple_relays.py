@@ -114,6 +114,7 @@ def test_bulk_email_does_not_use_the_urgent_window(relays: Any, broker: Any, row
     assert len(broker.ids(Priority.BULK)) == 100
 
 
+@pytest.mark.quick
 def test_urgent_email_is_published_before_older_bulk_email(relays: Any, broker: Any, rows: Any) -> None:
     rows.add(1000, priority=Priority.BULK, due_in=-3600)
     urgent = rows.add(5, priority=Priority.HIGH)

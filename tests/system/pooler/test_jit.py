@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import urllib.request
 from collections.abc import Iterator
+from contextlib import closing
 from datetime import timedelta
 from typing import Any
 
@@ -18,6 +19,7 @@ from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.operations.migrate import migrate
 from outbox_mail.testing.command import CommandRunner
 from outbox_mail.testing.deployment import Deployment
+from tests.support.databases import ReusableDatabase
 from tests.support.emails import insert_email, insert_emails
 from tests.support.logins import make_logins
 
@@ -41,6 +43,12 @@ def postgres(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PostgresServe
         with psycopg.connect(server.get_database_url("migrated"), autocommit=True) as connection:
             connection.execute("CREATE EXTENSION pg_stat_statements")
         yield server
+
+
+@pytest.fixture(scope="module")
+def reusable_database(postgres: PostgresServer) -> Iterator[ReusableDatabase]:
+    with closing(ReusableDatabase(postgres, "migrated")) as database:
+        yield database
 
 
 @pytest.fixture(params=["", "pooler"], ids=["directly", "behind a pooler"])
