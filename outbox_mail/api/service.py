@@ -18,6 +18,7 @@ from outbox_mail.api.request_conversion import (
     iter_request_items,
 )
 from outbox_mail.api.status_lists import (
+    MAX_ITEMS_PER_ENTITY,
     EventList,
     ListQuery,
     MessageList,
@@ -60,6 +61,8 @@ from outbox_mail.outbox.process_registry import has_suppressing_worker
 RETRY_AFTER_SECONDS: Final = 5
 _CANCEL_LOCK_TIMEOUT: Final = "1s"
 """Long enough for a worker's statement. An application's open transaction may hold the lock for much longer."""
+_LIST_LIMIT: Final = MAX_ITEMS_PER_ENTITY + 1
+"""The extra item shows whether a list is truncated."""
 
 _log = logging.getLogger(__name__)
 
@@ -161,7 +164,11 @@ class ApiService:
         """Return the states of the emails that this API client enqueued for the given entities."""
         with _translate_errors(), self._database.connection() as connection:
             own_emails = build_email_status_query(
-                entities=query.entities, template=query.filter_value, latest=query.latest, tag=caller.tag
+                entities=query.entities,
+                template=query.filter_value,
+                latest=query.latest,
+                tag=caller.tag,
+                limit=_LIST_LIMIT,
             )
             statuses = fetch_email_statuses(connection, own_emails)
         messages = [build_message_summary(caller, status) for status in keep_newest(statuses)]
@@ -175,6 +182,7 @@ class ApiService:
                 destination=query.filter_value,
                 latest=query.latest,
                 type_patterns=caller.events,
+                limit=_LIST_LIMIT,
             )
             statuses = fetch_event_statuses(connection, permitted_events)
             newest = keep_newest(statuses)

@@ -21,6 +21,7 @@ _RECENT_EVENTS: Final = 20
 """The number of an entity's newest events among which ``latest`` first looks for a delivery to each destination."""
 
 _OF_ENTITY: Final = "e.entity_type = requested.entity_type AND e.entity_id = requested.entity_id"
+_EVENT_SEQ: Final = "coalesce((SELECT e.seq FROM outbox_events e WHERE e.id = event_id), ordering_seq)"
 _ORDERING_KEY: Final = "left(s.destination || ':' || s.entity_type || ':' || s.entity_id, 255)"
 _FIRST_UNFINISHED: Final = build_first_unfinished_sql(
     EVENTS, _ORDERING_KEY, "e.event_id, e.ordering_seq, e.status, e.error_code"
@@ -108,9 +109,12 @@ def _build_deliveries_sql(names: Collection[str], *, latest: bool) -> str:
                 SELECT * FROM recent UNION ALL ({of_entity} AND (NOT EXISTS (SELECT FROM recent) OR EXISTS (
                     SELECT FROM outbox_event_routes r WHERE {_match_destination(names, "r")}
                         AND r.destination NOT IN (SELECT destination FROM recent))))) candidates
-            ORDER BY destination,
-                coalesce((SELECT e.seq FROM outbox_events e WHERE e.id = event_id), ordering_seq) DESC) s
+            ORDER BY destination, {_EVENT_SEQ} DESC) s
             CROSS JOIN LATERAL ({overtaken} UNION ALL SELECT s.* ORDER BY ordering_seq DESC LIMIT 1) d"""
+    elif "limit" in names:
+        rows = f"""({ENTITIES_SQL}) requested CROSS JOIN LATERAL (
+            SELECT * FROM ({of_entity} OFFSET 0) candidates
+            ORDER BY {_EVENT_SEQ} DESC, destination COLLATE "C" DESC LIMIT %(limit)s::text::int) d"""
     else:
         rows = f"({ENTITIES_SQL}) requested CROSS JOIN LATERAL ({of_entity} OFFSET 0) d"
     return f"""SELECT 'delivery' AS source, d.event_id, d.entity_type, d.entity_id, d.ordering_seq AS seq,
@@ -124,11 +128,16 @@ def _build_awaited_events_sql(names: Collection[str], *, latest: bool) -> str:
     else:
         # An entity's events are routed in order, and a route that wants an event also wants the newest of its type.
         events = f"""SELECT e.* FROM ({ENTITIES_SQL}) requested CROSS JOIN LATERAL (
-            SELECT {"DISTINCT ON (e.type)" if latest else ""} e.id, e.entity_type, e.entity_id, e.seq, e.routed_at
+            SELECT {"DISTINCT ON (e.type)" if latest else ""}
+                e.id, e.type, e.entity_type, e.entity_id, e.seq, e.routed_at
             FROM outbox_events e WHERE {_OF_ENTITY} AND {_match_type(names)} AND e.seq > coalesce((
                 SELECT e.seq FROM outbox_events e WHERE {_OF_ENTITY} AND e.routed_at IS NOT NULL AND NOT {_HAS_BACKFILL}
                 ORDER BY e.seq DESC LIMIT 1), 0)
             ORDER BY {"e.type," if latest else ""} e.seq DESC OFFSET 0) e"""
+        if "limit" in names:
+            place = "row_number() OVER (PARTITION BY e.entity_type, e.entity_id, e.type ORDER BY e.seq DESC)"
+            events = f"""SELECT e.* FROM (SELECT e.*, {place} AS place FROM ({events}) e) e
+                WHERE e.place <= %(limit)s::text::int"""
     return f"""SELECT 'event', e.id, e.entity_type, e.entity_id, e.seq, r.destination, r.events
         FROM ({events}) e LEFT JOIN LATERAL (
             SELECT r.destination, r.events FROM outbox_event_routes r

@@ -92,6 +92,8 @@ class EventStatusQuery:
     latest: bool
     type_patterns: Sequence[str] | None
     """Patterns such as ``order.*``, one of which an event's type must match. They apply before ``latest``."""
+    limit: int | None = None
+    """How many of each entity's newest statuses are needed. The caller must drop older ones, which are incomplete."""
 
 
 def get_event_statuses(
@@ -144,6 +146,7 @@ def build_event_status_query(
     destination: str | None = None,
     latest: bool = False,
     type_patterns: Sequence[str] | None = None,
+    limit: int | None = None,
 ) -> EventStatusQuery:
     """Validate the arguments of ``get_event_statuses``. Raises ``InvalidRequestError`` if one is invalid."""
     if entities is None and ids is None:
@@ -156,6 +159,7 @@ def build_event_status_query(
         destination=destination,
         latest=latest,
         type_patterns=type_patterns,
+        limit=limit,
     )
 
 
@@ -198,6 +202,8 @@ def _encode_parameters(query: EventStatusQuery) -> dict[str, str]:
         parameters["destination"] = query.destination
     if query.type_patterns is not None:
         parameters["types"] = encode_array([to_like_pattern(pattern) for pattern in query.type_patterns])
+    if query.limit is not None and not query.latest:
+        parameters["limit"] = str(query.limit)
     return parameters
 
 

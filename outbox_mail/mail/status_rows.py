@@ -68,6 +68,9 @@ def build_email_statuses_sql(parameter_names: Collection[str], *, latest: bool) 
     ids = f"SELECT m.id {matches}"
     if latest:
         ids = f"SELECT DISTINCT ON ({_GROUP}) m.id {matches} ORDER BY {_GROUP}, m.age DESC, m.id DESC"
+    elif "limit" in parameter_names:
+        place = f"row_number() OVER (PARTITION BY {_GROUP} ORDER BY m.age DESC, m.id DESC)"
+        ids = f"SELECT m.id FROM (SELECT m.id, {place} AS place {matches}) m WHERE m.place <= %(limit)s::text::int"
     return f"""
         SELECT m.* FROM unnest(ARRAY({ids})) AS chosen (id) CROSS JOIN LATERAL (
             SELECT m.id, m.entity_type, m.entity_id, m.template, m.idempotency_key, {_AGE} AS age,

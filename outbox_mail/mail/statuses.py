@@ -68,6 +68,8 @@ class EmailStatusQuery:
     latest: bool
     tag: str | None
     """A tag that the emails must have, which applies before ``latest``."""
+    limit: int | None = None
+    """How many of each entity's newest emails to return, without ``latest``."""
 
 
 def get_email_statuses(
@@ -126,6 +128,7 @@ def build_email_status_query(
     template: str | None = None,
     latest: bool = False,
     tag: str | None = None,
+    limit: int | None = None,
 ) -> EmailStatusQuery:
     """Validate the arguments of ``get_email_statuses``. Raises ``InvalidRequestError`` if one is invalid."""
     if entities is None and ids is None and idempotency_keys is None:
@@ -139,6 +142,7 @@ def build_email_status_query(
         template=template,
         latest=latest,
         tag=tag,
+        limit=limit,
     )
 
 
@@ -198,6 +202,8 @@ def _encode_parameters(query: EmailStatusQuery) -> dict[str, str]:
         parameters["template"] = query.template
     if query.tag is not None:
         parameters["tag"] = query.tag
+    if query.limit is not None and not query.latest:
+        parameters["limit"] = str(query.limit)
     return parameters
 
 

@@ -8,11 +8,13 @@ from uuid import UUID, uuid4
 
 import psycopg
 import pytest
+from psycopg.sql import SQL
 
-from outbox_mail import emit, enqueue
+from outbox_mail import emit, emit_many, enqueue, get_event_statuses
 from outbox_mail.api.status_lists import MAX_ENTITIES, MAX_ITEMS_PER_ENTITY
 from outbox_mail.events.destinations.config import DestinationConfig
 from outbox_mail.events.fan_out import route_events
+from outbox_mail.outbox.write import drivers
 from tests.integration.api.client import ApiClient
 from tests.integration.api.threaded_server import run_api_in_thread
 from tests.support.emails import insert_email, insert_emails
@@ -208,3 +210,57 @@ def test_remote_id_of_deleted_events_needs_permission_for_all_types(
 
     assert api("GET", path).json["events"] == []
     assert [event["remote_id"] for event in api("GET", path, token="of scoped").json["events"]] == ["S-1"]
+
+
+@pytest.fixture
+def row_counts(monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """The number of rows that each statement has brought into this process."""
+    counts = []
+    execute = drivers._execute
+
+    def count_rows(*arguments: Any) -> drivers.Rows:
+        rows = execute(*arguments)
+        counts.append(len(rows))
+        return rows
+
+    monkeypatch.setattr(drivers, "_execute", count_rows)
+    return counts
+
+
+@pytest.mark.parametrize("count", [MAX_ITEMS_PER_ENTITY, 300])
+def test_only_a_page_of_emails_is_loaded(
+    api: ApiClient, api_connection: Connection, order: str, row_counts: list[int], count: int
+) -> None:
+    columns = {"entity_type": "order", "entity_id": order}
+    created_at = SQL("now() - make_interval(secs => 1000 - n)")
+    ids = insert_emails(api_connection, count, tags=["api:shop"], created_at=created_at, **columns)
+    insert_emails(api_connection, 60, tags=["api:billing"], **columns)
+
+    body = api("GET", f"/messages?entity=order:{order}").json
+
+    assert [UUID(message["id"]) for message in body["messages"]] == ids[-MAX_ITEMS_PER_ENTITY:]
+    assert body["truncated"] is (count > MAX_ITEMS_PER_ENTITY)
+    assert max(row_counts) <= MAX_ITEMS_PER_ENTITY + 1
+
+
+@pytest.mark.parametrize(("routed", "unrouted"), [(90, 0), (90, 7), (0, 200)])
+def test_only_a_page_of_events_is_loaded(
+    api: ApiClient, api_connection: Connection, order: str, row_counts: list[int], routed: int, unrouted: int
+) -> None:
+    event: Any = {"type": "order.paid", "data": {}, "entity": ("order", order)}
+    with api_connection.transaction():
+        emit_many(api_connection, [event] * routed)
+    route_to(api_connection, "erp", "crm", "shop")
+    with api_connection.transaction():
+        emit_many(api_connection, [event] * unrouted)
+    newest = get_event_statuses(api_connection, entities=[("order", order)])[-MAX_ITEMS_PER_ENTITY:]
+    row_counts.clear()
+
+    body = api("GET", f"/events?entity=order:{order}").json
+    route_to(api_connection)  # Other tests share the database, and expect no backlog.
+
+    listed = [(UUID(each["event_id"]), each.get("destination")) for each in body["events"]]
+    assert listed == [(status.event_id, status.destination) for status in newest]
+    assert body["truncated"] is True
+    # An event that is not yet routed has a row for each of the three destinations.
+    assert max(row_counts) <= 3 * (MAX_ITEMS_PER_ENTITY + 1)

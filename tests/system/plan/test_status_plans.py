@@ -10,6 +10,8 @@ import pytest
 
 from outbox_mail import get_email_statuses, get_event_statuses
 from outbox_mail.events.routes import register_routes
+from outbox_mail.events.statuses import build_event_status_query, fetch_event_statuses
+from outbox_mail.mail.statuses import build_email_status_query, fetch_email_statuses
 from outbox_mail.outbox.write import drivers
 from tests.support.event_routes import configure
 
@@ -80,6 +82,8 @@ def test_status_queries_read_few_rows_and_avoid_jit(populated_db, plans) -> None
     [newest] = get_event_statuses(populated_db, entities=[LONG_HISTORY], latest=True)
     get_email_statuses(populated_db, entities=UNKNOWN_ENTITIES, latest=True)
     get_event_statuses(populated_db, entities=UNKNOWN_ENTITIES, latest=True)
+    fetch_email_statuses(populated_db, build_email_status_query(entities=PAGE, limit=51))
+    fetch_event_statuses(populated_db, build_event_status_query(entities=PAGE, limit=51))
 
     assert len(emails) == len(events) == len(PAGE)
     assert newest.sequence == 1000
