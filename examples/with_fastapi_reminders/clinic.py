@@ -56,7 +56,7 @@ async def get_appointment(session: AsyncSession, appointment_id: int) -> Appoint
 
 async def update_reminder(session: AsyncSession, appointment: Appointment) -> None:
     entity = ("appointment", appointment.id)
-    await acancel(session, entity=entity, template="REMINDER")
+    await acancel(session, entity=entity, template="REMINDER", free_sent_keys=True)
     if not appointment.is_cancelled:
         await aenqueue(
             session,

@@ -79,7 +79,9 @@ def build_cancel_selector(caller: ApiCaller, payload: Any) -> EmailSelector:
     """Convert a JSON cancellation to a selector that matches only emails that this API client enqueued."""
     cancellation = validate_request(Cancellation, payload)
     key = _prefix_idempotency_key(caller, cancellation.idempotency_key)
-    selector = build_selector(cancellation.id, key, cancellation.entity, cancellation.template)
+    selector = build_selector(
+        cancellation.id, key, cancellation.entity, cancellation.template, cancellation.free_sent_keys
+    )
     return replace(selector, tag=caller.tag)
 
 

@@ -200,13 +200,18 @@ class Event(_StrictModel):
 
 
 class Cancellation(_StrictModel):
-    """The emails to cancel. Give `id`, `idempotency_key` or `entity`. An email must match every field."""
+    """The emails to cancel. Give `id`, `idempotency_key` or `entity`. An email must match all that you give."""
 
     id: str | None = Field(None, description="The id of the email.")
     idempotency_key: Key | None = Field(None, description="The key that the email was enqueued with.")
     entity: Entity | None = Field(None, description='The entity of the emails, as type and id: `["order", 42]`.')
     template: str | None = Field(
         None, description="The template's name. Without it, `entity` selects all of the entity's emails."
+    )
+    free_sent_keys: bool | None = Field(
+        None,
+        description="Whether the emails that are too late to cancel free their idempotency keys too. "
+        "Use `true` to move a reminder, and `false` to stop a newsletter that may be resumed.",
     )
 
 

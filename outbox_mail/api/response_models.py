@@ -124,7 +124,7 @@ class EventStatus(BaseModel):
 
 
 class CancellationResult(BaseModel):
-    """The ids of the selected emails, oldest first. Emails that an earlier request cancelled are not listed."""
+    """The ids of the selected emails, oldest first. Those that an earlier request listed as cancelled are omitted."""
 
     cancelled: list[UUID] = Field(description="The emails that will never be sent.")
     too_late: list[UUID] = Field(

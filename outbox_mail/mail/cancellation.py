@@ -2,23 +2,20 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Generator
 from dataclasses import asdict, dataclass
-from typing import Any, Final
+from typing import Any
 from uuid import UUID
 
 from outbox_mail.errors import InvalidRequestError
-from outbox_mail.mail.cancel_function import FUNCTION_NAME
+from outbox_mail.mail.cancel_function import FUNCTION_NAME, GUESSED_SETTING
 from outbox_mail.outbox.write.drivers import Rows, Statement
 from outbox_mail.outbox.write.options import validate_entity
 from outbox_mail.outbox.write.statements import run_statements, run_statements_async
 from outbox_mail.outbox.write.text_encoding import encode_json, validate_single_line
 
-_CANCEL_SQL: Final = f"""
-    SELECT c.message_id::text, c.cancelled
-    FROM json_to_record(CAST(%(selector)s AS json))
-            AS s (id uuid, idempotency_key text, entity_type text, entity_id text, template text, tag text),
-        {FUNCTION_NAME}(s.id, s.idempotency_key, s.entity_type, s.entity_id, s.template, s.tag) c"""
+_log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,7 +30,7 @@ class CancelResult:
 
 @dataclass(frozen=True, slots=True)
 class EmailSelector:
-    """The validated arguments of the database function. An email must match every field that is not None."""
+    """The validated arguments of the database function. An email must match every string that is given."""
 
     id: str | None = None
     idempotency_key: str | None = None
@@ -41,6 +38,7 @@ class EmailSelector:
     entity_id: str | None = None
     template: str | None = None
     tag: str | None = None
+    free_sent_keys: bool | None = None
 
 
 def cancel(
@@ -50,19 +48,15 @@ def cancel(
     idempotency_key: str | None = None,
     entity: tuple[str, str | int | UUID] | None = None,
     template: str | None = None,
+    free_sent_keys: bool | None = None,
 ) -> CancelResult:
     """Cancel emails within the caller's database transaction, and return which ones were cancelled in time.
 
     It never commits, flushes, connects or waits for a provider. After a rollback, the emails are sent as planned. Pass
-    at least one of ``id``, ``idempotency_key`` and ``entity``. An email must match every argument.
+    at least one of ``id``, ``idempotency_key`` and ``entity``. An email must match all that you pass.
 
-    A cancelled email loses its parameters and its idempotency key, and no operator can send it. This includes an email
-    that had already failed. Later calls skip it.
-
-    To move an email, cancel it and enqueue it again. The key of an email that is too late is freed too, so that its
-    replacement is sent. There are two exceptions, which prevent duplicates. If the selected emails of one template go
-    to different recipients, as a newsletter does, the sent ones keep their keys. If ``entity`` is the only argument, so
-    do the sent emails without ``send_at``, such as a receipt.
+    A cancelled email loses its parameters and frees its idempotency key, and no operator can send it. This includes an
+    email that had already failed. To move an email, cancel it and enqueue it again.
 
     Args:
         handle: As in ``enqueue()``.
@@ -70,11 +64,14 @@ def cancel(
         idempotency_key: The key that the email was enqueued with.
         entity: The entity that the emails were enqueued with.
         template: A template name. Without it, ``entity`` selects all of the entity's emails.
+        free_sent_keys: Whether the emails that are too late to cancel free their keys too. Pass True to move a
+            reminder, and False to stop a newsletter that may be resumed. If it is omitted and such an email has a key,
+            the call guesses, and logs the warning ``free_sent_keys_omitted``.
 
     Raises:
         InvalidRequestError: An argument is invalid, or none selects an email. Nothing is written.
     """
-    return cancel_emails(handle, build_selector(id, idempotency_key, entity, template))
+    return cancel_emails(handle, build_selector(id, idempotency_key, entity, template, free_sent_keys))
 
 
 async def acancel(
@@ -84,9 +81,10 @@ async def acancel(
     idempotency_key: str | None = None,
     entity: tuple[str, str | int | UUID] | None = None,
     template: str | None = None,
+    free_sent_keys: bool | None = None,
 ) -> CancelResult:
     """Cancel emails and return the result. This is the async version of ``cancel()``."""
-    selector = build_selector(id, idempotency_key, entity, template)
+    selector = build_selector(id, idempotency_key, entity, template, free_sent_keys)
     return await run_statements_async(handle, _generate_statements(selector))
 
 
@@ -95,12 +93,16 @@ def cancel_emails(handle: Any, selector: EmailSelector) -> CancelResult:
     return run_statements(handle, _generate_statements(selector))
 
 
-def build_selector(id_: object, idempotency_key: object, entity: object, template: object) -> EmailSelector:
+def build_selector(
+    id_: object, idempotency_key: object, entity: object, template: object, free_sent_keys: object
+) -> EmailSelector:
     """Validate the arguments of ``cancel()``. Raises ``InvalidRequestError`` if one is invalid or none selects."""
     if id_ is None and idempotency_key is None and entity is None:
         raise InvalidRequestError(
             "entity", "no email is selected", "Pass id, idempotency_key or entity, with a value other than None"
         )
+    if free_sent_keys is not None and not isinstance(free_sent_keys, bool):
+        raise InvalidRequestError("free_sent_keys", "must be a boolean", "Pass True or False")
     fields = {}
     if id_ is not None:
         fields["id"] = _validate_id(id_)
@@ -110,7 +112,7 @@ def build_selector(id_: object, idempotency_key: object, entity: object, templat
         fields["entity_type"], fields["entity_id"] = validate_entity(entity, max_type_chars=100, max_id_chars=255)
     if template is not None:
         fields["template"] = validate_single_line("template", template, 200)
-    return EmailSelector(**fields)
+    return EmailSelector(**fields, free_sent_keys=free_sent_keys)
 
 
 def _validate_id(value: object) -> str:
@@ -120,9 +122,30 @@ def _validate_id(value: object) -> str:
         raise InvalidRequestError("id", "must be a UUID", "Pass the id that enqueue returned") from None
 
 
+def log_omitted_free_sent_keys() -> None:
+    """Log that a call without ``free_sent_keys`` selected an email that was too late to cancel and had a key."""
+    advice = "Pass free_sent_keys=True to cancel() to free the idempotency keys of sent emails, or False to keep them"
+    _log.warning("free_sent_keys_omitted", extra={"advice": advice})
+
+
+def _build_cancel_sql(selector: EmailSelector) -> str:
+    arguments = "s.id, s.idempotency_key, s.entity_type, s.entity_id, s.template, s.tag"
+    # Before migration 0018, the function does not have this argument.
+    if selector.free_sent_keys is not None:
+        arguments += ", s.free_sent_keys"
+    return f"""
+        SELECT c.message_id::text, c.cancelled, current_setting('{GUESSED_SETTING}', true) = 'true'
+        FROM json_to_record(CAST(%(selector)s AS json)) AS s (
+                id uuid, idempotency_key text, entity_type text, entity_id text, template text, tag text,
+                free_sent_keys boolean),
+            {FUNCTION_NAME}({arguments}) c"""
+
+
 def _generate_statements(selector: EmailSelector) -> Generator[Statement, Rows, CancelResult]:
-    rows = yield Statement(_CANCEL_SQL, {"selector": encode_json(asdict(selector))})
+    rows = yield Statement(_build_cancel_sql(selector), {"selector": encode_json(asdict(selector))})
+    if any(is_guessed for _, _, is_guessed in rows):
+        log_omitted_free_sent_keys()
     return CancelResult(
-        cancelled=[UUID(id_) for id_, is_cancelled in rows if is_cancelled],
-        too_late=[UUID(id_) for id_, is_cancelled in rows if not is_cancelled],
+        cancelled=[UUID(id_) for id_, is_cancelled, _ in rows if is_cancelled],
+        too_late=[UUID(id_) for id_, is_cancelled, _ in rows if not is_cancelled],
     )

@@ -12,10 +12,10 @@ from typing import Any, Final, NamedTuple
 from uuid import UUID, uuid4
 
 from outbox_mail.constants import APPLICATION_CANCEL_CODE
-from outbox_mail.mail.cancellation import CancelResult, EmailSelector
+from outbox_mail.mail.cancellation import CancelResult, EmailSelector, log_omitted_free_sent_keys
 from outbox_mail.mail.enqueue import EMAIL_MESSAGES
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.outbox.write.idempotency import require_distinct_keys, require_same_request
+from outbox_mail.outbox.write.idempotency import Conflicts, require_distinct_keys, require_same_request
 from outbox_mail.outbox.write.skipped_requests import warn_if_send_at_differs
 from outbox_mail.outbox.write.table_spec import Row, TableSpec
 from outbox_mail.testing.sqlite_transactions import TransactionTracker
@@ -40,13 +40,16 @@ class SqliteOutbox:
         """Whether each message or update was committed or rolled back. Those of open transactions are absent."""
         self.rows: Final[dict[str, dict[UUID, dict[str, Any]]]] = {}
         """The columns that producers write, by table name and message id."""
+        self.files: Final[dict[str, bytes]] = {}
+        """The content of the attachments that have no store, by ``storage_ref``."""
         self._updates: Final[list[_Update]] = []
         self._trackers: Final[dict[Any, TransactionTracker]] = {}
         self._cleanup: Final = ExitStack()
 
-    def write(self, connection: Any, table: TableSpec, rows: Sequence[Row]) -> list[UUID]:
+    def write(self, connection: Any, table: TableSpec, rows: Sequence[Row], conflicts: Conflicts | None = None) -> list[UUID]:
         """Store the rows and return their ids, applying idempotency keys as ``write_rows()`` does."""
-        require_distinct_keys(table, rows)
+        if conflicts is None:
+            require_distinct_keys(table, rows)
         stored = self.rows.setdefault(table.name, {})
         visible = self.list_rows(table.name)
         by_key = {row["idempotency_key"]: row for row in visible}
@@ -65,7 +68,9 @@ class SqliteOutbox:
                     decoded["seq"] = sequences[entity] = sequences[entity] + 1
             elif table.identity:
                 earlier = json.dumps([first[name] for name in table.identity.columns])
-                require_same_request(table, rows, index, ids[-1], earlier)
+                require_same_request(table, rows, index, None if ids[-1] in new else ids[-1], earlier, conflicts)
+                if conflicts and index in conflicts:
+                    continue
                 if "send_at" in first and ids[-1] not in new and not first.get("failed_at"):
                     warn_if_send_at_differs(
                         first["id"],
@@ -82,8 +87,7 @@ class SqliteOutbox:
 
     def cancel(self, connection: Any, selector: EmailSelector) -> CancelResult:
         """Cancel emails in the connection's transaction, as the database function does."""
-        criteria = {name: value for name, value in asdict(selector).items() if value is not None}
-        names_emails = not criteria.keys().isdisjoint(("id", "idempotency_key", "template"))
+        criteria = {name: value for name, value in asdict(selector).items() if isinstance(value, str)}
         accepted_values = {name: [value] for name, value in criteria.items()}
         if selector.template is not None:
             accepted_values["template"] = MAIL.list_covered_kinds(selector.template)
@@ -92,14 +96,14 @@ class SqliteOutbox:
             is_selected = all(row[name] in values for name, values in accepted_values.items())
             if is_selected and row.get("error_code") != APPLICATION_CANCEL_CODE:
                 selected.append(row)
-        mailings = _find_mailings(selected)
+        guessed_keys = _guess_keys_to_free(selector, selected) if selector.free_sent_keys is None else set()
         result = CancelResult(cancelled=[], too_late=[])
         updates = []
         for row in selected:
             id_ = UUID(row["id"])
             if row.get("sent_at"):
                 result.too_late.append(id_)
-                if row["template"] not in mailings and (names_emails or row["send_at"]):
+                if selector.free_sent_keys or row["idempotency_key"] in guessed_keys:
                     updates.append(_Update(uuid4(), id_, {"idempotency_key": None}))
             else:
                 result.cancelled.append(id_)
@@ -142,6 +146,18 @@ class SqliteOutbox:
         if connection not in self._trackers:
             self._trackers[connection] = TransactionTracker(connection, self.committed, self._cleanup)
         self._trackers[connection].add(ids)
+
+
+def _guess_keys_to_free(selector: EmailSelector, selected: Sequence[StoredRow]) -> set[str]:
+    """Return the keys of sent emails that a call without ``free_sent_keys`` frees. Legacy: this guess is frozen."""
+    sent = [row for row in selected if row.get("sent_at") and row["idempotency_key"] is not None]
+    if sent:
+        log_omitted_free_sent_keys()
+    mailings = _find_mailings(selected)
+    names_emails = selector.id or selector.idempotency_key or selector.template
+    return {
+        row["idempotency_key"] for row in sent if row["template"] not in mailings and (names_emails or row["send_at"])
+    }
 
 
 def _find_mailings(rows: Iterable[StoredRow]) -> set[str]:

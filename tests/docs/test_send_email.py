@@ -59,12 +59,20 @@ def test_priority_example(connection):
     assert rows == [(Priority.HIGH, True)]
 
 
+def test_attachment_example_needs_no_store(connection):
+    exec(EXAMPLES["attach"], {"enqueue": enqueue, "session": connection, "pdf": b"%PDF"})
+
+    assert connection.execute("SELECT content FROM email_attachments").fetchall() == [(b"%PDF",)]
+
+
 def test_worker_can_load_the_examples_attachments(connection, tmp_path):
     (tmp_path / "reports").mkdir()
     (tmp_path / "reports/2026-07.csv").write_text("a;b")
-    example = EXAMPLES["attach"].replace("/srv/mail-files", str(tmp_path))
+    example = EXAMPLES["store"].replace("/srv/mail-files", str(tmp_path))
+    names = {"Attachment": Attachment, "pdf": b"%PDF"}
 
-    exec(example, {"enqueue": enqueue, "session": connection, "pdf": b"%PDF"})
+    exec(example, names)
+    enqueue(connection, to="ayse@example.com", template="INVOICE", attachments=[names["invoice"], names["report"]])
 
     assert load_attachments(connection, tmp_path) == [("Invoice 42.pdf", b"%PDF"), ("July.csv", b"a;b")]
 
@@ -152,6 +160,23 @@ def test_stopped_newsletter_resumes_with_the_remaining_readers(connection, templ
 
     pending = connection.execute("SELECT idempotency_key FROM email_messages WHERE status = 'PENDING' ORDER BY 1")
     assert [key for (key,) in pending] == ["can"]
+
+
+def test_newsletter_example_resumes_despite_a_changed_address(session, connection, capsys):
+    readers = [SimpleNamespace(id=name, email=f"{name}@example.com") for name in ("ayse", "can")]
+    names = {"cancel": cancel, "session": session, "readers": readers}
+    with session.begin():
+        exec(EXAMPLES["newsletter"], names)
+    connection.execute("UPDATE email_messages SET status = 'SENT', sent_at = now() WHERE idempotency_key ~ 'ayse'")
+    readers[0].email = "ayse@example.org"
+
+    with session.begin():
+        exec(EXAMPLES["stop"], names)
+        exec(EXAMPLES["newsletter"], names)
+
+    rows = connection.execute("SELECT status, idempotency_key FROM email_messages ORDER BY status").fetchall()
+    assert rows == [("FAILED", None), ("PENDING", "newsletter-7-can"), ("SENT", "newsletter-7-ayse")]
+    assert capsys.readouterr().out.startswith("Skipped ayse ")
 
 
 def test_emails_example(session, connection, capsys):

@@ -83,6 +83,7 @@ def test_sent_email_is_too_late(api: ApiClient, api_connection: Connection) -> N
         ({"entity": "order:7"}, "entity"),
         ({"entity": ["order", 7], "template": ""}, "template"),
         ({"entity": ["order", 7], "tag": "api:billing"}, "tag"),
+        ({"entity": ["order", 7], "free_sent_keys": "false"}, "free_sent_keys"),
         ([{"entity": ["order", 7]}], None),
     ],
 )
@@ -134,6 +135,25 @@ def test_email_is_moved_under_the_same_key(api: ApiClient, key: str) -> None:
     assert get_state(api, original) == "cancelled"
     assert api("GET", f"/messages/{moved['id']}").json["send_at"] == AFTERNOON
     assert api.post_email(idempotency_key=key, send_at=AFTERNOON).json == moved
+
+
+@pytest.mark.parametrize(("free_sent_keys", "is_kept"), [(True, False), (False, True), (None, True)])
+def test_free_sent_keys_decides_about_a_sent_email(
+    api: ApiClient,
+    api_connection: Connection,
+    caplog: pytest.LogCaptureFixture,
+    key: str,
+    free_sent_keys: bool | None,
+    is_kept: bool,
+) -> None:
+    fields = {"idempotency_key": key, "entity": ["appointment", key]}
+    id_ = api.post_email(**fields).json["id"]
+    mark_sent(api_connection, id_)
+
+    assert post_cancel(api, "of billing", entity=fields["entity"], free_sent_keys=True).json == NOTHING
+    assert post_cancel(api, entity=fields["entity"], free_sent_keys=free_sent_keys).json["too_late"] == [id_]
+    assert (api.post_email(**fields).json["id"] == id_) is is_kept
+    assert caplog.messages.count("free_sent_keys_omitted") == (free_sent_keys is None)
 
 
 def test_repeated_cancellation_by_id_spares_the_replacement(api: ApiClient, key: str) -> None:

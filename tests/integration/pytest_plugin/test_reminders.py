@@ -170,6 +170,28 @@ def test_stopped_mailing_resumes_without_duplicates(
     assert [mail.header("To") for mail in outbox_delivers()] == ["ada@example.com", "can@example.com"]
 
 
+@pytest.mark.parametrize(
+    ("readers", "free_sent_keys", "delivered"),
+    [(1, True, 2), (3, True, 6), (1, False, 1), (3, False, 3), (1, None, 2), (3, None, 3)],
+)
+def test_free_sent_keys_decides_whether_sent_emails_repeat(
+    session: Session,
+    outbox_delivers: InlineDelivery,
+    caplog: pytest.LogCaptureFixture,
+    readers: int,
+    free_sent_keys: bool | None,
+    delivered: int,
+) -> None:
+    for _ in range(2):
+        cancel(session, entity=ENTITY, template="HELLO", free_sent_keys=free_sent_keys)
+        for reader in range(readers):
+            remind(session, to=f"reader{reader}@example.com", idempotency_key=str(reader))
+        mails = outbox_delivers()
+
+    assert len(mails) == delivered
+    assert caplog.messages.count("free_sent_keys_omitted") == (free_sent_keys is None)
+
+
 def test_batches_with_one_visible_recipient_are_a_mailing(session: Session, outbox_delivers: InlineDelivery) -> None:
     for reader in ("bo", "can"):
         remind(session, bcc=f"{reader}@example.com", idempotency_key=reader, send_at=PAST)

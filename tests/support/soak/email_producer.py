@@ -125,7 +125,7 @@ class EmailProducer(Producer):
         """Perhaps cancel a reminder that is about to be sent, and perhaps enqueue another under the same key."""
         if self._random.random() > _CANCEL_SHARE:
             return
-        result = cancel(connection, idempotency_key=key)
+        result = cancel(connection, idempotency_key=key, free_sent_keys=True)
         replacements = []
         if self._random.choice([False, True]):
             message = self._build_message("reminder", Priority.NORMAL)

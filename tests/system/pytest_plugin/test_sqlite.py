@@ -64,6 +64,7 @@ def test_cancellation(outbox, commits):
     assert outbox.mail().id == second
     assert [each.state for each in get_email_statuses(connection, entities=[entity])] == ["cancelled", "waiting"]
     assert [each.type for each in get_event_statuses(connection, entities=[entity])] == ["booked"]
+    assert cancel(connection, entity=entity, free_sent_keys=False).cancelled == [second]
 """
 
 
