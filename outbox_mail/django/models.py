@@ -137,6 +137,16 @@ class OutboxArchivedMessage(OutboxModel):
         default_permissions = ()
 
 
+class OutboxAttachment(OutboxModel):
+    """An attached file that is stored in the database."""
+
+    id = models.UUIDField(primary_key=True)
+
+    class Meta(OutboxModel.Meta):
+        db_table = "email_attachments"
+        default_permissions = ()
+
+
 class OutboxSearchEntry(OutboxModel):
     """The words by which an email can be found, including its recipients."""
 

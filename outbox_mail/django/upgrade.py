@@ -17,7 +17,7 @@ from django.db.migrations.exceptions import IrreversibleError
 
 from outbox_mail.constants import VERSION_TABLE
 from outbox_mail.django.database import get_outbox_alias
-from outbox_mail.mail.cancel_function import CREATE_FUNCTION_SQL, FUNCTION_NAME
+from outbox_mail.mail.cancel_function import FUNCTION_NAME
 from outbox_mail.operations.schema.missing_tables import (
     build_recreate_statements,
     describe_recreated_tables,
@@ -119,8 +119,8 @@ def recreate_dropped_tables(alias: str, output: TextIO) -> None:
     if missing_tables:
         _execute_in_outbox_schema(connection, build_recreate_statements(missing_tables, applied))
         output.write(f"outbox_mail: {describe_recreated_tables(missing_tables)}\n")
-    if applied == [TABLES_VERSION] and _read_schema_version(connection) > TABLES_VERSION:
-        _execute_in_outbox_schema(connection, [CREATE_FUNCTION_SQL])
+    if applied == [TABLES_VERSION] and (recorded := _read_schema_version(connection)) > TABLES_VERSION:
+        _execute_in_outbox_schema(connection, [_build_upgrade_sql(f"{TABLES_VERSION}:{recorded}")])
         output.write(
             f"outbox_mail: The function {FUNCTION_NAME} was missing, and has been recreated. If you use separate "
             "database roles, apply the SQL printed by outbox-mail migrate --roles.\n"

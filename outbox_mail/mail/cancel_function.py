@@ -14,7 +14,18 @@ from outbox_mail.outbox.status import CANCEL, Status
 from outbox_mail.outbox.transition_sql import build_guard_sql, build_set_clause
 
 FUNCTION_NAME: Final = "outbox_cancel_emails"
-FUNCTION_SIGNATURE: Final = f"{FUNCTION_NAME}(uuid, text, text, text, text, text)"
+# If 0.5.0 migrates tables that were created from this metadata, it adds its own function. The varchar keeps the call
+# that cancel() makes from matching both.
+FUNCTION_SIGNATURE: Final = f"{FUNCTION_NAME}(uuid, text, text, text, text, varchar, boolean)"
+PREVIOUS_SIGNATURE: Final = f"{FUNCTION_NAME}(uuid, text, text, text, text, text)"
+"""The signature before migration 0018, without ``free_sent_keys``."""
+GUESSED_SETTING: Final = "outbox_mail.cancel_guessed"
+"""A setting that is ``true`` if the transaction's last call needed ``free_sent_keys``, but was not given it."""
+
+_MAY_HAVE_ARRIVED_SQL: Final = """(
+            (m.outcomes @? 'lax $.* ? (@.state == "accepted")'::jsonpath) IS TRUE
+            OR EXISTS (SELECT FROM email_attempts a WHERE a.message_id = m.id AND a.error_class = 'unknown' OFFSET 0))\
+"""
 
 # The function may run as its owner, and other roles may be able to create objects in its schema. So every call whose
 # arguments do not match a built-in signature exactly names pg_catalog, and a closer match cannot replace it.
@@ -22,14 +33,18 @@ FUNCTION_SIGNATURE: Final = f"{FUNCTION_NAME}(uuid, text, text, text, text, text
 CREATE_FUNCTION_SQL: Final = f"""\
 CREATE OR REPLACE FUNCTION {FUNCTION_NAME}(
     id uuid DEFAULT NULL, idempotency_key text DEFAULT NULL, entity_type text DEFAULT NULL,
-    entity_id text DEFAULT NULL, template text DEFAULT NULL, tag text DEFAULT NULL)
+    entity_id text DEFAULT NULL, template text DEFAULT NULL, tag varchar DEFAULT NULL,
+    free_sent_keys boolean DEFAULT NULL)
 RETURNS TABLE (message_id uuid, cancelled boolean) LANGUAGE plpgsql
 SET enable_seqscan = off SET jit = off AS $function$
 #variable_conflict use_variable
 DECLARE
     lock_count int := coalesce(nullif(current_setting('outbox_mail.cancel_locks', true), ''), '0');
     selected uuid[];
+    stoppable uuid[];
+    sent uuid[];
     mailings text[];
+    is_guessed boolean := false;
 BEGIN
     IF NOT has_column_privilege('email_messages', 'status', 'UPDATE') THEN
         RAISE insufficient_privilege USING MESSAGE = 'permission denied to cancel emails. As the owner of the tables, '
@@ -56,44 +71,65 @@ BEGIN
         selected := ARRAY(
             SELECT m.id FROM email_messages m WHERE m.entity_type = entity_type AND m.entity_id = entity_id);
     END IF;
+    -- An email that an earlier call stopped is skipped, unless it has kept its key.
     selected := ARRAY(
         SELECT m.id FROM email_messages m
-        WHERE m.id = ANY (selected) AND m.error_code IS DISTINCT FROM '{APPLICATION_CANCEL_CODE}'
+        WHERE m.id = ANY (selected)
+            AND (m.error_code IS DISTINCT FROM '{APPLICATION_CANCEL_CODE}'
+                OR free_sent_keys IS NOT NULL AND m.idempotency_key IS NOT NULL) IS TRUE
             AND (idempotency_key IS NULL OR m.idempotency_key = idempotency_key) IS TRUE
             AND (entity_id IS NULL OR m.entity_type = entity_type AND m.entity_id = entity_id) IS TRUE
             AND (template IS NULL OR m.template = template
                 OR (template, m.template) = {PRERENDERED_NAMES})
-            AND (tag IS NULL OR tag = ANY (m.tags)));
+            AND (tag IS NULL OR tag::text = ANY (m.tags)));
 
-    -- In a mailing, no single email reaches all the recipients.
-    mailings := ARRAY(
-        SELECT m.template
-        FROM email_messages m, pg_catalog.array_cat(m."to", pg_catalog.array_cat(m.cc, m.bcc)) recipients,
-            pg_catalog.unnest(recipients) recipient
+    -- FAILED emails are included, so that no operator can requeue them. Locking comes first, so that the statements
+    -- below see every attempt.
+    stoppable := ARRAY(
+        SELECT m.id FROM email_messages m
+        WHERE m.id = ANY (selected) AND ({build_guard_sql(CANCEL)} OR m.status = '{Status.FAILED}') IS TRUE
+        FOR NO KEY UPDATE);
+    sent := ARRAY(SELECT pg_catalog.unnest(selected) EXCEPT SELECT pg_catalog.unnest(stoppable));
+
+    IF free_sent_keys THEN
+        UPDATE email_messages m SET idempotency_key = NULL
+        WHERE m.id = ANY (sent) AND (m.idempotency_key IS NOT NULL) IS TRUE;
+    ELSIF free_sent_keys IS NULL THEN
+        -- Legacy: this guess is frozen, so add no cases. Sent emails keep their keys in a mailing, where no single
+        -- email reaches all the recipients, and if they are unscheduled and an entity alone selects them.
+        SELECT pg_catalog.count(*) > 0 INTO is_guessed FROM email_messages m
         WHERE m.id = ANY (selected) AND (m.idempotency_key IS NOT NULL) IS TRUE
-        GROUP BY m.template
-        HAVING pg_catalog.count(DISTINCT recipient) > pg_catalog.max(pg_catalog.cardinality(recipients)));
+            AND (m.status NOT IN ('{Status.PENDING}', '{Status.FAILED}') OR {_MAY_HAVE_ARRIVED_SQL});
+        mailings := ARRAY(
+            SELECT m.template
+            FROM email_messages m, pg_catalog.array_cat(m."to", pg_catalog.array_cat(m.cc, m.bcc)) recipients,
+                pg_catalog.unnest(recipients) recipient
+            WHERE m.id = ANY (selected) AND (m.idempotency_key IS NOT NULL) IS TRUE
+            GROUP BY m.template
+            HAVING pg_catalog.count(DISTINCT recipient) > pg_catalog.max(pg_catalog.cardinality(recipients)));
+        UPDATE email_messages m SET idempotency_key = NULL
+        WHERE m.id = ANY (sent) AND (m.idempotency_key IS NOT NULL AND m.template <> ALL (mailings)
+            AND (pg_catalog.num_nonnulls(id, idempotency_key, template) > 0 OR m.send_at IS NOT NULL)) IS TRUE;
+        IF is_guessed THEN
+            RAISE WARNING 'An email with an idempotency key was too late to cancel. '
+                'Pass free_sent_keys => true to free such keys, or false to keep them';
+        END IF;
+    END IF;
+    PERFORM set_config('{GUESSED_SETTING}', is_guessed::text, true);
 
-    -- FAILED emails are included, so that no operator can requeue them. Only a template knows which parameters are
-    -- secret, so all are removed. Workers of every release fail an email whose secret is null, instead of sending it.
+    -- Only a template knows which parameters are secret, so all are removed. Workers of every release fail an email
+    -- whose secret is null, instead of sending it.
     UPDATE email_messages m
     SET {build_set_clause(CANCEL, at="coalesce(m.failed_at, now())")},
         error_code = '{APPLICATION_CANCEL_CODE}', error_message = 'cancelled by the application',
-        idempotency_key = NULL, parameters = '{{"$secrets": {{"content": null}}}}', parameter_types = NULL
-    WHERE m.id = ANY (selected) AND ({build_guard_sql(CANCEL)} OR m.status = '{Status.FAILED}') IS TRUE;
-
-    -- A replacement must be sent even if the cancellation was too late. The keys of a mailing must keep preventing
-    -- duplicates, and so must those of the unscheduled emails, such as a receipt, that an entity alone selects.
-    UPDATE email_messages m SET idempotency_key = NULL
-    WHERE m.id = ANY (selected) AND (m.idempotency_key IS NOT NULL AND m.template <> ALL (mailings)
-        AND (pg_catalog.num_nonnulls(id, idempotency_key, template) > 0 OR m.send_at IS NOT NULL)) IS TRUE;
+        parameters = '{{"$secrets": {{"content": null}}}}', parameter_types = NULL,
+        idempotency_key = CASE WHEN free_sent_keys IS FALSE AND {_MAY_HAVE_ARRIVED_SQL}
+            THEN m.idempotency_key END
+    WHERE m.id = ANY (stoppable);
 
     -- Adding zero keeps the planner from reading the whole index on created_at to avoid a sort.
     RETURN QUERY
-        SELECT m.id, m.error_code IS NOT DISTINCT FROM '{APPLICATION_CANCEL_CODE}'
-            AND (m.outcomes @? 'lax $.* ? (@.state == "accepted")'::jsonpath) IS NOT TRUE
-            AND NOT EXISTS (
-                SELECT FROM email_attempts a WHERE a.message_id = m.id AND a.error_class = 'unknown' OFFSET 0)
+        SELECT m.id, m.error_code IS NOT DISTINCT FROM '{APPLICATION_CANCEL_CODE}' AND NOT {_MAY_HAVE_ARRIVED_SQL}
         FROM email_messages m WHERE m.id = ANY (selected) ORDER BY m.created_at + interval '0', m.id;
 END $function$"""
 
@@ -103,7 +139,9 @@ _GRANT_FUNCTION_SQL: Final = f"""\
 -- Applications cancel emails through this function, because their roles cannot update the table.
 DECLARE
     place regnamespace := (SELECT relnamespace FROM pg_class WHERE oid = 'email_messages'::regclass);
-    target regprocedure := to_regprocedure(place || '.{FUNCTION_SIGNATURE}');
+    target regprocedure := coalesce(
+        to_regprocedure(place || '.{PREVIOUS_SIGNATURE}'),
+        to_regprocedure(place || '.{FUNCTION_SIGNATURE}'));
     holder regrole;
 BEGIN
     IF target IS NOT NULL THEN

@@ -30,7 +30,7 @@ from sqlalchemy import (
 )
 from sqlalchemy.dialects.postgresql import ARRAY, JSONB, TSVECTOR
 
-from outbox_mail.mail.cancel_function import CREATE_FUNCTION_SQL, FUNCTION_NAME
+from outbox_mail.mail.cancel_function import CREATE_FUNCTION_SQL, FUNCTION_NAME, PREVIOUS_SIGNATURE
 from outbox_mail.outbox.columns import (
     build_storage_options,
     define_archive_table,
@@ -135,8 +135,10 @@ def _qualify_function_name(table: Table, connection: Connection) -> str:
 
 @event.listens_for(email_messages, "after_create")
 def _create_cancel_function(table: Table, connection: Connection, **_: Any) -> None:
-    sql = CREATE_FUNCTION_SQL.replace(FUNCTION_NAME, _qualify_function_name(table, connection), 1)
-    connection.execute(DDL(sql))  # type: ignore[no-untyped-call]
+    name = _qualify_function_name(table, connection)
+    # An earlier release's function outlives its tables, and would make calls ambiguous.
+    for sql in (f"DROP FUNCTION IF EXISTS {PREVIOUS_SIGNATURE}", CREATE_FUNCTION_SQL):
+        connection.execute(DDL(sql.replace(FUNCTION_NAME, name, 1)))  # type: ignore[no-untyped-call]
 
 
 @event.listens_for(email_messages, "after_drop")
@@ -212,6 +214,15 @@ email_search_progress: Final = Table(
     Column("complete_at", DateTime(timezone=True), comment="When the last full scan ended; NULL if none has"),
     CheckConstraint("id = 1", name="email_search_progress_one_row_check"),
     comment="A single row that tracks the progress of indexing for email_search",
+)
+
+email_attachments: Final = Table(
+    "email_attachments",
+    metadata,
+    Column("id", Uuid, primary_key=True),
+    Column("content", LargeBinary, nullable=False),
+    Column("created_at", DateTime(timezone=True), nullable=False, server_default=func.now()),
+    comment="The attached files that were enqueued without a store",
 )
 
 email_files_to_remove: Final = Table(

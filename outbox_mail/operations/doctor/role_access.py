@@ -9,6 +9,7 @@ from psycopg import Connection
 from outbox_mail.operations.doctor.finding import CheckResult, report_problem, report_warning
 from outbox_mail.operations.schema.grants import DATABASE_ROLES, list_granted_tables
 from outbox_mail.operations.schema.public_access import find_public_access
+from outbox_mail.operations.schema.version import OPTIONAL_TABLES
 from outbox_mail.operations.schema.version_check import has_outdated_grants
 
 # A column that a pending migration adds has no attnum yet, so its privileges do not count as missing.
@@ -45,10 +46,13 @@ def check_privileges(connection: Connection[Any]) -> list[CheckResult]:
     listed = ", ".join(missing[:_LISTED_PRIVILEGES])
     if len(missing) > _LISTED_PRIVILEGES:
         listed += f" and {len(missing) - _LISTED_PRIVILEGES} more"
+    task = "run a worker"
+    if all(privilege.partition(" ON ")[2] in OPTIONAL_TABLES for privilege in missing):
+        task = "handle attachments without a store"
     return [
         report_warning(
             "privileges",
-            f"this role cannot run a worker, because it lacks {listed}",
+            f"this role cannot {task}, because it lacks {listed}",
             f"{advice}, and grant outbox_worker to this role. If workers use another role, run doctor as that role",
         )
     ]

@@ -52,6 +52,7 @@ _ROUTES: Final = ("outbox_event_routes",)
 _REMOTE_IDS: Final = ("outbox_event_remote_ids",)
 _FEEDBACK: Final = ("email_feedback",)
 _SUPPRESSIONS: Final = ("email_suppressions",)
+_ATTACHMENTS: Final = ("email_attachments",)
 ALL_SEQUENCES: Final = f"SEQUENCE {', '.join(SEQUENCE_COLUMNS)}"
 _SEARCH: Final = ("email_search", "email_search_progress")
 _STORED_TEMPLATES: Final = ("email_template_versions", "email_template_files", "email_template_activations")
@@ -227,6 +228,7 @@ _READ_STATUSES: Final = (
 
 _PRODUCER: Final = (
     _INSERT_EMAIL,
+    Grant("INSERT", _ATTACHMENTS, ("id", "content")),
     # Needed to recognise a repeated request by its idempotency key.
     Grant(_READ, (MAIL.table,), ("id", "idempotency_key", "template", "to", "cc", "bcc")),
     Grant("INSERT", ("outbox_events",), (*_EMIT_COLUMNS, "data")),
@@ -266,6 +268,7 @@ _RELAY: Final = (
 
 _WORKER: Final = (
     Grant("SELECT, DELETE", (*_MESSAGES, "outbox_events")),
+    Grant("SELECT, DELETE", _ATTACHMENTS),
     *_TRANSITION_GRANTS,
     # Sensitive parameters are removed when the email is SENT.
     Grant("UPDATE", (MAIL.table,), ("parameters", "parameter_types")),
@@ -336,6 +339,7 @@ _CONSOLE: Final = (
     # AUDIT_LOG_GUARD_SQL limits this to recording the result of a bulk action once.
     Grant("UPDATE", _AUDIT_LOG, ("messages", "message_ids")),
     Grant(_ALL, ("email_files_to_remove",)),
+    Grant(_READ, _ATTACHMENTS),
     # Needed to resend an email.
     _INSERT_EMAIL,
     Grant("USAGE", (f"SEQUENCE {ORDERING_SEQUENCE}",)),

@@ -5,15 +5,16 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import Any, Final
 
-from sqlalchemy import Table, create_mock_engine
+from sqlalchemy import DDL, Table, create_mock_engine
 
 from outbox_mail.constants import VERSION_TABLE
 from outbox_mail.errors import MigrationError
 from outbox_mail.events.tables import inbox_metadata
 from outbox_mail.events.tables import metadata as events
+from outbox_mail.mail.cancel_function import FUNCTION_NAME
 from outbox_mail.mail.tables import metadata as mail
 from outbox_mail.operations.schema.search_path import QueryRunner
-from outbox_mail.operations.schema.version import find_newer_revision
+from outbox_mail.operations.schema.version import OPTIONAL_TABLES, find_newer_revision, read_current_revisions
 
 _METADATA: Final = (mail, events, inbox_metadata)
 _TABLES: Final = {**mail.tables, **events.tables, **inbox_metadata.tables}
@@ -23,9 +24,13 @@ def list_missing_tables(run_query: QueryRunner, names: Collection[str] = _TABLES
     """Return those of the named tables that are not on the search path. By default, check all tables of this release.
 
     The inbox is not reported on its own, because a database that was created from the metadata need not have one.
+    An optional table is reported only once its migration has been applied.
     """
     array = ",".join(sorted(names))
     missing = list(run_query(f"SELECT name FROM unnest('{{{array}}}'::text[]) name WHERE to_regclass(name) IS NULL"))
+    if OPTIONAL_TABLES.keys() & missing:
+        version = max(read_current_revisions(run_query), default="")
+        missing = [name for name in missing if OPTIONAL_TABLES.get(name, "") <= version]
     if set(missing) == inbox_metadata.tables.keys():
         return []
     return missing
@@ -65,7 +70,9 @@ def build_recreate_statements(names: Collection[str], applied: Sequence[str]) ->
     statements = []
 
     def collect(statement: Any, *_: Any, **__: Any) -> None:
-        statements.append(str(statement.compile(dialect=engine.dialect)))
+        # The cancel function must match the database's revision, so only migrations restore it.
+        if not (isinstance(statement, DDL) and FUNCTION_NAME in statement.statement):
+            statements.append(str(statement.compile(dialect=engine.dialect)))
 
     # With the default parameter style, every % in the SQL would be doubled.
     engine = create_mock_engine("postgresql://", collect, paramstyle="named")

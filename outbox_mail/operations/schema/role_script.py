@@ -16,7 +16,7 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.schema.audit_log_guard import AUDIT_LOG_GUARD_SQL
 from outbox_mail.operations.schema.grants import ALL_SEQUENCES, DATABASE_ROLES, PREFIX, Grant, list_granted_tables
 from outbox_mail.operations.schema.search_path import quote_schema
-from outbox_mail.operations.schema.version import LATEST_VERSION
+from outbox_mail.operations.schema.version import LATEST_VERSION, OPTIONAL_TABLES
 from outbox_mail.outbox.db.locks import AdvisoryLock
 
 _MAX_PREFIX_CHARS: Final = 40
@@ -45,6 +45,13 @@ _RECENT_GRANTS_SQL: Final = """\
 -- These columns exist from migration 0017, and the services also run without them.
 IF EXISTS (SELECT FROM pg_attribute WHERE attrelid = 'outbox_events'::regclass AND attname = 'replaced_types') THEN
 {grants}
+END IF;"""
+
+_OPTIONAL_TABLE_SQL: Final = """\
+-- This table exists from migration {version}, and the services also run without it.
+IF EXISTS (SELECT FROM pg_class optional JOIN pg_class messages USING (relnamespace)
+    WHERE optional.oid = to_regclass('{table}') AND messages.oid = 'email_messages'::regclass) THEN
+{statements}
 END IF;"""
 
 _CREATE_ROLES_SQL: Final = """\
@@ -109,14 +116,20 @@ def _generate_role_statements(schema: str, prefix: str) -> Iterator[str]:
         yield f"SET LOCAL search_path = {quote_schema(schema)};"
     yield _CREATE_ROLES_SQL.format(lock=AdvisoryLock.ROLES, roles=", ".join(f"'{role}'" for role in roles))
     yield _BEGIN_GRANTS_SQL.format(version_table=VERSION_TABLE, version=LATEST_VERSION, prefix=prefix)
-    tables = ", ".join(list_granted_tables())
+    tables = ", ".join(table for table in list_granted_tables() if table not in OPTIONAL_TABLES)
     yield _wrap_long_statement(f"REVOKE ALL ON {tables} FROM {all_roles};")
     yield _wrap_long_statement(f"REVOKE ALL ON {ALL_SEQUENCES} FROM {all_roles};")
     recent_grants = []
+    optional_statements = {
+        table: [_wrap_long_statement(f"REVOKE ALL ON {table} FROM {all_roles};")] for table in OPTIONAL_TABLES
+    }
     for name, definition in DATABASE_ROLES.items():
         role = f"{prefix}{name}"
         lines = [f"-- {role} {definition.restrictions}."]
         for grant in definition.grants:
+            if grant.tables[0] in OPTIONAL_TABLES:
+                optional_statements[grant.tables[0]].append(_build_grant_sql(grant, role))
+                continue
             older_columns = tuple(column for column in grant.columns if column not in RECENT_COLUMNS)
             recent_columns = tuple(column for column in grant.columns if column in RECENT_COLUMNS)
             if older_columns or not grant.columns:
@@ -125,6 +138,8 @@ def _generate_role_statements(schema: str, prefix: str) -> Iterator[str]:
                 recent_grants.append(_build_grant_sql(grant._replace(columns=recent_columns), role))
         yield "\n".join(lines)
     yield _RECENT_GRANTS_SQL.format(grants="\n".join(dict.fromkeys(recent_grants)))
+    for table, statements in optional_statements.items():
+        yield _OPTIONAL_TABLE_SQL.format(version=OPTIONAL_TABLES[table], table=table, statements="\n".join(statements))
     yield _SECRECY_FUNCTION_SQL.format(role=f"{prefix}api")
     yield build_grant_function_sql([f"{prefix}producer", f"{prefix}api"])
     yield AUDIT_LOG_GUARD_SQL

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from outbox_mail.constants import VERSION_TABLE
-from outbox_mail.mail.cancel_function import FUNCTION_SIGNATURE
+from outbox_mail.mail.cancel_function import FUNCTION_SIGNATURE, PREVIOUS_SIGNATURE
 from outbox_mail.operations.schema.search_path import QueryRunner
 
 _MARKERS: Final = {
@@ -39,7 +39,13 @@ _CANCEL_VERSION: Final = "0016"
 """The revision that adds the function behind ``cancel()``. No process requires it."""
 _REPLACES_VERSION: Final = "0017"
 """The revision that adds the columns behind ``requires`` and ``replaces``. No process requires it."""
-OPTIONAL_FEATURES: Final = {_CANCEL_VERSION: "cancel()", _REPLACES_VERSION: "emit(requires=..., replaces=...)"}
+_ATTACHMENTS_VERSION: Final = "0018"
+"""The revision that adds the attachments table and ``free_sent_keys``. No process requires it."""
+OPTIONAL_FEATURES: Final = {
+    _CANCEL_VERSION: "cancel()",
+    _REPLACES_VERSION: "emit(requires=..., replaces=...)",
+    _ATTACHMENTS_VERSION: "cancel(free_sent_keys=...) or attachments without a store",
+}
 """Maps each revision that no process requires to the feature that does."""
 OPTIONAL_OBJECTS: Final = {
     _REPLACES_VERSION: (
@@ -50,6 +56,8 @@ OPTIONAL_OBJECTS: Final = {
     ),
 }
 """Maps each optional revision to the indexes and CHECK constraints that it creates."""
+OPTIONAL_TABLES: Final = {"email_attachments": _ATTACHMENTS_VERSION}
+"""Maps each table that no process requires to the revision that creates it."""
 LATEST_VERSION: Final = max(REQUIRED_VERSION, *OPTIONAL_FEATURES)
 """The last revision that this release contains."""
 
@@ -92,7 +100,7 @@ def read_current_revisions(run_query: QueryRunner) -> list[str]:
     """
     if any(run_query(f"SELECT has_table_privilege(to_regclass('{VERSION_TABLE}'), 'SELECT')")):
         recorded = list(run_query(f"SELECT version_num FROM {VERSION_TABLE}"))
-        if recorded in ([_CANCEL_VERSION], [_REPLACES_VERSION]) and not _has_cancel_function(run_query):
+        if len(recorded) == 1 and recorded[0] in OPTIONAL_FEATURES and not _has_cancel_function(run_query):
             return [TABLES_VERSION]
         return recorded
     markers = ", ".join(f"('{version}', '{table}', '{column}')" for version, (table, column) in _MARKERS.items())
@@ -113,14 +121,20 @@ def _find_optional_revision(run_query: QueryRunner) -> str:
         return TABLES_VERSION
     if not all(run_query(_HAS_REPLACES_COLUMNS_SQL)):
         return _CANCEL_VERSION
-    return _REPLACES_VERSION
+    if _has_function(run_query, PREVIOUS_SIGNATURE):
+        return _REPLACES_VERSION
+    return _ATTACHMENTS_VERSION
 
 
 def _has_cancel_function(run_query: QueryRunner) -> bool:
+    return _has_function(run_query, FUNCTION_SIGNATURE) or _has_function(run_query, PREVIOUS_SIGNATURE)
+
+
+def _has_function(run_query: QueryRunner, signature: str) -> bool:
     # A function in another schema of the search path may belong to another outbox.
     return any(
         run_query(
-            f"""SELECT to_regprocedure(relnamespace::regnamespace || '.{FUNCTION_SIGNATURE}') IS NOT NULL
+            f"""SELECT to_regprocedure(relnamespace::regnamespace || '.{signature}') IS NOT NULL
                 FROM pg_class WHERE oid = coalesce(to_regclass('outbox_turns'), to_regclass('{VERSION_TABLE}'))"""
         )
     )

@@ -98,6 +98,19 @@ def test_doctor_reports_a_missing_table_before_the_migration(connection: Connect
     assert check_migrations(connection).level is Severity.PROBLEM
 
 
+def test_repair_at_an_earlier_revision_adds_nothing_of_a_later_one(connection: Connection, database_url: str) -> None:
+    downgrade(database_url, "0017")
+    connection.execute("DROP TABLE email_messages CASCADE")
+
+    engine = sa.create_engine(driver_url(database_url, "psycopg2"), poolclass=sa.NullPool)
+    with engine.begin() as theirs, Operations.context(MigrationContext.configure(theirs)):
+        upgrade("0017")
+
+    assert connection.execute("SELECT FROM outbox_cancel_emails(idempotency_key => 'k')").fetchall() == []
+    assert connection.execute("SELECT to_regclass('email_attachments')").fetchone() == (None,)
+    assert check_migrations(connection).level is Severity.WARNING
+
+
 def test_each_outbox_in_a_database_has_its_own_function(connection: Connection, database_url: str) -> None:
     migrate(f"{database_url}?options=-csearch_path%3Dmail", schema="mail")
     connection.execute(build_roles_sql("mail").encode())

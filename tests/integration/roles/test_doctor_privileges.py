@@ -41,6 +41,17 @@ def test_outdated_grants_are_a_problem(
     assert "migrate --roles" in checks["privileges"].advice
 
 
+def test_missing_grants_on_the_optional_table_are_a_warning(
+    login: Login, redis_url: str, connection: psycopg.Connection[Any]
+) -> None:
+    connection.execute("REVOKE ALL ON email_attachments FROM outbox_worker")
+
+    checks = {check.name: check for check in run_database_checks(login("worker"), redis_url)}
+
+    assert checks["privileges"].level is Severity.WARNING
+    assert "attachments without a store" in checks["privileges"].found
+
+
 def test_checks_that_a_role_cannot_run_are_warnings(login: Login, redis_url: str) -> None:
     denied = filter_denied(run_database_checks(login("beat"), redis_url))
 

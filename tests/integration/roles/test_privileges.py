@@ -60,6 +60,17 @@ def test_roles_are_denied_unneeded_operations(login: Login) -> None:
     assert allowed == []
 
 
+def test_only_workers_and_operators_can_read_attachments(connection: psycopg.Connection[Any]) -> None:
+    rows = connection.execute(
+        """SELECT privilege, array_agg(role ORDER BY role)
+            FROM unnest(%s::text[]) role, unnest(ARRAY['SELECT', 'INSERT', 'UPDATE']) privilege
+            WHERE has_any_column_privilege('outbox_' || role, 'email_attachments', privilege) GROUP BY 1""",
+        [list(DATABASE_ROLES)],
+    )
+
+    assert dict(rows.fetchall()) == {"SELECT": ["console", "worker"], "INSERT": ["api", "producer"]}
+
+
 def test_every_table_is_granted_to_a_role() -> None:
     tables = {*mail.tables, *events.tables, *inbox_metadata.tables}
     granted = {table for part in DATABASE_ROLES.values() for right in part.grants for table in right.tables}

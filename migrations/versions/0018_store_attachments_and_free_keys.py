@@ -1,0 +1,200 @@
+"""Store attachments in the database, and add free_sent_keys to the cancel function
+
+Revision: 0018, after 0017
+"""
+
+from pathlib import Path
+from runpy import run_path
+
+from alembic import op
+
+revision = "0018"
+down_revision = "0017"
+branch_labels = None
+depends_on = None
+
+# The table exists if it was created from the metadata, or if this revision runs again after the function was lost.
+TABLE = """\
+CREATE TABLE IF NOT EXISTS email_attachments (
+    id uuid PRIMARY KEY,
+    content bytea NOT NULL,
+    created_at timestamptz NOT NULL DEFAULT now()
+)"""
+
+PREVIOUS_SIGNATURE = "outbox_cancel_emails(uuid, text, text, text, text, text)"
+SIGNATURE = "outbox_cancel_emails(uuid, text, text, text, text, varchar, boolean)"
+
+FUNCTION = """\
+CREATE OR REPLACE FUNCTION outbox_cancel_emails(
+    id uuid DEFAULT NULL, idempotency_key text DEFAULT NULL, entity_type text DEFAULT NULL,
+    entity_id text DEFAULT NULL, template text DEFAULT NULL, tag varchar DEFAULT NULL,
+    free_sent_keys boolean DEFAULT NULL)
+RETURNS TABLE (message_id uuid, cancelled boolean) LANGUAGE plpgsql
+SET enable_seqscan = off SET jit = off AS $function$
+#variable_conflict use_variable
+DECLARE
+    lock_count int := coalesce(nullif(current_setting('outbox_mail.cancel_locks', true), ''), '0');
+    selected uuid[];
+    stoppable uuid[];
+    sent uuid[];
+    mailings text[];
+    is_guessed boolean := false;
+BEGIN
+    IF NOT has_column_privilege('email_messages', 'status', 'UPDATE') THEN
+        RAISE insufficient_privilege USING MESSAGE = 'permission denied to cancel emails. As the owner of the tables, '
+            'run the SQL from outbox-mail migrate --roles, and grant outbox_producer to this role';
+    END IF;
+    IF id IS NULL AND idempotency_key IS NULL AND entity_id IS NULL OR (entity_type IS NULL) <> (entity_id IS NULL) THEN
+        RAISE invalid_parameter_value USING MESSAGE = 'Pass id, idempotency_key, or entity_type and entity_id';
+    END IF;
+
+    -- Concurrent moves take turns, so that each one cancels the replacement that the previous one enqueued.
+    -- A transaction takes only its share of the lock table, which would otherwise overflow in a long loop.
+    IF id IS NULL AND lock_count < current_setting('max_locks_per_transaction')::int THEN
+        PERFORM pg_advisory_xact_lock(pg_catalog.hashtextextended(
+            pg_catalog.concat(tag, ' ', coalesce(entity_type || ' ' || entity_id, idempotency_key)),
+            7035617));
+        PERFORM set_config('outbox_mail.cancel_locks', (lock_count + 1)::text, true);
+    END IF;
+
+    IF id IS NOT NULL THEN
+        selected := ARRAY[id];
+    ELSIF idempotency_key IS NOT NULL THEN
+        selected := ARRAY(SELECT m.id FROM email_messages m WHERE m.idempotency_key = idempotency_key);
+    ELSE
+        selected := ARRAY(
+            SELECT m.id FROM email_messages m WHERE m.entity_type = entity_type AND m.entity_id = entity_id);
+    END IF;
+    -- An email that an earlier call stopped is skipped, unless it has kept its key.
+    selected := ARRAY(
+        SELECT m.id FROM email_messages m
+        WHERE m.id = ANY (selected)
+            AND (m.error_code IS DISTINCT FROM 'cancelled_by_application'
+                OR free_sent_keys IS NOT NULL AND m.idempotency_key IS NOT NULL) IS TRUE
+            AND (idempotency_key IS NULL OR m.idempotency_key = idempotency_key) IS TRUE
+            AND (entity_id IS NULL OR m.entity_type = entity_type AND m.entity_id = entity_id) IS TRUE
+            AND (template IS NULL OR m.template = template
+                OR (template, m.template) = ('outbox_mail/ready_made', 'outbox_mail/ready_made_readable'))
+            AND (tag IS NULL OR tag::text = ANY (m.tags)));
+
+    -- FAILED emails are included, so that no operator can requeue them. Locking comes first, so that the statements
+    -- below see every attempt.
+    stoppable := ARRAY(
+        SELECT m.id FROM email_messages m
+        WHERE m.id = ANY (selected) AND (m.status IN ('PENDING') OR m.status = 'FAILED') IS TRUE
+        FOR NO KEY UPDATE);
+    sent := ARRAY(SELECT pg_catalog.unnest(selected) EXCEPT SELECT pg_catalog.unnest(stoppable));
+
+    IF free_sent_keys THEN
+        UPDATE email_messages m SET idempotency_key = NULL
+        WHERE m.id = ANY (sent) AND (m.idempotency_key IS NOT NULL) IS TRUE;
+    ELSIF free_sent_keys IS NULL THEN
+        -- Legacy: this guess is frozen, so add no cases. Sent emails keep their keys in a mailing, where no single
+        -- email reaches all the recipients, and if they are unscheduled and an entity alone selects them.
+        SELECT pg_catalog.count(*) > 0 INTO is_guessed FROM email_messages m
+        WHERE m.id = ANY (selected) AND (m.idempotency_key IS NOT NULL) IS TRUE
+            AND (m.status NOT IN ('PENDING', 'FAILED') OR (
+            (m.outcomes @? 'lax $.* ? (@.state == "accepted")'::jsonpath) IS TRUE
+            OR EXISTS (SELECT FROM email_attempts a WHERE a.message_id = m.id AND a.error_class = 'unknown' OFFSET 0)));
+        mailings := ARRAY(
+            SELECT m.template
+            FROM email_messages m, pg_catalog.array_cat(m."to", pg_catalog.array_cat(m.cc, m.bcc)) recipients,
+                pg_catalog.unnest(recipients) recipient
+            WHERE m.id = ANY (selected) AND (m.idempotency_key IS NOT NULL) IS TRUE
+            GROUP BY m.template
+            HAVING pg_catalog.count(DISTINCT recipient) > pg_catalog.max(pg_catalog.cardinality(recipients)));
+        UPDATE email_messages m SET idempotency_key = NULL
+        WHERE m.id = ANY (sent) AND (m.idempotency_key IS NOT NULL AND m.template <> ALL (mailings)
+            AND (pg_catalog.num_nonnulls(id, idempotency_key, template) > 0 OR m.send_at IS NOT NULL)) IS TRUE;
+        IF is_guessed THEN
+            RAISE WARNING 'An email with an idempotency key was too late to cancel. '
+                'Pass free_sent_keys => true to free such keys, or false to keep them';
+        END IF;
+    END IF;
+    PERFORM set_config('outbox_mail.cancel_guessed', is_guessed::text, true);
+
+    -- Only a template knows which parameters are secret, so all are removed. Workers of every release fail an email
+    -- whose secret is null, instead of sending it.
+    UPDATE email_messages m
+    SET status = 'FAILED', locked_at = NULL, sent_at = NULL, failed_at = coalesce(m.failed_at, now()), hold_id = NULL,
+        error_code = 'cancelled_by_application', error_message = 'cancelled by the application',
+        parameters = '{"$secrets": {"content": null}}', parameter_types = NULL,
+        idempotency_key = CASE WHEN free_sent_keys IS FALSE AND (
+            (m.outcomes @? 'lax $.* ? (@.state == "accepted")'::jsonpath) IS TRUE
+            OR EXISTS (SELECT FROM email_attempts a WHERE a.message_id = m.id AND a.error_class = 'unknown' OFFSET 0))
+            THEN m.idempotency_key END
+    WHERE m.id = ANY (stoppable);
+
+    -- Adding zero keeps the planner from reading the whole index on created_at to avoid a sort.
+    RETURN QUERY
+        SELECT m.id, m.error_code IS NOT DISTINCT FROM 'cancelled_by_application' AND NOT (
+            (m.outcomes @? 'lax $.* ? (@.state == "accepted")'::jsonpath) IS TRUE
+            OR EXISTS (SELECT FROM email_attempts a WHERE a.message_id = m.id AND a.error_class = 'unknown' OFFSET 0))
+        FROM email_messages m WHERE m.id = ANY (selected) ORDER BY m.created_at + interval '0', m.id;
+END $function$"""
+
+# An overload would make calls with untyped arguments ambiguous, and also a GRANT or DROP that gives only the name. So
+# the new function replaces the old one, and takes over its owner, privileges and search path.
+REPLACE_FUNCTION = """\
+DO $replace$
+DECLARE
+    prefix text := quote_ident(current_schema()) || '.';
+    previous regprocedure := to_regprocedure(prefix || '{previous}');
+    target text := prefix || '{target}';
+    original record;
+    command text;
+BEGIN
+    SELECT proowner, prosecdef, proconfig, coalesce(proacl, acldefault('f', proowner)) AS acl INTO original
+    FROM pg_proc WHERE oid = coalesce(previous, to_regprocedure(target));
+
+    EXECUTE $create${function}$create$;
+    IF original.proowner IS NULL THEN
+        RETURN;
+    END IF;
+
+    EXECUTE 'ALTER FUNCTION ' || target || ' OWNER TO ' || original.proowner::regrole::text;
+    -- Default privileges may have granted the new function to any role.
+    FOR command IN
+        SELECT 'REVOKE ALL ON FUNCTION ' || target || ' FROM '
+            || coalesce(nullif(grantee, 0)::regrole::text, 'PUBLIC') || ' CASCADE'
+        FROM pg_proc, aclexplode(coalesce(proacl, acldefault('f', proowner))) WHERE oid = to_regprocedure(target)
+    LOOP
+        EXECUTE command;
+    END LOOP;
+    FOR command IN
+        SELECT 'GRANT EXECUTE ON FUNCTION ' || target || ' TO '
+            || coalesce(nullif(grantee, 0)::regrole::text, 'PUBLIC')
+            || CASE WHEN is_grantable THEN ' WITH GRANT OPTION' ELSE '' END
+        FROM aclexplode(original.acl)
+        UNION ALL
+        SELECT 'ALTER FUNCTION ' || target || ' SECURITY DEFINER' WHERE original.prosecdef
+        UNION ALL
+        SELECT 'ALTER FUNCTION ' || target || ' SET ' || setting
+        FROM pg_catalog.unnest(original.proconfig) setting WHERE starts_with(setting, 'search_path=')
+    LOOP
+        EXECUTE command;
+    END LOOP;
+
+    IF previous IS NOT NULL THEN
+        BEGIN
+            EXECUTE 'DROP FUNCTION ' || previous::text;
+        EXCEPTION WHEN dependent_objects_still_exist THEN
+            -- An application's rule or BEGIN ATOMIC function is bound to the old function, and keeps calling it.
+            EXECUTE 'ALTER FUNCTION ' || previous::text || ' RENAME TO outbox_cancel_emails_replaced';
+        END;
+    END IF;
+END $replace$"""
+
+
+def upgrade() -> None:
+    """Apply the migration. It locks no table, and workers written for revision 0014 keep running."""
+    op.execute(TABLE)
+    op.execute("COMMENT ON TABLE email_attachments IS 'The attached files that were enqueued without a store'")
+    op.execute(REPLACE_FUNCTION.format(previous=PREVIOUS_SIGNATURE, target=SIGNATURE, function=FUNCTION))
+
+
+def downgrade() -> None:
+    """Revert the migration. The stored files are lost."""
+    function = run_path(str(Path(__file__).with_name("0016_let_applications_cancel.py")))["FUNCTION"]
+    op.execute(REPLACE_FUNCTION.format(previous=SIGNATURE, target=PREVIOUS_SIGNATURE, function=function))
+    op.drop_table("email_attachments")

@@ -1,0 +1,31 @@
+"""Runs the outbox's Alembic revision 0018."""
+
+from django.db import migrations, models
+
+from outbox_mail.django.models import OutboxManager
+from outbox_mail.django.upgrade import build_optional_operation
+
+
+class Migration(migrations.Migration):
+    """Upgrade the outbox's tables to revision 0018, and add the model with which ``flush`` empties the new one."""
+
+    dependencies = [("outbox_mail", "0019_require_and_replace_events")]
+    operations = [
+        build_optional_operation("0018", since="0017"),
+        migrations.SeparateDatabaseAndState(
+            state_operations=[
+                migrations.CreateModel(
+                    name="OutboxAttachment",
+                    fields=[("id", models.UUIDField(primary_key=True, serialize=False))],
+                    options={
+                        "db_table": "email_attachments",
+                        "base_manager_name": "_fixture_manager",
+                        "default_permissions": (),
+                        # A new content type would shift the ids that fixtures contain.
+                        "auto_created": True,
+                    },
+                    managers=[("_fixture_manager", models.Manager()), ("objects", OutboxManager())],
+                )
+            ]
+        ),
+    ]
