@@ -157,6 +157,7 @@ def apply_email_retention(
     failed_days: float,
     batch_size: int,
     archive: bool,
+    only_database: bool = False,
     grace_seconds: float = GRACE_SECONDS,
     pause_seconds: float = PAUSE_SECONDS,
     max_seconds: float = MAX_SECONDS,
@@ -168,7 +169,7 @@ def apply_email_retention(
 
     Unused template snapshots are deleted too. Unused attachment files are queued for deletion, and are deleted by a
     later run once ``grace_seconds`` has passed. The ``max_seconds`` time limit applies separately to SENT emails,
-    FAILED emails and attachment files.
+    FAILED emails and attachment files. With ``only_database``, no file outside the database is deleted.
     """
     periods: list[tuple[Status, str | None, float]] = [
         (Status.SENT, None, sent_days),
@@ -195,6 +196,12 @@ def apply_email_retention(
     )
     delete_unused_snapshots(connection)
     remove_unreferenced_files(
-        connection, stores, signals, grace_seconds=grace_seconds, max_seconds=max_seconds, wait=wait
+        connection,
+        stores,
+        signals,
+        grace_seconds=grace_seconds,
+        max_seconds=max_seconds,
+        only_database=only_database,
+        wait=wait,
     )
     return rows

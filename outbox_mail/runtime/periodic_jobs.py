@@ -33,6 +33,7 @@ from outbox_mail.mail.secrets.bulk_update import (
     remove_old_secrets,
     remove_secrets_from_sent_messages,
 )
+from outbox_mail.mail.staging_safeguards import load_staging_restrictions
 from outbox_mail.mail.template_usage import retention_needs_templates
 from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.database_source import DatabaseSource
@@ -100,6 +101,11 @@ class PeriodicJobs:
     stores: AttachmentStores
     signals: Signals
     wait: Callable[[float], bool]
+
+    @property
+    def _is_staging(self) -> bool:
+        """Whether a staging rule is set, in which case the attachment stores may be production's."""
+        return load_staging_restrictions(self.settings) is not None
 
     def recover_stuck_messages(self) -> JobCounts:
         """Recover emails and event deliveries that are stuck in SENDING after their worker's lease has expired.
@@ -188,6 +194,7 @@ class PeriodicJobs:
                 failed_days=self.settings.retention_failed_days,
                 batch_size=self.settings.retention_batch_size,
                 archive=archives,
+                only_database=self._is_staging,
                 wait=self.wait,
             )
         apply_feedback_retention(connection, batch_size=self.settings.retention_batch_size, wait=self.wait)
@@ -265,8 +272,20 @@ class PeriodicJobs:
     @_periodic_job("sweep")
     def sweep(self, connection: Connection[Any]) -> JobCounts:
         """Mark orphaned attachment files for deletion by the next retention run."""
+        if self._is_staging and self.stores.allowed_folders:
+            _log.warning(
+                "staging_files_not_removed",
+                extra={
+                    "advice": "Under a staging rule, no file is deleted from an attachment store. "
+                    "If production does not use these stores, delete their old files yourself"
+                },
+            )
         queued = queue_orphaned_files_for_removal(
-            connection, self.stores, older_than_days=self.settings.retention_orphan_days, wait=self.wait
+            connection,
+            self.stores,
+            older_than_days=self.settings.retention_orphan_days,
+            only_database=self._is_staging,
+            wait=self.wait,
         )
         return {"orphaned_files": queued}
 

@@ -15,6 +15,8 @@ from outbox_mail.events.delivery_mode import get_event_mode
 from outbox_mail.events.destinations.config import load_destinations
 from outbox_mail.events.destinations.dry_run import DryRunDestination
 from outbox_mail.events.outbox import EVENTS
+from outbox_mail.mail.attachments.database_store import DatabaseStore
+from outbox_mail.mail.attachments.store_interface import FileSource
 from outbox_mail.mail.attachments.stores import AttachmentStores
 from outbox_mail.mail.channel import MailChannel
 from outbox_mail.mail.from_address import (
@@ -112,9 +114,15 @@ def build_email_delivery(
         partial(find_template_sender, templates, settings.default_sender)
     )
     capabilities = [cast("ProviderCapabilities", provider.capabilities) for provider in dispatch.providers.values()]
+    # Email without attachments needs connections while reads are slow or the table is locked.
+    files = DatabaseStore.from_pool(
+        database,
+        max_connections=max(1, settings.database_pool_size // 2),
+        timeout_seconds=settings.database_timeout_seconds,
+    )
     mail = MailChannel(
         templates=templates,
-        stores=build_attachment_stores(settings),
+        stores=build_attachment_stores(settings, files),
         default_sender=settings.default_sender,
         message_id_domain=choose_message_id_domain(settings, capabilities),
         load_seconds=settings.send_deadline_seconds,
@@ -332,10 +340,11 @@ def build_database(settings: Settings, signals: Signals, *, process: str) -> Dat
     )
 
 
-def build_attachment_stores(settings: Settings) -> AttachmentStores:
-    """Build the configured attachment stores."""
+def build_attachment_stores(settings: Settings, database: FileSource | None = None) -> AttachmentStores:
+    """Build the configured attachment stores. ``database`` reads the files that were enqueued without a store."""
     return AttachmentStores(
         settings.attachment_stores,
+        database=database,
         owned=settings.owned_stores,
         max_file_bytes=settings.max_attachment_bytes,
         max_mail_bytes=settings.max_mail_bytes,

@@ -17,6 +17,8 @@ from typing import Any, Final
 from psycopg import Connection
 
 from outbox_mail.errors import AttachmentError, ErrorClass
+from outbox_mail.mail.attachments.database_refs import DATABASE_REF_PREFIX, parse_database_ref
+from outbox_mail.mail.attachments.database_store import DatabaseStore
 from outbox_mail.mail.attachments.storage_ref import MAX_LENGTH, StorageRef
 from outbox_mail.mail.attachments.stores import AttachmentStores
 from outbox_mail.mail.outbox import MAIL
@@ -44,6 +46,7 @@ _NOT_OWNED_RETRY_INTERVAL: Final = "23 hours"
 
 The one-hour grace period is added to this interval, so the file is retried once a day.
 """
+_DATABASE_STORE: Final = DATABASE_REF_PREFIX.rstrip("/")
 _TABLE: Final = "email_files_to_remove"
 # The first condition lets the planner use the partial index.
 _IS_REFERENCED_SQL: Final = f"""EXISTS (SELECT FROM {MAIL.table} m WHERE m.attachments <> '[]'::jsonb
@@ -71,7 +74,8 @@ RECORD_WITH_ROWS: Final = OnDeleteCte(
 _TAKE_SQL: Final = f"""
         UPDATE {_TABLE} SET recorded_at = now()
         WHERE storage_ref = ANY (ARRAY(
-            SELECT f.storage_ref FROM {_TABLE} f WHERE f.recorded_at < %(before)s
+            SELECT f.storage_ref FROM {_TABLE} f
+            WHERE f.recorded_at < %(before)s AND starts_with(f.storage_ref, %(prefix)s)
             ORDER BY f.recorded_at LIMIT {_BATCH} FOR UPDATE SKIP LOCKED))
         RETURNING storage_ref, error_code"""
 
@@ -91,23 +95,26 @@ def remove_unreferenced_files(
     *,
     grace_seconds: float = GRACE_SECONDS,
     max_seconds: float = MAX_SECONDS,
+    only_database: bool = False,
     wait: Callable[[float], bool] = sleep,
 ) -> int:
     """Delete the attachment files that are queued for deletion, and return the number of files deleted.
 
     A file is deleted only if no message references it and it has been queued for at least ``grace_seconds``. Failed
     deletions are logged and retried on a later run. The results are reported with the ``FilesRemoved`` signal.
+    With ``only_database``, files outside the database stay in the queue.
 
     The run stops after ``max_seconds``, or when the ``wait`` callback returns True. Concurrent runs are safe.
     """
     deadline = time.monotonic() + max_seconds
     (before,) = connection.execute("SELECT now() - make_interval(secs => %s)", [grace_seconds]).fetchone() or (None,)
+    prefix = DATABASE_REF_PREFIX if only_database else ""
     removed = 0
     problems: Counter[str] = Counter()
     examples: dict[str, str] = {}
     consecutive_failures: Counter[str] = Counter()
     try:
-        while batch := connection.execute(_TAKE_SQL, {"before": before}).fetchall():
+        while batch := connection.execute(_TAKE_SQL, {"before": before, "prefix": prefix}).fetchall():
             for ref, previous_code in batch:
                 if time.monotonic() >= deadline or wait(0):
                     return removed
@@ -119,7 +126,7 @@ def remove_unreferenced_files(
                 if _is_file_referenced(connection, ref):
                     continue
                 try:
-                    removed += stores.remove(ref)
+                    removed += _remove_file(connection, stores, ref)
                     consecutive_failures[store] = 0
                 except AttachmentError as error:
                     problems[error.code] += 1
@@ -145,12 +152,14 @@ def queue_orphaned_files_for_removal(
     older_than_days: float,
     max_files: int = SWEEP_MAX_FILES,
     max_seconds: float = SWEEP_MAX_SECONDS,
+    only_database: bool = False,
     wait: Callable[[float], bool] = sleep,
 ) -> int:
     """Queue old attachment files that no message references for deletion, and return how many were queued.
 
     Such files are left behind when an application stores an attachment and then rolls back its transaction. This
     function scans every attachment store, so run it only once a day. It does nothing if ``older_than_days`` is 0.
+    With ``only_database``, it scans only the files in the database, which are orphaned if emails are deleted by hand.
 
     The scan stops when it reaches ``max_files`` or ``max_seconds``, or when the ``wait`` callback returns True.
     """
@@ -158,9 +167,13 @@ def queue_orphaned_files_for_removal(
     if older_than_days <= 0:
         return recorded
     deadline = time.monotonic() + max_seconds
-    for store in stores.allowed_folders:
+    age_seconds = older_than_days * DAY_SECONDS
+    folders = () if only_database else stores.allowed_folders
+    listings = {store: stores.list_managed_files(store, age_seconds) for store in folders}
+    listings[_DATABASE_STORE] = DatabaseStore.from_connection(connection).list_old_files(age_seconds)
+    for store, listing in listings.items():
         try:
-            for refs in _iter_batches(stores.list_managed_files(store, older_than_days * DAY_SECONDS)):
+            for refs in _iter_batches(listing):
                 recorded += connection.execute(
                     RECORD_ORPHANS_SQL, {"refs": refs, "limit": max_files - recorded}
                 ).rowcount
@@ -172,6 +185,12 @@ def queue_orphaned_files_for_removal(
         except AttachmentError as error:
             _log.warning("orphan_sweep_failed", extra={"store": store, "error_code": error.code})
     return recorded
+
+
+def _remove_file(connection: Connection[Any], stores: AttachmentStores, ref: str) -> bool:
+    if file_id := parse_database_ref(ref):
+        return DatabaseStore.from_connection(connection).remove(file_id)
+    return stores.remove(ref)
 
 
 def _is_file_referenced(connection: Connection[Any], ref: str) -> bool:
@@ -191,7 +210,7 @@ def _iter_batches(refs: Iterator[str]) -> Iterator[list[str]]:
 
 
 def _find_store_url(stores: AttachmentStores, ref: str) -> str:
-    return next((store for store in stores.allowed_folders if ref.startswith(f"{store}/")), "")
+    return next((store for store in (_DATABASE_STORE, *stores.allowed_folders) if ref.startswith(f"{store}/")), "")
 
 
 def _is_valid_ref(ref: str) -> bool:

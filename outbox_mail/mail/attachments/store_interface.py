@@ -1,4 +1,4 @@
-"""The interface shared by local and fsspec-backed attachment stores."""
+"""The interfaces of attachment stores."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from outbox_mail.errors import AttachmentError, ErrorClass
 from outbox_mail.mail.attachments.storage_ref import StorageRef
 
 
-class StorageFolder(Protocol):
-    """The interface for reading, writing and deleting files in an attachment store.
+class FileSource(Protocol):
+    """The interface for reading files from an attachment store.
 
     Methods raise ``FileNotFoundError`` for a missing file, and ``AttachmentError`` for an invalid or forbidden path.
     Any other exception means that the store is temporarily unavailable.
@@ -18,6 +18,10 @@ class StorageFolder(Protocol):
     def read(self, parts: tuple[str, ...], max_bytes: int, timeout_seconds: float | None) -> bytes:
         """Return the file's content, or raise ``FileTooLargeError`` if the file is larger than ``max_bytes``."""
         ...
+
+
+class StorageFolder(FileSource, Protocol):
+    """An attachment store in a local or remote folder, whose files can also be written, listed and deleted."""
 
     def write(self, parts: tuple[str, ...], stream: BinaryIO) -> None:
         """Write a new file atomically. The file is durable when the call returns."""

@@ -1,4 +1,4 @@
-"""Read and delete attachment files, allowing access only to the configured storage locations."""
+"""Read and delete attachment files, allowing access only to the database and the configured storage locations."""
 
 from __future__ import annotations
 
@@ -12,11 +12,17 @@ from typing import Final
 from outbox_mail.constants import MAX_ATTACHMENT_BYTES, MAX_MAIL_BYTES, Priority
 from outbox_mail.errors import AttachmentError, ConfigurationError, ErrorClass
 from outbox_mail.mail.attachments.content import LoadedAttachment
+from outbox_mail.mail.attachments.database_refs import parse_database_ref
 from outbox_mail.mail.attachments.managed_files import is_managed_file, list_managed_files_before
 from outbox_mail.mail.attachments.read_slots import ReadSlots
 from outbox_mail.mail.attachments.schemes import open_storage_folder
 from outbox_mail.mail.attachments.storage_ref import StorageRef
-from outbox_mail.mail.attachments.store_interface import FileTooLargeError, StorageFolder, raise_store_unavailable
+from outbox_mail.mail.attachments.store_interface import (
+    FileSource,
+    FileTooLargeError,
+    StorageFolder,
+    raise_store_unavailable,
+)
 from outbox_mail.mail.message import AttachmentRef
 from outbox_mail.text import HIDDEN
 
@@ -34,6 +40,7 @@ class AttachmentStores:
         self,
         allowed: Sequence[str],
         *,
+        database: FileSource | None = None,
         owned: Sequence[str] = (),
         max_file_bytes: int = MAX_ATTACHMENT_BYTES,
         max_mail_bytes: int = MAX_MAIL_BYTES,
@@ -44,6 +51,7 @@ class AttachmentStores:
         ``allowed`` lists the folders that may be read, and ``owned`` lists the folders in which any file may be
         deleted. In other folders, only files that the outbox created may be deleted. ``max_concurrent_reads`` applies
         to each folder and priority, so that a bulk backlog cannot keep urgent email from a slow store.
+        ``database`` reads the files in the ``email_attachments`` table.
 
         Raises ``ConfigurationError`` if a folder URL is malformed or its driver is not installed.
         """
@@ -59,8 +67,10 @@ class AttachmentStores:
                     f"attachment_stores: {text.partition('://')[0]}://…: {problem}. "
                     "Use a folder URL such as file:///var/lib/app/mail-files or s3://bucket/prefix"
                 ) from None
+        self._database = database
+        sources: list[FileSource | None] = [database, *(folder for _, folder in self._folders)]
         self._slots = {
-            (folder, priority): ReadSlots(max_concurrent_reads) for _, folder in self._folders for priority in Priority
+            (source, priority): ReadSlots(max_concurrent_reads) for source in sources for priority in Priority
         }
         self._owned = tuple(self._parse_owned_folder(text) for text in owned)
 
@@ -106,9 +116,9 @@ class AttachmentStores:
 
         Raises ``AttachmentError`` if the location is not allowed, is not a file or cannot be reached.
         """
-        ref, folder, parts = self._resolve_storage_ref(storage_ref)
+        ref, source, parts = self._find_source(storage_ref)
         try:
-            folder.read(parts, 0, timeout_seconds)
+            source.read(parts, 0, timeout_seconds)
         except FileNotFoundError:
             return False
         except FileTooLargeError:
@@ -120,7 +130,7 @@ class AttachmentStores:
         return True
 
     def remove(self, storage_ref: str) -> bool:
-        """Delete an attachment file. Return True if it was deleted, or False if it did not exist.
+        """Delete a file from a folder. Return True if it was deleted, or False if it did not exist.
 
         The caller must ensure that no message references the file. Raises the same errors as ``load()``. Also raises
         ``AttachmentError`` (``attachment_not_owned``) if the outbox did not create the file and its folder is not
@@ -193,6 +203,11 @@ class AttachmentStores:
             )
         return ref
 
+    def _find_source(self, storage_ref: str) -> tuple[StorageRef, FileSource, tuple[str, ...]]:
+        if self._database is not None and (file_id := parse_database_ref(storage_ref)):
+            return StorageRef.parse(storage_ref), self._database, (str(file_id),)
+        return self._resolve_storage_ref(storage_ref)
+
     def _resolve_storage_ref(self, storage_ref: str) -> tuple[StorageRef, StorageFolder, tuple[str, ...]]:
         try:
             ref = StorageRef.parse(storage_ref)
@@ -221,7 +236,7 @@ class AttachmentStores:
     ) -> bytes | int:
         """Return the file's content, or only its size if that size plus ``loaded_bytes`` exceeds ``allowed_bytes``."""
         remaining_bytes = self._max_mail_bytes - loaded_bytes
-        ref, folder, parts = self._resolve_storage_ref(attachment.storage_ref)
+        ref, source, parts = self._find_source(attachment.storage_ref)
         location = f"attachment {_quote_truncated(attachment.filename)} at {_quote_truncated(attachment.storage_ref)}"
         max_bytes = min(self._max_file_bytes, remaining_bytes)
         read_bytes = min(max_bytes, allowed_bytes - loaded_bytes)
@@ -233,10 +248,10 @@ class AttachmentStores:
                 error_class=ErrorClass.UNAVAILABLE,
             )
         try:
-            with self._slots[folder, priority].acquire(deadline):
+            with self._slots[source, priority].acquire(deadline):
                 # To fsspec, a timeout of zero means no timeout.
                 timeout_seconds = None if deadline is None else max(deadline - time.monotonic(), 0.001)
-                return folder.read(parts, read_bytes, timeout_seconds)
+                return source.read(parts, read_bytes, timeout_seconds)
         except FileNotFoundError:
             raise AttachmentError(
                 "attachment_missing", f"{location}: the file does not exist. Restore it and requeue the message"

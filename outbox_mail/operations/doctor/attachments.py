@@ -7,6 +7,7 @@ from typing import Any, Final
 from psycopg import Connection
 
 from outbox_mail.errors import AttachmentError, ConfigurationError
+from outbox_mail.mail.attachments.database_refs import DATABASE_REF_PREFIX
 from outbox_mail.mail.attachments.stores import AttachmentStores
 from outbox_mail.operations.doctor.finding import CheckResult, pluralize, report_ok, report_problem, report_warning
 from outbox_mail.settings import Settings
@@ -25,6 +26,10 @@ _DEFAULT_ADVICE: Final = (
     "Check that the attachment store is working. To stop trying to remove these files, "
     "delete their rows from the email_files_to_remove table"
 )
+_DATABASE_ADVICE: Final = (
+    "Upgrade every worker, and let them delete from email_attachments: outbox-mail migrate --roles"
+)
+_CAN_READ_QUEUE_SQL: Final = "SELECT WHERE has_table_privilege(to_regclass('email_files_to_remove'), 'SELECT')"
 
 
 def check_attachment_stores(settings: Settings) -> CheckResult:
@@ -53,7 +58,7 @@ def check_attachment_stores(settings: Settings) -> CheckResult:
             "give the workers write access",
         )
     if not stores.allowed_folders:
-        return report_ok("attachment stores", "not configured: attachments are disabled")
+        return report_ok("attachment stores", "not configured: attachments are kept in the database")
     return report_ok("attachment stores", f"{format_quantity(len(stores.allowed_folders), 'store')} can be read")
 
 
@@ -62,18 +67,22 @@ def check_leftover_files(connection: Connection[Any], settings: Settings) -> lis
 
     A file is left behind if deleting it failed, or if the outbox is not allowed to delete it.
     """
-    if not settings.attachment_stores:
+    if not settings.attachment_stores and not connection.execute(_CAN_READ_QUEUE_SQL).rowcount:
         return []
     rows = connection.execute(
-        """SELECT error_code, count(*), min(storage_ref) FROM email_files_to_remove
-            WHERE error_code IS NOT NULL GROUP BY error_code ORDER BY 2 DESC"""
+        """SELECT error_code, starts_with(storage_ref, %s), count(*), min(storage_ref) FROM email_files_to_remove
+            WHERE error_code IS NOT NULL GROUP BY 1, 2 ORDER BY 3 DESC""",
+        [DATABASE_REF_PREFIX],
     ).fetchall()
-    if not rows:
+    if not rows and settings.attachment_stores:
         return [report_ok("owned files", "no leftover files")]
     warnings = []
-    for code, count, example in rows:
+    for code, is_in_database, count, example in rows:
         details = f"{count} {pluralize(count, 'file was', 'files were')} not removed ({code}), for example {example}"
-        warnings.append(report_warning("owned files", details, _ADVICE.get(code, _DEFAULT_ADVICE)))
+        if is_in_database:
+            warnings.append(report_warning("owned files", details, _DATABASE_ADVICE))
+        elif settings.attachment_stores:
+            warnings.append(report_warning("owned files", details, _ADVICE.get(code, _DEFAULT_ADVICE)))
     return warnings
 
 

@@ -12,6 +12,7 @@ from uuid import UUID
 from psycopg import Connection
 
 from outbox_mail.errors import DeliveryError, NotFoundError, RefusedError
+from outbox_mail.mail.attachments.database_store import DatabaseStore
 from outbox_mail.mail.attachments.stores import AttachmentStores
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.secrets.stored_parameters import SECRETS, get_secret_names
@@ -83,7 +84,7 @@ def download_attachment(
             _, files = load_readable_content(connection, row, settings)
             loaded = _select_attachment(files, number)
         else:
-            stores = AttachmentStores(settings.attachment_stores)
+            stores = AttachmentStores(settings.attachment_stores, database=DatabaseStore.from_connection(connection))
             ref = _select_attachment(list_attachments(row), number)
             [loaded] = stores.load([ref], timeout_seconds=settings.send_deadline_seconds)
     except DeliveryError as error:

@@ -10,6 +10,7 @@ from psycopg import Connection
 
 from outbox_mail.errors import ComposeError
 from outbox_mail.mail.attachments.content import LoadedAttachment
+from outbox_mail.mail.attachments.database_store import DatabaseStore
 from outbox_mail.mail.attachments.deserialize import parse_attachment_refs
 from outbox_mail.mail.attachments.stores import AttachmentStores
 from outbox_mail.mail.compose.content import RenderedContent
@@ -30,9 +31,8 @@ def load_readable_content(
     """
     table = MAIL.archive if "archived_at" in row else MAIL.table
     [parameters] = connection.execute(f"SELECT parameters FROM {table} WHERE id = %s", [row["id"]]).fetchone() or [{}]
-    chunks = AttachmentStores(settings.attachment_stores).load(
-        parse_attachment_refs(row["attachments"]), timeout_seconds=settings.send_deadline_seconds
-    )
+    stores = AttachmentStores(settings.attachment_stores, database=DatabaseStore.from_connection(connection))
+    chunks = stores.load(parse_attachment_refs(row["attachments"]), timeout_seconds=settings.send_deadline_seconds)
     content = parse_prerendered_content(parameters, chunks)
     data: list[bytes] = []
     if content.entity is not None:

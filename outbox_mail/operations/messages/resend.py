@@ -23,6 +23,7 @@ from outbox_mail.errors import (
     UsageError,
 )
 from outbox_mail.mail.addresses import MailboxError, parse_mailbox
+from outbox_mail.mail.attachments.database_store import DatabaseStore
 from outbox_mail.mail.attachments.stores import AttachmentStores
 from outbox_mail.mail.enqueue import EMAIL_MESSAGES
 from outbox_mail.mail.feedback.model import FeedbackKind, normalize_recipient
@@ -117,7 +118,7 @@ def resend_email(
     template = choose_copy_template(row, templates, settings)
     if template.problem:
         raise RefusedError(template.problem)
-    _require_attachments(row, settings)
+    _require_attachments(connection, row, settings)
     suppressed = find_suppressed_recipients(connection, {**row, **recipients}, settings, templates)
     changes: dict[str, Any] = {"id": str(new_id), "idempotency_key": key, **recipients}
     if row["sender"] is None or is_erased_mailbox(row["sender"]):
@@ -275,9 +276,9 @@ def _parse_recipient(text: str) -> str:
         raise UsageError("to", error.problem, error.advice) from None
 
 
-def _require_attachments(row: Mapping[str, Any], settings: Settings) -> None:
+def _require_attachments(connection: Connection[Any], row: Mapping[str, Any], settings: Settings) -> None:
     """Raise ``RefusedError`` if an attachment file is known to be missing."""
-    stores = AttachmentStores(settings.attachment_stores)
+    stores = AttachmentStores(settings.attachment_stores, database=DatabaseStore.from_connection(connection))
     for ref in list_attachments(row):
         # The workers may have access to a store that this process cannot reach.
         with suppress(AttachmentError):

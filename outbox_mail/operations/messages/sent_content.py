@@ -121,7 +121,7 @@ def reconstruct_content(
         return SentContent(None, None, None, exact=False, doubt=f"{error.message_without_requeue_hint}.", **metadata)
     except ConfigurationError as error:
         return SentContent(None, None, None, exact=False, doubt=f"{error}.", **metadata)
-    caveats += _describe_missing_attachments(refs, settings)
+    caveats += _describe_missing_attachments(connection, refs, settings)
     return SentContent(
         content.subject,
         build_standalone_html(content),
@@ -142,7 +142,8 @@ def reconstruct_eml(
 
     Raises ``NotFoundError`` if the email does not exist, and ``DeliveryError`` if it cannot be rendered.
     """
-    from outbox_mail.mail.attachments.stores import AttachmentStores  # noqa: PLC0415 - as above
+    from outbox_mail.mail.attachments.database_store import DatabaseStore  # noqa: PLC0415 - as above
+    from outbox_mail.mail.attachments.stores import AttachmentStores  # noqa: PLC0415
     from outbox_mail.mail.from_address import load_dkim_key_ring  # noqa: PLC0415
     from outbox_mail.operations.messages.prerendered_content import load_readable_content  # noqa: PLC0415
     from outbox_mail.operations.preview import compose_stored_email  # noqa: PLC0415
@@ -156,7 +157,7 @@ def reconstruct_eml(
     else:
         content, caveats = _render_stored_email(row, TemplateCache(connection, settings))
         refs = list_attachments(row)
-    stores = AttachmentStores(settings.attachment_stores)
+    stores = AttachmentStores(settings.attachment_stores, database=DatabaseStore.from_connection(connection))
     loaded: list[LoadedAttachment] = []
     for ref in refs:
         try:
@@ -292,12 +293,15 @@ def list_attachments(row: Mapping[str, Any]) -> Sequence[AttachmentRef]:
     return ()
 
 
-def _describe_missing_attachments(refs: Sequence[AttachmentRef], settings: Settings) -> Iterator[str]:
-    from outbox_mail.mail.attachments.stores import AttachmentStores  # noqa: PLC0415 - as above
+def _describe_missing_attachments(
+    connection: Connection[Any], refs: Sequence[AttachmentRef], settings: Settings
+) -> Iterator[str]:
+    from outbox_mail.mail.attachments.database_store import DatabaseStore  # noqa: PLC0415 - as above
+    from outbox_mail.mail.attachments.stores import AttachmentStores  # noqa: PLC0415
 
     if not refs:
         return
-    stores = AttachmentStores(settings.attachment_stores)
+    stores = AttachmentStores(settings.attachment_stores, database=DatabaseStore.from_connection(connection))
     deadline = time.monotonic() + _STORE_TIMEOUT_SECONDS
     for ref in refs:
         remaining_seconds = deadline - time.monotonic()

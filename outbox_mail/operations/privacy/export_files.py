@@ -9,6 +9,7 @@ from typing import Any
 from psycopg import Connection
 
 from outbox_mail.errors import ConfigurationError, DeliveryError
+from outbox_mail.mail.attachments.database_store import DatabaseStore
 from outbox_mail.mail.attachments.deserialize import parse_attachment_refs
 from outbox_mail.mail.attachments.stores import AttachmentStores
 from outbox_mail.mail.templates.names import PRERENDERED, PRERENDERED_READABLE
@@ -29,7 +30,7 @@ def generate_export_files(
     """Yield the relative path and content of each file for the result of ``export_personal_data()``.
 
     Attachments that the application manages are skipped. ``warn`` is called for each attachment that cannot be read.
-    ``connection`` is needed for the attachments that are part of a readable Django email.
+    ``connection`` is needed for the attachments that are in the database or part of a readable Django email.
     """
     yield "person.json", f"{format_json(data)}\n".encode()
     yield "person.txt", ("\n".join(format_personal_data_export(data)) + "\n").encode()
@@ -40,7 +41,7 @@ def generate_export_files(
         for number, attachment in enumerate(stored, 1):
             if attachment.get("owned") is True:
                 with _report_errors(message, warn):
-                    for loaded in _build_stores(settings).load(parse_attachment_refs([attachment])):
+                    for loaded in _build_stores(settings, connection).load(parse_attachment_refs([attachment])):
                         yield _build_path(message, number, loaded.filename), loaded.data
         if message["template"] == PRERENDERED_READABLE and connection is not None:
             with _report_errors(message, warn):
@@ -61,9 +62,10 @@ def _build_path(message: Mapping[str, Any], number: int, filename: str) -> str:
     return f"attachments/{message['id']}/{number}-{sanitize_filename(filename)}"
 
 
-def _build_stores(settings: Settings) -> AttachmentStores:
+def _build_stores(settings: Settings, connection: Connection[Any] | None) -> AttachmentStores:
     return AttachmentStores(
         settings.attachment_stores,
+        database=None if connection is None else DatabaseStore.from_connection(connection),
         owned=settings.owned_stores,
         max_file_bytes=settings.max_attachment_bytes,
         max_mail_bytes=settings.max_mail_bytes,

@@ -8,6 +8,7 @@ from uuid import UUID
 
 from psycopg import Connection
 
+from outbox_mail.mail.attachments.database_refs import parse_database_ref
 from outbox_mail.mail.attachments.managed_files import is_managed_file
 from outbox_mail.mail.attachments.storage_ref import StorageRef
 from outbox_mail.mail.outbox import MAIL
@@ -46,6 +47,8 @@ def count_leftover_files(files: Iterable[tuple[UUID, str]], erased: Iterable[UUI
 
 
 def _is_stored_by_application(ref: str | None) -> bool:
+    if ref and parse_database_ref(ref):
+        return False
     try:
         return not is_managed_file(StorageRef.parse(ref))
     except ValueError:
