@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+import inspect
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import datetime
 from email.message import Message
-from typing import Any, Final, Protocol, Unpack
+from typing import Any, Final, Protocol, Unpack, overload
 from uuid import UUID
 
 from outbox_mail.constants import Priority
+from outbox_mail.errors import IdempotencyKeyError, InvalidRequestError
 from outbox_mail.mail.addresses.canonical import Address
+from outbox_mail.mail.attachments.pending_files import PendingFiles
 from outbox_mail.mail.attachments.reference import Attachment
 from outbox_mail.mail.idempotency import MAIL_IDENTITY
 from outbox_mail.mail.request import MessageRequest, build_message_row
 from outbox_mail.outbox.write.containers import Dataclass
+from outbox_mail.outbox.write.idempotency import Conflicts
 from outbox_mail.outbox.write.options import build_rows, implemented_by
 from outbox_mail.outbox.write.pydantic_values import PydanticModel
 from outbox_mail.outbox.write.rows import write_rows, write_rows_async
@@ -52,7 +56,8 @@ class ManifestSource(Protocol):
 
 
 def _enqueue(handle: Any, *, manifests: ManifestSource | None = None, **message: Unpack[MessageRequest]) -> UUID:
-    return write_rows(handle, EMAIL_MESSAGES, [_build_row(message, manifests)])[0]
+    files = PendingFiles()
+    return write_rows(handle, EMAIL_MESSAGES, [_build_row(message, manifests, files)], related=files)[0]
 
 
 @implemented_by(_enqueue)
@@ -137,23 +142,51 @@ def enqueue(  # type: ignore[empty-body]
     """
 
 
+@overload
 def enqueue_many(
-    handle: Any, messages: Iterable[MessageRequest], *, manifests: ManifestSource | None = None
-) -> list[UUID]:
+    handle: Any, messages: Iterable[MessageRequest], *, manifests: ManifestSource | None = None, on_error: None = None
+) -> list[UUID]: ...
+
+
+@overload
+def enqueue_many(
+    handle: Any,
+    messages: Iterable[MessageRequest],
+    *,
+    manifests: ManifestSource | None = None,
+    on_error: Callable[[int, InvalidRequestError], object],
+) -> list[UUID | None]: ...
+
+
+def enqueue_many(
+    handle: Any,
+    messages: Iterable[MessageRequest],
+    *,
+    manifests: ManifestSource | None = None,
+    on_error: Callable[[int, InvalidRequestError], object] | None = None,
+) -> list[UUID] | list[UUID | None]:
     """Enqueue several emails in one statement and return their ids in the same order.
 
-    The guarantees of ``enqueue()`` apply to the whole batch: one invalid message causes the batch to be rejected, and
-    the error names the field (``messages[3].to[0]``). The exception is an idempotency key committed concurrently by
-    another transaction. The other messages may then already be written when ``IdempotencyKeyError`` is raised, so roll
-    back.
+    Without ``on_error``, one invalid message rejects the batch, and the error names the field (``messages[3].to[0]``).
+    Roll back after an ``IdempotencyKeyError``: if the key was committed concurrently, the others may be written.
 
     Args:
         handle: As in ``enqueue()``.
-        messages: A dict of ``enqueue()`` arguments for each email. Batches of thousands are fine. With psycopg, 200 or
-            more messages are written with COPY unless one has ``send_at``, an ordering key or an idempotency key.
+        messages: A dict of ``enqueue()`` arguments for each email. Batches of thousands are fine. Attachments without
+            a store may total 250 MB, and a file that several emails share is stored and counted once.
         manifests: As in ``enqueue()``.
+        on_error: Called with the index and error of each invalid or conflicting email, after the others are written.
+            That email's id is None.
     """
-    return write_rows(handle, EMAIL_MESSAGES, _build_rows(messages, manifests))
+    if inspect.iscoroutinefunction(on_error):
+        raise InvalidRequestError("on_error", "cannot be awaited here", "Pass a plain function, or use aenqueue_many()")
+    batch = _Batch(messages, manifests, on_error)
+    ids = write_rows(handle, EMAIL_MESSAGES, batch.rows, related=batch.files, conflicts=batch.conflicts)
+    if on_error is None:
+        return ids
+    for index, error in batch.list_errors():
+        on_error(index, error)
+    return batch.align_ids(ids)
 
 
 def enqueue_message(
@@ -233,7 +266,8 @@ def enqueue_message(
 
 
 async def _aenqueue(handle: Any, *, manifests: ManifestSource | None = None, **message: Unpack[MessageRequest]) -> UUID:
-    return (await write_rows_async(handle, EMAIL_MESSAGES, [_build_row(message, manifests)]))[0]
+    files = PendingFiles()
+    return (await write_rows_async(handle, EMAIL_MESSAGES, [_build_row(message, manifests, files)], related=files))[0]
 
 
 @implemented_by(_aenqueue)
@@ -272,11 +306,42 @@ async def aenqueue(  # type: ignore[empty-body]
     """
 
 
+@overload
 async def aenqueue_many(
-    handle: Any, messages: Iterable[MessageRequest], *, manifests: ManifestSource | None = None
-) -> list[UUID]:
-    """Enqueue several emails and return their ids. This is the async version of ``enqueue_many()``."""
-    return await write_rows_async(handle, EMAIL_MESSAGES, _build_rows(messages, manifests))
+    handle: Any, messages: Iterable[MessageRequest], *, manifests: ManifestSource | None = None, on_error: None = None
+) -> list[UUID]: ...
+
+
+@overload
+async def aenqueue_many(
+    handle: Any,
+    messages: Iterable[MessageRequest],
+    *,
+    manifests: ManifestSource | None = None,
+    on_error: Callable[[int, InvalidRequestError], object],
+) -> list[UUID | None]: ...
+
+
+async def aenqueue_many(
+    handle: Any,
+    messages: Iterable[MessageRequest],
+    *,
+    manifests: ManifestSource | None = None,
+    on_error: Callable[[int, InvalidRequestError], object] | None = None,
+) -> list[UUID] | list[UUID | None]:
+    """Enqueue several emails and return their ids. This is the async version of ``enqueue_many()``.
+
+    Its ``on_error`` may be async.
+    """
+    batch = _Batch(messages, manifests, on_error)
+    ids = await write_rows_async(handle, EMAIL_MESSAGES, batch.rows, related=batch.files, conflicts=batch.conflicts)
+    if on_error is None:
+        return ids
+    for index, error in batch.list_errors():
+        result = on_error(index, error)
+        if inspect.isawaitable(result):
+            await result
+    return batch.align_ids(ids)
 
 
 async def aenqueue_message(
@@ -321,14 +386,53 @@ async def aenqueue_message(
     return id_
 
 
-def _build_row(message: MessageRequest, manifests: ManifestSource | None) -> Row:
+def _build_row(message: MessageRequest, manifests: ManifestSource | None, files: PendingFiles) -> Row:
     if manifests is not None and message.get("template") is not None:
         message = manifests.completed(message)
-    return build_message_row(message)
+    return build_message_row(message, files)
 
 
-def _build_rows(messages: Iterable[MessageRequest], manifests: ManifestSource | None) -> list[Row]:
-    return build_rows("messages", messages, "enqueue", lambda message: _build_row(message, manifests))
+class _Batch:
+    """The rows and files of one ``enqueue_many()`` call and, if it has ``on_error``, the errors of skipped emails."""
+
+    def __init__(self, messages: Iterable[MessageRequest], manifests: ManifestSource | None, on_error: object) -> None:
+        if on_error is not None and not callable(on_error):
+            raise InvalidRequestError(
+                "on_error",
+                f"expected a function, got {type(on_error).__name__}",
+                "Pass a function that takes an index and an error",
+            )
+        self.files = PendingFiles()
+        self.conflicts: Conflicts | None = None if on_error is None else {}
+        self._invalid: dict[int, InvalidRequestError] = {}
+        self.rows = build_rows(
+            "messages",
+            messages,
+            "enqueue",
+            lambda message: _build_row(message, manifests, self.files),
+            None if on_error is None else self._invalid,
+        )
+        self._count = len(self.rows) + len(self._invalid)
+        self._indexes = [index for index in range(self._count) if index not in self._invalid]
+        """The index in ``messages`` of each row."""
+
+    def list_errors(self) -> list[tuple[int, InvalidRequestError]]:
+        """Return the index in ``messages`` and the error of each skipped email, in order."""
+        errors = dict(self._invalid)
+        for position, conflict in (self.conflicts or {}).items():
+            index = self._indexes[position]
+            errors[index] = IdempotencyKeyError(
+                f"messages[{index}].idempotency_key", conflict.problem, conflict.advice, conflict.earlier_id
+            )
+        return sorted(errors.items())
+
+    def align_ids(self, ids: list[UUID]) -> list[UUID | None]:
+        """Convert the ids of the rows to one entry for each email, which is None if it was skipped."""
+        aligned: list[UUID | None] = [None] * self._count
+        for position, id_ in enumerate(ids):
+            if position not in (self.conflicts or ()):
+                aligned[self._indexes[position]] = id_
+        return aligned
 
 
 def _build_finished_rows(

@@ -12,6 +12,8 @@ from outbox_mail.constants import MAX_ATTACHMENTS, MAX_MAIL_BYTES, MAX_RECIPIENT
 from outbox_mail.errors import InvalidRequestError
 from outbox_mail.mail.addresses import parse_mailbox
 from outbox_mail.mail.addresses.canonical import Address, canonicalize_mailbox, normalize_mailboxes
+from outbox_mail.mail.attachments.database_refs import DATABASE_REF_PREFIX
+from outbox_mail.mail.attachments.pending_files import PendingFiles
 from outbox_mail.mail.attachments.reference import Attachment
 from outbox_mail.mail.headers.fields import validate_headers
 from outbox_mail.mail.message import ESSENTIAL_TAG
@@ -62,10 +64,11 @@ _CONTENT: Final = ("subject", "text", "html")
 _CONTROLS: Final = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029]+")
 
 
-def build_message_row(request: Mapping[str, Any]) -> Row:
+def build_message_row(request: Mapping[str, Any], files: PendingFiles | None = None) -> Row:
     """Validate the arguments of ``enqueue()`` and return the database row to insert.
 
-    Raises ``InvalidRequestError`` with the name of the invalid argument.
+    Attachments without a store are added to ``files``. Raises ``InvalidRequestError`` with the name of the invalid
+    argument.
     """
     given = validate_arguments(request, _ARGUMENTS, ())
     row = build_email_option_columns(given)
@@ -84,7 +87,7 @@ def build_message_row(request: Mapping[str, Any]) -> Row:
     if "schema_version" in given:
         row["schema_version"] = encode_version("schema_version", given["schema_version"])
     _add_recipients(row, request)
-    _add_optional_columns(row, given)
+    _add_optional_columns(row, given, files)
     check_row_size(row, payload_field)
     # The limit applies to what the caller passed, so the types and the larger ciphertexts do not count.
     if given.get("parameters"):
@@ -96,7 +99,7 @@ def build_message_row(request: Mapping[str, Any]) -> Row:
     return row
 
 
-def _add_optional_columns(row: Row, given: Mapping[str, Any]) -> None:
+def _add_optional_columns(row: Row, given: Mapping[str, Any], files: PendingFiles | None) -> None:
     if "reply_to" in given:
         reply_to = normalize_mailboxes("reply_to", given["reply_to"], optional=True)
         if reply_to:
@@ -110,7 +113,7 @@ def _add_optional_columns(row: Row, given: Mapping[str, Any]) -> None:
         if headers:
             row["headers"] = encode_json(headers)
     if "attachments" in given:
-        attachments = _serialize_attachments(given["attachments"])
+        attachments = _serialize_attachments(given["attachments"], files)
         if attachments:
             row["attachments"] = encode_json(attachments)
 
@@ -249,7 +252,7 @@ def _validate_locale(value: object) -> str:
     return chain[0] if "." in locale or "@" in locale else locale
 
 
-def _serialize_attachments(value: Any) -> list[dict[str, Any]]:
+def _serialize_attachments(value: Any, files: PendingFiles | None) -> list[dict[str, Any]]:
     if isinstance(value, (Attachment, str, bytes, Mapping)) or not isinstance(value, Iterable):
         raise InvalidRequestError(
             "attachments", f"expected a list, got {type(value).__name__}", "Pass a list of Attachment objects"
@@ -264,7 +267,13 @@ def _serialize_attachments(value: Any) -> list[dict[str, Any]]:
             raise InvalidRequestError(
                 f"attachments[{index}]",
                 f"expected an Attachment, got {type(attachment).__name__}",
-                "Create one with Attachment.ref(…)",
+                "Create one with Attachment.from_bytes(…) or Attachment.ref(…)",
+            )
+        if attachment.content is None and attachment.storage_ref.startswith(DATABASE_REF_PREFIX):
+            raise InvalidRequestError(
+                f"attachments[{index}].storage_ref",
+                "a file in the database cannot be attached by reference",
+                "Pass its content to Attachment.from_bytes()",
             )
     size_bytes = sum(attachment.size_bytes or 0 for attachment in items)
     if size_bytes > MAX_MAIL_BYTES:
@@ -273,4 +282,6 @@ def _serialize_attachments(value: Any) -> list[dict[str, Any]]:
             f"the attachments are too large ({size_bytes} bytes in total)",
             f"Attach at most {MAX_MAIL_BYTES} bytes, or send links instead",
         )
+    if files is not None:
+        items = [files.add(attachment) for attachment in items]
     return [attachment.as_json() for attachment in items]

@@ -13,6 +13,8 @@ from uuid import UUID
 
 from outbox_mail.constants import APPLICATION_CANCEL_CODE
 from outbox_mail.errors import DeliveryError
+from outbox_mail.mail.attachments.database_refs import build_database_ref
+from outbox_mail.mail.attachments.store_interface import FileTooLargeError
 from outbox_mail.mail.channel import MailChannel
 from outbox_mail.mail.message import Message
 from outbox_mail.mail.providers.memory import MemoryProvider
@@ -21,7 +23,7 @@ from outbox_mail.outbox.deliver.provider import Deadline
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.outbox.status import Status
 from outbox_mail.outbox.write.options import validate_datetime
-from outbox_mail.runtime.wiring import build_email_delivery
+from outbox_mail.runtime.wiring import build_attachment_stores, build_email_delivery
 from outbox_mail.testing.clock import is_clock_moved
 from outbox_mail.testing.inbox.messages import ReceivedEmail
 from outbox_mail.testing.project_settings import open_project_templates
@@ -37,6 +39,19 @@ class _Failure(NamedTuple):
     status: str
     code: str
     message: str
+
+
+class _MemoryFiles:
+    """A ``FileSource`` that stands in for the ``email_attachments`` table on SQLite."""
+
+    def __init__(self, files: Mapping[str, bytes]) -> None:
+        self._files = files
+
+    def read(self, parts: tuple[str, ...], max_bytes: int, timeout_seconds: float | None) -> bytes:  # noqa: ARG002
+        content = self._files[build_database_ref(UUID(parts[0]))]
+        if len(content) > max_bytes:
+            raise FileTooLargeError(len(content))
+        return content
 
 
 class InlineDelivery:
@@ -109,6 +124,7 @@ class InlineDelivery:
         channel = replace(
             cast("MailChannel", build_email_delivery(settings, Signals(), process="test").channel),
             templates=open_project_templates(settings, ""),
+            stores=build_attachment_stores(settings, _MemoryFiles(self._record.sqlite.files)),
             queue_snapshot=lambda _snapshot: None,
             budget=None,
             database=None,

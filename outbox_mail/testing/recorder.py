@@ -25,6 +25,7 @@ from outbox_mail.events import statuses as event_statuses
 from outbox_mail.events.insert import OUTBOX_EVENTS
 from outbox_mail.mail import cancellation
 from outbox_mail.mail import statuses as email_statuses
+from outbox_mail.mail.attachments.database_refs import parse_database_ref
 from outbox_mail.mail.enqueue import EMAIL_MESSAGES
 from outbox_mail.outbox.message_state import MessageState
 from outbox_mail.outbox.write import rows
@@ -170,7 +171,9 @@ class OutboxRecorder:
                     each for each, outcome in states if outcome is TransactionOutcome.COMMITTED and not each.repeats
                 ]
                 for url in {each.database_url for each in ours if each.database_url}:
-                    _delete_rows(url, table, [each.id for each in ours if each.database_url == url])
+                    written = [each for each in ours if each.database_url == url]
+                    _delete_rows(url, table, [each.id for each in written])
+                    _delete_files(url, written)
 
     def _fetch_outcomes(self, written: list[RecordedRow]) -> list[RowState]:
         for id_, committed in self.sqlite.committed.copy().items():
@@ -290,8 +293,11 @@ class OutboxRecorder:
 
     def _write_to_memory(self, connection: Any, table: str, statements: Statements) -> list[UUID]:
         # SQLite cannot run the statements, so take the validated rows from the arguments of their generator.
-        requested = inspect.getgeneratorlocals(statements)["rows"]
-        ids = self.sqlite.write(connection, EMAIL_MESSAGES if table == MAILS else OUTBOX_EVENTS, requested)
+        arguments = inspect.getgeneratorlocals(statements)
+        spec = EMAIL_MESSAGES if table == MAILS else OUTBOX_EVENTS
+        ids = self.sqlite.write(connection, spec, arguments["rows"], arguments.get("conflicts"))
+        if arguments.get("related") is not None:
+            self.sqlite.files.update(arguments["related"].find_contents(arguments["rows"]))
         for id_ in ids:
             self._written.setdefault(id_, RecordedRow(table, self.sqlite.rows[table][id_], str(id_), "", repeats=False))
         return ids
@@ -359,6 +365,13 @@ def _read_removals(connection: Any, ids: list[UUID]) -> dict[UUID, Removal]:
 
 def _build_select_by_ids(query: str, ids: Iterable[UUID]) -> Statement:
     return Statement(query, {"ids": f"{{{','.join(map(str, ids))}}}"})
+
+
+def _delete_files(database_url: str, written: list[RecordedRow]) -> None:
+    refs = {item["storage_ref"] for each in written for item in each.row.get("attachments", ())}
+    ids = [id_ for id_ in map(parse_database_ref, refs) if id_ is not None]
+    if ids:
+        _delete_rows(database_url, "email_attachments", ids)
 
 
 def _delete_rows(database_url: str, table: str, ids: list[UUID]) -> None:

@@ -46,7 +46,9 @@ class SqliteOutbox:
         self._trackers: Final[dict[Any, TransactionTracker]] = {}
         self._cleanup: Final = ExitStack()
 
-    def write(self, connection: Any, table: TableSpec, rows: Sequence[Row], conflicts: Conflicts | None = None) -> list[UUID]:
+    def write(
+        self, connection: Any, table: TableSpec, rows: Sequence[Row], conflicts: Conflicts | None = None
+    ) -> list[UUID]:
         """Store the rows and return their ids, applying idempotency keys as ``write_rows()`` does."""
         if conflicts is None:
             require_distinct_keys(table, rows)

@@ -3,23 +3,27 @@
 from __future__ import annotations
 
 import io
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, BinaryIO, Self
+from typing import Any, BinaryIO, Final, Self
 
 from outbox_mail.constants import MAX_ATTACHMENT_BYTES
 from outbox_mail.errors import InvalidRequestError
 from outbox_mail.mail.attachments import validation
+from outbox_mail.mail.attachments.database_refs import DATABASE_REF_PREFIX
 from outbox_mail.mail.attachments.managed_files import store_managed_file
 from outbox_mail.mail.attachments.storage_ref import StorageRef
 from outbox_mail.outbox.write.lazy_strings import convert_to_string, is_string_like
 
+_UNSAVED_REF: Final = f"{DATABASE_REF_PREFIX}unsaved"
+"""The ``storage_ref`` of an attachment that holds its content. Each enqueue call chooses the real one."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Attachment:
-    """A file to attach to an email. Create one with ``ref``, ``from_bytes`` or ``from_file``.
+    """A file to attach to an email. Create one with ``from_bytes``, ``from_file`` or ``ref``.
 
-    The file is read at send time and must exist until then. Its location must be in ``OUTBOX_MAIL_ATTACHMENT_STORES``,
+    A file in a store must exist until the email is sent. The store must be in ``OUTBOX_MAIL_ATTACHMENT_STORES``,
     or the email becomes FAILED with the code ``attachment_forbidden``. An invalid argument raises
     ``InvalidRequestError``.
     """
@@ -35,6 +39,8 @@ class Attachment:
     ``enqueue`` rejects attachments that total more than 25 MB. If the service's ``max_mail_bytes`` is higher, use
     None to leave the check to the service.
     """
+    # Set only if the file has no store, until an enqueue call writes it.
+    content: bytes | None = field(default=None, repr=False)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "filename", _clean_filename(self.filename))
@@ -53,6 +59,8 @@ class Attachment:
             raise InvalidRequestError(
                 "size_bytes", f"expected an int, got {type(self.size_bytes).__name__}", "Pass an integer or None"
             )
+        if self.content is not None and (not isinstance(self.content, bytes) or self.storage_ref != _UNSAVED_REF):
+            raise InvalidRequestError("content", "cannot be set directly", "Use Attachment.from_bytes()")
         if self.content_id is not None:
             _validate_field(
                 "content_id",
@@ -99,27 +107,26 @@ class Attachment:
         data: bytes,
         *,
         filename: str,
-        store: str,
+        store: str | None = None,
         content_type: str | None = None,
         content_id: str | None = None,
         max_bytes: int = MAX_ATTACHMENT_BYTES,
     ) -> Self:
-        """Save the bytes as a new file in an attachment store, and return an ``Attachment`` that refers to it.
+        """Create an attachment from bytes.
 
-        The file is written immediately, so call this before you commit. It is deleted once no email refers to it, even
-        after a rollback.
+        ``enqueue()`` writes the file to the database, in your transaction. It is deleted once no email refers to it.
 
         Args:
             data: The file's content.
             filename: As in ``ref()``.
-            store: A folder such as ``file:///var/lib/app/mail-files`` or ``s3://bucket/mail``. A local folder must
-                already exist; other stores require fsspec and a driver.
+            store: A folder to write the file to instead, immediately, such as ``file:///var/lib/app/mail-files`` or
+                ``s3://bucket/mail``. A local folder must already exist; other stores require fsspec and a driver.
             content_type: As in ``ref()``.
             content_id: As in ``ref()``.
             max_bytes: The size limit. Raise it together with ``OUTBOX_MAIL_MAX_ATTACHMENT_BYTES``.
 
         Raises:
-            AttachmentError: The write failed. The code is ``attachment_store_unavailable``.
+            AttachmentError: The store is not writable. The code is ``attachment_store_unavailable``.
         """
         if not isinstance(data, (bytes, bytearray, memoryview)):
             raise InvalidRequestError(
@@ -141,16 +148,16 @@ class Attachment:
         cls,
         path: str | Path,
         *,
-        store: str,
+        store: str | None = None,
         filename: str | None = None,
         content_type: str | None = None,
         content_id: str | None = None,
         max_bytes: int = MAX_ATTACHMENT_BYTES,
     ) -> Self:
-        """Copy a local file into an attachment store, and return an ``Attachment`` that refers to the copy.
+        """Create an attachment from a copy of a local file, as ``from_bytes()`` does.
 
         Args:
-            path: The file to copy. Its content is streamed.
+            path: The file to copy. It is read immediately.
             store: As in ``from_bytes()``.
             filename: The name that the recipient sees. It defaults to the file's own name.
             content_type: As in ``ref()``.
@@ -187,10 +194,20 @@ class Attachment:
         stream: BinaryIO,
         size_bytes: int,
         filename: str,
-        store: str,
+        store: str | None,
         content_type: str | None,
         content_id: str | None,
     ) -> Self:
+        if store is None:
+            draft = cls.ref(
+                filename=filename,
+                content_type=content_type,
+                storage_ref=_UNSAVED_REF,
+                owned=True,
+                content_id=content_id,
+            )
+            content = stream.read()
+            return replace(draft, content=content, size_bytes=len(content))
         # Everything is checked before the first byte is written.
         folder: StorageRef = _validate_field(
             "store", StorageRef.parse_folder, store, "Pass a folder, such as 'file:///folder'"
@@ -213,6 +230,12 @@ class Attachment:
 
     def as_json(self) -> dict[str, Any]:
         """Return this attachment as the JSON object that is stored in the message's ``attachments`` column."""
+        if self.content is not None:
+            raise InvalidRequestError(
+                "store",
+                "an attachment without a store has no reference until it is enqueued",
+                "Pass the attachment to enqueue(), or create it with store",
+            )
         row: dict[str, Any] = {
             "filename": self.filename,
             "content_type": self.content_type,
@@ -233,8 +256,8 @@ def _clean_filename(value: object) -> str:
     return validation.clean_filename(convert_to_string(value))
 
 
-def _validate_field(field: str, check: Any, value: object, advice: str) -> Any:
+def _validate_field(name: str, check: Any, value: object, advice: str) -> Any:
     try:
         return check(value)
     except ValueError as problem:
-        raise InvalidRequestError(field, str(problem), advice) from None
+        raise InvalidRequestError(name, str(problem), advice) from None

@@ -14,6 +14,9 @@ from outbox_mail.outbox.write.table_spec import RequestIdentity, Row, TableSpec
 HAS_NONE: Final = re.compile("None(?![a-z])")
 """Matches the "None" that an f-string produces for an id that the database has not assigned yet."""
 
+Conflicts = dict[int, IdempotencyKeyError]
+"""The errors of the rows that were skipped because their key belongs to a different request, by row index."""
+
 
 def build_request_identity_sql(table: TableSpec, row: str) -> str:
     """Return a SQL expression for the columns that are compared when two requests have the same idempotency key.
@@ -37,14 +40,28 @@ def require_distinct_keys(table: TableSpec, rows: Sequence[Row]) -> None:
             continue
         earlier = first.setdefault(key, index)
         if earlier != index:
-            values = _extract_compared_values(table, table.identity, rows[earlier])
-            require_same_request(table, rows, index, None, json.dumps(values))
+            require_same_request(table, rows, index, None, encode_request_identity(table, rows[earlier]))
+
+
+def encode_request_identity(table: TableSpec, row: Row) -> str | None:
+    """Return what ``build_request_identity_sql()`` would yield for the row."""
+    if table.identity is None:
+        return None
+    return json.dumps(_extract_compared_values(table, table.identity, row))
 
 
 def require_same_request(
-    table: TableSpec, rows: Sequence[Row], index: int, id_: UUID | None, earlier_json: str | None
+    table: TableSpec,
+    rows: Sequence[Row],
+    index: int,
+    id_: UUID | None,
+    earlier_json: str | None,
+    conflicts: Conflicts | None = None,
 ) -> None:
-    """Raise ``IdempotencyKeyError`` if ``rows[index]`` reuses the key of a different request, stored as ``id_``."""
+    """Raise ``IdempotencyKeyError`` if ``rows[index]`` reuses the key of a different request, stored as ``id_``.
+
+    If ``conflicts`` is given, the error is added to it instead.
+    """
     identity = table.identity
     if identity is None or earlier_json is None:
         return
@@ -68,7 +85,10 @@ def require_same_request(
             "If this repeats that request with changed data, such as a new address, catch this error and skip it. "
             "If it is a separate request, give it its own key"
         )
-    raise IdempotencyKeyError(field, problem, advice, id_)
+    error = IdempotencyKeyError(field, problem, advice, id_)
+    if conflicts is None:
+        raise error
+    conflicts[index] = error
 
 
 def _extract_compared_values(table: TableSpec, identity: RequestIdentity, row: Row) -> list[Any]:

@@ -40,7 +40,13 @@ _ORDERING_LOCKS_CTE: Final = f"""ordering_locks AS MATERIALIZED (SELECT count(*)
 
 @lru_cache(maxsize=64)
 def build_insert_sql(
-    table: TableSpec, *, keyed: bool, ordered: bool, lookup: bool = True, omitted: frozenset[str] = frozenset()
+    table: TableSpec,
+    *,
+    keyed: bool,
+    ordered: bool,
+    lookup: bool = True,
+    omitted: frozenset[str] = frozenset(),
+    related_sql: str = "",
 ) -> str:
     """Return an INSERT statement for multiple messages. Build its ``rows`` parameter with ``encode_rows()``.
 
@@ -51,6 +57,8 @@ def build_insert_sql(
 
     Pass ``ordered=True`` if any row has an ordering key. The statement then locks those keys, so that sequence
     numbers are assigned in commit order. The statement does not name the ``omitted`` columns.
+
+    ``related_sql`` is another INSERT to run in the same statement. See ``RelatedRows``.
     """
     types = {name: kind for name, kind in table.types.items() if name not in omitted}
     declared = ", ".join(f'"{name}" {kind}' for name, kind in types.items())
@@ -78,6 +86,7 @@ def build_insert_sql(
         )
         result = _build_keyed_result_sql(table, notify, lookup=lookup)
 
+    related_cte = f", related AS ({related_sql})" if related_sql else ""
     return f"""
         WITH requested AS MATERIALIZED (
             SELECT * FROM json_to_recordset(CAST(%(rows)s AS json)) AS x(n int, {declared})),
@@ -85,7 +94,7 @@ def build_insert_sql(
         inserted AS (
             INSERT INTO {table.name} ({names}, due_at, ordering_seq)
             SELECT {values}, greatest(r.send_at, now()), {seq} FROM {source}
-            {unless} {conflict})
+            {unless} {conflict}){related_cte}
         {result}"""
 
 

@@ -63,24 +63,34 @@ def implemented_by(implementation: Callable[..., Any]) -> Callable[[_Function], 
 
 
 def build_rows(
-    list_argument: str, requests: Iterable[Request], call: str, build_row: Callable[[Request], Row]
+    list_argument: str,
+    requests: Iterable[Request],
+    call: str,
+    build_row: Callable[[Request], Row],
+    errors: dict[int, InvalidRequestError] | None = None,
 ) -> list[Row]:
     """Convert each request to a database row by calling ``build_row``, and return the rows.
 
-    If a request is invalid, raises ``InvalidRequestError`` with a field path such as ``messages[3].to[0]``.
+    If a request is invalid, raises ``InvalidRequestError`` with a field path such as ``messages[3].to[0]``. If
+    ``errors`` is given, the error is added to it under the request's index instead, and the request has no row.
     """
     rows = []
     for index, request in enumerate(requests):
-        if not isinstance(request, Mapping):
-            raise InvalidRequestError(
+        if isinstance(request, Mapping):
+            try:
+                rows.append(build_row(request))
+                continue
+            except InvalidRequestError as cause:
+                error = InvalidRequestError(f"{list_argument}[{index}].{cause.field}", cause.problem, cause.advice)
+        else:
+            error = InvalidRequestError(
                 f"{list_argument}[{index}]",
                 f"expected a dict, got {type(request).__name__}",
                 f"Pass the arguments of {call} as a dict",
             )
-        try:
-            rows.append(build_row(request))
-        except InvalidRequestError as error:
-            raise InvalidRequestError(f"{list_argument}[{index}].{error.field}", error.problem, error.advice) from None
+        if errors is None:
+            raise error
+        errors[index] = error
     return rows
 
 

@@ -1,14 +1,14 @@
 """Inserts messages in the application's transaction and notifies the relay. It never connects or commits.
 
-Large batches use COPY, unless a message has a ``send_at`` time, an ordering key or an idempotency key. All other
-writes use INSERT.
+Large batches use COPY, unless a message has a ``send_at`` time, an ordering key, an idempotency key or related rows.
+All other writes use INSERT.
 """
 
 from __future__ import annotations
 
 from collections.abc import Generator, Mapping, Sequence
 from operator import itemgetter
-from typing import Any, Final
+from typing import Any, Final, Protocol
 from uuid import UUID
 
 from outbox_mail.errors import InvalidRequestError, OutboxMailError
@@ -16,7 +16,12 @@ from outbox_mail.outbox.db.locks import AdvisoryLock
 from outbox_mail.outbox.write.bulk_copy import build_copy_sql, iter_copy_chunks
 from outbox_mail.outbox.write.caller_warnings import warn_if_unflushed
 from outbox_mail.outbox.write.drivers import CopyStatement, Rows, Statement, can_copy, is_autocommit_pipeline
-from outbox_mail.outbox.write.idempotency import require_distinct_keys, require_same_request
+from outbox_mail.outbox.write.idempotency import (
+    Conflicts,
+    encode_request_identity,
+    require_distinct_keys,
+    require_same_request,
+)
 from outbox_mail.outbox.write.insert import (
     NOTIFY_SQL,
     build_find_existing_sql,
@@ -50,28 +55,64 @@ _COUNT_LOCKS_SQL: Final = f"""
         UNION SELECT (classid::bigint << 32) | objid::bigint FROM pg_locks WHERE locktype = 'advisory') locks"""
 
 
-def write_rows(handle: Any, table: TableSpec, rows: Sequence[Row]) -> list[UUID]:
+class RelatedRows(Protocol):
+    """Rows of another table that messages refer to. One statement writes both, so it is atomic even with autocommit."""
+
+    insert_sql: str
+    """An INSERT that may read the messages from ``requested``, and the ids of the new ones from ``inserted``."""
+
+    def is_needed_by(self, rows: Sequence[Row]) -> bool:
+        """Return whether any of the messages has a related row."""
+
+    def require_writable(self, rows: Sequence[Row]) -> Generator[Statement, Rows]:
+        """Raise an error if the related rows of these messages cannot be written."""
+
+    def build_parameters(self, rows: Sequence[Row]) -> dict[str, str]:
+        """Return the parameters of ``insert_sql`` for these messages."""
+
+
+def write_rows(
+    handle: Any,
+    table: TableSpec,
+    rows: Sequence[Row],
+    *,
+    related: RelatedRows | None = None,
+    conflicts: Conflicts | None = None,
+) -> list[UUID]:
     """Insert rows in the caller's current transaction, and return their message ids.
 
     If a row's idempotency key already exists, the row is skipped and the existing message's id is returned.
 
     Raises ``InvalidRequestError`` for an unsupported connection type, and ``IdempotencyKeyError`` if a key belongs
-    to a different request.
+    to a different request. If ``conflicts`` is given, that error is added to it, and the other rows are written.
     """
-    return run_statements(handle, _generate_statements(handle, table, rows))
+    return run_statements(handle, _generate_statements(handle, table, rows, related, conflicts))
 
 
-async def write_rows_async(handle: Any, table: TableSpec, rows: Sequence[Row]) -> list[UUID]:
+async def write_rows_async(
+    handle: Any,
+    table: TableSpec,
+    rows: Sequence[Row],
+    *,
+    related: RelatedRows | None = None,
+    conflicts: Conflicts | None = None,
+) -> list[UUID]:
     """Insert rows through an asynchronous connection or session, and return their ids. See ``write_rows()``."""
-    return await run_statements_async(handle, _generate_statements(handle, table, rows))
+    return await run_statements_async(handle, _generate_statements(handle, table, rows, related, conflicts))
 
 
-def _generate_statements(handle: Any, table: TableSpec, rows: Sequence[Row]) -> Statements:
+def _generate_statements(
+    handle: Any, table: TableSpec, rows: Sequence[Row], related: RelatedRows | None, conflicts: Conflicts | None
+) -> Statements:
     if any("ordering_key" in row for row in rows):
         warn_if_unflushed(handle, "ordering_key")
     if not rows:
         return []
-    is_plain = all(_LOOKUP_COLUMNS.isdisjoint(row) for row in rows)
+    if related is not None and related.is_needed_by(rows):
+        yield from related.require_writable(rows)
+    else:
+        related = None
+    is_plain = related is None and all(_LOOKUP_COLUMNS.isdisjoint(row) for row in rows)
     if is_plain and len(rows) == 1:
         yield Statement(build_insert_one_sql(table, tuple(rows[0])), rows[0], returns_rows=False)
     elif is_plain and len(rows) >= MIN_COPY_ROWS and can_copy(handle):
@@ -80,48 +121,78 @@ def _generate_statements(handle: Any, table: TableSpec, rows: Sequence[Row]) -> 
         yield Statement(NOTIFY_SQL, {})
     else:
         use_savepoint = len(rows) > 1 and not is_autocommit_pipeline(handle)
-        return (yield from _insert_or_find_existing(table, rows, use_savepoint=use_savepoint))
+        return (yield from _insert_or_find_existing(table, rows, related, conflicts, use_savepoint=use_savepoint))
     return [UUID(row["id"]) for row in rows]
 
 
-def _insert_or_find_existing(table: TableSpec, rows: Sequence[Row], *, use_savepoint: bool) -> Statements:
+def _insert_or_find_existing(
+    table: TableSpec,
+    rows: Sequence[Row],
+    related: RelatedRows | None,
+    conflicts: Conflicts | None,
+    *,
+    use_savepoint: bool,
+) -> Statements:
     yield from require_lock_capacity(rows)
-    keyed = any("idempotency_key" in row for row in rows)
-    ordered = any("ordering_key" in row for row in rows)
-    # A batch looks up its keys so that a reused key rejects all of its rows. A single row needs no such protection.
-    sql = build_insert_sql(
-        table, keyed=keyed, ordered=ordered, lookup=len(rows) > 1, omitted=table.find_omitted_columns(rows)
-    )
-    if not keyed:
-        yield Statement(sql, {"rows": encode_rows(table.json, rows)})
+    if not any("idempotency_key" in row for row in rows):
+        yield _build_insert(table, rows, related, keyed=False, lookup=False)
         return [UUID(row["id"]) for row in rows]
-    require_distinct_keys(table, rows)
-    if use_savepoint:
-        new_ids = yield from _try_serializable_insert(table, rows, ordered=ordered)
-        if new_ids:
-            return new_ids
-    ids = yield from _insert_keyed_rows(table, rows, sql)
-    requested_ids = {row["id"] for row in rows}
-    skipped = {str(id_): row for id_, row in zip(ids, rows, strict=True) if str(id_) not in requested_ids}
+    if conflicts is None:
+        require_distinct_keys(table, rows)
+        if use_savepoint:
+            new_ids = yield from _try_serializable_insert(table, rows, related)
+            if new_ids:
+                return new_ids
+    ids = yield from _insert_keyed_rows(table, rows, related, conflicts)
+    requested = {row["id"]: row for row in rows}
+    skipped = {}
+    for index, id_ in enumerate(map(str, ids)):
+        if id_ not in requested:
+            if conflicts is None or index not in conflicts:
+                skipped[id_] = rows[index]
+        elif conflicts is not None and id_ != rows[index]["id"]:
+            # An earlier row of this call took the key.
+            require_same_request(table, rows, index, None, encode_request_identity(table, requested[id_]), conflicts)
     if skipped:
         yield from warn_about_skipped_requests(table, skipped)
     return ids
 
 
-def _insert_keyed_rows(table: TableSpec, rows: Sequence[Row], sql: str) -> Statements:
+def _build_insert(
+    table: TableSpec, rows: Sequence[Row], related: RelatedRows | None, *, keyed: bool, lookup: bool
+) -> Statement:
+    sql = build_insert_sql(
+        table,
+        keyed=keyed,
+        ordered=any("ordering_key" in row for row in rows),
+        lookup=lookup,
+        omitted=table.find_omitted_columns(rows),
+        related_sql="" if related is None else related.insert_sql,
+    )
+    parameters = {"rows": encode_rows(table.json, rows)}
+    if related is not None:
+        parameters |= related.build_parameters(rows)
+    return Statement(sql, parameters)
+
+
+def _insert_keyed_rows(
+    table: TableSpec, rows: Sequence[Row], related: RelatedRows | None, conflicts: Conflicts | None
+) -> Statements:
     """Repeat the INSERT until each row has been inserted, or matched to an existing message with the same key."""
+    # The lookup makes a reused key reject all the rows of a batch. A single row needs no such protection.
+    lookup = len(rows) > 1 and conflicts is None
     ids: dict[int, UUID] = {}
     for _ in range(_MAX_ATTEMPTS):
         missing = [index for index in range(len(rows)) if index not in ids]
-        written = yield Statement(sql, {"rows": encode_rows(table.json, [rows[index] for index in missing])})
+        written = yield _build_insert(table, [rows[index] for index in missing], related, keyed=True, lookup=lookup)
         for position, id_, _notified, earlier in written:
             if id_:
                 index = missing[position]
                 ids[index] = UUID(id_)
-                require_same_request(table, rows, index, ids[index], earlier)
+                require_same_request(table, rows, index, ids[index], earlier, conflicts)
         if len(ids) < len(rows):
             # Another transaction committed the key during the INSERT, so only a new statement can see it.
-            existing_ids = yield from _find_existing_ids(table, rows, _get_unresolved_keys(rows, ids))
+            existing_ids = yield from _find_existing_ids(table, rows, _get_unresolved_keys(rows, ids), conflicts)
             ids.update(existing_ids)
         if len(ids) == len(rows):
             return [ids[index] for index in range(len(rows))]
@@ -140,7 +211,7 @@ def _get_unresolved_keys(rows: Sequence[Row], ids: Mapping[int, UUID]) -> dict[i
 
 
 def _find_existing_ids(
-    table: TableSpec, rows: Sequence[Row], keys: Mapping[int, str]
+    table: TableSpec, rows: Sequence[Row], keys: Mapping[int, str], conflicts: Conflicts | None
 ) -> Generator[Statement, Rows, dict[int, UUID]]:
     """Return the ids of the existing messages that have the given keys, by row index."""
     found = yield Statement(build_find_existing_sql(table), {"keys": encode_json(list(keys.values()))})
@@ -149,12 +220,12 @@ def _find_existing_ids(
     for index, key in keys.items():
         if key in by_key:
             id_, earlier = by_key[key]
-            require_same_request(table, rows, index, id_, earlier)
+            require_same_request(table, rows, index, id_, earlier, conflicts)
             ids[index] = id_
     return ids
 
 
-def _try_serializable_insert(table: TableSpec, rows: Sequence[Row], *, ordered: bool) -> Statements:
+def _try_serializable_insert(table: TableSpec, rows: Sequence[Row], related: RelatedRows | None) -> Statements:
     """Insert the rows and return their ids, if the transaction is SERIALIZABLE and none of their keys is in use.
 
     Otherwise write nothing and return an empty list.
@@ -162,8 +233,7 @@ def _try_serializable_insert(table: TableSpec, rows: Sequence[Row], *, ordered: 
     [(transaction_id,)] = yield Statement(SERIALIZABLE_TRANSACTION_SQL, {})
     if transaction_id is None:
         return []
-    sql = build_insert_sql(table, keyed=True, ordered=ordered, lookup=False, omitted=table.find_omitted_columns(rows))
-    insert = Statement(sql, {"rows": encode_rows(table.json, rows)})
+    insert = _build_insert(table, rows, related, keyed=True, lookup=False)
     new_ids = {row["id"] for row in rows}
     written = yield from try_insert_without_lookup(
         transaction_id, insert, lambda result: all(id_ in new_ids for _, id_, *_ in result)

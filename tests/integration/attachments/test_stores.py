@@ -100,7 +100,7 @@ def test_nothing_is_stored_when_a_field_is_bad(store: str) -> None:
         ({"store": "/tmp"}, "store"),
         ({"store": "file://relative"}, "store"),
         ({"store": "file:///a/../b"}, "store"),
-        ({"store": None}, "store"),
+        ({"store": ""}, "store"),
         ({"content_id": "<x>"}, "content_id"),
     ],
 )

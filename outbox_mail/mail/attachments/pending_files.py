@@ -1,0 +1,89 @@
+"""Writes the attachments that have no store to ``email_attachments``, in the statement that inserts their emails."""
+
+from __future__ import annotations
+
+import json
+from base64 import b64encode
+from collections.abc import Generator, Sequence
+from dataclasses import replace
+from typing import Final
+from uuid import uuid4
+
+from outbox_mail.errors import InvalidRequestError, MigrationError
+from outbox_mail.mail.attachments.database_refs import build_database_ref, parse_database_ref
+from outbox_mail.mail.attachments.reference import Attachment
+from outbox_mail.outbox.write.drivers import Rows, Statement
+from outbox_mail.outbox.write.table_spec import Row
+from outbox_mail.outbox.write.text_encoding import encode_json
+
+MAX_BATCH_FILE_BYTES: Final = 250_000_000
+"""The total size of one call's distinct files. PostgreSQL closes a connection whose statement exceeds 1 GB."""
+
+# The result is NULL if the table does not exist.
+_MAY_INSERT_SQL: Final = "SELECT has_column_privilege(to_regclass('email_attachments')::oid, 'content', 'INSERT')"
+
+
+class PendingFiles:
+    """The distinct files of one enqueue call. It implements ``RelatedRows``.
+
+    Each call gives its files new ids, so it never waits for another producer or reuses a file that is being deleted.
+    """
+
+    # A conflict means that an earlier statement of the same call wrote the file for another email.
+    insert_sql = """
+        INSERT INTO email_attachments (id, content)
+        SELECT f.id, decode(f.content, 'base64')
+        FROM json_to_recordset(CAST(%(files)s AS json)) AS f(id uuid, ref text, content text)
+        WHERE f.ref IN (
+            SELECT jsonb_array_elements(attachments) ->> 'storage_ref' FROM requested JOIN inserted USING (id))
+        ON CONFLICT DO NOTHING"""
+
+    def __init__(self) -> None:
+        self._refs: Final[dict[bytes, str]] = {}
+
+    def add(self, attachment: Attachment) -> Attachment:
+        """Keep the attachment's content, if it has any, and return the attachment to put in the email's row."""
+        if attachment.content is None:
+            return attachment
+        if attachment.content not in self._refs:
+            self._refs[attachment.content] = build_database_ref(uuid4())
+        return replace(attachment, storage_ref=self._refs[attachment.content], content=None)
+
+    def find_contents(self, rows: Sequence[Row]) -> dict[str, bytes]:
+        """Return the files that the rows refer to, by ``storage_ref``."""
+        if not self._refs:
+            return {}
+        used = {item["storage_ref"] for row in rows for item in json.loads(row.get("attachments", "[]"))}
+        return {ref: content for content, ref in self._refs.items() if ref in used}
+
+    def is_needed_by(self, rows: Sequence[Row]) -> bool:
+        """Return whether any of the rows refers to one of the files."""
+        return bool(self.find_contents(rows))
+
+    def require_writable(self, rows: Sequence[Row]) -> Generator[Statement, Rows]:
+        """Raise an error if the database would refuse the files, which would abort the caller's transaction."""
+        size_bytes = sum(map(len, self.find_contents(rows).values()))
+        if size_bytes > MAX_BATCH_FILE_BYTES:
+            raise InvalidRequestError(
+                "messages",
+                f"the attachments without a store are too large ({size_bytes} bytes in total)",
+                f"Enqueue at most {MAX_BATCH_FILE_BYTES} bytes in each call, or pass store",
+            )
+        [(may_insert,)] = yield Statement(_MAY_INSERT_SQL, {})
+        if may_insert is None:
+            raise MigrationError(
+                "attachments: the table email_attachments does not exist. Run outbox-mail migrate, or pass store"
+            )
+        if not may_insert:
+            raise MigrationError(
+                "attachments: this role may not insert into email_attachments. Run outbox-mail migrate --roles, "
+                "or grant it INSERT on that table"
+            )
+
+    def build_parameters(self, rows: Sequence[Row]) -> dict[str, str]:
+        """Return the parameters of ``insert_sql`` for the files that the rows refer to."""
+        files = [
+            {"id": str(parse_database_ref(ref)), "ref": ref, "content": b64encode(content).decode()}
+            for ref, content in self.find_contents(rows).items()
+        ]
+        return {"files": encode_json(files)}

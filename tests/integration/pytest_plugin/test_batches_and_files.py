@@ -1,0 +1,77 @@
+"""``on_error`` and attachments without a store in the fixtures, on both PostgreSQL and SQLite."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import psycopg
+import pytest
+import sqlalchemy as sa
+from sqlalchemy.orm import Session
+
+from outbox_mail import Attachment, enqueue, enqueue_many
+from outbox_mail.testing.deliver_inline import InlineDelivery
+from outbox_mail.testing.outbox import RecordedOutbox
+from outbox_mail.testing.recorder import OutboxRecorder
+from tests.support.handles import driver_url
+
+pytestmark = pytest.mark.filterwarnings("error::UserWarning")
+
+
+@pytest.fixture
+def outbox_settings() -> dict[str, Any]:
+    return {"default_sender": "shop@example.com"}
+
+
+@pytest.fixture(params=["postgresql", "sqlite"])
+def session(request: pytest.FixtureRequest) -> Iterator[Session]:
+    url = "sqlite://" if request.param == "sqlite" else driver_url(request.getfixturevalue("database_url"), "psycopg")
+    engine = sa.create_engine(url)
+    with Session(engine) as session:
+        yield session
+    engine.dispose()
+
+
+def build_email(name: str, key: str | None = None) -> Any:
+    return {
+        "to": f"{name}@example.com",
+        "subject": "Invoice",
+        "text": "",
+        "attachments": [Attachment.from_bytes(name.encode(), filename="a.pdf")],
+        "idempotency_key": key,
+    }
+
+
+def test_skipped_emails_are_not_recorded(session: Session, outbox: RecordedOutbox) -> None:
+    first = enqueue(session, **build_email("ada", "1"))
+    messages = [build_email(""), build_email("bob", "1"), build_email("can", "2"), build_email("dan", "2")]
+    errors: dict[int, Any] = {}
+
+    ids = enqueue_many(session, [*messages, build_email("ada", "1")], on_error=errors.__setitem__)
+
+    assert [mail.to for mail in outbox.mails] == [["ada@example.com"], ["can@example.com"]]
+    assert ids == [None, None, outbox.mails[1].id, None, first]
+    assert list(errors) == [0, 1, 3]
+    assert errors[1].earlier_id == first
+    assert errors[3].earlier_id is None
+
+
+def test_files_are_delivered_without_a_setting(session: Session, outbox_delivers: InlineDelivery) -> None:
+    enqueue(session, **build_email("ada"))
+    session.rollback()
+    enqueue_many(session, [build_email("bob"), build_email("can")])
+    session.commit()
+
+    assert [file.content for mail in outbox_delivers() for file in mail.attachments] == [b"bob", b"can"]
+
+
+def test_cleanup_deletes_only_the_files_of_the_test(connection: psycopg.Connection[Any]) -> None:
+    enqueue(connection, **build_email("ada"))
+    recorder = OutboxRecorder()
+    with recorder.recording():
+        enqueue(connection, **build_email("bob"))
+
+    recorder.delete_committed_rows()
+
+    assert connection.execute("SELECT content FROM email_attachments").fetchall() == [(b"ada",)]
