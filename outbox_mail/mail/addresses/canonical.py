@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from email import headerregistry
 from functools import lru_cache
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from outbox_mail.constants import MAX_RECIPIENTS
 from outbox_mail.errors import InvalidRequestError
 from outbox_mail.mail.addresses.display_names import clean_display_name
 from outbox_mail.mail.addresses.mailbox import Mailbox, MailboxError
-from outbox_mail.mail.addresses.parse import build_mailbox, parse_mailbox
+from outbox_mail.mail.addresses.parse import INVISIBLE_PADDING, build_mailbox, parse_mailbox
 from outbox_mail.mail.addresses.recipient import Recipient
 from outbox_mail.outbox.write.caller_warnings import warn_caller
 from outbox_mail.outbox.write.lazy_strings import convert_to_string, is_string_like
@@ -19,6 +19,8 @@ from outbox_mail.outbox.write.pydantic_values import is_pydantic_name_email
 
 Address = str | Recipient | headerregistry.Address | tuple[str | None, str]
 """A string (``ayse@example.com``, ``Ayşe <ayse@example.com>``), or an object or pair with a name and an address."""
+
+_SEPARATORS: Final = f",;{INVISIBLE_PADDING}"
 
 
 class _NameAndAddress(NamedTuple):
@@ -52,7 +54,7 @@ def canonicalize_mailbox(field: str, value: Any) -> str:
         if type(value) is str:
             return _normalize_address_string(value)
         if is_string_like(value):
-            return str(parse_mailbox(convert_to_string(value)))
+            return str(parse_mailbox(_strip_separators(convert_to_string(value))))
         return str(_build_named_mailbox(value))
     except MailboxError as error:
         raise InvalidRequestError(field, error.problem, error.advice) from None
@@ -61,7 +63,14 @@ def canonicalize_mailbox(field: str, value: Any) -> str:
 @lru_cache(maxsize=2048)
 def _normalize_address_string(text: str) -> str:
     # Cached because most addresses recur: the From address, staff, a customer who gets several emails in a row.
-    return str(parse_mailbox(text))
+    return str(parse_mailbox(_strip_separators(text)))
+
+
+def _strip_separators(text: str) -> str:
+    """Remove the commas and semicolons that remain around an address that was copied from a list."""
+    text = text.rstrip(_SEPARATORS)
+    # A display name may begin with any character.
+    return text if text.endswith(">") else text.lstrip(_SEPARATORS)
 
 
 def _build_named_mailbox(value: object) -> Mailbox:
@@ -77,7 +86,10 @@ def _build_named_mailbox(value: object) -> Mailbox:
         raise MailboxError(
             "expected one address, got a list of two", "Pass a flat list, or Recipient(name=…, address=…)"
         )
-    return build_mailbox(clean_display_name(parts.name), parts.address)
+    # Repairing ("a@example.com", "b@example.com;") would silently turn the first recipient into a name.
+    may_be_two_addresses = "@" in parts.name and not _is_address_object(value)
+    address = parts.address if may_be_two_addresses else _strip_separators(parts.address)
+    return build_mailbox(clean_display_name(parts.name), address)
 
 
 def _list_addresses(field: str, value: Any) -> list[Any]:
@@ -152,9 +164,9 @@ def _is_blank(value: object) -> bool:
     if value is None:
         return True
     if is_string_like(value):
-        return not convert_to_string(value).strip()
+        return not _strip_separators(convert_to_string(value)).strip()
     parts = _split_name_and_address(value)
-    if parts is None or parts.address.strip():
+    if parts is None or _strip_separators(parts.address).strip():
         return False
     # In ("ada@example.com", None), the first item may be meant as a recipient, so it must not be dropped silently.
     return _is_address_object(value) or not _is_reversed(parts)
