@@ -6,7 +6,7 @@ from collections.abc import Generator, Mapping
 from datetime import UTC, datetime, timedelta
 from typing import Final
 
-from outbox_mail.constants import OPERATOR_ACTION_CODES
+from outbox_mail.constants import APPLICATION_CANCEL_CODE, OPERATOR_ACTION_CODES
 from outbox_mail.outbox.status import Status
 from outbox_mail.outbox.write.caller_warnings import warn_caller
 from outbox_mail.outbox.write.drivers import Rows, Statement
@@ -37,7 +37,9 @@ def warn_about_skipped_requests(table: TableSpec, skipped: Mapping[str, Row]) ->
         {"ids": encode_json(list(skipped))},
     )
     for id_, status, error_code, send_at, created_at in existing:
-        if status == Status.FAILED:
+        # An email that the application cancelled keeps its key only if someone may have received it.
+        is_sent = status == Status.SENT or error_code == APPLICATION_CANCEL_CODE
+        if status == Status.FAILED and not is_sent:
             _warn_about_failed_message(id_, error_code)
         else:
             warn_if_send_at_differs(
@@ -45,7 +47,7 @@ def warn_about_skipped_requests(table: TableSpec, skipped: Mapping[str, Row]) ->
                 send_at,
                 skipped[id_].get("send_at"),
                 created_at=datetime.fromisoformat(created_at),
-                is_sent=status == Status.SENT,
+                is_sent=is_sent,
             )
 
 
@@ -67,12 +69,13 @@ def warn_if_send_at_differs(
     if is_sent:
         warn_caller(
             f"idempotency_key: already used by message {id_}, which had a different send_at and was already sent, so "
-            "this request sends nothing. Only if its recipients should receive it again, cancel it by its key or id"
+            "this request sends nothing. Only if its recipients should receive it again, "
+            "cancel it with free_sent_keys=True"
         )
     else:
         warn_caller(
             f"idempotency_key: already used by message {id_}, which has a different send_at, so this request changes "
-            "nothing. To move the email, cancel it first, by its key or id"
+            "nothing. To move the email, cancel it first, with free_sent_keys=True"
         )
 
 
@@ -80,10 +83,11 @@ def _warn_about_failed_message(id_: str, error_code: str) -> None:
     if error_code in OPERATOR_ACTION_CODES:
         warn_caller(
             f"idempotency_key: already used by message {id_}, which was {error_code}, so this request sends "
-            "nothing. To send a new email, use a new key"
+            "nothing. To send it, call cancel() with free_sent_keys=False, then enqueue it again with the same key"
         )
     else:
         warn_caller(
             f"idempotency_key: already used by message {id_}, which failed with {error_code}, so this request "
-            "sends nothing. To retry that email unchanged, requeue it. To send a corrected email, use a new key"
+            "sends nothing. To retry that email unchanged, requeue it. "
+            "To send a corrected email, use a new key for that email only"
         )
