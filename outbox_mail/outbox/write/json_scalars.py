@@ -14,6 +14,7 @@ from decimal import Decimal
 from enum import Enum
 from typing import Any
 from uuid import UUID
+from zoneinfo import ZoneInfo
 
 from outbox_mail.outbox.write.decimals import format_decimal
 from outbox_mail.outbox.write.lazy_strings import is_string_like
@@ -35,6 +36,8 @@ def to_json_scalar(value: Any) -> str | int | float | bool:
         return format_decimal(value)
     if isinstance(value, (date, time, timedelta)):
         return _format_temporal_value(value)
+    if isinstance(value, ZoneInfo) and value.key:
+        return value.key
     if isinstance(value, UUID) or _is_lazy(value) or is_url_or_address(value):
         return str(value)
     raise TypeError(f"a value of type {type(value).__name__} is not JSON serializable")
