@@ -36,7 +36,10 @@ if __name__ == "__main__":
 _TEMPLATE: Final = {
     "subject.txt": "Welcome, {{ name }}\n",
     "body.html": "<h1>Welcome, {{ name }}</h1>\n<p>Your account is ready.</p>\n",
-    "template.toml": '# Sample parameters for preview and templates check.\n[samples.default]\nname = "Ada"\n',
+    "template.toml": (
+        '# The language of the text, for plurals and month names.\nlanguage = "en"\n\n'
+        '# Sample parameters for preview and templates check.\n[samples.default]\nname = "Ada"\n'
+    ),
 }
 
 

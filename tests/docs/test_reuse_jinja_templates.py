@@ -32,7 +32,9 @@ def outbox_settings(root: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
     for name, text in re.findall(r"^`(\S+)`\n\n```\w+\n(.*?)```", guide, re.DOTALL | re.MULTILINE):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text)
-    (tmp_path / "templates/SHIPPED/template.toml").write_text("[samples.default]\nnumber = 7\nparcels = 2")
+    (tmp_path / "templates/SHIPPED/template.toml").write_text(
+        'language = "en"\n[samples.default]\nnumber = 7\nparcels = 2'
+    )
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(tmp_path)
     return {"templates": "templates", "template_hook": HOOK}

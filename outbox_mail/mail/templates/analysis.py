@@ -30,6 +30,17 @@ class ParameterUse:
 
 
 @dataclass(frozen=True, slots=True)
+class FilterUse:
+    """A call of a built-in filter."""
+
+    name: str
+    positional_count: int
+    keywords: frozenset[str]
+    file: str
+    line: int
+
+
+@dataclass(frozen=True, slots=True)
 class MissingFile:
     """A file that a template extends, includes or imports, but that cannot be found."""
 
@@ -59,6 +70,7 @@ class TemplateAnalysis:
     """The files that look up messages in gettext catalogues."""
     uses_hook: bool = False
     """Whether the template uses any of the application's filters, tests or globals."""
+    filters: tuple[FilterUse, ...] = ()
 
     @property
     def uses_parameters(self) -> bool:
@@ -77,6 +89,7 @@ def analyze_template(environment: Environment, loader: LocaleLoader) -> Template
     done: set[str] = set()
     names = TemplateVariableResolver()
     translated: set[str] = set()
+    filters: list[FilterUse] = []
     uses_hook = False
     # Jinja2 does not report uses of globals, but a parameter may override those that were added for this template.
     parser = environment.overlay()
@@ -88,6 +101,7 @@ def analyze_template(environment: Environment, loader: LocaleLoader) -> Template
         for file in pending:
             done.add(file)
             tree = parser.parse(loader.sources[file])
+            filters += _find_filter_uses(environment, tree, file)
             if _uses_hook_filter_or_test(environment, tree):
                 uses_hook = True
             for call, _ in find_gettext_calls(environment, tree):
@@ -116,7 +130,15 @@ def analyze_template(environment: Environment, loader: LocaleLoader) -> Template
         global_names=frozenset(added),
         translated_files=frozenset(translated),
         uses_hook=uses_hook or _uses_hook_global(added, used),
+        filters=tuple(filters),
     )
+
+
+def _find_filter_uses(environment: Environment, tree: nodes.Template, file: str) -> Iterator[FilterUse]:
+    for node in tree.find_all(nodes.Filter):
+        if not isinstance(environment.filters.get(node.name), TemplateHookFunction):
+            keywords = frozenset(str(keyword.key) for keyword in node.kwargs)
+            yield FilterUse(node.name, len(node.args), keywords, file, node.lineno)
 
 
 def _uses_hook_filter_or_test(environment: Environment, tree: nodes.Template) -> bool:

@@ -56,14 +56,9 @@ class GettextFunction:
             return ""
         count = _parse_count(given["num"]) if "num" in given else None
         source = str(given["message" if count in (None, 1) else "plural"])
-        if "context" in given:
-            key = f"{given['context']}{CONTEXT_SEPARATOR}{given['message']}"
-        else:
-            key = str(given["message"])
-        text = environment.find_translation(key, count)
-        if text is None and "%%" in key:
-            # Old-style extraction does not double the percent signs of a trans block without variables.
-            text = environment.find_translation(key.replace("%%", "%"), count)
+        text = None
+        for key in _build_keys(given):
+            text = text or environment.find_translation(key, count)
         if text is None:
             text = source
         elif self.is_html:
@@ -102,6 +97,17 @@ GETTEXT_FUNCTIONS: Final = {
 }
 
 
+def _build_keys(arguments: Mapping[str, Any]) -> list[str]:
+    """Return the keys under which a catalogue may hold the message of a call, in lookup order."""
+    key = str(arguments["message"])
+    if "context" in arguments:
+        key = f"{arguments['context']}{CONTEXT_SEPARATOR}{key}"
+    if "%%" in key:
+        # Old-style extraction does not double the percent signs of a trans block without variables.
+        return [key, key.replace("%%", "%")]
+    return [key]
+
+
 def _parse_count(value: Any) -> int:
     reject_joined_digits(value)
     try:
@@ -121,6 +127,17 @@ def find_gettext_calls(environment: Environment, tree: nodes.Template) -> Iterat
         if isinstance(function, GettextFunction):
             texts = [node for name, node in zip(function.arguments, call.args, strict=False) if name != "num"]
             yield call, call.dyn_args is None and all(isinstance(text, nodes.Const) for text in texts)
+
+
+def find_message_keys(environment: Environment, tree: nodes.Template) -> Iterator[str]:
+    """Yield the catalogue keys of the literal messages in a file."""
+    for call in tree.find_all(nodes.Call):
+        function: object = environment.globals.get(call.node.name) if isinstance(call.node, nodes.Name) else None
+        if isinstance(function, GettextFunction):
+            arguments = zip(function.arguments, call.args, strict=False)
+            literals = {name: node.value for name, node in arguments if isinstance(node, nodes.Const)}
+            if "message" in literals:
+                yield from _build_keys(literals)
 
 
 def find_format_strings(tree: nodes.Template) -> Iterator[nodes.Node | None]:

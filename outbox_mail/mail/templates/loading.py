@@ -15,6 +15,7 @@ from outbox_mail.errors import ConfigurationError, ErrorClass, TemplateError
 from outbox_mail.mail.attachments.content import LoadedAttachment
 from outbox_mail.mail.compose.content import TemplateSnapshot
 from outbox_mail.mail.templates.catalogs import LocaleCatalogs
+from outbox_mail.mail.templates.declared_language import choose_text_locale
 from outbox_mail.mail.templates.file_cache import FileChangeTracker
 from outbox_mail.mail.templates.filters import add_filters
 from outbox_mail.mail.templates.hook import HOOK_VARIABLE, apply_hook_options, load_template_hook
@@ -53,7 +54,7 @@ class LoadedTemplate:
     catalogs: LocaleCatalogs
     default_locale: str
     other_translations: frozenset[str]
-    """The locales of the template's translations, if none of them is in the message's language."""
+    """The locales of the template's translations, if the legacy guess of its language depends on them."""
     versions: dict[object, TemplateSnapshot] = field(default_factory=dict)
 
     @property
@@ -118,7 +119,7 @@ class TemplateLoader:
         folders.require_inside_template_folders(path)
         try:
             text = watch.read(path, self._limits.source_bytes) or ""
-            return parse_manifest(text), text
+            return _parse_and_check_manifest(text), text
         except ValueError as problem:
             raise TemplateError(
                 "template_error", f"template {name!r}, {path}: {problem}. {suggest_fix(str(problem))}"
@@ -140,11 +141,13 @@ class TemplateLoader:
         environment = self._build_environment(loader, catalogs, filters)
         subject, text, html = _load_subject_and_bodies(environment, loader, root, name, chain)
         other_translations: frozenset[str] = frozenset()
-        own_sources = list(loader.sources.values())
-        if chain and is_known_locale(chain[0]):
+        if manifest.language is not None:
+            filters.text_locale = choose_text_locale(manifest.language, name, loader.sources, environment, catalogs)
+        elif chain and is_known_locale(chain[0]):
+            # Legacy: guess the language.
+            own_sources = list(loader.sources.values())
             watch.list_folder(root / name)
             other_translations = find_other_translations(root / name, folders, environment, loader, chain)
-        if other_translations:
             text_locale = find_text_locale(
                 environment, own_sources, other_translations, resolve_locale(self._default_locale)
             )
@@ -198,6 +201,14 @@ class TemplateLoader:
         add_filters(environment, filters.get_filters())
         apply_hook_options(environment, options)
         return environment
+
+
+def _parse_and_check_manifest(text: str) -> Manifest:
+    manifest = parse_manifest(text)
+    # Producers also parse manifests, and must not have to load Babel.
+    if manifest.language is not None and not is_known_locale(manifest.language):
+        raise ValueError(f"language: {manifest.language!r} is not a known language tag, such as 'en' or 'pt-BR'")
+    return manifest
 
 
 def _load_subject_and_bodies(

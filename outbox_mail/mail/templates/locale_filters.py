@@ -30,6 +30,8 @@ logger = logging.getLogger(__name__)
 
 DEFAULT_LOCALE: Final = "en"
 """The default locale, used if neither the message nor the settings specify a locale."""
+DATE_FILTERS: Final = frozenset({"date", "time", "datetime"})
+"""The filters that take a format and a time zone."""
 
 _NO_CURRENCY: Final = 'a three-letter currency code is required, as in money("TRY")'
 _NO_NUMBER: Final = "the value must be a number, such as 1250.50"
@@ -55,6 +57,8 @@ _DURATION: Final = re.compile(
     r"(?:T(?=.)(?:(?P<hour>\d\d?)H)?(?:(?P<minute>\d\d?)M)?(?:(?P<second>\d{1,5})(?:\.\d{1,6})?S)?)?",
     re.ASCII,
 )
+_UNKNOWN_ZONE: Final = "Etc/Unknown"
+"""The name that a browser reports if it cannot determine its time zone."""
 _PLURALS: Final = frozenset({"zero", "one", "two", "few", "many", "other"})
 
 
@@ -209,6 +213,7 @@ class LocaleFilters:
         # A date in figures keeps the order of day and month that the recipient expects, even if "PM" follows it.
         is_short_date = pattern == "short" and name != "time"
         with _report_invalid_pattern(name, pattern):
+            pattern = _use_calendar_year(str(pattern))
             formatted = formatter(moment, pattern, locale=selected)
             if text_locale is selected or is_short_date or not any(map(str.isalpha, formatted)):
                 return formatted
@@ -351,9 +356,19 @@ def _report_invalid_pattern(name: str, pattern: object) -> Iterator[None]:
         raise _build_value_error(name, "format is not a CLDR pattern that fits this filter", pattern) from None
 
 
+def _use_calendar_year(pattern: str) -> str:
+    """Replace ``Y``, the year that a week belongs to, with ``y`` in a pattern that has a month and no week."""
+    # Every second part is quoted text.
+    parts = pattern.split("'")
+    fields = set("".join(parts[::2]))
+    if fields & {"M", "L"} and not fields & {"w", "W"}:
+        parts[::2] = [part.replace("Y", "y") for part in parts[::2]]
+    return "'".join(parts)
+
+
 def _read_moment(name: str, value: object, timezone: object, *, is_labelled_utc: bool) -> datetime | time:
     """Return the value of a date filter, in the time zone in which it is to be printed."""
-    zone = None if _is_blank(timezone) else _load_timezone(name, timezone)
+    zone = None if _is_blank(timezone) or timezone == _UNKNOWN_ZONE else _load_timezone(name, timezone)
     try:
         moment = _parse_moment(name, value)
         if not isinstance(moment, (datetime, time)):

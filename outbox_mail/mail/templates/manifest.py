@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from outbox_mail.config.files import parse_toml
 from outbox_mail.constants import Priority
-from outbox_mail.mail.templates.names import PRERENDERED, RESERVED_NAMES
+from outbox_mail.mail.templates.names import PRERENDERED, RESERVED_NAMES, build_locale_chain
 from outbox_mail.mail.templates.parameters import (
     ParameterSpec,
     ParameterUpgrade,
@@ -60,6 +60,8 @@ class Manifest:
     """Whether the email is also sent to addresses that are suppressed because of a complaint."""
     tracking: bool | None = None
     """Whether the provider tracks opens and clicks, or None to leave that to the provider's own settings."""
+    language: str | None = None
+    """The language of the untranslated text, as a tag such as ``en``."""
 
     @property
     def all_sensitive_names(self) -> frozenset[str]:
@@ -109,6 +111,12 @@ def _parse_text(value: object) -> str:
     if not isinstance(value, str) or len(value) > 1000:
         raise ValueError("must be a string of at most 1000 characters")
     return value
+
+
+def _parse_language(value: object) -> str:
+    if not isinstance(value, str) or not build_locale_chain(value):
+        raise ValueError("must be a language tag such as 'en' or 'pt-BR'")
+    return build_locale_chain(value)[0]
 
 
 def _parse_priority(value: object) -> Priority:
@@ -185,6 +193,7 @@ _KEYS: Final[Mapping[str, tuple[str, Callable[[object], Any]]]] = {
     "expires_after_seconds": ("expires_after_seconds", _parse_seconds),
     "inline_css": ("inline_css", _parse_bool),
     "keep_days": ("keep_days", _parse_days),
+    "language": ("language", _parse_language),
     "max_attempts": ("max_attempts", _build_int_parser(100)),
     "parameters": ("parameters", lambda value: parse_parameter_specs(value, "parameters")),
     "priority": ("priority", _parse_priority),

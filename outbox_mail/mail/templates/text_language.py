@@ -1,4 +1,6 @@
-"""Decide which language a template's untranslated text is in, for plural forms and month names.
+"""Legacy: guess which language a template's untranslated text is in, for plural forms and month names.
+
+This guess is frozen: keep its results, and add no cases. ``language`` in ``template.toml`` bypasses it.
 
 Without evidence, the text is taken to be in the message's language, because a template may be written in any language.
 """
@@ -6,7 +8,7 @@ Without evidence, the text is taken to be in the message's language, because a t
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from pathlib import PurePosixPath
 from typing import Final
 
@@ -65,9 +67,11 @@ def _mentions_locale(environment: Environment, sources: Iterable[str], chain: tu
 
 
 def find_text_locale(
-    environment: Environment, sources: Iterable[str], translations: Iterable[str], default: Locale
+    environment: Environment, sources: Iterable[str], translations: Collection[str], default: Locale
 ) -> Locale | None:
     """Return the locale of the files that ``translations`` translate, or None if it is not known."""
+    if not translations:
+        return None
     if _is_english(environment, sources):
         return default if default.language == "en" else Locale("en")
     # English is the default locale unless one is set, so it does not indicate the language of the text.

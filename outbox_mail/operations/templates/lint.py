@@ -20,6 +20,7 @@ from outbox_mail.operations.templates.lint_findings import (
     deduplicate_findings,
     make_manifest_finding,
 )
+from outbox_mail.operations.templates.lint_guesses import check_language, check_time_zones
 from outbox_mail.operations.templates.lint_samples import BUILT_IN_PARAMETERS, TEST_ADDRESS, SampleLinter
 from outbox_mail.operations.templates.provider_support import ProviderSupport
 
@@ -72,7 +73,8 @@ class _TemplateLinter:
         yield from self._check_locale_folders()
         used: dict[tuple[str, ...], ParameterUse] = {}
         broken = False
-        for locale in ("", *self.templates.list_locales(self.name)):
+        locales = self.templates.list_locales(self.name)
+        for locale in ("", *locales):
             try:
                 analysis = self.templates.analyze(self.name, locale or None)
             except TemplateError as error:
@@ -88,6 +90,9 @@ class _TemplateLinter:
             yield from self._check_links(manifest, analysis, locale)
             yield from self._check_single_braces(manifest, analysis, locale)
             yield from self._check_translations(analysis, locale)
+            yield from check_time_zones(self.name, analysis, locale)
+            if not locale:
+                yield from check_language(self.name, manifest, analysis, locales)
             yield from self.sample_linter.check(manifest, analysis, locale)
         yield from self._check_parameter_declarations(manifest, used, all_seen=not broken)
 

@@ -28,6 +28,8 @@ class LintFinding:
     sample: str = ""
     file: str = ""
     line: int | None = None
+    advisory: bool = False
+    """Whether this warning passes even a strict check, so that upgrading does not fail an application's CI."""
 
 
 def convert_error_to_finding(

@@ -411,3 +411,45 @@ def test_preview_without_a_sample_asks_for_parameters(write: Any, tmp_path: Path
     ran = InProcessRunner(OUTBOX_MAIL_TEMPLATES=str(tmp_path))("preview", "CREDIT")
 
     assert "needs parameters but has no sample" in ran.err
+
+
+TIMES = "[samples.default]\na = 2027-01-04T14:00:00Z\nb = 2027-01-04T15:00:00Z\n"
+GERMAN = {"de/subject.txt": "Hallo", "de/body.txt": "Hallo"}
+
+
+@pytest.mark.parametrize(
+    ("files", "expected"),
+    [
+        ({"body.txt": "\n{{ a | time }} bis {{ b | time }} UTC"}, [("timezone_missing", False, "", "X/body.txt", 2)]),
+        (
+            {"body.txt": "{{ a | date }} {{ a | time(timezone='UTC') }} UTC"},
+            [("timezone_missing", False, "", "X/body.txt", 1)],
+        ),
+        (
+            {"body.txt": "{% include 'X/when.txt' %}", "when.txt": "UTC: {{ a | datetime }}"},
+            [("timezone_missing", False, "", "X/when.txt", 1)],
+        ),
+        ({"body.txt": "{{ a | time('short', 'UTC') }} bis {{ b | time(timezone='UTC') }} UTC"}, []),
+        ({"body.txt": "{{ a | time(timezone=none) }} UTC+1"}, []),
+        ({"body.txt": "OUTCOME at {{ a | time }}"}, []),
+        (
+            {"body.txt": "{{ 0 | plural(other='# tests') }}", **GERMAN},
+            [("language_missing", False, "", "X/template.toml", None)],
+        ),
+        (
+            {"body.txt": "{{ 2 | money('EUR', format_type='name') }}", **GERMAN},
+            [("language_missing", False, "", "X/template.toml", None)],
+        ),
+        ({"body.txt": "{{ a | date }}", "template.toml": f'language = "en"\n{TIMES}', **GERMAN}, []),
+        ({"body.txt": "{{ a | date(locale='en') }} {{ 2 | money('EUR') }}", **GERMAN}, []),
+    ],
+)
+def test_unstated_language_or_time_zone_is_reported_without_failing_a_strict_check(
+    write: Any, check: Check, files: dict[str, str], expected: list[tuple[Any, ...]]
+) -> None:
+    write("X", {"subject.txt": "Hello", "template.toml": TIMES, **files})
+
+    ran = check("--strict", "--json")
+
+    assert parse_findings(ran) == expected
+    assert ran.code == 0

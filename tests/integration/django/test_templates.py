@@ -108,6 +108,48 @@ def test_only_the_filters_print_a_utc_datetime_in_the_time_zone_of_the_enqueuing
 
 
 @pytest.mark.parametrize(
+    ("suffix", "hour"),
+    [
+        ("UTC {{ v.offset }}", "09"),
+        ("UTC&nbsp;<span class='zone'>{{ v.offset }}</span>", "09"),
+        ("UTC -{{ 5 }}", "09"),
+        ("UTC&minus;5", "09"),
+        ("UTC\N{EN DASH}5", "09"),
+        ("UTC {{ v.at | time('xxx') }}", "09"),
+        ("UTC{% if v.offset %}{{ v.offset }}{% endif %}", "09"),
+        ("UTC {% if v.offset %}-{% else %}+{% endif %}5", "09"),
+        ("UTC\n{{ v.room }}", "14"),
+        ("UTC - {{ v.room }}", "14"),
+        ("UTC</b> {{ v.room }}", "14"),
+        ("UTC {{ v.at | date }}", "14"),
+        ("UTC {{ v.at | date('long') }}", "14"),
+        ("UTC {{ _('sharp') }}", "14"),
+        ("UTC\N{EN DASH}{{ v.at | time }} UTC", "14"),
+        ("UTC{% if v.room %}, {{ v.room }}{% endif %}", "14"),
+    ],
+)
+def test_utc_before_a_possible_offset_is_not_a_label(
+    connection: Connection, tmp_path: Path, suffix: str, hour: str
+) -> None:
+    write_template(tmp_path, "{{ v.at | time('HH') }} " + suffix)
+    with timezone.override("America/New_York"):
+        send({"at": datetime(2027, 1, 4, 14, tzinfo=UTC), "offset": "-05:00", "room": "Hall"})
+
+    assert render_message(list_enqueued_messages(connection)[0], tmp_path).text[:2] == hour
+
+
+@pytest.mark.parametrize(("zone", "expected"), [("Etc/Unknown", "00:30"), (ZoneInfo("Asia/Tokyo"), "08:30")])
+def test_timezone_may_be_unknown_to_the_browser_or_a_zoneinfo(
+    connection: Connection, tmp_path: Path, zone: object, expected: str
+) -> None:
+    write_template(tmp_path, "{{ v.at | time('HH:mm', timezone=v.zone) }}")
+    with timezone.override("Europe/Berlin"):
+        send({"at": NEW_YEAR, "zone": zone})
+
+    assert render_message(list_enqueued_messages(connection)[0], tmp_path).text == expected
+
+
+@pytest.mark.parametrize(
     ("zone", "expected"), [("Europe/London", "23:30 00:30"), (timezone.get_fixed_timezone(-300), "18:30 18:30")]
 )
 def test_the_filters_follow_a_zone_that_is_at_utc_in_winter_or_has_no_name(

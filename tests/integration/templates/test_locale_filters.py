@@ -280,3 +280,22 @@ def test_amount_that_prints_as_zero_is_logged_once(
     render("[amount, amount] | map('money', currency) | join", amount=amount, currency=currency)
 
     assert caplog.messages.count("template_amount_rounded_to_zero") == warnings
+
+
+@pytest.mark.parametrize("name", ["date", "datetime"])
+@pytest.mark.parametrize(
+    ("pattern", "expected"),
+    [
+        ("d MMMM YYYY", "30 December 2025"),
+        ("LLL ''YY", "Dec '25"),
+        ("'New Year:' YYYY-MM", "New Year: 2025-12"),
+        ("d MMM, YYYY-'W'ww", "30 Dec, 2026-W01"),
+        ("'M' YYYY", "M 2026"),
+    ],
+)
+def test_year_beside_a_month_and_no_week_is_the_calendar_year(
+    write: Write, name: str, pattern: str, expected: str
+) -> None:
+    templates = write({"T/subject.txt": "Hello", "T/body.txt": f"{{{{ '2025-12-30' | {name}(pattern) }}}}"})
+
+    assert templates.render("T", {"pattern": pattern}, locale="en-GB").text == expected
