@@ -63,6 +63,8 @@ def test_every_text_column_is_searched_or_declared_free_of_personal_data(connect
         for table, column in list_text_columns(connection)
         if column not in searched.get(table, ())
         and column not in _FREE_OF_PERSONAL_DATA.get(table.removesuffix("_archive"), "").split()
+        # A file is deleted with its emails, and is not searched in any store.
+        and (table, column) != ("email_attachments", "content")
     ] == []
 
 
