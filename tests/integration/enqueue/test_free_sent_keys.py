@@ -115,7 +115,7 @@ def test_effect_on_an_email_is_independent_of_the_others(connection, seed):
 def test_kept_key_prevents_a_duplicate_until_it_is_freed(connection, state):
     id_ = insert_in_state(connection, state, to=ADDRESSES, idempotency_key="key-0")
 
-    for free_sent_keys, pending in [(False, []), (True, ["key-0"])]:
+    for free_sent_keys, pending in [(False, []), (False, []), (True, ["key-0"])]:
         assert cancel(connection, idempotency_key="key-0", free_sent_keys=free_sent_keys) == CancelResult([], [id_])
         enqueue_many(connection, build_emails([ADDRESSES]))
         assert list_pending_keys(connection) == pending
