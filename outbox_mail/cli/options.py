@@ -52,7 +52,5 @@ CanaryFirst = Annotated[
         help="Requeue the oldest message, and the rest only if it is sent within a minute.",
     ),
 ]
-Force = Annotated[
-    bool, typer.Option("--force", help="Accept a name that differs from a known name only in case or separators.")
-]
+Force = Annotated[bool, typer.Option("--force", help="Accept a name that is unknown or looks misspelt.")]
 Yes = Annotated[bool, typer.Option("--yes", "-y", help="Skip the confirmation prompt.")]

@@ -1,9 +1,11 @@
-"""Warnings, refusals and spelling suggestions for unknown names."""
+"""Warnings, prompts, refusals and spelling suggestions for unknown names."""
 
 from __future__ import annotations
 
 import sys
 from typing import TYPE_CHECKING, Any
+
+import typer
 
 from outbox_mail.cli.environment import open_template_sources
 from outbox_mail.cli.output import escape_control_characters
@@ -44,6 +46,20 @@ def reject_misspelt_name(connection: Connection[Any], scope: str, value: str, ou
     close_matches.reject_misspelt_name(
         connection, outbox, scope, value, configured, remedy="To use the name as typed, add --force"
     )
+
+
+def confirm_unknown_name(connection: Connection[Any], scope: str, value: str, outbox: Outbox) -> bool:
+    """In a terminal, ask whether to use an unknown name, and abort if not. Return whether one was confirmed."""
+    from outbox_mail.operations.close_matches import explain_unknown_name
+
+    # A script that captures the output must not wait for an answer.
+    if not all(stream is not None and stream.isatty() for stream in (sys.stdin, sys.stdout, sys.stderr)):
+        return False
+    explanation = explain_unknown_name(connection, outbox, scope, value, _list_configured_names(scope, outbox))
+    if not explanation:
+        return False
+    typer.echo(escape_control_characters(explanation), err=True)
+    return typer.confirm(f"Use {value!r} anyway?", abort=True, err=True)
 
 
 def warn_unknown_name(connection: Connection[Any], scope: str, value: str, outbox: Outbox) -> bool:

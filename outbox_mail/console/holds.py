@@ -22,7 +22,7 @@ from outbox_mail.errors import ConfigurationError, NotFoundError, UsageError
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.auth.console_roles import Role
-from outbox_mail.operations.close_matches import format_unknown_name_warning, reject_misspelt_name
+from outbox_mail.operations.close_matches import explain_unknown_name, format_unknown_name_warning
 from outbox_mail.operations.formatting import DISPLAY_TIMEZONE, format_time_with_zone
 from outbox_mail.operations.holds import pause_resume
 from outbox_mail.operations.holds.other_channel import read_other_channel
@@ -137,9 +137,11 @@ def _submit_pause(request: PageRequest) -> Response:
     configured = _list_channel_names(request, outbox).get(scope, ())
     with request.console.database.connection() as connection:
         if "force" not in form:
-            reject_misspelt_name(
-                connection, outbox, scope, value, configured, remedy="To use the name as typed, tick the box below"
-            )
+            pause_resume.validate_pause_target(scope, value, outbox)
+            if explanation := explain_unknown_name(connection, outbox, scope, value, configured):
+                raise UsageError(
+                    "name", "nothing was paused", f"{explanation} To use the name as typed, tick the box below"
+                )
         hold = pause_resume.pause(
             connection,
             scope,

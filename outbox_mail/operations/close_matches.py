@@ -49,10 +49,7 @@ def reject_misspelt_name(
     """
     if scope == HoldScope.ALL or value in configured:
         return
-    known = set(configured)
-    # A slow query must not hold up a pause during an outage. The configured names are still compared.
-    with suppress(OutboxMailError):
-        known.update(_list_used_names(connection, outbox, scope, value))
+    known = _list_known_names(connection, outbox, scope, value, configured)
     intended = find_intended_name(value, known)
     if intended is not None and not _is_pending_name(connection, outbox, scope, value):
         raise UsageError(
@@ -60,6 +57,35 @@ def reject_misspelt_name(
             "unknown name, so nothing was changed",
             f"Did you mean {intended}? {remedy}".strip(),
         )
+
+
+def explain_unknown_name(
+    connection: Connection[Any], outbox: Outbox, scope: str, value: str, configured: Collection[str]
+) -> str:
+    """Return the sentences to show a person who must confirm an unknown name, or an empty string for a known name.
+
+    A name is also unknown if there are no names to compare it with, or if the search for it times out.
+    """
+    if scope == HoldScope.ALL or value in configured:
+        return ""
+    known = _list_known_names(connection, outbox, scope, value, configured)
+    if value in known or _is_pending_name(connection, outbox, scope, value):
+        return ""
+    explanation = f"The {describe_hold_target(scope, value, outbox)} does not match any known name."
+    advice = suggest_name(value, known) if known else ""
+    if advice and not advice.endswith("?"):
+        advice += "."
+    return f"{explanation} {advice}".strip()
+
+
+def _list_known_names(
+    connection: Connection[Any], outbox: Outbox, scope: str, value: str, configured: Collection[str]
+) -> set[str]:
+    known = set(configured)
+    # A slow query must not hold up a pause during an outage. The configured names are still compared.
+    with suppress(OutboxMailError):
+        known.update(_list_used_names(connection, outbox, scope, value))
+    return known
 
 
 def is_misspelt_entity(connection: Connection[Any], outbox: Outbox, entity: str) -> bool:

@@ -13,10 +13,13 @@ from outbox_mail.testing.command import COMMAND, CommandRunner
 from outbox_mail.testing.fork_server import start_python
 
 
-def run_in_terminal(run: CommandRunner, *arguments: str, width: int, **settings: str) -> tuple[int, str]:
+def run_in_terminal(
+    run: CommandRunner, *arguments: str, width: int, typed: str = "", **settings: str
+) -> tuple[int, str]:
     """Return the command's exit code and everything that it wrote to a terminal with ``width`` columns."""
     leader, follower = pty.openpty()
     termios.tcsetwinsize(follower, (24, width))
+    os.write(leader, typed.encode())
     inherited = run.build_environment(TERM="xterm-256color", **settings)
     environ = {name: value for name, value in inherited.items() if name not in {"COLUMNS", "LINES", "NO_COLOR"}}
     with os.fdopen(follower, "r+b", buffering=0) as terminal:

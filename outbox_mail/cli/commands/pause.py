@@ -19,7 +19,7 @@ from outbox_mail.cli.output import (
     print_json,
 )
 from outbox_mail.cli.parsing import format_local_zone, get_operator_name, is_local_time_of_day, parse_future_time
-from outbox_mail.cli.suggestions import reject_misspelt_name, warn_unknown_name
+from outbox_mail.cli.suggestions import confirm_unknown_name, reject_misspelt_name, warn_unknown_name
 from outbox_mail.errors import UsageError
 from outbox_mail.operations.formatting import format_command
 from outbox_mail.operations.holds.scope import HoldScope
@@ -188,6 +188,7 @@ def run_pause(
             "Cancel the maintenance window with the resume command, then schedule a new one",
         )
     plan_starts_at = _require_absolute_time(begins_at) if change else None
+    is_confirmed = False
     with connect_database() as connection:
         if change:
             begins_at = plan_starts_at or pause_resume.get_scheduled_start(connection, scope, value, outbox)
@@ -205,7 +206,10 @@ def run_pause(
             )
         else:
             if not force:
+                pause_resume.validate_pause_target(scope, value, outbox)
                 reject_misspelt_name(connection, scope, value, outbox)
+                if not json:
+                    is_confirmed = confirm_unknown_name(connection, scope, value, outbox)
             hold = pause_resume.pause(
                 connection,
                 scope,
@@ -217,7 +221,7 @@ def run_pause(
                 repeat=repeat,
                 outbox=outbox,
             )
-        is_unknown = warn_unknown_name(connection, scope, value, outbox)
+        is_unknown = is_confirmed or warn_unknown_name(connection, scope, value, outbox)
         other = read_other_channel(connection, outbox) if scope == HoldScope.ALL else None
     if json:
         print_json(hold)

@@ -88,9 +88,7 @@ def pause(
 
     Raises ``RefusedError`` if the messages are already paused, and ``UsageError`` if the schedule is invalid.
     """
-    _validate_scope_and_value(scope, value)
-    if scope == outbox.kind:
-        reject_type_pattern(outbox, value)
+    validate_pause_target(scope, value, outbox)
     if repeat is not None:
         if starts is not None or until is not None:
             raise UsageError("repeat", "cannot be combined with a start or end time", "Omit --from and --until")
@@ -131,6 +129,13 @@ def pause(
             f"See {format_command(outbox, 'status')}. Use --change to update the reason or end time, or resume first"
         )
     return created
+
+
+def validate_pause_target(scope: str, value: str, outbox: Outbox) -> None:
+    """Raise ``UsageError`` if the name is missing, or is not valid in the scope."""
+    _validate_scope_and_value(scope, value)
+    if scope == outbox.kind:
+        reject_type_pattern(outbox, value)
 
 
 def change_hold(

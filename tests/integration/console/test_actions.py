@@ -275,7 +275,7 @@ def test_input_mistakes_and_cancelled_maintenance_are_reported(connection: Conne
     # Resuming cancels a schedule only while none of its windows is active.
     day = datetime.now(UTC) + timedelta(days=3)
     planned = {"scope": "destination", "value": "erp", "repeat": f"{day:%a} 23:00-22:00", "zone": "UTC"}
-    page = console.submit("/holds", "/holds", **planned, reason="disks").text
+    page = console.submit("/holds", "/holds", **planned, reason="disks", force="on").text
     assert f"Each window lasts 23 h, until {day + timedelta(days=1):%a} 22:00." in page
     assert 'name="scope" value="destination"' in console.get("/holds").text
     lifted = console.submit("/holds", "/holds/resume", scope="destination", value="erp", reason="a slip").text
@@ -305,7 +305,7 @@ def test_invalid_form_is_redisplayed_with_error_and_input(connection: Connection
     (counted,) = re.findall(r'name="counted" value="([^"]+)"', console.get(dry_run).text)
     (hold,) = re.findall(r'name="hold" value="([^"]+)"', console.get("/holds").text)
     typed = "a reason & more"
-    planned = {"scope": "tag", "value": "vip", "from": "2100-07-01T22:00", "until": "2100-07-01T21:00"}
+    planned = {"scope": "template", "value": "ORDER_SHIPPED", "from": "2100-07-01T22:00", "until": "2100-07-01T21:00"}
     for page, path, fields, status in (
         ("/holds", "/holds", planned, 400),
         ("/holds", "/holds/change", planned, 404),
@@ -325,7 +325,7 @@ def test_invalid_form_is_redisplayed_with_error_and_input(connection: Connection
         (form,) = (part for part in re.findall(r"<form.*?</form>", answer.text, re.DOTALL) if "Request failed" in part)
         values = set(re.findall(r'value="([^"]*)"', form))
         kept = set(fields.values()) - {"cancel", "on", counted}
-        assert {*kept, reason.replace("&", "&amp;")} <= values | {"tag"}, path
+        assert {*kept, reason.replace("&", "&amp;")} <= values, path
         assert ("checked" in form) == ("trial" in fields)
         assert "a+reason" not in str(answer.url)
 

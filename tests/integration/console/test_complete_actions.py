@@ -30,6 +30,20 @@ def test_misspelt_pause_is_refused_unless_forced(connection: Connection, browse:
     assert [hold.value for hold in list_holds(connection)] == ["order_shipped"]
 
 
+@pytest.mark.parametrize("scope", ["destination", "template", "provider", "tag", "ordering_key"])
+def test_pause_of_an_unknown_name_needs_confirmation(browse: Browse, scope: str) -> None:
+    console = browse()
+    fields = {"scope": scope, "value": "epr", "reason": "r"}
+
+    refused = console.submit("/holds", "/holds", **fields)
+
+    assert refused.status_code == 400
+    assert 'name="force"' in refused.text
+    assert "Nothing is paused" in console.get("/holds").text
+    console.submit("/holds", "/holds", **fields, force="on")
+    assert "Nothing is paused" not in console.get("/holds").text
+
+
 def test_bulk_confirmation_names_the_intended_template(browse: Browse) -> None:
     assert "Did you mean ORDER_SHIPPED?" in browse().get("/act?template=order_shipped").text
 

@@ -30,6 +30,6 @@ def test_misspelt_pause_needs_a_tick(page: Page, url: str, connection: Connectio
     expect(page.get_by_text("Did you mean NEWSLETTER?")).to_be_visible()
     assert list_holds(connection) == []
     assert_accessible(page)
-    page.get_by_label("misspelling").check()
+    page.get_by_label("name is unknown").check()
     page.get_by_role("button", name="Pause", exact=True).click()
     expect(page.get_by_role("status")).to_contain_text("Template 'newsletter' is paused")
