@@ -180,7 +180,7 @@ def import_file(
         str | None, typer.Option(help="The heading of the address column. Default: auto-detected.")
     ] = None,
     skip_invalid: Annotated[
-        bool, typer.Option("--skip-invalid", help="Import the valid rows even if some rows are invalid.")
+        bool, typer.Option("--skip-invalid", help="Succeed even if some addresses or types are invalid.")
     ] = False,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Count the rows of each kind without importing.")] = False,
     by: options.OperatorName = None,
@@ -189,8 +189,8 @@ def import_file(
 ) -> None:
     """Suppress the addresses in a file from a spreadsheet, a provider or the export command.
 
-    Opt-outs are recorded as complaints. Soft bounces, active addresses and rows of an unknown or contradictory type are
-    skipped and counted by value. The file size limit is 250 MB.
+    Opt-outs are recorded as complaints. Soft bounces, active addresses and rows of an unknown type are skipped. An
+    unknown type causes exit code 1 unless --skip-invalid is set. The limit is 250 MB.
     """
     from outbox_mail.operations.feedback.suppression_csv import parse_suppressions_csv
     from outbox_mail.operations.feedback.suppressions import SuppressionKind, merge_suppressions
@@ -212,6 +212,7 @@ def import_file(
             f"nothing was imported, because {len(parsed.invalid):,} of its rows had no valid address",
             "Correct them, or pass --skip-invalid",
         )
+    _report_type_columns(parsed, kind)
     ignored = parsed.count_ignored_rows()
     if dry_run:
         counts = dict(Counter(each.value for _, each in parsed.entries))
@@ -236,9 +237,10 @@ def import_file(
     if parsed.unknown and not (skip_invalid or dry_run):
         typer.echo(
             f"outbox-mail: did not import {format_quantity(parsed.unknown, 'row')} of an unknown type. "
-            "Correct the type and import the file again, or pass --skip-invalid",
+            "Change the type to hard_bounce, complaint or manual and import the file again, or pass --skip-invalid",
             err=True,
         )
+        raise typer.Exit(1)
 
 
 @app.command()
@@ -301,6 +303,25 @@ def _report_skipped_rows(parsed: SuppressionFile) -> list[dict[str, object]]:
     if others:
         typer.echo(f"skipped {format_quantity(others, 'row')} with other values", err=True)
     return [{"cause": cause.value, "value": value, "rows": count} for (cause, value), count in shown]
+
+
+def _report_type_columns(parsed: SuppressionFile, kind: KindChoice | None) -> None:
+    """Name the columns that decided the kinds, if they overrode ``--kind`` or were guessed."""
+    if kind is None and not parsed.is_type_column_guessed:
+        return
+    counts = Counter(each.value for _, each in parsed.entries)
+    source = ", ".join(f'"{heading}"' for heading in parsed.type_headings[:_MAX_REPORTED_LINES])
+    if kind:
+        del counts[kind.value]
+        source += " instead of --kind"
+    if not counts:
+        return
+    kinds = ", ".join(f"{name}: {count:,}" for name, count in counts.items())
+    typer.echo(
+        f"outbox-mail: read the kind of {format_quantity(counts.total(), 'row')} from {source} ({kinds}). "
+        "If that is wrong, remove any imported entries, then import only the address column with --kind",
+        err=True,
+    )
 
 
 def _warn_if_not_enforced(connection: Connection[Any]) -> None:

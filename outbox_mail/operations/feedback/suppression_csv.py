@@ -60,6 +60,10 @@ class SuppressionFile:
     """The number of skipped rows for each of the first 1,000 values, which are printable and contain no address."""
     is_kind_assumed: bool = False
     """Whether the entries are manual only because neither the file nor the caller gave a kind."""
+    type_headings: list[str] = field(default_factory=list)
+    """The printable headings of the columns from which the kinds were read."""
+    is_type_column_guessed: bool = False
+    """Whether one of those columns was chosen for its values instead of its heading."""
 
     def count_ignored_rows(self) -> dict[str, int]:
         """Return the number of rows without an entry, by cause."""
@@ -109,6 +113,8 @@ def parse_suppressions_csv(
     parsed = SuppressionFile()
     sample = [cells for _, cells in islice(_read_data_rows(text, layout), _SAMPLE_ROWS)]
     columns = find_type_columns(layout.header, sample, layout.address_column)
+    parsed.type_headings = [_format_heading(layout, each.position) for each in columns]
+    parsed.is_type_column_guessed = any(not each.name for each in columns)
     if not columns and default_kind is None:
         _require_plain_list(layout, sample)
         default_kind = SuppressionKind.MANUAL

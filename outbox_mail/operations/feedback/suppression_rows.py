@@ -49,7 +49,7 @@ class TypeColumn(NamedTuple):
 
     position: int
     name: str
-    """The normalized heading."""
+    """The normalized heading, or an empty string if the column was chosen for its values."""
     role: ColumnRole
 
 
@@ -158,6 +158,7 @@ def find_type_columns(header: Sequence[str], sample: Sequence[Sequence[str]], ad
         if name in roles and index not in excluded
     }
     if all(column.role is ColumnRole.DETAIL for column in columns.values()):
+        # Legacy: this guess is frozen. A known heading, such as "kind", bypasses it.
         for cells in sample:
             for index, cell in enumerate(cells):
                 if index not in excluded and _MEANINGS.get(normalize_name(cell)) not in {None, _Meaning.MANUAL}:

@@ -116,7 +116,7 @@ def test_skipped_rows_are_counted_alike_everywhere(run: InProcessRunner, connect
 
     assert preview.out == "Complaint: 1, soft bounces skipped: 1, active skipped: 2, unknown skipped: 2, invalid: 0\n"
     assert "skipped 2 rows (unknown): Status = [2JLead\n" in preview.err
-    assert result.code == 0
+    assert result.code == 1
     assert "did not import 2 rows" in result.err
     assert result.json == {
         "added": 1,
@@ -181,3 +181,42 @@ def test_adding_warns_if_nothing_enforces_the_list(
     assert not warns()
     connection.execute("UPDATE outbox_processes SET progress_at = now() - interval '1 hour'")
     assert warns(OUTBOX_MAIL_SUPPRESSION="false")
+
+
+@pytest.mark.parametrize(("options", "code", "stored"), [([], 1, 1), (["--skip-invalid"], 0, 1), (["--dry-run"], 0, 0)])
+def test_an_unknown_status_fails_the_import_unless_it_may_be_skipped(
+    run: InProcessRunner, connection: psycopg.Connection[Any], options: list[str], code: int, stored: int
+) -> None:
+    text = "email,status\na@x.com,Unsubscribed\nb@x.com,Do not mail\nc@x.com,Do not mail"
+
+    result = run("suppressions", "import", "-", *options, stdin=text)
+
+    assert result.code == code
+    assert "status = Do not mail" in result.err
+    assert len(fetch_kinds(connection)) == stored
+
+
+@pytest.mark.parametrize(
+    ("header", "options", "source"),
+    [
+        ("email,duration", "--kind complaint", '"duration" instead of --kind'),
+        ("email,duration", "--kind complaint --dry-run", '"duration" instead of --kind'),
+        ("email,Type", "--kind complaint --json", '"Type" instead of --kind'),
+        ("", "--kind manual", '"column 2" instead of --kind'),
+        ("email,duration", "", '"duration"'),
+    ],
+)
+def test_a_column_that_overrides_the_kind_or_was_guessed_is_named(
+    run: InProcessRunner, header: str, options: str, source: str
+) -> None:
+    result = run("suppressions", "import", "-", *options.split(), stdin=f"{header}\na@x.com,permanent")
+
+    assert result.code == 0
+    assert f"read the kind of 1 row from {source} (hard_bounce: 1)" in result.err
+
+
+@pytest.mark.parametrize("options", [[], ["--kind", "hard_bounce"]])
+def test_a_known_column_that_overrides_nothing_causes_no_warning(run: InProcessRunner, options: list[str]) -> None:
+    result = run("suppressions", "import", "-", "--dry-run", *options, stdin="email,type\na@x.com,permanent")
+
+    assert result.err == ""
