@@ -18,6 +18,8 @@ DEV_SETTINGS_FILE: Final = Path(".state/settings.env")
 """The file in which ``outbox-mail dev`` saves its settings."""
 
 _READ_ELSEWHERE: Final = re.compile(r"SCHEMA|POSTGRES_BIN|REDIS_BIN|TRACEBACK|LIVE_\w+")
+_DJANGO_SETTINGS: Final = frozenset({"ATTACHMENT_STORE", "DATABASE", "OPTIONS"})
+"""The names of our Django settings, which a project's settings.py may read from variables of the same name."""
 # Kubernetes injects variables for each Service, such as OUTBOX_MAIL_RELAY_SERVICE_HOST.
 _KUBERNETES_VARIABLE: Final = re.compile(
     r"(\w+_)?(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT_\d+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?)"
@@ -50,6 +52,7 @@ def check_setting_names(
     """
     known = {name.upper() for name in settings}
     short_names = {name: name[len(PREFIX) :].upper() for name in environment if name.upper().startswith(PREFIX)}
+    _check_attachment_store({*short_names.values(), *map(str.upper, given)})
     file_variables = {name.upper() for name in others}
     read = known | file_variables
     unknown_variables = {
@@ -66,6 +69,13 @@ def check_setting_names(
     # A typo is harmless if the setting is overridden.
     candidates = known - overrides.keys()
     _report_unknown_names(unknown_variables, unknown_keywords, candidates, values, file_variables=file_variables)
+
+
+def _check_attachment_store(names: Collection[str]) -> None:
+    if "ATTACHMENT_STORE" in names and "ATTACHMENT_STORES" not in names:
+        _warn_about_unknown_names(
+            f"{PREFIX}ATTACHMENT_STORE (a Django setting; workers read {PREFIX}ATTACHMENT_STORES)"
+        )
 
 
 def _report_unknown_names(
@@ -123,6 +133,7 @@ def is_kubernetes_service_link(value: object) -> bool:
 def _is_known_non_setting_variable(short: str, value: str) -> bool:
     return bool(
         _READ_ELSEWHERE.fullmatch(short)
+        or short in _DJANGO_SETTINGS
         or _KUBERNETES_VARIABLE.fullmatch(short)
         or (re.fullmatch(r"(\w+_)?PORT", short) and is_kubernetes_service_link(value))
     )

@@ -134,3 +134,11 @@ def test_misspelt_override_is_rejected(caplog: pytest.LogCaptureFixture) -> None
         load_settings(provider_ulr="memory:")
     assert "colour" in capture_warnings(caplog, colour="red")
     assert capture_warnings(caplog, _env_file=None) == ""
+
+
+def test_django_attachment_store_warns_once_if_the_service_has_no_stores(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("OUTBOX_MAIL_ATTACHMENT_STORE", "file:///srv/mail")
+
+    started = subprocess.run([sys.executable, "-c", LOAD], capture_output=True, text=True, check=True)
+
+    assert started.stderr.count("OUTBOX_MAIL_ATTACHMENT_STORES") == 1

@@ -17,17 +17,17 @@ def test_every_variable_that_the_project_names_is_known(root: Path, caplog: pyte
     named = {
         name
         for file in listed.splitlines()
-        if file.endswith((".py", ".md", ".yml", ".toml"))
+        if file.endswith((".py", ".md", ".yml", ".toml", ".env", ".sh"))
         # Other tests misspell some on purpose.
         and (not file.startswith("tests/") or file.startswith("tests/system/live/"))
         for name in re.findall(r"OUTBOX_MAIL_[A-Z][A-Z0-9_]*[A-Z0-9]\b", (root / file).read_text("utf-8"))
     }
-    assert {"OUTBOX_MAIL_LIVE_TO", "OUTBOX_MAIL_TRACEBACK"} < named
-    # These belong in a Django project's settings.py.
-    named -= {"OUTBOX_MAIL_DATABASE", "OUTBOX_MAIL_ATTACHMENT_STORE", "OUTBOX_MAIL_OPTIONS"}
+    assert {"OUTBOX_MAIL_LIVE_TO", "OUTBOX_MAIL_TRACEBACK", "OUTBOX_MAIL_ATTACHMENT_STORE"} < named
+    file_variables = [f"{name}_file" for name in SECRETS]
 
-    check_setting_names(
-        dict.fromkeys(named, ""), Settings.model_fields, {}, others=[f"{name}_file" for name in SECRETS]
-    )
+    check_setting_names(dict.fromkeys(named, ""), Settings.model_fields, {}, others=file_variables)
 
     assert caplog.text == ""
+    # The check is stricter when the setting that a name resembles is unset.
+    for name in named:
+        check_setting_names({name: ""}, Settings.model_fields, {}, others=file_variables)
