@@ -33,7 +33,6 @@ from outbox_mail.mail.secrets.bulk_update import (
     remove_old_secrets,
     remove_secrets_from_sent_messages,
 )
-from outbox_mail.mail.staging_safeguards import load_staging_restrictions
 from outbox_mail.mail.template_usage import retention_needs_templates
 from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.database_source import DatabaseSource
@@ -104,8 +103,8 @@ class PeriodicJobs:
 
     @property
     def _is_staging(self) -> bool:
-        """Whether a staging rule is set, in which case the attachment stores may be production's."""
-        return load_staging_restrictions(self.settings) is not None
+        """Whether a rule keeps email from its recipients, in which case the attachment stores may be production's."""
+        return bool(self.settings.redirect_to or self.settings.allowed_domains or self.settings.dry_run)
 
     def recover_stuck_messages(self) -> JobCounts:
         """Recover emails and event deliveries that are stuck in SENDING after their worker's lease has expired.

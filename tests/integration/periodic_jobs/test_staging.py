@@ -35,7 +35,6 @@ def run_jobs(harness: CleanupHarness, **rule: Any) -> None:
         pytest.param({"redirect_to": "qa@example.com"}, marks=pytest.mark.quick),
         {"allowed_domains": "example.com"},
         {"dry_run": True},
-        {"subject_prefix": "[staging]"},
     ],
     ids=lambda rule: next(iter(rule)),
 )
@@ -53,7 +52,8 @@ def test_staging_deletes_its_rows_but_no_file_in_a_store(harness: CleanupHarness
     assert harness.fetch_ids() == set()
     assert harness.fetch_pending_removals() == [stored["storage_ref"]]
 
-    run_jobs(harness)
+    # Production may mark its subjects too.
+    run_jobs(harness, subject_prefix="[Shop]")
 
     assert not unknown_to_staging.exists()
     assert not harness.get_path(stored).exists()
