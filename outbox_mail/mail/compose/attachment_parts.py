@@ -14,6 +14,7 @@ from outbox_mail.mail.attachments import validation
 from outbox_mail.mail.attachments.content import LoadedAttachment
 from outbox_mail.mail.compose.base64 import write_base64
 from outbox_mail.mail.compose.mime_tree import Write
+from outbox_mail.mail.headers.content_ids import references_content_id
 from outbox_mail.mail.headers.encoded_words import MAX_LINE_LENGTH, encode_words, fold_header
 
 _PLAIN_NAME: Final = re.compile(r"[ !#-\[\]-~]*")
@@ -82,7 +83,7 @@ def build_attachment_parts(attachments: Sequence[LoadedAttachment], html: str | 
             raise _build_error(index, "content_id", "another attachment has the same Content-ID")
         if content_id is not None:
             ids.add(content_id)
-        is_inline = content_id is not None and html is not None and _references_cid(html, content_id)
+        is_inline = content_id is not None and html is not None and references_content_id(html, content_id)
         content_type = add_content_type_parameters(attachment.content_type, attachment.data)
         file = AttachmentPart(_build_headers(attachment, content_type, inline=is_inline), attachment.data)
         if is_inline:
@@ -116,11 +117,6 @@ def _build_error(index: int, name: str, problem: str) -> ComposeError:
         f"attachments[{index}].{name}: {problem}. "
         "Correct the attachments column in email_messages and requeue the message",
     )
-
-
-def _references_cid(html: str, content_id: str) -> bool:
-    pattern = f"{re.escape(content_id)}|{re.escape(quote(content_id, safe=''))}"
-    return re.search(rf"(?i:cid):(?:{pattern})(?![A-Za-z0-9._+@%-])", html) is not None
 
 
 def _build_headers(attachment: LoadedAttachment, content_type: str, *, inline: bool) -> str:

@@ -145,7 +145,7 @@ def require_supported_content(name: str, can: ProviderCapabilities, parts: Email
     """
     if not can.attachments and parts.files:
         raise build_unsupported_error(name, "attachments", "attachments")
-    if not can.inline_images and any(file.content_id for file in parts.files):
+    if not can.inline_images and any(file.content_id and not file.is_also_attached for file in parts.files):
         raise build_unsupported_error(name, "attachments[].content_id", "inline images (cid:)")
     for file in parts.files:
         if not can.empty_attachments and not file.data:

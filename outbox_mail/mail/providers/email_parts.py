@@ -12,15 +12,20 @@ from dataclasses import dataclass, field, replace
 from email import message_from_bytes, policy
 from email.message import Message
 from email.utils import collapse_rfc2231_value, getaddresses
+from html import escape
 from typing import Final, NamedTuple
 
 from outbox_mail.errors import ProviderError
 from outbox_mail.mail.addresses.mailbox import SPECIALS, quote_string
+from outbox_mail.mail.headers.content_ids import references_content_id
 from outbox_mail.mail.headers.encoded_words import ENCODED_WORD, decode_words
+from outbox_mail.mail.prerendered.mime import decode_header_text
 from outbox_mail.mail.providers.base import ComposedEmail
 
 _FOLD: Final = re.compile(r"\r?\n")
 _TOKEN: Final = re.compile(r"[A-Za-z0-9!#$%&'*+^_`{|}~.-]+")
+_TEXT: Final = "text/plain"
+_HTML: Final = "text/html"
 _CALENDAR: Final = "text/calendar"
 _STANDARD_HEADERS: Final = frozenset(
     {"from", "to", "cc", "bcc", "reply-to", "subject", "date", "message-id", "mime-version", "dkim-signature"}
@@ -64,6 +69,8 @@ class AttachedFile:
     """The content type with parameters, such as ``text/calendar; charset=utf-8; method=REQUEST``."""
     data: bytes = field(repr=False)
     content_id: str | None = None
+    is_also_attached: bool = False
+    """Whether an inline image is marked as an attachment too, so that a provider without inline images can send it."""
 
     @property
     def media_type(self) -> str:
@@ -98,12 +105,25 @@ class EmailParts:
     """Whether the email has an S/MIME or PGP signature, which is valid only for the original MIME structure."""
 
 
+class _MimePart(NamedTuple):
+    """The headers of a MIME part, and the position of its encoded body in the email's data."""
+
+    headers: Message
+    data: bytes
+    start: int
+    end: int
+
+    @property
+    def boundary(self) -> str | None:
+        return self.headers.get_boundary() if self.headers.get_content_maintype() == "multipart" else None
+
+
 def split_email(mail: ComposedEmail) -> EmailParts:
     """Parse a composed email into its addresses, headers, bodies and attachments.
 
     Raises a permanent ``ProviderError`` (``mail_unreadable``) unless the email has exactly one From address.
     """
-    message, _ = _parse_headers(mail.data, 0, len(mail.data))
+    message = _parse_part(mail.data, 0, len(mail.data)).headers
     senders = _parse_contacts(message, "from")
     if len(senders) != 1:
         raise ProviderError(
@@ -137,14 +157,15 @@ def split_email(mail: ComposedEmail) -> EmailParts:
 
 def iter_user_supplied_header_values(mail: ComposedEmail) -> Iterator[str]:
     """Yield the subject, display names, custom header values and file names, without decoding any body."""
-    message, _ = _parse_headers(mail.data, 0, len(mail.data))
+    root = _parse_part(mail.data, 0, len(mail.data))
+    message = root.headers
     for name, value in message.items():
         if name.lower() == "subject" or name.lower() not in _STANDARD_HEADERS:
             yield from (str(value), _decode_header(str(value)))
     for name in ("from", "to", "cc", "reply-to"):
         yield from (contact.name for contact in _parse_contacts(message, name))
-    for headers, _body in _iter_leaf_parts(mail.data, 0, len(mail.data)):
-        yield headers.get_filename("")
+    for part in _iter_leaf_parts(root):
+        yield from (part.headers.get_filename(""), _read_filename(part.headers, ""))
 
 
 def _pop_pending_recipients(contacts: list[Contact], pending: dict[str, None]) -> tuple[Contact, ...]:
@@ -181,26 +202,67 @@ def _decode_header(value: str) -> str:
 
 def extract_bodies_and_attachments(data: bytes) -> tuple[str | None, str | None, tuple[AttachedFile, ...]]:
     """Return the text body, the HTML body and the attachments of a MIME entity with CRLF line endings."""
-    texts: dict[str, str] = {}
+    others: list[_MimePart] = []
+    bodies = _collect_bodies(_parse_part(data, 0, len(data)), others)
+    file_parts = []
+    for part in others:
+        kind = part.headers.get_content_type()
+        # Text that has a name but no disposition is a file, unless the email has no other body of its type.
+        if kind in {_TEXT, _HTML} and kind not in bodies and part.headers.get_content_disposition() is None:
+            bodies[kind] = _decode_text(part)
+        else:
+            file_parts.append(part)
+    html = bodies.get(_HTML)
     files = []
     calendars = []
-    for headers, body in _iter_leaf_parts(data, 0, len(data)):
-        kind, disposition = headers.get_content_type(), headers.get_content_disposition()
-        is_body = disposition is None or (disposition == "inline" and headers.get_filename() is None)
-        if is_body and kind in {"text/plain", "text/html"} and kind not in texts:
-            texts[kind] = _decode_text(headers, _decode_body(headers, body)).replace("\r\n", "\n")
-        elif disposition != "attachment" and kind == _CALENDAR:
-            calendars.append(_build_attachment(headers, _decode_body(headers, body), "invite.ics"))
+    for part in file_parts:
+        if part.headers.get_content_type() == _CALENDAR and part.headers.get_content_disposition() != "attachment":
+            calendars.append(_build_attachment(part, html, "invite.ics"))
         else:
-            files.append(_build_attachment(headers, _decode_body(headers, body)))
-    return texts.get("text/plain"), texts.get("text/html"), _add_calendar_attachments(files, calendars)
+            files.append(_build_attachment(part, html))
+    return bodies.get(_TEXT), html, _add_calendar_attachments(files, calendars)
 
 
-def _decode_text(headers: Message, data: bytes) -> str:
+def _collect_bodies(part: _MimePart, others: list[_MimePart]) -> dict[str, str]:
+    """Return the bodies that a client shows for a part, by media type. Add the remaining parts to ``others``."""
+    headers = part.headers
+    kind = headers.get_content_type()
+    if part.boundary is None:
+        is_inline = headers.get_content_disposition() in {None, "inline"}
+        if kind in {_TEXT, _HTML} and is_inline and headers.get_filename() is None:
+            return {kind: _decode_text(part)}
+        others.append(part)
+        return {}
+    sections = [bodies for child in _iter_child_parts(part) if (bodies := _collect_bodies(child, others))]
+    # The last alternative is the preferred one (RFC 2046).
+    last = {media_type: body for section in sections for media_type, body in section.items()}
+    # One text and one HTML part stay alternatives in any container, so that a shared text is not shown twice.
+    has_repeated_type = sum(map(len, sections)) > len(last)
+    if has_repeated_type and kind != "multipart/alternative":
+        return _join_bodies(sections)
+    return last
+
+
+def _join_bodies(sections: list[dict[str, str]]) -> dict[str, str]:
+    """Join consecutive bodies. Clients show only the HTML if there is any, so it includes the text-only sections."""
+    bodies = {}
+    if any(_TEXT in section for section in sections):
+        bodies[_TEXT] = "\n".join(section[_TEXT] for section in sections if _TEXT in section)
+    if any(_HTML in section for section in sections):
+        bodies[_HTML] = "\n".join(
+            section[_HTML] if _HTML in section else f'<pre style="white-space: pre-wrap">{escape(section[_TEXT])}</pre>'
+            for section in sections
+        )
+    return bodies
+
+
+def _decode_text(part: _MimePart) -> str:
+    data = _decode_body(part)
     try:
-        return data.decode(headers.get_content_charset("utf-8"), "replace")
+        text = data.decode(part.headers.get_content_charset("utf-8"), "replace")
     except LookupError:
-        return data.decode("utf-8", "replace")
+        text = data.decode("utf-8", "replace")
+    return text.replace("\r\n", "\n")
 
 
 def _add_calendar_attachments(files: list[AttachedFile], calendars: list[AttachedFile]) -> tuple[AttachedFile, ...]:
@@ -223,49 +285,68 @@ def _is_invitation(content_type: str) -> bool:
     return kind == _CALENDAR and any(parameter.strip().startswith("method=") for parameter in parameters)
 
 
-def _iter_leaf_parts(data: bytes, start: int, end: int) -> Iterator[tuple[Message, memoryview]]:
-    """Yield the headers and encoded body of each MIME part that is not a multipart container.
-
-    Only the headers are parsed with the ``email`` package, because parsing a whole email with it takes about ten
-    times the email's size in memory.
-    """
-    headers, body = _parse_headers(data, start, end)
-    boundary = headers.get_boundary() if headers.get_content_maintype() == "multipart" else None
-    if boundary is None:
-        yield headers, memoryview(data)[body:end]
+def _iter_leaf_parts(part: _MimePart) -> Iterator[_MimePart]:
+    if part.boundary is None:
+        yield part
         return
-    delimiter = b"\r\n--%b" % boundary.encode()
+    for child in _iter_child_parts(part):
+        yield from _iter_leaf_parts(child)
+
+
+def _iter_child_parts(container: _MimePart) -> Iterator[_MimePart]:
+    data, end = container.data, container.end
+    delimiter = f"\r\n--{container.boundary}".encode()
     # The blank line after the headers may be part of the first delimiter.
-    delimiter_start = data.find(delimiter, body - 2, end)
+    delimiter_start = _find_delimiter(data, delimiter, container.start - 2, end)
     while delimiter_start >= 0 and not data.startswith(b"--", delimiter_start + len(delimiter)):
         part_start = data.find(b"\r\n", delimiter_start + len(delimiter), end) + 2
         if part_start < delimiter_start:
             return  # The data ends with an opening delimiter.
-        part_end = data.find(delimiter, part_start, end)
-        yield from _iter_leaf_parts(data, part_start, end if part_end < 0 else part_end)
+        part_end = _find_delimiter(data, delimiter, part_start, end)
+        yield _parse_part(data, part_start, end if part_end < 0 else part_end)
         delimiter_start = part_end
 
 
-def _parse_headers(data: bytes, start: int, end: int) -> tuple[Message, int]:
-    """Return the parsed headers of a MIME part and the byte offset at which its body starts."""
+def _find_delimiter(data: bytes, delimiter: bytes, start: int, end: int) -> int:
+    """Return the offset of the next delimiter, or -1. Skip nested boundaries that only begin with this one."""
+    while (found := data.find(delimiter, start, end)) >= 0:
+        start = found + len(delimiter)
+        if start == end or data.startswith((b"\r\n", b"--", b" ", b"\t"), start):
+            break
+    return found
+
+
+def _parse_part(data: bytes, start: int, end: int) -> _MimePart:
+    """Parse only a part's headers, because the ``email`` package needs about ten times a body's size in memory."""
+    if data.startswith(b"\r\n", start, end):
+        return _MimePart(Message(), data, start + 2, end)
     last = data.find(b"\r\n\r\n", start, end)
     body = end if last < 0 else last + 4
-    return message_from_bytes(data[start:body], policy=policy.compat32), body
+    return _MimePart(message_from_bytes(data[start:body], policy=policy.compat32), data, body, end)
 
 
-def _build_attachment(headers: Message, data: bytes, name: str = "attachment") -> AttachedFile:
+def _build_attachment(part: _MimePart, html: str | None, name: str = "attachment") -> AttachedFile:
+    headers = part.headers
     if headers.get_content_maintype() == "image":
         # Some APIs derive the type from the file name.
         name += f".{headers.get_content_subtype().partition('+')[0]}"
+    file = AttachedFile(_read_filename(headers, name), _format_content_type(headers), _decode_body(part))
+    content_id = _decode_header(str(headers.get("content-id", ""))).strip(" \t<>")
+    is_attached = headers.get_content_disposition() == "attachment"
+    # Clients show any part that the HTML references, and add_related() marks one with a file name as an attachment.
+    if content_id and (not is_attached or references_content_id(html or "", content_id)):
+        return replace(file, content_id=content_id, is_also_attached=is_attached)
+    return file
+
+
+def _read_filename(headers: Message, default: str) -> str:
     # Avoid get_filename(), which strips whitespace from the name.
-    declared = headers.get_param("filename", headers.get_param("name", name), "content-disposition")
-    content_id = str(headers.get("content-id", "")).strip(" <>")
-    return AttachedFile(
-        filename=collapse_rfc2231_value(declared),
-        content_type=_format_content_type(headers),
-        data=data,
-        content_id=content_id if content_id and headers.get_content_disposition() != "attachment" else None,
-    )
+    declared = headers.get_param("filename", headers.get_param("name", default), "content-disposition")
+    name = _FOLD.sub("", collapse_rfc2231_value(declared))
+    # RFC 2047 allows no encoded words here, but clients decode them. An RFC 2231 value is already decoded.
+    if isinstance(declared, str) and ENCODED_WORD.search(name):
+        return _FOLD.sub("", decode_header_text(name))
+    return name
 
 
 def _format_content_type(headers: Message) -> str:
@@ -276,11 +357,12 @@ def _format_content_type(headers: Message) -> str:
         for name, value in declared
         if name != "name"
     ]
-    return headers.get_content_type() + "".join(parameters)
+    return headers.get_content_type() + _FOLD.sub("", "".join(parameters))
 
 
-def _decode_body(headers: Message, body: memoryview) -> bytes:
-    encoding = str(headers.get("content-transfer-encoding", "")).lower()
+def _decode_body(part: _MimePart) -> bytes:
+    body = memoryview(part.data)[part.start : part.end]
+    encoding = str(part.headers.get("content-transfer-encoding", "")).strip().lower()
     if encoding == "base64":
         return a2b_base64(body)
     return a2b_qp(body) if encoding == "quoted-printable" else bytes(body)
