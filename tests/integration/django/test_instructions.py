@@ -53,6 +53,8 @@ IGNORED = [
     ("merge_metadata", {"ada@example.com": {"order": 42}}),
     ("esp_extra", {"MessageStream": "broadcast"}),
     ("esp_extra", {"o:testmode": "no", "content": "text", "metadata": {"template": "welcome"}}),
+    # SparkPost's sandbox is a sender domain, which does deliver.
+    ("esp_extra", {"options": {"sandbox": True}, "server_token": "live", "SandboxMode": False}),
     ("track_opens", True),
     ("track_clicks", True),
     ("tags", "orders"),
@@ -264,12 +266,38 @@ def test_default_alternative_is_ignored(recwarn: pytest.WarningsRecorder) -> Non
     assert list_ignored(recwarn) == ["alternatives"]
 
 
-def test_ignore_unsupported_features_covers_any_esp_extra() -> None:
+def test_ignore_unsupported_features_covers_merge_data_in_esp_extra() -> None:
     with override_settings(ANYMAIL={"IGNORE_UNSUPPORTED_FEATURES": True}), pytest.warns(UserWarning, match="esp_extra"):
-        assert send(esp_extra={"o:testmode": True}) == 1
+        assert send(esp_extra={"params": {"name": "Ada"}}) == 1
 
 
-def test_fail_silently_covers_any_esp_extra() -> None:
+@pytest.mark.parametrize(
+    "esp_extra",
+    [
+        {"o:testmode": "yes"},
+        {"SandboxMode": True},
+        {"mail_settings": {"sandbox_mode": {"enable": True}}},
+        {"headers": {"X-Sib-Sandbox": "drop"}},
+        {"server_token": "POSTMARK_API_TEST"},
+    ],
+    ids=["mailgun", "mailjet", "sendgrid", "brevo", "postmark"],
+)
+def test_email_in_test_mode_is_never_sent(
+    connection: Connection, caplog: pytest.LogCaptureFixture, esp_extra: dict[str, Any]
+) -> None:
+    backend = EmailBackend(fail_silently=True)
+
+    assert backend.send_messages([build_message(esp_extra=esp_extra)]) == 0
+    with override_settings(ANYMAIL={"SEND_DEFAULTS": {"esp_extra": esp_extra}}):
+        assert backend.send_messages([build_message()]) == 0
+    with override_settings(ANYMAIL={"IGNORE_UNSUPPORTED_FEATURES": True}), pytest.raises(InvalidRequestError):
+        send(esp_extra=esp_extra)
+
+    assert list_enqueued_messages(connection) == []
+    assert caplog.messages == ["email_not_enqueued emails=1 error=InvalidRequestError field=esp_extra"] * 2
+
+
+def test_fail_silently_covers_merge_data_in_esp_extra() -> None:
     message = build_message(esp_extra={"substitution_data": {"name": "Ada"}})
 
     with pytest.warns(UserWarning, match="esp_extra"):
