@@ -30,7 +30,7 @@ from outbox_mail.cli.output import (
 )
 from outbox_mail.cli.parsing import get_operator_name
 from outbox_mail.config.django_project import is_django_project
-from outbox_mail.errors import ConfigurationError
+from outbox_mail.errors import ConfigurationError, OutboxMailError
 from outbox_mail.text import format_quantity
 
 if TYPE_CHECKING:
@@ -47,7 +47,9 @@ def check(
     names: Annotated[
         list[str] | None, typer.Argument(metavar="[NAME]…", help="The templates to check. Default: all.")
     ] = None,
-    strict: Annotated[bool, typer.Option("--strict", help="Treat warnings as errors.")] = False,
+    strict: Annotated[
+        bool, typer.Option("--strict", help="Treat warnings as errors, except a missing language or time zone.")
+    ] = False,
     json: options.Json = False,
 ) -> None:
     """Check templates by rendering every sample in every locale.
@@ -84,7 +86,7 @@ def check(
         print_json({"templates": [name for name, _ in checked], "findings": [asdict(finding) for finding in findings]})
     else:
         _print_findings(checked, errors, warnings)
-    if errors or (strict and warnings):
+    if errors or (strict and not all(finding.advisory for finding in findings)):
         raise typer.Exit(1)
 
 
@@ -149,8 +151,8 @@ def push(
 ) -> None:
     """Store changed templates in the database and activate them.
 
-    If any template does not compile, nothing is changed. Warns about a stored template that OUTBOX_MAIL_TEMPLATES does
-    not select, and exits with 1 if other files that it lists before database: override every pushed template.
+    If any template does not compile, nothing is changed. Warns if sampled pending emails would fail, or if
+    OUTBOX_MAIL_TEMPLATES does not select a template. Exits with 1 if files before database: override every pushed one.
     """
     from outbox_mail.operations.templates import versions
 
@@ -162,8 +164,38 @@ def push(
     locations = read_configured_template_locations()
     unused = versions.explain_unused_versions([item.name for item in done], locations)
     _print_push_results(done, unused, json=json)
+    for warning in _check_pending_emails(locations):
+        typer.echo(escape_control_characters(f"outbox-mail: {warning}"), err=True)
     if _are_all_overridden([item.name for item in done], locations, pushed_folder=folder):
         raise typer.Exit(1)
+
+
+def _check_pending_emails(locations: Sequence[str]) -> list[str]:
+    """Return warnings about the pending emails that the active templates cannot render."""
+    import psycopg
+
+    from outbox_mail.mail.secrets.keys import SETTING, parse_encryption_keys
+    from outbox_mail.mail.templates import Templates
+    from outbox_mail.mail.templates.database_source import DatabaseSource
+    from outbox_mail.mail.templates.sources import DATABASE, InMemoryPath
+    from outbox_mail.operations.templates.pending_emails import render_pending_emails
+
+    try:
+        sources = open_template_sources(missing=True)
+        # Workers may have templates that this machine lacks. Without database:, the local ones only supply layouts.
+        if DATABASE in locations:
+            names = Templates(sources).list_names()
+        else:
+            sources.insert(0, InMemoryPath(DatabaseSource(connect_database)))
+            names = Templates(sources[:1]).list_names()
+        templates = Templates(sources, default_locale=read_default_locale())
+        keys = parse_encryption_keys(read_setting(SETTING) or "")
+        with connect_database() as connection:
+            report = render_pending_emails(connection, templates, keys, names)
+    except (OutboxMailError, psycopg.Error) as error:
+        # The push has been committed, so the command must not fail.
+        return [f"pending emails were not checked: {error}"]
+    return [*report.failures, *(f"{reason}. {advice}" for reason, advice in report.omissions.items())]
 
 
 def activate(

@@ -133,6 +133,10 @@ def _run_database_checks(connection: psycopg.Connection[Any], settings: Settings
         yield from _run_check_catching_errors(
             _get_public_name(service_check), partial(_run_with_timeout, connection, service_check, settings)
         )
+    # This check sets its own timeout, and renders outside a transaction.
+    yield from _run_check_catching_errors(
+        "pending emails", partial(templates.check_pending_emails, connection, settings)
+    )
     yield from _run_check_catching_errors("listen", partial(database.check_listen_notify, connection, settings))
 
 

@@ -9,6 +9,7 @@ from psycopg import Connection
 from outbox_mail.config.django_project import is_django_project
 from outbox_mail.errors import ConfigurationError, TemplateError
 from outbox_mail.mail.providers.config import load_provider_config
+from outbox_mail.mail.secrets.keys import parse_encryption_keys
 from outbox_mail.mail.template_usage import has_recent_templated_emails, retention_needs_templates
 from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.database_source import DatabaseSource
@@ -18,6 +19,7 @@ from outbox_mail.mail.templates.layout import find_layout_problem
 from outbox_mail.mail.templates.sources import EMPTY_SOURCE, open_template_sources
 from outbox_mail.operations.doctor.finding import CheckResult, report_ok, report_problem, report_warning
 from outbox_mail.operations.doctor.sessions import make_connection_factory
+from outbox_mail.operations.templates.pending_emails import render_pending_emails
 from outbox_mail.operations.templates.provider_support import ProviderSupport
 from outbox_mail.settings import Settings
 from outbox_mail.text import format_quantity
@@ -116,6 +118,27 @@ def _join_problems(problems: list[str]) -> str:
     if len(problems) > _MAX_LISTED:
         listed.append(f"and {len(problems) - _MAX_LISTED} more")
     return "; ".join(listed)
+
+
+def check_pending_emails(connection: Connection[Any], settings: Settings) -> list[CheckResult]:
+    """Warn if the templates cannot render a sample of the pending emails, or if the sample cannot be read."""
+    if settings.only_events or settings.lacks_templates or settings.templates == (EMPTY_SOURCE,):
+        return []
+    name = "pending emails"
+    try:
+        sources = open_template_sources(settings.templates, DatabaseSource(make_connection_factory(settings)))
+        library = Templates(sources, default_locale=settings.default_locale, hook=settings.template_hook)
+        keys = parse_encryption_keys(settings.parameter_keys.get_secret_value())
+    except ConfigurationError:
+        return []  # Reported by the template or secrets check.
+    report = render_pending_emails(connection, library, keys)
+    results = [report_warning(name, reason, advice) for reason, advice in report.omissions.items()]
+    advice = "Fix the template before these emails are due, or cancel them"
+    if report.failures:
+        results.append(report_warning(name, _join_problems(report.failures), advice))
+    elif report.checked_count and not results:
+        results.append(report_ok(name, f"rendered a sample of {report.checked_count}"))
+    return results
 
 
 def check_templates_in_use(connection: Connection[Any], settings: Settings) -> CheckResult | list[CheckResult]:

@@ -140,7 +140,7 @@ def test_unconfigured_local_broker_is_not_a_problem(
 
 
 def test_overdue_and_stuck_messages_are_reported(settings: Settings, heartbeats: None, connection: Connection) -> None:
-    insert_email(connection, due_at=timedelta(hours=-1))
+    insert_email(connection, due_at=timedelta(hours=-1), template="ORDER", parameters={"number": 1})
     insert_email(connection, "SENDING", since=timedelta(hours=-1))
 
     assert find_problems(settings) == dict.fromkeys(("oldest due PENDING", "SENDING"), Severity.PROBLEM)

@@ -31,6 +31,7 @@ def test_skipped_checks_keep_their_released_names(database_url: str, monkeypatch
             "feedback",
             "locks",
             "operator errors",
+            "pending emails",
             "privileges",
             "row security",
             "public access",
