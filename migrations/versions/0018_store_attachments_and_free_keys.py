@@ -68,7 +68,7 @@ BEGIN
     -- An email that an earlier call stopped is skipped, unless it has kept its key.
     selected := ARRAY(
         SELECT m.id FROM email_messages m
-        WHERE m.id = ANY (selected)
+        WHERE selected[1] IS NOT NULL AND m.id = ANY (selected)
             AND (m.error_code IS DISTINCT FROM 'cancelled_by_application'
                 OR free_sent_keys IS NOT NULL AND m.idempotency_key IS NOT NULL) IS TRUE
             AND (idempotency_key IS NULL OR m.idempotency_key = idempotency_key) IS TRUE
@@ -76,6 +76,9 @@ BEGIN
             AND (template IS NULL OR m.template = template
                 OR (template, m.template) = ('outbox_mail/ready_made', 'outbox_mail/ready_made_readable'))
             AND (tag IS NULL OR tag::text = ANY (m.tags)));
+    IF selected[1] IS NULL THEN
+        RETURN;
+    END IF;
 
     -- FAILED emails are included, so that no operator can requeue them. Locking comes first, so that the statements
     -- below see every attempt.
@@ -87,7 +90,7 @@ BEGIN
 
     IF free_sent_keys THEN
         UPDATE email_messages m SET idempotency_key = NULL
-        WHERE m.id = ANY (sent) AND (m.idempotency_key IS NOT NULL) IS TRUE;
+        WHERE sent[1] IS NOT NULL AND m.id = ANY (sent) AND (m.idempotency_key IS NOT NULL) IS TRUE;
     ELSIF free_sent_keys IS NULL THEN
         -- Legacy: this guess is frozen, so add no cases. Sent emails keep their keys in a mailing, where no single
         -- email reaches all the recipients, and if they are unscheduled and an entity alone selects them.
@@ -104,8 +107,9 @@ BEGIN
             GROUP BY m.template
             HAVING pg_catalog.count(DISTINCT recipient) > pg_catalog.max(pg_catalog.cardinality(recipients)));
         UPDATE email_messages m SET idempotency_key = NULL
-        WHERE m.id = ANY (sent) AND (m.idempotency_key IS NOT NULL AND m.template <> ALL (mailings)
-            AND (pg_catalog.num_nonnulls(id, idempotency_key, template) > 0 OR m.send_at IS NOT NULL)) IS TRUE;
+        WHERE sent[1] IS NOT NULL AND m.id = ANY (sent)
+            AND (m.idempotency_key IS NOT NULL AND m.template <> ALL (mailings)
+                AND (pg_catalog.num_nonnulls(id, idempotency_key, template) > 0 OR m.send_at IS NOT NULL)) IS TRUE;
         IF is_guessed THEN
             RAISE WARNING 'An email with an idempotency key was too late to cancel. '
                 'Pass free_sent_keys => true to free such keys, or false to keep them';
@@ -123,7 +127,7 @@ BEGIN
             (m.outcomes @? 'lax $.* ? (@.state == "accepted")'::jsonpath) IS TRUE
             OR EXISTS (SELECT FROM email_attempts a WHERE a.message_id = m.id AND a.error_class = 'unknown' OFFSET 0))
             THEN m.idempotency_key END
-    WHERE m.id = ANY (stoppable);
+    WHERE stoppable[1] IS NOT NULL AND m.id = ANY (stoppable);
 
     -- Adding zero keeps the planner from reading the whole index on created_at to avoid a sort.
     RETURN QUERY
@@ -138,8 +142,10 @@ END $function$"""
 REPLACE_FUNCTION = """\
 DO $replace$
 DECLARE
-    prefix text := quote_ident(current_schema()) || '.';
-    previous regprocedure := to_regprocedure(prefix || '{previous}');
+    previous regprocedure := to_regprocedure('{previous}');
+    prefix text := coalesce(
+        (SELECT pronamespace::regnamespace::text FROM pg_proc WHERE oid = previous),
+        quote_ident(current_schema())) || '.';
     target text := prefix || '{target}';
     original record;
     command text;
@@ -147,7 +153,7 @@ BEGIN
     SELECT proowner, prosecdef, proconfig, coalesce(proacl, acldefault('f', proowner)) AS acl INTO original
     FROM pg_proc WHERE oid = coalesce(previous, to_regprocedure(target));
 
-    EXECUTE $create${function}$create$;
+    EXECUTE replace($create${function}$create$, 'REPLACE FUNCTION ', 'REPLACE FUNCTION ' || prefix);
     IF original.proowner IS NULL THEN
         RETURN;
     END IF;
@@ -189,6 +195,7 @@ END $replace$"""
 def upgrade() -> None:
     """Apply the migration. It locks no table, and workers written for revision 0014 keep running."""
     op.execute(TABLE)
+    op.execute("ALTER TABLE email_attachments ALTER content SET STORAGE EXTERNAL")
     op.execute("COMMENT ON TABLE email_attachments IS 'The attached files that were enqueued without a store'")
     op.execute(REPLACE_FUNCTION.format(previous=PREVIOUS_SIGNATURE, target=SIGNATURE, function=FUNCTION))
 

@@ -20,7 +20,7 @@ FUNCTION_SIGNATURE: Final = f"{FUNCTION_NAME}(uuid, text, text, text, text, varc
 PREVIOUS_SIGNATURE: Final = f"{FUNCTION_NAME}(uuid, text, text, text, text, text)"
 """The signature before migration 0018, without ``free_sent_keys``."""
 GUESSED_SETTING: Final = "outbox_mail.cancel_guessed"
-"""A setting that is ``true`` if the transaction's last call needed ``free_sent_keys``, but was not given it."""
+"""A setting that is ``true`` if the last call that returned rows needed ``free_sent_keys``, but lacked it."""
 
 _MAY_HAVE_ARRIVED_SQL: Final = """(
             (m.outcomes @? 'lax $.* ? (@.state == "accepted")'::jsonpath) IS TRUE
@@ -30,6 +30,7 @@ _MAY_HAVE_ARRIVED_SQL: Final = """(
 # The function may run as its owner, and other roles may be able to create objects in its schema. So every call whose
 # arguments do not match a built-in signature exactly names pg_catalog, and a closer match cannot replace it.
 # A session keeps its plans while the table grows, so sequential scans are off. IS TRUE hides a condition from indexes.
+# An empty array would let the planner read the whole of any partial index, so each array is tested first.
 CREATE_FUNCTION_SQL: Final = f"""\
 CREATE OR REPLACE FUNCTION {FUNCTION_NAME}(
     id uuid DEFAULT NULL, idempotency_key text DEFAULT NULL, entity_type text DEFAULT NULL,
@@ -74,7 +75,7 @@ BEGIN
     -- An email that an earlier call stopped is skipped, unless it has kept its key.
     selected := ARRAY(
         SELECT m.id FROM email_messages m
-        WHERE m.id = ANY (selected)
+        WHERE selected[1] IS NOT NULL AND m.id = ANY (selected)
             AND (m.error_code IS DISTINCT FROM '{APPLICATION_CANCEL_CODE}'
                 OR free_sent_keys IS NOT NULL AND m.idempotency_key IS NOT NULL) IS TRUE
             AND (idempotency_key IS NULL OR m.idempotency_key = idempotency_key) IS TRUE
@@ -82,6 +83,9 @@ BEGIN
             AND (template IS NULL OR m.template = template
                 OR (template, m.template) = {PRERENDERED_NAMES})
             AND (tag IS NULL OR tag::text = ANY (m.tags)));
+    IF selected[1] IS NULL THEN
+        RETURN;
+    END IF;
 
     -- FAILED emails are included, so that no operator can requeue them. Locking comes first, so that the statements
     -- below see every attempt.
@@ -93,7 +97,7 @@ BEGIN
 
     IF free_sent_keys THEN
         UPDATE email_messages m SET idempotency_key = NULL
-        WHERE m.id = ANY (sent) AND (m.idempotency_key IS NOT NULL) IS TRUE;
+        WHERE sent[1] IS NOT NULL AND m.id = ANY (sent) AND (m.idempotency_key IS NOT NULL) IS TRUE;
     ELSIF free_sent_keys IS NULL THEN
         -- Legacy: this guess is frozen, so add no cases. Sent emails keep their keys in a mailing, where no single
         -- email reaches all the recipients, and if they are unscheduled and an entity alone selects them.
@@ -108,8 +112,9 @@ BEGIN
             GROUP BY m.template
             HAVING pg_catalog.count(DISTINCT recipient) > pg_catalog.max(pg_catalog.cardinality(recipients)));
         UPDATE email_messages m SET idempotency_key = NULL
-        WHERE m.id = ANY (sent) AND (m.idempotency_key IS NOT NULL AND m.template <> ALL (mailings)
-            AND (pg_catalog.num_nonnulls(id, idempotency_key, template) > 0 OR m.send_at IS NOT NULL)) IS TRUE;
+        WHERE sent[1] IS NOT NULL AND m.id = ANY (sent)
+            AND (m.idempotency_key IS NOT NULL AND m.template <> ALL (mailings)
+                AND (pg_catalog.num_nonnulls(id, idempotency_key, template) > 0 OR m.send_at IS NOT NULL)) IS TRUE;
         IF is_guessed THEN
             RAISE WARNING 'An email with an idempotency key was too late to cancel. '
                 'Pass free_sent_keys => true to free such keys, or false to keep them';
@@ -125,7 +130,7 @@ BEGIN
         parameters = '{{"$secrets": {{"content": null}}}}', parameter_types = NULL,
         idempotency_key = CASE WHEN free_sent_keys IS FALSE AND {_MAY_HAVE_ARRIVED_SQL}
             THEN m.idempotency_key END
-    WHERE m.id = ANY (stoppable);
+    WHERE stoppable[1] IS NOT NULL AND m.id = ANY (stoppable);
 
     -- Adding zero keeps the planner from reading the whole index on created_at to avoid a sort.
     RETURN QUERY

@@ -224,6 +224,12 @@ email_attachments: Final = Table(
     Column("created_at", DateTime(timezone=True), nullable=False, server_default=func.now()),
     comment="The attached files that were enqueued without a store",
 )
+# Workers read a file in slices, and a compressed value would be decompressed from its start for each one.
+event.listen(
+    email_attachments,
+    "after_create",
+    DDL("ALTER TABLE %(fullname)s ALTER content SET STORAGE EXTERNAL"),  # type: ignore[no-untyped-call]
+)
 
 email_files_to_remove: Final = Table(
     "email_files_to_remove",

@@ -42,6 +42,11 @@ def enqueue(*, send_at: str | None = None, attachment: str | None = None, **mess
         return outbox_mail.enqueue(connection, **message)
 
 
+def cancel(role: str, **selector: Any) -> Any:
+    with psycopg.connect(os.environ["OUTBOX_MAIL_DATABASE_URL"], options=f"-crole={role}") as connection:
+        return outbox_mail.cancel(connection, **selector).cancelled
+
+
 def emit(type_: str, order: str, **options: Any) -> Any:
     with psycopg.connect(os.environ["OUTBOX_MAIL_DATABASE_URL"]) as connection:
         return outbox_mail.emit(connection, type_, {"note": "Ayşe"}, entity=("order", order), **options)

@@ -87,10 +87,26 @@ def test_services_are_healthy_before_the_migration(deployment: Deployment, conne
     assert outbox_mail("status").code == 0
 
 
-def test_tables_from_the_metadata_of_0_4_0_are_upgraded(format_13_release: Path, empty_url: str) -> None:
-    subprocess.run([sys.executable, "-c", CREATE_TABLES, empty_url], cwd=format_13_release, check=True)
+def test_0_5_0_adopts_tables_from_the_current_metadata(root: Path, format_15_release: Path, empty_url: str) -> None:
+    subprocess.run([sys.executable, "-c", CREATE_TABLES, empty_url], cwd=root, check=True)
 
-    assert migrate(empty_url)[0].id == "0016"
+    with open_shell(format_15_release, {"OUTBOX_MAIL_DATABASE_URL": empty_url}) as shell:
+        shell.run("migrate")
+        id_ = shell.call("enqueue", to="ada@example.com", template="HELLO")
+        assert shell.call("cancel", "none", id=id_) == [id_]
+
+    assert migrate(empty_url)[0].id == "0018"
+    with psycopg.connect(empty_url) as connection:
+        assert connection.execute("SELECT FROM outbox_cancel_emails(idempotency_key => 'k')").fetchall() == []
+
+
+@pytest.mark.parametrize(("release", "first_revision"), [("format_13_release", "0016"), ("format_15_release", "0018")])
+def test_tables_from_the_metadata_of_a_release_are_upgraded(
+    request: pytest.FixtureRequest, empty_url: str, release: str, first_revision: str
+) -> None:
+    subprocess.run([sys.executable, "-c", CREATE_TABLES, empty_url], cwd=request.getfixturevalue(release), check=True)
+
+    assert migrate(empty_url)[0].id == first_revision
 
     with psycopg.connect(empty_url) as connection:
         id_ = enqueue(connection, to="ada@example.com", template="HELLO")

@@ -148,3 +148,13 @@ def test_application_revision_recreates_the_tables(
 def upgrade_in_application_revision(database_url: str) -> None:
     with open_transaction(database_url) as connection, Operations.context(MigrationContext.configure(connection)):
         upgrade(LATEST_VERSION)
+
+
+def test_attachments_table_is_recreated_without_compression(connection: Connection, database_url: str) -> None:
+    query = "SELECT attstorage FROM pg_attribute WHERE attrelid = 'email_attachments'::regclass AND attname = 'content'"
+    assert connection.execute(query).fetchall() == [("e",)]
+    connection.execute("DROP TABLE email_attachments")
+
+    migrate(database_url)
+
+    assert connection.execute(query).fetchall() == [("e",)]

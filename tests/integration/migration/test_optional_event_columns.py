@@ -125,7 +125,7 @@ def test_doctor_and_check_name_only_the_unavailable_options(connection: Connecti
 
     assert (result.level, check.code) == (Severity.WARNING, 1)
     for text in (result.found, check.out):
-        assert "Delivery works, but you cannot use emit(requires=..., replaces=...) yet" in text
+        assert "Delivery works, but you cannot use emit(requires=..., replaces=...) or" in text
 
 
 @pytest.mark.parametrize("table", ["outbox_events", "outbox_event_deliveries", "outbox_event_deliveries_archive"])

@@ -8,6 +8,7 @@ import psycopg
 import pytest
 
 from outbox_mail import cancel, enqueue
+from tests.support.emails import insert_email
 
 Connection = psycopg.Connection[Any]
 
@@ -48,6 +49,20 @@ def test_every_selector_uses_an_index(populated_db: Connection) -> None:
         populated_db.execute(f"SET plan_cache_mode = {mode}".encode())
         for selector in (None, *SELECTORS):
             assert 0 < count_rows_read(populated_db, selector) < 100, (mode, selector)
+
+
+@pytest.mark.parametrize("free_sent_keys", [True, False])
+def test_empty_groups_of_emails_cause_no_scan(populated_db: Connection, free_sent_keys: bool) -> None:
+    for status in ("PENDING", "SENT"):
+        insert_email(populated_db, status, idempotency_key=status)
+
+    with populated_db.transaction():
+        [(before,)] = populated_db.execute(READ_ROWS)
+        for key in ("PENDING", "SENT", "unknown"):
+            cancel(populated_db, idempotency_key=key, free_sent_keys=free_sent_keys)
+        [(after,)] = populated_db.execute(READ_ROWS)
+
+    assert 0 < after - before < 100
 
 
 @pytest.mark.parametrize("database_url", ["fresh statistics"], indirect=True)
