@@ -30,7 +30,7 @@ BEGIN
 
 -- After a rollback, keep the privileges on the newer schema. The statements below would revoke those on new columns.
 IF to_regclass('outbox_alembic_version') IS NOT NULL AND has_table_privilege('outbox_worker', 'email_messages', 'SELECT') THEN
-    IF EXISTS (SELECT FROM outbox_alembic_version WHERE version_num > '0017') THEN
+    IF EXISTS (SELECT FROM outbox_alembic_version WHERE version_num > '0018') THEN
         RAISE NOTICE 'A newer release has migrated the outbox, so the privileges of the roles were left as they are.';
         RETURN;
     END IF;
@@ -304,6 +304,17 @@ GRANT SELECT (is_replacing) ON outbox_event_deliveries_archive TO outbox_support
 GRANT SELECT (required_entities, replaced_types) ON outbox_events TO outbox_support;
 END IF;
 
+-- This table exists from migration 0018, and the services also run without it.
+IF EXISTS (SELECT FROM pg_class optional JOIN pg_class messages USING (relnamespace)
+    WHERE optional.oid = to_regclass('email_attachments') AND messages.oid = 'email_messages'::regclass) THEN
+REVOKE ALL ON email_attachments FROM outbox_producer, outbox_api, outbox_relay, outbox_worker, outbox_beat,
+    outbox_console, outbox_support, outbox_author;
+GRANT INSERT (id, content) ON email_attachments TO outbox_producer;
+GRANT INSERT (id, content) ON email_attachments TO outbox_api;
+GRANT SELECT, DELETE ON email_attachments TO outbox_worker;
+GRANT SELECT ON email_attachments TO outbox_console;
+END IF;
+
 -- Feedback about an email without secrets is stored unmasked. This function reveals nothing else about parameters.
 DO $$
 DECLARE
@@ -324,7 +335,9 @@ GRANT EXECUTE ON FUNCTION outbox_emails_without_secrets(uuid[]) TO outbox_api;
 -- Applications cancel emails through this function, because their roles cannot update the table.
 DECLARE
     place regnamespace := (SELECT relnamespace FROM pg_class WHERE oid = 'email_messages'::regclass);
-    target regprocedure := to_regprocedure(place || '.outbox_cancel_emails(uuid, text, text, text, text, text)');
+    target regprocedure := coalesce(
+        to_regprocedure(place || '.outbox_cancel_emails(uuid, text, text, text, text, text)'),
+        to_regprocedure(place || '.outbox_cancel_emails(uuid, text, text, text, text, varchar, boolean)'));
     holder regrole;
 BEGIN
     IF target IS NOT NULL THEN
