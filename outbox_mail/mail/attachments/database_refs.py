@@ -7,9 +7,9 @@ from uuid import UUID
 DATABASE_REF_PREFIX = "database://attachments/"
 
 
-def build_database_ref(id: UUID) -> str:
+def build_database_ref(file_id: UUID) -> str:
     """Return the ``storage_ref`` of the file with this id."""
-    return f"{DATABASE_REF_PREFIX}{id}"
+    return f"{DATABASE_REF_PREFIX}{file_id}"
 
 
 def parse_database_ref(ref: str) -> UUID | None:
