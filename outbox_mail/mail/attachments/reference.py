@@ -59,7 +59,7 @@ class Attachment:
             raise InvalidRequestError(
                 "size_bytes", f"expected an int, got {type(self.size_bytes).__name__}", "Pass an integer or None"
             )
-        if self.content is not None and (not isinstance(self.content, bytes) or self.storage_ref != _UNSAVED_REF):
+        if self.content is not None and (type(self.content) is not bytes or self.storage_ref != _UNSAVED_REF):
             raise InvalidRequestError("content", "cannot be set directly", "Use Attachment.from_bytes()")
         if self.content_id is not None:
             _validate_field(
