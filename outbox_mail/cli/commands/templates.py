@@ -164,10 +164,14 @@ def push(
     locations = read_configured_template_locations()
     unused = versions.explain_unused_versions([item.name for item in done], locations)
     _print_push_results(done, unused, json=json)
-    for warning in _check_pending_emails(locations):
-        typer.echo(escape_control_characters(f"outbox-mail: {warning}"), err=True)
+    _warn_about_pending_emails(locations)
     if _are_all_overridden([item.name for item in done], locations, pushed_folder=folder):
         raise typer.Exit(1)
+
+
+def _warn_about_pending_emails(locations: Sequence[str]) -> None:
+    for warning in _check_pending_emails(locations):
+        typer.echo(escape_control_characters(f"outbox-mail: {warning}"), err=True)
 
 
 def _check_pending_emails(locations: Sequence[str]) -> list[str]:
@@ -193,7 +197,7 @@ def _check_pending_emails(locations: Sequence[str]) -> list[str]:
         with connect_database() as connection:
             report = render_pending_emails(connection, templates, keys, names)
     except (OutboxMailError, psycopg.Error) as error:
-        # The push has been committed, so the command must not fail.
+        # The change has been committed, so the command must not fail.
         return [f"pending emails were not checked: {error}"]
     return [*report.failures, *(f"{reason}. {advice}" for reason, advice in report.omissions.items())]
 
@@ -210,7 +214,7 @@ def activate(
 ) -> None:
     """Activate a stored version of a template.
 
-    Messages that are already pending will also be rendered with this version. Warns if OUTBOX_MAIL_TEMPLATES does not
+    Pending emails also use this version. Warns if sampled ones would fail, or if OUTBOX_MAIL_TEMPLATES does not
     select the stored template, and exits with 1 if a source that it lists before database: overrides it.
     """
     from outbox_mail.operations.templates import versions
@@ -222,6 +226,7 @@ def activate(
         )
     locations = read_configured_template_locations()
     _print_push_results([done], versions.explain_unused_versions([name], locations), json=json)
+    _warn_about_pending_emails(locations)
     if _are_all_overridden([name], locations):
         raise typer.Exit(1)
 

@@ -223,36 +223,42 @@ def extract_bodies_and_attachments(data: bytes) -> tuple[str | None, str | None,
     return bodies.get(_TEXT), html, _add_calendar_attachments(files, calendars)
 
 
-def _collect_bodies(part: _MimePart, others: list[_MimePart]) -> dict[str, str]:
-    """Return the bodies that a client shows for a part, by media type. Add the remaining parts to ``others``."""
+def _collect_bodies(
+    part: _MimePart, others: list[_MimePart], body_types: frozenset[str] = frozenset({_TEXT, _HTML})
+) -> dict[str, str]:
+    """Return a part's bodies of the given media types, by type. Add the remaining parts to ``others``."""
     headers = part.headers
     kind = headers.get_content_type()
     if part.boundary is None:
         is_inline = headers.get_content_disposition() in {None, "inline"}
-        if kind in {_TEXT, _HTML} and is_inline and headers.get_filename() is None:
+        if kind in body_types and is_inline and headers.get_filename() is None:
             return {kind: _decode_text(part)}
         others.append(part)
         return {}
-    sections = [bodies for child in _iter_child_parts(part) if (bodies := _collect_bodies(child, others))]
-    # The last alternative is the preferred one (RFC 2046).
-    last = {media_type: body for section in sections for media_type, body in section.items()}
-    # One text and one HTML part stay alternatives in any container, so that a shared text is not shown twice.
-    has_repeated_type = sum(map(len, sections)) > len(last)
-    if has_repeated_type and kind != "multipart/alternative":
-        return _join_bodies(sections)
-    return last
+    if kind != "multipart/alternative":
+        return _join_bodies([_collect_bodies(child, others, body_types) for child in _iter_child_parts(part)])
+    # The first alternative of each type is the body, and any later one becomes a file.
+    bodies: dict[str, str] = {}
+    for child in _iter_child_parts(part):
+        bodies |= _collect_bodies(child, others, body_types.difference(bodies))
+    return bodies
 
 
 def _join_bodies(sections: list[dict[str, str]]) -> dict[str, str]:
-    """Join consecutive bodies. Clients show only the HTML if there is any, so it includes the text-only sections."""
-    bodies = {}
-    if any(_TEXT in section for section in sections):
-        bodies[_TEXT] = "\n".join(section[_TEXT] for section in sections if _TEXT in section)
+    """Join consecutive bodies by type.
+
+    A single text is the HTML's alternative. Of several, each that has no HTML is added to it, or clients would hide it.
+    """
+    texts = [section[_TEXT] for section in sections if _TEXT in section]
+    bodies = {_TEXT: "\n".join(texts)} if texts else {}
     if any(_HTML in section for section in sections):
-        bodies[_HTML] = "\n".join(
-            section[_HTML] if _HTML in section else f'<pre style="white-space: pre-wrap">{escape(section[_TEXT])}</pre>'
-            for section in sections
-        )
+        fragments = []
+        for section in sections:
+            if _HTML in section:
+                fragments.append(section[_HTML])
+            elif _TEXT in section and len(texts) > 1:
+                fragments.append(f'<pre style="white-space: pre-wrap">{escape(section[_TEXT])}</pre>')
+        bodies[_HTML] = "\n".join(fragments)
     return bodies
 
 

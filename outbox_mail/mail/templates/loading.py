@@ -15,7 +15,7 @@ from outbox_mail.errors import ConfigurationError, ErrorClass, TemplateError
 from outbox_mail.mail.attachments.content import LoadedAttachment
 from outbox_mail.mail.compose.content import TemplateSnapshot
 from outbox_mail.mail.templates.catalogs import LocaleCatalogs
-from outbox_mail.mail.templates.declared_language import choose_text_locale
+from outbox_mail.mail.templates.declared_language import FileLanguages
 from outbox_mail.mail.templates.file_cache import FileChangeTracker
 from outbox_mail.mail.templates.filters import add_filters
 from outbox_mail.mail.templates.hook import HOOK_VARIABLE, apply_hook_options, load_template_hook
@@ -139,11 +139,12 @@ class TemplateLoader:
         catalogs = LocaleCatalogs(folders, self._choose_locale(name, chain), watch, self._environment.meter)
         filters = LocaleFilters(resolve_locale(catalogs.locale))
         environment = self._build_environment(loader, catalogs, filters)
+        if manifest.language is not None:
+            languages = FileLanguages(name, manifest.language, chain, environment, catalogs)
+            loader.select_environment = languages.select_environment
         subject, text, html = _load_subject_and_bodies(environment, loader, root, name, chain)
         other_translations: frozenset[str] = frozenset()
-        if manifest.language is not None:
-            filters.text_locale = choose_text_locale(manifest.language, name, loader.sources, environment, catalogs)
-        elif chain and is_known_locale(chain[0]):
+        if manifest.language is None and chain and is_known_locale(chain[0]):
             # Legacy: guess the language.
             own_sources = list(loader.sources.values())
             watch.list_folder(root / name)

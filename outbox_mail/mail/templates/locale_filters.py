@@ -94,6 +94,8 @@ class LocaleFilters:
         self._default = default
         self.text_locale = default
         """The locale of words, such as month names and plural forms. Figures keep the default locale."""
+        self.form_locales: dict[str, Locale] = {}
+        """The locale of each plural form that is not in ``text_locale``."""
         self._has_warned_about_zero = False
 
     def get_filters(self) -> dict[str, Callable[..., str]]:
@@ -242,8 +244,11 @@ class LocaleFilters:
                 "plural",
                 'the plural forms are invalid. Pass other="…", and optionally zero, one, two, few and many',
             )
+        form_locale = self._select_text_locale(locale)
+        if _is_blank(locale):
+            form_locale = self.form_locales.get(str(forms["other"]), form_locale)
         # 1.00 is printed as 1, so it takes the form of 1.
-        category = self._select_text_locale(locale).plural_form(number.normalize())
+        category = form_locale.plural_form(number.normalize())
         if number == 0 and forms.get("zero") is not None:
             category = "zero"
         form = forms.get(category)

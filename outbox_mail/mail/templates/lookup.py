@@ -6,7 +6,7 @@ import copy
 import re
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from types import CodeType
@@ -227,6 +227,8 @@ class LocaleLoader(BaseLoader):
         self.watch = FileChangeTracker()
         self.sources: dict[str, str] = {}
         """The text of each loaded file, keyed by the name shown in errors."""
+        self.select_environment: Callable[[str, str], Environment] | None = None
+        """Returns the environment for a file's name and text, if the files are in different languages."""
         self._may_write: dict[tuple[int, tuple[str, ...]], bool] = {}
         self._has_external_markup = False
 
@@ -322,6 +324,8 @@ class LocaleLoader(BaseLoader):
             found = CompiledFile(watch.seen[path], code, source)
             self._code_cache.put(path, found, escapes=is_html_filename(name))
         self.sources[relative_path] = found.source
+        if self.select_environment is not None:
+            environment = self.select_environment(relative_path, found.source)
         if globals is None:
             # A plain dict, as it is copied for each render.
             globals = dict(environment.globals)  # noqa: A001 - as in Jinja2

@@ -73,8 +73,7 @@ class _TemplateLinter:
         yield from self._check_locale_folders()
         used: dict[tuple[str, ...], ParameterUse] = {}
         broken = False
-        locales = self.templates.list_locales(self.name)
-        for locale in ("", *locales):
+        for locale in ("", *self.templates.list_locales(self.name)):
             try:
                 analysis = self.templates.analyze(self.name, locale or None)
             except TemplateError as error:
@@ -92,7 +91,7 @@ class _TemplateLinter:
             yield from self._check_translations(analysis, locale)
             yield from check_time_zones(self.name, analysis, locale)
             if not locale:
-                yield from check_language(self.name, manifest, analysis, locales)
+                yield from check_language(self.name, manifest, analysis)
             yield from self.sample_linter.check(manifest, analysis, locale)
         yield from self._check_parameter_declarations(manifest, used, all_seen=not broken)
 

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from typing import Final
 
 from outbox_mail.mail.templates.analysis import FilterUse, TemplateAnalysis
-from outbox_mail.mail.templates.locale_filters import DATE_FILTERS, is_known_locale
+from outbox_mail.mail.templates.locale_filters import DATE_FILTERS
 from outbox_mail.mail.templates.manifest import FILE_NAME, Manifest
 from outbox_mail.operations.templates.lint_findings import LintFinding
 
@@ -15,15 +15,9 @@ _WORD_FILTERS: Final = DATE_FILTERS | {"duration", "plural"}
 _UTC: Final = re.compile(r"\bUTC\b")
 
 
-def check_language(
-    name: str, manifest: Manifest, untranslated: TemplateAnalysis, locales: Iterable[str]
-) -> Iterator[LintFinding]:
-    """Ask for ``language`` if the template has translations, and a filter prints words in its untranslated text."""
-    if (
-        manifest.language is None
-        and any(map(is_known_locale, locales))
-        and any(map(_prints_words, untranslated.filters))
-    ):
+def check_language(name: str, manifest: Manifest, untranslated: TemplateAnalysis) -> Iterator[LintFinding]:
+    """Ask for ``language`` if a filter prints words in the template's untranslated text."""
+    if manifest.language is None and any(map(_prints_words, untranslated.filters)):
         yield LintFinding(
             name,
             "language_missing",

@@ -1,4 +1,4 @@
-"""``doctor`` and ``templates push`` warn about pending emails that the templates can no longer render."""
+"""``doctor``, ``templates push`` and ``activate`` warn about pending emails that the templates can no longer render."""
 
 from __future__ import annotations
 
@@ -72,6 +72,18 @@ def test_push_warns_about_a_new_variable(
     assert "Zeynep" not in warning
     (folder / "NOTE/body.txt").write_text("{{ pupil }} with {{ teacher | default('us') }}")
     assert push(run, folder, **variables) == ""
+
+
+def test_activate_warns_about_an_old_variable(run: InProcessRunner, connection: Connection, folder: Path) -> None:
+    push(run, folder)
+    (folder / "NOTE/body.txt").write_text("{{ pupil }}")
+    push(run, folder)
+    insert_email(connection, parameters={"pupil": "Zeynep"})
+
+    done = run("templates", "activate", "NOTE", "1", "--reason", "r")
+
+    assert done.code == 0
+    assert "'teacher' is missing" in done.err
 
 
 def test_doctor_warns_about_a_new_variable(

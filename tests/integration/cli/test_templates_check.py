@@ -414,7 +414,7 @@ def test_preview_without_a_sample_asks_for_parameters(write: Any, tmp_path: Path
 
 
 TIMES = "[samples.default]\na = 2027-01-04T14:00:00Z\nb = 2027-01-04T15:00:00Z\n"
-GERMAN = {"de/subject.txt": "Hallo", "de/body.txt": "Hallo"}
+NO_LANGUAGE = {"template.toml": TIMES}
 
 
 @pytest.mark.parametrize(
@@ -433,21 +433,21 @@ GERMAN = {"de/subject.txt": "Hallo", "de/body.txt": "Hallo"}
         ({"body.txt": "{{ a | time(timezone=none) }} UTC+1"}, []),
         ({"body.txt": "OUTCOME at {{ a | time }}"}, []),
         (
-            {"body.txt": "{{ 0 | plural(other='# tests') }}", **GERMAN},
+            {"body.txt": "{{ 0 | plural(other='# tests') }}", **NO_LANGUAGE},
             [("language_missing", False, "", "X/template.toml", None)],
         ),
         (
-            {"body.txt": "{{ 2 | money('EUR', format_type='name') }}", **GERMAN},
+            {"body.txt": "{{ 2 | money('EUR', format_type='name') }}", **NO_LANGUAGE},
             [("language_missing", False, "", "X/template.toml", None)],
         ),
-        ({"body.txt": "{{ a | date }}", "template.toml": f'language = "en"\n{TIMES}', **GERMAN}, []),
-        ({"body.txt": "{{ a | date(locale='en') }} {{ 2 | money('EUR') }}", **GERMAN}, []),
+        ({"body.txt": "{{ a | date }}"}, []),
+        ({"body.txt": "{{ a | date(locale='en') }} {{ 2 | money('EUR') }}", **NO_LANGUAGE}, []),
     ],
 )
 def test_unstated_language_or_time_zone_is_reported_without_failing_a_strict_check(
     write: Any, check: Check, files: dict[str, str], expected: list[tuple[Any, ...]]
 ) -> None:
-    write("X", {"subject.txt": "Hello", "template.toml": TIMES, **files})
+    write("X", {"subject.txt": "Hello", "template.toml": f'language = "en"\n{TIMES}', **files})
 
     ran = check("--strict", "--json")
 

@@ -136,19 +136,27 @@ def test_provider_without_inline_images_sends_an_attached_image(compose: Compose
         (combine("mixed", build_html("<p>A</p>"), build_html("<p>B</p>")), ["<p>A</p>\n<p>B</p>"]),
         (combine("mixed", MIMEText("A"), MIMEText("Ş", "plain", "iso-8859-9")), ["A\nŞ"]),
         (combine("mixed", MIMEText("A"), build_html("<p>A</p>")), ["A", "<p>A</p>"]),
-        (combine("alternative", MIMEText("A"), build_html("<p>A</p>"), build_html("<p>B</p>")), ["A", "<p>B</p>"]),
+        (combine("mixed", MIMEText("A"), build_html("<p>A</p>"), build_html("<p>B</p>")), ["A", "<p>A</p>\n<p>B</p>"]),
         (
             combine("mixed", combine("alternative", MIMEText("A"), build_html("<p>A</p>")), MIMEText("<B>")),
             ["A\n<B>", '<p>A</p>\n<pre style="white-space: pre-wrap">&lt;B&gt;</pre>'],
         ),
     ],
-    ids=["two HTML parts", "two text parts", "one of each", "last alternative", "text footer"],
+    ids=["two HTML parts", "two text parts", "one of each", "HTML footer", "text footer"],
 )
 def test_every_body_part_stays_in_the_body(compose: Compose, message: Message, bodies: list[str]) -> None:
     payload = build_payload(compose(add_headers(message)))
 
     assert [body["value"] for body in payload["content"]] == bodies
     assert "attachments" not in payload
+
+
+@pytest.mark.parametrize("extra", [MIMEText("B"), build_html("B"), combine("related", build_html("B"))])
+def test_repeated_alternative_is_attached(compose: Compose, extra: Message) -> None:
+    payload = build_payload(compose(add_headers(combine("alternative", MIMEText("A"), build_html("<p>A</p>"), extra))))
+
+    assert [body["value"] for body in payload["content"]] == ["A", "<p>A</p>"]
+    assert [b64decode(file["content"]) for file in payload["attachments"]] == [b"B"]
 
 
 @pytest.mark.parametrize("has_body", [True, False])

@@ -18,7 +18,9 @@ DATE = "{{ '2027-01-31' | date('long') }}"
 WORDS = "{{ 0 | plural(one='a test failed', other='# tests failed') }}, {{ 'PT2H' | duration }}, " + DATE
 GERMAN_FOLDER = {"T/de/subject.txt": "Bericht", "T/de/body.txt": DATE}
 FRENCH_CATALOG = {
-    "_translations/fr.po": 'msgid "Report"\nmsgstr "Rapport"\n\nmsgctxt "noun"\nmsgid "Test"\nmsgstr "Essai"\n\n'
+    "_translations/fr.po": 'msgid ""\nmsgstr "Plural-Forms: nplurals=2; plural=(n > 1);\\n"\n\n'
+    'msgid "Report"\nmsgstr "Rapport"\n\nmsgctxt "noun"\nmsgid "Test"\nmsgstr "Essai"\n\n'
+    'msgid "# page"\nmsgstr "# page"\n\nmsgid "# pages"\nmsgstr "# pages"\n\n'
     'msgid "Run"\nmsgid_plural "Runs"\nmsgstr[0] "Tour"\nmsgstr[1] "Tours"\n\nmsgid "5% off"\nmsgstr "Remise"'
 }
 
@@ -43,6 +45,10 @@ def assert_french_reader_gets(templates: Templates, expected: str) -> None:
         pytest.param({"T/subject.txt": "{{ 'fr' }}", **GERMAN_FOLDER}, id="text mentions the locale"),
         pytest.param({"T/subject.txt": "{{ _('Results') }}", **FRENCH_CATALOG}, id="catalogue lacks the text"),
         pytest.param({"T/subject.txt": "Report {% include '_p/s.txt' %}", "_p/fr/s.txt": "Salut"}, id="shared file"),
+        pytest.param({"T/fr/subject.txt": "Rapport"}, id="subject in a folder"),
+        pytest.param({"T/subject.txt": "{{ _('Report') }}", **FRENCH_CATALOG}, id="subject in a catalogue"),
+        pytest.param({"T/fr/body.txt": "{% include '_p/a.txt' %}", "_p/a.txt": WORDS}, id="untranslated include"),
+        pytest.param({"T/fr/body.txt": "{% extends '_p/a.txt' %}", "_p/a.txt": WORDS}, id="untranslated layout"),
     ],
 )
 def test_untranslated_text_has_the_words_of_its_language(write: Write, others: Mapping[str, str]) -> None:
@@ -53,15 +59,41 @@ def test_untranslated_text_has_the_words_of_its_language(write: Write, others: M
     "others",
     [
         {"T/fr/subject.txt": "Rapport", "T/fr/body.txt": DATE},
-        {"T/fr/subject.txt": "Rapport", "T/fr/body.txt": "{% include '_p/date.txt' %}", "_p/date.txt": DATE},
-        {"T/subject.txt": "{{ _('Report') }}", **FRENCH_CATALOG},
-        {"T/subject.txt": "{{ pgettext('noun', 'Test') }}", **FRENCH_CATALOG},
-        {"T/subject.txt": "{% trans n=2 %}Run{% pluralize %}Runs{% endtrans %}", **FRENCH_CATALOG},
-        {"T/subject.txt": "{% trans %}5% off{% endtrans %}", **FRENCH_CATALOG},
+        {"T/body.txt": "{% include '_p/a.txt' %}", "_p/fr/a.txt": DATE},
+        {"T/body.txt": "{% include '_p/fr/a.txt' %}", "_p/fr/a.txt": DATE},
+        {
+            "T/body.txt": "{% from '_p/a.txt' import m %}{{ m() }}",
+            "_p/fr/a.txt": "{% macro m() %}" + DATE + "{% endmacro %}",
+        },
+        {
+            "T/fr/body.txt": "{% extends '_p/a.txt' %}{% block b %}" + DATE + "{% endblock %}",
+            "_p/a.txt": "{% block b %}{% endblock %}",
+        },
     ],
 )
 def test_translated_text_has_the_words_of_the_reader(write: Write, others: Mapping[str, str]) -> None:
     assert_french_reader_gets(write(build_files(DATE, others)), "31 janvier 2027")
+
+
+@pytest.mark.parametrize("file", ["T/body.txt", "_p/a.txt"])
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("{{ _('Report') }}", "Rapport"),
+        ("{{ pgettext('noun', 'Test') }}", "Essai"),
+        ("{% trans n=2 %}Run{% pluralize %}Runs{% endtrans %}", "Tours"),
+        ("{% trans %}5% off{% endtrans %}", "Remise"),
+        ("{{ _('Report') }} {{ 0 | plural(one='a test', other='# tests') }}", "Rapport 0 tests"),
+        ("{{ _('Report') }} {{ 0 | plural(one=_('a test'), other=_('# tests')) }}", "Rapport 0 tests"),
+        ("{{ 0 | plural(one=_('# page'), other=_('# pages')) }}", "0 page"),
+    ],
+)
+def test_catalogue_translates_a_file_but_not_its_literal_plurals(
+    write: Write, file: str, text: str, expected: str
+) -> None:
+    files = build_files("{% include '_p/a.txt' %}", {file: f"{text} {DATE}", **FRENCH_CATALOG})
+
+    assert_french_reader_gets(write(files), f"{expected} 31 janvier 2027")
 
 
 @pytest.mark.parametrize(
@@ -85,13 +117,13 @@ def test_language_decides_words_and_the_reader_decides_figures(
 
 
 def test_added_catalogue_is_noticed(write: Write, folder: Path) -> None:
-    write(build_files(DATE, {"T/subject.txt": "{{ _('Report') }}"}))
+    write(build_files("{{ _('Report') }} " + DATE, {}))
     templates = Templates([folder], timing=ReloadIntervals(0, 0, 0))
-    assert_french_reader_gets(templates, "January 31, 2027")
+    assert_french_reader_gets(templates, "Report January 31, 2027")
 
     write(FRENCH_CATALOG)
 
-    assert_french_reader_gets(templates, "31 janvier 2027")
+    assert_french_reader_gets(templates, "Rapport 31 janvier 2027")
 
 
 def test_broken_catalogue_is_named(write: Write) -> None:
