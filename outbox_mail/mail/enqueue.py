@@ -173,7 +173,7 @@ def enqueue_many(
     Args:
         handle: As in ``enqueue()``.
         messages: A dict of ``enqueue()`` arguments for each email. Batches of thousands are fine. Attachments without
-            a store may total 250 MB, and a file that several emails share is stored and counted once.
+            a store may total 50 MB, and a file that several emails share is stored and counted once.
         manifests: As in ``enqueue()``.
         on_error: Called with the index and error of each invalid or conflicting email, after the others are written.
             That email's id is None.

@@ -16,8 +16,8 @@ from outbox_mail.outbox.write.drivers import Rows, Statement
 from outbox_mail.outbox.write.table_spec import Row
 from outbox_mail.outbox.write.text_encoding import encode_json
 
-MAX_BATCH_FILE_BYTES: Final = 250_000_000
-"""The total size of one call's distinct files. PostgreSQL closes a connection whose statement exceeds 1 GB."""
+MAX_BATCH_FILE_BYTES: Final = 50_000_000
+"""The total size of one call's distinct files. PostgreSQL needs about ten times as much memory to write them."""
 
 # The result is NULL if the table does not exist.
 _MAY_INSERT_SQL: Final = "SELECT has_column_privilege(to_regclass('email_attachments')::oid, 'content', 'INSERT')"
