@@ -38,6 +38,7 @@ OUTBOX_EVENTS: Final = TableSpec(
         "related_entities": "text[]",
         "required_entities": "text[]",
         "replaced_types": "text[]",
+        "retried_types": "text[]",
     },
     defaults={},
     option_columns={},
@@ -49,7 +50,7 @@ OUTBOX_EVENTS: Final = TableSpec(
         describe=lambda event: f"{event[0]} of {event[1]} {event[2]}",
         list_argument="events",
     ),
-    recent_columns=("related_entities", "required_entities", "replaced_types"),
+    recent_columns=("related_entities", "required_entities", "replaced_types", "retried_types"),
 )
 _NOTIFY: Final = build_notify_sql("outbox_events")
 _ENTITIES: Final = """
@@ -74,7 +75,7 @@ _SKIP_USED_KEYS_SQL: Final = "ON CONFLICT (idempotency_key) WHERE idempotency_ke
 """A clause that skips events whose key is in use. A skipped event leaves a gap, so the caller must then roll back."""
 
 
-@lru_cache(maxsize=8)
+@lru_cache(maxsize=16)
 def _build_insert_many_sql(omitted_columns: frozenset[str]) -> str:
     """Return the SQL that inserts a batch of events and assigns their sequence numbers.
 

@@ -1,4 +1,4 @@
-"""Lets one query read the columns of migration 0017 both before and after that migration.
+"""Lets one query read the columns of an optional migration both before and after that migration.
 
 PostgreSQL resolves an unqualified column name in an outer query if the inner one lacks it, and parses a prepared
 statement again after a migration. So name the column without its table, in a subquery::
@@ -12,8 +12,13 @@ from __future__ import annotations
 
 from typing import Final
 
-RECENT_COLUMNS: Final = frozenset({"required_entities", "replaced_types", "is_replacing"})
-RECENT_COLUMN_DEFAULTS_SQL: Final = (
-    "(SELECT NULL::text[] AS required_entities, NULL::text[] AS replaced_types, NULL::boolean AS is_replacing)"
-)
+COLUMNS_BY_REVISION: Final = {
+    "0017": ("replaced_types", "required_entities", "is_replacing"),
+    "0019": ("retried_types",),
+}
+"""Maps each optional revision to the columns that it adds. The first of them is in ``outbox_events``."""
+RECENT_COLUMNS: Final = frozenset(column for columns in COLUMNS_BY_REVISION.values() for column in columns)
+RECENT_COLUMN_DEFAULTS_SQL: Final = """(
+    SELECT NULL::text[] AS required_entities, NULL::text[] AS replaced_types, NULL::text[] AS retried_types,
+        NULL::boolean AS is_replacing)"""
 """A subquery with one row, which supplies NULL for each column that the database does not have yet."""

@@ -91,6 +91,11 @@ outbox_events: Final = Table(
         ARRAY(Text),
         comment="The types of the undelivered events of the entity that this event replaces; NULL if none",
     ),
+    Column(
+        "retried_types",
+        ARRAY(Text),
+        comment="The types of the rejected events of the entity that are tried again after this event; NULL if none",
+    ),
     # Routed events are exempt, because erasure in version 0.4.0 rewrites only their related_entities.
     CheckConstraint(
         "routed_at IS NOT NULL OR required_entities <@ coalesce(related_entities, '{}')",

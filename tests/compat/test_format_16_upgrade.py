@@ -16,6 +16,7 @@ from psycopg.types.json import Jsonb
 from outbox_mail import Attachment, cancel, enqueue
 from outbox_mail.operations.migrate import migrate
 from outbox_mail.operations.schema.role_script import build_roles_sql
+from outbox_mail.operations.schema.version import LATEST_VERSION
 from outbox_mail.testing.deployment import Deployment
 from tests.compat.releases import Shell, open_shell
 from tests.integration.tasks.downgrades import downgrade
@@ -189,7 +190,7 @@ def test_0_5_0_runs_but_fails_a_database_attachment_until_it_is_requeued(
         older.start("relay.standalone")
         older.wait_until(older.all_sent(1))
         older.wait_until(lambda: shell.call("run_command", "health", "relay", "worker", "beat")["code"] == 0)
-        assert "0018" in shell.run("doctor")
+        assert LATEST_VERSION in shell.run("doctor")
 
         attached = enqueue(connection, **EMAIL, attachments=[Attachment.from_bytes(b"Mug,2", filename="a.csv")])
         older.wait_until(lambda: older.count_by_status().keys() <= {"SENT", "FAILED"})

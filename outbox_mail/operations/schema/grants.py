@@ -131,6 +131,7 @@ _EMIT_COLUMNS: Final = (
     "related_entities",
     "required_entities",
     "replaced_types",
+    "retried_types",
 )
 _EVENT_COLUMNS: Final = (*_EMIT_COLUMNS, "position", "created_at", "routed_at")
 
@@ -221,7 +222,7 @@ _READ_STATUSES: Final = (
         ),
     ),
     Grant(_READ, ("outbox_events",), ("seq", "position", "created_at", "routed_at", "related_entities")),
-    Grant(_READ, ("outbox_events",), ("required_entities", "replaced_types")),
+    Grant(_READ, ("outbox_events",), ("required_entities", "replaced_types", "retried_types")),
     Grant(_READ, _ROUTES, ("destination", "events", "backfill_cursor", "registered_at", "retired_at")),
     Grant(_READ, _REMOTE_IDS, ("entity_type", "entity_id", "destination", "remote_id", "seq", "stale")),
 )

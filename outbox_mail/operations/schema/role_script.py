@@ -9,7 +9,7 @@ from typing import Final
 
 from outbox_mail.constants import VERSION_TABLE
 from outbox_mail.errors import UsageError
-from outbox_mail.events.recent_columns import RECENT_COLUMNS
+from outbox_mail.events.recent_columns import COLUMNS_BY_REVISION, RECENT_COLUMNS
 from outbox_mail.mail.cancel_function import build_grant_function_sql
 from outbox_mail.mail.feedback.secrecy import FUNCTION_NAME, build_without_secrets_sql
 from outbox_mail.mail.outbox import MAIL
@@ -42,8 +42,8 @@ IF to_regclass('{version_table}') IS NOT NULL AND has_table_privilege('{prefix}w
 END IF;"""
 
 _RECENT_GRANTS_SQL: Final = """\
--- These columns exist from migration 0017, and the services also run without them.
-IF EXISTS (SELECT FROM pg_attribute WHERE attrelid = 'outbox_events'::regclass AND attname = 'replaced_types') THEN
+-- These columns exist from migration {version}, and the services also run without them.
+IF EXISTS (SELECT FROM pg_attribute WHERE attrelid = 'outbox_events'::regclass AND attname = '{column}') THEN
 {grants}
 END IF;"""
 
@@ -119,7 +119,6 @@ def _generate_role_statements(schema: str, prefix: str) -> Iterator[str]:
     tables = ", ".join(table for table in list_granted_tables() if table not in OPTIONAL_TABLES)
     yield _wrap_long_statement(f"REVOKE ALL ON {tables} FROM {all_roles};")
     yield _wrap_long_statement(f"REVOKE ALL ON {ALL_SEQUENCES} FROM {all_roles};")
-    recent_grants = []
     optional_statements = {
         table: [_wrap_long_statement(f"REVOKE ALL ON {table} FROM {all_roles};")] for table in OPTIONAL_TABLES
     }
@@ -131,13 +130,11 @@ def _generate_role_statements(schema: str, prefix: str) -> Iterator[str]:
                 optional_statements[grant.tables[0]].append(_build_grant_sql(grant, role))
                 continue
             older_columns = tuple(column for column in grant.columns if column not in RECENT_COLUMNS)
-            recent_columns = tuple(column for column in grant.columns if column in RECENT_COLUMNS)
             if older_columns or not grant.columns:
                 lines.append(_build_grant_sql(grant._replace(columns=older_columns), role))
-            if recent_columns:
-                recent_grants.append(_build_grant_sql(grant._replace(columns=recent_columns), role))
         yield "\n".join(lines)
-    yield _RECENT_GRANTS_SQL.format(grants="\n".join(dict.fromkeys(recent_grants)))
+    for version in COLUMNS_BY_REVISION:
+        yield _build_recent_grants_sql(version, prefix)
     for table, statements in optional_statements.items():
         yield _OPTIONAL_TABLE_SQL.format(version=OPTIONAL_TABLES[table], table=table, statements="\n".join(statements))
     yield _SECRECY_FUNCTION_SQL.format(role=f"{prefix}api")
@@ -145,6 +142,18 @@ def _generate_role_statements(schema: str, prefix: str) -> Iterator[str]:
     yield AUDIT_LOG_GUARD_SQL
     yield "END $grants$;"
     yield "COMMIT;"
+
+
+def _build_recent_grants_sql(version: str, prefix: str) -> str:
+    """Return the SQL that grants the columns of an optional revision, if the database has them."""
+    added_columns = COLUMNS_BY_REVISION[version]
+    grants = []
+    for name, definition in DATABASE_ROLES.items():
+        for grant in definition.grants:
+            columns = tuple(column for column in grant.columns if column in added_columns)
+            if columns:
+                grants.append(_build_grant_sql(grant._replace(columns=columns), f"{prefix}{name}"))
+    return _RECENT_GRANTS_SQL.format(version=version, column=added_columns[0], grants="\n".join(dict.fromkeys(grants)))
 
 
 def _build_grant_sql(grant: Grant, role: str) -> str:

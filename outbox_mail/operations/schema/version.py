@@ -41,10 +41,13 @@ _REPLACES_VERSION: Final = "0017"
 """The revision that adds the columns behind ``requires`` and ``replaces``. No process requires it."""
 _ATTACHMENTS_VERSION: Final = "0018"
 """The revision that adds the attachments table and ``free_sent_keys``. No process requires it."""
+_RETRIES_VERSION: Final = "0019"
+"""The revision that adds the column behind ``retries``. No process requires it."""
 OPTIONAL_FEATURES: Final = {
     _CANCEL_VERSION: "cancel()",
     _REPLACES_VERSION: "emit(requires=..., replaces=...)",
     _ATTACHMENTS_VERSION: "cancel(free_sent_keys=...) or attachments without a store",
+    _RETRIES_VERSION: "emit(retries=...)",
 }
 """Maps each revision that no process requires to the feature that does."""
 OPTIONAL_OBJECTS: Final = {
@@ -66,6 +69,8 @@ _HAS_REPLACES_COLUMNS_SQL: Final = """
     SELECT EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass(table_name) AND attname = column_name)
     FROM (VALUES ('outbox_events', 'replaced_types'), ('outbox_event_deliveries', 'is_replacing'),
         ('outbox_event_deliveries_archive', 'is_replacing')) AS m (table_name, column_name)"""
+_HAS_RETRIES_COLUMN_SQL: Final = """
+    SELECT true FROM pg_attribute WHERE attrelid = to_regclass('outbox_events') AND attname = 'retried_types'"""
 
 
 def find_newer_revision(applied: Sequence[str]) -> str | None:
@@ -123,7 +128,9 @@ def _find_optional_revision(run_query: QueryRunner) -> str:
         return _CANCEL_VERSION
     if _has_function(run_query, PREVIOUS_SIGNATURE):
         return _REPLACES_VERSION
-    return _ATTACHMENTS_VERSION
+    if not any(run_query(_HAS_RETRIES_COLUMN_SQL)):
+        return _ATTACHMENTS_VERSION
+    return _RETRIES_VERSION
 
 
 def _has_cancel_function(run_query: QueryRunner) -> bool:

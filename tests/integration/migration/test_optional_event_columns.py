@@ -142,7 +142,7 @@ def test_stored_options_survive_when_the_migration_runs_again(connection: Connec
     emit(connection, "order.changed", {}, entity=("order", 1), replaces=["order.placed"])
     connection.execute("DROP FUNCTION outbox_cancel_emails")
 
-    assert [revision.id for revision in migrate(database_url)] == ["0016", "0017", "0018"]
+    assert [revision.id for revision in migrate(database_url)] == ["0016", "0017", "0018", "0019"]
 
     assert connection.execute("SELECT replaced_types FROM outbox_events").fetchall() == [(["order.placed"],)]
     assert connection.execute("SELECT FROM pg_class WHERE relname LIKE '%_ahead'").rowcount == 0

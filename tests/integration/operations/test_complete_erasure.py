@@ -31,7 +31,7 @@ _FREE_OF_PERSONAL_DATA = {
     "email_suppressions": "reason source",
     "outbox_event_deliveries": f"{_MESSAGE_STATE} destination type entity_type tags idempotency_key",
     "outbox_event_attempts": "error_class error_code provider",
-    "outbox_events": "type entity_type replaced_types",
+    "outbox_events": "type entity_type replaced_types retried_types",
     "outbox_event_entities": "entity_type",
     "outbox_event_remote_ids": "entity_type destination url_hash",
     "outbox_event_routes": "destination fingerprint events after_failure maintenance",

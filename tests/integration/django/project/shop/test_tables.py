@@ -58,7 +58,7 @@ def return_to_revision_0015() -> None:
     migrate("outbox_mail", "0016")
     execute("DROP FUNCTION outbox_cancel_emails; UPDATE outbox_alembic_version SET version_num = '0015'")
     execute("DROP TABLE email_attachments")
-    execute("ALTER TABLE outbox_events DROP required_entities, DROP replaced_types")
+    execute("ALTER TABLE outbox_events DROP required_entities, DROP replaced_types, DROP retried_types")
     execute("DROP INDEX outbox_event_deliveries_unsent, outbox_event_deliveries_unreplaced")
     execute("ALTER TABLE outbox_event_deliveries DROP is_replacing")
     execute("ALTER TABLE outbox_event_deliveries_archive DROP is_replacing")
@@ -216,7 +216,7 @@ class MissingTableTests(TestCase):
 
         schemas = execute("SELECT pronamespace::regnamespace::text FROM pg_proc WHERE proname = 'outbox_cancel_emails'")
         assert schemas == [("public",)]
-        assert execute("SELECT version_num FROM outbox_alembic_version") == [("0018",)]
+        assert execute("SELECT version_num FROM outbox_alembic_version") == [("0019",)]
 
     def test_event_can_require_and_replace_after_the_upgrade_from_0_4_0(self) -> None:
         return_to_revision_0015()
