@@ -66,10 +66,11 @@ def build_event_request(caller: ApiCaller, payload: Any, path: str) -> EventRequ
     event = validate_request(Event, payload, path)
     if not matches_any_pattern(caller.events, event.type):
         raise _build_forbidden_problem(caller, path, "type", event.type, caller.events)
-    # Otherwise a client could keep another client's events from being delivered.
-    for index, replaced_type in enumerate(event.replaces or ()):
-        if not matches_any_pattern(caller.events, replaced_type):
-            raise _build_forbidden_problem(caller, path, f"replaces[{index}]", replaced_type, caller.events)
+    # Otherwise a client could drop, overtake or repeat another client's events.
+    for field, types in (("replaces", event.replaces), ("retries", event.retries)):
+        for index, type_ in enumerate(types or ()):
+            if not matches_any_pattern(caller.events, type_):
+                raise _build_forbidden_problem(caller, path, f"{field}[{index}]", type_, caller.events)
     arguments = _get_non_null_fields(event)
     arguments["idempotency_key"] = _prefix_idempotency_key(caller, event.idempotency_key)
     return cast("EventRequest", arguments)

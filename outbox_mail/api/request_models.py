@@ -189,7 +189,14 @@ class Event(_StrictModel):
     replaces: list[str] | None = Field(
         None,
         description='Up to 100 exact event types, such as `["order.changed"]`. The event replaces the waiting and '
-        "rejected events of those types for its entity. The token must be allowed to emit each of them.",
+        "rejected events of those types for its entity, but goes ahead of other events only after a rejection. "
+        "The token must be allowed to emit each type.",
+    )
+    retries: list[str] | None = Field(
+        None,
+        description='Up to 100 exact event types, such as `["order.paid"]`. If a rejected event of such a type blocks '
+        "the entity, this event goes first, and the rejected one is tried again. The token must be allowed to emit "
+        "each type.",
     )
     version: Version | None = Field(None, description="The schema version of the payload. Default: 1.")
     occurred_at: Timestamp | None = Field(None, description="When the event occurred, if earlier than the request.")

@@ -34,6 +34,7 @@ def emit(  # type: ignore[empty-body]
     requires: Collection[Entity] | None = None,
     after: Collection[Entity] | None = None,
     replaces: Collection[str] | None = None,
+    retries: Collection[str] | None = None,
     occurred_at: datetime | None = None,
     idempotency_key: str | None = None,
     priority: Priority | str = Priority.NORMAL,
@@ -60,7 +61,9 @@ def emit(  # type: ignore[empty-body]
             An entity that is in both arguments, or is the event's own, counts as ``after``.
         replaces: Exact event types, such as ``["order.placed", "order.changed"]``, for an event that carries the
             entity's whole state. At each destination that receives it, the event replaces the entity's waiting and
-            rejected events of those types.
+            rejected events of those types, but goes ahead of other events only after a rejection.
+        retries: Exact event types, such as ``["order.paid"]``. If a rejected event of such a type blocks the entity,
+            this event goes first, and the rejected one is tried again. A type that is also in ``replaces`` is replaced.
         occurred_at: An aware datetime, for an event that occurred before this transaction.
         idempotency_key: Emitting again with the same key writes nothing, and returns the first event's id. The key
             remains in use until retention deletes the event. If two concurrent calls use the same key, either for
@@ -90,6 +93,7 @@ async def aemit(  # type: ignore[empty-body]
     requires: Collection[Entity] | None = None,
     after: Collection[Entity] | None = None,
     replaces: Collection[str] | None = None,
+    retries: Collection[str] | None = None,
     occurred_at: datetime | None = None,
     idempotency_key: str | None = None,
     priority: Priority | str = Priority.NORMAL,

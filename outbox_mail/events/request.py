@@ -9,7 +9,7 @@ from uuid import UUID
 
 from outbox_mail.constants import Priority
 from outbox_mail.errors import InvalidRequestError
-from outbox_mail.events.types import validate_event_against_declaration, validate_replaced_type, validate_type_name
+from outbox_mail.events.types import validate_event_against_declaration, validate_listed_type, validate_type_name
 from outbox_mail.outbox.records import FAILURE_ENTITY_TYPE
 from outbox_mail.outbox.write.containers import Dataclass
 from outbox_mail.outbox.write.json_object import encode_json_object
@@ -29,8 +29,8 @@ MAX_DATA_BYTES: Final = MAX_ROW_BYTES
 MAX_RELATED_ENTITIES: Final = 1000
 """The maximum number of entities in ``after`` and ``requires`` together, which is enough for a large order."""
 
-MAX_REPLACED_TYPES: Final = 100
-"""The maximum number of event types in ``replaces``."""
+MAX_LISTED_TYPES: Final = 100
+"""The maximum number of event types in each of ``replaces`` and ``retries``."""
 
 _MAX_ENTITY_LENGTHS: Final = (60, 150)
 """The maximum lengths of the entity type and entity id.
@@ -55,6 +55,7 @@ class EmitOptions(TypedDict, total=False):
     after: Collection[Entity] | None
     requires: Collection[Entity] | None
     replaces: Collection[str] | None
+    retries: Collection[str] | None
 
 
 class EventRequest(EmitOptions):
@@ -87,10 +88,9 @@ def build_event_row(request: Mapping[str, Any]) -> Row:
         )
     if "after" in given or "requires" in given:
         row |= _build_related_columns(given, f"{row['entity_type']}:{row['entity_id']}")
-    if "replaces" in given:
-        replaced_types = _validate_replaced_types(given["replaces"], row["type"])
-        if replaced_types:
-            row["replaced_types"] = encode_array(replaced_types)
+    for field, column in (("replaces", "replaced_types"), ("retries", "retried_types")):
+        if field in given and (types := _validate_type_list(field, given[field], row["type"])):
+            row[column] = encode_array(types)
     occurred_at = validate_datetime("occurred_at", given.get("occurred_at"))
     # PostgreSQL reads "now" as the transaction's start.
     row["occurred_at"] = "now" if occurred_at is None else occurred_at.isoformat()
@@ -127,18 +127,18 @@ def _build_related_columns(arguments: Mapping[str, Any], own_entity: str) -> Row
     return columns
 
 
-def _validate_replaced_types(value: object, emitted_type: str) -> list[str]:
-    """Return the distinct event types in ``replaces``."""
+def _validate_type_list(field: str, value: object, emitted_type: str) -> list[str]:
+    """Return the distinct event types in ``replaces`` or ``retries``."""
     if not isinstance(value, (list, tuple, set, frozenset)):
-        raise InvalidRequestError("replaces", "must be a list of event types", "Pass a list, as in ['order.changed']")
+        raise InvalidRequestError(field, "must be a list of event types", "Pass a list, as in ['order.changed']")
     types: dict[str, None] = {}
     for index, name in enumerate(value):
-        types[validate_replaced_type(f"replaces[{index}]", name, emitted_type=emitted_type)] = None
-        if len(types) > MAX_REPLACED_TYPES:
+        types[validate_listed_type(f"{field}[{index}]", name, emitted_type=emitted_type)] = None
+        if len(types) > MAX_LISTED_TYPES:
             raise InvalidRequestError(
-                "replaces",
-                f"has more than {MAX_REPLACED_TYPES} event types",
-                "Name only the types whose data this event repeats",
+                field,
+                f"has more than {MAX_LISTED_TYPES} event types",
+                "Name only the types whose data this event repeats or corrects",
             )
     return list(types)
 

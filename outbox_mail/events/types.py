@@ -34,7 +34,7 @@ def event_type(name: str, *, version: int = 1, schema: Any = None) -> None:
     """Declare an event type. Call this once at application startup.
 
     ``emit()`` then rejects undeclared versions of the type, and data that does not match the version's schema.
-    Undeclared types are not validated. An event of a declared type can name only declared types in ``replaces``.
+    Undeclared types are not validated. An event of a declared type can replace or retry only declared types.
 
     Args:
         name: The dotted name of the event type.
@@ -94,10 +94,10 @@ def validate_event_against_declaration(type_: str, version: int, data: str, data
         )
 
 
-def validate_replaced_type(field: str, value: object, *, emitted_type: str) -> str:
-    """Return ``value`` if an event of ``emitted_type`` may replace it. Otherwise raise ``InvalidRequestError``.
+def validate_listed_type(field: str, value: object, *, emitted_type: str) -> str:
+    """Return ``value`` if an event of ``emitted_type`` may list it. Otherwise raise ``InvalidRequestError``.
 
-    A misspelled type would silently replace nothing, so a declared type may replace only declared types.
+    A misspelled type would silently match nothing, so a declared type may replace or retry only declared types.
     """
     if isinstance(value, str) and "*" in value:
         raise InvalidRequestError(field, "must not contain a wildcard", "List each event type by its full name")

@@ -185,6 +185,11 @@ class RecordedEvent(RecordedMessage):
         """The event types in ``replaces``."""
         return list(self.row.get("replaced_types") or ())
 
+    @property
+    def retries(self) -> list[str]:
+        """The event types in ``retries``."""
+        return list(self.row.get("retried_types") or ())
+
     def __repr__(self) -> str:
         return self._format_repr(self.type, f"data {_SHORT.repr(self.data)}")
 

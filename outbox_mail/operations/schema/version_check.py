@@ -20,9 +20,9 @@ if TYPE_CHECKING:
 _POLL_SECONDS: Final = 1.0
 _LOG_INTERVAL_SECONDS: Final = 30.0
 
-# Every role that publishes messages may unblock deliveries, and read the routes, is_replacing and whether a remote id
-# exists. Every role that claims messages may also read the remote ids, unless its grants are from an earlier release.
-# Only workers update the provider records.
+# Every role that publishes messages may unblock deliveries, and read the routes, the optional columns and whether a
+# remote id exists. Every role that claims messages may also read the remote ids, unless its grants are from an earlier
+# release. Only workers update the provider records.
 # A role that writes an email's parameters also writes their types.
 _HAS_OUTDATED_GRANTS: Final = """
     SELECT has_column_privilege(to_regclass('email_messages'), 'published_at', 'UPDATE') AND (
@@ -31,6 +31,9 @@ _HAS_OUTDATED_GRANTS: Final = """
         OR NOT has_any_column_privilege(to_regclass('outbox_event_remote_ids'), 'SELECT')
         OR EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass('outbox_event_deliveries')
             AND attname = 'is_replacing' AND NOT has_column_privilege(attrelid, attnum, 'SELECT'))
+        OR EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass('outbox_events')
+            AND attname = 'retried_types' AND NOT has_column_privilege(attrelid, attnum, 'SELECT')
+            AND has_column_privilege(attrelid, 'routed_at', 'UPDATE'))
         OR has_table_privilege(to_regclass('outbox_provider_records'), 'UPDATE')
             AND NOT has_table_privilege(to_regclass('outbox_oauth_tokens'), 'SELECT')
         OR has_column_privilege(to_regclass('email_messages'), 'claims', 'UPDATE')

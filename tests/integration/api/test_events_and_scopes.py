@@ -43,23 +43,24 @@ def test_event_names_its_related_entities(api: ApiClient, api_connection) -> Non
     assert rejected.json["field"] == "after[0]"
 
 
-def test_event_requires_entities_and_replaces_types(api: ApiClient, api_connection) -> None:
-    id_ = api("POST", "/events", EVENT | {"requires": [["customer", 7]], "replaces": ["order.placed"]}).json["id"]
+def test_event_requires_entities_and_replaces_and_retries_types(api: ApiClient, api_connection) -> None:
+    options = {"requires": [["customer", 7]], "replaces": ["order.placed"], "retries": ["order.paid"]}
+    id_ = api("POST", "/events", EVENT | options).json["id"]
 
-    query = "SELECT required_entities, replaced_types FROM outbox_events WHERE id = %s"
-    assert api_connection.execute(query, [id_]).fetchall() == [(["customer:7"], ["order.placed"])]
+    query = "SELECT required_entities, replaced_types, retried_types FROM outbox_events WHERE id = %s"
+    assert api_connection.execute(query, [id_]).fetchall() == [(["customer:7"], ["order.placed"], ["order.paid"])]
 
 
+@pytest.mark.parametrize("option", ["replaces", "retries"])
 @pytest.mark.parametrize(
-    ("replaces", "status", "field"),
-    [(["salary.paid"], 403, "replaces[0]"), (["order.*"], 422, "replaces[0]"), ("order.placed", 422, "replaces")],
+    ("types", "status", "index"), [(["salary.paid"], 403, "[0]"), (["order.*"], 422, "[0]"), ("order.placed", 422, "")]
 )
-def test_event_replaces_only_exact_types_that_its_token_may_emit(
-    api: ApiClient, replaces: object, status: int, field: str
+def test_event_lists_only_exact_types_that_its_token_may_emit(
+    api: ApiClient, option: str, types: object, status: int, index: str
 ) -> None:
-    answer = api("POST", "/events", EVENT | {"replaces": replaces})
+    answer = api("POST", "/events", EVENT | {option: types})
 
-    assert (answer.status, answer.json["field"]) == (status, field)
+    assert (answer.status, answer.json["field"]) == (status, option + index)
 
 
 def test_event_status_needs_permission_for_the_type(api: ApiClient, api_connection) -> None:

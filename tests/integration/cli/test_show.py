@@ -217,12 +217,19 @@ def test_ordinary_event_is_shown_without_default_values(connection: Connection, 
     assert not re.search("version|priority|replaces|requires", shown)
 
 
-def test_event_shows_what_it_requires_and_replaces(connection: Connection, run: InProcessRunner) -> None:
+def test_event_shows_what_it_requires_replaces_and_retries(connection: Connection, run: InProcessRunner) -> None:
     id_ = emit(
-        connection, "order.changed", {}, entity=("order", 1), requires=[("customer", 7)], replaces=["order.placed"]
+        connection,
+        "order.changed",
+        {},
+        entity=("order", 1),
+        requires=[("customer", 7)],
+        replaces=["order.placed"],
+        retries=["order.paid"],
     )
 
     shown = show(run, id_)
 
     assert "requires customer:7\n" in shown
     assert "replaces order.placed\n" in shown
+    assert "retries order.paid\n" in shown

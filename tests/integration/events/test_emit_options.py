@@ -1,4 +1,4 @@
-"""``emit`` validates and stores ``requires`` and ``replaces``, and erasure removes what they say about a person."""
+"""``emit`` validates and stores its ordering options, and erasure removes what they say about a person."""
 
 from __future__ import annotations
 
@@ -21,12 +21,18 @@ __all__ = ["worker"]
 
 CUSTOMER = ("customer", 7)
 ADA = ("customer", "ada@example.com")
-OPTIONS: Any = {"after": [("sku", 1)], "requires": [CUSTOMER], "replaces": ["order.placed", "order.placed"]}
-STORED = (["sku:1", "customer:7"], ["customer:7"], ["order.placed"])
+OPTIONS: Any = {
+    "after": [("sku", 1)],
+    "requires": [CUSTOMER],
+    "replaces": ["order.placed", "order.placed"],
+    "retries": ["order.paid"],
+}
+STORED = (["sku:1", "customer:7"], ["customer:7"], ["order.placed"], ["order.paid"])
 
 
 def read_options(connection: Connection) -> list[Any]:
-    query = "SELECT related_entities, required_entities, replaced_types FROM outbox_events ORDER BY position"
+    query = """SELECT related_entities, required_entities, replaced_types, retried_types
+        FROM outbox_events ORDER BY position"""
     return connection.execute(query).fetchall()
 
 
@@ -40,7 +46,7 @@ def test_every_handle_stores_the_options(handle: Any, count: int, database_url: 
         emit_many(mine, events)
         mine.commit()
 
-    assert read_options(connection) == [STORED] + [(None, None, None)] * (count - 1)
+    assert read_options(connection) == [STORED] + [(None, None, None, None)] * (count - 1)
 
 
 @pytest.mark.parametrize("handle", ASYNC_HANDLES, ids=lambda handle: handle.__name__)
@@ -58,7 +64,7 @@ def test_every_async_handle_stores_the_options(handle: Any, database_url: str, c
 def test_entity_in_both_arguments_and_the_own_entity_count_as_after(connection: Connection) -> None:
     emit(connection, "order.changed", {}, entity=ORDER, after=[CUSTOMER], requires=[CUSTOMER, ORDER])
 
-    assert read_options(connection) == [(["customer:7", "order:1"], None, None)]
+    assert read_options(connection) == [(["customer:7", "order:1"], None, None, None)]
 
 
 @pytest.mark.parametrize(
@@ -73,6 +79,10 @@ def test_entity_in_both_arguments_and_the_own_entity_count_as_after(connection: 
         ({"replaces": ["order placed"]}, "replaces[0]"),
         ({"replaces": [None]}, "replaces[0]"),
         ({"replaces": [f"order.{n}" for n in range(101)]}, "replaces"),
+        ({"retries": 3}, "retries"),
+        ({"retries": 0}, "retries"),
+        ({"retries": ["order.paid", "order.*"]}, "retries[1]"),
+        ({"retries": [f"order.{n}" for n in range(101)]}, "retries"),
     ],
 )
 def test_invalid_option_is_rejected(connection: Connection, options: Any, field: str) -> None:
@@ -83,15 +93,15 @@ def test_invalid_option_is_rejected(connection: Connection, options: Any, field:
     assert read_options(connection) == []
 
 
-def test_only_a_declared_type_must_replace_declared_types(
-    connection: Connection, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_only_a_declared_type_must_list_declared_types(connection: Connection, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(types, "_declared", {})
     types.event_type("order.changed")
 
     emit(connection, "stock.changed", {}, entity=("sku", 1), replaces=["stock.changed"])
     with pytest.raises(InvalidRequestError, match=r"replaces\[1\]: order.chagned is not a declared"):
         emit(connection, "order.changed", {}, entity=ORDER, replaces=["order.changed", "order.chagned"])
+    with pytest.raises(InvalidRequestError, match=r"retries\[0\]: order.piad is not a declared"):
+        emit(connection, "order.changed", {}, entity=ORDER, retries=["order.piad"])
 
 
 @pytest.mark.parametrize("related", [None, ["sku:1"]])

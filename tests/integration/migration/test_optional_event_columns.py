@@ -1,4 +1,4 @@
-"""Events work before migration 0017, and its options work as soon as it has run, without a restart."""
+"""Events work before the optional migrations, whose options work as soon as they have run, without a restart."""
 
 from __future__ import annotations
 
@@ -92,7 +92,14 @@ def test_open_connections_use_the_options_after_the_migration(worker: Worker, re
 @pytest.mark.parametrize("count", [2, 250])
 def test_batch_is_emitted_before_the_migration(connection: Connection, database_url: str, count: int) -> None:
     downgrade(database_url, "0016")
-    event: Any = {"type": "order.placed", "data": {}, "entity": ("order", 1), "requires": [], "replaces": []}
+    event: Any = {
+        "type": "order.placed",
+        "data": {},
+        "entity": ("order", 1),
+        "requires": [],
+        "replaces": [],
+        "retries": [],
+    }
 
     with connection.transaction():
         emit_many(connection, [event] * count)
@@ -106,6 +113,23 @@ def test_option_asks_for_the_migration(connection: Connection, database_url: str
 
     with pytest.raises(psycopg.errors.UndefinedColumn, match="run outbox-mail migrate"):
         emit(connection, "order.changed", {}, entity=("order", 1), **options)
+
+
+@pytest.mark.parametrize("count", [1, 2, 250])
+def test_retries_asks_for_the_migration(connection: Connection, database_url: str, count: int) -> None:
+    downgrade(database_url, "0017")
+    event: Any = {"type": "order.changed", "data": {}, "entity": ("order", 1), "retries": ["order.paid"]}
+
+    with pytest.raises(psycopg.errors.UndefinedColumn, match="run outbox-mail migrate"), connection.transaction():
+        emit_many(connection, [event] * count)
+
+
+def test_retries_column_is_added_without_a_version_table(connection: Connection, database_url: str) -> None:
+    downgrade(database_url, "0018")
+    connection.execute("DROP TABLE outbox_alembic_version")
+
+    assert "you cannot use emit(retries=...) yet" in check_migrations(connection).found
+    assert [revision.id for revision in migrate(database_url)] == ["0019"]
 
 
 def test_address_is_erased_before_the_migration(worker: Worker) -> None:

@@ -63,10 +63,11 @@ def test_event_options_are_recorded(engine: sa.Engine, connection: Any, outbox: 
     with engine.begin() as sqlite:
         for handle in (sqlite, connection):
             emit(handle, "order.placed", {}, entity=("order", 1))
-            emit(handle, "order.changed", {}, entity=("order", 1), **options)
+            emit(handle, "order.changed", {}, entity=("order", 1), retries=["order.paid"], **options)
 
     recorded = [(event.after, event.requires, event.replaces) for event in outbox.events]
     assert recorded == [([], [], []), ([("sku", "a:b")], [("customer", "7")], ["order.placed"])] * 2
+    assert [event.retries for event in outbox.events] == [[], ["order.paid"]] * 2
 
 
 def test_content_is_rendered_with_the_types_of_parameters(
