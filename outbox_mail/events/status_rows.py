@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Final
 
+from outbox_mail.events.error_details import DETAIL_ACCESS_SQL
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.related_entities import AWAITING_BACKFILL_SQL, BLOCKERS_SQL
 from outbox_mail.events.remote_ids import URL_CHANGED_CODE
@@ -49,7 +50,7 @@ _WAITS: Final = f"""
                 SELECT b.entity, b.event_id FROM ({BLOCKERS_SQL} OFFSET 0) b
                 UNION ALL SELECT b.entity, NULL FROM ({AWAITING_BACKFILL_SQL} OFFSET 0) b) related) causes
         LEFT JOIN LATERAL (
-            SELECT {build_outcome_columns_sql(EVENTS)} FROM {EVENTS.table} m
+            SELECT m.id, {build_outcome_columns_sql(EVENTS)} FROM {EVENTS.table} m
             WHERE m.event_id = causes.event_id AND m.destination = s.destination LIMIT 1) delivery ON true) w"""
 
 # Only a worker knows the destination's URL, so its error is the only sign that the id belongs to another system.
@@ -71,7 +72,7 @@ def build_event_statuses_sql(parameter_names: Collection[str], *, latest: bool) 
     return f"""
         SELECT s.source, s.event_id, s.entity_type, s.entity_id, coalesce(event.seq, s.seq) AS seq, s.destination,
             s.patterns, event.type, event.created_at, event.is_routed, to_json(delivery) AS delivery,
-            ({_REMOTE_ID}) AS remote_id,
+            ({_REMOTE_ID}) AS remote_id, {DETAIL_ACCESS_SQL} AS detail_access,
             CASE WHEN s.source = 'event' OR delivery.status = '{Status.PENDING}' THEN ({_WAITS}) END AS waits
         FROM unnest(ARRAY(SELECT to_json(u) FROM ({" UNION ALL ".join(sources)}) u)) AS chosen (fields)
         CROSS JOIN LATERAL json_to_record(chosen.fields) AS s (
@@ -80,7 +81,7 @@ def build_event_statuses_sql(parameter_names: Collection[str], *, latest: bool) 
             SELECT e.type, e.seq, e.created_at AT TIME ZONE 'UTC' AS created_at, e.routed_at IS NOT NULL AS is_routed
             FROM outbox_events e WHERE e.id = s.event_id LIMIT 1) event ON true
         LEFT JOIN LATERAL (
-            SELECT m.sent_at AT TIME ZONE 'UTC' AS sent_at, m.failed_at AT TIME ZONE 'UTC' AS failed_at,
+            SELECT m.id, m.sent_at AT TIME ZONE 'UTC' AS sent_at, m.failed_at AT TIME ZONE 'UTC' AS failed_at,
                 {build_outcome_columns_sql(EVENTS)}
             FROM {EVENTS.table} m WHERE m.event_id = s.event_id AND m.destination = s.destination LIMIT 1
         ) delivery ON true

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Generator, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, fields
 from datetime import datetime
+from itertools import zip_longest
 from typing import Any
 from uuid import UUID
 
 from outbox_mail.errors import InvalidRequestError
 from outbox_mail.events.destinations.patterns import is_subscribed, to_like_pattern
+from outbox_mail.events.error_details import ErrorDetails, read_error_details
 from outbox_mail.outbox.message_state import MessageState
 from outbox_mail.outbox.status_queries import (
     Entity,
@@ -43,6 +45,8 @@ class EventWait:
     """The state of that event, such as ``"retrying"`` or ``"failed"``."""
     error: str | None
     """The text of the error that explains that state, or None."""
+    error_detail: str | None = field(default=None, repr=False, compare=False)
+    """As in ``EventStatus``."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -80,6 +84,19 @@ class EventStatus:
     """The text of that error, or None. Values that it quotes from the event's data are masked."""
     waiting_for: tuple[EventWait, ...] = ()
     """The events that hold this one up, starting with those that have failed."""
+    error_detail: str | None = field(default=None, repr=False, compare=False)
+    """``error`` unmasked, if the database role may read that. It can hold personal data, so ``repr()`` omits it."""
+
+
+def _restore_pickled_state(instance: EventStatus | EventWait, state: list[Any]) -> None:
+    """Set the fields from a pickle. One that an earlier release wrote lacks the last field, which becomes None."""
+    for attribute, value in zip_longest(fields(instance), state):
+        object.__setattr__(instance, attribute.name, value)
+
+
+# In early releases of Python 3.11, @dataclass overwrites this method if the class itself defines it.
+EventStatus.__setstate__ = _restore_pickled_state  # type: ignore[attr-defined]
+EventWait.__setstate__ = _restore_pickled_state  # type: ignore[attr-defined]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -106,10 +123,9 @@ def get_event_statuses(
 ) -> list[EventStatus]:
     """Return the state of the matching events at each destination, oldest first for each entity.
 
-    Runs one query in the current transaction of ``handle``, and so sees that transaction's own events. It never
-    flushes, commits or locks. An event that the relay has not yet routed is ``"waiting"`` at each destination that
-    subscribes to it. Once routed, an event to which no destination subscribes has no status. An empty list matches
-    nothing.
+    Runs one query, or two if an error is masked, in the current transaction of ``handle``, and so sees its events. It
+    never flushes, commits or locks. An event that the relay has not yet routed is ``"waiting"`` at each destination
+    that subscribes to it. Once routed, an event without a subscriber has no status. An empty list matches nothing.
 
     Args:
         handle: As in ``enqueue()``.
@@ -182,6 +198,15 @@ def _read_statuses(query: EventStatusQuery) -> Generator[Statement | CopyStateme
         return []
     parameters = _encode_parameters(query)
     rows = yield from select_json_rows(build_event_statuses_sql(parameters, latest=query.latest), parameters)
+    statuses = _select_statuses(rows, query)
+    if not statuses:
+        return []
+    details = yield from read_error_details(_collect_errors(statuses), statuses[0]["detail_access"])
+    return [_build_status(row, query.entities, details) for row in statuses]
+
+
+def _select_statuses(rows: Sequence[dict[str, Any]], query: EventStatusQuery) -> list[dict[str, Any]]:
+    """Return the rows to report, in the order of the result."""
     statuses = [row for row in rows if row["source"] == "delivery"]
     statuses += _select_awaited_deliveries([row for row in rows if row["source"] == "event"], query)
     statuses += _select_unrepresented_remote_ids([row for row in rows if row["source"] == "remote_id"], statuses)
@@ -189,7 +214,17 @@ def _read_statuses(query: EventStatusQuery) -> Generator[Statement | CopyStateme
     if query.latest:
         statuses = sorted({_get_target(row): row for row in statuses}.values(), key=_get_sort_key)
     sort_by_requested_entity(statuses, query.entities)
-    return [_build_status(row, query.entities) for row in statuses]
+    return statuses
+
+
+def _collect_errors(statuses: Iterable[Mapping[str, Any]]) -> dict[str, str | None]:
+    """Return the error of each delivery that the statuses report or wait for, by its id."""
+    errors = {}
+    for status in statuses:
+        for row in (status, *(status["waits"] or ())):
+            if delivery := row["delivery"]:
+                errors[delivery["id"]] = read_outcome(delivery).error
+    return errors
 
 
 def _encode_parameters(query: EventStatusQuery) -> dict[str, str]:
@@ -246,7 +281,7 @@ def _get_sort_key(row: Mapping[str, Any]) -> tuple[str, str, int, str]:
     return row["entity_type"], row["entity_id"], row["seq"], row["destination"] or ""
 
 
-def _build_status(row: Mapping[str, Any], requested: RequestedEntities | None) -> EventStatus:
+def _build_status(row: Mapping[str, Any], requested: RequestedEntities | None, details: ErrorDetails) -> EventStatus:
     delivery = row["delivery"] or {}
     if delivery:
         outcome = read_outcome(delivery)
@@ -254,7 +289,7 @@ def _build_status(row: Mapping[str, Any], requested: RequestedEntities | None) -
         outcome = Outcome(MessageState.SENT)
     else:
         outcome = Outcome(MessageState.WAITING)
-    waits = [_build_wait(wait, requested) for wait in row["waits"] or ()]
+    waits = [_build_wait(wait, requested, details) for wait in row["waits"] or ()]
     waits.sort(key=lambda wait: (wait.state is not MessageState.FAILED, wait.error is None, str(wait.entity)))
     return EventStatus(
         event_id=_parse_optional_id(row["event_id"]),
@@ -270,10 +305,11 @@ def _build_status(row: Mapping[str, Any], requested: RequestedEntities | None) -
         error_code=outcome.error_code,
         error=outcome.error,
         waiting_for=tuple(waits),
+        error_detail=_get_error_detail(row, outcome.error, details),
     )
 
 
-def _build_wait(row: Mapping[str, Any], requested: RequestedEntities | None) -> EventWait:
+def _build_wait(row: Mapping[str, Any], requested: RequestedEntities | None, details: ErrorDetails) -> EventWait:
     entity_type, _, entity_id = row["entity"].partition(":")
     outcome = Outcome(MessageState.WAITING)
     if row["delivery"] is not None:
@@ -283,7 +319,14 @@ def _build_wait(row: Mapping[str, Any], requested: RequestedEntities | None) -> 
         event_id=_parse_optional_id(row["event_id"]),
         state=outcome.state,
         error=outcome.error,
+        error_detail=_get_error_detail(row, outcome.error, details),
     )
+
+
+def _get_error_detail(row: Mapping[str, Any], error: str | None, details: ErrorDetails) -> str | None:
+    if error is None:
+        return None
+    return details.get((row["delivery"]["id"], error)) or error
 
 
 def _parse_optional_id(text: str | None) -> UUID | None:
