@@ -17,6 +17,7 @@ import httpx
 
 from outbox_mail.config.toml_table import TomlKeys
 from outbox_mail.errors import ErrorClass, ProviderError
+from outbox_mail.events.destinations.api_cookies import AttemptCookieJar
 from outbox_mail.events.destinations.api_errors import classify_login_exception, copy_error
 from outbox_mail.events.destinations.api_functions import UserFunction, call_function, load_function
 from outbox_mail.events.destinations.api_secrets import find_environment_secrets, mask_credentials
@@ -62,6 +63,8 @@ class LoginState:
     params: httpx.QueryParams = field(default_factory=httpx.QueryParams)
     cookies: CookieJar = field(default_factory=CookieJar)
     auth: httpx.Auth | None = None
+    cookie_names: frozenset[str] = frozenset()
+    """The names of the cookies that the login set. Only these are shared between attempts."""
 
 
 class ApiSession:
@@ -169,7 +172,9 @@ class ApiSession:
                 set(client.base_url.path.split("/")) - set(initial_path.split("/")),
             )
         )
-        return LoginState(self._url, client.base_url, client.headers, client.params, client.cookies.jar, client.auth)
+        jar = client.cookies.jar
+        cookie_names = frozenset(cookie.name for cookie in jar)
+        return LoginState(self._url, client.base_url, client.headers, client.params, jar, client.auth, cookie_names)
 
 
 class SessionClient(httpx.Client):
@@ -183,7 +188,7 @@ class SessionClient(httpx.Client):
             transport=transport,
             base_url=state.base_url,
             params=state.params,
-            cookies=state.cookies,
+            cookies=AttemptCookieJar(state.cookies, state.cookie_names) if renewal else state.cookies,
             auth=state.auth,
             timeout=None,  # The transport enforces the deadline.
             trust_env=False,
@@ -259,10 +264,18 @@ class SessionClient(httpx.Client):
         self.base_url, request.url = _replace_base(self.base_url, old, new), _replace_base(request.url, old, new)
         if self.auth is old.auth:
             self.auth = new.auth  # type: ignore[assignment]  # The setter also accepts None.
-        self.cookies = new.cookies
+        self.cookies = _replace_cookies(self.cookies.jar, old, new)
         if "cookie" not in new.headers:
             request.headers.pop("cookie", None)
             self.cookies.set_cookie_header(request)
+
+
+def _replace_cookies(cookies: CookieJar, old: LoginState, new: LoginState) -> CookieJar:
+    jar = AttemptCookieJar(new.cookies, new.cookie_names)
+    for cookie in cookies:
+        if cookie.name not in old.cookie_names | new.cookie_names:
+            jar.set_cookie(cookie)
+    return jar
 
 
 def _replace_params(params: httpx.QueryParams, old: LoginState, new: LoginState) -> httpx.QueryParams:

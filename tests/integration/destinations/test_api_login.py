@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from http.cookiejar import DefaultCookiePolicy
 
 import pytest
 
@@ -188,3 +189,82 @@ def test_oauth_token_is_reused_renewed_and_redacted(build, server) -> None:
     tokens.append("revoked")
     assert deliver(destination).response_text == '{"id": 1, "echo": "***"}'
     assert len(tokens) == 3
+
+
+def answer_with_cookie(cookie: str, status: int = 200) -> Reply:
+    return Reply(status, {"id": 1}, {"Set-Cookie": f"{cookie}; Path=/"})
+
+
+def start_session(client) -> None:
+    client.post("login")
+
+
+def order(event, client) -> None:
+    client.post("basket")
+    client.post("checkout")
+
+
+def list_sent_cookies(server) -> list[str | None]:
+    return [request.headers.get("cookie") for request in server.seen if request.path != "/api/login"]
+
+
+def test_basket_cookie_of_a_rejected_order_does_not_reach_the_next_order(build, server) -> None:
+    server.next(answer_with_cookie("id=1"), answer_with_cookie("basket=tea"), Reply(422))
+    destination = build(order, start_session)
+    catch_failure(destination)
+    deliver(destination)
+    assert list_sent_cookies(server) == ["id=1", "id=1; basket=tea", "id=1", "id=1"]
+
+
+def test_cookie_that_the_function_sets_stays_with_its_attempt(build, server) -> None:
+    def send(event, client):
+        client.get("before")
+        client.cookies["company"] = "north"
+        client.get("after")
+
+    server.next(answer_with_cookie("id=1"))
+    destination = build(send, start_session)
+    deliver(destination)
+    deliver(destination)
+    assert list_sent_cookies(server) == ["id=1", "id=1; company=north"] * 2
+
+
+def test_webhooks_share_only_the_cookies_of_the_login(build, server) -> None:
+    server.next(*map(answer_with_cookie, ["id=1", "basket=tea", "id=2", "id=; Max-Age=0", "id=3"]))
+    destination = build(None, lambda client: client.post("api/login"), call=None, secrets=[])
+    for _ in range(5):
+        deliver(destination)
+    assert list_sent_cookies(server) == ["id=1", "id=1", "id=2", None, "id=3"]
+
+
+def test_running_attempt_gets_a_renewed_login_cookie_and_keeps_its_own(build, server) -> None:
+    def send(event, client):
+        client.post("basket")
+        if event.entity == ("order", "1"):
+            deliver(destination, entity=("order", "2"))
+        client.post("checkout")
+
+    server.next(*map(answer_with_cookie, ["id=1", "basket=tea", "basket=rice", "id=2"]))
+    destination = build(send, start_session)
+    deliver(destination, entity=("order", "1"))
+    assert list_sent_cookies(server) == ["id=1", "id=1", "id=1; basket=rice", "id=2; basket=tea"]
+
+
+@pytest.mark.parametrize("renewed", ["id=2", "other=2"])
+def test_attempt_keeps_its_cookies_when_it_logs_in_again(renewed, build, server) -> None:
+    expired = answer_with_cookie(renewed.replace("2", "anonymous"), 401)
+    server.next(answer_with_cookie("id=1"), answer_with_cookie("basket=tea"), expired, answer_with_cookie(renewed))
+    destination = build(order, start_session)
+    deliver(destination)
+    deliver(destination)
+    assert list_sent_cookies(server)[2:] == [f"{renewed}; basket=tea", renewed, renewed]
+
+
+def test_cookie_policy_of_the_login_applies_to_each_attempt(build, server) -> None:
+    def refuse_further_cookies(client):
+        start_session(client)
+        client.cookies.jar.set_policy(DefaultCookiePolicy(allowed_domains=[]))
+
+    server.next(answer_with_cookie("id=1"), answer_with_cookie("basket=tea"))
+    deliver(build(order, refuse_further_cookies))
+    assert list_sent_cookies(server) == ["id=1", "id=1"]
