@@ -98,7 +98,7 @@ def render_other_modules() -> str:
     for name, introduction in _OTHER_MODULES.items():
         module = import_module(f"outbox_mail.{name}")
         parts += [f"### `{module.__name__}`", introduction]
-        groups: dict[str, list[str]] = {"Functions": [], "Classes": [], "Exceptions": []}
+        groups: dict[str, list[str]] = {"Functions": [], "Classes": [], "Exceptions": [], "Constants": []}
         for export in _list_exports(module):
             groups[_classify(getattr(module, export))].append(export)
         if any(groups.values()):
@@ -116,6 +116,8 @@ def _list_exports(module: ModuleType) -> list[str]:
 
 
 def _classify(export: Any) -> str:
+    if isinstance(export, str):
+        return "Constants"
     if not inspect.isclass(export):
         return "Functions"
     return "Exceptions" if issubclass(export, Exception) else "Classes"

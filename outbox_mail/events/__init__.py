@@ -6,10 +6,12 @@ from outbox_mail.events.destinations.api_event import ApiEvent
 from outbox_mail.events.emission import aemit, aemit_many, emit, emit_many
 from outbox_mail.events.event import Event
 from outbox_mail.events.inbox import Inbox
+from outbox_mail.events.remote_ids import DELETED
 from outbox_mail.events.types import event_type
 from outbox_mail.events.upcast import upcast, wait_for_unknown_versions
 
 __all__ = [
+    "DELETED",
     "ApiEvent",
     "Event",
     "EventRefusedError",

@@ -1,7 +1,8 @@
 """The SQL that makes a delivery wait for the entities that ``emit`` names in ``after`` and ``requires``.
 
 With ``after``, an event waits for an entity's earlier events. With ``requires``, it waits only until the destination
-has the entity. A producer stores only the names of the entities, without reading or locking anything.
+has the entity, and is not about to delete it and create it again. A producer stores only the names of the entities,
+without reading or locking anything.
 
 Each query reads the delivery aliased as ``m``. ``LIMIT`` and ``OFFSET 0`` keep the planner to one index lookup at a
 time, whatever the statistics say.
@@ -13,6 +14,7 @@ from typing import Final
 
 from outbox_mail.events.destinations.patterns import build_is_subscribed_sql
 from outbox_mail.events.recent_columns import RECENT_COLUMN_DEFAULTS_SQL
+from outbox_mail.events.remote_ids import STORED_ID_SQL
 from outbox_mail.outbox.status import Status
 
 ENTITY_TYPE_SQL: Final = "split_part(related.entity, ':', 1)"
@@ -28,11 +30,11 @@ _OWN_EVENT: Final = f"""
 
 # The conditions of these two queries match the partial indexes on the ordering key.
 _DELIVERIES: Final = """
-    SELECT b.id, b.event_id, b.status, b.error_code, b.ordering_seq FROM outbox_event_deliveries b
+    SELECT b.id, b.event_id, b.type, b.status, b.error_code, b.blocks, b.ordering_seq FROM outbox_event_deliveries b
     WHERE b.ordering_key = left(m.destination || ':' || related.entity, 255)"""
-_FIRST_UNFINISHED: Final = f"""{_DELIVERIES} AND b.ordering_key IS NOT NULL
-        AND (b.status IN ('{Status.PENDING}', '{Status.SENDING}') OR b.status = '{Status.FAILED}' AND b.blocks)
-    ORDER BY b.ordering_seq LIMIT 1"""
+_UNFINISHED: Final = f"""{_DELIVERIES} AND b.ordering_key IS NOT NULL
+        AND (b.status IN ('{Status.PENDING}', '{Status.SENDING}') OR b.status = '{Status.FAILED}' AND b.blocks)"""
+_FIRST_UNFINISHED: Final = f"{_UNFINISHED} ORDER BY b.ordering_seq LIMIT 1"
 _FAILED: Final = f"{_DELIVERIES} AND b.status = '{Status.FAILED}'"
 
 # An operator has given up a cancelled or discarded event, and a replaced one is represented by its replacement.
@@ -87,26 +89,66 @@ _HAD_DELETED_EVENTS: Final = f"""
         SELECT d.sent_at FROM outbox_event_deliveries d WHERE d.status = '{Status.SENT}' ORDER BY d.sent_at LIMIT 1
     ), 'infinity')"""
 
-# A remote id decides the question. If it is stale, a replay has put the accepted events in doubt too.
-_DESTINATION_HAS_ENTITY: Final = f"""coalesce(
-    (SELECT NOT r.stale FROM outbox_event_remote_ids r
-        WHERE (r.entity_type, r.entity_id) = {_ENTITY} AND r.destination = m.destination),
-    {_HAD_DELETED_EVENTS} OR {_HAS_ACCEPTED_AN_EVENT}, false)"""
+_REMOTE_ID: Final = f"""
+    SELECT r.stale, r.seq FROM outbox_event_remote_ids r
+    WHERE (r.entity_type, r.entity_id) = {_ENTITY} AND r.destination = m.destination"""
 
-# The history is read only for an entity with an unsent delivery, and its first event usually gives the answer.
+_RELATED: Final = """
+    SELECT entity, (entity = ANY (own.required_entities) AND entity <> own.entity) IS TRUE AS is_required
+    FROM unnest(own.related_entities) AS entity OFFSET 0"""
+_BLOCKER: Final = f"({_FIRST_UNFINISHED}) UNION ALL ({_LAST_REJECTED}) LIMIT 1"
+
+_IS_REJECTED: Final = f"""(blocker.status = '{Status.FAILED}' OR left(blocker.error_code, 6) = 'http_4'
+    AND blocker.error_code NOT IN ('http_401', 'http_403', 'http_407', 'http_408', 'http_429')) IS TRUE"""
+
+# Follows everything that `blocker` may wait for, in search of a rejection or of `m` itself. The recursive term reuses
+# the aliases of the outer query.
+_IS_STUCK: Final = f"""(
+    WITH RECURSIVE awaited (event_id, destination, is_rejected) AS (
+        SELECT blocker.event_id, m.destination, {_IS_REJECTED}
+        UNION
+        SELECT blocker.event_id, m.destination, {_IS_REJECTED}
+        FROM awaited m CROSS JOIN LATERAL ({_OWN_EVENT}) own CROSS JOIN LATERAL ({_RELATED}) related
+        CROSS JOIN LATERAL ({_BLOCKER}) blocker
+        WHERE CASE WHEN related.is_required AND (SELECT r.stale FROM ({_REMOTE_ID}) r) IS NOT FALSE THEN true
+            WHEN related.is_required AND {_IS_REJECTED} THEN false
+            ELSE {_POSITION_IN_LINE} < own.position END)
+    SELECT true FROM awaited WHERE awaited.is_rejected OR awaited.event_id = m.event_id LIMIT 1) IS TRUE"""
+
+# A deletion is known only once it is delivered, but it has another type than the creation that follows it. A backlog
+# of one type, such as stock levels, therefore causes no wait.
+_MAY_BE_CREATED_AGAIN: Final = f"""CASE
+    WHEN {_IS_REJECTED} THEN false
+    WHEN (SELECT {_POSITION_IN_LINE} FROM (
+            SELECT * FROM ({_UNFINISHED} ORDER BY b.ordering_seq OFFSET 0) b WHERE b.type <> blocker.type LIMIT 1
+        ) blocker) < own.position THEN NOT {_IS_STUCK}
+    ELSE false END"""
+
+# After a deletion, older rejections no longer count, and a later creation counts only if it waits for nothing.
+# An unfinished delivery up to r.seq is part of a replay.
+_MAY_RENEW_ID: Final = f"""CASE WHEN blocker.ordering_seq <= r.seq
+    THEN blocker.ordering_seq = r.seq OR blocker.status <> '{Status.FAILED}' OR blocker.blocks
+    ELSE {_POSITION_IN_LINE} < own.position
+        OR (SELECT e.related_entities IS NULL FROM outbox_events e WHERE e.id = blocker.event_id) END"""
+
+# A remote id decides whether the destination has the entity. It is stale after a deletion, or if a replay has put the
+# accepted events in doubt. The history is read only for an entity with an unsent delivery, and its first event usually
+# gives the answer.
 _IS_MISSING: Final = f"""CASE
     WHEN NOT EXISTS (({_FIRST_UNFINISHED}) UNION ALL ({_FAILED} ORDER BY b.ordering_seq LIMIT 1)) THEN false
-    WHEN {_DESTINATION_HAS_ENTITY} THEN false
+    WHEN coalesce((
+        SELECT CASE WHEN r.stale THEN (SELECT {_MAY_RENEW_ID} FROM ({_BLOCKER}) blocker)
+            ELSE (SELECT {_MAY_BE_CREATED_AGAIN} FROM ({_FIRST_UNFINISHED}) blocker) END IS NOT TRUE
+        FROM ({_REMOTE_ID}) r), {_HAD_DELETED_EVENTS} OR {_HAS_ACCEPTED_AN_EVENT}) THEN false
     ELSE {_WAS_TOLD} END"""
 
 BLOCKERS_SQL: Final = f"""
-    SELECT related.entity, related.is_required, blocker.id, blocker.event_id, blocker.status, blocker.error_code
+    SELECT related.entity, related.is_required, blocker.id, blocker.event_id, blocker.status, blocker.error_code,
+        NOT related.is_required OR EXISTS ({_REMOTE_ID} AND NOT r.stale OFFSET 0) AS needs_earlier_events
     FROM ({_OWN_EVENT}) own CROSS JOIN LATERAL (
-        SELECT related.* FROM (
-            SELECT entity, (entity = ANY (own.required_entities) AND entity <> own.entity) IS TRUE AS is_required
-            FROM unnest(own.related_entities) AS entity OFFSET 0) related
+        SELECT related.* FROM ({_RELATED}) related
         WHERE CASE WHEN related.is_required THEN {_IS_MISSING} ELSE true END OFFSET 0) related
-    CROSS JOIN LATERAL (({_FIRST_UNFINISHED}) UNION ALL ({_LAST_REJECTED}) LIMIT 1) blocker
+    CROSS JOIN LATERAL ({_BLOCKER}) blocker
     WHERE (related.is_required OR {_POSITION_IN_LINE} < own.position)"""
 """A query for the delivery that ``m`` waits for in each related entity.
 
@@ -128,7 +170,7 @@ IS_WAITING_SQL: Final = f"""CASE WHEN m.has_related_entities
 CLAIM_SQL: Final = f"""CASE WHEN m.has_related_entities THEN (
     SELECT json_agg(json_build_array(related.entity, (
         SELECT json_build_object(
-            'id', json_build_array(r.remote_id, r.first_seq, r.url_hash, r.stale, r.revision),
+            'id', {STORED_ID_SQL},
             'awaits_this_event', r.stale AND own.position <= (
                 SELECT creating.position FROM outbox_events creating
                 WHERE (creating.entity_type, creating.entity_id, creating.seq)

@@ -12,6 +12,13 @@ from outbox_mail.config.toml_table import TomlKeys
 from outbox_mail.constants import REPLACED_CODE
 from outbox_mail.errors import ConfigurationError, DeliveryError, ErrorClass
 
+DELETED: Final = "<deleted>"
+"""The value that an API function returns instead of an id when the destination no longer has the entity."""
+
+# A deletion keeps its row, so that a late call cannot store the old id again. The row is also marked as stale, which
+# tells the relay, whose role cannot read ids, that the destination does not have the entity.
+IS_NOT_DELETED_SQL: Final = f"r.remote_id <> '{DELETED}'"
+
 MAX_REMOTE_ID_LENGTH: Final = 255
 STALE_CODE: Final = "remote_id_stale"
 URL_CHANGED_CODE: Final = "remote_id_url_changed"
@@ -20,8 +27,13 @@ _MAX_RECHECK_SECONDS: Final = 300.0
 _LONG_WORD: Final = re.compile(r"[\w-]{16,}")
 _TOKEN_PART: Final = re.compile(r"(?=[^\W_]*\d)(?=[^\W_]*[^\W\d_])[^\W_]{16}")
 
-CLAIM_SQL: Final = """(
-    SELECT json_build_array(r.remote_id, r.first_seq, r.url_hash, r.stale, r.revision) FROM outbox_event_remote_ids r
+STORED_ID_SQL: Final = (
+    f"json_build_array(r.remote_id, r.first_seq, r.url_hash, r.stale AND {IS_NOT_DELETED_SQL}, r.revision)"
+)
+"""The fields of ``StoredRemoteId`` for the row ``r``."""
+
+CLAIM_SQL: Final = f"""(
+    SELECT {STORED_ID_SQL} FROM outbox_event_remote_ids r
     WHERE r.entity_type = m.entity_type AND r.entity_id = m.entity_id AND r.destination = m.destination) AS stored_id"""
 
 _SAME_KEY: Final = "(n.entity_type, n.entity_id, n.destination) = (r.entity_type, r.entity_id, r.destination)"
@@ -40,9 +52,10 @@ REPLACEMENT_SQL: Final = f"""(
     SELECT jsonb_build_object('replaced_remote_id', r.remote_id) FROM outbox_event_remote_ids r, (
         SELECT m.entity_type, m.entity_id, m.destination, m.ordering_seq AS seq, c.*, {_WAS_REPLACED.format("m")}
         FROM jsonb_to_record(%(remote_ids)s::jsonb -> m.id::text) AS c (remote_id text, revision integer, replaces text)
-    ) n WHERE {_SAME_KEY} AND n.remote_id <> r.remote_id AND {_MAY_OVERWRITE})"""
+    ) n WHERE {_SAME_KEY} AND n.remote_id <> r.remote_id AND {IS_NOT_DELETED_SQL} AND {_MAY_OVERWRITE})"""
 
 # Sorting makes concurrent batches lock their rows in the same order. An erased delivery has no provider_message_id.
+# A deletion assigns no id, so a replay of any earlier event can store one.
 STORE_SQL: Final = f"""
     WITH returned AS (
         SELECT DISTINCT ON (1, 2, 3) s.entity_type, s.entity_id, s.destination, s.ordering_seq AS seq, c.*,
@@ -53,15 +66,18 @@ STORE_SQL: Final = f"""
             AND s.provider_message_id IS NOT NULL
         ORDER BY 1, 2, 3, 4 DESC, was_replaced)
     INSERT INTO outbox_event_remote_ids AS r
-        (entity_type, entity_id, destination, seq, first_seq, assigned_seq, remote_id, url_hash)
-    SELECT n.entity_type, n.entity_id, n.destination, n.seq, n.seq, n.seq, n.remote_id, n.url_hash FROM returned n
+        (entity_type, entity_id, destination, seq, first_seq, assigned_seq, remote_id, url_hash, stale)
+    SELECT n.entity_type, n.entity_id, n.destination, n.seq, n.seq,
+        CASE WHEN n.remote_id = '{DELETED}' THEN 0 ELSE n.seq END, n.remote_id, n.url_hash, n.remote_id = '{DELETED}'
+    FROM returned n
     WHERE n.revision IS NULL OR EXISTS (SELECT FROM outbox_event_remote_ids r WHERE {_SAME_KEY})
     ORDER BY 1, 2, 3
     ON CONFLICT (entity_type, entity_id, destination) DO UPDATE
-    SET seq = greatest(r.seq, excluded.seq), remote_id = excluded.remote_id, stale = false,
+    SET seq = greatest(r.seq, excluded.seq), remote_id = excluded.remote_id, stale = excluded.stale,
         url_hash = coalesce(excluded.url_hash, r.url_hash),
         first_seq = CASE WHEN r.stale THEN excluded.seq ELSE r.first_seq END,
-        assigned_seq = CASE WHEN r.stale OR r.remote_id <> excluded.remote_id THEN excluded.seq ELSE r.assigned_seq END,
+        assigned_seq = CASE WHEN r.stale OR r.remote_id <> excluded.remote_id
+            THEN excluded.assigned_seq ELSE r.assigned_seq END,
         assigned_at = CASE WHEN r.stale OR r.remote_id <> excluded.remote_id THEN now() ELSE r.assigned_at END
     WHERE EXISTS (SELECT FROM returned n WHERE {_SAME_KEY} AND {_MAY_OVERWRITE})"""
 
@@ -81,7 +97,7 @@ class StoredRemoteId(NamedTuple):
 
 def choose_remote_id(stored: StoredRemoteId | None, *, sequence: int, url_hash: str | None, claims: int) -> str | None:
     """Return the id to pass with an event. Raise ``DeliveryError`` to make the event wait if the id is in doubt."""
-    if stored is None:
+    if stored is None or stored.remote_id == DELETED:
         return None
     if stored.stale:
         # These events had no id the first time either, so the function knows how to handle them.

@@ -41,7 +41,7 @@ from outbox_mail.events.destinations.base import DestinationCapabilities
 from outbox_mail.events.destinations.http_config import read_http_config
 from outbox_mail.events.destinations.http_statuses import summarize_response
 from outbox_mail.events.event import OutgoingEvent
-from outbox_mail.events.remote_ids import MAX_REMOTE_ID_LENGTH
+from outbox_mail.events.remote_ids import DELETED, MAX_REMOTE_ID_LENGTH
 from outbox_mail.outbox.deliver.provider import Deadline, SendResult
 from outbox_mail.outbox.write.options import prevent_failure_loops
 
@@ -97,7 +97,7 @@ class ApiDestination:
                     failure.add_note(_STILL_RUNNING_NOTE)
                 raise failure from error
         result = replace(SendResult.all_accepted(event.recipients), remote_id=self._parse_remote_id(returned))
-        if event.remote_id and result.remote_id not in {None, event.remote_id}:
+        if event.remote_id and result.remote_id not in {None, DELETED, event.remote_id}:
             _log.warning(
                 "remote_id_replaced",
                 extra={

@@ -19,7 +19,7 @@ class ApiEvent(Event):
     may_be_duplicate: bool = False
     """Whether an earlier attempt for the entity may have taken effect. If so, look for the document first."""
     remote_id: str | None = None
-    """The id that the function most recently returned for an event of this entity."""
+    """The id that the function most recently returned for an event of this entity, or None after ``DELETED``."""
     related_remote_ids: Mapping[tuple[str, str], str] = field(default_factory=dict, hash=False)
     """The remote ids of the entities in ``emit(after=...)``, keyed by type and id as strings."""
     deadline_at: float = field(default=math.inf, repr=False, compare=False)

@@ -43,7 +43,7 @@ class ApiFunctionResult:
     """
     requests: list[httpx.Request]
     remote_id: str | None = None
-    """The id that the function returned."""
+    """The id that the function returned, or ``DELETED``."""
     error: ProviderError | None = None
     """The error that a worker would record. Its ``__cause__`` is the exception that the function raised.
 

@@ -11,6 +11,7 @@ from psycopg import Connection, Cursor
 
 from outbox_mail.errors import RefusedError
 from outbox_mail.events.outbox import EVENTS
+from outbox_mail.events.remote_ids import IS_NOT_DELETED_SQL
 from outbox_mail.operations.messages.missing import build_not_found_error
 from outbox_mail.operations.messages.queries import HIDDEN
 from outbox_mail.operations.messages.related_waits import list_related_waits
@@ -109,13 +110,14 @@ def fetch_event(connection: Connection[Any], id_: UUID, *, data: bool = False) -
 
 
 def fetch_event_options(connection: Connection[Any], event_id: UUID) -> dict[str, list[str] | None]:
-    """Return an event's ``requires`` and ``replaces``, or nothing if their optional columns cannot be read."""
+    """Return those of an event's ``requires``, ``replaces`` and ``retries`` whose optional columns can be read."""
+    columns = {"requires": "required_entities", "replaces": "replaced_types", "retries": "retried_types"}
     with open_dict_cursor(connection) as cursor:
         readable = read_column_privileges(cursor, "outbox_events")
-        if not (readable.get("required_entities") and readable.get("replaced_types")):
+        selected = ", ".join(f"{column} AS {option}" for option, column in columns.items() if readable.get(column))
+        if not selected:
             return {}
-        sql = "SELECT required_entities AS requires, replaced_types AS replaces FROM outbox_events WHERE id = %s"
-        return cursor.execute(sql, [event_id]).fetchone() or {}
+        return cursor.execute(f"SELECT {selected} FROM outbox_events WHERE id = %s", [event_id]).fetchone() or {}
 
 
 def describe_missing_deliveries(event: Mapping[str, Any]) -> str:
@@ -134,8 +136,8 @@ def fetch_payload_text(connection: Connection[Any], event_id: UUID) -> str | Non
 def fetch_remote_ids(cursor: Cursor[dict[str, Any]], entity: tuple[str, str]) -> dict[str, str]:
     """Return the id that each destination has most recently returned for an entity, keyed by destination."""
     rows = cursor.execute(
-        """SELECT destination, remote_id FROM outbox_event_remote_ids
-            WHERE entity_type = %s AND entity_id = %s ORDER BY destination""",
+        f"""SELECT destination, remote_id FROM outbox_event_remote_ids r
+            WHERE entity_type = %s AND entity_id = %s AND {IS_NOT_DELETED_SQL} ORDER BY destination""",
         entity,
     )
     return {row["destination"]: row["remote_id"] for row in rows}
@@ -143,7 +145,8 @@ def fetch_remote_ids(cursor: Cursor[dict[str, Any]], entity: tuple[str, str]) ->
 
 def list_stale_destinations(connection: Connection[Any], entity: tuple[str, str]) -> list[str]:
     """Return the destinations at which a replay has marked an entity's remote id as stale."""
-    sql = "SELECT destination FROM outbox_event_remote_ids WHERE entity_type = %s AND entity_id = %s AND stale"
+    sql = f"""SELECT destination FROM outbox_event_remote_ids r
+        WHERE entity_type = %s AND entity_id = %s AND stale AND {IS_NOT_DELETED_SQL}"""
     return [name for (name,) in connection.execute(sql, entity)]
 
 

@@ -11,7 +11,14 @@ from psycopg import Connection
 
 from outbox_mail.errors import NotFoundError, UsageError
 from outbox_mail.events.outbox import EVENTS
-from outbox_mail.events.remote_ids import MAX_REMOTE_ID_LENGTH, STALE_CODE, URL_CHANGED_CODE, has_other_url
+from outbox_mail.events.remote_ids import (
+    DELETED,
+    IS_NOT_DELETED_SQL,
+    MAX_REMOTE_ID_LENGTH,
+    STALE_CODE,
+    URL_CHANGED_CODE,
+    has_other_url,
+)
 from outbox_mail.operations.actor_validation import validate_actor, validate_reason
 from outbox_mail.operations.audit_log import redact_filter
 from outbox_mail.operations.filters import (
@@ -108,6 +115,8 @@ def set_remote_id(
     """Store an entity's id at a destination. Raise ``NotFoundError`` if no event has named the entity."""
     if not (0 < len(remote_id) <= MAX_REMOTE_ID_LENGTH and remote_id.isprintable()):
         raise UsageError("remote_id", "is not valid", f"Use 1 to {MAX_REMOTE_ID_LENGTH} printable characters")
+    if remote_id == DELETED:
+        raise UsageError("remote_id", "is reserved", "To remove an id, run outbox-mail events ids clear")
     criteria = RemoteIdFilter(entity=entity)
     values = {"remote_id": remote_id, "url_hash": url_hash}
     if not _apply(connection, "set_id", _SET_SQL, destination, criteria, values, by=by, reason=reason):
@@ -149,9 +158,9 @@ def resume_waiting_events(connection: Connection[Any], destination: str, entity:
 
     Their error is cleared, because health checks report it as a decision that is still outstanding.
     """
-    condition, parameters = _build_condition(destination, RemoteIdFilter(entity=entity))
+    _, parameters = _build_condition(destination, RemoteIdFilter(entity=entity))
     # An event of any entity may be waiting for this one as a related entity.
-    condition = f"r.destination = %(destination)s AND ({condition} OR r.has_related_entities)"
+    condition = f"r.destination = %(destination)s AND ({_BY_ENTITY if entity else 'true'} OR r.has_related_entities)"
     connection.execute(
         f"""UPDATE {EVENTS.table} SET due_at = least(due_at, now()), error_code = NULL, error_message = NULL
         WHERE id = ANY (ARRAY(
@@ -191,7 +200,7 @@ def _apply(
 
 
 def _build_condition(destination: str, criteria: RemoteIdFilter) -> tuple[str, dict[str, Any]]:
-    conditions = ["r.destination = %(destination)s"]
+    conditions = ["r.destination = %(destination)s", IS_NOT_DELETED_SQL]
     parameters: dict[str, Any] = {"destination": validate_text("destination", destination)}
     if criteria.entity:
         conditions.append(_BY_ENTITY)

@@ -13,6 +13,7 @@ from psycopg import Connection
 
 from outbox_mail.events.destinations.patterns import to_like_pattern
 from outbox_mail.events.outbox import EVENTS
+from outbox_mail.events.remote_ids import IS_NOT_DELETED_SQL
 from outbox_mail.operations.events.remote_ids import build_lock_sql
 from outbox_mail.operations.events.replay_order import PLACE_SQL
 from outbox_mail.operations.filters import Moment, build_timestamp_parameters, build_timestamp_sql
@@ -47,7 +48,7 @@ _FIND_SQL: Final = f"""
             AND e.created_at < coalesce({build_timestamp_sql("until")}, 'infinity')) AS matches
         FROM outbox_events e WHERE e.entity_type = r.entity_type AND e.entity_id = r.entity_id) entity
     WHERE r.destination = %(destination)s AND (p.seqs IS NOT NULL OR r.assigned_at >= {build_timestamp_sql("since")})
-        AND {RANGE_IS_NOT_EMPTY_SQL}
+        AND {RANGE_IS_NOT_EMPTY_SQL} AND {IS_NOT_DELETED_SQL}
         AND (related.entity IS NOT NULL OR (
             (entity.matches
                 OR NOT entity.is_stored AND %(event_type)s = '%%' AND {build_timestamp_sql("until")} IS NULL)
