@@ -25,8 +25,10 @@ IDLE_SECONDS: Final = 1.0
 BUSY_SECONDS: Final = 0.04
 """Seconds between checks while messages delayed by an ordering key are being resumed."""
 NEXT_PAGE_SECONDS: Final = 0.1
-"""Seconds between two pages of blocked ordering keys, so that many blocked keys barely delay one that is free."""
+"""Seconds between two pages of blocked ordering keys."""
 KEYS_PER_BATCH: Final = 500
+NEWEST_WAITS: Final = 200
+"""The number of waiting messages of each priority that are checked every second, however many older ones wait."""
 
 
 class Housekeeping:
@@ -48,10 +50,12 @@ class Housekeeping:
         self._batch = settings.relay_batch_size
         self._admission = admission
         self._key: str | None = None
+        self._has_several_pages = False
         self._priority_cursors = dict.fromkeys((Priority.HIGH, Priority.NORMAL), Cursor())
         self.jobs = [
             self.fail_expired_messages,
             self._release_unblocked_messages,
+            self._release_newest_messages,
             self._find_backlogs,
             self._release_due_probes,
         ]
@@ -64,6 +68,7 @@ class Housekeeping:
             self.process_ended_holds: survey.has_ended_holds,
             self.fail_expired_messages: survey.has_expired,
             self._release_unblocked_messages: survey.has_parked,
+            self._release_newest_messages: survey.has_parked,
             self._find_backlogs: survey.has_parked or bool(self._admission.backlogs),
             self._release_due_probes: survey.has_open_breakers,
         }
@@ -95,13 +100,21 @@ class Housekeeping:
         return IDLE_SECONDS
 
     def _release_unblocked_messages(self, connection: Connection[Any]) -> float:
+        after = self._key
         released, self._key = parking.release_unblocked_messages(
-            connection, self._outbox, keys=KEYS_PER_BATCH, after=self._key
+            connection, self._outbox, keys=KEYS_PER_BATCH, after=after
         )
+        self._has_several_pages = after is not None or self._key is not None
         if released:
             self._publish()
             return BUSY_SECONDS
         return IDLE_SECONDS if self._key is None else NEXT_PAGE_SECONDS
+
+    def _release_newest_messages(self, connection: Connection[Any]) -> float:
+        if self._has_several_pages and parking.release_newest_messages(connection, self._outbox, limit=NEWEST_WAITS):
+            self._publish()
+            return BUSY_SECONDS
+        return IDLE_SECONDS
 
     def _raise_blocker_priorities(self, connection: Connection[Any]) -> float:
         total = 0
@@ -110,7 +123,16 @@ class Housekeeping:
                 connection, priority, limit=KEYS_PER_BATCH, after=cursor
             )
             total += raised
+            if self._priority_cursors[priority] != Cursor():
+                total += self._raise_newest_blockers(connection, priority)
         if total:
             self._publish()
             return BUSY_SECONDS
         return IDLE_SECONDS
+
+    def _raise_newest_blockers(self, connection: Connection[Any], priority: Priority) -> int:
+        due_at = parking.find_start_of_newest(connection, self._outbox, priority, limit=NEWEST_WAITS)
+        if due_at is None:
+            return 0
+        raised, _ = raise_blocker_priorities(connection, priority, limit=NEWEST_WAITS, after=Cursor(due_at))
+        return raised

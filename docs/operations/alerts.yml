@@ -222,8 +222,8 @@ groups:
         for: 5m
         labels: {service: outbox-mail, channel: events, severity: warning}
         annotations:
-          summary: Failed events are blocking {{ $value }} entities at {{ $labels.destination }}.
-          action: Run outbox-mail events status to see the dead letters, then requeue or skip them.
+          summary: Failed events or a cycle block {{ $value }} entities at {{ $labels.destination }}.
+          action: Run outbox-mail events status to see what the events wait for.
           runbook_url: runbooks.md#outboxmailentitiesblocked
 
       - alert: OutboxMailEventsNotRouted

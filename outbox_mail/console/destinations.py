@@ -17,6 +17,7 @@ from outbox_mail.operations.events.list_deliveries import list_deliveries
 from outbox_mail.operations.events.requeue_order import find_out_of_order_deliveries
 from outbox_mail.operations.filters import MessageFilter
 from outbox_mail.operations.health import summarize_checks
+from outbox_mail.operations.messages.related_waits import list_awaited_skipped_deliveries
 from outbox_mail.outbox.stats.provider_limits import list_limits, measure_backlogs
 from outbox_mail.outbox.status import Status
 
@@ -41,8 +42,12 @@ def _show_destination(request: PageRequest) -> Response:
     criteria = MessageFilter(status=Status.FAILED, provider=name, outbox=EVENTS)
     with request.console.database.connection() as connection:
         page = list_deliveries(connection, criteria, dismissed=False, after=request.query.get("after"))
-        out_of_order_ids = find_out_of_order_deliveries(connection, [row["id"] for row in page.deliveries])
         statuses = list_destination_statuses(connection)
+        destination = next((item for item in statuses if item.destination == name), None)
+        failed = list(page.deliveries)
+        if destination and destination.stuck_related_entities:
+            failed = [*list_awaited_skipped_deliveries(connection, name), *failed]
+        out_of_order_ids = find_out_of_order_deliveries(connection, [row["id"] for row in failed])
         health = summarize_checks(assess_destinations(connection, request.console.settings, statuses))
         subscription = merge_routes(list_routes(connection)).get(name)
         limits = [limit for limit in list_limits(connection, EVENTS) if limit.provider == name]
@@ -51,8 +56,9 @@ def _show_destination(request: PageRequest) -> Response:
         "destination.html",
         name=name,
         listing=page,
+        failed=failed,
         out_of_order_ids=out_of_order_ids,
-        destination=next((item for item in statuses if item.destination == name), None),
+        destination=destination,
         problems=[describe_problem(part, may_read_messages=True) for part in health.parts if part.subject == name],
         subscription=subscription,
         limits=limits,

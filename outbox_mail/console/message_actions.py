@@ -10,6 +10,7 @@ from outbox_mail.errors import RefusedError, UsageError
 from outbox_mail.operations.filters import MessageFilter, parse_message_id
 from outbox_mail.operations.messages.action_registry import MessageAction, get_action, get_row_noun
 from outbox_mail.operations.messages.actions import apply_action
+from outbox_mail.operations.messages.related_waits import describe_remaining_waits
 from outbox_mail.operations.messages.selection import apply_to_selection, reject_newly_dismissed
 from outbox_mail.outbox.records import Outbox
 
@@ -17,7 +18,7 @@ _ROW_PREFIX: Final = "id:"
 _MAX_TICKED_ROWS: Final = 50
 
 
-def apply_submitted_action(request: PageRequest, outbox: Outbox, id_: UUID | None = None) -> str:
+def apply_submitted_action(request: PageRequest, outbox: Outbox, id_: UUID | None = None) -> Notice:
     """Apply the form's action to one message, by default the one in its ``id`` field. Return a notice for the user."""
     action = get_action(request.form.get("action", ""), outbox.name)
     id_ = id_ or parse_message_id(request.form.get("id", ""))
@@ -32,7 +33,8 @@ def apply_submitted_action(request: PageRequest, outbox: Outbox, id_: UUID | Non
             outbox=outbox,
             criteria=_build_status_guard(action, outbox),
         )
-    return f"The {get_row_noun(outbox)} was {action.done}."
+        warning = describe_remaining_waits(connection, action, outbox, [id_])
+    return Notice(f"The {get_row_noun(outbox)} was {action.done}. {warning}".strip(), is_warning=bool(warning))
 
 
 def apply_submitted_selection(request: PageRequest, outbox: Outbox) -> Notice:

@@ -14,6 +14,7 @@ from psycopg.rows import namedtuple_row
 from outbox_mail.constants import MAX_COUNTED_ROWS, ORDERING_HOLD_ID, REPLACED_CODE
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.remote_ids import STALE_CODE, URL_CHANGED_CODE
+from outbox_mail.events.stuck_waits import count_stuck_entities
 from outbox_mail.events.upcast import VERSION_ERROR_CODE
 from outbox_mail.outbox.audit_log import IS_PAUSE_END
 from outbox_mail.outbox.claim_conditions import IS_REPORTED, build_hold_is_active_sql, build_is_first_of_key_sql
@@ -51,10 +52,10 @@ class DestinationStatus:
     """How long the oldest undelivered event has been waiting, counted from the end of the last delivery pause.
 
     Events are ignored while an earlier event blocks them, or while their type, tag or ordering key is paused (for at
-    most an hour if the pause has no end time). The value is None if the 1,000 oldest events are all ignored.
+    most an hour if the pause has no end time). The value is None if the 100,000 oldest events are all ignored.
     """
     blocked_entities: int
-    """The number of entities for which a failed event is blocking later events, capped at 100,001."""
+    """The number of entities whose failed event blocks later ones (up to 100,001), plus ``stuck_related_entities``."""
     accepted_at: datetime | None
     """The time at which the destination last accepted an event."""
     failed: int = 0
@@ -72,6 +73,8 @@ class DestinationStatus:
     """The number of events that are next in their own entity, but wait for one named in ``after`` or ``requires``."""
     waiting_for_version: int = 0
     """The number of events that wait for code that supports their schema version."""
+    stuck_related_entities: int = 0
+    """The number of entities that the 200 longest waits need, and whose event was skipped or is part of a cycle."""
 
     @property
     def state_description(self) -> str:
@@ -120,9 +123,10 @@ _PARTIAL_PAUSES: Final = f"""SELECT h.id FROM {EVENTS.holds} h
     WHERE h.scope NOT IN ('all', 'provider') AND h.kind IN ('pause', 'maintenance') AND {build_hold_is_active_sql("h")}
         AND (h.until IS NOT NULL OR coalesce(h.starts_at, h.created_at) > now() - interval '1 hour')"""
 _OLDEST_WAITING: Final = f"""SELECT min(greatest(w.created_at, ({_LAST_HOLD_END})))
-    FROM (SELECT m.created_at, m.hold_id, m.{EVENTS.kind}, m.tags FROM {EVENTS.table} m
-        WHERE m.destination = n.name AND {_IS_WAITING} ORDER BY m.created_at LIMIT {_MAX_SCANNED_ROWS}) w
-    WHERE w.hold_id IS NULL OR w.hold_id <> {ORDERING_HOLD_ID} AND w.hold_id NOT IN ({_PARTIAL_PAUSES})"""
+    FROM (SELECT * FROM (SELECT m.created_at, m.hold_id, m.{EVENTS.kind}, m.tags FROM {EVENTS.table} m
+            WHERE m.destination = n.name AND {_IS_WAITING} ORDER BY m.created_at LIMIT {MAX_COUNTED_ROWS}) m
+        WHERE m.hold_id IS NULL OR m.hold_id <> {ORDERING_HOLD_ID} AND m.hold_id NOT IN ({_PARTIAL_PAUSES})
+        LIMIT {_MAX_SCANNED_ROWS}) w"""
 _STATUSES: Final = f"""
     WITH hold_ends AS MATERIALIZED ({_HOLD_ENDS}), failures AS (
         SELECT m.destination, count(*) AS failed, count(*) FILTER (WHERE m.error_code = 'outcome_unknown') AS unknown
@@ -181,6 +185,7 @@ def list_destination_statuses(connection: Connection[Any]) -> Sequence[Destinati
         _, state, until, reason = next(
             (hold for hold in holds if hold[0] in {"", row.name}), (row.name, DestinationState.OPEN, None, "")
         )
+        stuck = count_stuck_entities(connection, row.name) if row.related else 0
         found.append(
             DestinationStatus(
                 destination=row.name,
@@ -189,7 +194,8 @@ def list_destination_statuses(connection: Connection[Any]) -> Sequence[Destinati
                 reason=reason,
                 waiting=row.waiting,
                 oldest_waiting_age_seconds=row.age_seconds,
-                blocked_entities=row.blocked,
+                blocked_entities=row.blocked + stuck,
+                stuck_related_entities=stuck,
                 accepted_at=row.accepted_at,
                 failed=row.failed,
                 unknown_outcomes=row.unknown,

@@ -134,7 +134,8 @@ EVENT_GAUGES: Final = (
     ),
     Gauge(
         "outbox_events_destination_blocked_entities",
-        "Entities for which a FAILED event blocks the delivery of later events. Counting stops at 100,001.",
+        "Entities for which a FAILED event blocks later events, up to 100,001, plus those that the 200 longest waits "
+        "need and whose event was skipped or is part of a cycle.",
         _DESTINATION_LABELS,
     ),
     Gauge(

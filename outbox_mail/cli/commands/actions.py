@@ -198,13 +198,19 @@ def _print_action_result(
         out.print(f"{subject} {action.done}.")
     if by_id:
         print_refusals(refused)
-    elif result.warning:
-        sys.stderr.write(f"outbox-mail: {result.warning}\n")
+    _print_warning(result, by_id=by_id)
     if result.remaining:
         left = format_rows(result.outbox, len(result.remaining))
         sys.stderr.write(f"outbox-mail: the action was stopped early, with {left} left unchanged\n")
     if refused or result.remaining:
         raise typer.Exit(1)
+
+
+def _print_warning(result: ActionResult, *, by_id: bool) -> None:
+    # With ids, each message that was left unchanged has its own refusal.
+    warning = result.wait_warning if by_id else result.warning
+    if warning:
+        sys.stderr.write(f"outbox-mail: {escape_control_characters(warning)}\n")
 
 
 def _warn_if_cancelling_for_others(

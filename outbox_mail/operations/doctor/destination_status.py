@@ -14,6 +14,7 @@ from outbox_mail.events.destinations.config import load_destinations
 from outbox_mail.events.missing_destinations import ERROR_CODE as DESTINATION_MISSING
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.routes import HEARTBEAT_KEY
+from outbox_mail.events.stuck_waits import CYCLE_ADVICE, MISSING_ENTITY_ADVICE, describe_cycle, find_stuck_waits
 from outbox_mail.operations.doctor.finding import (
     CheckResult,
     Severity,
@@ -28,12 +29,6 @@ from outbox_mail.operations.doctor.pauses import format_waiting_count, get_pause
 from outbox_mail.operations.formatting import format_capped_count
 from outbox_mail.operations.holds.listing import list_holds
 from outbox_mail.operations.holds.scope import HoldScope
-from outbox_mail.operations.messages.related_waits import (
-    CYCLE_ADVICE,
-    MISSING_ENTITY_ADVICE,
-    describe_cycle,
-    find_stuck_waits,
-)
 from outbox_mail.operations.status.processes import read_process_health
 from outbox_mail.settings import Settings
 
@@ -227,15 +222,16 @@ def _check_unknown_outcomes(status: DestinationStatus) -> Iterator[CheckResult]:
 def _check_blocked_entities(status: DestinationStatus) -> Iterator[CheckResult]:
     if status.unknown_outcomes and status.unknown_outcomes == status.failed:
         return  # Nothing was rejected, and the advice for unknown outcomes applies instead.
-    if status.blocked_entities:
+    count = status.blocked_entities - status.stuck_related_entities
+    if count:
         name = f"destination {status.destination}"
-        blocked = format_capped_count(status.blocked_entities)
+        blocked = format_capped_count(count)
         yield report_problem(
             name,
             f"entities blocked by a rejected event: {blocked}",
             "Find out why the events were rejected. If the cause is at the destination, fix it and requeue them. "
             "If an event's data is wrong, emit a corrected event that names its type in replaces",
-            f"rejected events block {blocked} {pluralize(status.blocked_entities, 'entity', 'entities')} at {name}",
+            f"rejected events block {blocked} {pluralize(count, 'entity', 'entities')} at {name}",
         ).about(
             Topic.DESTINATION,
             status.destination,
@@ -265,14 +261,13 @@ def _check_related_waits(connection: Connection[Any], status: DestinationStatus)
         )
     # With after=, the failed event is among the blocked entities, which have their own advice.
     if stuck.rejected:
+        wait, *_ = stuck.rejected.values()
         yield report_problem(
             name,
-            f"events require {stuck.rejected.entity}, whose event {stuck.rejected.event_id} failed",
+            f"events require {wait.entity}, whose event {wait.event_id} failed",
             MISSING_ENTITY_ADVICE,
             f"events wait for a required entity that {name} has rejected",
-        ).about(
-            Topic.DESTINATION, status.destination, commands=f"Run outbox-mail events show {stuck.rejected.event_id}"
-        )
+        ).about(Topic.DESTINATION, status.destination, commands=f"Run outbox-mail events show {wait.event_id}")
 
 
 def format_event_count(number: int) -> str:

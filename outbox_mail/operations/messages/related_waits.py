@@ -1,34 +1,27 @@
-"""Explain which related entities a delivery is waiting for, and find the waits that cannot end by themselves."""
+"""Explain which related entities deliveries are waiting for, and how an operator can end the wait."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
-from graphlib import CycleError, TopologicalSorter
-from itertools import pairwise
-from typing import Any, Final, NamedTuple
+import shlex
+from collections.abc import Sequence
+from typing import Any, Final
 from uuid import UUID
 
 from psycopg import Connection
+from psycopg.rows import dict_row
 
-from outbox_mail.constants import MAX_COUNTED_ROWS, ORDERING_HOLD_ID, Priority
+from outbox_mail.errors import OutboxMailError
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.related_entities import AWAITING_BACKFILL_SQL, BLOCKERS_SQL
-from outbox_mail.outbox.claim_conditions import build_is_first_of_key_sql
+from outbox_mail.events.stuck_waits import RelatedWait, describe_cycle, find_cycle_from, find_stuck_waits
+from outbox_mail.operations.messages.action_registry import SKIPPED, MessageAction, format_rows
+from outbox_mail.operations.messages.queries import TIMEOUT_SECONDS
+from outbox_mail.operations.row_loading import open_tolerant_cursor
+from outbox_mail.outbox.db.timeouts import begin_read_only_transaction
+from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status
 
-CYCLE_ADVICE: Final = (
-    "Emit one of these events again with replaces= and without naming the next entity, or cancel one of them"
-)
-MISSING_ENTITY_ADVICE: Final = (
-    "Emit a corrected event for the entity, or requeue the failed one. If the destination has the entity, set its "
-    "remote id. To stop waiting for it, discard the failed event"
-)
-
-_MAX_STARTING_DELIVERIES: Final = 200
-_MAX_DELIVERIES: Final = 1000
-_MAX_ENTITIES: Final = 50_000
-"""The number of related entities after which a search stops. One delivery may have 1,000."""
-_BATCH_SIZE: Final = 20
+_MAX_COUNTED_WAITS: Final = 1000
 
 _WAITS_SQL: Final = f"""
     SELECT w.* FROM {EVENTS.table} m CROSS JOIN LATERAL (
@@ -37,68 +30,23 @@ _WAITS_SQL: Final = f"""
     WHERE m.id = %s AND m.status = '{Status.PENDING}' AND m.has_related_entities
     ORDER BY w.status = '{Status.FAILED}' DESC NULLS LAST, w.entity LIMIT 20"""
 
-# Waits that end by themselves leave the others to become the oldest.
-_OLDEST_WAITING_SQL: Final = f"""
-    SELECT oldest.id FROM unnest(ARRAY{[each.value for each in Priority]}::smallint[]) AS p (priority)
-    CROSS JOIN LATERAL (
-        SELECT m.id, m.due_at FROM (
-            SELECT m.id, m.due_at, m.destination, m.ordering_key, m.ordering_seq, m.has_related_entities
-            FROM {EVENTS.table} m WHERE m.hold_id = {ORDERING_HOLD_ID} AND m.priority = p.priority
-            ORDER BY m.due_at LIMIT {MAX_COUNTED_ROWS}) m
-        WHERE m.destination = %s AND CASE WHEN m.has_related_entities THEN {build_is_first_of_key_sql(EVENTS)} END
-        LIMIT {_MAX_STARTING_DELIVERIES}) oldest
-    ORDER BY oldest.due_at, oldest.id LIMIT {_MAX_STARTING_DELIVERIES}"""
-
-_BLOCKERS_OF_BATCH_SQL: Final = f"""
-    SELECT m.id, (SELECT cardinality(e.related_entities) FROM outbox_events e WHERE e.id = m.event_id),
-        b.id, b.entity, b.event_id, b.status, b.is_required
-    FROM unnest(%s::uuid[]) AS batch (id) CROSS JOIN LATERAL (
-        SELECT m.id, m.event_id, m.destination, m.status, m.has_related_entities
-        FROM {EVENTS.table} m WHERE m.id = batch.id LIMIT 1) m
-    LEFT JOIN LATERAL ({BLOCKERS_SQL} OFFSET 0) b ON true
-    WHERE m.status = '{Status.PENDING}' AND m.has_related_entities"""
-
-
-class RelatedWait(NamedTuple):
-    """A related entity that holds up a delivery."""
-
-    entity: str
-    """The entity, as ``type:id``."""
-    event_id: UUID | None
-    """The entity's event that is awaited, or None if the destination's backfill has not passed the entity."""
-    status: str | None
-    """The status of that event's delivery to the same destination."""
-    is_required: bool = False
-    """Whether the entity was named in ``requires``, so that any accepted event of it ends the wait."""
-    cycle: str | None = None
-    """A description of the cycle of waiting events that this event is part of, if any."""
-
-    @property
-    def description(self) -> str:
-        """The cause of the wait as display text, which continues the words "waiting for"."""
-        if self.event_id is None:
-            return f"the backfill to reach {self.entity}"
-        cause = f"{self.entity}, whose event {self.event_id}"
-        if self.cycle:
-            return f"{cause} is part of a cycle: {self.cycle}. {CYCLE_ADVICE}"
-        if self.status != Status.FAILED:
-            return f"{cause} is {self.status}"
-        if self.is_required:
-            return f"{cause} failed, so the destination does not have it. {MISSING_ENTITY_ADVICE}"
-        return f"{cause} failed and must be requeued or skipped"
-
-
-class StuckWaits(NamedTuple):
-    """The waits at one destination that cannot end by themselves."""
-
-    rejected: RelatedWait | None
-    """A required entity that the destination lacks because its event failed."""
-    cycle: Sequence[RelatedWait]
-    """The events of one cycle. Each waits for the next, and the last for the first."""
-
-
-_WaitGraph = dict[UUID, dict[UUID, RelatedWait]]
-"""The deliveries that each delivery waits for, by id."""
+# The waiting deliveries need not be parked yet: their destination may be paused, or the relay may be behind.
+_REMAINING_WAITS_SQL: Final = f"""
+    WITH changed AS MATERIALIZED (SELECT destination, ordering_key FROM {EVENTS.table} WHERE id = ANY (%s)),
+    waits AS (
+        SELECT m.destination, b.entity, b.event_id FROM (
+            SELECT m.event_id, m.destination FROM {EVENTS.table} m
+            WHERE m.destination = ANY (ARRAY(SELECT DISTINCT destination FROM changed))
+                AND m.status <> '{Status.FAILED}' AND m.sent_at IS NULL AND m.has_related_entities AND EXISTS (
+                    SELECT FROM outbox_events e CROSS JOIN unnest(e.related_entities) AS entity WHERE e.id = m.event_id
+                        AND (left(m.destination || ':' || entity, 255) IN (SELECT ordering_key FROM changed)) IS TRUE
+                    OFFSET 0)
+            OFFSET 0) m
+        CROSS JOIN LATERAL ({BLOCKERS_SQL} OFFSET 0) b
+        WHERE b.is_required AND b.status = '{Status.FAILED}'
+            AND (left(m.destination || ':' || b.entity, 255) IN (SELECT ordering_key FROM changed)) IS TRUE
+        LIMIT {_MAX_COUNTED_WAITS})
+    SELECT destination, entity, event_id, count(*) FROM waits GROUP BY 1, 2, 3 ORDER BY 4 DESC, 1, 2"""
 
 
 def list_related_waits(connection: Connection[Any], delivery_id: UUID) -> list[RelatedWait]:
@@ -106,7 +54,7 @@ def list_related_waits(connection: Connection[Any], delivery_id: UUID) -> list[R
     waits = [RelatedWait(*row) for row in connection.execute(_WAITS_SQL, [delivery_id])]
     if not waits:
         return []
-    cycle = _find_cycle(_load_wait_graph(connection, [delivery_id]))
+    cycle = find_cycle_from(connection, delivery_id)
     members = {wait.event_id for wait in cycle}
     for index, wait in enumerate(waits):
         if wait.event_id in members:
@@ -114,47 +62,40 @@ def list_related_waits(connection: Connection[Any], delivery_id: UUID) -> list[R
     return waits
 
 
-def find_stuck_waits(connection: Connection[Any], destination: str) -> StuckWaits:
-    """Follow the waits of the 200 deliveries that have waited longest for a related entity at a destination."""
-    oldest = [id_ for (id_,) in connection.execute(_OLDEST_WAITING_SQL, [destination])]
-    graph = _load_wait_graph(connection, oldest)
-    waits = (wait for blockers in graph.values() for wait in blockers.values())
-    rejected = next((wait for wait in waits if wait.is_required and wait.status == Status.FAILED), None)
-    return StuckWaits(rejected, _find_cycle(graph))
+def list_awaited_skipped_deliveries(connection: Connection[Any], destination: str) -> list[dict[str, Any]]:
+    """Return up to 50 skipped deliveries whose entity the longest waits at a destination require."""
+    ids = list(find_stuck_waits(connection, destination).rejected)
+    with open_tolerant_cursor(connection, dict_row) as cursor:
+        return cursor.execute(
+            f"""SELECT id, destination, type, entity_type, entity_id, status, error_code, failed_at FROM {EVENTS.table}
+                WHERE id = ANY (%s) AND error_code = '{SKIPPED}' ORDER BY failed_at LIMIT 50""",
+            [ids],
+        ).fetchall()
 
 
-def describe_cycle(cycle: Sequence[RelatedWait]) -> str:
-    """Return the entities of a cycle as display text, such as "a:1 waits for b:2, which waits for a:1"."""
-    first, *others = [wait.entity for wait in cycle]
-    return f"{first} waits for {', which waits for '.join([*others, first])}"
-
-
-def _load_wait_graph(connection: Connection[Any], delivery_ids: Collection[UUID]) -> _WaitGraph:
-    """Follow the waits of the given deliveries, depth first so that a search that is cut short still finds cycles."""
-    graph: _WaitGraph = {}
-    unvisited = list(delivery_ids)
-    entities = 0
-    while unvisited and len(graph) < _MAX_DELIVERIES and entities < _MAX_ENTITIES:
-        batch, unvisited = unvisited[:_BATCH_SIZE], unvisited[_BATCH_SIZE:]
-        graph.update({id_: {} for id_ in batch})
-        entity_counts = {}
-        for id_, entity_count, blocker_id, *wait in connection.execute(_BLOCKERS_OF_BATCH_SQL, [batch]):
-            entity_counts[id_] = entity_count or 0
-            if blocker_id is not None:
-                graph[id_][blocker_id] = RelatedWait(*wait)
-        entities += sum(entity_counts.values())
-        blocker_ids = [blocker_id for id_ in batch for blocker_id in graph[id_]]
-        unvisited = [id_ for id_ in dict.fromkeys(blocker_ids + unvisited) if id_ not in graph]
-    return graph
-
-
-def _find_cycle(graph: _WaitGraph) -> list[RelatedWait]:
+def describe_remaining_waits(
+    connection: Connection[Any], action: MessageAction, outbox: Outbox, ids: Sequence[UUID]
+) -> str:
+    """Return a warning if events still wait for the entities of deliveries that were given up, or an empty string."""
+    if not outbox.related or action.resumes_delivery or not ids:
+        return ""
     try:
-        TopologicalSorter(graph).prepare()
-    except CycleError as error:
-        # The error lists each delivery before the one that waits for it, and repeats the first at the end.
-        ids = error.args[1][::-1]
-        cycle = [graph[waiting][blocker] for waiting, blocker in pairwise(ids)]
-        start = cycle.index(min(cycle, key=lambda wait: wait.entity))
-        return cycle[start:] + cycle[:start]
-    return []
+        with begin_read_only_transaction(connection, TIMEOUT_SECONDS, advice=""):
+            waits = connection.execute(_REMAINING_WAITS_SQL, [list(ids)]).fetchall()
+    except OutboxMailError:
+        # The action has succeeded, so this must not fail it.
+        return "The search for events that still wait timed out. Run outbox-mail events status."
+    if not waits:
+        return ""
+    destination, entity, event_id, count = waits[0]
+    waiting = format_rows(outbox, count)
+    if sum(number for *_, number in waits) == _MAX_COUNTED_WAITS:
+        waiting = f"At least {waiting}"
+    warning = (
+        f"{waiting} will keep waiting for {entity} until {destination} has it. If it was entered by hand, run "
+        f"outbox-mail events ids set {destination} {shlex.quote(entity)} REMOTE_ID --reason entered. To stop waiting "
+        f"for it, run outbox-mail events discard {event_id} --destination {destination} --reason obsolete."
+    )
+    if len(waits) > 1:
+        warning += " Events also wait for other entities: outbox-mail doctor then names the next one."
+    return warning

@@ -28,6 +28,7 @@ from outbox_mail.operations.messages.actions import (
 from outbox_mail.operations.messages.canary import apply_with_canary
 from outbox_mail.operations.messages.eligibility import build_matching_ids_sql, sort_within_ordering_keys
 from outbox_mail.operations.messages.queries import TIMEOUT_SECONDS, list_messages
+from outbox_mail.operations.messages.related_waits import describe_remaining_waits
 from outbox_mail.outbox.db.timeouts import begin_read_only_transaction
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status
@@ -51,6 +52,8 @@ class ActionResult:
     """The number of ``ineligible`` messages that the application has cancelled."""
     is_filtered: bool = False
     """Whether a filter selected the messages. It leaves out the matches that had been sent by then."""
+    wait_warning: str = ""
+    """A warning about the events that still wait for the entities of the changed deliveries."""
 
     @property
     def total(self) -> int:
@@ -59,16 +62,17 @@ class ActionResult:
 
     @property
     def is_complete(self) -> bool:
-        """Whether every selected message was changed, and no FAILED match was left behind."""
-        return len(self.done) == self.total and not self.requeueable
+        """Whether every selected message was changed, and no FAILED match or waiting event was left behind."""
+        return len(self.done) == self.total and not self.requeueable and not self.wait_warning
 
     @property
     def warning(self) -> str:
-        """A warning about the ``unstopped`` and ``requeueable`` messages, or an empty string."""
+        """A warning about the ``unstopped`` and ``requeueable`` messages and remaining waits, or an empty string."""
         unstopped = describe_unstopped_messages(self.unstopped, self.outbox)
         if self.is_filtered and Status.SENT in self.unstopped.values():
             unstopped += " Matches that were sent before you started are not counted."
-        return f"{unstopped} {describe_requeueable_messages(self.requeueable, self.outbox)}".strip()
+        requeueable = describe_requeueable_messages(self.requeueable, self.outbox)
+        return " ".join(filter(None, [unstopped, requeueable, self.wait_warning]))
 
     def describe(self) -> str:
         """Describe the result of an action on rows that the operator ticked."""
@@ -210,6 +214,7 @@ def apply_to_selection(
         requeueable=requeueable,
         cancelled_by_application=_count_application_cancellations(connection, outbox, ineligible),
         is_filtered=criteria is not None,
+        wait_warning=describe_remaining_waits(connection, action, outbox, done),
     )
 
 

@@ -95,30 +95,33 @@ def find_backlogs(connection: Connection[Any], outbox: Outbox) -> dict[int, str 
     return {id_: lane for id_, lane, _, _ in connection.execute(build_backlogs_sql(outbox)).fetchall()}
 
 
+def _build_release_sql(outbox: Outbox) -> str:
+    """Return an UPDATE that releases those messages of the query named ``waiting`` whose turn has come."""
+    # With "=", the planner might scan all parked rows instead of using the primary key.
+    is_still_parked = f"m.hold_id IS NOT DISTINCT FROM {ORDERING_HOLD_ID}"
+    # Most rows still wait for their own ordering key, which can be checked without reading them again.
+    is_first_of_key = build_is_first_of_key_sql(outbox)
+    return f"""
+        UPDATE {outbox.table} m SET hold_id = NULL
+        WHERE {is_still_parked} AND m.status = '{Status.PENDING}' AND m.id = ANY (ARRAY(
+            SELECT c.id FROM (SELECT m.id FROM waiting m WHERE {is_first_of_key}) w CROSS JOIN LATERAL (
+                SELECT m.id FROM {outbox.table} m WHERE m.id = w.id AND {is_still_parked}
+                    AND NOT {build_waits_for_related_sql(outbox)}
+                FOR UPDATE OF m SKIP LOCKED) c))"""
+
+
 @cache
 def _build_release_unblocked_sql(outbox: Outbox) -> str:
     first = f"""SELECT m.id, m.ordering_key, m.ordering_seq FROM {outbox.table} m
         WHERE m.hold_id = {ORDERING_HOLD_ID} AND m.ordering_key > {{after}}
         ORDER BY m.ordering_key, m.ordering_seq LIMIT 1"""
-    # With "=", the planner might scan all parked rows instead of using the primary key.
-    still_parked = f"{{}}.hold_id IS NOT DISTINCT FROM {ORDERING_HOLD_ID}"
-    # Most rows still wait for their own ordering key, which can be checked without reading them again.
-    is_first_of_key = build_is_first_of_key_sql(outbox)
-    waits_for_related = build_waits_for_related_sql(outbox)
     return f"""
         WITH RECURSIVE waiting(id, ordering_key, ordering_seq, number) AS (
             SELECT f.*, 1 FROM ({first.format(after="%(after)s")}) f
             UNION ALL
             SELECT f.*, w.number + 1 FROM waiting w CROSS JOIN LATERAL ({first.format(after="w.ordering_key")}) f
             WHERE w.number < %(keys)s),
-        freed AS (
-            UPDATE {outbox.table} m SET hold_id = NULL
-            WHERE {still_parked.format("m")} AND m.status = '{Status.PENDING}' AND m.id = ANY (ARRAY(
-                SELECT c.id FROM (SELECT m.id FROM waiting m WHERE {is_first_of_key}) w CROSS JOIN LATERAL (
-                    SELECT m.id FROM {outbox.table} m WHERE m.id = w.id AND {still_parked.format("m")}
-                        AND NOT {waits_for_related}
-                    FOR UPDATE OF m SKIP LOCKED) c))
-            RETURNING 1)
+        freed AS ({_build_release_sql(outbox)} RETURNING 1)
         SELECT (SELECT count(*) FROM freed), count(*), max(w.ordering_key) FROM waiting w"""
 
 
@@ -136,6 +139,29 @@ def release_unblocked_messages(
     if checked < keys:
         return released, None
     return released, last
+
+
+def release_newest_messages(connection: Connection[Any], outbox: Outbox, *, limit: int) -> int:
+    """Check the ``limit`` newest messages of each priority that wait for another, and return how many were resumed."""
+    return connection.execute(
+        f"""WITH waiting AS MATERIALIZED (
+            SELECT m.* FROM unnest(ARRAY{[each.value for each in Priority]}::smallint[]) p (priority)
+            CROSS JOIN LATERAL (
+                SELECT m.id, m.ordering_key, m.ordering_seq FROM {outbox.table} m
+                WHERE m.hold_id = {ORDERING_HOLD_ID} AND m.priority = p.priority ORDER BY m.due_at DESC LIMIT %s) m)
+            {_build_release_sql(outbox)}""",
+        [limit],
+    ).rowcount
+
+
+def find_start_of_newest(connection: Connection[Any], outbox: Outbox, priority: Priority, *, limit: int) -> str | None:
+    """Return the due time from which at most ``limit`` messages wait for another, or None if no more wait in all."""
+    row = connection.execute(
+        f"""SELECT (m.due_at + interval '1 microsecond')::text FROM {outbox.table} m
+            WHERE m.hold_id = {ORDERING_HOLD_ID} AND m.priority = %s ORDER BY m.due_at DESC OFFSET %s LIMIT 1""",
+        [priority.value, limit],
+    ).fetchone()
+    return None if row is None else str(row[0])
 
 
 # Asynchronous commit is safe: if a crash undoes the update, the relay releases the row.

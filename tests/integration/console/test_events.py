@@ -5,6 +5,7 @@ from __future__ import annotations
 import html
 import re
 from typing import Any
+from uuid import UUID
 
 import pytest
 
@@ -18,6 +19,7 @@ from outbox_mail.events.retention import apply_event_retention
 from outbox_mail.events.routes import register_routes
 from outbox_mail.operations.auth.console_users import read_users_file
 from outbox_mail.operations.messages import search
+from outbox_mail.outbox.holds.parking import release_unblocked_messages
 from outbox_mail.outbox.signals import Signals
 from tests.integration.outbox.channels import insert_hold
 from tests.support.console_server import PROXY_USERS_FILE
@@ -48,6 +50,25 @@ def test_event_page_links_to_the_related_event_that_it_waits_for(worker: Worker,
 
     assert f'events/{first}">order:1, whose event {first} failed and must be requeued or skipped</a>' in page
     assert "order:1, &lt;b&gt;:3" in page
+
+
+def test_skipped_event_stays_on_the_destination_page_while_others_require_its_entity(worker: Worker, browse) -> None:
+    delivery = str(worker.fetch(UUID(reject_order(worker, 1)))["id"])
+    waiting = emit(worker.connection, "order.placed", {}, entity=("order", 2), requires=[("order", 1)])
+    accept_order(worker, 3)
+    worker.connection.execute(f"UPDATE {EVENTS.table} SET hold_id = {ORDERING_HOLD_ID} WHERE event_id = %s", [waiting])
+    console, path = browse(), "/destinations/erp"
+
+    skipped = console.submit(path, path, id=delivery, action="skip", reason="entered by hand")
+
+    assert "1 delivery will keep waiting for order:1" in skipped.text
+    assert find_orders(skipped) == ["1"]
+    assert re.findall(r'name="action" value="(\w+)"', skipped.text) == ["requeue", "discard"]
+
+    discarded = console.submit(path, path, id=delivery, action="discard", reason="obsolete")
+
+    assert "No failed events" in discarded.text
+    assert release_unblocked_messages(worker.connection, EVENTS, keys=10)[0] == 1
 
 
 def test_replaced_event_is_dismissed_and_its_page_offers_no_action(worker: Worker, browse) -> None:

@@ -10,7 +10,7 @@ import psycopg
 from outbox_mail import Priority, emit
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.priority_inheritance import Cursor, raise_blocker_priorities
-from outbox_mail.operations.messages.related_waits import find_stuck_waits
+from outbox_mail.events.stuck_waits import find_stuck_waits
 from outbox_mail.outbox.db.timeouts import INDEX_SCAN_SETTINGS
 from outbox_mail.outbox.holds.parking import release_unblocked_messages
 
