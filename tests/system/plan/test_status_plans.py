@@ -90,3 +90,18 @@ def test_status_queries_read_few_rows_and_avoid_jit(populated_db, plans) -> None
     assert [scan for plan in plans for scan in iter_table_scans(plan) if scan["Node Type"] == "Seq Scan"] == []
     assert max(count_rows_read(plan) for plan in plans) < 18 * len(PAGE)
     assert max(plan["Total Cost"] for plan in plans) < JIT_ABOVE_COST / 2
+
+
+def test_error_details_read_only_the_masked_deliveries(populated_db, plans) -> None:
+    populated_db.execute(
+        """UPDATE outbox_event_deliveries SET status = 'FAILED', failed_at = now(), error_code = 'http_422',
+            error_message = 'no ***', history = '[{"outcome": "permanent", "code": "http_422", "text": "no tea"}]'
+        WHERE entity_type = 'order' AND length(entity_id) < 3"""
+    )
+
+    events = get_event_statuses(populated_db, entities=PAGE)
+
+    [_, plan] = plans
+    assert {event.error_detail for event in events} == {"no tea"}
+    assert count_rows_read(plan) == len(PAGE)
+    assert plan["Total Cost"] < JIT_ABOVE_COST / 2
