@@ -51,7 +51,8 @@ _HISTORY: Final = f"""outbox_events e LEFT JOIN LATERAL (
 _POSITION_IN_LINE: Final = """(
     SELECT coalesce((
         SELECT place.position FROM outbox_events place
-        WHERE (place.entity_type, place.entity_id, place.seq) = (e.entity_type, e.entity_id, blocker.ordering_seq)), 0)
+        WHERE (place.entity_type, place.entity_id, place.seq)
+            = (e.entity_type, e.entity_id, least(blocker.ordering_seq, e.seq))), 0)
     FROM outbox_events e WHERE e.id = blocker.event_id)"""
 
 # A later creation counts only if it waits for nothing, or two new entities that require each other would deadlock.
@@ -93,13 +94,19 @@ _REMOTE_ID: Final = f"""
     SELECT r.stale, r.seq FROM outbox_event_remote_ids r
     WHERE (r.entity_type, r.entity_id) = {_ENTITY} AND r.destination = m.destination"""
 
-_RELATED: Final = """
+# The planner expects a tenth of the rows to pass a limit that it cannot read. Its default of ten rows at each level of
+# the recursive query would otherwise trigger JIT compilation on an application's connection.
+_EXPECT_ONE_ROW: Final = "LIMIT (SELECT NULL::bigint)"
+
+_RELATED: Final = f"""
     SELECT entity, (entity = ANY (own.required_entities) AND entity <> own.entity) IS TRUE AS is_required
-    FROM unnest(own.related_entities) AS entity OFFSET 0"""
+    FROM unnest(own.related_entities) AS entity {_EXPECT_ONE_ROW}"""
 _BLOCKER: Final = f"({_FIRST_UNFINISHED}) UNION ALL ({_LAST_REJECTED}) LIMIT 1"
 
-_IS_REJECTED: Final = f"""(blocker.status = '{Status.FAILED}' OR left(blocker.error_code, 6) = 'http_4'
-    AND blocker.error_code NOT IN ('http_401', 'http_403', 'http_407', 'http_408', 'http_429')) IS TRUE"""
+# Any 4xx answer may be about the event's own data, unless it concerns the login or the load.
+_IS_REJECTED: Final = f"""(blocker.status = '{Status.FAILED}' OR blocker.error_code = 'event_refused'
+    OR left(blocker.error_code, 6) = 'http_4'
+        AND right(blocker.error_code, 3) NOT IN ('401', '402', '403', '407', '408', '425', '429')) IS TRUE"""
 
 # Follows everything that `blocker` may wait for, in search of a rejection or of `m` itself. The recursive term reuses
 # the aliases of the outer query.
@@ -108,8 +115,8 @@ _IS_STUCK: Final = f"""(
         SELECT blocker.event_id, m.destination, {_IS_REJECTED}
         UNION
         SELECT blocker.event_id, m.destination, {_IS_REJECTED}
-        FROM awaited m CROSS JOIN LATERAL ({_OWN_EVENT}) own CROSS JOIN LATERAL ({_RELATED}) related
-        CROSS JOIN LATERAL ({_BLOCKER}) blocker
+        FROM (SELECT * FROM awaited {_EXPECT_ONE_ROW}) m CROSS JOIN LATERAL ({_OWN_EVENT}) own
+        CROSS JOIN LATERAL ({_RELATED}) related CROSS JOIN LATERAL ({_BLOCKER}) blocker
         WHERE CASE WHEN related.is_required AND (SELECT r.stale FROM ({_REMOTE_ID}) r) IS NOT FALSE THEN true
             WHEN related.is_required AND {_IS_REJECTED} THEN false
             ELSE {_POSITION_IN_LINE} < own.position END)

@@ -50,7 +50,7 @@ def deleted(worker: Worker, created: UUID) -> UUID:
 
 
 def test_function_can_return_deleted(caplog: pytest.LogCaptureFixture) -> None:
-    result = run_api_function(lambda event, client: DELETED, type="product.deleted", entity=PRODUCT, remote_id="P-1")
+    result = run_api_function(lambda _event, _client: DELETED, type="product.deleted", entity=PRODUCT, remote_id="P-1")
 
     assert (result.outcome, result.remote_id) == ("sent", DELETED)
     assert "remote_id_replaced" not in caplog.text
