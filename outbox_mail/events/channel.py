@@ -36,7 +36,7 @@ class EventMessage(ClaimedMessage):
     event_id: UUID
     destination: str
     ordering_seq: int
-    """The place in the entity's line. It is lower than the event's number if the event has replaced another."""
+    """The place in the entity's line. ``replaces`` and ``retries`` can make it differ from the event's number."""
     event: Any
     """The columns read from ``outbox_events``, such as the data and version. ``prepare()`` validates them."""
     may_be_duplicate: bool = False
@@ -126,7 +126,9 @@ class EventChannel:
                 destination=message.destination,
                 # A manual INSERT can store any JSON here, and an invalid trace context must not fail the event.
                 trace_context=message.trace_context if isinstance(message.trace_context, dict) else None,
-                may_be_duplicate=message.may_be_duplicate or (stored is not None and stored.stale),
+                may_be_duplicate=message.may_be_duplicate
+                or bool(event.get("passed_failed_call"))
+                or (stored is not None and stored.stale),
                 remote_id=choose_remote_id(
                     stored, sequence=message.ordering_seq, url_hash=message.url_hash, claims=message.claims
                 ),

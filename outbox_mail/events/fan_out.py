@@ -12,7 +12,7 @@ from outbox_mail.constants import Priority
 from outbox_mail.events.destinations.config import DestinationConfig
 from outbox_mail.events.destinations.patterns import build_is_subscribed_sql, to_like_pattern
 from outbox_mail.events.recent_columns import RECENT_COLUMN_DEFAULTS_SQL
-from outbox_mail.events.replacement import HAS_REPLACEMENTS_SQL, replace_deliveries
+from outbox_mail.events.replacement import HAS_REPLACEMENTS_SQL, ReplacementSweep, replace_deliveries
 from outbox_mail.events.routes import GAP_PREFIX, Subscription, list_routes, merge_routes, register_routes
 from outbox_mail.outbox.claim_conditions import build_hold_is_active_sql
 from outbox_mail.outbox.db.locks import AdvisoryLock
@@ -73,7 +73,8 @@ _ROUTES_UNCHANGED: Final = """
 _FIND_WORK: Final = f"SELECT EXISTS (SELECT FROM outbox_events WHERE routed_at IS NULL), {HAS_REPLACEMENTS_SQL}"
 
 _REPLACEMENT_IDS: Final = """ARRAY(
-    SELECT i.id FROM inserted i WHERE i.event_id IN (SELECT b.id FROM batch b WHERE b.replaced_types <> '{}'))"""
+    SELECT i.id FROM inserted i WHERE i.event_id IN (
+        SELECT b.id FROM batch b WHERE b.replaced_types <> '{}' OR b.retried_types <> '{}'))"""
 
 # This statement must not fail on any event's content, because that would block all later events.
 _ROUTE: Final = f"""
@@ -81,7 +82,7 @@ _ROUTE: Final = f"""
     batch AS MATERIALIZED (
         SELECT e.* FROM {RECENT_COLUMN_DEFAULTS_SQL} defaults CROSS JOIN LATERAL (
             SELECT e.id, e.position, e.type, e.priority, e.entity_type, e.entity_id, e.seq, e.trace_context,
-                e.created_at, e.related_entities IS NOT NULL AS has_related_entities, replaced_types
+                e.created_at, e.related_entities IS NOT NULL AS has_related_entities, replaced_types, retried_types
             FROM outbox_events e WHERE e.routed_at IS NULL AND ({_ROUTES_UNCHANGED})
             ORDER BY e.position LIMIT %(limit)s) e),
     inserted AS (
@@ -108,7 +109,7 @@ _BACKFILL: Final = f"""
     batch AS MATERIALIZED (
         SELECT e.* FROM wanted d CROSS JOIN {RECENT_COLUMN_DEFAULTS_SQL} defaults CROSS JOIN LATERAL (
             SELECT e.id, e.type, e.priority, e.entity_type, e.entity_id, e.seq, e.trace_context, e.routed_at,
-                e.related_entities IS NOT NULL AS has_related_entities, replaced_types
+                e.related_entities IS NOT NULL AS has_related_entities, replaced_types, retried_types
             FROM outbox_events e WHERE (e.entity_type, e.entity_id, e.seq) > (d.entity_type, d.entity_id, d.seq)
             ORDER BY e.entity_type, e.entity_id, e.seq LIMIT %(limit)s) e),
     erased AS (
@@ -148,16 +149,22 @@ _ADVANCE_CURSORS: Final = """
 
 
 def route_events(
-    connection: Connection[Any], destinations: Mapping[str, DestinationConfig], *, limit: int = BATCH_SIZE
+    connection: Connection[Any],
+    destinations: Mapping[str, DestinationConfig],
+    *,
+    limit: int = BATCH_SIZE,
+    sweep: ReplacementSweep | None = None,
 ) -> int:
     """Create a delivery row for each subscriber of each new event, and return the number of events processed.
 
     Registers the given destinations, then processes up to ``limit`` events, oldest first. Returns 0 if there are no
     active routes or another relay holds the routing lock. Superseded deliveries are replaced in the same transaction,
-    so no worker sees a replacement before it has taken its place.
+    so no worker sees a replacement before it has taken its place. ``sweep`` revisits earlier replacements if it is due.
     """
     [(has_events, has_replacements)] = connection.execute(_FIND_WORK).fetchall()
-    if not (has_events or has_replacements):
+    sweep = sweep or ReplacementSweep()
+    needs_sweep = has_replacements and sweep.is_due
+    if not (has_events or needs_sweep):
         return 0
     register_routes(connection, destinations)
     with connection.transaction():
@@ -169,8 +176,10 @@ def route_events(
             parameters = _build_routing_parameters(merge_routes(routes), limit)
             parameters["versions"] = [f"{each.destination} {each.fingerprint}" for each in routes]
             [(routed, replacement_ids)] = connection.execute(_ROUTE, parameters).fetchall()
-        if replacement_ids or has_replacements:
+        if replacement_ids:
             replace_deliveries(connection, replacement_ids)
+        if needs_sweep:
+            sweep.advance(connection)
     return routed
 
 

@@ -39,6 +39,14 @@ _FOLLOWS_FAILED_CALL: Final = f"""EXISTS (
 _MAY_BE_DUPLICATE: Final = f"""(m.claims - 1 > coalesce(m.unsent_claims, 0)
     OR m.tags && ARRAY['{REPLAY_TAG}', 'backfill'] OR {_FOLLOWS_FAILED_CALL}) AS may_be_duplicate"""
 
+# An event that went ahead with ``retries`` also follows a failed call, but that delivery is no longer FAILED.
+_PASSED_FAILED_CALL: Final = f"""CASE WHEN e.seq > m.ordering_seq THEN (
+    SELECT passed.claims > coalesce(passed.unsent_claims, 0) FROM outbox_event_deliveries passed
+    WHERE passed.ordering_key = m.ordering_key AND passed.ordering_seq > m.ordering_seq
+        AND (passed.status IN ('{Status.PENDING}', '{Status.SENDING}')
+            OR passed.status = '{Status.FAILED}' AND passed.blocks)
+    ORDER BY passed.ordering_seq LIMIT 1) END"""
+
 EVENTS: Final = Outbox(
     name="events",
     table="outbox_event_deliveries",
@@ -51,6 +59,7 @@ EVENTS: Final = Outbox(
         # A claim leaves large data in the database until the byte budget has room for it.
         f"""(SELECT json_build_object('version', e.version, 'entity_type', e.entity_type, 'entity_id', e.entity_id,
             'seq', e.seq, 'occurred_at', e.occurred_at, 'data_bytes', octet_length(e.data::text),
+            'passed_failed_call', {_PASSED_FAILED_CALL},
             'data', CASE WHEN octet_length(e.data::text) <= {SMALL_MESSAGE_BYTES} THEN e.data::text END)
           FROM outbox_events e WHERE e.id = m.event_id) AS event""",
         _MAY_BE_DUPLICATE,

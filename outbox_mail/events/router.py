@@ -13,7 +13,7 @@ from outbox_mail.events.destinations.config import DestinationConfig
 from outbox_mail.events.fan_out import BATCH_SIZE, create_backfill_deliveries, route_events
 from outbox_mail.events.maintenance_holds import MaintenancePlanner
 from outbox_mail.events.missing_destinations import HAS_MISSING_SQL, pause_unconfigured_destinations
-from outbox_mail.events.replacement import HAS_REPLACEMENTS_SQL
+from outbox_mail.events.replacement import HAS_REPLACEMENTS_SQL, ReplacementSweep
 from outbox_mail.events.routes import (
     compute_route_fingerprints,
     describe_ignored_backfills,
@@ -69,6 +69,7 @@ class EventRouter:
     def __init__(self, destinations: Mapping[str, DestinationConfig]) -> None:
         self._destinations = destinations
         self._planner = MaintenancePlanner()
+        self._sweep = ReplacementSweep()
         self._refresh_at = self._refreshed_at = 0.0
         self._backfilling = False
         self._has_checked_backfills = False
@@ -93,7 +94,8 @@ class EventRouter:
             self._refresh_routes(connection)
             self._refreshed_at = time.monotonic()
             self._refresh_at = self._refreshed_at + _REFRESH_SECONDS
-        routed = route_events(connection, self._destinations)
+            self._sweep.is_due = True
+        routed = route_events(connection, self._destinations, sweep=self._sweep)
         self._backfilling = self._backfilling and create_backfill_deliveries(connection)
         return routed == BATCH_SIZE or self._backfilling
 

@@ -65,9 +65,11 @@ _SINCE_SQL: Final = f"""e.id IN (
         AND NOT EXISTS (SELECT FROM {EVENTS.table} d WHERE d.destination = %(destination)s
             AND d.status = '{Status.SENT}' AND d.sent_at < {build_timestamp_sql("since")}))"""
 
-_REPLACEMENT_PLACES_SQL: Final = f"""
-    SELECT e.id::text, {STORED_PLACE_SQL} FROM {RECENT_COLUMN_DEFAULTS_SQL} defaults CROSS JOIN LATERAL (
-        SELECT e.id FROM outbox_events e WHERE e.id = ANY (%(ids)s) AND replaced_types IS NOT NULL OFFSET 0) e"""
+_PLACES_SQL: Final = f"""
+    SELECT e.id::text, {STORED_PLACE_SQL}, e.is_replacement
+    FROM {RECENT_COLUMN_DEFAULTS_SQL} defaults CROSS JOIN LATERAL (
+        SELECT e.id, coalesce(replaced_types, retried_types) IS NOT NULL AS is_replacement
+        FROM outbox_events e WHERE e.id = ANY (%(ids)s) OFFSET 0) e"""
 
 # A delivery that an older release sent has no history, so its acceptance becomes the first entry.
 _DELETE_SENT_SQL: Final = f"""
@@ -269,13 +271,14 @@ def _queue_batch(connection: Connection[Any], parameters: Mapping[str, Any]) -> 
     """Create the deliveries of one batch in one transaction, and return the ids of their events."""
     with connection.transaction():
         set_transaction_parameters(connection, INDEX_SCAN_SETTINGS)
-        places = dict(connection.execute(_REPLACEMENT_PLACES_SQL, parameters).fetchall())
+        rows = connection.execute(_PLACES_SQL, parameters).fetchall()
+        places = {event_id: place for event_id, place, _ in rows}
         histories = dict(connection.execute(_DELETE_SENT_SQL, parameters).fetchall())
         inserted = connection.execute(
             _INSERT_DELIVERIES_SQL, {**parameters, "places": Jsonb(places), "histories": Jsonb(histories)}
         ).fetchall()
         # If no delivery recorded a replacement's place, the relay finds one, as it does for a new event.
-        unplaced = {event_id for event_id, place in places.items() if place is None}
+        unplaced = {event_id for event_id, place, is_replacement in rows if is_replacement and place is None}
         flag_replacements(connection, [id_ for event_id, id_ in inserted if str(event_id) in unplaced])
     return [event_id for event_id, _ in inserted]
 

@@ -30,13 +30,19 @@ PLACE_SQL: Final = f"coalesce({STORED_PLACE_SQL}, e.seq)"
 _ENTITIES_SQL: Final = "SELECT DISTINCT entity_type, entity_id FROM outbox_events WHERE id = ANY (%(ids)s::uuid[])"
 
 # Each replacement, with the events that it passed and itself. The deliveries that it replaced may have been removed.
+# An event that ``retries`` has moved ahead of it, or moved back, was not replaced.
 _REPLACEMENTS_SQL: Final = f"""
     SELECT e.id, min(passed.position), array_agg(passed.id) FILTER (
-        WHERE passed.id <> e.id AND (passed.seq = d.ordering_seq OR passed.type = ANY (e.replaced_types)))
+        WHERE passed.id <> e.id AND (passed.seq = d.ordering_seq OR passed.type = ANY (e.replaced_types))
+            AND NOT EXISTS (
+                SELECT FROM (SELECT passed.id) e CROSS JOIN LATERAL ({_DELIVERIES_SQL}) moved
+                WHERE moved.error_code IS DISTINCT FROM '{REPLACED_CODE}'
+                    AND moved.ordering_seq NOT BETWEEN d.ordering_seq AND passed.seq))
     FROM ({_ENTITIES_SQL}) k CROSS JOIN {RECENT_COLUMN_DEFAULTS_SQL} defaults
     CROSS JOIN LATERAL (
         SELECT e.id, e.seq, replaced_types FROM outbox_events e
-        WHERE e.entity_type = k.entity_type AND e.entity_id = k.entity_id AND replaced_types IS NOT NULL OFFSET 0) e
+        WHERE e.entity_type = k.entity_type AND e.entity_id = k.entity_id
+            AND coalesce(replaced_types, retried_types) IS NOT NULL OFFSET 0) e
     CROSS JOIN LATERAL ({_DELIVERIES_SQL} LIMIT 1) d
     CROSS JOIN LATERAL (
         SELECT p.id, p.seq, p.type, p.position FROM outbox_events p

@@ -18,6 +18,7 @@ from outbox_mail.outbox.status import Status
 _OUT_OF_ORDER_SQL: Final = f"""
     SELECT failed.id
     FROM (SELECT d.destination, e.entity_type, e.entity_id, min(e.seq) AS first_seq,
+            min(greatest(e.seq, d.ordering_seq)) AS first_place,
             array_agg(d.id) AS ids, array_agg(e.seq) AS seqs
         FROM {EVENTS.table} d JOIN outbox_events e ON e.id = d.event_id
         WHERE d.id = ANY (%s) AND d.status || '' = '{Status.FAILED}' AND d.error_code <> '{REPLACED_CODE}'
@@ -26,10 +27,10 @@ _OUT_OF_ORDER_SQL: Final = f"""
         SELECT e.seq FROM outbox_events e
         WHERE e.entity_type = k.entity_type AND e.entity_id = k.entity_id AND e.seq > k.first_seq AND EXISTS (
             SELECT FROM {EVENTS.table} d WHERE d.event_id = e.id AND d.destination = k.destination
-                AND d.status || '' IN ('{Status.SENT}', '{Status.SENDING}') AND d.ordering_seq > k.first_seq
+                AND d.status || '' IN ('{Status.SENT}', '{Status.SENDING}') AND d.ordering_seq > k.first_place
             UNION ALL SELECT FROM {EVENTS.archive} a
             WHERE a.event_id = e.id AND a.destination = k.destination AND a.status = '{Status.SENT}'
-                AND a.ordering_seq > k.first_seq)
+                AND a.ordering_seq > k.first_place)
         ORDER BY e.seq DESC LIMIT 1) latest
     CROSS JOIN unnest(k.ids, k.seqs) AS failed(id, seq)
     WHERE failed.seq < latest.seq"""

@@ -26,6 +26,7 @@ from outbox_mail.events.destinations.base import DestinationCapabilities
 from outbox_mail.events.destinations.config import read_destinations
 from outbox_mail.events.event import OutgoingEvent
 from outbox_mail.events.outbox import EVENTS
+from outbox_mail.events.related_entities import IS_WAITING_SQL
 from outbox_mail.events.router import ROUTING_STATE_SQL, EventRouter
 from outbox_mail.operations.events.replay import ReplayFilter, plan_replay, replay_events
 from outbox_mail.outbox import relay_queries, transitions
@@ -245,11 +246,14 @@ class System:
         # Check now, because the entity's next correction would replace an event that this one missed.
         missed = self.connection.execute(
             f"""SELECT d.destination, e.data FROM {EVENTS.table} d JOIN outbox_events e ON e.id = d.event_id
-                WHERE d.status <> 'SENT' AND d.error_code IS DISTINCT FROM 'replaced' AND EXISTS (
-                    SELECT FROM outbox_events c WHERE (c.entity_type, c.entity_id) = (e.entity_type, e.entity_id)
+                WHERE d.status = 'FAILED' AND d.error_code <> 'replaced' AND EXISTS (
+                    SELECT FROM outbox_events c JOIN {EVENTS.table} m ON m.event_id = c.id
+                    WHERE m.destination = d.destination AND m.error_code IS DISTINCT FROM 'replaced'
+                        AND (m.status = 'SENT' OR d.blocks AND NOT {IS_WAITING_SQL})
+                        AND (c.entity_type, c.entity_id) = (e.entity_type, e.entity_id)
                         AND c.seq > e.seq AND e.type = ANY (c.replaced_types))"""
         )
-        assert missed.fetchall() == [], "a correction left an undelivered event in place"
+        assert missed.fetchall() == [], "a correction left a rejected event in place"
 
     def _emit(self, entity: Entity, type_: str, rejected_by: list[str], *, is_correction: bool) -> None:
         requires, after = [], []

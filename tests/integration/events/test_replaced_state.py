@@ -125,6 +125,9 @@ def test_replay_repeats_the_order_of_the_first_delivery(shop: Shop, order: Order
         shop.connection.execute(f"DELETE FROM {EVENTS.table} WHERE event_id = %s", [order.placed])
 
     shop.worker.replay("--since", "1h")
+    if removed == "all deliveries":
+        # Nothing records the rejection any more, so the destination has to repeat it.
+        assert shop.worker.deliver(order.placed, REJECTION)
 
     assert shop.drain("SO-2") == [order.corrected, order.paid]
     assert [event.remote_id for event in shop.worker.received[-2:]] == [None, "SO-2"]

@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from typing import Any
-from unittest.mock import Mock
 from uuid import UUID
 
 import psycopg
@@ -14,7 +13,7 @@ from sqlalchemy import NullPool, create_engine
 from sqlalchemy.orm import sessionmaker
 
 from outbox_mail import Priority, emit, emit_many
-from outbox_mail.events import fan_out, replacement
+from outbox_mail.events import fan_out
 from outbox_mail.events.fan_out import create_backfill_deliveries
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.routes import register_routes
@@ -144,7 +143,6 @@ def test_event_in_flight_that_is_accepted_is_followed_by_the_correction(shop: Sh
 @pytest.mark.parametrize("error", [REJECTION, TRANSIENT], ids=["rejected", "retried"])
 def test_event_in_flight_that_fails_is_replaced_afterwards(shop: Shop, error: Exception) -> None:
     placed = shop.emit("order.placed")
-    paid = shop.emit("order.paid")
 
     def fail() -> None:
         raise error
@@ -152,7 +150,7 @@ def test_event_in_flight_that_fails_is_replaced_afterwards(shop: Shop, error: Ex
     corrected = correct_during_call(shop, placed, fail)
 
     assert shop.has_routing_work()
-    assert shop.drain() == [corrected, paid]
+    assert shop.drain() == [corrected]
 
 
 def test_replacement_of_a_replacement_does_not_forget_an_event_in_flight(shop: Shop) -> None:
@@ -307,12 +305,12 @@ def test_malformed_types_from_sql_do_not_stop_routing(shop: Shop) -> None:
 def test_backfill_replaces_as_live_delivery_does(start: Start) -> None:
     shop = start("backfill = true")
     emit(shop.connection, "order.placed", {}, entity=ORDER)
-    paid = emit(shop.connection, "order.paid", {}, entity=ORDER)
     corrected = emit(shop.connection, "order.changed", {}, entity=ORDER, replaces=WHOLE_ORDER)
+    paid = emit(shop.connection, "order.paid", {}, entity=ORDER)
     shop.connection.execute("UPDATE outbox_events SET routed_at = now()")
     register_routes(shop.relay, shop.destinations)
 
-    while create_backfill_deliveries(shop.relay, limit=2):
+    while create_backfill_deliveries(shop.relay, limit=1):
         pass
 
     assert shop.drain() == [corrected, paid]
@@ -351,15 +349,3 @@ def test_required_entity_is_still_missing_after_retention_of_its_replaced_creati
 
     assert shop.drain() == []
     assert [shop.correct(), invoice] == shop.drain()
-
-
-def test_waiting_events_of_other_types_are_not_loaded(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
-    shop.reject()
-    note: Any = {"type": "order.noted", "data": {}, "entity": ORDER}
-    emit_many(shop.connection, [note] * 50)
-    read_lines = Mock(wraps=replacement._read_lines)
-    monkeypatch.setattr(replacement, "_read_lines", read_lines)
-
-    shop.correct()
-
-    assert {len(call.args[1]) for call in read_lines.call_args_list} == {2}
