@@ -9,6 +9,7 @@ from typing import Final
 
 from outbox_mail.constants import VERSION_TABLE
 from outbox_mail.errors import UsageError
+from outbox_mail.events.error_details import build_error_details_function_sql
 from outbox_mail.events.recent_columns import COLUMNS_BY_REVISION, RECENT_COLUMNS
 from outbox_mail.mail.cancel_function import build_grant_function_sql
 from outbox_mail.mail.feedback.secrecy import FUNCTION_NAME, build_without_secrets_sql
@@ -139,6 +140,7 @@ def _generate_role_statements(schema: str, prefix: str) -> Iterator[str]:
         yield _OPTIONAL_TABLE_SQL.format(version=OPTIONAL_TABLES[table], table=table, statements="\n".join(statements))
     yield _SECRECY_FUNCTION_SQL.format(role=f"{prefix}api")
     yield build_grant_function_sql([f"{prefix}producer", f"{prefix}api"])
+    yield build_error_details_function_sql(f"{prefix}producer")
     yield AUDIT_LOG_GUARD_SQL
     yield "END $grants$;"
     yield "COMMIT;"
