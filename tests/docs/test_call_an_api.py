@@ -256,6 +256,8 @@ def test_only_the_creating_event_returns_an_id() -> None:
 
     def run(type_: str, remote_id: str | None, answer: int):
         responses = [httpx.Response(200, json={"id": answer})]
+        if type_ == "order.paid":
+            responses.insert(0, httpx.Response(200, json={"status": "open"}))
         return run_api_function(send, type=type_, entity=order, data={}, remote_id=remote_id, responses=responses)
 
     assert run("order.placed", None, 7).remote_id == "7"
@@ -263,7 +265,6 @@ def test_only_the_creating_event_returns_an_id() -> None:
     assert paid.outcome == "sent"
     assert paid.remote_id is None
     assert run("order.cancelled", "7", 7).requests[0].url.path == "/orders/7/cancel"
-    assert run_api_function(send, type="order.paid", entity=order).outcome == "failed"
 
 
 def test_cancellation_of_an_order_that_was_never_created_is_not_a_dead_letter() -> None:
@@ -317,29 +318,66 @@ def test_order_rejected_with_400_is_delivered_once_corrected(
     deployment.wait_until(lambda: count_deliveries(deployment) == {"FAILED": 1, "PENDING": 1})
     [(reason,)] = deployment.query("SELECT error_message FROM outbox_event_deliveries WHERE status = 'FAILED'")
 
-    server.next(Reply(200, []), Reply(201, {"id": "SO-1"}), Reply(201, {"id": "INV-1"}))
+    server.next(Reply(200, []), Reply(201, {"id": "SO-1"}), Reply(200, {"status": "open"}), Reply(201, {"id": "INV-1"}))
     emit(connection, "order.changed", {"sku": "A-1"}, entity=("order", 42), replaces=["order.placed"])
     deployment.wait_until(lambda: count_deliveries(deployment).get("SENT") == 2)
 
     assert "Unknown SKU" in reason
-    assert [request.method for request in server.seen] == ["POST", "GET", "POST", "POST"]
+    assert [request.method for request in server.seen] == ["POST", "GET", "POST", "GET", "POST"]
     assert server.seen[2].json() == {"sku": "A-1"}
-    assert server.seen[3].path == "/orders/SO-1/invoices"
+    assert server.seen[4].path == "/orders/SO-1/invoices"
+
+
+def cancel_as_advised(connection) -> None:
+    pattern = r"`order.cancelled`\s+with\s+`replaces=(\[.*?\])`\s+and\s+`retries=(\[.*?\])`"
+    [lists] = re.findall(pattern, read_section("send-events", "Manage deliveries"))
+    replaces, retries = map(json.loads, lists)
+    emit(connection, "order.cancelled", {}, entity=("order", 42), replaces=replaces, retries=retries)
 
 
 def test_cancelled_order_is_not_invoiced(deployment: Deployment, project: Path, connection, server) -> None:
-    section = read_section("send-events", "Manage deliveries")
-    [replaces] = re.findall(r"`order.cancelled`\s+with\s+`replaces=(\[.*?\])`", section)
     start_erp_destination(deployment, project, server, ORDERS)
     server.next(Reply(201, {"id": "SO-1"}), Reply(422, {"message": "Unknown SKU"}))
     for type_ in ("order.placed", "order.changed", "order.paid"):
         emit(connection, type_, {}, entity=("order", 42))
     deployment.wait_until(lambda: count_deliveries(deployment) == {"SENT": 1, "FAILED": 1, "PENDING": 1})
 
-    emit(connection, "order.cancelled", {}, entity=("order", 42), replaces=json.loads(replaces))
-    deployment.wait_until(lambda: count_deliveries(deployment).keys() == {"SENT", "FAILED"})
+    server.always = Reply(200, {"status": "cancelled"})
+    cancel_as_advised(connection)
+    deployment.wait_until(lambda: count_deliveries(deployment) == {"SENT": 3, "FAILED": 1})
 
-    assert [request.path for request in server.seen] == ["/orders", "/orders/SO-1", "/orders/SO-1/cancel"]
+    requests = [(request.method, request.path) for request in server.seen[2:]]
+    assert requests == [("POST", "/orders/SO-1/cancel"), ("GET", "/orders/SO-1")]
+
+
+def test_cancellation_keeps_a_queued_payment(deployment: Deployment, project: Path, connection, server) -> None:
+    server.always = Reply(200, {"id": "SO-1", "status": "open"})
+    for type_ in ("order.placed", "order.paid"):
+        emit(connection, type_, {}, entity=("order", 42))
+    cancel_as_advised(connection)
+
+    start_erp_destination(deployment, project, server, ORDERS)
+    deployment.wait_until(lambda: count_deliveries(deployment) == {"SENT": 3})
+
+    writes = [request.path for request in server.seen if request.method == "POST"]
+    assert writes == ["/orders", "/orders/SO-1/invoices", "/orders/SO-1/cancel"]
+
+
+def test_payment_follows_the_cancellation_of_a_rejected_order(
+    deployment: Deployment, project: Path, connection, server
+) -> None:
+    start_erp_destination(deployment, project, server, ORDERS)
+    server.next(Reply(422, {"message": "Unknown SKU"}))
+    for type_ in ("order.placed", "order.paid"):
+        emit(connection, type_, {}, entity=("order", 42))
+    deployment.wait_until(lambda: count_deliveries(deployment) == {"FAILED": 1, "PENDING": 1})
+
+    server.always = Reply(200, [])
+    cancel_as_advised(connection)
+    deployment.wait_until(lambda: count_deliveries(deployment) == {"SENT": 2, "FAILED": 1})
+
+    assert deployment.query("SELECT error_code FROM outbox_event_deliveries WHERE status = 'FAILED'") == [("replaced",)]
+    assert [request.method for request in server.seen] == ["POST", "GET", "GET"]
 
 
 def test_order_with_a_remote_id_is_not_created_again() -> None:

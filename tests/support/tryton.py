@@ -18,7 +18,7 @@ from typing import Any
 
 import httpx
 
-from examples.api_destinations.tryton import call
+from examples.api_destinations.tryton import RECEIVABLE_ACCOUNT, REVENUE_ACCOUNT, call
 from outbox_mail.embedded.ports import LOOPBACK, pick_free_port
 from outbox_mail.embedded.process import spawn_child_process
 
@@ -76,7 +76,7 @@ class Tryton:
             return call(client, method, *arguments)
 
     def create_master_data(self) -> None:
-        """Create a company, a customer, the products and a user who may only work with sales and stock."""
+        """Create a company, a customer, the products, the accounts and a user with only the rights that it needs."""
         [currency] = self.call("currency.currency.create", [{"name": "Euro", "code": "EUR", "symbol": "€"}])
         owner, _ = self.call("party.party.create", [{"name": "Shop"}, {"name": "Ayşe", "code": CUSTOMER}])
         [company] = self.call("company.company.create", [{"party": owner, "currency": currency}])
@@ -86,7 +86,16 @@ class Tryton:
             "product.template.create",
             [product | {"name": sku, "code": sku, "salable": sku in SKUS} for sku in (*SKUS, UNSALABLE_SKU)],
         )
-        groups = self.call("res.group.search", [["name", "in", ["Sales", "Stock"]]])
+        administrators = self.call("res.user.search", [["login", "=", "admin"]])
+        self.call("res.user.write", administrators, {"companies": [["add", [company]]], "company": company})
+        for code, kind in (
+            (RECEIVABLE_ACCOUNT, {"statement": "balance", "assets": True, "receivable": True}),
+            (REVENUE_ACCOUNT, {"statement": "income", "revenue": True}),
+        ):
+            [type_id] = self.call("account.account.type.create", [{"name": code, "company": company} | kind])
+            self.call("account.account.create", [{"name": code, "code": code, "company": company, "type": type_id}])
+        names = ["Sales", "Stock", "Accounting", "Product Administration"]
+        groups = self.call("res.group.search", [["name", "in", names]])
         access = {"groups": [["add", groups]], "companies": [["add", [company]]], "company": company}
         self.call("res.user.create", [{"name": USER, "login": USER, "password": PASSWORD} | access])
 

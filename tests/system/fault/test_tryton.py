@@ -392,6 +392,57 @@ def test_application_alone_corrects_a_rejected_customer_order_and_stock_level(
     assert deployment.query("SELECT action FROM outbox_journal") == []
 
 
+def test_application_alone_corrects_a_rejected_invoice(
+    deployment: Deployment, connection: psycopg.Connection[Any], tryton: Tryton, shop: Shop
+) -> None:
+    entity = ("order", "paid")
+    order = {"customer": CUSTOMER, "lines": [{"sku": SKUS[0], "quantity": 1, "price": "19.90"}]}
+    deployment.start_worker()
+    emit(connection, "order.placed", order, entity=entity)
+    emit(connection, "order.paid", {"amount": "19.90"}, entity=entity)
+    wait_for_deliveries(deployment, 2)
+    [error] = list_errors(deployment)
+    assert "Invoice Address" in error
+
+    order["billing_address"] = {"city": "Izmir"}
+    replaces = ["order.placed", "order.changed"]
+    emit(connection, "order.changed", order, entity=entity, replaces=replaces, retries=["order.paid"])
+    deployment.wait_until(lambda: count_deliveries(deployment) == {"SENT": 3})
+
+    [(reference, city, amount)] = tryton.query(
+        "SELECT invoice.description, address.city, CAST(line.unit_price AS TEXT) FROM account_invoice AS invoice"
+        " JOIN party_address AS address ON address.id = invoice.invoice_address"
+        " JOIN account_invoice_line AS line ON line.invoice = invoice.id"
+    )
+    assert (reference, city, Decimal(amount)) == ("paid", "Izmir", Decimal("19.90"))
+    assert deployment.query("SELECT action FROM outbox_journal") == []
+
+
+def test_order_gets_the_product_that_was_deleted_and_created_again(
+    deployment: Deployment, connection: psycopg.Connection[Any], tryton: Tryton, shop: Shop
+) -> None:
+    product = ("product", "TEA-7")
+    deployment.start_worker()
+    emit(connection, "product.created", {"name": "Black tea"}, entity=product)
+    wait_for_deliveries(deployment, 1)
+
+    # One transaction queues them all at once, as an outage does.
+    with connection.transaction():
+        emit_order(connection, "order.placed", "first", CUSTOMER, "TEA-7")
+        emit(connection, "product.deleted", {}, entity=product, after=[("order", "first")])
+        emit(connection, "product.created", {"name": "Green tea"}, entity=product)
+        emit_order(connection, "order.placed", "second", CUSTOMER, "TEA-7")
+    wait_for_deliveries(deployment, 5)
+
+    assert list_errors(deployment) == []
+    assert tryton.query(
+        "SELECT sale.reference, template.name, product.active FROM sale_sale AS sale"
+        " JOIN sale_line AS line ON line.sale = sale.id JOIN product_product AS product ON product.id = line.product"
+        " JOIN product_template AS template ON template.id = product.template ORDER BY sale.reference"
+    ) == [("first", "Black tea", False), ("second", "Green tea", True)]
+    assert deployment.query("SELECT action FROM outbox_journal") == []
+
+
 @pytest.mark.parametrize("damaged", [False, True], ids=["paused in time", "paused after damage"])
 def test_runbook_recovers_from_a_restore_that_reuses_ids(
     damaged: bool, deployment: Deployment, tryton: Tryton, shop: Shop, tmp_path: Path
