@@ -16,7 +16,7 @@ from psycopg import Connection
 from outbox_mail.constants import REPLACED_CODE
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.recent_columns import RECENT_COLUMN_DEFAULTS_SQL
-from outbox_mail.events.replacement_lines import IN_LINE_SQL, read_lines, select_lines
+from outbox_mail.events.replacement_lines import IN_LINE_SQL, Selection, read_lines, select_lines
 from outbox_mail.events.replacement_plan import Plan, plan_replacements
 from outbox_mail.outbox.db.timeouts import INDEX_SCAN_SETTINGS, set_transaction_parameters
 from outbox_mail.outbox.records import format_uuid_array
@@ -94,7 +94,8 @@ class ReplacementSweep:
         urgent = [id_ for (id_,) in connection.execute(_FIND_BEHIND_NEW_DEAD_LETTERS)]
         has_next_page = len(page) == SWEEP_PAGE_SIZE
         self._after = page[-1] if has_next_page else UUID(int=0)
-        self.is_due = _apply_options(connection, page + urgent, are_new=False) and has_next_page
+        selections = select_lines(connection, page + urgent, are_new=False)
+        self.is_due = _update_lines(connection, selections) and has_next_page
 
 
 def flag_replacements(connection: Connection[Any], ids: Sequence[UUID]) -> None:
@@ -106,13 +107,13 @@ def flag_replacements(connection: Connection[Any], ids: Sequence[UUID]) -> None:
 def replace_deliveries(connection: Connection[Any], new_ids: Sequence[UUID]) -> None:
     """Replace or retry what the new deliveries name, and leave the rest to the sweep. Requires the routing lock."""
     set_transaction_parameters(connection, INDEX_SCAN_SETTINGS)
+    selections = select_lines(connection, new_ids, are_new=True)
     flag_replacements(connection, new_ids)
-    _apply_options(connection, new_ids, are_new=True)
+    _update_lines(connection, selections)
 
 
-def _apply_options(connection: Connection[Any], ids: Sequence[UUID], *, are_new: bool) -> bool:
-    """Plan and store the changes for the flagged deliveries ``ids``, and return whether there were any."""
-    selections = select_lines(connection, ids, are_new=are_new)
+def _update_lines(connection: Connection[Any], selections: dict[str, Selection]) -> bool:
+    """Plan and store the changes for the selected lines, and return whether there were any."""
     if not selections:
         return False
     # Plan without locks first, to lock only the deliveries that change.
