@@ -1,7 +1,7 @@
-"""Keep customers, products, draft sales, draft invoices and stock levels up to date in the Tryton ERP, through its JSON-RPC API.
+"""Keep customers, products, draft sales and invoices, and stock levels up to date in the Tryton ERP, over JSON-RPC.
 
-Emit an order's events with their customer and products in ``requires``, so that they wait until Tryton has them, and get
-their ids. These events carry the whole record, so emit them with ``replaces`` to correct rejected data:
+Emit an order's events with their customer and products in ``requires``, so that they wait until Tryton has them, and
+get their ids. These events carry the whole record, so emit them with ``replaces`` to correct rejected data:
 
 - ``customer.changed`` with ``replaces=["customer.registered", "customer.changed"]``
 - ``order.changed`` with ``replaces=["order.placed", "order.changed"]``, and with ``retries=["order.paid"]``, because
@@ -39,6 +39,11 @@ def send(event: ApiEvent, client: httpx.Client) -> str | None:
         return DELETED
     if event.type == "stock.counted":
         return str(count_stock(event, client))
+    return send_order_event(event, client)
+
+
+def send_order_event(event: ApiEvent, client: httpx.Client) -> str | None:
+    """Create, update or invoice the sale, and return its id."""
     sale_id = find_record_id(event, client, "sale.sale", "reference")
     if sale_id is None:
         if event.type in {"order.cancelled", "order.paid"}:
