@@ -82,6 +82,8 @@ def network(tmp_path: Path) -> Iterator[Network]:
         yield Network(tmp_path, running)
 
 
+# Chromium aborts its requests whenever a network interface appears.
+@pytest.mark.alone
 def test_no_email_is_lost_when_a_worker_is_partitioned(deployment: Deployment, network: Network) -> None:
     machines = [network.add_machine() for _ in range(3)]
     names = ("OUTBOX_MAIL_DATABASE_URL", "OUTBOX_MAIL_BROKER_URL", "OUTBOX_MAIL_PROVIDER_URL")
