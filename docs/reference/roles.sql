@@ -30,7 +30,7 @@ BEGIN
 
 -- After a rollback, keep the privileges on the newer schema. The statements below would revoke those on new columns.
 IF to_regclass('outbox_alembic_version') IS NOT NULL AND has_table_privilege('outbox_worker', 'email_messages', 'SELECT') THEN
-    IF EXISTS (SELECT FROM outbox_alembic_version WHERE version_num > '0018') THEN
+    IF EXISTS (SELECT FROM outbox_alembic_version WHERE version_num > '0019') THEN
         RAISE NOTICE 'A newer release has migrated the outbox, so the privileges of the roles were left as they are.';
         RETURN;
     END IF;
@@ -304,6 +304,17 @@ GRANT SELECT (is_replacing) ON outbox_event_deliveries_archive TO outbox_support
 GRANT SELECT (required_entities, replaced_types) ON outbox_events TO outbox_support;
 END IF;
 
+-- These columns exist from migration 0019, and the services also run without them.
+IF EXISTS (SELECT FROM pg_attribute WHERE attrelid = 'outbox_events'::regclass AND attname = 'retried_types') THEN
+GRANT INSERT (retried_types) ON outbox_events TO outbox_producer;
+GRANT SELECT (retried_types) ON outbox_events TO outbox_producer;
+GRANT INSERT (retried_types) ON outbox_events TO outbox_api;
+GRANT SELECT (retried_types) ON outbox_events TO outbox_api;
+GRANT SELECT (retried_types) ON outbox_events TO outbox_relay;
+GRANT INSERT (retried_types) ON outbox_events TO outbox_worker;
+GRANT SELECT (retried_types) ON outbox_events TO outbox_support;
+END IF;
+
 -- This table exists from migration 0018, and the services also run without it.
 IF EXISTS (SELECT FROM pg_class optional JOIN pg_class messages USING (relnamespace)
     WHERE optional.oid = to_regclass('email_attachments') AND messages.oid = 'email_messages'::regclass) THEN
@@ -350,6 +361,34 @@ BEGIN
         EXECUTE format('GRANT EXECUTE ON FUNCTION %s TO outbox_producer, outbox_api', target);
         EXECUTE format('ALTER FUNCTION %s SECURITY DEFINER SET search_path = pg_catalog, %s, pg_temp', target, place);
     END IF;
+END;
+
+-- Applications read why an event was rejected through this function. It reveals no other response.
+DECLARE
+    place regnamespace := (SELECT relnamespace FROM pg_class WHERE oid = 'outbox_event_deliveries'::regclass);
+    target text := place || '.outbox_event_error_details(uuid[])';
+    is_new boolean := to_regprocedure(target) IS NULL;
+    body text := format($query$
+        SELECT m.id, m.error_message, latest.entry ->> 'text' AS detail
+        FROM unnest((SELECT $1)) AS wanted (id)
+        CROSS JOIN LATERAL (
+            SELECT d.id, d.error_code, d.error_message, d.history FROM %s.outbox_event_deliveries d
+            WHERE d.id = wanted.id AND strpos(d.error_message, '***') > 0 LIMIT 1) m
+        CROSS JOIN LATERAL (
+            SELECT entry FROM jsonb_array_elements(m.history) WITH ORDINALITY AS calls (entry, number)
+            WHERE entry ->> 'outcome' <> 'accepted' AND entry ->> 'code' = m.error_code
+            ORDER BY number DESC LIMIT 1) latest$query$, place);
+    holder regrole;
+BEGIN
+    EXECUTE format('CREATE OR REPLACE FUNCTION %s RETURNS TABLE (id uuid, error_message text, detail text)
+        LANGUAGE sql STABLE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS %L', target, body);
+    FOR holder IN SELECT grantee FROM pg_proc, aclexplode(proacl)
+        WHERE is_new AND oid = to_regprocedure(target) AND grantee NOT IN (0, proowner)
+    LOOP
+        EXECUTE format('REVOKE ALL ON FUNCTION %s FROM %s CASCADE', target, holder);
+    END LOOP;
+    EXECUTE format('REVOKE ALL ON FUNCTION %s FROM PUBLIC', target);
+    EXECUTE format('GRANT EXECUTE ON FUNCTION %s TO outbox_producer', target);
 END;
 
 -- The result of an action can be added to its audit log entry once. Nothing else in an entry can change.
