@@ -19,8 +19,9 @@ from django.core.mail.backends import smtp
 
 from outbox_mail.django.anymail import read_anymail_options
 from outbox_mail.errors import InvalidRequestError
+from outbox_mail.mail.headers.decoding import decode_header_text
 from outbox_mail.mail.prerendered.addresses import ConvertedAddress, convert_address, parse_address_header
-from outbox_mail.mail.prerendered.mime import SerializedEmail, decode_header_text, parse_serialized_email
+from outbox_mail.mail.prerendered.mime import SerializedEmail, parse_serialized_email
 from outbox_mail.mail.prerendered.request import FinishedEmail, build_request, validate_sender_domains
 from outbox_mail.mail.request import MessageRequest
 

@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple
 from outbox_mail.mail.addresses.display_names import clean_display_name
 from outbox_mail.mail.addresses.mailbox import MailboxError
 from outbox_mail.mail.addresses.parse import build_mailbox, parse_mailbox
-from outbox_mail.mail.prerendered.mime import decode_header_text
+from outbox_mail.mail.headers.decoding import decode_header_text
 
 _LENIENT: Final[dict[str, Any]] = {"strict": False} if getattr(utils, "supports_strict_parsing", False) else {}
 """By default, recent versions of Python discard a whole header if one of its addresses is malformed."""

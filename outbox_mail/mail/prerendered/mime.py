@@ -54,12 +54,6 @@ def is_7bit(data: bytes) -> bool:
     return data.isascii() and b"\0" not in data
 
 
-def decode_header_text(value: str) -> str:
-    """Unfold a header value and decode its RFC 2047 encoded words."""
-    value = value.replace("\n", "")
-    return str(policy.default.header_factory("Comments", value)) if "=?" in value else value
-
-
 def _encode_as_7bit(part: Message) -> None:
     payload: Any = part.get_payload()
     if part.is_multipart():

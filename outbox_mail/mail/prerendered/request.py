@@ -16,6 +16,7 @@ from outbox_mail.constants import (
 )
 from outbox_mail.errors import InvalidRequestError
 from outbox_mail.mail.attachments.reference import Attachment
+from outbox_mail.mail.headers.decoding import decode_header_text
 from outbox_mail.mail.headers.encoded_words import encode_words
 from outbox_mail.mail.headers.fields import (
     MAX_HEADERS,
@@ -26,7 +27,7 @@ from outbox_mail.mail.headers.fields import (
     normalize_headers,
 )
 from outbox_mail.mail.prerendered.addresses import ConvertedAddress
-from outbox_mail.mail.prerendered.mime import SerializedEmail, decode_header_text, is_7bit
+from outbox_mail.mail.prerendered.mime import SerializedEmail, is_7bit
 from outbox_mail.mail.request import MessageRequest
 from outbox_mail.mail.secrets.keys import load_producer_keys
 from outbox_mail.mail.sender_domains import get_producer_sender_domains

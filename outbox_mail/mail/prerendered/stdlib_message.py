@@ -18,9 +18,10 @@ from outbox_mail.errors import InvalidRequestError
 from outbox_mail.mail.addresses.header_format import format_address_header
 from outbox_mail.mail.addresses.parse import parse_mailbox
 from outbox_mail.mail.addresses.recipient import Recipient
+from outbox_mail.mail.headers.decoding import decode_header_text
 from outbox_mail.mail.headers.fields import WORKER_HEADERS
 from outbox_mail.mail.prerendered.addresses import ConvertedAddress, convert_address, parse_address_header
-from outbox_mail.mail.prerendered.mime import SerializedEmail, decode_header_text, parse_serialized_email
+from outbox_mail.mail.prerendered.mime import SerializedEmail, parse_serialized_email
 from outbox_mail.mail.prerendered.request import FinishedEmail, build_request, validate_sender_domains
 from outbox_mail.mail.request import MessageRequest
 from outbox_mail.outbox.write.caller_warnings import warn_caller

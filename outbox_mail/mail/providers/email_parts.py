@@ -18,8 +18,8 @@ from typing import Final, NamedTuple
 from outbox_mail.errors import ProviderError
 from outbox_mail.mail.addresses.mailbox import SPECIALS, quote_string
 from outbox_mail.mail.headers.content_ids import references_content_id
+from outbox_mail.mail.headers.decoding import decode_header_text
 from outbox_mail.mail.headers.encoded_words import ENCODED_WORD, decode_words
-from outbox_mail.mail.prerendered.mime import decode_header_text
 from outbox_mail.mail.providers.base import ComposedEmail
 
 _FOLD: Final = re.compile(r"\r?\n")

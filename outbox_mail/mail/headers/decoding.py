@@ -1,0 +1,11 @@
+"""Read the text of an encoded header."""
+
+from __future__ import annotations
+
+from email import policy
+
+
+def decode_header_text(value: str) -> str:
+    """Unfold a header value and decode its RFC 2047 encoded words."""
+    value = value.replace("\n", "")
+    return str(policy.default.header_factory("Comments", value)) if "=?" in value else value
