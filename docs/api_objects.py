@@ -18,7 +18,7 @@ import outbox_mail
 
 _PAGE: Final = "docs/reference/python"
 _PACKAGE: Final = "outbox_mail"
-_INDEX_KINDS: Final = {"Functions": "function", "Classes": "class", "Exceptions": "exception"}
+_INDEX_KINDS: Final = {"Functions": "function", "Classes": "class", "Exceptions": "exception", "Constants": "data"}
 _ASYNC_CALL: Final = re.compile(r"await (\w+)\(…\)")
 
 
