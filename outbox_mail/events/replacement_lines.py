@@ -171,7 +171,7 @@ def read_lines(connection: Connection[Any], selections: dict[str, Selection]) ->
     with connection.cursor(row_factory=class_row(Delivery)) as cursor:
         for delivery in cursor.execute(_READ, [ids]):
             found[delivery.ordering_key].append(delivery)
-    waiting_ids = _find_waiting(connection, [each for line in found.values() for each in line if each.is_replacing])
+    waiting_ids = _find_waiting(connection, [each for line in found.values() for each in line if each.is_unfinished])
     return [
         Line(
             deliveries=found[key],

@@ -5,7 +5,7 @@ A delivery with either option:
 1. Replaces the dead letters that block nothing.
 2. Does no more while it waits for a related entity. In an earlier place, it could hold up what it waits for.
 3. Goes to the front if the first delivery is rejected, and it replaces or retries that one.
-4. Otherwise replaces only the deliveries directly ahead of it, so that the order stays the same.
+4. Otherwise replaces only the deliveries directly ahead of it that wait for no entity, so that the order stays the same.
 """
 
 from __future__ import annotations
@@ -92,7 +92,7 @@ class Line:
     rejected_id: UUID | None
     """The first unfinished delivery, if it is rejected."""
     waiting_ids: Collection[UUID]
-    """The replacements that wait for a related entity."""
+    """The deliveries that wait for a related entity."""
     last_sent_place: int
 
 
@@ -199,6 +199,7 @@ class _LinePlanner:
     def _can_merge(self, previous: Delivery, *, into: Delivery) -> bool:
         return (
             previous.place > self._line.complete_after
+            and previous.id not in self._line.waiting_ids
             and into.applies_to(previous, into.replaced_types)
             and into.covers(previous)
             and self._can_change(previous)

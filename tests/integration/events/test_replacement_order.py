@@ -57,6 +57,16 @@ def test_stock_level_after_an_order_does_not_replace_the_one_that_it_requires(sh
     assert shop.drain() == [one, placed, zero]
 
 
+@pytest.mark.parametrize("option", ["after", "requires"])
+def test_merging_does_not_drop_a_wait_for_a_related_entity(shop: Shop, option: str) -> None:
+    customer = shop.emit("customer.created", CUSTOMER)
+    shop.emit("order.placed", **{option: [CUSTOMER]})
+    changed = shop.correct()
+
+    assert not shop.worker.deliver(changed)
+    assert shop.drain() == [customer, changed]
+
+
 @pytest.mark.parametrize("error", [REJECTION, CONFLICT, NO_DOCUMENT], ids=lambda error: error.code)
 def test_earlier_correction_goes_ahead_when_the_rejection_happens(shop: Shop, error: Exception) -> None:
     placed, paid, corrected = shop.emit("order.placed"), shop.emit("order.paid"), shop.correct()
