@@ -7,6 +7,9 @@ get their ids. These events carry the whole record, so emit them with ``replaces
 - ``order.changed`` with ``replaces=["order.placed", "order.changed"]``, and with ``retries=["order.paid"]``, because
   Tryton rejects the invoice of an order that has no ``billing_address``
 - ``stock.counted``, whose entity is ``("product", code)``, with ``replaces=["stock.counted"]``
+
+Name a product in ``after`` instead if it may be deleted and created again. Emit ``product.deleted`` with
+``replaces=["product.created"]``, and with the product's open orders in ``after``.
 """
 
 import os

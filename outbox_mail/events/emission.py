@@ -58,7 +58,8 @@ def emit(  # type: ignore[empty-body]
         requires: Entities that the destination must have first, such as ``[("customer", 7)]``. The event waits only
             while an entity's creation there is outstanding or rejected. An API function also receives their remote ids.
         after: Like ``requires``, but the event waits for all the events that were emitted for those entities before it.
-            An entity that is in both arguments, or is the event's own, counts as ``after``.
+            Use it for an entity that may be deleted and created again. An entity that is in both arguments, or is the
+            event's own, counts as ``after``.
         replaces: Exact event types, such as ``["order.placed", "order.changed"]``, for an event that carries the
             entity's whole state. At each destination that receives it, the event replaces the entity's waiting and
             rejected events of those types, but goes ahead of other events only after a rejection.

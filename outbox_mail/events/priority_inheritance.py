@@ -18,11 +18,11 @@ from outbox_mail.outbox.status import Status
 
 _MAX_RAISED_PER_ENTITY: Final = 100
 
-# A missing entity needs only its first delivery. Otherwise the wait lasts until all earlier events are delivered.
+# A required entity needs only its first delivery. Otherwise the wait lasts until all earlier events are delivered.
 _AWAITED: Final = f"""
     SELECT head.id, true AS needs_earlier_events WHERE head.id <> m.id
     UNION ALL
-    SELECT b.id, b.needs_earlier_events FROM ({BLOCKERS_SQL}) b WHERE head.id = m.id AND m.has_related_entities"""
+    SELECT b.id, NOT b.is_required FROM ({BLOCKERS_SQL}) b WHERE head.id = m.id AND m.has_related_entities"""
 
 # Clearing published_at makes the relay publish the delivery again, in the more urgent queue. The old task finds
 # nothing to claim. A delivery under a throttle stays there, and the relay takes the most urgent ones first.

@@ -1,8 +1,7 @@
 """The SQL that makes a delivery wait for the entities that ``emit`` names in ``after`` and ``requires``.
 
 With ``after``, an event waits for an entity's earlier events. With ``requires``, it waits only until the destination
-has the entity, and is not about to delete it and create it again. A producer stores only the names of the entities,
-without reading or locking anything.
+has the entity. A producer stores only the names of the entities, without reading or locking anything.
 
 Each query reads the delivery aliased as ``m``. ``LIMIT`` and ``OFFSET 0`` keep the planner to one index lookup at a
 time, whatever the statistics say.
@@ -30,11 +29,11 @@ _OWN_EVENT: Final = f"""
 
 # The conditions of these two queries match the partial indexes on the ordering key.
 _DELIVERIES: Final = """
-    SELECT b.id, b.event_id, b.type, b.status, b.error_code, b.blocks, b.ordering_seq FROM outbox_event_deliveries b
+    SELECT b.id, b.event_id, b.status, b.error_code, b.blocks, b.ordering_seq FROM outbox_event_deliveries b
     WHERE b.ordering_key = left(m.destination || ':' || related.entity, 255)"""
-_UNFINISHED: Final = f"""{_DELIVERIES} AND b.ordering_key IS NOT NULL
-        AND (b.status IN ('{Status.PENDING}', '{Status.SENDING}') OR b.status = '{Status.FAILED}' AND b.blocks)"""
-_FIRST_UNFINISHED: Final = f"{_UNFINISHED} ORDER BY b.ordering_seq LIMIT 1"
+_FIRST_UNFINISHED: Final = f"""{_DELIVERIES} AND b.ordering_key IS NOT NULL
+        AND (b.status IN ('{Status.PENDING}', '{Status.SENDING}') OR b.status = '{Status.FAILED}' AND b.blocks)
+    ORDER BY b.ordering_seq LIMIT 1"""
 _FAILED: Final = f"{_DELIVERIES} AND b.status = '{Status.FAILED}'"
 
 # An operator has given up a cancelled or discarded event, and a replaced one is represented by its replacement.
@@ -90,46 +89,7 @@ _HAD_DELETED_EVENTS: Final = f"""
         SELECT d.sent_at FROM outbox_event_deliveries d WHERE d.status = '{Status.SENT}' ORDER BY d.sent_at LIMIT 1
     ), 'infinity')"""
 
-_REMOTE_ID: Final = f"""
-    SELECT r.stale, r.seq FROM outbox_event_remote_ids r
-    WHERE (r.entity_type, r.entity_id) = {_ENTITY} AND r.destination = m.destination"""
-
-# The planner expects a tenth of the rows to pass a limit that it cannot read. Its default of ten rows at each level of
-# the recursive query would otherwise trigger JIT compilation on an application's connection.
-_EXPECT_ONE_ROW: Final = "LIMIT (SELECT NULL::bigint)"
-
-_RELATED: Final = f"""
-    SELECT entity, (entity = ANY (own.required_entities) AND entity <> own.entity) IS TRUE AS is_required
-    FROM unnest(own.related_entities) AS entity {_EXPECT_ONE_ROW}"""
 _BLOCKER: Final = f"({_FIRST_UNFINISHED}) UNION ALL ({_LAST_REJECTED}) LIMIT 1"
-
-# Any 4xx answer may be about the event's own data, unless it concerns the login or the load.
-_IS_REJECTED: Final = f"""(blocker.status = '{Status.FAILED}' OR blocker.error_code = 'event_refused'
-    OR left(blocker.error_code, 6) = 'http_4'
-        AND right(blocker.error_code, 3) NOT IN ('401', '402', '403', '407', '408', '425', '429')) IS TRUE"""
-
-# Follows everything that `blocker` may wait for, in search of a rejection or of `m` itself. The recursive term reuses
-# the aliases of the outer query.
-_IS_STUCK: Final = f"""(
-    WITH RECURSIVE awaited (event_id, destination, is_rejected) AS (
-        SELECT blocker.event_id, m.destination, {_IS_REJECTED}
-        UNION
-        SELECT blocker.event_id, m.destination, {_IS_REJECTED}
-        FROM (SELECT * FROM awaited {_EXPECT_ONE_ROW}) m CROSS JOIN LATERAL ({_OWN_EVENT}) own
-        CROSS JOIN LATERAL ({_RELATED}) related CROSS JOIN LATERAL ({_BLOCKER}) blocker
-        WHERE CASE WHEN related.is_required AND (SELECT r.stale FROM ({_REMOTE_ID}) r) IS NOT FALSE THEN true
-            WHEN related.is_required AND {_IS_REJECTED} THEN false
-            ELSE {_POSITION_IN_LINE} < own.position END)
-    SELECT true FROM awaited WHERE awaited.is_rejected OR awaited.event_id = m.event_id LIMIT 1) IS TRUE"""
-
-# A deletion is known only once it is delivered, but it has another type than the creation that follows it. A backlog
-# of one type, such as stock levels, therefore causes no wait.
-_MAY_BE_CREATED_AGAIN: Final = f"""CASE
-    WHEN {_IS_REJECTED} THEN false
-    WHEN (SELECT {_POSITION_IN_LINE} FROM (
-            SELECT * FROM ({_UNFINISHED} ORDER BY b.ordering_seq OFFSET 0) b WHERE b.type <> blocker.type LIMIT 1
-        ) blocker) < own.position THEN NOT {_IS_STUCK}
-    ELSE false END"""
 
 # After a deletion, older rejections no longer count, and a later creation counts only if it waits for nothing.
 # An unfinished delivery up to r.seq is part of a replay.
@@ -138,22 +98,24 @@ _MAY_RENEW_ID: Final = f"""CASE WHEN blocker.ordering_seq <= r.seq
     ELSE {_POSITION_IN_LINE} < own.position
         OR (SELECT e.related_entities IS NULL FROM outbox_events e WHERE e.id = blocker.event_id) END"""
 
-# A remote id decides whether the destination has the entity. It is stale after a deletion, or if a replay has put the
-# accepted events in doubt. The history is read only for an entity with an unsent delivery, and its first event usually
-# gives the answer.
+# A remote id decides the question. It is stale after a deletion, or if a replay has put the accepted events in doubt.
+_NEEDS_NO_CREATION: Final = f"""coalesce(
+    (SELECT NOT r.stale OR (SELECT {_MAY_RENEW_ID} FROM ({_BLOCKER}) blocker) IS NOT TRUE FROM outbox_event_remote_ids r
+        WHERE (r.entity_type, r.entity_id) = {_ENTITY} AND r.destination = m.destination),
+    {_HAD_DELETED_EVENTS} OR {_HAS_ACCEPTED_AN_EVENT}, false)"""
+
+# The history is read only for an entity with an unsent delivery, and its first event usually gives the answer.
 _IS_MISSING: Final = f"""CASE
     WHEN NOT EXISTS (({_FIRST_UNFINISHED}) UNION ALL ({_FAILED} ORDER BY b.ordering_seq LIMIT 1)) THEN false
-    WHEN coalesce((
-        SELECT CASE WHEN r.stale THEN (SELECT {_MAY_RENEW_ID} FROM ({_BLOCKER}) blocker)
-            ELSE (SELECT {_MAY_BE_CREATED_AGAIN} FROM ({_FIRST_UNFINISHED}) blocker) END IS NOT TRUE
-        FROM ({_REMOTE_ID}) r), {_HAD_DELETED_EVENTS} OR {_HAS_ACCEPTED_AN_EVENT}) THEN false
+    WHEN {_NEEDS_NO_CREATION} THEN false
     ELSE {_WAS_TOLD} END"""
 
 BLOCKERS_SQL: Final = f"""
-    SELECT related.entity, related.is_required, blocker.id, blocker.event_id, blocker.status, blocker.error_code,
-        NOT related.is_required OR EXISTS ({_REMOTE_ID} AND NOT r.stale OFFSET 0) AS needs_earlier_events
+    SELECT related.entity, related.is_required, blocker.id, blocker.event_id, blocker.status, blocker.error_code
     FROM ({_OWN_EVENT}) own CROSS JOIN LATERAL (
-        SELECT related.* FROM ({_RELATED}) related
+        SELECT related.* FROM (
+            SELECT entity, (entity = ANY (own.required_entities) AND entity <> own.entity) IS TRUE AS is_required
+            FROM unnest(own.related_entities) AS entity OFFSET 0) related
         WHERE CASE WHEN related.is_required THEN {_IS_MISSING} ELSE true END OFFSET 0) related
     CROSS JOIN LATERAL ({_BLOCKER}) blocker
     WHERE (related.is_required OR {_POSITION_IN_LINE} < own.position)"""

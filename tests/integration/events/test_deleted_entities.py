@@ -15,14 +15,15 @@ from outbox_mail.events import DELETED
 from outbox_mail.events.destinations.config import read_destinations
 from outbox_mail.events.fan_out import route_events
 from outbox_mail.testing.api_functions import run_api_function
+from tests.support.correcting_shop import REJECTION, TRANSIENT, Shop, shop, start
 from tests.support.event_worker import ORDER, Worker, worker
 from tests.support.logins import build_role_url
 
-__all__ = ["worker"]
+__all__ = ["shop", "start", "worker"]
 
 PRODUCT = ("product", "mug")
-CUSTOMER = ("customer", "7")
-REJECTION = ProviderError("http_422", "invalid", error_class=ErrorClass.PERMANENT, reach=FailureScope.ONE)
+WHOLE_PRODUCT = ["product.created", "product.changed"]
+FORBIDDEN = ProviderError("http_403", "forbidden", error_class=ErrorClass.PERMANENT, reach=FailureScope.PERHAPS_ALL)
 
 
 def emit_routed(worker: Worker, action: str, entity: tuple[str, str] = PRODUCT, **options: Any) -> UUID:
@@ -31,8 +32,8 @@ def emit_routed(worker: Worker, action: str, entity: tuple[str, str] = PRODUCT, 
     return id_
 
 
-def place_order(worker: Worker, entity: tuple[str, str] = ORDER) -> UUID:
-    return emit_routed(worker, "placed", entity, requires=[PRODUCT])
+def place_order(worker: Worker) -> UUID:
+    return emit_routed(worker, "placed", ORDER, requires=[PRODUCT])
 
 
 @pytest.fixture
@@ -68,14 +69,14 @@ def test_order_waits_for_the_new_creation(worker: Worker, deleted: UUID) -> None
     assert worker.deliver(order).related_remote_ids == {PRODUCT: "P-2"}
 
 
-def test_order_gets_the_new_id_although_everything_was_queued(worker: Worker, created: UUID) -> None:
+def test_after_gives_the_new_id_although_everything_was_queued(worker: Worker, created: UUID) -> None:
     queued = {
-        place_order(worker, ("order", "0")): "SO-0",
+        emit_routed(worker, "placed", ("order", "0"), after=[PRODUCT]): "SO-0",
         emit_routed(worker, "counted"): None,
         emit_routed(worker, "deleted", after=[("order", "0")]): DELETED,
         emit_routed(worker, "created"): "P-2",
     }
-    order = place_order(worker)
+    order = emit_routed(worker, "placed", ORDER, after=[PRODUCT])
     with psycopg.connect(build_role_url("producer", worker.database_url)) as producer:
         [status] = get_event_statuses(producer, ids=[order])
     assert [wait.entity for wait in status.waiting_for] == [PRODUCT]
@@ -88,30 +89,43 @@ def test_order_gets_the_new_id_although_everything_was_queued(worker: Worker, cr
     assert worker.deliver(order).related_remote_ids == {PRODUCT: "P-2"}
 
 
-@pytest.mark.parametrize(("code", "waits"), [("http_400", False), ("http_429", True), ("http_503", True)])
-def test_order_does_not_wait_behind_a_rejection(worker: Worker, created: UUID, code: str, waits: bool) -> None:
-    counted = emit_routed(worker, "counted")
+@pytest.mark.parametrize("is_rejected_first", [True, False])
+def test_later_change_does_not_pass_a_deletion_that_replaces_a_rejection(shop: Shop, is_rejected_first: bool) -> None:
+    shop.worker.deliver(shop.emit("product.created", PRODUCT), "P-1")
+    rejected = shop.emit("product.changed", PRODUCT, replaces=WHOLE_PRODUCT)
+    if is_rejected_first:
+        assert shop.worker.deliver(rejected, REJECTION)
+    counted = shop.emit("stock.counted", PRODUCT)
+    deletion = shop.emit("product.deleted", PRODUCT, replaces=WHOLE_PRODUCT)
+    shop.emit("product.created", PRODUCT)
+    change = shop.emit("product.changed", PRODUCT, replaces=WHOLE_PRODUCT)
+    if not is_rejected_first:
+        assert shop.worker.deliver(rejected, REJECTION)
+
+    assert shop.drain() == [deletion, counted, change]
+
+
+@pytest.mark.parametrize("error", [REJECTION, TRANSIENT, FORBIDDEN], ids=lambda error: error.code)
+def test_requires_does_not_wait_for_a_failing_change(worker: Worker, created: UUID, error: ProviderError) -> None:
+    assert worker.deliver(emit_routed(worker, "changed"), error)
+    emit_routed(worker, "counted")
+
+    assert worker.deliver(place_order(worker)).related_remote_ids == {PRODUCT: "P-1"}
+
+
+def test_requires_does_not_wait_for_a_paused_type(worker: Worker, created: UUID) -> None:
+    assert worker.run("pause", "type", "order.product_counted", "--reason", "stocktaking").code == 0
+    emit_routed(worker, "counted")
     emit_routed(worker, "changed")
-    worker.connection.execute("UPDATE outbox_event_deliveries SET error_code = %s WHERE event_id = %s", [code, counted])
 
-    assert (worker.deliver(place_order(worker)) is None) == waits
-
-
-def test_order_does_not_wait_behind_another_entitys_rejection(worker: Worker, created: UUID) -> None:
-    customer = emit_routed(worker, "created", CUSTOMER)
-    emit_routed(worker, "placed", ("order", "0"), requires=[CUSTOMER])
-    emit_routed(worker, "counted", after=[("order", "0")])
-    emit_routed(worker, "changed")
-    order = place_order(worker)
-    assert worker.deliver(order) is None
-
-    worker.deliver(customer, REJECTION)
-
-    assert worker.deliver(order).related_remote_ids == {PRODUCT: "P-1"}
+    assert worker.deliver(place_order(worker)).related_remote_ids == {PRODUCT: "P-1"}
 
 
-def test_correction_does_not_wait_for_events_that_wait_for_it(worker: Worker, created: UUID) -> None:
-    worker.deliver(place_order(worker), REJECTION)
+@pytest.mark.parametrize("error", [REJECTION, FORBIDDEN], ids=lambda error: error.code)
+def test_correction_does_not_wait_for_events_that_wait_for_it(
+    worker: Worker, created: UUID, error: ProviderError
+) -> None:
+    assert worker.deliver(place_order(worker), error)
     emit_routed(worker, "counted", after=[ORDER])
     emit_routed(worker, "changed")
 

@@ -23,7 +23,8 @@ __all__ = ["shop", "start"]
 Entity = tuple[str, str]
 
 SEEDS = [*range(3), *(pytest.param(seed, marks=pytest.mark.release) for seed in range(3, 20))]
-EVENT_COUNT = 30
+EVENT_COUNT = 40
+WHOLE_PRODUCT = ["product.created", "product.changed"]
 OUTAGES = [
     ProviderError(code, "unavailable", error_class=ErrorClass.UNAVAILABLE, reach=FailureScope.ONE)
     for code in ("http_503", "http_429", "http_408", "login_failed")
@@ -41,20 +42,22 @@ def generate_history(seed: int, run: str) -> list[Any]:
         history.append({"type": type_, "entity": entity, "data": {"value": len(history)}, **options})
 
     while len(history) < EVENT_COUNT:
-        product, order = (f"{run}_product", random.choice("AB")), (f"{run}_order", random.choice("12"))
+        product, order = (f"{run}_product", random.choice("ABC")), (f"{run}_order", random.choice("12"))
         action = random.choice(["change", "change", "count", "delete", "order", "order", "pay"])
+        may_be_deleted = product[1] != "C"
         if product not in orders_by_product:
             orders_by_product[product] = []
             add("product.created", product)
         elif action == "change":
-            add("product.changed", product, replaces=["product.created", "product.changed"])
+            add("product.changed", product, replaces=WHOLE_PRODUCT)
         elif action == "count":
             add("stock.counted", product, replaces=["stock.counted"], after=orders_by_product[product][-1:])
-        elif action == "delete":
-            add("product.deleted", product, after=sorted(set(orders_by_product.pop(product))))
+        elif action == "delete" and may_be_deleted:
+            add("product.deleted", product, replaces=WHOLE_PRODUCT, after=sorted(set(orders_by_product.pop(product))))
         elif action == "order":
             type_ = "order.changed" if order in placed else "order.placed"
-            add(type_, order, requires=[product], replaces=WHOLE_ORDER, retries=["order.paid"])
+            related = {"after" if may_be_deleted else "requires": [product]}
+            add(type_, order, replaces=WHOLE_ORDER, retries=["order.paid"], **related)
             orders_by_product[product].append(order)
             placed.add(order)
         elif order in placed:

@@ -326,6 +326,7 @@ def test_correction_in_the_guide_repairs_a_rejected_order(shop: Shop, database_u
 
     shop.drain()
     assert [event.type for event in shop.worker.received] == ["order.placed", "order.changed", "order.paid"]
+    assert shop.read(shop.worker.received[1].id, "has_related_entities")
 
 
 def test_replacement_does_not_overtake_a_locked_event_that_it_replaces(shop: Shop, database_url: str) -> None:

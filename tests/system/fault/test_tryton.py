@@ -422,16 +422,18 @@ def test_order_gets_the_product_that_was_deleted_and_created_again(
     deployment: Deployment, connection: psycopg.Connection[Any], tryton: Tryton, shop: Shop
 ) -> None:
     product = ("product", "TEA-7")
+    order = {"customer": CUSTOMER, "lines": [{"sku": "TEA-7", "quantity": 1, "price": "19.90"}]}
+    replaces = ["product.created", "product.changed"]
     deployment.start_worker()
     emit(connection, "product.created", {"name": "Black tea"}, entity=product)
     wait_for_deliveries(deployment, 1)
 
     # One transaction queues them all at once, as an outage does.
     with connection.transaction():
-        emit_order(connection, "order.placed", "first", CUSTOMER, "TEA-7")
-        emit(connection, "product.deleted", {}, entity=product, after=[("order", "first")])
+        emit(connection, "order.placed", order, entity=("order", "first"), after=[product])
+        emit(connection, "product.deleted", {}, entity=product, replaces=replaces, after=[("order", "first")])
         emit(connection, "product.created", {"name": "Green tea"}, entity=product)
-        emit_order(connection, "order.placed", "second", CUSTOMER, "TEA-7")
+        emit(connection, "order.placed", order, entity=("order", "second"), after=[product])
     wait_for_deliveries(deployment, 5)
 
     assert list_errors(deployment) == []
