@@ -6,9 +6,16 @@ marker, a test in ``tests/unit`` is quick and any other test is slow.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import pytest
 
 TIERS = ("quick", "slow", "release")
+
+
+def defer_further_cases(cases: Sequence[object], *, keep: int) -> list[object]:
+    """Return the values of a parameter, with all but the first ``keep`` marked ``release``."""
+    return [*cases[:keep], *(pytest.param(case, marks=pytest.mark.release) for case in cases[keep:])]
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

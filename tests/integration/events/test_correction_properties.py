@@ -37,6 +37,7 @@ from outbox_mail.outbox.signals import Signals
 from outbox_mail.runtime.wiring import build_database, build_event_delivery
 from outbox_mail.settings import Settings
 from tests.support.logins import build_role_url
+from tests.support.tiers import defer_further_cases
 
 Connection = psycopg.Connection[Any]
 Entity = tuple[str, str]
@@ -362,7 +363,7 @@ STEP_WEIGHTS: dict[Callable[[System], None], int] = {
 }
 
 
-@pytest.fixture(params=SEEDS)
+@pytest.fixture(params=defer_further_cases(SEEDS, keep=4))
 def system(
     request: pytest.FixtureRequest, connection: Connection, database_url: str, tmp_path: Path
 ) -> Iterator[System]:

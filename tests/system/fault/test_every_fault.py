@@ -21,6 +21,7 @@ from tests.support.soak.faults.receivers import HUNG_RECEIVERS_FAULT, RECEIVER_F
 from tests.support.soak.faults.servers import READ_ONLY_FAULT
 from tests.support.soak.faults.smtp import CONNECTION_LIMIT_FAULT
 from tests.support.soak.runner import inject, measure_urgent_email, reconcile
+from tests.support.tiers import defer_further_cases
 
 SEED = 20_261_201
 # Crash faults run concurrently here to save time. The soak test runs each alone.
@@ -150,7 +151,7 @@ def test_events_stay_in_order_when_receivers_fail_and_processes_die(cluster: Clu
     assert events.replaced > 0
 
 
-@pytest.mark.parametrize("names", TOGETHER, ids=" and ".join)
+@pytest.mark.parametrize("names", defer_further_cases(TOGETHER, keep=3), ids=" and ".join)
 def test_service_recovers_from_concurrent_faults(cluster: Cluster, names: Sequence[str]) -> None:
     faults = {fault.name: fault for fault in FAULTS}
     assert_recovers(cluster, [faults[name] for name in names])

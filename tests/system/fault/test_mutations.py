@@ -20,6 +20,7 @@ from psycopg import sql
 
 from outbox_mail.embedded import PostgresServer
 from outbox_mail.operations.migrate import migrate
+from tests.support.tiers import defer_further_cases
 
 _COPIED = ("outbox_mail", "relay", "tasks", "migrations", "tests", "docs", "celeryconfig.py", "pyproject.toml")
 _TEMPLATE = "migrated"
@@ -297,7 +298,7 @@ def run(runner: subprocess.Popen[str], copy: Path, test: str, environ: dict[str,
     return int(answer), (copy / "output").read_text()
 
 
-@pytest.mark.parametrize("mutation", MUTATIONS, ids=lambda mutation: mutation.name)
+@pytest.mark.parametrize("mutation", defer_further_cases(MUTATIONS, keep=5), ids=lambda mutation: mutation.name)
 def test_mutation_is_detected(
     mutation: Mutation, runner: subprocess.Popen[str], copy: Path, server: PostgresServer, root: Path
 ) -> None:

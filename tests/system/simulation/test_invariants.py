@@ -3,6 +3,7 @@
 import pytest
 
 from outbox_mail.outbox.policy import failures
+from tests.support.tiers import defer_further_cases
 from tests.system.simulation import scenarios
 from tests.system.simulation.invariants import (
     check_good_messages_are_sent,
@@ -15,9 +16,7 @@ from tests.system.simulation.scenarios import PRIMARY, Fault, Message, Scenario,
 from tests.system.simulation.shrinking import explain_failure
 
 
-@pytest.mark.parametrize(
-    "seed", [*range(10), *(pytest.param(seed, marks=pytest.mark.release) for seed in range(10, 100))]
-)
+@pytest.mark.parametrize("seed", defer_further_cases(range(100), keep=10))
 @pytest.mark.timeout(900)  # A few scenarios retry a message thousands of times.
 def test_invariants_hold(simulator, seed):
     scenario = generate_scenario(seed)
