@@ -21,7 +21,7 @@ _TABLE: Final = "outbox_event_deliveries"
 DETAIL_ACCESS_SQL: Final = f"""(SELECT CASE
     WHEN has_column_privilege('{_TABLE}', 'history', 'SELECT') THEN 'table'
     WHEN has_function_privilege(to_regprocedure('{_FUNCTION_NAME}(uuid[])'), 'EXECUTE') THEN 'function' END)"""
-"""How the role can read the details, or NULL if it cannot. A refused query would abort the caller's transaction."""
+"""The role's kind of access to the details, or NULL. A refused query would abort the caller's transaction."""
 
 _DETAILS_SQL: Final = f"""\
 SELECT m.id, m.error_message, latest.entry ->> 'text' AS detail

@@ -5,7 +5,7 @@ A delivery with either option:
 1. Replaces the dead letters that block nothing.
 2. Does no more while it waits for a related entity. In an earlier place, it could hold up what it waits for.
 3. Goes to the front if the first delivery is rejected, and it replaces or retries that one.
-4. Otherwise replaces only the deliveries directly ahead of it that wait for no entity, so that the order stays the same.
+4. Otherwise replaces only the deliveries directly ahead of it that wait for no entity, which keeps the order.
 """
 
 from __future__ import annotations

@@ -110,7 +110,7 @@ class EventStatusQuery:
     type_patterns: Sequence[str] | None
     """Patterns such as ``order.*``, one of which an event's type must match. They apply before ``latest``."""
     limit: int | None = None
-    """How many of each entity's newest statuses are needed. The caller must drop older ones, which are incomplete."""
+    """The number of newest statuses needed per entity. The caller must drop older ones, which are incomplete."""
 
 
 def get_event_statuses(

@@ -69,7 +69,7 @@ class EmailStatusQuery:
     tag: str | None
     """A tag that the emails must have, which applies before ``latest``."""
     limit: int | None = None
-    """How many of each entity's newest emails to return, without ``latest``."""
+    """The number of newest emails to return per entity, without ``latest``."""
 
 
 def get_email_statuses(
