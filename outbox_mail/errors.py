@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from enum import StrEnum
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, TypeVar, cast
 
 if TYPE_CHECKING:
     from uuid import UUID
@@ -231,6 +231,14 @@ class DeliveryError(OutboxMailError):
     """The configured name of the provider that reported the error, if any."""
     is_connection_failure = False
     """Whether connecting, TLS, the greeting or the login failed. No message can cause that, so the provider stops."""
+    may_blame_message: bool | None = None
+    """Whether the message may be the cause, so that it fails if it keeps being refused while others are accepted. If
+    None, it may be, unless the error is an overload or its class is ``OPERATOR``.
+    """
+    is_partly_delivered = False
+    """Whether some of a broker's queues may have stored the message, so that each retry adds a duplicate to them."""
+    quotes_smtp_reply = False
+    """Whether the text contains SMTP status codes, which tell one reason for a rejection from another."""
     may_quote_message = True
     """Whether the text may repeat part of the message. If so, confidential content is masked before it is stored."""
     may_still_be_running = False
@@ -250,6 +258,7 @@ class DeliveryError(OutboxMailError):
         pause_seconds: float | None = None,
         reach: FailureScope | None = None,
         overload: Overload | None = None,
+        is_connection_failure: bool = False,
     ) -> None:
         super().__init__(message)
         self.code = code
@@ -259,6 +268,8 @@ class DeliveryError(OutboxMailError):
             self.error_class = error_class
         self._reach = reach
         self.overload = overload
+        if is_connection_failure:
+            self.is_connection_failure = True
 
     @property
     def reach(self) -> FailureScope:
@@ -295,6 +306,37 @@ class AttachmentError(DeliveryError):
 
 class ProviderError(DeliveryError):
     """Raised when an email provider rejects a message, is unreachable or does not confirm acceptance."""
+
+
+_COPIED_FIELDS: Final = (
+    "is_connection_failure",
+    "is_partly_delivered",
+    "may_blame_message",
+    "may_quote_message",
+    "may_still_be_running",
+    "overload",
+    "pause_implies_overload",
+    "pause_seconds",
+    "provider",
+    "quotes_smtp_reply",
+    "retry_after_seconds",
+)
+_E = TypeVar("_E", bound=DeliveryError)
+
+
+def copy_error(
+    error: _E, *, message: str | None = None, error_class: ErrorClass | None = None, reach: FailureScope | None = None
+) -> _E:
+    """Return a copy of the error and its notes, with the given attributes replaced and without its traceback."""
+    # A plug-in's subclass may take other arguments, or build its message from other attributes.
+    error_type = ProviderError if isinstance(error, ProviderError) else DeliveryError
+    text = str(error) if message is None else message
+    copy = error_type(error.code, text, error_class=error_class or error.error_class, reach=reach or error.reach)
+    for name in _COPIED_FIELDS:
+        setattr(copy, name, getattr(error, name))
+    for note in getattr(error, "__notes__", ()):
+        copy.add_note(note)
+    return cast("_E", copy)
 
 
 class EventRefusedError(OutboxMailError):
