@@ -13,7 +13,6 @@ from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
-from urllib.parse import urlsplit
 
 import psycopg
 import pytest
@@ -145,30 +144,13 @@ def _make_data_folder(elsewhere: pytest.TempPathFactory) -> Iterator[Path]:
 
 @pytest.fixture(scope="session")
 def postgres(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PostgresServer]:
-    """A PostgreSQL server with a migrated template database.
-
-    Set ``READY_POSTGRES`` to the URL of such a server to reuse it.
-    """
-    if ready := os.environ.get("READY_POSTGRES"):
-        yield _ExternalServer(ready)
-        return
+    """A PostgreSQL server with a migrated template database."""
     with _make_data_folder(tmp_path_factory) as folder, PostgresServer(folder, settings=_UNSAFE) as server:
         server.create_database(_TEMPLATE)
         migrate(server.get_database_url(_TEMPLATE))
         make_logins(server.get_database_url(_TEMPLATE))
         _use_fast_password_hash(server)
         yield server
-
-
-class _ExternalServer(PostgresServer):
-    """A server that another process starts and stops."""
-
-    def __init__(self, url: str) -> None:
-        super().__init__(Path(os.devnull))
-        self._given = url
-
-    def get_database_url(self, database: str) -> str:
-        return urlsplit(self._given)._replace(path=f"/{database}").geturl()
 
 
 def _use_fast_password_hash(server: PostgresServer) -> None:
