@@ -21,9 +21,12 @@ _NO_EMAIL: Final = ResponseRedactor()
 _MAX_HINT_SECONDS: Final = 24 * 3600.0
 _ENHANCED: Final = re.compile(r"([245]\.\d{1,3}\.\d{1,3})(?:\s|$)")
 _WAIT: Final = re.compile(
-    r"\b(?:in|after|for|wait|next)\s+(\d{1,6})\s*(s|m|h)(?:ecs?|econds?|ins?|inutes?|ours?)?\b", re.IGNORECASE
+    r"""\b (?:(?:re)?try(?:ing)?|again|later|resend|back|wait|gr[ae]y-?list\w{0,3}|deferred|delayed|blocked)
+    (?:\s+ (?:in|after|for|the|next|another|about|at\ least)){0,3} \s+
+    (?: (?P<clock>\d{1,2}:[0-5]\d:[0-5]\d)
+      | (?P<number>\d{1,6}) \s* (?P<unit>[smh]) (?:ecs?|econds?|ins?|inutes?|ours?)? ) \b""",
+    re.IGNORECASE | re.VERBOSE | re.ASCII,
 )
-_CLOCK: Final = re.compile(r"\b(?:in|after|for|wait)\s+(\d{1,2}):([0-5]\d):([0-5]\d)\b", re.IGNORECASE)
 _UNIT_SECONDS: Final = {"s": 1.0, "m": 60.0, "h": 3600.0}
 # 552 and 554 are permanent by definition, but some servers use them for temporary failures.
 _TEMPORARY_WORDING: Final = re.compile(
@@ -107,17 +110,17 @@ def _is_temporary_failure(reply: SmtpReply, stage: SmtpStage) -> bool:
 def parse_wait_seconds(reply: SmtpReply) -> float | None:
     """Return the retry delay that an SMTP reply asks for, in seconds, or None if it gives no delay.
 
-    This recognises text such as "try again in 300 seconds" or "come back in 00:04:59". The delay is capped at one
-    day.
+    A duration counts only in a phrase about waiting or retrying, such as "try again in 300 seconds" or "come back in
+    00:04:59", and not in "500 messages in 60 minutes". The delay is capped at one day.
     """
-    text = reply.sanitized_text
-    if found := _CLOCK.search(text):
-        hours, minutes, seconds = (int(part) for part in found.groups())
-        hint = hours * 3600.0 + minutes * 60.0 + seconds
-    elif found := _WAIT.search(text):
-        hint = int(found.group(1)) * _UNIT_SECONDS[found.group(2).lower()]
-    else:
+    found = _WAIT.search(reply.sanitized_text)
+    if found is None:
         return None
+    if found["clock"]:
+        hours, minutes, seconds = (int(part) for part in found["clock"].split(":"))
+        hint = hours * 3600.0 + minutes * 60.0 + seconds
+    else:
+        hint = int(found["number"]) * _UNIT_SECONDS[found["unit"].lower()]
     if hint == 0:
         return None
     return min(hint, _MAX_HINT_SECONDS)
