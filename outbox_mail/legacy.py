@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from outbox_mail.errors import ErrorClass
 from outbox_mail.mail.feedback.classifier import BounceLabel
 from outbox_mail.mail.feedback.model import FeedbackKind
@@ -9,6 +11,8 @@ from outbox_mail.mail.feedback.parsers.fields import resolve_kind
 from outbox_mail.mail.providers.base import ComposedEmail, SendResult
 from outbox_mail.mail.providers.http.error_rules import get_status_rule
 from outbox_mail.mail.providers.quoted_secrets import build_email_redactor
+from outbox_mail.net.http.refusals import get_retry_seconds
+from outbox_mail.net.http.response import HttpResponse
 from outbox_mail.operations.privacy.address_matcher import AddressMatcher
 from outbox_mail.outbox.deliver.redaction import redact_send_result
 
@@ -21,6 +25,12 @@ def correct_bounce_kind(kind: FeedbackKind, status_code: str, reply: str) -> Fee
 def classify_status(status: int) -> ErrorClass:
     """Return the error class for a non-2xx status."""
     return get_status_rule(status).error_class
+
+
+def get_wait_seconds(response: HttpResponse, reset_header: str | None = None) -> float | None:
+    """Return the delay that a response requests. ``reset_header`` is the full name of the API's reset header."""
+    headers = {**response.headers, "own-reset": response.headers.get(reset_header or "", "")}
+    return get_retry_seconds(replace(response, headers=headers), "own")
 
 
 def redact_error(error: Exception, mail: ComposedEmail) -> None:

@@ -19,9 +19,17 @@ from typing import Final
 from urllib.parse import quote_plus, urlencode, urlsplit
 
 from outbox_mail.config.secret_files import Secret
-from outbox_mail.errors import ConfigurationError, DatabaseUnavailableError, ErrorClass, FailureScope, ProviderError
+from outbox_mail.errors import (
+    ConfigurationError,
+    DatabaseUnavailableError,
+    ErrorClass,
+    FailureScope,
+    ProviderError,
+    copy_error,
+)
 from outbox_mail.net.http.client import HttpClient
-from outbox_mail.net.http.response import HttpResponse, get_retry_seconds
+from outbox_mail.net.http.refusals import get_pause_seconds, get_retry_seconds
+from outbox_mail.net.http.response import HttpResponse
 from outbox_mail.net.oauth_store import AccessToken, StoredGrant, TokenStore, derive_key
 from outbox_mail.outbox.deliver.provider import Deadline
 from outbox_mail.text import make_printable, mask_secrets
@@ -219,13 +227,14 @@ class OAuthClient:
             if self._token is not None and (self._token.text != stale or self._token is not cached):
                 return self._token
             if self._last_error is not None and self._request_count != request_count:
-                raise _copy_error(self._last_error)
+                # Raising a shared exception would accumulate traceback frames.
+                raise copy_error(self._last_error)
             self._request_count += 1
             self._last_error = None
             try:
                 self._token = self._obtain_token(stale, deadline)
             except ProviderError as error:
-                self._last_error = _copy_error(error)
+                self._last_error = copy_error(error)
                 raise
             return self._token
         finally:
@@ -370,7 +379,7 @@ class OAuthClient:
             return self._build_unavailable_error(f"the token endpoint returned {response.status} without a token")
         code = error if isinstance(error, str) else ""
         is_transient = response.status in {408, 425, 429} or not 300 <= response.status < 500
-        if code in _TRANSIENT_ERRORS or (is_transient and not response.accepted):
+        if code in _TRANSIENT_ERRORS or (is_transient and not response.accepted) or get_pause_seconds(response):
             return self._build_unavailable_error(
                 f"the token endpoint returned {response.status}", get_retry_seconds(response)
             )
@@ -437,24 +446,14 @@ def _build_oauth_unavailable_error(text: str, seconds: float | None = None) -> P
         error_class=ErrorClass.UNAVAILABLE,
         retry_after_seconds=seconds,
         reach=FailureScope.ALL,
+        is_connection_failure=True,
     )
 
 
 def _build_oauth_refused_error(text: str) -> ProviderError:
-    return ProviderError("oauth_refused", text, error_class=ErrorClass.OPERATOR, reach=FailureScope.ALL)
-
-
-def _copy_error(error: ProviderError) -> ProviderError:
-    """Copy an error for another thread, because raising a shared exception accumulates traceback frames."""
-    copy = ProviderError(
-        error.code,
-        str(error),
-        error_class=error.error_class,
-        retry_after_seconds=error.retry_after_seconds,
-        reach=error.reach,
+    return ProviderError(
+        "oauth_refused", text, error_class=ErrorClass.OPERATOR, reach=FailureScope.ALL, is_connection_failure=True
     )
-    copy.is_connection_failure = error.is_connection_failure
-    return copy
 
 
 def _parse_lifetime_seconds(response: Mapping[str, object]) -> float:

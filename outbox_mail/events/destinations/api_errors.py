@@ -18,6 +18,7 @@ from outbox_mail.errors import (
     ProviderError,
     RetryLater,
     SessionExpiredError,
+    copy_error,
 )
 from outbox_mail.events.destinations.api_transport import RAW_RESPONSE
 from outbox_mail.events.destinations.application_database import is_connection_lost
@@ -79,7 +80,8 @@ def classify_login_exception(name: str, error: BaseException, redact: Redactor) 
     if cause.error_class is ErrorClass.UNAVAILABLE and not isinstance(error, PostponeEvent):
         cause.is_connection_failure = True
         return cause
-    is_outage = isinstance(error, httpx.TransportError) or cause.code.startswith("http_5")
+    is_server_error = isinstance(error, httpx.HTTPStatusError) and error.response.is_server_error
+    is_outage = isinstance(error, httpx.TransportError) or is_server_error
     is_temporary = is_outage and cause.error_class is not ErrorClass.OPERATOR
     return ProviderError(
         "login_failed",
@@ -87,6 +89,7 @@ def classify_login_exception(name: str, error: BaseException, redact: Redactor) 
         f"the login failed: {describe_error(cause)}",
         error_class=ErrorClass.UNAVAILABLE if is_temporary else ErrorClass.OPERATOR,
         reach=FailureScope.ALL,
+        is_connection_failure=True,
     )
 
 
@@ -124,30 +127,6 @@ def is_raised_by_client(error: BaseException) -> bool:
 def describe_error(error: ProviderError) -> str:
     """Return the error's message followed by its notes, as the delivery's history shows it."""
     return ". ".join([str(error), *getattr(error, "__notes__", ())])
-
-
-def copy_error(
-    error: ProviderError,
-    *,
-    message: str | None = None,
-    error_class: ErrorClass | None = None,
-    reach: FailureScope | None = None,
-) -> ProviderError:
-    """Return a copy of the error and its notes, with the given attributes replaced."""
-    copy = ProviderError(
-        error.code,
-        message or str(error),
-        error_class=error_class or error.error_class,
-        retry_after_seconds=error.retry_after_seconds,
-        pause_seconds=error.pause_seconds,
-        reach=reach or error.reach,
-        overload=error.overload,
-    )
-    copy.is_connection_failure = error.is_connection_failure
-    copy.pause_implies_overload = error.pause_implies_overload
-    for note in getattr(error, "__notes__", ()):
-        copy.add_note(note)
-    return copy
 
 
 def _classify_by_type(name: str, error: BaseException) -> ProviderError:
@@ -189,10 +168,10 @@ def _clamp_delay(seconds: float) -> float:
 
 
 def _classify_status(name: str, response: httpx.Response, redact: Redactor) -> ProviderError:
-    error, request = classify_response(name, response.extensions[RAW_RESPONSE], redact), response.request
+    request = response.request
+    error = classify_response(name, response.extensions[RAW_RESPONSE], redact, overrides=API_STATUSES)
     error.add_note(f"Request: {request.method} {make_printable(redact(request.url.path))}")
-    rule = next((rule for rule in API_STATUSES if rule.matches(response.status_code)), None)
-    return copy_error(error, error_class=rule.error_class, reach=rule.reach) if rule else error
+    return error
 
 
 def _read_exception_text(error: BaseException, redact: Redactor) -> str:

@@ -16,7 +16,12 @@ from outbox_mail.events.cloudevents import CONTENT_TYPE, serialize_cloudevent
 from outbox_mail.events.destinations.base import DestinationCapabilities
 from outbox_mail.events.destinations.connections import build_trace_headers
 from outbox_mail.events.destinations.http_config import HttpConfig, read_http_config
-from outbox_mail.events.destinations.http_statuses import STATUSES, classify_response, summarize_response
+from outbox_mail.events.destinations.http_statuses import (
+    GATEWAY_FAILURE,
+    STATUSES,
+    classify_response,
+    summarize_response,
+)
 from outbox_mail.events.event import OutgoingEvent
 from outbox_mail.events.signing import sign, validate_signing_secret
 from outbox_mail.net.http.client import HttpClient
@@ -96,7 +101,8 @@ class HttpDestination:
             headers |= build_trace_headers(event)
         response = (self._session or self._config.client).post(self._config.url, headers, body, deadline)
         if not response.accepted and response.status not in self._accept_statuses:
-            raise classify_response(self._name, response, self._redact, at_most_once=event.at_most_once)
+            overrides = [GATEWAY_FAILURE] if event.at_most_once else []
+            raise classify_response(self._name, response, self._redact, overrides=overrides)
         return SendResult(
             SendResult.all_accepted(event.recipients).outcomes,
             response_status=response.status,

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from http import HTTPStatus
 from typing import Final
 
-from outbox_mail.errors import ErrorClass, FailureScope, Overload, ProviderError
-from outbox_mail.net.http.response import HttpResponse, StatusRule, find_status_rule, get_retry_seconds
+from outbox_mail.errors import ErrorClass, FailureScope, ProviderError
+from outbox_mail.net.http.refusals import apply_requested_delay, find_refusal_rule
+from outbox_mail.net.http.response import HttpResponse, StatusRule
 from outbox_mail.text import make_printable
 
 STATUSES: Final = (
@@ -20,21 +21,18 @@ STATUSES: Final = (
     StatusRule("401 402 403 407", ErrorClass.OPERATOR, "authentication, billing or permission error", FailureScope.ALL),
     StatusRule("404 405 410 421 426", ErrorClass.OPERATOR, "the URL is wrong or no longer in use", FailureScope.ALL),
     StatusRule("3xx", ErrorClass.OPERATOR, "redirects are not followed; configure the new URL", FailureScope.ALL),
+    StatusRule("409 411 412 413 414 416 417 422 423 424 428 431 451", ErrorClass.PERMANENT, "this event was rejected"),
     StatusRule(
-        "400 406 415",
-        ErrorClass.PERMANENT,
-        "the request was rejected as malformed, which may affect all events",
-        FailureScope.PERHAPS_ALL,
+        "4xx", ErrorClass.PERMANENT, "the request was rejected, which may affect all events", FailureScope.PERHAPS_ALL
     ),
-    StatusRule("4xx", ErrorClass.PERMANENT, "this event was rejected"),
     StatusRule("5xx", ErrorClass.TRANSIENT, "the receiver had an internal error, possibly only for this event"),
 )
 """The rules that classify HTTP error statuses from event receivers. The first matching rule applies.
 
 Retrying after a 502 or 504 is safe because receivers deduplicate by event id.
 
-A 400 may affect every event, for example if the signing secret is wrong, so the event waits until other events show
-that the receiver works. A 409 or 422 explicitly rejects one event, so it fails at once and delays no other entity.
+A 400 or a non-standard status may affect every event, for example if the signing secret is wrong, so the event waits
+until other events show that the receiver works. A 409 or 422 explicitly rejects one event, so it fails at once.
 """
 
 GATEWAY_FAILURE: Final = StatusRule(
@@ -55,12 +53,10 @@ def summarize_response(response: HttpResponse, redact: Callable[[str], str]) -> 
 
 
 def classify_response(
-    name: str, response: HttpResponse, redact: Callable[[str], str], *, at_most_once: bool = False
+    name: str, response: HttpResponse, redact: Callable[[str], str], *, overrides: Iterable[StatusRule] = ()
 ) -> ProviderError:
     """Return the delivery error for an unsuccessful response from the destination called ``name``."""
-    rule = find_status_rule((GATEWAY_FAILURE, *STATUSES) if at_most_once else STATUSES, response.status)
-    seconds = get_retry_seconds(response)
-    busy = rule.error_class is ErrorClass.UNAVAILABLE
+    rule = find_refusal_rule((*overrides, *STATUSES), response)
     detail = summarize_response(response, redact)
     status = str(response.status)
     if response.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
@@ -70,10 +66,10 @@ def classify_response(
         f"http_{response.status}",
         f"{name} returned {status}{': ' if detail else ''}{detail}",
         error_class=rule.error_class,
-        retry_after_seconds=seconds,
-        pause_seconds=seconds if busy else None,
         reach=rule.reach,
-        overload=Overload.RATE if response.status == HTTPStatus.TOO_MANY_REQUESTS else None,
     )
-    error.pause_implies_overload = False
+    apply_requested_delay(error, response)
+    if error.error_class is ErrorClass.OPERATOR:
+        # A receiver may answer 403 or 404 because of one document.
+        error.may_blame_message = True
     return error

@@ -16,10 +16,10 @@ from outbox_mail.mail.providers.http.provider import ApiRejection, ApiRequest, H
 from outbox_mail.mail.providers.quota import QUOTA_PAUSE_SECONDS
 from outbox_mail.mail.providers.url import UrlOptions, reject_path
 from outbox_mail.net.http.options import HttpOptions
+from outbox_mail.net.http.refusals import get_pause_seconds
 from outbox_mail.net.http.response import HttpResponse
 
 _API_URLS: Final = {"us": "https://api.mailgun.net", "eu": "https://api.eu.mailgun.net"}
-_RETRY_AFTER: Final = re.compile(r"try again after (.{10,40})")
 _DOMAIN: Final = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9-]*[A-Za-z0-9])?(?:\.[A-Za-z0-9-]+)+")
 
 
@@ -50,7 +50,7 @@ class MailgunProvider(HttpProvider):
         ErrorRule(
             error_class=ErrorClass.UNAVAILABLE,
             status=420,
-            meaning="the domain's sending limit is reached; the response gives the reset time",
+            meaning="the domain's sending limit is reached; sending pauses until the stated time",
             pause_seconds=QUOTA_PAUSE_SECONDS,
         ),
     )
@@ -118,8 +118,9 @@ class MailgunProvider(HttpProvider):
             return refusal if refusal.hint else None
         if answer.status == 404 and answer.object and not refusal.hint:
             return replace(refusal, error_class=ErrorClass.TRANSIENT, reach=None)
-        if match := _RETRY_AFTER.search(answer.strip_echoes(message)):
-            return replace(refusal, pause_seconds=answer.seconds_until(match[1]) or refusal.pause_seconds)
+        if get_pause_seconds(answer):
+            # The stated time replaces the rule's default delay.
+            return replace(refusal, pause_seconds=0.0)
         return refusal
 
     def accepted(self, mail: ComposedEmail, answer: HttpResponse) -> SendResult:

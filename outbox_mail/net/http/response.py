@@ -1,13 +1,12 @@
-"""Parses HTTP responses and their rate limit headers, treating the content as untrusted input."""
+"""Parses HTTP responses, treating the content as untrusted input."""
 
 from __future__ import annotations
 
 import json
-import re
 import time
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
-from datetime import UTC
+from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
 from functools import cached_property
 from typing import Any, Final, NamedTuple
@@ -15,9 +14,7 @@ from typing import Any, Final, NamedTuple
 from outbox_mail.errors import ErrorClass, FailureScope
 from outbox_mail.text import make_printable
 
-_MAX_WAIT_SECONDS: Final = 24 * 3600.0
-_MIN_UNIX_TIMESTAMP: Final = 1_000_000_000
-_SECONDS: Final = re.compile(r"\s*(\d{1,12})(?:\.\d{1,9})?\s*")
+MAX_WAIT_SECONDS: Final = 24 * 3600.0
 
 
 @dataclass(frozen=True)
@@ -63,16 +60,21 @@ class HttpResponse:
         """The body as a single truncated line of text."""
         return make_printable(self.body[:4096].decode("utf-8", "replace"))
 
+    @property
+    def server_time(self) -> float:
+        """The Unix time in the ``Date`` header. This machine's clock is only a fallback, because it may be wrong."""
+        return parse_date(self.headers.get("date", "")) or time.time()
+
     def seconds_until(self, moment: str) -> float | None:
         """Return the number of seconds until the given RFC 5322 date, or None if the date is invalid or in the past.
 
         The result is capped at one day. The server's ``Date`` header, if present, is used as the current time.
         """
-        until = _parse_date(moment)
+        until = parse_date(moment)
         if until is None:
             return None
-        remaining = until - _get_server_time(self)
-        return min(remaining, _MAX_WAIT_SECONDS) if remaining > 0 else None
+        remaining = until - self.server_time
+        return min(remaining, MAX_WAIT_SECONDS) if remaining > 0 else None
 
 
 class StatusRule(NamedTuple):
@@ -98,68 +100,10 @@ def find_status_rule(rules: Iterable[StatusRule], status: int) -> StatusRule:
     return next((rule for rule in rules if rule.matches(status)), _INVALID_STATUS_RULE)
 
 
-def get_retry_seconds(response: HttpResponse, reset_header: str | None = None) -> float | None:
-    """Return the number of seconds that the server asks the client to wait before retrying, or None.
-
-    The delay is read from ``Retry-After``. For a 429 response without that header, it is read from the header named
-    by ``reset_header``, which may hold a duration or a Unix timestamp. The result is between one second and one day.
-    """
-    wait = _parse_retry_after(response)
-    if wait is None and reset_header is not None and response.status == 429:
-        wait = _parse_rate_limit_reset(response, reset_header)
-    return None if wait is None else min(max(wait, 1.0), _MAX_WAIT_SECONDS)
-
-
-def get_pause_seconds(response: HttpResponse, rate_headers: str | None = None) -> float | None:
-    """Return how many seconds to pause all requests to the API, or None if no pause is needed.
-
-    A pause is needed after a 429 or 503 response that states a delay, or a successful response whose rate limit headers
-    show that no requests remain for more than a second. ``rate_headers`` is the common prefix of those headers.
-    """
-    if response.status in {429, 503}:
-        return get_retry_seconds(response, rate_headers and f"{rate_headers}-reset")
-    if not is_rate_limit_exhausted(response, rate_headers):
-        return None
-    seconds = _parse_rate_limit_reset(response, f"{rate_headers}-reset")
-    # The header is rounded up, so a window of one second may be about to end.
-    if seconds is None or seconds <= 1:
-        return None
-    return min(seconds, _MAX_WAIT_SECONDS)
-
-
-def is_rate_limit_exhausted(response: HttpResponse, rate_headers: str | None) -> bool:
-    """Return whether the rate limit headers of a successful response show that no requests remain."""
-    if not response.accepted or rate_headers is None:
-        return False
-    return response.headers.get(f"{rate_headers}-remaining", "").strip() == "0"
-
-
-def _parse_retry_after(response: HttpResponse) -> float | None:
-    value = response.headers.get("retry-after", "")
-    if found := _SECONDS.fullmatch(value):
-        return float(found[1])
-    moment = _parse_date(value)
-    if moment is None:
-        return None
-    return moment - _get_server_time(response)
-
-
-def _get_server_time(response: HttpResponse) -> float:
-    """Return the time in the ``Date`` header. This machine's clock is only a fallback, because it may be wrong."""
-    return _parse_date(response.headers.get("date", "")) or time.time()
-
-
-def _parse_date(value: str) -> float | None:
+def parse_date(value: str) -> float | None:
+    """Return the Unix time of an RFC 5322 or ISO 8601 date, or None if the date is invalid."""
     try:
-        parsed = parsedate_to_datetime(value)
+        parsed = datetime.fromisoformat(value) if value[:4].isdigit() else parsedate_to_datetime(value)
         return (parsed if parsed.tzinfo else parsed.replace(tzinfo=UTC)).timestamp()
     except (ValueError, TypeError, OverflowError, IndexError):
         return None
-
-
-def _parse_rate_limit_reset(response: HttpResponse, header: str) -> float | None:
-    found = _SECONDS.fullmatch(response.headers.get(header, ""))
-    if found is None:
-        return None
-    seconds = float(found[1])
-    return seconds - _get_server_time(response) if seconds >= _MIN_UNIX_TIMESTAMP else seconds

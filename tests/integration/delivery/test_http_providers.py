@@ -108,15 +108,18 @@ def test_an_api_that_is_down_for_an_hour_fails_no_mail(
     assert harness.fetch_row(id_)["status"] == "SENT"
 
 
-def test_retry_after_is_respected(harness: DeliveryHarness, postmark_api: ApiServer) -> None:
+@pytest.mark.parametrize(
+    ("status", "header"), [(429, "Retry-After"), (477, "Retry-After"), (403, "Retry-After"), (429, "X-RateLimit-Reset")]
+)
+def test_retry_after_is_respected(status: int, header: str, harness: DeliveryHarness, postmark_api: ApiServer) -> None:
     id_ = harness.enqueue()
-    postmark_api.next(Reply(429, b"", {"Retry-After": "900"}))
+    postmark_api.next(Reply(status, b"", {header: "900"}))
     harness.deliver(id_)
 
     row = harness.fetch_row(id_)
     assert row["status"] == "PENDING"
     assert row["attempt_count"] == 0
-    assert row["error_code"] == "postmark_429"
+    assert row["error_code"] == f"postmark_{status}"
     harness.make_all_due()
     harness.deliver(id_)
     assert len(postmark_api.seen) == 1

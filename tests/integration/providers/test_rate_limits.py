@@ -58,13 +58,6 @@ def test_only_a_quota_or_retry_after_pauses_the_provider(name, reply, seconds, c
     ("name", "reply", "seconds"),
     [
         ("sparkpost", sparkpost.build_error_response(420, "2102", "Exceed Sending Limit (daily)"), 300),
-        (
-            "mailgun",
-            Reply(
-                420, {"message": f"{LIMITED} Mon, 25 Aug 2025 07:00:31 UTC"}, {"Date": "Mon, 25 Aug 2025 06:00:31 GMT"}
-            ),
-            3600,
-        ),
         ("mailgun", Reply(420, {"message": f"{LIMITED} a while"}), 300),
     ],
 )
@@ -77,6 +70,17 @@ def test_limit_reported_with_another_status_delays_only_the_email(name, reply, s
     assert error.error_class is ErrorClass.UNAVAILABLE
     assert error.retry_after_seconds == seconds
     assert error.pause_seconds is None
+
+
+@pytest.mark.parametrize(("now", "seconds"), [("06:00:31", 3600), ("07:00:00", 31), ("07:00:31", 1)])
+def test_mailgun_is_paused_until_its_window_reopens(now, seconds, connect):
+    line = connect("mailgun")
+    body = {"message": f"{LIMITED} Mon, 25 Aug 2025 07:00:31 UTC"}
+    line.server.next(Reply(420, body, {"Date": f"Mon, 25 Aug 2025 {now} GMT"}))
+
+    error = line.send_expecting_error(build_email())
+
+    assert error.pause_seconds == error.retry_after_seconds == seconds
 
 
 def test_status_429_is_an_overload_without_a_pause(provider_name, connect):

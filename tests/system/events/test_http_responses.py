@@ -9,6 +9,7 @@ import pytest
 
 from outbox_mail.testing.apis.server import ApiServer, FakeApi, ReceivedRequest, Reply
 from tests.integration.events.conftest import DeliveryCounts, EventPipeline
+from tests.support.api_destinations import Api
 from tests.support.circuits import use_default_settings
 
 _HOLD = "SELECT error_code, error_class FROM outbox_event_holds WHERE kind = 'breaker' AND until IS NULL"
@@ -68,10 +69,11 @@ def test_receiver_rejecting_everything_causes_no_dead_letters(pipeline: EventPip
     assert pipeline.receiver.list_sequences("erp") == {f"order/{n}": [1, 2] for n in range(1, 41)}
 
 
-def test_retry_after_is_respected(pipeline: EventPipeline) -> None:
+@pytest.mark.parametrize(("status", "header"), [(429, "Retry-After"), (403, "Retry-After"), (429, "X-RateLimit-Reset")])
+def test_retry_after_is_respected(status: int, header: str, pipeline: EventPipeline) -> None:
     class Busy(FakeApi):
         def answer(self, received: ReceivedRequest) -> Reply:  # noqa: ARG002 - all alike
-            return Reply(429, headers={"Retry-After": "600"})
+            return Reply(status, headers={header: "600"})
 
     with ApiServer(Busy()) as server:
         pipeline.write_destinations(erp=make_http_config(server.url))
@@ -90,9 +92,25 @@ def test_retry_after_is_respected(pipeline: EventPipeline) -> None:
     lasts = """SELECT error_code, probe_at >= created_at + interval '599.9 s', probe_at <= now() + interval '600 s'
         FROM outbox_event_holds WHERE kind = 'breaker' AND until IS NULL"""
     [(error_code, is_long_enough, is_short_enough)] = pipeline.deployment.query(lasts)
-    assert error_code == "http_429"
+    assert error_code == f"http_{status}"
     assert is_long_enough
     assert is_short_enough
+    assert pipeline.deployment.query(_ATTEMPTS) == [(0,)]
+
+
+def test_non_standard_status_with_retry_after_causes_no_dead_letters(pipeline: EventPipeline) -> None:
+    api = Api()
+    api.respond = lambda _: Reply(477, headers={"Retry-After": "5"})
+    with ApiServer(api) as server:
+        pipeline.write_destinations(erp=make_http_config(server.url))
+        pipeline.deployment.start_relay()
+        pipeline.deployment.start_worker()
+        pipeline.emit(entities=30)
+        pipeline.deployment.wait_until(lambda: pipeline.deployment.query(_HOLD))
+
+        api.respond = lambda _: Reply(200)
+
+        pipeline.deployment.wait_until(lambda: pipeline.count_deliveries("erp").accepted == 30)
     assert pipeline.deployment.query(_ATTEMPTS) == [(0,)]
 
 

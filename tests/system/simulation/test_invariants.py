@@ -53,8 +53,7 @@ def test_a_violation_shrinks_to_a_scenario_that_replays_it(simulator, monkeypatc
     ids=["honoured", "cut short", "exceeded"],
 )
 def test_only_an_exact_retry_after_passes(simulator, monkeypatch, obeyed_seconds, failed_checks):
-    monkeypatch.setattr("outbox_mail.mail.providers.http.provider.get_pause_seconds", lambda *_: obeyed_seconds)
-    monkeypatch.setattr("outbox_mail.mail.providers.http.provider.get_retry_seconds", lambda *_: obeyed_seconds)
+    monkeypatch.setattr("outbox_mail.net.http.refusals.get_retry_seconds", lambda *_: obeyed_seconds)
     limited = Message(0, "NEWS", key="a", rejection=Reply("HTTP", 429, retry_after_seconds=20))
     messages = (limited, Message(0, key="a"), Message(1, "NEWS", rejection=Reply("LOST")))
 

@@ -8,8 +8,9 @@ from email.utils import formatdate
 import pytest
 
 from outbox_mail.errors import ErrorClass
-from outbox_mail.legacy import classify_status
-from outbox_mail.net.http.response import HttpResponse, get_pause_seconds, get_retry_seconds
+from outbox_mail.legacy import classify_status, get_wait_seconds
+from outbox_mail.net.http.refusals import get_pause_seconds, get_retry_seconds
+from outbox_mail.net.http.response import HttpResponse
 
 NOW = 1_800_000_000
 
@@ -64,7 +65,7 @@ def test_textual_date_is_relative_to_server_clock(until: str, seconds: float | N
         ({"retry-after": "30"}, 30),
         ({"retry-after": " 30 "}, 30),
         ({"retry-after": "0"}, 1),
-        ({"retry-after": "1.5"}, 1),
+        ({"retry-after": "1.5"}, 1.5),
         ({"retry-after": "999999999999"}, 86_400),
         ({"retry-after": "9" * 400}, None),
         ({"retry-after": "-5"}, None),
@@ -80,6 +81,13 @@ def test_textual_date_is_relative_to_server_clock(until: str, seconds: float | N
         ({"x-reset": str(NOW + 40)}, 40),
         ({"x-reset": str(NOW - 40)}, 1),
         ({"x-reset": "x"}, None),
+        ({"ratelimit-reset": "12"}, 12),
+        ({"x-rate-limit-reset": f"{NOW + 40}.5"}, 40.5),
+        ({"x-ratelimit-reset": f"{NOW + 40}000"}, 40),
+        ({"x-ratelimit-reset": "2027-01-15T08:01Z"}, 60),
+        ({"x-ratelimit-reset": "3600", "x-ratelimit-remaining": "4999"}, None),
+        ({"ratelimit": "limit=10, remaining=0, reset=12"}, 12),
+        ({"ratelimit": '"day";r=7;t=9000, "second";r=0;t=1, "minute";r=0;t=12'}, 12),
         ({"x-reset": "12", "retry-after": "5"}, 5),
     ],
 )
@@ -87,7 +95,7 @@ def test_retry_delay_is_parsed_and_capped(
     headers: dict[str, str], seconds: float | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(time, "time", lambda: float(NOW))
-    assert get_retry_seconds(HttpResponse(429, headers), "x-reset") == seconds
+    assert get_retry_seconds(HttpResponse(429, headers), "x") == seconds
 
 
 @pytest.mark.parametrize(
@@ -129,8 +137,12 @@ def test_reset_time_is_relative_to_server_clock(skew_seconds: int, monkeypatch: 
     assert get_pause_seconds(HttpResponse(200, headers), "rate") == 35
 
 
-def test_reset_header_applies_only_to_429() -> None:
-    assert get_retry_seconds(HttpResponse(500, {"x-reset": "12"}), "x-reset") is None
+def test_released_function_takes_the_name_of_the_reset_header() -> None:
+    assert get_wait_seconds(HttpResponse(429, {"x-wait": "12"}), "x-wait") == 12
+
+
+def test_reset_header_applies_only_to_throttling() -> None:
+    assert get_retry_seconds(HttpResponse(500, {"x-reset": "12"}), "x") is None
 
 
 @pytest.mark.parametrize("body", [b"", b"<html>", b"[" * 100_000, b"\xff\xfe", b"nul", b"[1]"])

@@ -54,7 +54,7 @@ class ErrorRule:
     """A lowercase phrase that the error message must contain."""
     status: int | None = None
     pause_seconds: float = 0.0
-    """How long the email waits. With the status 429, or 503 and ``Retry-After``, the whole provider pauses."""
+    """How long the email waits. The whole provider pauses if the response is throttling or requests a pause."""
     reach: FailureScope | None = None
     """Whether the error affects every email (``ALL``) or only this one (``ONE``).
 

@@ -9,7 +9,6 @@ from binascii import b2a_base64
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from hashlib import sha256
-from http import HTTPStatus
 from typing import Any, Final, Self
 from urllib.parse import urlsplit
 from uuid import UUID, uuid5
@@ -18,14 +17,20 @@ from outbox_mail.config.toml_table import prefix_errors
 from outbox_mail.errors import ErrorClass, FailureScope, Overload, ProviderError
 from outbox_mail.mail.providers.base import ComposedEmail, Deadline, ProviderCapabilities, RecipientOutcome, SendResult
 from outbox_mail.mail.providers.capability_check import send_to_remaining_recipients
-from outbox_mail.mail.providers.http.error_rules import ErrorRule, find_matching_rule, get_status_rule
+from outbox_mail.mail.providers.http.error_rules import STATUSES, ErrorRule, find_matching_rule
 from outbox_mail.mail.providers.http.forwarding import ForwardingOptions, parse_forwarding_options
 from outbox_mail.mail.providers.http.options import parse_api_key, parse_http_options, reject_host_and_path
 from outbox_mail.mail.providers.response_redaction import ResponseRedactor
 from outbox_mail.mail.providers.url import UrlOptions
 from outbox_mail.net.http.client import HttpClient
 from outbox_mail.net.http.options import HttpOptions
-from outbox_mail.net.http.response import HttpResponse, get_pause_seconds, get_retry_seconds, is_rate_limit_exhausted
+from outbox_mail.net.http.refusals import (
+    apply_requested_delay,
+    find_refusal_rule,
+    get_pause_seconds,
+    is_rate_limit_exhausted,
+)
+from outbox_mail.net.http.response import HttpResponse
 from outbox_mail.outbox.deliver.pre_send_errors import translate_pre_send_errors
 from outbox_mail.text import make_printable
 
@@ -57,7 +62,7 @@ class ApiRejection:
     code: str
     text: str
     pause_seconds: float = 0.0
-    """How long the email waits. With the status 429, or 503 and ``Retry-After``, the whole provider pauses."""
+    """How long the email waits. The whole provider pauses if the response is throttling or requests a pause."""
     reach: FailureScope | None = None
     """Whether the failure affects one email or all emails. If None, the scope is derived from the error class."""
     hint: str = ""
@@ -206,7 +211,7 @@ class HttpProvider(ABC):
             return ApiRejection(rule.error_class, code, words, rule.pause_seconds, rule.reach, rule.hint, rule.overload)
         if answer.accepted:
             return ApiRejection(ErrorClass.PERMANENT, code, words, reach=FailureScope.PERHAPS_ALL)
-        by_status = get_status_rule(answer.status)
+        by_status = find_refusal_rule(STATUSES, answer, self.rate_headers)
         return ApiRejection(by_status.error_class, code, words, reach=by_status.reach)
 
     def judged(self, answer: HttpResponse, code: str, words: str) -> ApiRejection:
@@ -226,21 +231,6 @@ class HttpProvider(ABC):
 
     def _build_error(self, answer: HttpResponse, refusal: ApiRejection) -> ProviderError:
         code = _NON_ALPHANUMERIC.sub("_", str(refusal.code).lower())[:60].strip("_") or str(answer.status)
-        retry_seconds = get_retry_seconds(answer, self.rate_headers and f"{self.rate_headers}-reset")
-        pause = None
-        overload = refusal.overload
-        # A pause does not help with errors that need an operator.
-        if refusal.error_class in {ErrorClass.TRANSIENT, ErrorClass.UNAVAILABLE}:
-            is_too_many = answer.status == HTTPStatus.TOO_MANY_REQUESTS
-            # A rule with a pause of its own describes a quota, which sending more slowly does not restore.
-            if is_too_many and overload is None and not refusal.pause_seconds:
-                overload = Overload.RATE
-            pause = get_pause_seconds(answer, self.rate_headers)
-            if pause or is_too_many:
-                pause = max(pause or 0.0, refusal.pause_seconds) or None
-            else:
-                # Only the status can request a pause. Wording delays just this email.
-                retry_seconds = max(retry_seconds or 0.0, refusal.pause_seconds) or None
         detail = make_printable(self.options.redact_secrets(str(refusal.text)))
         message = (
             f"{self.name} answered {answer.status}: {detail}" if detail else f"{self.name} answered {answer.status}"
@@ -249,12 +239,10 @@ class HttpProvider(ABC):
             f"{self.name}_{code}",
             f"{message.rstrip('.')}. {refusal.hint}" if refusal.hint else message,
             error_class=refusal.error_class,
-            retry_after_seconds=retry_seconds,
-            pause_seconds=pause,
             reach=refusal.reach,
-            overload=overload,
+            overload=refusal.overload,
         )
-        error.pause_implies_overload = answer.status == HTTPStatus.TOO_MANY_REQUESTS
+        apply_requested_delay(error, answer, self.rate_headers, quota_seconds=refusal.pause_seconds)
         return error
 
 
