@@ -155,14 +155,16 @@ class _AmqpSession:
         # A blocked message is delivered later, and a message that one queue rejected may have reached the others.
         error_class = ErrorClass.UNAVAILABLE if may_retry else ErrorClass.UNKNOWN
         if self._blocked:
-            raise ProviderError(
+            failure = ProviderError(
                 "amqp_blocked",
                 "the broker has blocked publishing because it is low on memory or disk space. The event "
                 + ("will be retried and may be delivered twice" if may_retry else "may still be delivered"),
                 error_class=error_class,
             )
+            failure.may_blame_message = False
+            raise failure
         if not self._confirmed:
-            raise ProviderError(
+            failure = ProviderError(
                 "amqp_not_confirmed",
                 f"the broker did not confirm the event. A queue for the routing key {routing_key} may be full. "
                 "Check the queue's length limit and consumers",
@@ -170,6 +172,9 @@ class _AmqpSession:
                 retry_after_seconds=_NACK_RETRY_SECONDS,
                 reach=FailureScope.PERHAPS_ALL,
             )
+            failure.may_blame_message = False
+            failure.is_partly_delivered = True
+            raise failure
         return not self._returned
 
     def is_reusable(self) -> bool:

@@ -166,7 +166,9 @@ def make_connect_error(reason: str, *, operator: bool = False) -> ProviderError:
     Pass ``operator=True`` if retrying cannot help until an operator fixes the cause.
     """
     error_class = ErrorClass.OPERATOR if operator else ErrorClass.UNAVAILABLE
-    return ProviderError("broker_connect_failed", reason, error_class=error_class, reach=FailureScope.ALL)
+    return ProviderError(
+        "broker_connect_failed", reason, error_class=error_class, reach=FailureScope.ALL, is_connection_failure=True
+    )
 
 
 def make_too_large_error(code: str, reason: str, setting: str) -> ProviderError:

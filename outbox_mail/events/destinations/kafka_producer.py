@@ -209,11 +209,9 @@ class KafkaProducer:
         cause = self._describe_timeout() if name in _PURGE_ERRORS else self._describe(error)
         is_rejection = name in _RECORD_ERRORS | _CONFIGURATION_ERRORS
         if not is_rejection and not transmissions and name != "_PURGE_INFLIGHT":
-            return ProviderError(
+            return _make_outage_error(
                 "kafka_not_sent",
                 f"the event was not sent to Kafka ({cause}). Check that its partition has a reachable leader",
-                error_class=ErrorClass.UNAVAILABLE,
-                reach=FailureScope.PERHAPS_ALL,
             )
         # A rejection that follows a retry or a connection error may concern a record that Kafka had already stored.
         had_connection_error = any(not reported.fatal() for reported in self._errors)
@@ -257,7 +255,11 @@ def _make_unacknowledged_error(cause: str, *, at_most_once: bool) -> ProviderErr
     text = f"Kafka did not acknowledge the event, but may have stored it ({cause})"
     if at_most_once:
         return ProviderError("outcome_unknown", text, error_class=ErrorClass.UNKNOWN)
+    return _make_outage_error("kafka_not_acknowledged", text)
+
+
+def _make_outage_error(code: str, text: str) -> ProviderError:
     # A partition without a leader or enough replicas is an outage, which must not stop the other partitions.
-    return ProviderError(
-        "kafka_not_acknowledged", text, error_class=ErrorClass.UNAVAILABLE, reach=FailureScope.PERHAPS_ALL
-    )
+    error = ProviderError(code, text, error_class=ErrorClass.UNAVAILABLE, reach=FailureScope.PERHAPS_ALL)
+    error.may_blame_message = False
+    return error

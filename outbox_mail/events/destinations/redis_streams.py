@@ -199,6 +199,7 @@ def _classify_error(error: redis.RedisError) -> ProviderError | None:
         error_class=ErrorClass.UNAVAILABLE if is_temporary else ErrorClass.OPERATOR,
         reach=FailureScope.ALL,
     )
+    failure.may_blame_message = False
     # A server reports a long command from a client that has not logged in as a protocol error.
     is_login_error = code in _LOGIN_ERRORS or "unauthenticated" in reason
     failure.is_connection_failure = is_login_error or _CLIENT_LIMIT_MESSAGE in reason

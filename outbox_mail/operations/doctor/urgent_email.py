@@ -27,7 +27,6 @@ from outbox_mail.operations.status.urgent_email import (
 )
 from outbox_mail.outbox.heartbeat import HEARTBEAT_SECONDS
 from outbox_mail.outbox.holds.provider_records import parse_failure_history
-from outbox_mail.outbox.policy.model import THROTTLING_SUFFIX
 from outbox_mail.outbox.process_registry import FAILING
 from outbox_mail.outbox.stats.provider_limits import ProviderLimit, list_limits
 from outbox_mail.settings import Settings
@@ -187,10 +186,8 @@ def _describe_rejections(failure_history: object) -> str:
         history = parse_failure_history(failure_history, provider)
         if history is None:
             continue
-        # A signature is the error's class, followed by its codes and by a mark if the provider asked for less.
-        code = history.signature.partition(" ")[2].partition(" ")[0]
-        if history.signature.endswith((THROTTLING_SUFFIX, " pause")):
-            rejections.append(f"{provider} was throttling you ({code})")
+        if history.is_throttling or history.is_long_pause:
+            rejections.append(f"{provider} was throttling you ({history.code})")
         else:
-            rejections.append(f"{provider} deferred delivery ({code})")
+            rejections.append(f"{provider} deferred delivery ({history.code})")
     return " and ".join(rejections)

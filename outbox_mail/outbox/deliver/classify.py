@@ -11,34 +11,39 @@ from typing import Final
 from outbox_mail.errors import DeliveryError, ErrorClass, FailureScope, Overload, ProviderError
 from outbox_mail.outbox.deliver.provider import RecipientOutcome, RecipientState, SendResult
 from outbox_mail.outbox.policy.failures import UNSUPPORTED_CODES
-from outbox_mail.outbox.policy.model import LONG_PAUSE_SECONDS, THROTTLING_SUFFIX, ClassifiedFailure
+from outbox_mail.outbox.policy.model import LONG_PAUSE_SECONDS, ClassifiedFailure
 
 _SMTP_CODES: Final = re.compile(r"\b[45]\d\d\b|\b[45]\.\d{1,3}\.\d{1,3}(?= )")
-_HTTP_STATUS: Final = re.compile(r"http_\d{3}")
-_CONNECTION_CODES: Final = ("_connect_failed", "_host_unknown", "login_failed", "oauth_refused", "oauth_unavailable")
-_BROKER_CODE_PREFIXES: Final = ("amqp_", "kafka_", "redis_")
+_LEGACY_CONNECTION_CODES: Final = (
+    "_connect_failed",
+    "_host_unknown",
+    "login_failed",
+    "oauth_refused",
+    "oauth_unavailable",
+)
+"""Legacy: a plug-in that does not set ``is_connection_failure`` may rely on these endings. Do not add to them."""
 
 
 def classify_error(error: DeliveryError) -> ClassifiedFailure:
     """Convert a delivery error to the ``ClassifiedFailure`` that the failure policy evaluates."""
-    failure = ClassifiedFailure(
+    overload = get_overload(error)
+    may_blame_message = error.may_blame_message
+    if may_blame_message is None:
+        may_blame_message = overload is None and error.error_class is not ErrorClass.OPERATOR
+    # Only the codes are kept. The rest of the text varies between equal rejections, and may name a person.
+    reply_codes = _SMTP_CODES.findall(str(error)[:200])[:2] if error.quotes_smtp_reply else []
+    return ClassifiedFailure(
         error_class=error.error_class,
         reach=error.reach,
         code=error.code,
-        signature=_build_signature(error),
+        reply_codes=tuple(reply_codes),
         retry_after_seconds=error.retry_after_seconds or 0.0,
         pause_seconds=error.pause_seconds or 0.0,
-        is_connection_failure=error.is_connection_failure or error.code.endswith(_CONNECTION_CODES),
-        # An event receiver may answer 403 or 404 because of one document.
-        needs_operator=error.error_class is ErrorClass.OPERATOR and not _HTTP_STATUS.fullmatch(error.code),
-        is_broker_outage=error.error_class is ErrorClass.UNAVAILABLE and error.code.startswith(_BROKER_CODE_PREFIXES),
-        is_partly_delivered=error.code == "amqp_not_confirmed",
-        overload=get_overload(error),
-        is_inferred_from_text=error.code.startswith("smtp_"),
+        is_connection_failure=error.is_connection_failure or error.code.endswith(_LEGACY_CONNECTION_CODES),
+        may_blame_message=may_blame_message,
+        is_partly_delivered=error.is_partly_delivered,
+        overload=overload,
     )
-    if failure.is_throttling:
-        return failure._replace(signature=failure.signature.removesuffix(" pause") + THROTTLING_SUFFIX)
-    return failure
 
 
 def get_overload(response: DeliveryError | SendResult) -> Overload | None:
@@ -50,16 +55,6 @@ def get_overload(response: DeliveryError | SendResult) -> Overload | None:
     if response.pause_seconds and 0 < response.pause_seconds < LONG_PAUSE_SECONDS:
         return Overload.RATE
     return None
-
-
-def _build_signature(error: DeliveryError) -> str:
-    parts = [error.error_class.value, error.code[:100]]
-    if error.code.startswith(("smtp_", "recipients_")):
-        # Only the codes are used. The rest of the text varies between equal rejections, and may name a person.
-        parts += _SMTP_CODES.findall(str(error)[:200])[:2]
-    if error.pause_seconds:
-        parts.append("pause")
-    return " ".join(parts)
 
 
 def extract_send_error(result: SendResult) -> ProviderError | None:
@@ -88,7 +83,9 @@ def _summarize_rejections(outcomes: Sequence[RecipientOutcome], retry_after_seco
         code = outcomes[0].code
     if reach is FailureScope.ALL:
         error_class = ErrorClass.OPERATOR
-    return ProviderError(code, text, error_class=error_class, retry_after_seconds=retry_after_seconds, reach=reach)
+    error = ProviderError(code, text, error_class=error_class, retry_after_seconds=retry_after_seconds, reach=reach)
+    error.quotes_smtp_reply = True
+    return error
 
 
 def defer_unsettled_recipients(result: SendResult) -> SendResult:

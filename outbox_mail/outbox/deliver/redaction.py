@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TypeVar, cast
+from typing import TypeVar
 
-from outbox_mail.errors import DeliveryError, ProviderError
+from outbox_mail.errors import DeliveryError, copy_error
 from outbox_mail.outbox.deliver.provider import RecipientState, SendResult
 from outbox_mail.outbox.quoted_text import Redactor
 
@@ -25,20 +25,10 @@ def redact_send_error(error: E, redact: Redactor) -> E:
     text = redact(str(error))
     if text == str(error):
         return error
-    # A plug-in's subclass may build its message from other attributes, so changing ``args`` is not enough.
-    error_type = ProviderError if isinstance(error, ProviderError) else DeliveryError
-    copy = error_type(
-        error.code,
-        text,
-        error_class=error.error_class,
-        retry_after_seconds=error.retry_after_seconds,
-        pause_seconds=error.pause_seconds,
-        reach=error.reach,
-        overload=error.overload,
-    )
-    copy.provider = error.provider
-    copy.pause_implies_overload = error.pause_implies_overload
-    return cast("E", copy)
+    copy = copy_error(error, message=text)
+    # The notes are not masked.
+    copy.__notes__ = []
+    return copy
 
 
 def redact_send_result(result: SendResult, redact: Redactor) -> SendResult:

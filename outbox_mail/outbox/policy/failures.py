@@ -1,7 +1,7 @@
 """Decides whether a failure was caused by the message or by the provider, and what happens next.
 
 All functions are pure. ``docs/explanation/failure-policy.md`` states the rules, and ``tests/system/simulation``
-checks that each of them is needed.
+checks their outcomes.
 """
 
 from __future__ import annotations
@@ -14,7 +14,6 @@ from outbox_mail.errors import ErrorClass, FailureScope
 from outbox_mail.outbox.policy.model import (
     IDLE_SECONDS,
     LONG_PAUSE_SECONDS,
-    THROTTLING_SUFFIX,
     ClassifiedFailure,
     DeliveryAttempt,
     FailureAction,
@@ -334,7 +333,7 @@ def _weigh_evidence(
     earlier = attempt.history
     if earlier is None:
         return FailureHistory(failure.signature, failed_at=now, first_failed_at=now)
-    if earlier.signature.endswith(THROTTLING_SUFFIX) != failure.is_throttling:
+    if earlier.is_throttling != failure.is_throttling:
         # A provider throttles good messages too, so earlier throttling does not count towards another error.
         return FailureHistory(failure.signature, failed_at=now, first_failed_at=earlier.first_failed_at)
     strikes = earlier.strikes
@@ -368,9 +367,9 @@ def _decide_action(
         strikes = history.strikes
         failing_seconds = now - history.first_failed_at
     is_unknown = failure.error_class is ErrorClass.UNKNOWN
-    may_use_attempt = history is not None and _may_use_attempt(failure)
+    may_use_attempt = history is not None and failure.may_blame_message and not failure.pause_seconds
     if failure.overload is not None:
-        may_use_attempt = may_use_attempt and failure.is_inferred_from_text and is_refused_alone(history, record)
+        may_use_attempt = may_use_attempt and is_refused_alone(history, record)
     is_too_old = failing_seconds >= attempt.max_failing_seconds
     is_bad = may_use_attempt and _is_proven_bad(failure, attempt, strikes)
     risks_duplicates = is_unknown and _may_not_be_repeated(attempt)
@@ -387,10 +386,6 @@ def _decide_action(
     if may_park and failure.retry_after_seconds <= held_seconds + _ROUNDING_SECONDS:
         return FailureDecision(FailureAction.PARK, held_seconds, fail_over=True)
 
-    # The provider requested a pause, and nothing suggests that the message is the cause.
-    if failure.pause_seconds and not strikes:
-        return FailureDecision(FailureAction.THROTTLE, failure.pause_seconds, fail_over=True)
-
     # The message is the likelier cause, so it uses an attempt.
     follows_schedule = _is_message_likelier_cause(failure, strikes, record, now)
     if may_use_attempt and follows_schedule and attempt.number < attempt.max_attempts:
@@ -398,10 +393,6 @@ def _decide_action(
 
     # In every other case, the message waits without using an attempt.
     return _decide_to_wait(failure, attempt, record.circuit, failing_seconds, follows_schedule=follows_schedule)
-
-
-def _may_use_attempt(failure: ClassifiedFailure) -> bool:
-    return not failure.is_broker_outage and not failure.pause_seconds and not failure.needs_operator
 
 
 def _is_proven_bad(failure: ClassifiedFailure, attempt: DeliveryAttempt, strikes: int) -> bool:

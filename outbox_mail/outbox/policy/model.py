@@ -14,8 +14,6 @@ LONG_PAUSE_SECONDS: Final = 5.0
 """The shortest requested pause that opens the circuit breaker. The rate limiter applies shorter pauses."""
 IDLE_SECONDS: Final = 60.0
 """A provider is idle if it has accepted nothing for this long."""
-THROTTLING_SUFFIX: Final = " throttled"
-"""The end of the signature of a failure that is throttling."""
 
 
 class Backoff(Protocol):
@@ -50,39 +48,68 @@ class ClassifiedFailure(NamedTuple):
     error_class: ErrorClass
     reach: FailureScope
     code: str
-    signature: str = ""
-    """The class and codes of the response, which are the same for responses that give the same reason."""
+    reply_codes: tuple[str, ...] = ()
+    """The SMTP status codes in the response."""
     retry_after_seconds: float = 0.0
     """The delay that the provider requested for this message."""
     pause_seconds: float = 0.0
     """The delay that the provider requested for all messages."""
     is_connection_failure: bool = False
     """Whether the provider failed before it saw the message, so that the message cannot be the cause."""
-    needs_operator: bool = False
-    """Whether the response names a problem with the account or configuration, such as an unverified From address."""
-    is_broker_outage: bool = False
-    """Whether a broker, or one of its queues or partitions, cannot store messages, whatever their content."""
+    may_blame_message: bool = True
+    """Whether the message may be the cause, so that it fails if it keeps being refused while others are accepted."""
     is_partly_delivered: bool = False
     """Whether some of a broker's queues may have stored the message, so that each retry adds a duplicate to them."""
     overload: Overload | None = None
     """The limit that the provider says was exceeded, if any."""
-    is_inferred_from_text: bool = False
-    """Whether only the wording of the response shows the overload, so that it may be about the message after all."""
+
+    @property
+    def needs_operator(self) -> bool:
+        """Whether the response names a problem with the account or configuration, such as an unverified sender."""
+        return self.error_class is ErrorClass.OPERATOR and not self.may_blame_message
 
     @property
     def is_throttling(self) -> bool:
         """Whether the rate limiter handles the failure, which is an overload or a pause, but not a long pause."""
         return (self.overload is not None or self.pause_seconds > 0) and self.pause_seconds < LONG_PAUSE_SECONDS
 
+    @property
+    def signature(self) -> str:
+        """The stored form of the failure, which is the same for responses that give the same reason.
+
+        Its fields are separated by spaces. SQL and workers of other versions read it, so the format cannot change.
+        """
+        fields = [self.error_class.value, self.code[:100], *self.reply_codes]
+        if self.is_throttling:
+            fields.append("throttled")
+        elif self.pause_seconds:
+            fields.append("pause")
+        return " ".join(fields)
+
 
 class FailureHistory(NamedTuple):
-    """A message's earlier failures at one provider."""
+    """A message's earlier failures at one provider. The properties decode the signature of the latest one."""
 
     signature: str
     failed_at: float
     first_failed_at: float
     strikes: int = 0
     """The number of times the message failed again although the provider accepted other messages in between."""
+
+    @property
+    def code(self) -> str:
+        """The error code."""
+        return self.signature.partition(" ")[2].partition(" ")[0]
+
+    @property
+    def is_throttling(self) -> bool:
+        """Whether the rate limiter handled the failure."""
+        return "throttled" in self.signature.split()[2:]
+
+    @property
+    def is_long_pause(self) -> bool:
+        """Whether the provider requested a pause that opens the circuit breaker."""
+        return "pause" in self.signature.split()[2:]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -24,7 +24,7 @@ def is_connection_failure(url):
             error = provider.send(build_email(), Deadline.after(60)).cut_short
         except ProviderError as raised:
             error = raised
-    return error is not None and classify_error(error).is_connection_failure
+    return error is not None and error.is_connection_failure
 
 
 def test_refused_connection_and_failed_tls_are_connection_failures(provider_name, connect):

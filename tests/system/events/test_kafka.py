@@ -155,6 +155,7 @@ def test_unavailable_partition_frees_its_thread_before_the_deadline(leader: int)
 
         assert caught.value.error_class == ErrorClass.UNAVAILABLE
         assert caught.value.code == "kafka_not_sent"
+        assert caught.value.may_blame_message is False
         assert deadline.remaining_seconds()
 
 

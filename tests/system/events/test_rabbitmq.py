@@ -311,6 +311,7 @@ def test_event_that_one_full_queue_rejects_is_not_retried_soon(consumer: Consume
     wait_until(consumer.arrived, what="the copy in the other queue")
     failure = classify_error(raised.value)
     assert failure.is_partly_delivered
+    assert not failure.may_blame_message
     assert failure.retry_after_seconds == 30
 
 

@@ -39,9 +39,12 @@ def test_the_schedule_setting_describes_the_delays_after_lost_responses():
     assert "From the second attempt on, an unknown outcome waits one step longer" in setting.description
 
 
-def _fail_beside_healthy_traffic(code: str, max_failing_seconds: float) -> list[FailureDecision]:
+def _fail_beside_healthy_traffic(
+    *, may_blame_message: bool | None, max_failing_seconds: float
+) -> list[FailureDecision]:
     """Return the decisions for a message that always fails, while others are accepted between its tries."""
-    error = ProviderError(code, "failed", error_class=ErrorClass.UNAVAILABLE, reach=FailureScope.PERHAPS_ALL)
+    error = ProviderError("error", "failed", error_class=ErrorClass.UNAVAILABLE, reach=FailureScope.PERHAPS_ALL)
+    error.may_blame_message = may_blame_message
     policy, record, now = FailurePolicy(ProbePolicy(), 5), ProviderRecord(), NOW
     attempt = replace(make_attempt(), max_failing_seconds=max_failing_seconds)
     decisions: list[FailureDecision] = []
@@ -56,11 +59,8 @@ def _fail_beside_healthy_traffic(code: str, max_failing_seconds: float) -> list[
     return decisions
 
 
-@pytest.mark.parametrize(
-    "code", ["amqp_not_confirmed", "amqp_blocked", "kafka_not_sent", "kafka_not_acknowledged", "redis_oom"]
-)
-def test_partial_broker_outage_uses_no_attempts_and_backs_off_until_the_time_limit(code):
-    *waits, _ = _fail_beside_healthy_traffic(code, max_failing_seconds=86_400)
+def test_partial_broker_outage_uses_no_attempts_and_backs_off_until_the_time_limit():
+    *waits, _ = _fail_beside_healthy_traffic(may_blame_message=False, max_failing_seconds=86_400)
     delays = [decision.delay_seconds for decision in waits]
 
     assert {decision.action for decision in waits} == {FailureAction.WAIT}
@@ -70,9 +70,10 @@ def test_partial_broker_outage_uses_no_attempts_and_backs_off_until_the_time_lim
     assert delays[-1] == make_attempt().backoff.longest_delay_seconds
 
 
-@pytest.mark.parametrize(("code", "is_admitted"), [("amqp_not_confirmed", False), ("kafka_not_sent", True)])
-def test_backlog_is_probed_slowly_if_each_try_leaves_a_duplicate(code, is_admitted):
-    error = ProviderError(code, "failed", error_class=ErrorClass.UNAVAILABLE, reach=FailureScope.PERHAPS_ALL)
+@pytest.mark.parametrize(("is_partly_delivered", "is_admitted"), [(True, False), (False, True)])
+def test_backlog_is_probed_slowly_if_each_try_leaves_a_duplicate(is_partly_delivered, is_admitted):
+    error = ProviderError("error", "failed", error_class=ErrorClass.UNAVAILABLE, reach=FailureScope.PERHAPS_ALL)
+    error.is_partly_delivered = is_partly_delivered
     policy, record = FailurePolicy(ProbePolicy(), 5), ProviderRecord()
     attempt = replace(make_attempt(), duplicates_matter=False)
     for number in range(5):
@@ -84,6 +85,6 @@ def test_backlog_is_probed_slowly_if_each_try_leaves_a_duplicate(code, is_admitt
 
 
 def test_receiver_that_is_unavailable_for_only_one_event_uses_its_attempts():
-    decisions = _fail_beside_healthy_traffic("http_503", max_failing_seconds=86_400)
+    decisions = _fail_beside_healthy_traffic(may_blame_message=None, max_failing_seconds=86_400)
 
     assert [decision.action for decision in decisions].count(FailureAction.RETRY) == make_attempt().max_attempts - 1

@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from outbox_mail.errors import ErrorClass, FailureScope, Overload, ProviderError, RetryLater
-from outbox_mail.events.destinations.api_errors import classify_exception, copy_error
+from outbox_mail.errors import ErrorClass, FailureScope, Overload, ProviderError, RetryLater, copy_error
+from outbox_mail.events.destinations.api_errors import classify_exception
 from outbox_mail.events.destinations.http_statuses import classify_response
 from outbox_mail.net.http.response import HttpResponse
 from outbox_mail.outbox.deliver.classify import classify_error
@@ -23,8 +23,8 @@ def build_error(code, **options):
 
 
 HTTP_429 = classify_error(build_error("http_429", overload=Overload.RATE))
-SMTP_454 = classify_error(build_error("smtp_454", overload=Overload.RATE))
-SMTP_432 = classify_error(build_error("smtp_432", overload=Overload.CONCURRENCY))
+SMTP_454 = classify_error(build_error("smtp_454", overload=Overload.RATE))._replace(may_blame_message=True)
+SMTP_432 = classify_error(build_error("smtp_432", overload=Overload.CONCURRENCY))._replace(may_blame_message=True)
 NO_CONNECTION = SMTP_432._replace(is_connection_failure=True)
 
 
