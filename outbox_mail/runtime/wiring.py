@@ -55,6 +55,7 @@ from outbox_mail.outbox.deliver.rate_limits import RateLimits, SendLimit
 from outbox_mail.outbox.deliver.recorder import RetryScheduler
 from outbox_mail.outbox.deliver.retry import RetryPolicy
 from outbox_mail.outbox.deliver.thread_pool import DeliveryThreadPool
+from outbox_mail.outbox.deliver.throttled_calls import ThrottledCalls
 from outbox_mail.outbox.policy.model import ProbePolicy
 from outbox_mail.outbox.process_registry import EVENT_MODE, LIMIT_KEYS, PROVIDERS, SUPPRESSION
 from outbox_mail.outbox.records import Outbox
@@ -210,6 +211,7 @@ def build_event_delivery(
             sender=EventSender(),
             max_retry_after_seconds=settings.max_retry_after_seconds,
             tracks_calls=EVENTS.tracks_calls,
+            throttled_calls=ThrottledCalls(thread_limits),
         ),
         retry_policy=build_retry_policy(settings),
         signals=signals,

@@ -23,10 +23,10 @@ from outbox_mail.errors import (
     ProviderError,
     RetryLater,
     SessionExpiredError,
+    copy_error,
 )
 from outbox_mail.events.destinations.api_errors import (
     classify_exception,
-    copy_error,
     describe_error,
     follows_lost_response,
     is_raised_by_client,

@@ -70,7 +70,12 @@ class ResponseScript:
             raise ProviderError("no_scripted_response", "the function made more requests than there are responses")
         response = self.unused.popleft()
         if isinstance(response, httpx.ConnectError | httpx.ConnectTimeout):
-            raise ProviderError("http_connect_failed", "the connection failed", error_class=ErrorClass.UNAVAILABLE)
+            raise ProviderError(
+                "http_connect_failed",
+                "the connection failed",
+                error_class=ErrorClass.UNAVAILABLE,
+                is_connection_failure=True,
+            )
         if isinstance(response, httpx.TransportError):
             raise ProviderError("outcome_unknown", "the response was lost", error_class=ErrorClass.UNKNOWN)
         pairs = tuple((name.decode("latin-1").lower(), value.decode("latin-1")) for name, value in response.headers.raw)

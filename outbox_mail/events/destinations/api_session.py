@@ -5,10 +5,11 @@ from __future__ import annotations
 import logging
 import os
 import threading
+import time
 from collections import deque
 from collections.abc import Container, Iterable, Mapping
 from contextvars import ContextVar
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from http.cookiejar import CookieJar
 from typing import Any, Final, cast
 from urllib.parse import unquote_plus
@@ -16,15 +17,16 @@ from urllib.parse import unquote_plus
 import httpx
 
 from outbox_mail.config.toml_table import TomlKeys
-from outbox_mail.errors import ErrorClass, ProviderError
+from outbox_mail.errors import ErrorClass, ProviderError, copy_error
 from outbox_mail.events.destinations.api_cookies import AttemptCookieJar
-from outbox_mail.events.destinations.api_errors import classify_login_exception, copy_error
+from outbox_mail.events.destinations.api_errors import classify_login_exception
 from outbox_mail.events.destinations.api_functions import UserFunction, call_function, load_function
 from outbox_mail.events.destinations.api_secrets import find_environment_secrets, mask_credentials
 from outbox_mail.events.destinations.api_transport import (
     ALLOW_INCOMPLETE,
     ApiTransport,
     RequestSender,
+    asks_to_wait,
     is_write_request,
 )
 from outbox_mail.events.destinations.http_config import HttpConfig
@@ -115,7 +117,7 @@ class ApiSession:
         earlier_failure, lock = self._failure, self._lock
         if not lock.acquire(timeout=deadline.remaining_seconds()):
             text = f"{self._name}: the login did not finish before the deadline"
-            raise ProviderError("login_failed", text, error_class=ErrorClass.UNAVAILABLE)
+            raise ProviderError("login_failed", text, error_class=ErrorClass.UNAVAILABLE, is_connection_failure=True)
         try:
             if self._state is not None and self._state is not expired:
                 return self._state
@@ -132,7 +134,7 @@ class ApiSession:
 
         Raises ``ProviderError`` if the login fails or no response arrives.
         """
-        transport = self.create_transport(deadline)
+        transport = self.create_transport(replace(deadline, wait_to_repeat=None))
         try:
             with self.open_client(transport, deadline) as client:
                 client.post(url, headers=headers, content=body, extensions={ALLOW_INCOMPLETE: True})
@@ -154,7 +156,8 @@ class ApiSession:
         self.config.client.close()
 
     def _log_in(self, deadline: Deadline) -> LoginState:
-        transport = self.create_transport(deadline)
+        # A login that waited for a rate limit would block every thread of the destination.
+        transport = self.create_transport(replace(deadline, wait_to_repeat=None))
         with SessionClient(transport, LoginState(self._url, self._base_url, self._headers)) as client:
             initial_path = client.base_url.path
             try:
@@ -178,7 +181,7 @@ class ApiSession:
 
 
 class SessionClient(httpx.Client):
-    """An httpx client that raises for error statuses, and repeats a request once after renewing an expired login."""
+    """An httpx client that raises for error statuses, and repeats a request after throttling or an expired login."""
 
     def __init__(
         self, transport: ApiTransport, state: LoginState, renewal: tuple[ApiSession, Deadline] | None = None
@@ -196,6 +199,7 @@ class SessionClient(httpx.Client):
         self.headers.clear()
         self.headers.update(state.headers)
         self.login_state, self._renewal = state, renewal
+        self._api_transport = transport
 
     def build_request(self, method: str, url: httpx.URL | str, **options: Any) -> httpx.Request:
         """Build a request that keeps the query in ``url``, which httpx discards if there are other parameters."""
@@ -219,24 +223,39 @@ class SessionClient(httpx.Client):
         request.read()
         token = _is_sending.set(True)
         try:
-            response = super().send(request, **options)
+            response = self._send_within_limit(request, accepted, options)
             if response.status_code not in accepted and self._requires_slash(request, response):
                 response.read()
                 request.url = _replace_query(self.base_url, request.url.query.decode())
-                response = super().send(request, **options)
-            if self._renewal and response.status_code in _EXPIRED_STATUSES.difference(accepted):
+                response = self._send_within_limit(request, accepted, options)
+            has_expired = response.status_code in _EXPIRED_STATUSES.difference(accepted) and not asks_to_wait(response)
+            if self._renewal and has_expired:
                 response.read()
                 session, deadline = self._renewal
                 self._switch_state(session.renew(self.login_state, deadline), request)
-                # A write that was redirected may have taken effect before the session expired.
-                if not (is_write_request(request) and any(each.is_redirect for each in response.history)):
-                    response = super().send(request, **options)
+                if _is_repeatable(request, response):
+                    response = self._send_within_limit(request, accepted, options)
         finally:
             _is_sending.reset(token)
         if response.status_code not in accepted and not response.is_success:
             response.read()
             response.raise_for_status()
         return response
+
+    def _send_within_limit(
+        self, request: httpx.Request, accepted: Container[int], options: Mapping[str, Any]
+    ) -> httpx.Response:
+        """Send the request, and repeat it while it is throttled and may wait. ``auth`` signs each repetition anew."""
+        is_first = self._api_transport.last_response is None
+        repeats = 0
+        while True:
+            started_at = time.monotonic()
+            response = super().send(request, **options)
+            if response.status_code in accepted or not _is_repeatable(request, response):
+                return response
+            if not self._api_transport.wait_to_repeat(response, started_at, repeats, is_first=is_first):
+                return response
+            repeats += 1
 
     def _requires_slash(self, request: httpx.Request, response: httpx.Response) -> bool:
         """Return whether the server redirected a request for the base URL only to add a trailing slash."""
@@ -268,6 +287,11 @@ class SessionClient(httpx.Client):
         if "cookie" not in new.headers:
             request.headers.pop("cookie", None)
             self.cookies.set_cookie_header(request)
+
+
+def _is_repeatable(request: httpx.Request, refusal: httpx.Response) -> bool:
+    """Return whether a refused request had no effect. A write may have taken effect before it was redirected."""
+    return not (is_write_request(request) and any(each.is_redirect for each in refusal.history))
 
 
 def _replace_cookies(cookies: CookieJar, old: LoginState, new: LoginState) -> CookieJar:

@@ -15,9 +15,10 @@ from outbox_mail.events.destinations.api_secrets import iter_field_secrets, iter
 from outbox_mail.events.destinations.http_config import HttpConfig
 from outbox_mail.events.destinations.http_statuses import GATEWAY_FAILURE
 from outbox_mail.net.http.compression import CODINGS
+from outbox_mail.net.http.refusals import get_pause_seconds, is_throttled
 from outbox_mail.net.http.request import HTTP_TOKEN
 from outbox_mail.net.http.response import HttpResponse
-from outbox_mail.outbox.deliver.provider import Deadline
+from outbox_mail.outbox.deliver.provider import Deadline, ThrottledRequest
 
 MAX_RESPONSE_BYTES: Final = 10 * 1024 * 1024
 RAW_RESPONSE: Final = "outbox_mail.response"
@@ -78,6 +79,13 @@ class ApiTransport(httpx.BaseTransport):
             raise httpx.ReadError(text) from cause
         return _convert_response(response)
 
+    def wait_to_repeat(self, response: httpx.Response, started_at: float, repeats: int, *, is_first: bool) -> bool:
+        """Wait if the response says that the request was throttled. Return whether to send the request again."""
+        wait, raw = self._deadline.wait_to_repeat, response.extensions[RAW_RESPONSE]
+        if wait is None or not asks_to_wait(response) or self.has_unanswered_write:
+            return False
+        return wait(ThrottledRequest(started_at, get_pause_seconds(raw), repeats, is_first, self.write_count > 0))
+
     def _send_with_token(self, request: httpx.Request, headers: Headers) -> HttpResponse:
         tokens = self._config.tokens
         if tokens is None or "authorization" in request.headers:
@@ -124,6 +132,12 @@ class ApiTransport(httpx.BaseTransport):
 def is_write_request(request: httpx.Request) -> bool:
     """Return whether the request may change data in the API."""
     return request.method not in _READ_METHODS and not request.extensions.get("read_only")
+
+
+def asks_to_wait(response: httpx.Response) -> bool:
+    """Return whether the API refused the request because of a rate limit, or until a stated time."""
+    raw = response.extensions[RAW_RESPONSE]
+    return response.is_client_error and (is_throttled(raw) or get_pause_seconds(raw) is not None)
 
 
 def _is_gateway_failure(response: HttpResponse) -> bool:

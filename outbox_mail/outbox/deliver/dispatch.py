@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
 
 from outbox_mail.constants import Priority
@@ -28,6 +29,7 @@ from outbox_mail.outbox.deliver.rate_limit_store import LocalRateLimitStore
 from outbox_mail.outbox.deliver.rate_limiter import RateLimiter, Slot
 from outbox_mail.outbox.deliver.rate_limits import RateLimits
 from outbox_mail.outbox.deliver.redaction import redact_send_error, redact_send_result, reports_problem
+from outbox_mail.outbox.deliver.throttled_calls import RunningCall, ThrottledCalls
 from outbox_mail.outbox.policy.failures import (
     UNSUPPORTED_CODES,
     decide_message_specific_failure,
@@ -98,6 +100,7 @@ class Dispatcher:
     """The upper limit on a delay or pause that a provider requests."""
     tracks_calls: bool = False
     """Whether to describe each call for the message's history."""
+    throttled_calls: ThrottledCalls = field(default_factory=ThrottledCalls)
     calls_in_flight: dict[int, SendRequest] = field(default_factory=dict, init=False, repr=False, compare=False)
     """The requests that a provider is working on, keyed by their ``id()``."""
 
@@ -256,12 +259,16 @@ class Dispatcher:
         """
         job, message, prepared, _ = request
         started_at = time.monotonic()
+        report_refusal = partial(self._report_throttled_request, name, request)
+        call = RunningCall(name, message.priority, message.at_most_once, started_at, deadline, report_refusal)
+        deadline = replace(deadline, wait_to_repeat=partial(self.throttled_calls.wait_to_repeat, call))
         self.calls_in_flight[id(request)] = request
         try:
             try:
                 result = self.sender.send(self.providers[name], prepared, deadline)
             finally:
                 self.calls_in_flight.pop(id(request), None)
+                self.throttled_calls.discard(call)
         except Exception as error:
             # The placeholder for a provider that this worker lacks always raises, and sends nothing.
             if name in self.providers:
@@ -334,6 +341,13 @@ class Dispatcher:
             self.limiter.record_overload(name, decision.overload, started_at, decision.pause_seconds)
         if decision.refunds_rate:
             self.limiter.refund_learned_rate(name, priority, request.job.slot)
+
+    def _report_throttled_request(self, name: str, request: SendRequest, started_at: float, seconds: float) -> None:
+        """Hold other messages back while a call waits, unless its message keeps failing while they succeed."""
+        history = request.build_attempt(name).history
+        if history is None or not history.strikes:
+            self._pause_provider(name, seconds)
+            self.limiter.record_overload(name, Overload.RATE, started_at, seconds)
 
     def _pause_provider(self, name: str, seconds: float | None) -> None:
         if seconds:

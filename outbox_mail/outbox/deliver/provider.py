@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
-from typing import Any, Protocol, cast
+from typing import Any, NamedTuple, Protocol, cast
 
 from outbox_mail.errors import ErrorClass, FailureScope, Overload, ProviderError
 
@@ -72,6 +72,19 @@ class SendResult:
         return cls(dict.fromkeys(recipients, RecipientOutcome(RecipientState.ACCEPTED)), provider_message_id)
 
 
+class ThrottledRequest(NamedTuple):
+    """One of the requests of a send, which the provider refused because of its rate limit."""
+
+    started_at: float
+    pause_seconds: float | None
+    repeats: int
+    """The number of times that the request has already been repeated."""
+    is_first: bool
+    """Whether the send has made no other request."""
+    follows_write: bool
+    """Whether an earlier request of the send may have changed data."""
+
+
 @dataclass(frozen=True, slots=True)
 class Deadline:
     """The time by which a send must finish, as a ``time.monotonic()`` value."""
@@ -81,6 +94,8 @@ class Deadline:
     """The start of the provider's next maintenance window. Failures shortly before it are not counted."""
     transmit_by_at: float = math.inf
     """The time by which the message must have been written in full, so that a fallback provider can still be tried."""
+    wait_to_repeat: Callable[[ThrottledRequest], bool] | None = field(default=None, repr=False, compare=False)
+    """Waits until a request may be repeated, or returns False. Only a worker sets it, for the API destination."""
 
     @classmethod
     def after(cls, seconds: float) -> Deadline:

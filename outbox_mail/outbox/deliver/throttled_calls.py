@@ -1,0 +1,98 @@
+"""Lets a call that makes several requests wait for its provider's rate limit, instead of starting again."""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Final
+
+from outbox_mail.outbox.deliver.provider import Deadline, ThrottledRequest
+
+_FIRST_BACKOFF_SECONDS: Final = 0.5
+"""The wait if the provider states none. It doubles with each refusal of the same request."""
+_WAITING_SHARE: Final = 0.8
+"""The part of its deadline in which a call may wait. The rest keeps the deadline from cutting off a request."""
+_POLL_SECONDS: Final = 0.1
+
+
+@dataclass(slots=True, eq=False)
+class RunningCall:
+    """One call to a provider."""
+
+    provider: str
+    priority: int
+    at_most_once: bool
+    started_at: float
+    deadline: Deadline
+    report_refusal: Callable[[float, float], None]
+    """Passes the start of a refused request and the length of the wait to the rate limiter."""
+    is_waiting: bool = False
+
+    def precedes(self, other: RunningCall) -> bool:
+        """Return whether ``other`` must leave the provider's allowance to this call."""
+        if self.priority != other.priority:
+            return self.priority < other.priority
+        # If equally urgent calls shared a small allowance, all of them could miss their deadlines.
+        return self.is_waiting and self.started_at < other.started_at
+
+
+class ThrottledCalls:
+    """The running calls of this process that have had to wait for a rate limit. Thread-safe."""
+
+    def __init__(self, thread_limits: Mapping[str, int] | None = None) -> None:
+        self._thread_limits = thread_limits or {}
+        self._lock = threading.Lock()
+        self._calls: set[RunningCall] = set()
+        self._is_stopping = False
+
+    def wait_to_repeat(self, call: RunningCall, request: ThrottledRequest) -> bool:
+        """Wait until the request may be repeated. Return False if the call must handle the refusal instead."""
+        seconds = request.pause_seconds or _FIRST_BACKOFF_SECONDS * 2**request.repeats
+        repeat_at = time.monotonic() + seconds
+        allowed_seconds = min(call.deadline.at, call.deadline.held_at) - call.started_at
+        latest_at = call.started_at + allowed_seconds * _WAITING_SHARE
+        # Such a call cannot start again, so ending it would fail its message with an unknown outcome.
+        must_finish = call.at_most_once and request.follows_write
+        with self._lock:
+            if repeat_at > latest_at or not (must_finish or self._may_keep_thread(call, request)):
+                return False
+            self._calls.add(call)
+        # A request that is refused again may be at fault itself, and must not keep the provider paused.
+        if not request.repeats:
+            call.report_refusal(request.started_at, seconds)
+        call.is_waiting = True
+        try:
+            while must_finish or not self._is_stopping:
+                is_behind = any(other.precedes(call) for other in self._list_others(call))
+                left_seconds = (latest_at if is_behind else repeat_at) - time.monotonic()
+                if left_seconds <= 0:
+                    return True
+                time.sleep(min(left_seconds, _POLL_SECONDS))
+            return False
+        finally:
+            call.is_waiting = False
+
+    def discard(self, call: RunningCall) -> None:
+        """Forget a call that has returned."""
+        self._calls.discard(call)
+
+    def shutdown(self) -> None:
+        """End the current and future waits of all calls that can start again."""
+        self._is_stopping = True
+
+    def _may_keep_thread(self, call: RunningCall, request: ThrottledRequest) -> bool:
+        if call in self._calls:
+            return True
+        others = self._list_others(call)
+        if request.is_first and not any(call.precedes(other) for other in others):
+            # The call has no progress to lose and nobody to overtake, so its message can wait in the queue.
+            return False
+        # One of the provider's threads stays free for a more urgent message, unless it has only one.
+        most = max(1, self._thread_limits.get(call.provider, math.inf) - 1)
+        return sum(other.priority <= call.priority for other in others) < most
+
+    def _list_others(self, call: RunningCall) -> list[RunningCall]:
+        return [other for other in self._calls.copy() if other.provider == call.provider and other is not call]
