@@ -110,7 +110,8 @@ def test_non_standard_status_with_retry_after_causes_no_dead_letters(pipeline: E
 
         api.respond = lambda _: Reply(200)
 
-        pipeline.deployment.wait_until(lambda: pipeline.count_deliveries("erp").accepted == 30)
+        sent = "SELECT count(*) FROM outbox_event_deliveries WHERE status = 'SENT'"
+        pipeline.deployment.wait_until(lambda: pipeline.deployment.query(sent) == [(30,)])
     assert pipeline.deployment.query(_ATTEMPTS) == [(0,)]
 
 
