@@ -40,7 +40,7 @@ def build_reply_error(options: SmtpOptions, reply: SmtpReply, stage: SmtpStage) 
     wait_seconds = None
     if error_class in {ErrorClass.TRANSIENT, ErrorClass.UNAVAILABLE}:
         wait_seconds = parse_wait_seconds(reply)
-    return ProviderError(
+    error = ProviderError(
         f"smtp_{reply.code}",
         message,
         error_class=error_class,
@@ -48,6 +48,11 @@ def build_reply_error(options: SmtpOptions, reply: SmtpReply, stage: SmtpStage) 
         reach=get_failure_scope(reply, stage),
         overload=_find_overload(reply, stage, cause),
     )
+    error.quotes_smtp_reply = True
+    if error.overload is not None:
+        # Only the wording shows the overload, so the reply may be about the message after all.
+        error.may_blame_message = True
+    return error
 
 
 def _find_overload(reply: SmtpReply, stage: SmtpStage, cause: RejectionCause | None) -> Overload | None:
