@@ -58,12 +58,27 @@ _RAISE: Final = f"""
     SELECT (SELECT count(*) FROM raised), last.due_at::text, last.id
     FROM (SELECT) one LEFT JOIN (SELECT * FROM waiting ORDER BY due_at, id OFFSET %(limit)s - 1) last ON true"""
 
+# Each branch reads one entry of a partial index. Deliveries under a deleted hold count once they are published.
+_LOWEST_PRIORITY: Final = f"""SELECT greatest(
+    (SELECT m.priority FROM {EVENTS.table} m WHERE m.status = '{Status.PENDING}' AND m.published_at IS NULL
+        AND m.hold_id IS NULL ORDER BY m.priority DESC LIMIT 1),
+    (SELECT m.priority FROM {EVENTS.table} m WHERE m.status = '{Status.PENDING}' AND m.published_at IS NOT NULL
+        ORDER BY m.priority DESC LIMIT 1),
+    max((SELECT m.priority FROM {EVENTS.table} m WHERE m.hold_id = h.id ORDER BY m.priority DESC LIMIT 1)))
+    FROM (SELECT id FROM {EVENTS.holds} UNION ALL SELECT {ORDERING_HOLD_ID}) h"""
+
 
 class Cursor(NamedTuple):
     """The last waiting delivery of a page. The default precedes all deliveries."""
 
     due_at: str = "-infinity"
     id: UUID = UUID(int=0)
+
+
+def find_inheritable_priorities(connection: Connection[Any]) -> list[Priority]:
+    """Return the priorities above that of some pending delivery. This is far cheaper than looking for blockers."""
+    [(lowest,)] = connection.execute(_LOWEST_PRIORITY).fetchall()
+    return [priority for priority in Priority if lowest is not None and priority < lowest]
 
 
 def raise_blocker_priorities(

@@ -16,7 +16,7 @@ from outbox_mail.errors import ErrorClass, FailureScope, ProviderError
 from outbox_mail.events.destinations.config import read_destinations
 from outbox_mail.events.fan_out import route_events
 from outbox_mail.events.outbox import EVENTS
-from outbox_mail.events.priority_inheritance import Cursor, raise_blocker_priorities
+from outbox_mail.events.priority_inheritance import Cursor, find_inheritable_priorities, raise_blocker_priorities
 from outbox_mail.operations.doctor.destination_status import check_destination_status
 from outbox_mail.outbox.holds.parking import get_or_create_throttle, release_unblocked_messages
 from outbox_mail.outbox.relay_queries import take_due_rows
@@ -469,6 +469,16 @@ def test_priority_passes_along_a_chain_of_waits(worker: Worker, relay: Connectio
 
     assert [raise_priorities(relay) for _ in range(4)] == [1, 1, 1, 0]
     assert read_urgent_events(relay) == chain
+
+
+@pytest.mark.parametrize("state", ["hold_id = NULL", "published_at = now()", "hold_id = 0"])
+def test_blockers_are_sought_only_above_a_pending_priority(worker: Worker, relay: Connection, state: str) -> None:
+    assert find_inheritable_priorities(relay) == []
+    emit(worker.connection, "thing_changed", {}, entity=("order", 1))
+    route_events(relay, read_destinations(worker.file, {}).configs)
+    relay.execute(f"UPDATE outbox_event_deliveries SET {state}")
+
+    assert find_inheritable_priorities(relay) == [Priority.HIGH]
 
 
 def test_pages_reach_every_urgent_event_of_one_transaction(worker: Worker, relay: Connection) -> None:

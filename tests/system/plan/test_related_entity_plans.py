@@ -9,7 +9,7 @@ import psycopg
 
 from outbox_mail import Priority, emit
 from outbox_mail.events.outbox import EVENTS
-from outbox_mail.events.priority_inheritance import Cursor, raise_blocker_priorities
+from outbox_mail.events.priority_inheritance import Cursor, find_inheritable_priorities, raise_blocker_priorities
 from outbox_mail.events.stuck_waits import find_stuck_waits
 from outbox_mail.outbox.db.timeouts import INDEX_SCAN_SETTINGS
 from outbox_mail.outbox.holds.parking import release_unblocked_messages
@@ -63,3 +63,15 @@ def test_order_with_many_products_reads_a_few_rows_for_each(populated_db: Connec
         rows_read[name] = after - before
 
     assert all(PRODUCTS < rows < 6 * PRODUCTS for rows in rows_read.values()), rows_read
+
+
+def test_inheritable_priorities_are_found_without_reading_the_backlog(populated_db: Connection) -> None:
+    for name, value in INDEX_SCAN_SETTINGS.items():
+        populated_db.execute("SELECT set_config(%s, %s, false)", [name, value])
+
+    with populated_db.transaction():
+        [(before,)] = populated_db.execute(_ROWS_READ)
+        assert find_inheritable_priorities(populated_db)
+        [(after,)] = populated_db.execute(_ROWS_READ)
+
+    assert after - before < 50
