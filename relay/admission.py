@@ -21,6 +21,7 @@ from psycopg import Connection
 
 from outbox_mail.constants import Priority
 from outbox_mail.outbox import relay_queries
+from outbox_mail.outbox.holds import parking
 from outbox_mail.outbox.recent_count import RecentCount
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.relay_queries import Allowances, DueBatch
@@ -32,6 +33,8 @@ EXTRA_MESSAGES: Final = 32
 EXTRA_MESSAGES_WHEN_SLOW: Final = 2
 """The same for a lane whose messages a worker has recently returned, because they waited too long."""
 MAX_ALLOWANCE: Final = 1000
+_HEAD_START_SECONDS: Final = 0.5
+"""The time for which only urgent email is published after its hold ends. The provider may accept just a few emails."""
 _SLOW_SECONDS: Final = 30.0
 _FORGET_SECONDS: Final = 10.0
 """The age at which an unclaimed message stops counting, because a dead worker or a long broker queue may hold it."""
@@ -77,6 +80,23 @@ class Admission:
         self._lanes: defaultdict[_LaneKey, _Lane] = defaultdict(_Lane)
         self.backlogs: dict[int, str | None] = {}
         """The throttles and ended holds that have parked messages, each with its lane if it has only one."""
+        self._active_holds: set[int] = set()
+        self._urgent_only_until = -math.inf
+
+    def find_backlogs(self, connection: Connection[Any]) -> None:
+        """Look for parked messages that may be published, and for the holds whose end each poll must watch for."""
+        # A head start would let the events of one destination delay those of the others.
+        if not self._outbox.has_destinations:
+            self._check_holds(connection)
+        self.backlogs = parking.find_backlogs(connection, self._outbox)
+
+    def apply_head_start(self, connection: Connection[Any], capacity: Mapping[Priority, int]) -> Mapping[Priority, int]:
+        """Return the capacity for the next poll, which is for urgent email alone just after its hold has ended."""
+        if self._active_holds:
+            self._check_holds(connection)
+        if time.monotonic() < self._urgent_only_until:
+            return {Priority.HIGH: capacity[Priority.HIGH]}
+        return capacity
 
     def allow_maximum(self) -> None:
         """Give every lane the largest allowance, because the relay will not run long enough to measure anything."""
@@ -102,6 +122,14 @@ class Admission:
                 self._lanes[row.route, row.priority].published_at[row.id] = now
             elif row.hold_id and self.backlogs.get(row.hold_id):
                 self._lanes[row.hold_id, row.priority].published_at[row.id] = now
+
+    def _check_holds(self, connection: Connection[Any]) -> None:
+        active = parking.list_active_holds(connection, self._outbox)
+        for hold_id in self._active_holds - active:
+            if parking.has_urgent_messages(connection, self._outbox, hold_id):
+                self.backlogs[hold_id] = None
+                self._urgent_only_until = time.monotonic() + _HEAD_START_SECONDS
+        self._active_holds = active
 
     def _allot_backlogs(
         self, capacity: Mapping[Priority, int], limit: int, rooms: Mapping[_LaneKey, int]

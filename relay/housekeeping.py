@@ -8,7 +8,7 @@ from typing import Any, Final
 from psycopg import Connection
 
 from outbox_mail.constants import Priority
-from outbox_mail.events.priority_inheritance import Cursor, raise_blocker_priorities
+from outbox_mail.events.priority_inheritance import Cursor, find_inheritable_priorities, raise_blocker_priorities
 from outbox_mail.operations.holds.expiry import process_expired_holds
 from outbox_mail.outbox import transitions
 from outbox_mail.outbox.holds import circuit_breaker, parking
@@ -51,7 +51,7 @@ class Housekeeping:
         self._admission = admission
         self._key: str | None = None
         self._has_several_pages = False
-        self._priority_cursors = dict.fromkeys((Priority.HIGH, Priority.NORMAL), Cursor())
+        self._priority_cursors = dict.fromkeys(Priority, Cursor())
         self.jobs = [
             self.fail_expired_messages,
             self._release_unblocked_messages,
@@ -89,7 +89,7 @@ class Housekeeping:
         return IDLE_SECONDS
 
     def _find_backlogs(self, connection: Connection[Any]) -> float:
-        self._admission.backlogs = parking.find_backlogs(connection, self._outbox)
+        self._admission.find_backlogs(connection)
         if self._admission.backlogs:
             self._publish()
         return IDLE_SECONDS
@@ -118,9 +118,9 @@ class Housekeeping:
 
     def _raise_blocker_priorities(self, connection: Connection[Any]) -> float:
         total = 0
-        for priority, cursor in self._priority_cursors.items():
+        for priority in find_inheritable_priorities(connection):
             raised, self._priority_cursors[priority] = raise_blocker_priorities(
-                connection, priority, limit=KEYS_PER_BATCH, after=cursor
+                connection, priority, limit=KEYS_PER_BATCH, after=self._priority_cursors[priority]
             )
             total += raised
             if self._priority_cursors[priority] != Cursor():

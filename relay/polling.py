@@ -99,7 +99,7 @@ class ChannelPoller:
         limit = max(1, window.batch_size.limit // 4 ** min(context.failures, 15))
         published = 0
         provider = context.workers_provider if config.workers_know_provider else config.provider
-        capacity = window.capacity
+        capacity = admission.apply_head_start(connection, window.capacity)
         allowances = admission.compute_allowances(connection, capacity, limit)
         with connection.transaction():
             polled_at = time.monotonic()

@@ -80,6 +80,7 @@ class RateLimiter:
         self._thread_limits = thread_limits or {}
         self._lock = threading.Lock()
         self._threads = Counter[str]()
+        self._pause_ends_at: dict[str, float] = {}
         self._connection_limits: dict[str, ConnectionLimit] = {}
         self._accepted: defaultdict[str, RecentCount] = defaultdict(RecentCount)
         self._learners: dict[str, dict[Overload, LimitLearner]] = {}
@@ -171,6 +172,8 @@ class RateLimiter:
             if not has_added_thread:
                 raise _make_thread_limit_error(provider)
         try:
+            if priority != Priority.HIGH and provider in self._pause_ends_at:
+                self._let_urgent_messages_pass(provider, limits, timeout_seconds)
             self._wait_for_slot(provider, limits, token, timeout_seconds)
             try:
                 yield
@@ -241,7 +244,7 @@ class RateLimiter:
         if freed.provider not in self._learners:
             return False
         concurrency = self._learners[freed.provider][Overload.CONCURRENCY].value
-        return concurrency is not None and self._threads[freed.provider] < int(concurrency)
+        return concurrency is not None and self._threads[freed.provider] < round(concurrency)
 
     def get_learned_limits(self) -> Mapping[str, LearnedLimit]:
         """Return the learned limits that this process applies, by provider. It does no I/O."""
@@ -253,7 +256,7 @@ class RateLimiter:
             if rate:
                 limit = limit._replace(rate_per_second=min(rate, configured.rate_per_second or rate))
             if concurrency:
-                limit = limit._replace(concurrency=int(min(concurrency, configured.concurrency or concurrency)))
+                limit = limit._replace(concurrency=round(min(concurrency, configured.concurrency or concurrency)))
             if rate or concurrency:
                 limits[provider] = limit
         for provider, refusal in self._connection_limits.copy().items():
@@ -274,6 +277,8 @@ class RateLimiter:
         self, provider: str, limits: Sequence[AppliedLimit], token: str, timeout_seconds: float
     ) -> SlotRequestResult:
         result = self._store.acquire(provider, limits, token, timeout_seconds=timeout_seconds)
+        if result.wait_seconds and result.gate is None:
+            self._pause_ends_at[provider] = time.monotonic() + result.wait_seconds
         if result.gate and result.gate.is_learned:
             for learner in self._learners[provider].values():
                 learner.record_wait(result.gate)
@@ -331,6 +336,13 @@ class RateLimiter:
             if result.wait_seconds or not left:
                 raise _make_busy_error(provider, result)
             time.sleep(min(left, POLL_SECONDS))
+
+    def _let_urgent_messages_pass(self, provider: str, limits: Sequence[AppliedLimit], timeout_seconds: float) -> None:
+        """Wait briefly after a pause. Unless a rate orders the sends, all would race for the provider's new window."""
+        lead_seconds = _LEAD_SECONDS[Priority.HIGH]
+        seconds = self._pause_ends_at[provider] + lead_seconds - time.monotonic()
+        if 0 < seconds <= timeout_seconds + lead_seconds and not any(limit.interval_seconds for limit in limits):
+            time.sleep(seconds)
 
     def _make_token(self) -> str:
         return f"{self._token_prefix}:{os.getpid()}:{next(self._token_numbers)}"

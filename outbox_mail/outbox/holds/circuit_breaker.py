@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import Any, Final
 
 from psycopg import Connection
@@ -140,20 +141,21 @@ def release_due_probes(connection: Connection[Any], outbox: Outbox) -> int:
     for (provider,) in due_providers:
         # Relays take turns, because one would mistake the other's row locks for a cancellation.
         with connection.transaction():
-            if lock_circuit(connection, outbox, provider):
-                released += _release_probes(connection, outbox, provider)
+            circuit = lock_circuit(connection, outbox, provider)
+            if circuit:
+                released += _release_probes(connection, outbox, provider, circuit)
     return released
 
 
-def _release_probes(connection: Connection[Any], outbox: Outbox, provider: str) -> int:
+def _release_probes(connection: Connection[Any], outbox: Outbox, provider: str, circuit: OpenCircuit) -> int:
     """Release the probes that are due for one circuit breaker, whose row the caller has locked."""
     released = 0
-    [(hold_id, is_slowed, is_early_probe_due, is_probe_due, now)] = connection.execute(
+    [(hold_id, is_early_probe_due, is_probe_due, now)] = connection.execute(
         _build_due_probes_sql(outbox), {"provider": provider}
     ).fetchall()
     target = {"hold_id": hold_id, "provider": provider}
     if is_probe_due:
-        probe = choose_probe_message(_find_probe_candidates(connection, outbox, target), retest=is_slowed)
+        probe = _choose_probe(_find_probe_candidates(connection, outbox, target), circuit)
         connection.execute(
             f"UPDATE {outbox.holds} SET probe_id = %(probe)s WHERE id = %(id)s AND probe_id IS DISTINCT FROM %(probe)s",
             {"id": hold_id, "probe": probe.message_id if probe else None},
@@ -170,6 +172,15 @@ def _release_probes(connection: Connection[Any], outbox: Outbox, provider: str) 
     return released
 
 
+def _choose_probe(candidates: list[ProbeCandidate], circuit: OpenCircuit) -> ProbeCandidate | None:
+    if circuit.is_slowed:
+        return choose_probe_message(candidates, retest=True)
+    # The probe may be all that the provider accepts, so it is urgent unless that message may have caused this stop.
+    stopped_at = math.floor(circuit.opened_at)  # The database may have rounded the time up.
+    urgent = [each for each in candidates if each.priority == Priority.HIGH and (each.failed_at or 0) < stopped_at]
+    return choose_probe_message(urgent or candidates)
+
+
 def _release_probe_message(connection: Connection[Any], outbox: Outbox, hold_id: int, probe: ProbeCandidate) -> int:
     # A plain comparison would let the planner scan the index of parked rows instead of the primary key.
     return connection.execute(
@@ -181,7 +192,7 @@ def _release_probe_message(connection: Connection[Any], outbox: Outbox, hold_id:
 def _build_due_probes_sql(outbox: Outbox) -> str:
     # A probe that is locked counts as gone, because another transaction may be cancelling it.
     return f"""
-        SELECT h.id, h.early_probe_at IS NOT NULL, h.early_probe_at <= now(),
+        SELECT h.id, h.early_probe_at <= now(),
             h.probe_at <= now() AND (
                 SELECT m.status = '{Status.SENDING}'
                     OR m.status = '{Status.PENDING}' AND m.hold_id IS NULL AND m.due_at <= now()

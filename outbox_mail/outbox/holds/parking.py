@@ -95,6 +95,17 @@ def find_backlogs(connection: Connection[Any], outbox: Outbox) -> dict[int, str 
     return {id_: lane for id_, lane, _, _ in connection.execute(build_backlogs_sql(outbox)).fetchall()}
 
 
+def list_active_holds(connection: Connection[Any], outbox: Outbox) -> set[int]:
+    """Return the ids of the pauses, maintenance windows and circuit breakers that are in effect."""
+    return {id_ for (id_,) in connection.execute(f"SELECT unnest({build_active_hold_ids_sql(outbox)})")}
+
+
+def has_urgent_messages(connection: Connection[Any], outbox: Outbox, hold_id: int) -> bool:
+    """Return whether a high-priority message is parked under a hold."""
+    query = f"SELECT FROM {outbox.table} m WHERE m.hold_id = %s AND m.priority = %s ORDER BY m.due_at LIMIT 1"
+    return connection.execute(query, [hold_id, Priority.HIGH.value]).rowcount > 0
+
+
 def _build_release_sql(outbox: Outbox) -> str:
     """Return an UPDATE that releases those messages of the query named ``waiting`` whose turn has come."""
     # With "=", the planner might scan all parked rows instead of using the primary key.

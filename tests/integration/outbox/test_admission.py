@@ -39,11 +39,11 @@ class Poller:
         self.admission = Admission(outbox)
 
     def find_backlogs(self) -> None:
-        self.admission.backlogs = parking.find_backlogs(self.connection, self.outbox)
+        self.admission.find_backlogs(self.connection)
 
     def take(self, capacity: int = 1000) -> DueBatch:
         self.clock.advance(0.1)
-        places = dict.fromkeys(Priority, capacity)
+        places = self.admission.apply_head_start(self.connection, dict.fromkeys(Priority, capacity))
         allowances = self.admission.compute_allowances(self.connection, places, 1000)
         with self.connection.transaction():
             batch = relay_queries.take_due_rows(
@@ -202,6 +202,21 @@ def test_ended_hold_drains(relay: Poller, outbox: Outbox, scope: str, end: str) 
     assert relay.poll() == ids[:1]
     assert relay.read_holds(ids) == [None, ORDERING_HOLD_ID, ORDERING_HOLD_ID]
     assert parking.find_backlogs(relay.connection, outbox) == {}
+
+
+@pytest.mark.parametrize("end", ["UPDATE {} SET until = now()", "DELETE FROM {}"], ids=["expired", "deleted"])
+def test_urgent_email_is_first_after_a_hold(connection: Connection, clock: StoppedClock, end: str) -> None:
+    relay = Poller(connection, MAIL, clock)
+    insert_hold(connection, MAIL, "all")
+    parked, urgent = relay.add(2), relay.add(2, priority=Priority.HIGH.value)
+    assert relay.poll() == []
+
+    connection.execute(end.format(MAIL.holds))
+    new = relay.add(2)
+
+    assert {UUID(row.id) for row in relay.take().rows} == set(urgent)
+    clock.advance(1)
+    assert set(relay.poll()) == {*parked, *new}
 
 
 def test_backlog_publishes_only_what_can_be_sent(relay: Poller, outbox: Outbox) -> None:

@@ -42,6 +42,15 @@ def urgent_email_passes_a_newsletter_at_the_servers_connection_limit(simulator):
 
 
 @case
+def urgent_email_gets_through_a_provider_that_accepts_one_email_after_each_pause(simulator):
+    quota = Fault(PRIMARY, 0, 800, Reply("HTTP", 503, "", 60), allowance=1, window_seconds=60)
+    messages = [*trickle(3, 1, at=5), *repeat(40, 0, kind="NEWS", priority=BULK)]
+    run = play(simulator, messages, quota, email_protocol="postmark", stop_at=1000)
+
+    assert measure_longest_delay(run, range(3)) < 700
+
+
+@case
 def hung_destinations_delay_neither_email_nor_a_healthy_destination(simulator):
     hung = [Message(0, kind) for kind in SMALL_DESTINATIONS] * 3
     faults = [Fault(name, 0, 30, Reply("HANG")) for name in SMALL_DESTINATIONS.values()]
