@@ -175,8 +175,6 @@ class RedisRateLimitStore(LocalRateLimitStore):
     as long as its call runs, even if the call hangs, and expires soon after its process has died.
     """
 
-    is_shared = True
-
     def __init__(
         self,
         connect: Callable[[], redis.Redis],
@@ -295,7 +293,8 @@ class RedisRateLimitStore(LocalRateLimitStore):
         return estimate
 
     def _swap_estimate(self, client: redis.Redis, key: str, update: EstimateUpdate) -> Estimate | None:
-        swap, keys = client.register_script(_SWAP_SCRIPT), [self._make_key(key, "estimate")]
+        # Workers of 0.5.0 store other fields under "estimate", and would overwrite a value that they cannot read.
+        swap, keys = client.register_script(_SWAP_SCRIPT), [self._make_key(key, "state")]
         response = swap(keys)
         estimate = None
         for _ in range(_MAX_UPDATE_TRIES):

@@ -15,8 +15,6 @@ from outbox_mail.outbox.policy.adaptive_limit import Estimate, Feedback, apply_f
 
 _REPORT_SECONDS: Final = 0.1
 _LONGEST_URGENT_INTERVAL_SECONDS: Final = 1.0
-_YIELD_SECONDS: Final = 1.5
-"""The time after a refusal in which a process that shares no store leaves one connection to the other processes."""
 
 
 class LimitLearner:
@@ -28,7 +26,7 @@ class LimitLearner:
         self._feedback_lock, self._report_lock = threading.Lock(), threading.Lock()
         self._feedback = Feedback()
         self._estimate: Estimate | None = None
-        self._limited_since = self._reported_at = self._refused_at = -math.inf
+        self._limited_since = self._reported_at = -math.inf
 
     @property
     def value(self) -> float | None:
@@ -52,10 +50,7 @@ class LimitLearner:
         if value is None:
             return None
         if self._kind is Overload.CONCURRENCY:
-            is_yielding = not self._store.is_shared and time.monotonic() - self._refused_at < _YIELD_SECONDS
-            if is_yielding and priority != Priority.HIGH:
-                value = max(1, value - 1)
-            return AppliedLimit(self._key, None, 0.0, int(value), is_learned=True)
+            return AppliedLimit(self._key, None, 0.0, round(value), is_learned=True)
         if priority == Priority.HIGH and 1 / value > _LONGEST_URGENT_INTERVAL_SECONDS:
             return AppliedLimit(f"{self._key}:urgent", None, _LONGEST_URGENT_INTERVAL_SECONDS, is_learned=True)
         return AppliedLimit(self._key, None, 1 / value, is_learned=True)
@@ -71,7 +66,7 @@ class LimitLearner:
         if self._estimate is None and not self._report_lock.locked():
             return
         with self._feedback_lock:
-            feedback = self._feedback._replace(accepted=self._feedback.accepted + 1)
+            feedback = self._feedback._replace(has_accepted=True)
             if started_at <= self._limited_since:
                 feedback = feedback._replace(accepted_without_limit=feedback.accepted_without_limit + 1)
             self._feedback = feedback
@@ -93,7 +88,6 @@ class LimitLearner:
                 elif started_at > self._limited_since:
                     feedback = feedback._replace(refused_send_at=started_at)
                 self._feedback = feedback
-            self._refused_at = time.monotonic()
             self._report()
 
     def _report_if_due(self) -> None:

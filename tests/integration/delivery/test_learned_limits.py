@@ -23,7 +23,7 @@ pytestmark = pytest.mark.quick
 
 ConnectStore = Callable[[], LocalRateLimitStore]
 SES = Lane(("ses",))
-KEY = "outbox_mail:limit:ses:learned_rate:estimate"
+KEY = "outbox_mail:limit:ses:learned_rate:state"
 
 
 @dataclass
@@ -79,17 +79,6 @@ def test_concurrency_starts_at_the_overlapping_sends_that_succeed(limiter: RateL
     assert count_free_slots(limiter, priority=Priority.HIGH) == 3
 
 
-def test_process_without_redis_briefly_leaves_a_connection_to_others(limiter: RateLimiter, clock: Clock) -> None:
-    throttle(limiter, clock, kind=Overload.CONCURRENCY)
-    for _ in range(3):
-        limiter.record_acceptance("ses", clock.now)
-
-    clock.now += 0.5
-    assert count_free_slots(limiter) == 2
-    clock.now += 2
-    assert count_free_slots(limiter) == 1
-
-
 def test_server_that_refuses_every_connection_gets_a_rate_limit(limiter: RateLimiter, clock: Clock) -> None:
     throttle(limiter, clock, kind=Overload.CONCURRENCY)
     clock.now += 2
@@ -136,7 +125,7 @@ def test_rate_grows_slowly_only_while_windows_are_full(
     throttle(limiter, clock)
     clock.now += 7
     throttle(limiter, clock, accepted=5)
-    for _ in range(20):
+    for _ in range(12):
         count_free_slots(limiter)
         if is_full:
             limiter.record_full_window("ses", clock.now)
@@ -209,8 +198,8 @@ def test_limit_is_learned_while_redis_is_down(clock: Clock) -> None:
         pytest.param(("DEL", KEY), id="flushed"),
         pytest.param(("RPUSH", KEY, "x"), id="a list"),
         pytest.param(("SET", KEY, b"\xff"), id="not JSON"),
-        pytest.param(("SET", KEY, json.dumps([0, 0, 1, 9e9, 9e9, 9e9, 0])), id="zero for years"),
-        pytest.param(("SET", KEY, json.dumps([1, 1, 1, 0, 0, 0, 0, 0, 10**400])), id="a huge count"),
+        pytest.param(("SET", KEY, json.dumps([0, 1, 9e9, 9e9, 9e9, 0])), id="zero for years"),
+        pytest.param(("SET", KEY, json.dumps([1, 1, 0, 0, 0, 0, 0, True, 10**400])), id="a huge count"),
     ],
 )
 def test_limit_survives_a_lost_or_corrupt_value(

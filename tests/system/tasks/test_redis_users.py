@@ -84,7 +84,7 @@ def test_worker_may_share_learned_limits(server: RedisServer, monkeypatch: pytes
     limiter.record_overload("ses", Overload.RATE, started_at=0)
 
     with redis.Redis.from_url(server.url) as administrator:
-        assert administrator.exists("outbox_mail:limit:ses:learned_rate:estimate")
+        assert administrator.exists("outbox_mail:limit:ses:learned_rate:state")
         assert administrator.acl_log() == []
 
 

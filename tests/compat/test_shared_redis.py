@@ -1,0 +1,24 @@
+"""Workers of 0.5.0 and of this version can share a Redis during a deploy or a rollback."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.compat.releases import run_script
+
+
+@pytest.mark.parametrize("is_rollback", [False, True], ids=["deploy", "rollback"])
+def test_versions_share_limits_and_pauses_and_keep_what_each_has_learned(
+    format_15_release: Path, root: Path, redis_url: str, is_rollback: bool
+) -> None:
+    running, starting = (root, format_15_release) if is_rollback else (format_15_release, root)
+
+    before = run_script("limit_user.py", running, {"url": redis_url, "accepted": 100})
+    other = run_script("limit_user.py", starting, {"url": redis_url, "accepted": 0})
+    after = run_script("limit_user.py", running, {"url": redis_url, "accepted": 0})
+
+    assert before["busy"] == []
+    assert other["busy"] == after["busy"] == ["rate", "concurrency", "pause"]
+    assert after["learned_rate"] == before["learned_rate"] > other["learned_rate"]
