@@ -328,9 +328,7 @@ class DeliveryPipeline:
         self, job: DeliveryJob, message: ClaimedMessage, decision: FailureDecision, failure: AttemptFailure
     ) -> None:
         throttled = replace(failure, error_class=ErrorClass.TRANSIENT, code="limit_reached")
-        # Messages that are always refused must not take every slot.
-        may_keep_place = message.priority == Priority.HIGH or not message.failure_history
-        if may_keep_place and decision.delay_seconds <= decision.pause_seconds:
+        if decision.delay_seconds <= decision.pause_seconds:
             self._return_to_line(job, message, throttled)
         else:
             self._recorder.release_claim(job, message, throttled, decision.delay_seconds)
