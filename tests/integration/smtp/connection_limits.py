@@ -6,15 +6,8 @@ import pytest
 
 from outbox_mail.errors import Overload, ProviderError
 from outbox_mail.mail.providers.base import ComposedEmail, Deadline, Provider
-from outbox_mail.mail.providers.smtp import connections
 from outbox_mail.testing.sink import Sink, SinkBehaviour, SmtpStep
 from outbox_mail.testing.waiting import wait_until
-
-
-@pytest.fixture(autouse=True)
-def short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Check idle connections more often, to keep the tests fast."""
-    monkeypatch.setattr(connections, "_IDLE_CHECK_SECONDS", 0.05)
 
 
 @pytest.fixture(params=[SmtpStep.CONNECT, SmtpStep.AUTH, SmtpStep.DATA])

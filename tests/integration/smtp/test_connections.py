@@ -16,9 +16,9 @@ from outbox_mail.mail.providers.smtp.session import SmtpSession
 from outbox_mail.testing.sample_emails import build_composed_email
 from outbox_mail.testing.sink import Fault, FaultAction, Sink, SmtpStep
 from outbox_mail.testing.waiting import wait_until
-from tests.integration.smtp.connection_limits import limited_url, send_with_retries, short_intervals
+from tests.integration.smtp.connection_limits import limited_url, send_with_retries
 
-__all__ = ["limited_url", "short_intervals"]
+__all__ = ["limited_url"]
 
 
 Connect = Callable[[str], Provider]

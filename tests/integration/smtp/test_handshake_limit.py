@@ -1,8 +1,7 @@
-"""The pool opens only a few connections at a time, and gives urgent email precedence."""
+"""The pool grows gradually, and gives urgent email precedence."""
 
 from __future__ import annotations
 
-import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import replace
@@ -21,8 +20,8 @@ TIMEOUT_SECONDS = 60
 
 
 @pytest.fixture
-def unlimited_wait(monkeypatch):
-    monkeypatch.setattr(connections, "_HANDSHAKE_WAIT_SECONDS", 3600)
+def no_growth(monkeypatch):
+    monkeypatch.setattr(connections, "_GROWTH_SECONDS", 3600)
 
 
 def send(provider, *, urgent=False, seconds=3600):
@@ -31,7 +30,7 @@ def send(provider, *, urgent=False, seconds=3600):
 
 @contextmanager
 def hang_handshakes(sink, provider):
-    """Start as many handshakes as the pool allows, which the server never answers. Yield an executor."""
+    """Fill the window with handshakes that the server never answers. Yield an executor."""
     silence = Fault(SmtpStep.CONNECT, FaultAction.SILENCE, times=HANGING)
     sink.behaviour.faults.append(silence)
     with ThreadPoolExecutor(32) as executor:
@@ -49,24 +48,17 @@ def url(sink):
     return f"{sink.url}&connect_seconds=600"
 
 
-@pytest.mark.usefixtures("unlimited_wait")
-def test_backlog_waits_and_leaves_a_released_connection_for_the_next_urgent_email(sink, connect, url):
-    """When every thread is busy, an urgent email gets the first thread to finish, and needs that connection too."""
+@pytest.mark.usefixtures("no_growth")
+def test_backlog_waits_and_takes_a_connection_that_becomes_idle(sink, connect, url):
     provider = connect(f"{url}&keep_seconds=60")
-    sink.behaviour.latency_seconds = 0.2
     with hang_handshakes(sink, provider) as executor:
-        backlog = [executor.submit(send, provider) for _ in range(20)]
+        backlog = [executor.submit(send, provider, seconds=TIMEOUT_SECONDS) for _ in range(20)]
 
-        for _ in range(2):
-            send(provider, urgent=True)
-            # A worker records the outcome, and then claims and renders its next email.
-            time.sleep(0.1)
+        send(provider, urgent=True)
 
-        assert (len(sink.accepted), sink.connections) == (2, HANGING + 1)
-
-    for future in backlog:
-        future.result()
-    assert len(sink.accepted) >= 22
+        for future in backlog:
+            future.result()
+        assert (len(sink.accepted), sink.connections) == (21, HANGING + 1)
 
 
 def test_hanging_handshakes_do_not_block_other_sends(sink, connect, url):
@@ -77,7 +69,7 @@ def test_hanging_handshakes_do_not_block_other_sends(sink, connect, url):
         assert len(sink.accepted) == 1
 
 
-@pytest.mark.usefixtures("unlimited_wait")
+@pytest.mark.usefixtures("no_growth")
 def test_wait_leaves_time_to_send_before_the_deadline(sink, connect, url):
     provider = connect(url)
     with hang_handshakes(sink, provider) as executor:
@@ -86,29 +78,18 @@ def test_wait_leaves_time_to_send_before_the_deadline(sink, connect, url):
         assert len(sink.accepted) == 1
 
 
-@pytest.mark.usefixtures("unlimited_wait")
-def test_exhausted_connections_are_replaced_without_waiting(sink, connect, url):
-    provider = connect(f"{url}&max_mails=1")
-    with hang_handshakes(sink, provider) as executor:
-        waiting = executor.submit(send, provider)
-
-        wait_until(lambda: send(provider, urgent=True) and waiting.done(), TIMEOUT_SECONDS)
-
-        assert waiting.exception() is None
-
-
-@pytest.mark.usefixtures("unlimited_wait")
-def test_waiting_ends_when_the_server_refuses_a_connection(sink, connect, url):
+@pytest.mark.usefixtures("no_growth")
+def test_no_send_waits_after_the_server_refuses_a_connection(sink, connect, url):
     provider = connect(url)
     with hang_handshakes(sink, provider) as executor:
         refusal = b"421 4.7.0 Too many connections\r\n"
         sink.behaviour.faults.append(Fault(SmtpStep.CONNECT, FaultAction.REPLY_AND_CLOSE, refusal, times=None))
-        waiting = executor.submit(send, provider)
-
         with pytest.raises(ProviderError):
             send(provider, urgent=True)
 
-        assert waiting.exception(TIMEOUT_SECONDS).overload is Overload.CONCURRENCY
+        refused = executor.submit(send, provider, seconds=2 * TIMEOUT_SECONDS)
+
+        assert refused.exception(TIMEOUT_SECONDS).overload is Overload.CONCURRENCY
 
 
 @contextmanager
@@ -131,6 +112,24 @@ def test_urgent_email_takes_the_next_released_connection(sink, connect, url, mon
         send(provider, urgent=True)
 
         assert (len(sink.accepted), sink.connections) == (2, 1)
+
+
+@pytest.mark.usefixtures("no_growth")
+def test_urgent_email_passes_the_sends_that_wait(sink, connect, url, monkeypatch):
+    monkeypatch.setattr(connections, "_URGENT_WAIT_SECONDS", TIMEOUT_SECONDS)
+    provider = connect(f"{url}&keep_seconds=60")
+    urgent = replace(build_composed_email("reset@example.com"), is_urgent=True)
+    slow = Fault(SmtpStep.END, FaultAction.DELAY, seconds=2)
+    sink.behaviour.faults.append(slow)
+    with hang_handshakes(sink, provider) as executor:
+        executor.submit(send, provider, urgent=True)
+        wait_until(lambda: slow.struck)
+        backlog = [executor.submit(send, provider, seconds=TIMEOUT_SECONDS) for _ in range(3)]
+        provider.send(urgent, Deadline.after(TIMEOUT_SECONDS))
+        for future in backlog:
+            future.result()
+
+    assert [mail.recipients[0] for mail in sink.accepted].index("reset@example.com") == 1
 
 
 def test_urgent_email_opens_a_connection_if_none_is_released(sink, connect, url):

@@ -15,22 +15,16 @@ from outbox_mail.mail.providers.base import Deadline
 from outbox_mail.mail.providers.smtp.connection_failures import may_be_connection_limit
 from outbox_mail.mail.providers.smtp.session import SmtpSession
 from outbox_mail.outbox.deliver.connection_limit import ConnectionLimitError
-from outbox_mail.outbox.recent_count import RecentCount
 
-_MAX_HANDSHAKES: Final = 4
-"""The number of connections by which the pool may grow at the same time."""
-_HANDSHAKE_WAIT_SECONDS: Final = 2.0
-"""The longest time that a send waits for other handshakes, which may be hanging."""
-_HANDSHAKE_WAIT_FRACTION: Final = 0.25
-"""The largest fraction of a send's remaining time that this wait may take."""
+_GROWTH_CONNECTIONS: Final = 4
+_GROWTH_SECONDS: Final = 0.1
+"""While sends are waiting, the window grows by ``_GROWTH_CONNECTIONS`` at this interval."""
 _URGENT_WAIT_SECONDS: Final = 0.3
 """The longest time that an urgent send waits for a busy connection before it opens its own."""
 _CONTENDED_SECONDS: Final = 10.0
 """How long after a refused connection the pool assumes that other processes are waiting for one."""
-_CONTENDED_KEEP_SECONDS: Final = 0.2
-"""How long a connection may stay idle during that time."""
-_IDLE_CHECK_SECONDS: Final = 1.0
-"""The interval between checks of idle connections."""
+_IDLE_SECONDS: Final = 0.2
+"""How long a connection may stay idle during that time, and the interval between checks of idle connections."""
 _CLOSE_SECONDS: Final = 1.0
 
 
@@ -42,8 +36,9 @@ class _IdleSession(NamedTuple):
 class ConnectionPool:
     """A pool of SMTP connections.
 
-    The most recently used connection is reused first, so that unneeded connections expire. The pool opens only a
-    few connections at a time, because a burst of TLS handshakes would delay every send, including urgent ones.
+    The most recently used connection is reused first, so that unneeded connections expire. A send that finds none
+    idle connects if the window has room, and otherwise waits. The window grows at a fixed pace, because a
+    burst of TLS handshakes would delay every send, including urgent ones.
 
     If the server refuses a new connection, the pool raises ``ConnectionLimitError``, and the rate limiter decides which
     email gets the next free connection.
@@ -58,36 +53,40 @@ class ConnectionPool:
         self._handshakes: set[object] = set()
         """A marker object for each connection whose handshake is in progress. These are counted in ``_open``."""
         self._completed_handshakes = 0
-        self._recently_closed = RecentCount()
-        """The connections that were closed although they were still needed, such as those that reach ``max_mails``."""
+        self._window: float = 0
+        """The number of handshakes that may be in progress. It starts again when an idle connection expires."""
+        self._grows_at = -math.inf
         self._contended_until = -math.inf
         self._cleanup_running = False
         self._urgent_send_is_waiting = False
         self._lock = threading.Lock()
         self._cleanup_needed = threading.Condition(self._lock)
         self._handshake_ended = threading.Condition(self._lock)
-        self._handshake_possible = threading.Condition(self._lock)
-        self._connection_released = threading.Condition(self._lock)
+        self._urgent_waiter = threading.Condition(self._lock)
+        self._other_waiters = threading.Condition(self._lock)
 
     def acquire(self, deadline: Deadline, *, until: float, fresh: bool = False, urgent: bool = False) -> SmtpSession:
         """Check out an idle connection, or open a new one. If ``fresh`` is true, a new connection is preferred.
 
-        Unless ``fresh`` is true, this may wait briefly: an ``urgent`` send for a busy connection, and any other send
-        for its turn to connect.
-
-        Raises ``ProviderError`` if connecting fails. Finding out whether the cause is the server's connection limit may
-        take until the monotonic time ``until``.
+        Raises ``ProviderError`` if connecting fails. Waiting for the window, and finding out whether a failure is due
+        to the server's connection limit, may take until the monotonic time ``until``.
         """
-        wait_until = time.monotonic()
-        if not (fresh or urgent):
-            wait_until += min(_HANDSHAKE_WAIT_SECONDS, deadline.remaining_seconds() * _HANDSHAKE_WAIT_FRACTION)
         token = object()
         while True:
-            session = None if fresh else self._take_reusable_session(deadline, urgent=urgent)
-            if session is not None:
+            with self._lock:
+                if urgent and not fresh:
+                    self._wait_for_busy_connection()
+                elif not fresh:
+                    self._wait_for_window(until)
+                if fresh or not self._has_spare_session():
+                    self._open += 1
+                    self._handshakes.add(token)
+                    break
+                session = self._idle.pop().session
+            if session.is_reusable(deadline):
                 return session
-            if self._wait_to_start_handshake(token, wait_until):
-                return self._open_or_reuse_session(token, deadline, until)
+            self.disconnect(session)
+        return self._open_or_reuse_session(token, deadline, until)
 
     def reconnect(self, session: SmtpSession, deadline: Deadline, *, until: float) -> SmtpSession:
         """Close the given connection and return a new one in its place. Raises the same errors as ``acquire()``."""
@@ -139,17 +138,9 @@ class ConnectionPool:
         for idle in self._idle:
             idle.session.close_without_quit()
 
-    def _take_reusable_session(self, deadline: Deadline, *, urgent: bool = False) -> SmtpSession | None:
-        while True:
-            with self._lock:
-                if urgent:
-                    self._wait_for_busy_connection()
-                if not self._idle:
-                    return None
-                session = self._idle.pop().session
-            if session.is_reusable(deadline):
-                return session
-            self.disconnect(session)
+    def _has_spare_session(self) -> bool:
+        reserved = 1 if self._urgent_send_is_waiting else 0
+        return len(self._idle) > reserved
 
     def _wait_for_busy_connection(self) -> None:
         """Wait briefly until a connection is idle, which is usually faster than a handshake. Requires the lock."""
@@ -158,39 +149,34 @@ class ConnectionPool:
             return
         self._urgent_send_is_waiting = True
         try:
-            self._connection_released.wait_for(lambda: self._idle, _URGENT_WAIT_SECONDS)
+            self._urgent_waiter.wait_for(lambda: self._idle, _URGENT_WAIT_SECONDS)
         finally:
             self._urgent_send_is_waiting = False
 
-    def _wait_to_start_handshake(self, token: object, wait_until: float) -> bool:
-        """Wait until a new connection may be opened, and count it. Return False if an idle one is found."""
-        with self._lock:
-            while (now := time.monotonic()) < wait_until:
-                if self._idle:
-                    return False
-                if self._may_start_handshake(now):
-                    break
-                self._handshake_possible.wait(wait_until - now)
-            self._open += 1
-            self._handshakes.add(token)
-            return True
-
-    def _may_start_handshake(self, now: float) -> bool:
-        if now < self._contended_until:
-            # A waiting send would occupy one of the few threads that the rate limiter allows after a refusal.
-            return True
-        # Without the allowance for replacements, a server that takes few emails per connection would get much less.
-        return len(self._handshakes) < _MAX_HANDSHAKES + round(self._recently_closed.read(now))
+    def _wait_for_window(self, until: float) -> None:
+        """Wait until a connection is idle or the window has room for a new one. Requires the lock."""
+        while not self._has_spare_session() and len(self._handshakes) >= self._window:
+            now = time.monotonic()
+            wait_seconds = min(self._grows_at, until) - now
+            if wait_seconds > 0:
+                self._other_waiters.wait(wait_seconds)
+            else:
+                self._window = len(self._handshakes) + _GROWTH_CONNECTIONS
+                self._grows_at = now + _GROWTH_SECONDS
 
     def _open_or_reuse_session(self, token: object, deadline: Deadline, until: float) -> SmtpSession:
         try:
             return self._open_session(token, deadline, until)
         except ConnectionLimitError:
             # Another send may have finished during the handshake.
-            session = self._take_reusable_session(deadline)
-            if session is None:
-                raise
-            return session
+            with self._lock:
+                if not self._has_spare_session():
+                    raise
+                session = self._idle.pop().session
+            if session.is_reusable(deadline):
+                return session
+            self.disconnect(session)
+            raise
 
     def _open_session(self, token: object, deadline: Deadline, until: float) -> SmtpSession:
         """Open and return a connection that is already counted in ``_open`` and ``_handshakes``."""
@@ -212,7 +198,7 @@ class ConnectionPool:
     def _mark_handshake_finished(self, token: object) -> None:
         self._handshakes.remove(token)
         self._handshake_ended.notify_all()
-        self._handshake_possible.notify_all()
+        self._other_waiters.notify()
 
     def _is_connection_limit_error(self, error: ProviderError, until: float) -> bool:
         """Return whether a connection attempt failed because of the server's connection limit.
@@ -242,8 +228,8 @@ class ConnectionPool:
             if session.is_expired(now):
                 return False
             self._idle.append(_IdleSession(session, now))
-            # Only an urgent send is woken, because this thread's next email may be urgent and need the connection.
-            self._connection_released.notify()
+            self._urgent_waiter.notify()
+            self._other_waiters.notify()
             if not self._cleanup_running:
                 # The email was accepted, so this must not fail. Without the thread, the next send cleans up.
                 with suppress(RuntimeError):
@@ -254,13 +240,11 @@ class ConnectionPool:
     def _release_connection_slot(self) -> None:
         with self._lock:
             self._open -= 1
-            self._recently_closed.add(1, time.monotonic())
-            self._handshake_possible.notify()
 
     def _record_contention(self) -> None:
         self._contended_until = time.monotonic() + _CONTENDED_SECONDS
-        self._cleanup_needed.notify()
-        self._handshake_possible.notify_all()
+        # A waiting send would occupy one of the few threads that the rate limiter allows after a refusal.
+        self._window = math.inf
 
     def _take_all_idle_sessions(self) -> list[SmtpSession]:
         with self._lock:
@@ -275,6 +259,7 @@ class ConnectionPool:
             session.quit(wait=False)
             with self._lock:
                 self._open -= 1
+                self._window = 0
 
     def _wait_for_expired_session(self) -> SmtpSession | None:
         """Wait for an idle connection to expire, then remove and return it. Return None if no connections are idle."""
@@ -282,9 +267,9 @@ class ConnectionPool:
             while self._idle:
                 now = time.monotonic()
                 oldest = self._idle[0]
-                wait_seconds = _IDLE_CHECK_SECONDS
+                wait_seconds = _IDLE_SECONDS
                 if now < self._contended_until:
-                    wait_seconds = oldest.released_at + _CONTENDED_KEEP_SECONDS - now
+                    wait_seconds = oldest.released_at + _IDLE_SECONDS - now
                 if wait_seconds <= 0 or oldest.session.is_expired(now):
                     return self._idle.popleft().session
                 self._cleanup_needed.wait(wait_seconds)
