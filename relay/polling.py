@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, Final
+from uuid import UUID
 
 from psycopg import Connection
 
@@ -113,6 +114,10 @@ class ChannelPoller:
                 max_ages=self.floors.start_poll(polled_at),
             )
             poll_seconds = time.monotonic() - polled_at
+            if batch.at and admission.apply_head_start(connection, capacity) != capacity:
+                # The hold ended just before the query. Urgent email must still be first.
+                relay_queries.unpublish(connection, config.outbox, [UUID(row.id) for row in batch.rows])
+                return True
             if batch.at:
                 tasks = pack_into_tasks(
                     config,
