@@ -219,6 +219,7 @@ class RedisRateLimitStore(LocalRateLimitStore):
         If no limit applies or Redis is unavailable, the in-process store makes the decision instead.
         """
         if not applied_limits:
+            self._align_pause(provider)
             return super().acquire(provider, applied_limits, token, timeout_seconds=timeout_seconds)
         if _is_reusable(applied_limits) and self._reuse_slot(provider, applied_limits[0], token):
             return SlotRequestResult(True, 0.0)
@@ -309,6 +310,13 @@ class RedisRateLimitStore(LocalRateLimitStore):
             if not response:
                 break
         return estimate
+
+    def _align_pause(self, provider: str) -> None:
+        """Extend this process's pause to the shared one, or its bulk email could precede another's urgent email."""
+        if time.monotonic() < self._paused_until.get(provider, 0.0):
+            remaining_ms = self._call_redis(lambda client: client.pttl(self._make_key(provider, "pause")))
+            if remaining_ms and 0 < remaining_ms <= 1000 * self._longest_seconds:
+                super().pause(provider, remaining_ms / 1000)
 
     def _run_acquire_script(
         self, client: redis.Redis, provider: str, limits: Sequence[AppliedLimit], token: str, timeout_seconds: float
