@@ -15,7 +15,6 @@ from psycopg.rows import class_row
 
 from outbox_mail.constants import PRERENDERED_NAMES, Priority
 from outbox_mail.errors import DatabaseUnavailableError, DeliveryError, ErrorClass, TemplateError
-from outbox_mail.mail.addresses import MailboxError, parse_mailbox
 from outbox_mail.mail.attachments.content import LoadedAttachment
 from outbox_mail.mail.attachments.deserialize import parse_attachment_refs
 from outbox_mail.mail.attachments.stores import AttachmentStores
@@ -28,6 +27,7 @@ from outbox_mail.mail.message import ESSENTIAL_TAG, Message, message_from_row
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.parameter_types.restore import restore_parameters
 from outbox_mail.mail.providers.base import ComposedEmail
+from outbox_mail.mail.routes import parse_address_domain
 from outbox_mail.mail.secrets.bulk_update import remove_secrets_from_sent_messages
 from outbox_mail.mail.secrets.keys import KeyRing
 from outbox_mail.mail.secrets.stored_parameters import (
@@ -300,16 +300,8 @@ class MailChannel:
         with connection.cursor(row_factory=class_row(Message)) as cursor:
             messages = cursor.execute(_SUMMARY_SQL, [format_uuid_array(ids)]).fetchall()
         for message in messages:
-            domains = [_get_domain(text) for text in (*message.to, *message.cc, *message.bcc)]
+            domains = [parse_address_domain(text) for text in (*message.to, *message.cc, *message.bcc)]
             if message.bound_to in routes.providers:
                 yield MessageRoute(message.id, (str(message.bound_to),), domains)
             else:
                 yield MessageRoute(message.id, routes.select_providers(message, domains), domains)
-
-
-def _get_domain(address: str) -> str:
-    """Return the lowercase ASCII domain of an address, or an empty string if the address is invalid."""
-    try:
-        return parse_mailbox(address or "").ascii_domain.lower()
-    except MailboxError:
-        return ""

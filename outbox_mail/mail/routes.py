@@ -201,10 +201,10 @@ def _require_known_providers(key: str, names: Iterable[str], providers: Sequence
             raise ConfigurationError(f"{key}: there is no provider {name[:80]!r}. Use one of: {', '.join(providers)}")
 
 
-def _get_sender_domain(message: Message) -> str:
-    """Return the lowercase ASCII domain of the From address, or an empty string if the address is invalid."""
+def parse_address_domain(address: str | None) -> str:
+    """Return the lowercase ASCII domain of an address, or an empty string if the address is invalid."""
     try:
-        return parse_mailbox(message.sender or "").ascii_domain.lower()
+        return parse_mailbox(address or "").ascii_domain.lower()
     except MailboxError:
         return ""
 
@@ -213,7 +213,7 @@ _MATCHERS: Final[Mapping[str, Callable[[re.Pattern[str], Message, Iterable[str]]
     "templates": lambda pattern, message, _: any(map(pattern.fullmatch, MAIL.list_covering_kinds(message.template))),
     "tags": lambda pattern, message, _: any(map(pattern.fullmatch, message.tags)),
     "priorities": lambda pattern, message, _: pattern.fullmatch(Priority(message.priority).name.lower()),
-    "sender_domains": lambda pattern, message, _: pattern.fullmatch(_get_sender_domain(message)),
+    "sender_domains": lambda pattern, message, _: pattern.fullmatch(parse_address_domain(message.sender)),
     "recipient_domains": lambda pattern, _, recipients: all(
         pattern.fullmatch(address.rpartition("@")[2].lower()) for address in recipients
     ),

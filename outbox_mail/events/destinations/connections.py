@@ -8,7 +8,7 @@ import ssl
 import sys
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Final, Generic, Protocol, TypeVar
 from urllib.parse import unquote, urlsplit
@@ -220,6 +220,7 @@ class BrokerSession(Protocol):
 
 
 S = TypeVar("S", bound=BrokerSession)
+_Item = TypeVar("_Item")
 
 
 class BrokerSessionPool(Generic[S]):
@@ -248,20 +249,21 @@ class BrokerSessionPool(Generic[S]):
 
     def close(self) -> None:
         """Close all idle broker connections."""
-        while session := self._pop_idle_session():
+        for session in drain_idle(self._idle):
             session.socket.deadline = Deadline.after(_DISCONNECT_SECONDS)
             session.disconnect()
 
     def _take_reusable_session(self, deadline: Deadline) -> S | None:
-        while session := self._pop_idle_session():
+        for session in drain_idle(self._idle):
             session.socket.deadline = deadline
             if session.is_reusable():
                 return session
             session.disconnect()
         return None
 
-    def _pop_idle_session(self) -> S | None:
-        try:
-            return self._idle.pop()
-        except IndexError:
-            return None
+
+def drain_idle(idle: deque[_Item]) -> Iterator[_Item]:
+    """Remove and yield idle connections, newest first. Other threads may take from the same pool."""
+    with suppress(IndexError):
+        while True:
+            yield idle.pop()

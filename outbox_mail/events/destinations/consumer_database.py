@@ -35,16 +35,10 @@ class ConsumerDatabase:
     def __init__(self, consumer: Consumer, url: str) -> None:
         """Configure access to the consumer's database. The URL is ignored if the consumer has a transaction factory."""
         self._factory = None if isinstance(consumer.database, str) else consumer.database
+        self.always_commits = self._factory is None
+        """Whether a block that raises no exception is sure to commit. A consumer's own factory may not do so."""
         self._pool = ConsumerConnectionPool(url, user=consumer.name)
         self._is_async = any(map(inspect.iscoroutinefunction, (consumer.function, type(consumer.function).__call__)))
-
-    @property
-    def always_commits(self) -> bool:
-        """Whether a transaction is guaranteed to commit if its block raises no exception.
-
-        This is False if the consumer supplies its own transaction factory.
-        """
-        return self._factory is None
 
     def run_transaction(self, work: Callable[[Mode, Any], Awaitable[None]], deadline: Deadline) -> None:
         """Run a callback in a new transaction. A custom transaction factory may suppress the callback's exceptions."""

@@ -12,7 +12,7 @@ from outbox_mail.config.toml_table import TomlKeys
 from outbox_mail.errors import ConfigurationError
 from outbox_mail.events import cloudevents
 from outbox_mail.events.destinations.base import DestinationCapabilities
-from outbox_mail.events.destinations.connections import BrokerAddress, build_trace_headers
+from outbox_mail.events.destinations.connections import BrokerAddress, build_trace_headers, drain_idle
 from outbox_mail.events.destinations.kafka_producer import KafkaProducer
 from outbox_mail.events.event import OutgoingEvent
 from outbox_mail.outbox.deliver.pre_send_errors import translate_pre_send_errors
@@ -84,21 +84,15 @@ class KafkaDestination:
 
     def close(self) -> None:
         """Close idle producers."""
-        while producer := self._pop_idle_producer():
+        for producer in drain_idle(self._idle):
             producer.close()
 
     def _take_reusable_producer(self) -> KafkaProducer | None:
-        while producer := self._pop_idle_producer():
+        for producer in drain_idle(self._idle):
             if producer.is_reusable():
                 return producer
             producer.close()
         return None
-
-    def _pop_idle_producer(self) -> KafkaProducer | None:
-        try:
-            return self._idle.pop()
-        except IndexError:
-            return None
 
 
 def _read_bootstrap_servers(keys: TomlKeys, address: BrokerAddress) -> str:

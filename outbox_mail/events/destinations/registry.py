@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from importlib import import_module
 from importlib.metadata import entry_points
+from pkgutil import resolve_name
 from typing import Any, Final, cast
 from urllib.parse import urlsplit
 
@@ -144,8 +144,7 @@ def _instantiate_destination(
 def _load_destination_class(scheme: str | None) -> type[Destination]:
     """Return the class for a URL scheme, or the API destination's class if ``scheme`` is None."""
     if scheme is None or scheme in _BUILTIN_CLASSES:
-        module, _, name = (_API_CLASS if scheme is None else _BUILTIN_CLASSES[scheme]).partition(":")
-        return cast("type[Destination]", getattr(import_module(module), name))
+        return cast("type[Destination]", resolve_name(_API_CLASS if scheme is None else _BUILTIN_CLASSES[scheme]))
     plugins = {point.name.lower(): point for point in entry_points(group=ENTRY_POINTS)}
     if scheme in plugins:
         return cast("type[Destination]", plugins[scheme].load())

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
 from typing import Any, Final, Self
 from urllib.parse import urlsplit
 
@@ -16,7 +15,7 @@ from outbox_mail.mail.providers.base import (
     SendResult,
 )
 from outbox_mail.mail.providers.capability_check import require_supported_content
-from outbox_mail.mail.providers.email_parts import AttachedFile, Contact, EmailParts, split_email
+from outbox_mail.mail.providers.email_parts import AttachedFile, EmailParts, split_email
 from outbox_mail.mail.providers.http.error_rules import ErrorRule
 from outbox_mail.mail.providers.http.options import parse_api_key, parse_http_options, reject_host_and_path
 from outbox_mail.mail.providers.http.provider import ApiRejection, ApiRequest, HttpProvider, encode_base64, encode_json
@@ -191,7 +190,7 @@ def _build_payload(parts: EmailParts, stream: str) -> dict[str, Any]:
     payload: dict[str, Any] = {"From": str(parts.sender)}
     for name, contacts in (("To", parts.to), ("Cc", parts.cc), ("Bcc", parts.bcc), ("ReplyTo", parts.reply_to)):
         if contacts:
-            payload[name] = _join_contacts(contacts)
+            payload[name] = ", ".join(map(str, contacts))
     payload["Subject"] = parts.subject
     if parts.text is not None:
         payload["TextBody"] = parts.text
@@ -204,10 +203,6 @@ def _build_payload(parts: EmailParts, stream: str) -> dict[str, Any]:
         payload["Attachments"] = [_serialize_attachment(file) for file in parts.files]
     payload["MessageStream"] = stream
     return payload
-
-
-def _join_contacts(contacts: Sequence[Contact]) -> str:
-    return ", ".join(map(str, contacts))
 
 
 def _serialize_attachment(file: AttachedFile) -> dict[str, str]:

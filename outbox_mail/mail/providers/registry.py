@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from importlib import import_module
 from importlib.metadata import EntryPoint, entry_points
-from typing import Final
+from pkgutil import resolve_name
+from typing import Final, cast
 
 from outbox_mail.config.extras import report_missing_extra
 from outbox_mail.errors import ConfigurationError
@@ -19,20 +18,20 @@ ENTRY_POINTS: Final = "outbox_mail.providers"
 """
 
 _BUILT_IN: Final = {
-    "smtp": "outbox_mail.mail.providers.smtp.provider:SmtpProvider.from_url",
-    "smtps": "outbox_mail.mail.providers.smtp.provider:SmtpProvider.from_url",
-    "console": "outbox_mail.mail.providers.console:ConsoleProvider.from_url",
-    "folder": "outbox_mail.mail.providers.maildir:MaildirProvider.from_url",
-    "ses": "outbox_mail.mail.providers.ses:SesProvider.from_url",
-    "sendgrid": "outbox_mail.mail.providers.sendgrid:SendGridProvider.from_url",
-    "postmark": "outbox_mail.mail.providers.postmark:PostmarkProvider.from_url",
-    "mailgun": "outbox_mail.mail.providers.mailgun:MailgunProvider.from_url",
-    "resend": "outbox_mail.mail.providers.resend:ResendProvider.from_url",
-    "brevo": "outbox_mail.mail.providers.brevo:BrevoProvider.from_url",
-    "sparkpost": "outbox_mail.mail.providers.sparkpost:SparkPostProvider.from_url",
-    "msgraph": "outbox_mail.mail.providers.msgraph:GraphProvider.from_url",
-    "webhook": "outbox_mail.mail.providers.webhook:WebhookProvider.from_url",
-    "memory": "outbox_mail.mail.providers.memory:MemoryProvider.from_url",
+    "smtp": "outbox_mail.mail.providers.smtp.provider:SmtpProvider",
+    "smtps": "outbox_mail.mail.providers.smtp.provider:SmtpProvider",
+    "console": "outbox_mail.mail.providers.console:ConsoleProvider",
+    "folder": "outbox_mail.mail.providers.maildir:MaildirProvider",
+    "ses": "outbox_mail.mail.providers.ses:SesProvider",
+    "sendgrid": "outbox_mail.mail.providers.sendgrid:SendGridProvider",
+    "postmark": "outbox_mail.mail.providers.postmark:PostmarkProvider",
+    "mailgun": "outbox_mail.mail.providers.mailgun:MailgunProvider",
+    "resend": "outbox_mail.mail.providers.resend:ResendProvider",
+    "brevo": "outbox_mail.mail.providers.brevo:BrevoProvider",
+    "sparkpost": "outbox_mail.mail.providers.sparkpost:SparkPostProvider",
+    "msgraph": "outbox_mail.mail.providers.msgraph:GraphProvider",
+    "webhook": "outbox_mail.mail.providers.webhook:WebhookProvider",
+    "memory": "outbox_mail.mail.providers.memory:MemoryProvider",
 }
 
 
@@ -55,7 +54,7 @@ def provider_from_url(url: str) -> Provider:
     split(url)
     if scheme in _BUILT_IN:
         with report_missing_extra("provider URL: this provider"):
-            return _load_provider_factory(_BUILT_IN[scheme])(url)
+            return cast("Provider", resolve_name(_BUILT_IN[scheme]).from_url(url))
     plugins = _find_plugins()
     if scheme not in plugins:
         if "." in scheme or scheme == "localhost":
@@ -72,9 +71,8 @@ def load_capabilities(scheme: str) -> ProviderCapabilities:
 
     Raises ``KeyError`` for a plug-in scheme, and ``ConfigurationError`` if a required extra is not installed.
     """
-    module, _, path = _BUILT_IN[scheme].partition(":")
     with report_missing_extra("provider URL: this provider"):
-        found: ProviderCapabilities = getattr(import_module(module), path.partition(".")[0]).capabilities
+        found: ProviderCapabilities = resolve_name(_BUILT_IN[scheme]).capabilities
     return found
 
 
@@ -86,15 +84,6 @@ def list_builtin_schemes() -> list[str]:
 def list_schemes() -> list[str]:
     """Return all supported schemes, including those of installed plug-ins."""
     return sorted({*_BUILT_IN, *_find_plugins()})
-
-
-def _load_provider_factory(reference: str) -> Callable[[str], Provider]:
-    module, _, path = reference.partition(":")
-    found: object = import_module(module)
-    for name in path.split("."):
-        found = getattr(found, name)
-    loaded: Callable[[str], Provider] = found  # type: ignore[assignment]
-    return loaded
 
 
 def _find_plugins() -> dict[str, EntryPoint]:

@@ -242,7 +242,8 @@ class DeliveryStateWriter:
             self._emit_outcome(job, retried)
             priority = Priority(message.priority)
             if countdowns and has_countdown and not countdowns.send(message.id, priority, delay_seconds):
-                self._write_with_retries(partial(relay_queries.unpublish, outbox=self._outbox, ids=[message.id]))
+                unpublish = partial(relay_queries.unpublish, outbox=self._outbox, ids=[message.id])
+                self._database.write_with_retries(unpublish)
 
         retry = partial(transitions.retry, delay_seconds=delay_seconds, countdown=has_countdown)
         self._apply_transition("retry", job, message, failure, retry, report)
@@ -310,9 +311,6 @@ class DeliveryStateWriter:
         job.outcome = signal
         self._signals.emit(signal)
 
-    def _write_with_retries(self, operation: Callable[[Connection[Any]], T]) -> tuple[T, int]:
-        return self._database.run_with_retries(operation, timeout_seconds=WRITE_TIMEOUT_SECONDS, interruptible=False)
-
     def _apply_transition(
         self,
         name: str,
@@ -337,7 +335,7 @@ class DeliveryStateWriter:
         self._write_outcome(job, write, report)
 
     def _write_outcome(
-        self, job: DeliveryJob, write: Callable[[Connection[Any]], bool], report: Callable[[bool, int], None]
+        self, job: DeliveryJob, write: Callable[[Connection[Any]], T], report: Callable[[T, int], None]
     ) -> None:
         """Call ``write``, and then ``report`` with its result and tries. If the row is locked, both happen later."""
         try:
@@ -353,7 +351,9 @@ class DeliveryStateWriter:
     def _record_late_call(self, job: DeliveryJob) -> None:
         call = job.call
         if call:
-            self._write_with_retries(lambda connection: record_late_call(connection, self._outbox, job.id, call))
+            self._database.write_with_retries(
+                lambda connection: record_late_call(connection, self._outbox, job.id, call)
+            )
 
     def _submit_to_group_commit(self, request: _WriteRequest) -> _WriteResult | None:
         """Add a request to the next batched write and return its result.

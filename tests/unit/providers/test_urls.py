@@ -301,7 +301,7 @@ def test_missing_extra_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     def missing(module: str) -> None:
         raise ModuleNotFoundError(f"No module named {module!r}", name="botocore.session")
 
-    monkeypatch.setattr(registry, "import_module", missing)
+    monkeypatch.setattr(registry, "resolve_name", missing)
     with pytest.raises(ConfigurationError, match=r"requires the 'ses' extra\. Install outbox-mail\[ses\]"):
         provider_from_url("ses://eu-west-1")
 
