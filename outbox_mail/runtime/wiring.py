@@ -211,7 +211,7 @@ def build_event_delivery(
             sender=EventSender(),
             max_retry_after_seconds=settings.max_retry_after_seconds,
             tracks_calls=EVENTS.tracks_calls,
-            throttled_calls=ThrottledCalls(thread_limits),
+            throttled_calls=ThrottledCalls(thread_limits, settings.max_retry_after_seconds),
         ),
         retry_policy=build_retry_policy(settings),
         signals=signals,

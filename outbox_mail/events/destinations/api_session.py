@@ -26,7 +26,6 @@ from outbox_mail.events.destinations.api_transport import (
     ALLOW_INCOMPLETE,
     ApiTransport,
     RequestSender,
-    asks_to_wait,
     is_write_request,
 )
 from outbox_mail.events.destinations.http_config import HttpConfig
@@ -228,8 +227,7 @@ class SessionClient(httpx.Client):
                 response.read()
                 request.url = _replace_query(self.base_url, request.url.query.decode())
                 response = self._send_within_limit(request, accepted, options)
-            has_expired = response.status_code in _EXPIRED_STATUSES.difference(accepted) and not asks_to_wait(response)
-            if self._renewal and has_expired:
+            if self._renewal and response.status_code in _EXPIRED_STATUSES.difference(accepted):
                 response.read()
                 session, deadline = self._renewal
                 self._switch_state(session.renew(self.login_state, deadline), request)

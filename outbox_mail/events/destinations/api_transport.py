@@ -81,10 +81,14 @@ class ApiTransport(httpx.BaseTransport):
 
     def wait_to_repeat(self, response: httpx.Response, started_at: float, repeats: int, *, is_first: bool) -> bool:
         """Wait if the response says that the request was throttled. Return whether to send the request again."""
-        wait, raw = self._deadline.wait_to_repeat, response.extensions[RAW_RESPONSE]
-        if wait is None or not asks_to_wait(response) or self.has_unanswered_write:
+        wait = self._deadline.wait_to_repeat
+        if wait is None or not response.is_client_error or self.has_unanswered_write:
             return False
-        return wait(ThrottledRequest(started_at, get_pause_seconds(raw), repeats, is_first, self.write_count > 0))
+        raw = response.extensions[RAW_RESPONSE]
+        pause_seconds = get_pause_seconds(raw)
+        if pause_seconds is None and not is_throttled(raw):
+            return False
+        return wait(ThrottledRequest(started_at, pause_seconds, repeats, is_first, self.write_count > 0))
 
     def _send_with_token(self, request: httpx.Request, headers: Headers) -> HttpResponse:
         tokens = self._config.tokens
@@ -132,12 +136,6 @@ class ApiTransport(httpx.BaseTransport):
 def is_write_request(request: httpx.Request) -> bool:
     """Return whether the request may change data in the API."""
     return request.method not in _READ_METHODS and not request.extensions.get("read_only")
-
-
-def asks_to_wait(response: httpx.Response) -> bool:
-    """Return whether the API refused the request because of a rate limit, or until a stated time."""
-    raw = response.extensions[RAW_RESPONSE]
-    return response.is_client_error and (is_throttled(raw) or get_pause_seconds(raw) is not None)
 
 
 def _is_gateway_failure(response: HttpResponse) -> bool:

@@ -16,6 +16,8 @@ from outbox_mail.net.http.response import MAX_WAIT_SECONDS, HttpResponse, Status
 _UNAMBIGUOUS_STATUSES: Final = frozenset(HTTPStatus) - {HTTPStatus.FORBIDDEN, HTTPStatus.IM_A_TEAPOT}
 """Any other status may stand for a limit or an outage, like GitHub's 403, Mailgun's 420 and HubSpot's 477."""
 _MIN_UNIX_TIMESTAMP: Final = 1_000_000_000
+_MAX_UNITLESS_RESET: Final = 60
+"""The largest duration in an unknown API's ``X-`` header that is read as seconds. MuleSoft's is in milliseconds."""
 _NUMBER: Final = re.compile(r"\s*(\d{1,13}(?:\.\d{1,9})?)\s*")
 _COMBINED_WINDOW: Final = re.compile(r"\b(?:r|remaining)=(\d{1,12})[;,] ?(?:t|reset)=(\d{1,12})")
 _RETRY_DATE: Final = re.compile(r"try again after (\w{3}, [\w :+-]{20,26})")
@@ -114,6 +116,9 @@ def _read_window(response: HttpResponse, rate_headers: str | None) -> _Window:
         remaining = response.headers.get(f"{prefix}-remaining", "")
         reset = response.headers.get(f"{prefix}-reset", "")
         if remaining or reset:
+            has_known_unit = prefix in {rate_headers, "ratelimit"}
+            if not has_known_unit and _MAX_UNITLESS_RESET < (_parse_number(reset) or 0) < _MIN_UNIX_TIMESTAMP:
+                reset = ""
             return _Window(_parse_number(remaining), _parse_delay(response, reset))
     # The single RateLimit header can list several windows. The fullest one that ends last applies.
     found = _COMBINED_WINDOW.findall(response.headers.get("ratelimit", ""))

@@ -42,7 +42,8 @@ class RunningCall:
 class ThrottledCalls:
     """The running calls of this process that have had to wait for a rate limit. Thread-safe."""
 
-    def __init__(self, thread_limits: Mapping[str, int] | None = None) -> None:
+    def __init__(self, thread_limits: Mapping[str, int] | None = None, max_wait_seconds: float = math.inf) -> None:
+        self._max_wait_seconds = max_wait_seconds
         self._thread_limits = thread_limits or {}
         self._lock = threading.Lock()
         self._calls: set[RunningCall] = set()
@@ -50,10 +51,12 @@ class ThrottledCalls:
 
     def wait_to_repeat(self, call: RunningCall, request: ThrottledRequest) -> bool:
         """Wait until the request may be repeated. Return False if the call must handle the refusal instead."""
-        seconds = request.pause_seconds or _FIRST_BACKOFF_SECONDS * 2**request.repeats
+        seconds = min(request.pause_seconds or _FIRST_BACKOFF_SECONDS * 2**request.repeats, self._max_wait_seconds)
         repeat_at = time.monotonic() + seconds
         allowed_seconds = min(call.deadline.at, call.deadline.held_at) - call.started_at
-        latest_at = call.started_at + allowed_seconds * _WAITING_SHARE
+        # A write that the deadline cuts off would fail the message, which can still return to the queue unharmed.
+        share = 1 - _WAITING_SHARE if call.at_most_once and not request.follows_write else _WAITING_SHARE
+        latest_at = call.started_at + allowed_seconds * share
         # Such a call cannot start again, so ending it would fail its message with an unknown outcome.
         must_finish = call.at_most_once and request.follows_write
         with self._lock:

@@ -78,13 +78,13 @@ class Worker:
 
 @pytest.fixture
 def start(connection, database_url, server, tmp_path, monkeypatch):
-    def start_worker(replies=(), function=send_order, keys=""):
+    def start_worker(replies=(), function=send_order, keys="", **options):
         script = iter(replies)
         server.api.respond = lambda _: next(script, OK)
         monkeypatch.setitem(sys.modules, "shop_api", SimpleNamespace(send=function, log_in=log_in))
         path = tmp_path / "destinations.toml"
         path.write_text(FILE.format(url=server.url) + keys)
-        settings = Settings(database_url=database_url, destinations=str(path))
+        settings = Settings(database_url=database_url, destinations=str(path), **options)
         database = stack.enter_context(closing(build_database(settings, Signals(), process="worker")))
         return stack.enter_context(closing(Worker(connection, settings, database, path)))
 
@@ -123,7 +123,6 @@ def test_repeated_request_is_signed_again(start, server):
         pytest.param([Reply(429)], "", id="first request"),
         pytest.param([OK, throttle(590)], "", id="deadline"),
         pytest.param([OK, Reply(429)], 'login = "shop_api:log_in"', id="login"),
-        pytest.param([OK, OK, Reply(403, headers={"Retry-After": "590"})], 'login = "shop_api:log_in"', id="403"),
         pytest.param([OK, Reply(303, headers={"Location": "/done"}), Reply(429)], "", id="redirected write"),
     ],
 )
@@ -136,6 +135,29 @@ def test_event_returns_to_the_queue(start, server, replies, keys):
 
     assert worker.wait_for_outcome(worker.submit()) == ("PENDING", 1)
     assert len(server.received) == len(replies)
+
+
+@pytest.mark.parametrize("headers", [{"Retry-After": "0"}, {"X-RateLimit-Remaining": "0"}])
+def test_expired_session_is_renewed_whatever_the_headers(start, headers):
+    worker = start([OK, OK, Reply(403, headers=headers)], keys='login = "shop_api:log_in"')
+
+    assert worker.wait_for_outcome(worker.submit()) == ("SENT", 1)
+
+
+def test_wait_is_capped_by_the_setting(start):
+    worker = start([OK, throttle(590)], max_retry_after_seconds=1)
+
+    assert worker.wait_for_outcome(worker.submit()) == ("SENT", 1)
+
+
+def test_at_most_once_call_keeps_its_time_for_the_write(start):
+    def send(_event, client):
+        client.get("customer")
+        client.post("invoice")
+
+    worker = start([OK, throttle(400)], send, 'delivery = "at_most_once"')
+
+    assert worker.wait_for_outcome(worker.submit()) == ("PENDING", 1)
 
 
 def test_function_that_accepts_429_receives_it(start):

@@ -57,6 +57,15 @@ def test_requested_pause_applies_to_all_messages(refuse, status, headers, overlo
     assert error.overload is overload
 
 
+@pytest.mark.parametrize(
+    ("prefix", "reset", "seconds"), [("X-RateLimit", 19100, None), ("X-RateLimit", 60, 60), ("RateLimit", 900, 900)]
+)
+def test_reset_that_may_be_in_milliseconds_only_lowers_the_rate(refuse, prefix, reset, seconds):
+    error = refuse(429, {f"{prefix}-Remaining": "0", f"{prefix}-Reset": str(reset)})
+
+    assert (error.pause_seconds, error.overload) == (seconds, Overload.RATE)
+
+
 def test_time_in_the_body_of_a_420_is_a_pause(refuse):
     error = refuse(420, {}, {"message": "recipient limit exceeded, try again after Mon, 25 Aug 2025 07:02:00 UTC"})
 
