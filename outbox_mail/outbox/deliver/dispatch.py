@@ -42,8 +42,6 @@ _SLOT_TIMEOUT_SECONDS: Final = 0.15
 """The timeout for acquiring a slot that was not reserved before the claim, such as a fallback provider's."""
 _RESERVED_SLOT_TIMEOUT_SECONDS: Final = 1.0
 """The timeout for a message that has reserved a slot, is urgent, or is being delivered in isolation."""
-_URGENT_HEAD_START_SECONDS: Final = 0.2
-"""The pause after an urgent message is throttled. Only urgent messages can reserve a slot that far ahead."""
 _BOUND_RECHECK_SECONDS: Final = 60.0
 _STALL_SECONDS: Final = 1.0
 """If a send fails this many seconds after its deadline, the worker is assumed to have stalled."""
@@ -334,9 +332,6 @@ class Dispatcher:
     def _report_failure(self, name: str, request: SendRequest, decision: FailureDecision, started_at: float) -> None:
         priority = request.message.priority
         self._pause_provider(name, decision.pause_seconds)
-        keeps_place = decision.action is FailureAction.THROTTLE and not decision.delay_seconds
-        if keeps_place and priority == Priority.HIGH:
-            self._pause_provider(name, _URGENT_HEAD_START_SECONDS)
         if decision.overload:
             self.limiter.record_overload(name, decision.overload, started_at, decision.pause_seconds)
         if decision.refunds_rate:

@@ -39,7 +39,6 @@ _LEARNED_POLL_SECONDS: Final = 0.02
 _LEAD_SECONDS: Final = {Priority.HIGH: 0.25, Priority.NORMAL: 0.07, Priority.BULK: 0.02}
 """The time by which a reservation may precede its send. A longer time gives precedence in all workers."""
 _RESERVATION_TIMEOUT_SECONDS: Final = 1.0
-_LONGEST_EXTRA_WAIT_SECONDS: Final = 10.0
 
 
 class Lane(NamedTuple):
@@ -162,7 +161,6 @@ class RateLimiter:
         if reserved and reserved.provider != provider:
             self.release_slot(reserved)
         elif reserved and limits and not reserved.is_released:
-            timeout_seconds += _compute_extra_wait_seconds(limits, reserved)
             limits = _remove_reserved_concurrency(limits, reserved)
         token = self._make_token() if limits else ""
         # A thread that has given up its slot counts against the fallback, or a hung fallback could take all threads.
@@ -346,13 +344,6 @@ class RateLimiter:
 
     def _make_token(self) -> str:
         return f"{self._token_prefix}:{os.getpid()}:{next(self._token_numbers)}"
-
-
-def _compute_extra_wait_seconds(limits: Sequence[AppliedLimit], reserved: Slot) -> float:
-    """Return how much longer a message may wait, because its slot reserved only the slowest of its domains' rates."""
-    unreserved_keys = {limit.key for limit in reserved.limits if limit.interval_seconds == 0}
-    intervals = [limit.interval_seconds for limit in limits if limit.key in unreserved_keys]
-    return min(max(intervals, default=0.0), _LONGEST_EXTRA_WAIT_SECONDS)
 
 
 def _remove_reserved_concurrency(limits: Sequence[AppliedLimit], reserved: Slot) -> list[AppliedLimit]:
