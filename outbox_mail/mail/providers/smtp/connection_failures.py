@@ -20,7 +20,7 @@ used connection.
 _REMEMBER_SECONDS: Final = 10.0
 _REMEMBER_REPLIES: Final = 64
 _UNRELATED_TO_SESSION: Final = frozenset({RejectionCause.RECIPIENT, RejectionCause.MESSAGE, RejectionCause.RELAY})
-_REPLY_EXCEPT_FAILED_LOGIN: Final = re.compile(r"smtp_(?!53)\d{3}")
+_LOGIN_FAILURES: Final = frozenset(f"smtp_{code}" for code in range(530, 540))
 _ACCOUNT_LIMIT: Final = re.compile(r"concurrent|simultaneous|sending rate|per (?:second|minute)", re.IGNORECASE)
 """Matches a limit that a new connection cannot lift."""
 
@@ -29,7 +29,7 @@ def may_be_connection_limit(error: ProviderError) -> bool:
     """Return whether a failed connection attempt shows a connection limit, provided that other connections work."""
     if error.overload is not None:
         return False
-    return error.error_class is ErrorClass.UNAVAILABLE or bool(_REPLY_EXCEPT_FAILED_LOGIN.fullmatch(error.code))
+    return error.error_class is ErrorClass.UNAVAILABLE or (error.quotes_smtp_reply and error.code not in _LOGIN_FAILURES)
 
 
 class RejectionHistory:

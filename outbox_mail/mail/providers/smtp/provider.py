@@ -189,13 +189,6 @@ class SmtpProvider:
             reply, stage, fresh=transaction.fresh, reconnects=transaction.reconnects
         )
 
-    def has_token(self, deadline: Deadline) -> bool:
-        """Return True if a valid OAuth access token is available, or False if OAuth is not configured.
-
-        A token is fetched if none is cached. Raises ``ProviderError`` if the token request fails.
-        """
-        return self._options.tokens is not None and bool(self._options.tokens.get_valid_token(deadline))
-
     def close(self) -> None:
         """Close all idle connections with QUIT, waiting at most about two seconds."""
         self._get_pool().close()
