@@ -396,7 +396,7 @@ class DeliveryThreadPool:
         found = lanes.find_lanes(message.pipeline, [each.id for each in messages])
         for each in messages:
             each.lane = found.get(each.id)
-        self._queue_or_refuse(message.pipeline, messages, wakes_thread=False)
+        self._queue_or_refuse(message.pipeline, messages)
 
     def _reserve_slot(self, message: QueuedMessage, worker: _Worker) -> bool:
         """Give a message a slot if its lane needs one. Return False if it has to wait, and is back in the queue."""
@@ -470,25 +470,20 @@ class DeliveryThreadPool:
         if not is_published:
             pipeline.unpublish([id_])
 
-    def _queue_or_refuse(
-        self, pipeline: DeliveryPipeline, messages: Sequence[QueuedMessage], *, wakes_thread: bool = True
-    ) -> None:
+    def _queue_or_refuse(self, pipeline: DeliveryPipeline, messages: Sequence[QueuedMessage]) -> None:
         with self._lock:
-            is_queued = self._queue_messages(self._get_channel(pipeline), messages, wakes_thread=wakes_thread)
+            is_queued = self._queue_messages(self._get_channel(pipeline), messages)
         if not is_queued:
             self._refuse_messages(pipeline, messages)
 
-    def _queue_messages(
-        self, channel: ChannelQueue, messages: Sequence[QueuedMessage], *, wakes_thread: bool = True
-    ) -> bool:
+    def _queue_messages(self, channel: ChannelQueue, messages: Sequence[QueuedMessage]) -> bool:
         """Queue the messages. Return False if the pool is shutting down. The caller must hold the lock."""
         if self._stopping:
             return False
         channel.queue.add(messages)
         # Messages take no room in a line that is at a limit.
         channel.not_full.notify_all()
-        if wakes_thread:
-            channel.wake_idle_thread()
+        channel.wake_idle_thread()
         return True
 
     def _refuse_messages(self, pipeline: DeliveryPipeline, messages: Sequence[QueuedMessage]) -> None:
