@@ -50,11 +50,8 @@ class IsolationSchedule:
         if thread == self._isolated_thread:
             self._isolated_thread = None
 
-    def update_isolation_period(self, now: float, *, has_suspects: bool, has_waiting: bool) -> None:
-        """Switch between delivering ordinary messages and suspected poison messages, if it is time to do so.
-
-        ``has_waiting`` is whether an ordinary message is ready to start.
-        """
+    def update_isolation_period(self, now: float, *, has_suspects: bool) -> None:
+        """Switch between delivering ordinary messages and suspected poison messages, if it is time to do so."""
         if self._isolated_thread is not None:
             if now - self.started_at[self._isolated_thread] < self._timeout_seconds:
                 return
@@ -64,10 +61,8 @@ class IsolationSchedule:
             # Ordinary messages get as much time as the suspects had.
             self._turn = None
             self._next_turn_at = now + (now - turn.started_at)
-        if has_suspects and not self._turn:
-            is_idle = not has_waiting and not self._list_delivery_start_times(now)
-            if is_idle or now > self._next_turn_at:
-                self._turn = _IsolationPeriod(now, draining=set(self.started_at))
+        if has_suspects and not self._turn and now > self._next_turn_at:
+            self._turn = _IsolationPeriod(now, draining=set(self.started_at))
 
     def try_start_isolated_delivery(self, thread: Hashable, now: float) -> bool:
         """Register the delivery of a suspected poison message on ``thread``. Return False if it cannot start yet."""
@@ -89,6 +84,3 @@ class IsolationSchedule:
             return False
         self.started_at[thread] = now
         return True
-
-    def _list_delivery_start_times(self, now: float) -> list[float]:
-        return [started_at for started_at in self.started_at.values() if now - started_at < self._timeout_seconds]

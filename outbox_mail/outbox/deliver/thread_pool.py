@@ -364,8 +364,7 @@ class DeliveryThreadPool:
     def _start_next_message(self, channel: ChannelQueue, thread: int) -> QueuedMessage | None:
         now = time.monotonic()
         if self._is_isolating_poison_messages():
-            has_waiting = any(each.queue.peek(now) for each in self._channels.values())
-            self._schedule.update_isolation_period(now, has_suspects=self._has_suspects(), has_waiting=has_waiting)
+            self._schedule.update_isolation_period(now, has_suspects=self._has_suspects())
         head = channel.queue.peek(now)
         if head and self._schedule.try_start_normal_delivery(thread, now, head.priority):
             channel.pop_message(head, now)

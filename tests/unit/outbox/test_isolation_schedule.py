@@ -13,7 +13,7 @@ def schedule() -> IsolationSchedule:
     """A schedule that has been draining the thread "slow" since second 1."""
     schedule = IsolationSchedule(120)
     assert schedule.try_start_normal_delivery("slow", 0, Priority.NORMAL)
-    schedule.update_isolation_period(1, has_suspects=True, has_waiting=False)
+    schedule.update_isolation_period(1, has_suspects=True)
     return schedule
 
 
@@ -31,7 +31,7 @@ def test_only_urgent_messages_start_beside_a_suspect(schedule: IsolationSchedule
     schedule.finish_delivery("slow")
     assert schedule.try_start_isolated_delivery("a", 2)
 
-    schedule.update_isolation_period(100, has_suspects=True, has_waiting=True)
+    schedule.update_isolation_period(100, has_suspects=True)
 
     assert not schedule.try_start_normal_delivery("b", 100, Priority.NORMAL)
     assert not schedule.try_start_isolated_delivery("b", 100)
@@ -43,7 +43,7 @@ def test_ordinary_messages_get_as_much_time_as_the_suspects_had(schedule: Isolat
     for step in range(7):
         now = 2.5 + step
         schedule.finish_delivery("slow")
-        schedule.update_isolation_period(now, has_suspects=True, has_waiting=True)
+        schedule.update_isolation_period(now, has_suspects=True)
         if schedule.try_start_isolated_delivery("slow", now):
             started += "S"
         elif schedule.try_start_normal_delivery("slow", now, Priority.BULK):
@@ -55,7 +55,7 @@ def test_ordinary_messages_get_as_much_time_as_the_suspects_had(schedule: Isolat
 def test_a_suspect_waits_for_a_message_that_was_reserved_before_its_turn() -> None:
     schedule = IsolationSchedule(timeout_seconds=60)
     schedule.try_start_normal_delivery("busy", 1, Priority.NORMAL)
-    schedule.update_isolation_period(2, has_suspects=True, has_waiting=False)
+    schedule.update_isolation_period(2, has_suspects=True)
     # The thread pool renews the time when the thread begins the message.
     schedule.started_at["busy"] = 3
 
