@@ -91,14 +91,17 @@ class PublishWindow:
     def recount_published(self, connection: Connection[Any]) -> None:
         """Refresh the count of published, unclaimed messages from the database if it is out of date.
 
-        If several relays are running, each also counts whenever it has published a thousandth of the window.
+        The relay counts rarely while its estimate is too low to affect the size of tasks or to fill the window. If
+        several relays are running, each also counts whenever it has published a thousandth of the window.
 
         Most counts start near the oldest message of the previous one, to skip dead rows. They miss a retry that was
         published earlier and has become due since, so the window may briefly be too full by such messages.
         """
         started_at = time.monotonic()
+        is_low = max(self.outstanding.values(), default=0) < min(MIN_TASKS, self._size / 2)
+        delay_seconds = MAX_RECOUNT_DELAY_SECONDS if is_low else self._count_delay_seconds
         may_overfill = self._relays > 1 and self._uncounted >= self._size // 1000
-        is_due = may_overfill or started_at >= self._counted_at + self._count_delay_seconds
+        is_due = may_overfill or started_at >= self._counted_at + delay_seconds
         if is_due and self._broker.get_capacity(self._config) is None:
             self._count_published(connection, started_at)
 
