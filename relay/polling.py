@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Final
 from uuid import UUID
 
 from psycopg import Connection
@@ -21,6 +21,9 @@ from .broker import Broker, ChannelConfig
 from .floors import PollFloors
 from .housekeeping import Housekeeping
 from .wakeup import IdleWaiter
+
+_NOTIFIED_IDLE_ROUNDS: Final = 2
+"""The number of short polling delays to skip while producers announce their messages, since those polls find little."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -166,6 +169,8 @@ class ChannelPoller:
     def _compute_wait_seconds(self) -> float:
         """Return the delay before the next poll, which grows for as long as all channels are idle."""
         settings, idle_rounds = self._context.settings, self._context.idle_rounds
+        if self._context.waiter.is_notified and not self.is_full:
+            idle_rounds = max(idle_rounds, _NOTIFIED_IDLE_ROUNDS)
         seconds = compute_backoff_seconds(idle_rounds, settings.relay_busy_poll_seconds, settings.relay_poll_seconds)
         seconds = self.floors.limit_wait(seconds, time.monotonic())
         if self.admission.backlogs:

@@ -42,6 +42,12 @@ class IdleWaiter:
         self._notified_at: deque[float] = deque(maxlen=MAX_NOTIFICATIONS_PER_SECOND)
 
     @property
+    def is_notified(self) -> bool:
+        """Whether notifications are on and one has arrived in the last second."""
+        now = time.monotonic()
+        return now >= self._silent_until and bool(self._notified_at) and now - self._notified_at[-1] < 1
+
+    @property
     def is_listening(self) -> bool:
         """Whether notifications are on."""
         return self._listens and time.monotonic() >= self._silent_until

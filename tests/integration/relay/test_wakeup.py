@@ -14,7 +14,11 @@ import pytest
 
 from outbox_mail import enqueue
 from outbox_mail.constants import NOTIFY_CHANNEL, Priority
+from outbox_mail.settings import load_settings
 from outbox_mail.testing.waiting import wait_until
+from relay.database import build_session_factory
+from relay.wakeup import IdleWaiter
+from tests.support.stopped_clock import StoppedClock
 
 Connection = psycopg.Connection[Any]
 
@@ -180,3 +184,19 @@ def test_new_email_wakes_relay_with_stalled_window(relays: Any, broker: Any, row
     enqueue_and_notify(connection)
 
     wait_until(lambda: len(broker.ids(Priority.NORMAL)) == 1)
+
+
+def test_relay_counts_on_notifications_only_while_they_arrive(database_url, connection, monkeypatch):
+    clock = StoppedClock(monkeypatch, "relay.wakeup")
+    waiter = IdleWaiter(listens=True)
+    with build_session_factory(load_settings(database_url=database_url)).open() as listener:
+        waiter.on_connect(listener)
+        assert waiter.wait_for_messages(listener, 60) == {""}
+        assert not waiter.is_notified
+
+        enqueue_and_notify(connection)
+
+        assert waiter.wait_for_messages(listener, 60) == {"email_messages"}
+        assert waiter.is_notified
+        clock.advance(1)
+        assert not waiter.is_notified
