@@ -34,6 +34,7 @@ THROTTLED_IDS_PER_TASK: Final = 8
 """The task size while a rate limit holds back a backlog, of which only a few messages are due at a time."""
 MAX_AUTOMATIC_WINDOW: Final = 200_000
 """The upper limit of an automatically sized window. Counting more published rows would delay publishing."""
+_REFILLS_PER_WINDOW: Final = 10
 _FULL_COUNT_DELAY_FACTOR: Final = 200
 """The interval between counts that read the whole index, dead rows included, as a multiple of their duration."""
 _COUNT_MARGIN: Final = timedelta(seconds=10)
@@ -81,7 +82,11 @@ class PublishWindow:
         reported = self._broker.get_capacity(self._config)
         if reported is not None:
             return reported
-        return compute_publish_capacity(self._size, self.outstanding, batch=self._batch, relays=self._relays)
+        # A refill that takes several polls continues until the window is full.
+        refill = 1 if self.batch_size.is_behind else self.batch_size.limit
+        return compute_publish_capacity(
+            self._size, self.outstanding, batch=self._batch, relays=self._relays, refill=refill
+        )
 
     def record_published(self, rows: Sequence[DueRow]) -> None:
         """Add newly published messages to the estimated number of messages waiting in the broker."""
@@ -120,15 +125,21 @@ class PublishWindow:
 
 
 def compute_publish_capacity(
-    window: int, outstanding: Mapping[Priority, int], *, batch: int, relays: int
+    window: int, outstanding: Mapping[Priority, int], *, batch: int, relays: int, refill: int | None = None
 ) -> dict[Priority, int]:
     """Return how many more message ids this relay may publish at each priority.
 
     All relays share one limit but cannot see each other's uncommitted work, so the result leaves room for one batch
-    from every other relay.
+    from every other relay. A full window is refilled only when a tenth of it is free, or ``refill`` places (by
+    default, a batch). Workers have enough to do until then, and one full poll costs less than many small ones.
     """
     share = max(window - (relays - 1) * batch, window // relays, 1)
-    return {priority: max(0, share - outstanding.get(priority, 0)) for priority in Priority}
+    min_free = min(refill or batch, share // _REFILLS_PER_WINDOW)
+    capacity = {}
+    for priority in Priority:
+        free = share - outstanding.get(priority, 0)
+        capacity[priority] = free if free >= min_free else 0
+    return capacity
 
 
 def compute_ids_per_task(waiting: int, max_ids: int) -> int:

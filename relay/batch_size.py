@@ -32,6 +32,11 @@ class BatchSize:
         for_slow_polls = round(min(self._latest_seconds) / HEALTHY_SECONDS_PER_ROW)
         return min(self._maximum, max(self._minimum, for_backlog, for_slow_polls))
 
+    @property
+    def is_behind(self) -> bool:
+        """Whether the limit cut the latest poll short."""
+        return self._rows_since_caught_up > 0
+
     def allow_maximum(self) -> None:
         """Use the largest batch from the start, because the relay will not wait for new messages."""
         self._minimum = self._maximum

@@ -64,7 +64,14 @@ def test_single_relay_gets_full_window_for_each_priority(window: int, out: dict[
 
     for priority in Priority:
         free = window - out.get(priority, 0)
-        assert room[priority] == max(0, free)
+        assert room[priority] == (free if free >= window // 10 else 0)
+
+
+@pytest.mark.parametrize(("outstanding", "expected"), [(98_001, 0), (98_000, 2000)])
+def test_large_window_is_refilled_when_a_batch_is_free(outstanding: int, expected: int) -> None:
+    room = compute_publish_capacity(100_000, {Priority.BULK: outstanding}, batch=2000, relays=1)
+
+    assert room[Priority.BULK] == expected
 
 
 @pytest.mark.slow
