@@ -27,6 +27,8 @@ UNKNOWN_LANE: Final = Lane(())
 _LONGEST_RETRY_SECONDS: Final = 0.5
 _LIMITED_SECONDS: Final = 2 * _LONGEST_RETRY_SECONDS
 """The period after a denied slot in which a line counts as limited, and so takes no room in the queue."""
+_CATCH_UP_SECONDS: Final = 0.01
+"""The longest wake-up delay that a line compensates for, so that late timers do not lower a high rate."""
 _LEARNED_WAIT_SECONDS: Final = 0.3
 """The wait for a learned limit in a queue that keeps no other messages. The relay is too slow to fill slots."""
 _MOVING_LEARNED_WAIT_SECONDS: Final = 2.0
@@ -130,7 +132,7 @@ class MessageQueue:
         line.messages.popleft()
         self._started[key].add(1, now)
         if line.interval_seconds:
-            line.retry_at = now + line.interval_seconds
+            line.retry_at = min(max(line.retry_at, now - _CATCH_UP_SECONDS), now) + line.interval_seconds
         if not line.messages:
             del self._lines[key]
 
