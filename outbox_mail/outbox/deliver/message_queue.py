@@ -83,7 +83,8 @@ class MessageQueue:
         """Create a queue that holds ``capacity`` messages, and lets them wait ``max_wait_seconds`` for a limit."""
         self._capacity, self._max_wait_seconds = capacity, max_wait_seconds
         self._lines: dict[_LineKey, _Line] = {}
-        self._started: defaultdict[_LineKey, RecentCount] = defaultdict(RecentCount)
+        self._started: defaultdict[_LineKey, RecentCount] = defaultdict(lambda: RecentCount(_LIMITED_SECONDS))
+        self._denied_at = self._limited_since = -math.inf
 
     def __iter__(self) -> Iterator[QueuedMessage]:
         """Yield all queued messages, in no particular order."""
@@ -153,9 +154,13 @@ class MessageQueue:
         elif busy.pace_per_second and message.lane is not None and len(message.lane.providers) == 1:
             # Trying faster than the limit allows keeps the line marked as limited.
             line.interval_seconds = min(0.8 / busy.pace_per_second, _LONGEST_RETRY_SECONDS)
+        if now - self._denied_at > _LIMITED_SECONDS:
+            # The process was stalled, or its threads were busy. That time was not spent waiting for a limit.
+            self._limited_since = now
+        self._denied_at = now
         started_per_second = self._started[key].read(now)
         max_wait_seconds = self._get_max_wait_seconds(busy, started_per_second)
-        if now - message.queued_at > max_wait_seconds:
+        if now - max(message.queued_at, self._limited_since) > max_wait_seconds:
             return list(self._lines.pop(key).messages)
         kept = max(self._capacity, int(started_per_second * max_wait_seconds))
         return [line.messages.pop() for _ in range(len(line.messages) - kept)]

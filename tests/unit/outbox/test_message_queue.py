@@ -61,6 +61,16 @@ def test_whole_line_is_parked_after_the_longest_wait() -> None:
     assert queue.peek(60) is None
 
 
+def test_stalled_process_keeps_a_line_that_was_moving() -> None:
+    queue = MessageQueue(4, 5)
+    add(queue, 100)
+    for _ in range(50):
+        take(queue, 0)
+
+    assert deny(queue, 0) == []
+    assert deny(queue, 60) == []
+
+
 def test_line_keeps_what_it_will_start_within_the_longest_wait() -> None:
     queue = MessageQueue(4, 5)
     messages = add(queue, 100)
