@@ -33,9 +33,9 @@ from outbox_mail.operations.schema.version_check import wait_for_schema
 from outbox_mail.operations.status.providers import build_limit_details
 from outbox_mail.outbox.deliver.delivery import DeliveryPipeline
 from outbox_mail.outbox.deliver.monitors import start_monitors
-from outbox_mail.outbox.deliver.rate_limit_store import LocalRateLimitStore
 from outbox_mail.outbox.deliver.thread_pool import DeliveryThreadPool, optimize_python_for_threads
 from outbox_mail.outbox.heartbeat import Heartbeat, HeartbeatThread
+from outbox_mail.outbox.limits.rate_limit_store import LocalRateLimitStore
 from outbox_mail.outbox.process_registry import uses_broker
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.outbox.stats.per_minute import MinuteStats, MinuteStatsWriter

@@ -21,8 +21,8 @@ from outbox_mail.operations.schema.version_check import wait_for_schema
 from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.deliver.delivery import DeliveryPipeline
 from outbox_mail.outbox.deliver.monitors import start_claim_probe, start_monitors
-from outbox_mail.outbox.deliver.rate_limit_store import ShareLookup
 from outbox_mail.outbox.deliver.thread_pool import DeliveryThreadPool
+from outbox_mail.outbox.limits.rate_limit_store import ShareLookup
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.outbox.stats.per_minute import MinuteStats, MinuteStatsWriter
 from outbox_mail.runtime.periodic_jobs import PeriodicJobs

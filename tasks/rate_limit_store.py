@@ -19,7 +19,8 @@ from kombu.exceptions import KombuError
 from pydantic import TypeAdapter, ValidationError
 
 from outbox_mail.constants import MAX_RECIPIENTS
-from outbox_mail.outbox.deliver.rate_limit_store import (
+from outbox_mail.outbox.heartbeat import HEARTBEAT_SECONDS
+from outbox_mail.outbox.limits.rate_limit_store import (
     BURST_SECONDS,
     MAX_SEND_LAG_SECONDS,
     AppliedLimit,
@@ -28,7 +29,6 @@ from outbox_mail.outbox.deliver.rate_limit_store import (
     ShareLookup,
     SlotRequestResult,
 )
-from outbox_mail.outbox.heartbeat import HEARTBEAT_SECONDS
 from outbox_mail.outbox.policy.adaptive_limit import FORGET_SECONDS, LONGEST_PAUSE_SECONDS, Estimate
 
 REDIS_TIMEOUT_SECONDS: Final = 0.5

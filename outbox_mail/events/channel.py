@@ -20,10 +20,10 @@ from outbox_mail.events.missing_destinations import ERROR_CODE
 from outbox_mail.events.outbox import EVENTS, REPLAY_TAG
 from outbox_mail.events.remote_ids import StoredRemoteId, choose_remote_id
 from outbox_mail.outbox.db.pool import Database
-from outbox_mail.outbox.deliver.byte_budget import BudgetRequest, ByteBudget
 from outbox_mail.outbox.deliver.channel import DeliveryPolicy, MessageRoute
 from outbox_mail.outbox.deliver.claimed_row import ClaimedMessage
 from outbox_mail.outbox.deliver.provider import Deadline, Provider, Sender, SendResult
+from outbox_mail.outbox.limits.byte_budget import BudgetRequest, ByteBudget
 from outbox_mail.outbox.quoted_text import Redactor, build_redactor, iter_strings, mask_unfamiliar_words
 from outbox_mail.outbox.records import Outbox, format_uuid_array
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from outbox_mail.events import related_entities, remote_ids
-from outbox_mail.outbox.deliver.byte_budget import SMALL_MESSAGE_BYTES
+from outbox_mail.outbox.limits.byte_budget import SMALL_MESSAGE_BYTES
 from outbox_mail.outbox.records import EVENT_FAILED, FAILURE_ENTITY_TYPE, FailureEventSql, Outbox, RelatedSql
 from outbox_mail.outbox.status import Status
 

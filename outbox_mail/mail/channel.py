@@ -44,8 +44,8 @@ from outbox_mail.mail.templates.manifest import Manifest
 from outbox_mail.mail.templates.placeholders import build_placeholder, build_placeholders
 from outbox_mail.mail.templates.sent_templates import SentTemplate, load_sent_template
 from outbox_mail.outbox.db.pool import Database
-from outbox_mail.outbox.deliver.byte_budget import SMALL_MESSAGE_BYTES, BudgetRequest, ByteBudget
 from outbox_mail.outbox.deliver.channel import MessageRoute
+from outbox_mail.outbox.limits.byte_budget import SMALL_MESSAGE_BYTES, BudgetRequest, ByteBudget
 from outbox_mail.outbox.records import Outbox, format_uuid_array
 from outbox_mail.outbox.status import Status
 

@@ -27,7 +27,7 @@ def load_sender_domains(settings: Settings) -> SenderDomains | None:
     if not settings.sender_domains:
         return None
     # Imported lazily because it loads pydantic, a compiled package that composing an email does not need.
-    from outbox_mail.outbox.deliver.rate_limits import is_domain  # noqa: PLC0415
+    from outbox_mail.outbox.limits.rate_limits import is_domain  # noqa: PLC0415
 
     configured = frozenset(domain.lower() for domain in settings.sender_domains)
     invalid = sorted(domain for domain in configured if not is_domain(domain))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from outbox_mail.constants import PRERENDERED_NAMES
-from outbox_mail.outbox.deliver.byte_budget import SMALL_MESSAGE_BYTES
+from outbox_mail.outbox.limits.byte_budget import SMALL_MESSAGE_BYTES
 from outbox_mail.outbox.records import HAS_ACCEPTED_RECIPIENT, MAIL_FAILED, FailureEventSql, Outbox
 
 # The empty path yields the whole value, decompressed.

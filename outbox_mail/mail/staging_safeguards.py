@@ -128,7 +128,7 @@ def load_staging_restrictions(settings: Settings) -> StagingRestrictions | None:
     if not (settings.redirect_to or settings.allowed_domains or settings.subject_prefix or settings.dry_run):
         return None
     # Imported lazily because it loads pydantic, a compiled package that composing an email does not need.
-    from outbox_mail.outbox.deliver.rate_limits import is_domain  # noqa: PLC0415
+    from outbox_mail.outbox.limits.rate_limits import is_domain  # noqa: PLC0415
 
     if settings.dry_run and (settings.redirect_to or settings.allowed_domains):
         raise ConfigurationError(

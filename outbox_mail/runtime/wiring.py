@@ -43,19 +43,19 @@ from outbox_mail.net.oauth_store import share_tokens
 from outbox_mail.operations.feedback.suppression_screen import SCREENED_MAIL, SuppressionScreen
 from outbox_mail.outbox.db.connections import open_session
 from outbox_mail.outbox.db.pool import Database
-from outbox_mail.outbox.deliver.byte_budget import ByteBudget
 from outbox_mail.outbox.deliver.circuit_breakers import CircuitBreakers
 from outbox_mail.outbox.deliver.claimed_row import ClaimedMessage
 from outbox_mail.outbox.deliver.delivery import DeliveryPipeline, SendTimeouts
 from outbox_mail.outbox.deliver.dispatch import Dispatcher
-from outbox_mail.outbox.deliver.rate_limit_shares import LimitShareCalculator
-from outbox_mail.outbox.deliver.rate_limit_store import LocalRateLimitStore, ShareLookup, make_domain_key
-from outbox_mail.outbox.deliver.rate_limiter import RateLimiter
-from outbox_mail.outbox.deliver.rate_limits import RateLimits, SendLimit
 from outbox_mail.outbox.deliver.recorder import RetryScheduler
 from outbox_mail.outbox.deliver.retry import RetryPolicy
 from outbox_mail.outbox.deliver.thread_pool import DeliveryThreadPool
-from outbox_mail.outbox.deliver.throttled_calls import ThrottledCalls
+from outbox_mail.outbox.limits.byte_budget import ByteBudget
+from outbox_mail.outbox.limits.rate_limit_shares import LimitShareCalculator
+from outbox_mail.outbox.limits.rate_limit_store import LocalRateLimitStore, ShareLookup, make_domain_key
+from outbox_mail.outbox.limits.rate_limiter import RateLimiter
+from outbox_mail.outbox.limits.rate_limits import RateLimits, SendLimit
+from outbox_mail.outbox.limits.throttled_calls import ThrottledCalls
 from outbox_mail.outbox.policy.model import ProbePolicy
 from outbox_mail.outbox.process_registry import EVENT_MODE, LIMIT_KEYS, PROVIDERS, SUPPRESSION
 from outbox_mail.outbox.records import Outbox

@@ -19,7 +19,7 @@ from outbox_mail.testing.deployment import Deployment
 
 # Internal test machinery, which is in tests/support and not in the wheel.
 REMOVED_MODULES = tuple(f"outbox_mail.testing.{name}" for name in ("cpu", "crash", "proxy", "random_mails", "soak"))
-# Internal modules without a successor.
+# Internal modules without a successor or an alias.
 REMOVED_MODULES += (
     "outbox_mail.cli.channels",
     "outbox_mail.cli.commands.channel_commands",
@@ -30,7 +30,9 @@ REMOVED_MODULES += (
     "outbox_mail.mail.templates.locale_environment",
     "outbox_mail.operations.doctor.shared_broker",
     "outbox_mail.operations.doctor.template_usage",
+    "outbox_mail.outbox.deliver.byte_budget",
     "outbox_mail.outbox.deliver.lock_monitor",
+    "outbox_mail.outbox.deliver.memory_release",
     "outbox_mail.outbox.policy.connections",
 )
 # Internals without a successor or an alias, by their released module.

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from outbox_mail.errors import Overload
-from outbox_mail.outbox.deliver.rate_limit_store import LocalRateLimitStore
-from outbox_mail.outbox.deliver.rate_limiter import RateLimiter
-from outbox_mail.outbox.deliver.rate_limits import RateLimits
+from outbox_mail.outbox.limits.rate_limit_store import LocalRateLimitStore
+from outbox_mail.outbox.limits.rate_limiter import RateLimiter
+from outbox_mail.outbox.limits.rate_limits import RateLimits
 
 
 class NoLimits(RateLimiter):

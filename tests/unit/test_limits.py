@@ -13,9 +13,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from outbox_mail.errors import BusyError, ConfigurationError
-from outbox_mail.outbox.deliver.rate_limit_store import FULL_SHARE, LimitShare, LocalRateLimitStore, compute_next_slot
-from outbox_mail.outbox.deliver.rate_limiter import Lane, RateLimiter
-from outbox_mail.outbox.deliver.rate_limits import RateLimits, SendLimit, parse_domain_limits, parse_send_limit
+from outbox_mail.outbox.limits.rate_limit_store import FULL_SHARE, LimitShare, LocalRateLimitStore, compute_next_slot
+from outbox_mail.outbox.limits.rate_limiter import Lane, RateLimiter
+from outbox_mail.outbox.limits.rate_limits import RateLimits, SendLimit, parse_domain_limits, parse_send_limit
 
 RARELY = 0.001
 

@@ -18,7 +18,8 @@ from outbox_mail.net.http.compression import CODINGS
 from outbox_mail.net.http.refusals import get_pause_seconds, is_throttled
 from outbox_mail.net.http.request import HTTP_TOKEN
 from outbox_mail.net.http.response import HttpResponse
-from outbox_mail.outbox.deliver.provider import Deadline, ThrottledRequest
+from outbox_mail.outbox.deliver.provider import Deadline
+from outbox_mail.outbox.limits.throttled_calls import ThrottledRequest
 
 MAX_RESPONSE_BYTES: Final = 10 * 1024 * 1024
 RAW_RESPONSE: Final = "outbox_mail.response"

@@ -31,7 +31,7 @@ from outbox_mail.events.destinations.base import Destination
 from outbox_mail.events.destinations.patterns import check_event_type_pattern
 from outbox_mail.events.destinations.registry import build_destination, is_local_destination
 from outbox_mail.events.remote_ids import compute_url_hash
-from outbox_mail.outbox.deliver.rate_limits import Concurrency, RatePerSecond, SendLimit
+from outbox_mail.outbox.limits.rate_limits import Concurrency, RatePerSecond, SendLimit
 from outbox_mail.settings import Settings
 
 MAX_DEADLINE_SECONDS: Final = 600

@@ -26,7 +26,7 @@ from outbox_mail.mail.providers.registry import provider_from_url
 from outbox_mail.mail.providers.rotation import create_provider_with_rotation
 from outbox_mail.mail.providers.unsigned import UnsignedProvider, is_signed_by_default
 from outbox_mail.mail.routes import ProviderRoutes, parse_provider_routes
-from outbox_mail.outbox.deliver.rate_limits import RateLimits, SendLimitConfig, parse_domain_limits, parse_send_limit
+from outbox_mail.outbox.limits.rate_limits import RateLimits, SendLimitConfig, parse_domain_limits, parse_send_limit
 from outbox_mail.settings import Settings
 
 _LIMITS_BY_HOST: Final[Mapping[str | None, Mapping[str, object]]] = {

@@ -17,7 +17,7 @@ from outbox_mail.operations.formatting import format_next_probe, format_time
 from outbox_mail.operations.holds.listing import Hold, list_holds
 from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.outbox import process_registry
-from outbox_mail.outbox.deliver.rate_limits import SendLimit
+from outbox_mail.outbox.limits.rate_limits import SendLimit
 from outbox_mail.outbox.stats.provider_limits import format_limit
 from outbox_mail.settings import Settings
 

@@ -24,7 +24,6 @@ from outbox_mail.errors import (
 from outbox_mail.outbox import relay_queries
 from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.deliver.at_most_once import mark_at_most_once
-from outbox_mail.outbox.deliver.byte_budget import BudgetExceededError, BudgetRequest, ByteBudget
 from outbox_mail.outbox.deliver.channel import Channel, RecipientScreen, SecretStore
 from outbox_mail.outbox.deliver.claimed_row import ClaimedMessage
 from outbox_mail.outbox.deliver.classify import classify_error, compute_fingerprint
@@ -45,6 +44,7 @@ from outbox_mail.outbox.deliver.retry import RetryPolicy
 from outbox_mail.outbox.deliver.row_locks import LockAwareWriter
 from outbox_mail.outbox.holds.parking import get_or_create_throttle
 from outbox_mail.outbox.holds.provider_records import parse_failure_history
+from outbox_mail.outbox.limits.byte_budget import BudgetExceededError, BudgetRequest, ByteBudget
 from outbox_mail.outbox.policy.failures import decide_message_specific_failure
 from outbox_mail.outbox.policy.model import DeliveryAttempt, FailureAction, FailureDecision
 from outbox_mail.outbox.records import AttemptFailure, ProviderAcceptance

@@ -21,15 +21,15 @@ from outbox_mail.outbox.deliver.classify import (
     get_overload,
     was_any_recipient_accepted,
 )
-from outbox_mail.outbox.deliver.connection_limit import RETRY_SECONDS, URGENT_DELAY_SECONDS, ConnectionLimitError
 from outbox_mail.outbox.deliver.job import DeliveryJob
 from outbox_mail.outbox.deliver.outcomes import describe_call
 from outbox_mail.outbox.deliver.provider import Deadline, PreparedMessage, Provider, RecipientState, Sender, SendResult
-from outbox_mail.outbox.deliver.rate_limit_store import LocalRateLimitStore
-from outbox_mail.outbox.deliver.rate_limiter import RateLimiter, Slot
-from outbox_mail.outbox.deliver.rate_limits import RateLimits
 from outbox_mail.outbox.deliver.redaction import redact_send_error, redact_send_result, reports_problem
-from outbox_mail.outbox.deliver.throttled_calls import RunningCall, ThrottledCalls
+from outbox_mail.outbox.limits.connection_limit import RETRY_SECONDS, URGENT_DELAY_SECONDS, ConnectionLimitError
+from outbox_mail.outbox.limits.rate_limit_store import LocalRateLimitStore
+from outbox_mail.outbox.limits.rate_limiter import RateLimiter, Slot
+from outbox_mail.outbox.limits.rate_limits import RateLimits
+from outbox_mail.outbox.limits.throttled_calls import RunningCall, ThrottledCalls
 from outbox_mail.outbox.policy.failures import (
     UNSUPPORTED_CODES,
     decide_message_specific_failure,
@@ -258,7 +258,8 @@ class Dispatcher:
         job, message, prepared, _ = request
         started_at = time.monotonic()
         report_refusal = partial(self._report_throttled_request, name, request)
-        call = RunningCall(name, message.priority, message.at_most_once, started_at, deadline, report_refusal)
+        deadline_at = min(deadline.at, deadline.held_at)
+        call = RunningCall(name, message.priority, message.at_most_once, started_at, deadline_at, report_refusal)
         deadline = replace(deadline, wait_to_repeat=partial(self.throttled_calls.wait_to_repeat, call))
         self.calls_in_flight[id(request)] = request
         try:

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple, Protocol
 from uuid import UUID
 
 from outbox_mail.constants import Priority
-from outbox_mail.outbox.deliver.rate_limiter import Slot
+from outbox_mail.outbox.limits.rate_limiter import Slot
 from outbox_mail.outbox.records import ProviderCall
 from outbox_mail.outbox.signals import Signal
 

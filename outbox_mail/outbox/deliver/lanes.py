@@ -14,9 +14,9 @@ from outbox_mail.errors import DatabaseUnavailableError, get_error_class_name
 from outbox_mail.outbox import relay_queries
 from outbox_mail.outbox.deliver.delivery import DeliveryPipeline
 from outbox_mail.outbox.deliver.message_queue import UNKNOWN_LANE
-from outbox_mail.outbox.deliver.rate_limiter import Lane
 from outbox_mail.outbox.deliver.row_locks import RowLockedError
 from outbox_mail.outbox.holds import parking
+from outbox_mail.outbox.limits.rate_limiter import Lane
 
 _TIMEOUT_SECONDS: Final = 60.0
 """The timeout for retrying a query while the database is unavailable."""

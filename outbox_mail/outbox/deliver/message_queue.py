@@ -19,7 +19,7 @@ from outbox_mail.errors import BusyError
 from outbox_mail.outbox.deliver.batch import DeliveryBatch
 from outbox_mail.outbox.deliver.delivery import DeliveryPipeline
 from outbox_mail.outbox.deliver.job import DeliveryJob
-from outbox_mail.outbox.deliver.rate_limiter import Lane, Slot
+from outbox_mail.outbox.limits.rate_limiter import Lane, Slot
 from outbox_mail.outbox.recent_count import RecentCount
 
 UNKNOWN_LANE: Final = Lane(())

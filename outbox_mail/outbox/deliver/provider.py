@@ -7,9 +7,10 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
-from typing import Any, NamedTuple, Protocol, cast
+from typing import Any, Protocol, cast
 
 from outbox_mail.errors import ErrorClass, FailureScope, Overload, ProviderError
+from outbox_mail.outbox.limits.throttled_calls import ThrottledRequest
 
 
 class RecipientState(StrEnum):
@@ -70,19 +71,6 @@ class SendResult:
     def all_accepted(cls, recipients: Iterable[str], provider_message_id: str | None = None) -> SendResult:
         """Return a result in which every recipient was accepted."""
         return cls(dict.fromkeys(recipients, RecipientOutcome(RecipientState.ACCEPTED)), provider_message_id)
-
-
-class ThrottledRequest(NamedTuple):
-    """One of the requests of a send, which the provider refused because of its rate limit."""
-
-    started_at: float
-    pause_seconds: float | None
-    repeats: int
-    """The number of times that the request has already been repeated."""
-    is_first: bool
-    """Whether the send has made no other request."""
-    follows_write: bool
-    """Whether an earlier request of the send may have changed data."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -21,11 +21,11 @@ from outbox_mail.outbox.deliver.batch import DeliveryBatch, Outcome
 from outbox_mail.outbox.deliver.channel_queue import ChannelQueue, Failure
 from outbox_mail.outbox.deliver.delivery import DeliveryPipeline
 from outbox_mail.outbox.deliver.job import Claim, DeliveryJob
-from outbox_mail.outbox.deliver.memory_release import limit_malloc_retention
 from outbox_mail.outbox.deliver.message_queue import UNKNOWN_LANE, MessageQueue, QueuedMessage
 from outbox_mail.outbox.deliver.poison_isolation import IsolationSchedule
 from outbox_mail.outbox.deliver.pre_send_errors import describe_exception
-from outbox_mail.outbox.deliver.rate_limiter import Lane, Slot
+from outbox_mail.outbox.limits.memory_release import limit_malloc_retention
+from outbox_mail.outbox.limits.rate_limiter import Lane, Slot
 
 _log = logging.getLogger(__name__)
 

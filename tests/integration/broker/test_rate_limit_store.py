@@ -9,7 +9,7 @@ import pytest
 import redis
 
 from outbox_mail.constants import Priority
-from outbox_mail.outbox.deliver.rate_limit_store import FULL_SHARE, AppliedLimit, LocalRateLimitStore, SlotRequestResult
+from outbox_mail.outbox.limits.rate_limit_store import FULL_SHARE, AppliedLimit, LocalRateLimitStore, SlotRequestResult
 from outbox_mail.testing.waiting import wait_until
 from tests.integration.broker.conftest import Backend
 

@@ -31,12 +31,12 @@ from outbox_mail.outbox.deliver import thread_pool
 from outbox_mail.outbox.deliver.circuit_breakers import CircuitBreakers
 from outbox_mail.outbox.deliver.delivery import DeliveryPipeline
 from outbox_mail.outbox.deliver.dispatch import Dispatcher
-from outbox_mail.outbox.deliver.rate_limit_store import FULL_SHARE, LocalRateLimitStore
-from outbox_mail.outbox.deliver.rate_limiter import RateLimiter
-from outbox_mail.outbox.deliver.rate_limits import RateLimits
 from outbox_mail.outbox.deliver.retry import RetryPolicy
 from outbox_mail.outbox.deliver.thread_pool import DeliveryThreadPool
 from outbox_mail.outbox.holds import circuit_breaker
+from outbox_mail.outbox.limits.rate_limit_store import FULL_SHARE, LocalRateLimitStore
+from outbox_mail.outbox.limits.rate_limiter import RateLimiter
+from outbox_mail.outbox.limits.rate_limits import RateLimits
 from outbox_mail.outbox.policy.model import ProbePolicy
 from outbox_mail.outbox.signals import Signal, Signals
 from outbox_mail.testing.sink import Sink

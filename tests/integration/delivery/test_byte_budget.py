@@ -21,7 +21,7 @@ from outbox_mail.mail.message import AttachmentRef
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.templates.names import PRERENDERED
 from outbox_mail.outbox import transitions
-from outbox_mail.outbox.deliver.byte_budget import ByteBudget
+from outbox_mail.outbox.limits.byte_budget import ByteBudget
 from outbox_mail.outbox.records import ProviderAcceptance
 from outbox_mail.telemetry.log_signals import SignalLogger
 
@@ -31,7 +31,7 @@ DeliveryHarness = Any
 @pytest.fixture(autouse=True)
 def _one_megabyte_budget(harness: DeliveryHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     """Use a budget under which neither a postponement nor the turn of a resumed email runs out."""
-    monkeypatch.setattr("outbox_mail.outbox.deliver.byte_budget._MIN_DELAY_SECONDS", 3600)
+    monkeypatch.setattr("outbox_mail.outbox.limits.byte_budget._MIN_DELAY_SECONDS", 3600)
     budget = ByteBudget(1_000_000, clock=lambda: 0.0)
     harness.configure_channel(stores=AttachmentStores([f"file://{harness.folder.parent}/files"]), budget=budget)
     harness.delivery = replace(harness.delivery, budget=budget)

@@ -10,7 +10,7 @@ from outbox_mail.constants import Priority
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.providers.registry import provider_from_url
 from outbox_mail.outbox import relay_queries
-from outbox_mail.outbox.deliver.rate_limits import RateLimits
+from outbox_mail.outbox.limits.rate_limits import RateLimits
 from outbox_mail.testing.sink import Sink, SinkBehaviour, SmtpStep
 from outbox_mail.testing.waiting import wait_until
 

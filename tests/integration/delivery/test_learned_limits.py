@@ -13,10 +13,10 @@ import redis
 
 from outbox_mail.constants import Priority
 from outbox_mail.errors import BusyError, Overload
-from outbox_mail.outbox.deliver import limit_learner, rate_limit_store, rate_limiter
-from outbox_mail.outbox.deliver.rate_limit_store import LocalRateLimitStore
-from outbox_mail.outbox.deliver.rate_limiter import Lane, RateLimiter
-from outbox_mail.outbox.deliver.rate_limits import RateLimits, SendLimit
+from outbox_mail.outbox.limits import limit_learner, rate_limit_store, rate_limiter
+from outbox_mail.outbox.limits.rate_limit_store import LocalRateLimitStore
+from outbox_mail.outbox.limits.rate_limiter import Lane, RateLimiter
+from outbox_mail.outbox.limits.rate_limits import RateLimits, SendLimit
 from outbox_mail.outbox.policy.adaptive_limit import FORGET_SECONDS, LearnedLimit
 
 pytestmark = pytest.mark.quick

@@ -14,8 +14,8 @@ import redis
 from psycopg.types.json import Jsonb
 
 from outbox_mail.constants import QUEUES
-from outbox_mail.outbox.deliver.rate_limit_shares import LimitShareCalculator, compute_limit_share
-from outbox_mail.outbox.deliver.rate_limit_store import AppliedLimit, LimitShare
+from outbox_mail.outbox.limits.rate_limit_shares import LimitShareCalculator, compute_limit_share
+from outbox_mail.outbox.limits.rate_limit_store import AppliedLimit, LimitShare
 from outbox_mail.runtime.wiring import build_database, build_heartbeat_details
 from outbox_mail.settings import Settings
 

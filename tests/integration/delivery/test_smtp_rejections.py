@@ -5,8 +5,8 @@ from collections import Counter
 import pytest
 
 from outbox_mail.operations.holds.pause_resume import list_holds
-from outbox_mail.outbox.deliver import connection_limit
-from outbox_mail.outbox.deliver.rate_limits import RateLimits
+from outbox_mail.outbox.limits import connection_limit
+from outbox_mail.outbox.limits.rate_limits import RateLimits
 from outbox_mail.testing.sink import Fault, FaultAction, SmtpStep
 
 OPERATOR, STOPPED, SLOWED = "slowed for the operator", "stopped", "slowed"

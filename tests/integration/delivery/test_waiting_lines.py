@@ -20,11 +20,11 @@ from outbox_mail.errors import BusyError
 from outbox_mail.mail.routes import ProviderRoutes, parse_provider_routes
 from outbox_mail.operations.holds import pause_resume
 from outbox_mail.operations.holds.scope import HoldScope
-from outbox_mail.outbox.deliver import rate_limiter
-from outbox_mail.outbox.deliver.rate_limit_store import LocalRateLimitStore
-from outbox_mail.outbox.deliver.rate_limiter import Lane, RateLimiter
-from outbox_mail.outbox.deliver.rate_limits import RateLimits, SendLimit
 from outbox_mail.outbox.deliver.thread_pool import QUEUED_PER_THREAD
+from outbox_mail.outbox.limits import rate_limiter
+from outbox_mail.outbox.limits.rate_limit_store import LocalRateLimitStore
+from outbox_mail.outbox.limits.rate_limiter import Lane, RateLimiter
+from outbox_mail.outbox.limits.rate_limits import RateLimits, SendLimit
 from outbox_mail.testing.waiting import wait_until
 from tests.integration.delivery.conftest import RELEASED, SENT_AT_ONCE, UNCLAIMED, MessageState
 from tests.support.event_worker import Worker

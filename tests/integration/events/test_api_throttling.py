@@ -14,7 +14,7 @@ from outbox_mail import Priority, emit
 from outbox_mail.errors import BusyError
 from outbox_mail.events.destinations.config import read_destinations
 from outbox_mail.events.fan_out import route_events
-from outbox_mail.outbox.deliver.rate_limiter import Lane
+from outbox_mail.outbox.limits.rate_limiter import Lane
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.runtime.wiring import build_database, build_event_delivery, build_thread_pool
 from outbox_mail.settings import Settings

@@ -21,7 +21,7 @@ from outbox_mail.events.fan_out import route_events
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.request import MAX_DATA_BYTES
 from outbox_mail.outbox import transitions
-from outbox_mail.outbox.deliver.byte_budget import ByteBudget
+from outbox_mail.outbox.limits.byte_budget import ByteBudget
 from tests.support.event_worker import Worker, worker  # noqa: F401 - a fixture
 
 LARGEST = {"note": "x" * (MAX_DATA_BYTES - len('{"note":""}'))}

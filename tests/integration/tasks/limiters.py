@@ -7,13 +7,13 @@ from typing import Any
 import redis
 
 from outbox_mail.errors import BusyError
-from outbox_mail.outbox.deliver.rate_limit_store import (
+from outbox_mail.outbox.limits.rate_limit_store import (
     FULL_SHARE,
     LimitShare,
     LocalRateLimitStore,
 )
-from outbox_mail.outbox.deliver.rate_limiter import RateLimiter
-from outbox_mail.outbox.deliver.rate_limits import RateLimits
+from outbox_mail.outbox.limits.rate_limiter import RateLimiter
+from outbox_mail.outbox.limits.rate_limits import RateLimits
 
 
 def connect_store(url: str, *, lease_seconds: float = 3600, share: LimitShare = FULL_SHARE) -> LocalRateLimitStore:

@@ -14,12 +14,12 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from outbox_mail.errors import BusyError
-from outbox_mail.outbox.deliver.rate_limit_store import (
+from outbox_mail.outbox.limits.rate_limit_store import (
     FULL_SHARE,
     AppliedLimit,
     LocalRateLimitStore,
 )
-from outbox_mail.outbox.deliver.rate_limits import RateLimits, SendLimit
+from outbox_mail.outbox.limits.rate_limits import RateLimits, SendLimit
 from outbox_mail.testing.waiting import wait_until
 from tests.integration.tasks.limiters import busy_seconds, connect_limiter, connect_store
 from tests.support.example_counts import scale_examples

@@ -11,7 +11,7 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.providers.registry import provider_from_url
 from outbox_mail.outbox import relay_queries
 from outbox_mail.outbox.deliver import thread_pool
-from outbox_mail.outbox.deliver.rate_limits import RateLimits
+from outbox_mail.outbox.limits.rate_limits import RateLimits
 from outbox_mail.settings import Settings
 from outbox_mail.testing.sink import Fault, FaultAction, Sink, SinkBehaviour, SmtpStep
 from outbox_mail.testing.waiting import wait_until

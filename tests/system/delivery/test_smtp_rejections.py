@@ -2,7 +2,7 @@
 
 import pytest
 
-from outbox_mail.outbox.deliver.rate_limits import RateLimits
+from outbox_mail.outbox.limits.rate_limits import RateLimits
 from outbox_mail.testing.sink import Fault, FaultAction, SmtpStep
 
 

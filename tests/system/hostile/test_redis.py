@@ -8,9 +8,9 @@ from uuid import UUID, uuid4
 import pytest
 import redis
 
-from outbox_mail.outbox.deliver.rate_limit_store import FULL_SHARE, AppliedLimit, LocalRateLimitStore
-from outbox_mail.outbox.deliver.rate_limiter import Lane, RateLimiter
-from outbox_mail.outbox.deliver.rate_limits import RateLimits, SendLimit
+from outbox_mail.outbox.limits.rate_limit_store import FULL_SHARE, AppliedLimit, LocalRateLimitStore
+from outbox_mail.outbox.limits.rate_limiter import Lane, RateLimiter
+from outbox_mail.outbox.limits.rate_limits import RateLimits, SendLimit
 
 pytestmark = pytest.mark.bounds(cpu_seconds=2, memory_mb=150)
 

@@ -10,7 +10,7 @@ from functools import partial
 from importlib import import_module
 from types import SimpleNamespace
 
-from outbox_mail.outbox.deliver import rate_limiter
+from outbox_mail.outbox.limits import rate_limiter
 
 START_AT = 1_800_000_000.0
 MONOTONIC_START_AT = 1000

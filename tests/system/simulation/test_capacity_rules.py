@@ -5,8 +5,8 @@ import pytest
 from outbox_mail.constants import Priority
 from outbox_mail.outbox.deliver import lanes, message_queue, thread_pool
 from outbox_mail.outbox.deliver.poison_isolation import IsolationSchedule
-from outbox_mail.outbox.deliver.rate_limit_store import LocalRateLimitStore, SlotRequestResult
-from outbox_mail.outbox.deliver.rate_limiter import RateLimiter
+from outbox_mail.outbox.limits.rate_limit_store import LocalRateLimitStore, SlotRequestResult
+from outbox_mail.outbox.limits.rate_limiter import RateLimiter
 from relay.recovery import LostMessageRecovery
 from tests.system.simulation import invariants
 from tests.system.simulation.cases import PLACED, repeat

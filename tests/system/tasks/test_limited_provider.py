@@ -10,7 +10,7 @@ import psycopg
 import pytest
 
 from outbox_mail import MessageRequest, enqueue_many
-from outbox_mail.outbox.deliver.rate_limit_store import BURST_SECONDS
+from outbox_mail.outbox.limits.rate_limit_store import BURST_SECONDS
 from outbox_mail.testing.deployment import Deployment
 from outbox_mail.testing.sink import Sink
 

@@ -11,11 +11,11 @@ import pytest
 import redis
 
 from outbox_mail.embedded import RedisServer
-from outbox_mail.outbox.deliver.rate_limit_store import (
+from outbox_mail.outbox.limits.rate_limit_store import (
     BURST_SECONDS,
     LimitShare,
 )
-from outbox_mail.outbox.deliver.rate_limits import RateLimits, SendLimit
+from outbox_mail.outbox.limits.rate_limits import RateLimits, SendLimit
 from outbox_mail.testing.waiting import wait_until
 from tests.integration.tasks.limiters import busy_seconds, connect_limiter
 

@@ -15,9 +15,9 @@ from outbox_mail import enqueue
 from outbox_mail.embedded import RedisServer, ports
 from outbox_mail.errors import Overload
 from outbox_mail.operations.doctor.broker import probe_broker
-from outbox_mail.outbox.deliver.rate_limit_store import FULL_SHARE, AppliedLimit
-from outbox_mail.outbox.deliver.rate_limiter import RateLimiter
-from outbox_mail.outbox.deliver.rate_limits import RateLimits
+from outbox_mail.outbox.limits.rate_limit_store import FULL_SHARE, AppliedLimit
+from outbox_mail.outbox.limits.rate_limiter import RateLimiter
+from outbox_mail.outbox.limits.rate_limits import RateLimits
 from outbox_mail.testing.deployment import Deployment
 
 

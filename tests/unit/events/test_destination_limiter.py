@@ -7,9 +7,9 @@ from unittest.mock import Mock
 import pytest
 
 from outbox_mail.errors import BusyError
-from outbox_mail.outbox.deliver.rate_limit_store import FULL_SHARE, LocalRateLimitStore
-from outbox_mail.outbox.deliver.rate_limiter import Lane, RateLimiter
-from outbox_mail.outbox.deliver.rate_limits import RateLimits, SendLimit
+from outbox_mail.outbox.limits.rate_limit_store import FULL_SHARE, LocalRateLimitStore
+from outbox_mail.outbox.limits.rate_limiter import Lane, RateLimiter
+from outbox_mail.outbox.limits.rate_limits import RateLimits, SendLimit
 
 ERP = Lane(("erp",))
 RARELY = RateLimits({"erp": SendLimit(0.001)})

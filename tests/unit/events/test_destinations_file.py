@@ -11,7 +11,7 @@ from outbox_mail.config.toml_table import TomlKeys
 from outbox_mail.errors import ConfigurationError
 from outbox_mail.events.destinations import registry
 from outbox_mail.events.destinations.config import ConfiguredDestinations, load_destinations, read_destinations
-from outbox_mail.outbox.deliver.rate_limits import SendLimit
+from outbox_mail.outbox.limits.rate_limits import SendLimit
 from outbox_mail.settings import Settings
 
 ERP = """

@@ -9,7 +9,7 @@ from uuid import uuid4
 import pytest
 
 from outbox_mail.constants import Priority
-from outbox_mail.outbox.deliver.byte_budget import BudgetExceededError, BudgetRequest, ByteBudget
+from outbox_mail.outbox.limits.byte_budget import BudgetExceededError, BudgetRequest, ByteBudget
 
 
 def make_request(second: int, size_bytes: int, priority: Priority = Priority.NORMAL) -> BudgetRequest:

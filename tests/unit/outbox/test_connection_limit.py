@@ -5,7 +5,7 @@ import math
 import pytest
 
 from outbox_mail.constants import Priority
-from outbox_mail.outbox.deliver.connection_limit import ConnectionLimit
+from outbox_mail.outbox.limits.connection_limit import ConnectionLimit
 
 
 @pytest.mark.parametrize(

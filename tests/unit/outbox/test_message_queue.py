@@ -9,7 +9,7 @@ from outbox_mail.constants import Priority
 from outbox_mail.errors import BusyError
 from outbox_mail.outbox.deliver.job import DeliveryJob
 from outbox_mail.outbox.deliver.message_queue import MessageQueue, QueuedMessage
-from outbox_mail.outbox.deliver.rate_limiter import Lane
+from outbox_mail.outbox.limits.rate_limiter import Lane
 
 PIPELINE: Any = object()
 BUSY = BusyError("slow", None, retry_after_seconds=0.25)

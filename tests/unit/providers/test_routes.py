@@ -17,7 +17,7 @@ from outbox_mail.mail.from_address import find_template_sender
 from outbox_mail.mail.providers.config import load_provider_config, read_providers_file
 from outbox_mail.mail.routes import ProviderRoutes, parse_provider_routes
 from outbox_mail.mail.templates import Templates
-from outbox_mail.outbox.deliver.rate_limits import RateLimits, SendLimit
+from outbox_mail.outbox.limits.rate_limits import RateLimits, SendLimit
 from outbox_mail.settings import Settings, load_settings
 from outbox_mail.testing.sample_rows import build_claimed_message
 

@@ -14,7 +14,7 @@ from outbox_mail.errors import Overload, ProviderError
 from outbox_mail.mail.providers.base import Deadline
 from outbox_mail.mail.providers.smtp.connection_failures import may_be_connection_limit
 from outbox_mail.mail.providers.smtp.session import SmtpSession
-from outbox_mail.outbox.deliver.connection_limit import ConnectionLimitError
+from outbox_mail.outbox.limits.connection_limit import ConnectionLimitError
 
 _GROWTH_CONNECTIONS: Final = 4
 _GROWTH_SECONDS: Final = 0.1

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from outbox_mail.errors import DatabaseUnavailableError
 from outbox_mail.outbox.db.pool import Database
-from outbox_mail.outbox.deliver.rate_limit_store import LimitShare
+from outbox_mail.outbox.limits.rate_limit_store import LimitShare
 from outbox_mail.outbox.process_registry import CONSUMED_QUEUES, LIMIT_KEYS, get_process_name, read_worker_details
 from outbox_mail.outbox.relay_queries import HEARTBEAT_TIMEOUT_SECONDS
 

@@ -7,15 +7,26 @@ import threading
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Final
-
-from outbox_mail.outbox.deliver.provider import Deadline, ThrottledRequest
+from typing import Final, NamedTuple
 
 _FIRST_BACKOFF_SECONDS: Final = 0.5
 """The wait if the provider states none. It doubles with each refusal of the same request."""
 _WAITING_SHARE: Final = 0.8
 """The part of its deadline in which a call may wait. The rest keeps the deadline from cutting off a request."""
 _POLL_SECONDS: Final = 0.1
+
+
+class ThrottledRequest(NamedTuple):
+    """One of the requests of a send, which the provider refused because of its rate limit."""
+
+    started_at: float
+    pause_seconds: float | None
+    repeats: int
+    """The number of times that the request has already been repeated."""
+    is_first: bool
+    """Whether the send has made no other request."""
+    follows_write: bool
+    """Whether an earlier request of the send may have changed data."""
 
 
 @dataclass(slots=True, eq=False)
@@ -26,7 +37,7 @@ class RunningCall:
     priority: int
     at_most_once: bool
     started_at: float
-    deadline: Deadline
+    deadline_at: float
     report_refusal: Callable[[float, float], None]
     """Passes the start of a refused request and the length of the wait to the rate limiter."""
     is_waiting: bool = False
@@ -53,7 +64,7 @@ class ThrottledCalls:
         """Wait until the request may be repeated. Return False if the call must handle the refusal instead."""
         seconds = min(request.pause_seconds or _FIRST_BACKOFF_SECONDS * 2**request.repeats, self._max_wait_seconds)
         repeat_at = time.monotonic() + seconds
-        allowed_seconds = min(call.deadline.at, call.deadline.held_at) - call.started_at
+        allowed_seconds = call.deadline_at - call.started_at
         # A write that the deadline cuts off would fail the message, which can still return to the queue unharmed.
         share = 1 - _WAITING_SHARE if call.at_most_once and not request.follows_write else _WAITING_SHARE
         latest_at = call.started_at + allowed_seconds * share

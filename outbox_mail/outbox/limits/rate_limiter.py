@@ -20,15 +20,15 @@ from uuid import uuid4
 
 from outbox_mail.constants import Priority
 from outbox_mail.errors import BusyError, Overload
-from outbox_mail.outbox.deliver.connection_limit import ConnectionLimit
-from outbox_mail.outbox.deliver.limit_learner import LimitLearner
-from outbox_mail.outbox.deliver.rate_limit_store import (
+from outbox_mail.outbox.limits.connection_limit import ConnectionLimit
+from outbox_mail.outbox.limits.limit_learner import LimitLearner
+from outbox_mail.outbox.limits.rate_limit_store import (
     AppliedLimit,
     LocalRateLimitStore,
     SlotRequestResult,
     find_applicable_limits,
 )
-from outbox_mail.outbox.deliver.rate_limits import RateLimits, SendLimit
+from outbox_mail.outbox.limits.rate_limits import RateLimits, SendLimit
 from outbox_mail.outbox.policy.adaptive_limit import LearnedLimit
 from outbox_mail.outbox.recent_count import RecentCount
 

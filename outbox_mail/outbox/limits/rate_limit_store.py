@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Final, NamedTuple
 
 from outbox_mail.constants import Priority
-from outbox_mail.outbox.deliver.rate_limits import RateLimits
+from outbox_mail.outbox.limits.rate_limits import RateLimits
 from outbox_mail.outbox.policy.adaptive_limit import Estimate
 
 BURST_SECONDS: Final = 0.01

@@ -15,7 +15,7 @@ from datetime import datetime
 from typing import Final, NamedTuple
 from uuid import UUID
 
-from outbox_mail.outbox.deliver.memory_release import CycleCollector
+from outbox_mail.outbox.limits.memory_release import CycleCollector
 
 SMALL_MESSAGE_BYTES: Final = 250_000
 """Messages up to this size bypass the budget. The number of threads limits their memory use."""

@@ -10,7 +10,7 @@ from typing import Final
 
 from outbox_mail.constants import Priority
 from outbox_mail.errors import Overload
-from outbox_mail.outbox.deliver.rate_limit_store import AppliedLimit, LocalRateLimitStore
+from outbox_mail.outbox.limits.rate_limit_store import AppliedLimit, LocalRateLimitStore
 from outbox_mail.outbox.policy.adaptive_limit import Estimate, Feedback, apply_feedback
 
 _REPORT_SECONDS: Final = 0.1
