@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
-from typing import Final
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, Final
 
 from outbox_mail.config.secret_files import Secret
 from outbox_mail.errors import ConfigurationError
 from outbox_mail.mail.providers.http.options import parse_proxy, validate_api_url
+from outbox_mail.mail.providers.smtp.oauth_tokens import sign_jwt_assertion
 from outbox_mail.mail.providers.url import UrlOptions
+from outbox_mail.net.http.options import HttpOptions
+
+if TYPE_CHECKING:
+    from outbox_mail.net.oauth import OAuthClient
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,34 +55,11 @@ Options that hold secrets may also have a ``_file`` or ``_variable`` suffix.
 """
 
 
-@dataclass(frozen=True, slots=True)
-class OAuthOptions:
-    """The OAuth 2 settings used to get access tokens for one mailbox.
-
-    The service account key is used if it is set. Otherwise the refresh token is used, or failing that, the client
-    secret alone.
-    """
-
-    token_url: str
-    mailbox: str = field(repr=False)
-    scope: str
-    client_id: str | None = None
-    client_secret: Secret | None = None
-    refresh_token: Secret | None = None
-    service_account_key: Secret | None = None
-    ca_file: str | None = None
-    proxy: str | None = field(default=None, repr=False)
-    client_auth: str = "body"
-    """Where the client id and secret are sent: in the request ``body``, or with HTTP ``basic`` authentication."""
-    keeps_earlier_tokens: bool = False
-    """Whether the service is known to issue a token at any time without revoking earlier ones."""
-
-
-def parse_oauth_options(query: UrlOptions, service_name: str, mailbox: str, ca_file: str | None) -> OAuthOptions:
-    """Parse the OAuth 2 options in the query string of an SMTP URL.
+def parse_oauth_options(query: UrlOptions, service_name: str, mailbox: str, ca_file: str | None) -> OAuthClient:
+    """Parse the OAuth 2 options in the query string of an SMTP URL, and return the client for the mailbox.
 
     Call this after reading all other options, because it rejects any unread option as unknown. Raises a
-    ``ConfigurationError`` that names the missing or unknown option.
+    ``ConfigurationError`` that names the missing or unknown option, or the unreadable secret, key or CA file.
     """
     service = SERVICES[service_name]
     token_url = query.text("token_url")
@@ -108,20 +91,24 @@ def parse_oauth_options(query: UrlOptions, service_name: str, mailbox: str, ca_f
         )
     url = token_url or service.token_url.format(tenant=tenant)
     validate_api_url(url, "token_url")
-    default_scope = service.mailbox_scope if refresh_token else service.application_scope
-    return OAuthOptions(
-        token_url=url,
-        mailbox=mailbox,
-        scope=scope or default_scope,
-        client_id=client_id,
+    scope = scope or (service.mailbox_scope if refresh_token else service.application_scope)
+    # Imported lazily because they require an optional extra.
+    from outbox_mail.net.http.client import HttpClient  # noqa: PLC0415
+    from outbox_mail.net.oauth import OAuthClient, OAuthGrant  # noqa: PLC0415
+
+    grant = OAuthGrant(
+        url,
+        scope=scope,
+        client_id=client_id or "",
         client_secret=secret,
         refresh_token=refresh_token,
-        service_account_key=key,
-        ca_file=ca_file,
-        proxy=proxy,
         client_auth=client_auth,
+        sign_assertion=partial(sign_jwt_assertion, key, mailbox, scope, url) if key else None,
+        assertion_key=key,
+        subject=mailbox if key else "",
         keeps_earlier_tokens=service_name != "generic",
     )
+    return OAuthClient(grant, HttpClient(HttpOptions(api=url, ca_file=ca_file, proxy=proxy)))
 
 
 def _require_client_credentials(

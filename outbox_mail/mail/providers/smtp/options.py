@@ -22,7 +22,7 @@ from outbox_mail.mail.providers.url import (
 from outbox_mail.text import mask_secrets
 
 if TYPE_CHECKING:
-    from outbox_mail.mail.providers.smtp.oauth_tokens import TokenSource
+    from outbox_mail.net.oauth import OAuthClient
 
 _PORTS: Final = {"smtp": 587, "smtps": 465}
 
@@ -62,7 +62,7 @@ class SmtpOptions:
     username: str | None = field(default=None, repr=False)
     password: str | None = field(default=None, repr=False)
     """The SMTP password, or the access token if OAuth is used."""
-    tokens: TokenSource | None = field(default=None, repr=False)
+    tokens: OAuthClient | None = field(default=None, repr=False)
     """The token source, if OAuth 2 is used instead of a password."""
     verify: bool = True
     """Whether the server's certificate must be valid and match ``host``."""
@@ -188,8 +188,5 @@ def _add_credentials(options: SmtpOptions, url: SplitResult, query: UrlOptions) 
         username, password = parse_credentials(url)
         return replace(options, username=username, password=password, auth=auth)
     mailbox = parse_oauth_username(url)
-    oauth = parse_oauth_options(query, service, mailbox, options.ca_file)
-    # Imported lazily because it requires an optional extra.
-    from outbox_mail.mail.providers.smtp.oauth_tokens import TokenSource  # noqa: PLC0415
-
-    return replace(options, username=mailbox, auth=auth, tokens=TokenSource(oauth))
+    tokens = parse_oauth_options(query, service, mailbox, options.ca_file)
+    return replace(options, username=mailbox, auth=auth, tokens=tokens)
