@@ -26,6 +26,7 @@ REMOVED_MODULES += (
     "outbox_mail.django.addresses",
     "outbox_mail.django.mime",
     "outbox_mail.events.concurrency",
+    "outbox_mail.events.destinations.event_loop",
     "outbox_mail.events.share",
     "outbox_mail.mail.templates.locale_environment",
     "outbox_mail.operations.doctor.shared_broker",

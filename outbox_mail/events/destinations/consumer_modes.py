@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import os
+import threading
 from collections.abc import AsyncIterator, Coroutine
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import Any, Final, TypeVar
 
 from outbox_mail.errors import ErrorClass, ProviderError
-from outbox_mail.events.destinations.event_loop import run_on_shared_loop, run_without_loop
 from outbox_mail.events.inbox_store import record_event, record_event_async
 from outbox_mail.outbox.deliver.provider import Deadline
 from outbox_mail.outbox.write.drivers import Rows, Statement, make_statement_runner, run_statement_async
@@ -19,6 +20,10 @@ T = TypeVar("T")
 CANCEL_GRACE_SECONDS: Final = 0.4
 """How long after the deadline an async consumer is cancelled. The delay lets a running SQL statement time out first."""
 
+_lock: Final = threading.Lock()
+_loops: Final[dict[int, asyncio.AbstractEventLoop]] = {}
+"""Event loops by process id. A forked child needs its own loop, because threads do not survive a fork."""
+
 
 class SyncTransactionAdapter:
     """Runs a consumer's transaction on a synchronous connection, in the delivery thread.
@@ -27,8 +32,20 @@ class SyncTransactionAdapter:
     """
 
     def run_coroutine(self, work: Coroutine[Any, Any, T]) -> T:
-        """Run the coroutine in the current thread, without an event loop, and return its result."""
-        return run_without_loop(work)
+        """Run the coroutine in the current thread, without an event loop, and return its result.
+
+        The coroutine can therefore call sync-only code, such as the Django ORM. Raises ``RuntimeError`` if it suspends.
+        """
+        try:
+            work.send(None)
+        except StopIteration as end:
+            result: T = end.value
+            return result
+        work.close()
+        raise RuntimeError(
+            "The coroutine awaited an asynchronous operation, but no event loop is running. "
+            "Use run_on_shared_loop() instead"
+        )
 
     @asynccontextmanager
     async def begin_transaction(self, transaction: Any, _deadline: Deadline) -> AsyncIterator[Any]:
@@ -105,6 +122,25 @@ Mode = SyncTransactionAdapter | AsyncTransactionAdapter
 def select_transaction_adapter(transaction: object) -> Mode:
     """Return the adapter that matches ``transaction``, a synchronous or asynchronous context manager."""
     return SyncTransactionAdapter() if hasattr(transaction, "__enter__") else AsyncTransactionAdapter()
+
+
+def run_on_shared_loop(coroutine: Coroutine[Any, Any, T]) -> T:
+    """Run the coroutine on the event loop of this process, wait for it to finish and return its result.
+
+    All consumers share one loop, because async engines and HTTP clients are bound to the loop that first used them.
+    """
+    with _lock:
+        if (loop := _loops.get(os.getpid())) is None:
+            loop = _loops[os.getpid()] = asyncio.new_event_loop()
+            threading.Thread(target=_run_loop_forever, args=(loop,), name="async-consumers", daemon=True).start()
+    return asyncio.run_coroutine_threadsafe(coroutine, loop).result()
+
+
+def _run_loop_forever(loop: asyncio.AbstractEventLoop) -> None:
+    while True:
+        # asyncio stops the loop when a task raises one of these, which would hang every other consumer.
+        with suppress(SystemExit, KeyboardInterrupt):
+            loop.run_forever()
 
 
 def build_consumer_not_run_error(message: str) -> ProviderError:

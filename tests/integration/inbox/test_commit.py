@@ -22,7 +22,7 @@ from outbox_mail.errors import ConfigurationError, ErrorClass, FailureScope, Pro
 from outbox_mail.events import Inbox, consumer
 from outbox_mail.events.consumers import Consumer
 from outbox_mail.events.destinations import transactions
-from outbox_mail.events.destinations.event_loop import run_on_shared_loop
+from outbox_mail.events.destinations.consumer_modes import run_on_shared_loop
 from outbox_mail.events.destinations.python import PythonDestination
 from outbox_mail.events.event import Event
 from outbox_mail.outbox.write.drivers import Statement, make_statement_runner, run_statement_async
