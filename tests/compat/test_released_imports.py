@@ -61,6 +61,7 @@ REMOVED_NAMES = {
     "outbox_mail.django.composed": "ROW_BYTES",
     "outbox_mail.django.convert": "ROW_BYTES",
     "outbox_mail.http.sockets": "Sockets deadline_of_send",
+    "outbox_mail.mail.providers.capability_check": "supports_all_recipients",
     "outbox_mail.mail.providers.smtp.connection_failures": "classify_handshake_failure",
     "outbox_mail.mail.providers.smtp.errors": "TooManyConnectionsError",
     "outbox_mail.mail.providers.smtp.oauth": "OAuthOptions",

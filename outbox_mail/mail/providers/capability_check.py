@@ -55,7 +55,7 @@ class EmailSender(Sender):
 
     def supports_all_recipients(self, provider: Provider, prepared: ComposedEmail) -> bool:
         """Return whether the provider supports every recipient address of the email."""
-        return supports_all_recipients(provider, prepared)
+        return provider.capabilities.utf8_addresses or all(address.isascii() for address in prepared.recipients)
 
 
 def check_and_send(provider: Provider, mail: ComposedEmail, deadline: Deadline) -> SendResult:
@@ -72,11 +72,6 @@ def require_supported_email(provider: Provider, mail: ComposedEmail) -> None:
     _refuse_unsupported_addresses(provider, mail)
     _check_size_and_recipient_limits(provider, mail)
     require_supported_content(provider.name, provider.capabilities, split_email(mail))
-
-
-def supports_all_recipients(provider: Provider, mail: ComposedEmail) -> bool:
-    """Return whether the provider supports every recipient address of the email."""
-    return provider.capabilities.utf8_addresses or all(address.isascii() for address in mail.recipients)
 
 
 def send_to_remaining_recipients(
