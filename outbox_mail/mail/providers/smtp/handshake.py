@@ -61,15 +61,14 @@ def _connect_and_handshake(
 
 
 def _perform_handshake(transport: Transport, options: SmtpOptions, context: ssl.SSLContext | None) -> dict[str, str]:
-    encrypted = False
-    if options.tls is TlsMode.IMPLICIT and context:
+    encrypted = options.tls is TlsMode.IMPLICIT
+    if context and encrypted:
         transport.start_tls(context, options.host)
-        encrypted = True
     greeting = _read_greeting(transport, options)
     if not greeting.is_positive:
         raise build_reply_error(options, greeting, SmtpStage.CONNECT)
     extensions = _send_ehlo(transport, options)
-    if not encrypted and options.tls in {TlsMode.REQUIRED, TlsMode.OPTIONAL} and context:
+    if context and not encrypted:
         if "STARTTLS" in extensions:
             transport.write(b"STARTTLS\r\n")
             reply = transport.read_reply()
@@ -111,10 +110,9 @@ def _send_ehlo(transport: Transport, options: SmtpOptions) -> dict[str, str]:
     reply = transport.read_reply()
     if reply.is_positive:
         return _parse_extensions(reply)
-    if reply.code == 421 or reply.code < 500:
-        raise build_reply_error(options, reply, SmtpStage.CONNECT)
-    transport.write(b"HELO " + name + b"\r\n")
-    reply = transport.read_reply()
+    if reply.code >= 500:
+        transport.write(b"HELO " + name + b"\r\n")
+        reply = transport.read_reply()
     if not reply.is_positive:
         raise build_reply_error(options, reply, SmtpStage.CONNECT)
     return {}
