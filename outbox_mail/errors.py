@@ -308,6 +308,11 @@ class ProviderError(DeliveryError):
     """Raised when an email provider rejects a message, is unreachable or does not confirm acceptance."""
 
 
+def build_setup_error(code: str, message: str) -> ProviderError:
+    """Return the error for a problem that affects every message until an operator fixes it."""
+    return ProviderError(code, message, error_class=ErrorClass.OPERATOR, reach=FailureScope.ALL)
+
+
 _COPIED_FIELDS: Final = (
     "is_connection_failure",
     "is_partly_delivered",

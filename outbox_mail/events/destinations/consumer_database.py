@@ -8,10 +8,8 @@ from contextlib import suppress
 from typing import Any, Final
 
 from outbox_mail.errors import (
-    ErrorClass,
-    FailureScope,
-    ProviderError,
     TransactionAbortedError,
+    build_setup_error,
     is_missing_migration_error,
 )
 from outbox_mail.events.consumers import Consumer
@@ -121,11 +119,9 @@ class ConsumerCall:
         except Exception as error:
             if not is_missing_migration_error(error):
                 raise
-            raise ProviderError(
+            raise build_setup_error(
                 "inbox_missing",
                 f"{MISSING_TABLE_MESSAGE}, in the database of the consumer {self._consumer.name}",
-                error_class=ErrorClass.OPERATOR,
-                reach=FailureScope.ALL,
             ) from error
 
     async def _raise_if_aborted(self, mode: Mode, handle: Any) -> None:

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address, ip_network
 from typing import Final
 
-from outbox_mail.errors import ConfigurationError, ErrorClass, FailureScope, ProviderError
+from outbox_mail.errors import ConfigurationError, build_setup_error
 
 _HOST: Final = re.compile(r"[a-z0-9_]([a-z0-9_.-]*[a-z0-9_])?")
 _GLOBAL_UNICAST: Final = IPv6Network("2000::/3")
@@ -31,12 +31,10 @@ class AddressAllowlist:
         if chosen := [address for address in addresses if self._is_allowed_address(_normalize_address(address))]:
             return chosen
         reason = "which is not public" if self.public else "which requires https://"
-        raise ProviderError(
+        raise build_setup_error(
             "http_address_refused",
             f"{self.host} resolves to {', '.join(addresses[:3])}, {reason}. If this is intended, add it to the "
             "destination's allow list",
-            error_class=ErrorClass.OPERATOR,
-            reach=FailureScope.ALL,
         )
 
     def _is_allowed_address(self, address: IPv4Address | IPv6Address) -> bool:

@@ -6,7 +6,7 @@ import re
 import ssl
 from typing import Final
 
-from outbox_mail.errors import ErrorClass, FailureScope, ProviderError
+from outbox_mail.errors import ErrorClass, FailureScope, ProviderError, build_setup_error
 from outbox_mail.net.http.request import Origin, Request
 from outbox_mail.net.tcp import AddressFilter, DeadlineSocket, TcpConnectError, describe_os_error, open_tcp_connection
 from outbox_mail.outbox.deliver.provider import Deadline
@@ -62,21 +62,17 @@ class DeadlineStream:
         except (ssl.SSLEOFError, ssl.SSLZeroReturnError):
             raise
         except ssl.SSLCertVerificationError as error:
-            raise ProviderError(
+            raise build_setup_error(
                 "http_tls_certificate",
                 f"the certificate of {host} was not accepted: {error.verify_message}. Check the system "
                 "clock and trust store, or pass the CA certificate as ca_file",
-                error_class=ErrorClass.OPERATOR,
-                reach=FailureScope.ALL,
             ) from None
         except ssl.SSLError as error:
             _check_certificate_alert(error)
-            raise ProviderError(
+            raise build_setup_error(
                 "http_tls_failed",
                 f"TLS negotiation with {host} failed ({describe_os_error(error)}). Check that the server "
                 "accepts HTTPS on this port, and whether it requires a client certificate (client_cert)",
-                error_class=ErrorClass.OPERATOR,
-                reach=FailureScope.ALL,
             ) from None
 
     def is_open_and_idle(self) -> bool:
@@ -96,10 +92,8 @@ class DeadlineStream:
 
 def _check_certificate_alert(error: ssl.SSLError) -> None:
     if _CERTIFICATE_ALERT.search(describe_os_error(error)):
-        raise ProviderError(
+        raise build_setup_error(
             "http_tls_failed",
             f"the server requires a valid client certificate ({describe_os_error(error)}). Set client_cert to a "
             "certificate that the server trusts",
-            error_class=ErrorClass.OPERATOR,
-            reach=FailureScope.ALL,
         ) from None

@@ -8,7 +8,7 @@ import ssl
 from dataclasses import dataclass, replace
 from typing import Final
 
-from outbox_mail.errors import ErrorClass, FailureScope, ProviderError
+from outbox_mail.errors import ProviderError, build_setup_error
 from outbox_mail.mail.providers.base import Deadline
 from outbox_mail.mail.providers.smtp.classify import SmtpStage
 from outbox_mail.mail.providers.smtp.errors import build_reply_error
@@ -79,12 +79,10 @@ def _perform_handshake(transport: Transport, options: SmtpOptions, context: ssl.
             # Extensions advertised before TLS must be discarded (RFC 3207 §4.2).
             extensions = _send_ehlo(transport, options)
         elif options.tls is TlsMode.REQUIRED:
-            raise ProviderError(
+            raise build_setup_error(
                 "smtp_tls_unavailable",
                 f"{options.host} does not offer STARTTLS. Use smtps:// for implicit TLS, or add ?tls=none on a "
                 "trusted network",
-                error_class=ErrorClass.OPERATOR,
-                reach=FailureScope.ALL,
             )
     if options.username is not None:
         _authenticate(transport, options, extensions, encrypted=encrypted)
@@ -137,22 +135,18 @@ def _get_local_hostname() -> str:
 
 def _authenticate(transport: Transport, options: SmtpOptions, extensions: dict[str, str], *, encrypted: bool) -> None:
     if not encrypted and options.tls is not TlsMode.NONE and not is_loopback(options.host):
-        raise ProviderError(
+        raise build_setup_error(
             "smtp_tls_unavailable",
             f"{options.host} offers no TLS, so the password was not sent. If the network is trusted, add ?tls=none "
             "to the provider URL to send the password unencrypted",
-            error_class=ErrorClass.OPERATOR,
-            reach=FailureScope.ALL,
         )
     offered = extensions.get("AUTH", "").split()
     mechanism = next((each for each in options.mechanisms if each.name in offered), None)
     if mechanism is None:
-        raise ProviderError(
+        raise build_setup_error(
             "smtp_auth_unavailable",
             f"{options.host} does not offer AUTH {' or '.join(each.name for each in options.mechanisms)}. "
             "Remove the user name from the provider URL, or use the submission port (587 or 465)",
-            error_class=ErrorClass.OPERATOR,
-            reach=FailureScope.ALL,
         )
     steps = _build_auth_lines(mechanism, options)
     for step_number, step in enumerate(steps, start=1):

@@ -7,7 +7,7 @@ import ssl
 from enum import Enum
 from typing import Final
 
-from outbox_mail.errors import ErrorClass, FailureScope, ProviderError
+from outbox_mail.errors import ErrorClass, FailureScope, ProviderError, build_setup_error
 from outbox_mail.mail.providers.base import Deadline
 from outbox_mail.mail.providers.response_redaction import ResponseRedactor
 from outbox_mail.mail.providers.smtp.replies import SmtpReply
@@ -104,20 +104,16 @@ class Transport:
                 TransportFailure.LOST, f"the server aborted the TLS handshake ({describe_os_error(error)})"
             ) from None
         except ssl.SSLCertVerificationError as error:
-            raise ProviderError(
+            raise build_setup_error(
                 "smtp_tls_certificate",
                 f"the certificate of {host} was not accepted: {error.verify_message}. Use the host name in the "
                 "certificate, or pass the CA certificate as ?ca_file=…",
-                error_class=ErrorClass.OPERATOR,
-                reach=FailureScope.ALL,
             ) from None
         except ssl.SSLError as error:
-            raise ProviderError(
+            raise build_setup_error(
                 "smtp_tls_failed",
                 f"TLS negotiation with {host} failed ({describe_os_error(error)}). Use smtps:// for implicit TLS "
                 "(port 465) and smtp:// for STARTTLS",
-                error_class=ErrorClass.OPERATOR,
-                reach=FailureScope.ALL,
             ) from None
         except OSError as error:
             raise TransportError(
