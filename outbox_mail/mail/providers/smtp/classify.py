@@ -244,7 +244,7 @@ def find_rejection_cause(code: int, text: str, stage: SmtpStage) -> RejectionCau
     elif has_recipient and _RECIPIENT_CODE.match(text) and not _ACCOUNT_MAILBOX.search(text):
         found = RejectionCause.RECIPIENT
     else:
-        found = _find_cause_by_text(text) or _find_cause_by_enhanced_code(text)
+        found = _find_stated_cause(text)
     if found in PROVIDER_WIDE_CAUSES:
         return found
     if (
@@ -297,10 +297,9 @@ def _find_sender_cause(text: str) -> RejectionCause:
     return RejectionCause.OPERATOR
 
 
-def _find_cause_by_text(text: str) -> RejectionCause | None:
-    return next((entry.fault for entry in REPLY_PATTERNS if entry.pattern.search(text)), None)
-
-
-def _find_cause_by_enhanced_code(text: str) -> RejectionCause | None:
+def _find_stated_cause(text: str) -> RejectionCause | None:
+    for entry in REPLY_PATTERNS:
+        if entry.pattern.search(text):
+            return entry.fault
     found = _ENHANCED_CODE.match(text)
     return _CAUSE_BY_ENHANCED_CODE.get(found[1]) if found else None
