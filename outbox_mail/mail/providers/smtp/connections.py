@@ -107,12 +107,14 @@ class ConnectionPool:
     def disconnect(self, session: SmtpSession) -> None:
         """Send QUIT, close the connection and remove it from the pool."""
         session.quit(wait=False)
-        self._release_connection_slot()
+        with self._lock:
+            self._open -= 1
 
     def close_without_quit(self, session: SmtpSession) -> None:
         """Close a failed connection without sending QUIT, and remove it from the pool."""
         session.close_without_quit()
-        self._release_connection_slot()
+        with self._lock:
+            self._open -= 1
 
     def close_refused(self, session: SmtpSession) -> None:
         """Close a connection that turned out to exceed the server's limit."""
@@ -236,10 +238,6 @@ class ConnectionPool:
                     threading.Thread(target=self._close_expired_sessions, name="smtp-connections", daemon=True).start()
                     self._cleanup_running = True
             return True
-
-    def _release_connection_slot(self) -> None:
-        with self._lock:
-            self._open -= 1
 
     def _record_contention(self) -> None:
         self._contended_until = time.monotonic() + _CONTENDED_SECONDS

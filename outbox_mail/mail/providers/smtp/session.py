@@ -42,17 +42,6 @@ _EARLY_REPLY_SECONDS: Final = 0.2
 class SmtpSession:
     """An established SMTP connection, used by one thread at a time."""
 
-    __slots__ = (
-        "_dirty",
-        "_opened_at",
-        "_options",
-        "_ready",
-        "_refusals",
-        "_used_at",
-        "mails",
-        "usable",
-    )
-
     def __init__(self, options: SmtpOptions, context: ssl.SSLContext | None, deadline: Deadline) -> None:
         """Connect to the SMTP server and authenticate. Raises ``TransportError`` or ``ProviderError`` on failure."""
         self._options = options
