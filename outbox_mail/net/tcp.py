@@ -102,10 +102,10 @@ def _resolve_host(host: str, port: int, deadline: Deadline) -> list[_Address]:
     def look_up() -> None:
         try:
             results = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-        except (OSError, UnicodeError) as error:
-            found.put(
-                error if isinstance(error, OSError) else socket.gaierror(socket.EAI_NONAME, "not a valid host name")
-            )
+        except OSError as error:
+            found.put(error)
+        except UnicodeError:
+            found.put(socket.gaierror(socket.EAI_NONAME, "not a valid host name"))
         else:
             found.put([(result[0], result[4]) for result in results])
 
@@ -173,10 +173,8 @@ class DeadlineSocket:
         """Return whether an idle connection is still open, with no pending data or EOF."""
         try:
             self.socket.recv(1, self._nonblocking_flags)
-        except (BlockingIOError, ssl.SSLWantReadError):
-            return True
-        except OSError:
-            return False
+        except OSError as error:
+            return isinstance(error, BlockingIOError | ssl.SSLWantReadError)
         return False
 
     def start_tls(self, context: ssl.SSLContext, host: str | None, seconds: float) -> None:
