@@ -7,18 +7,19 @@ import os
 import threading
 import time
 from collections import deque
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
+from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
-from http.cookiejar import CookieJar
+from http.cookiejar import Cookie, CookieJar
 from typing import Any, Final, cast
 from urllib.parse import unquote_plus
+from urllib.request import Request
 
 import httpx
 
 from outbox_mail.config.toml_table import TomlKeys
 from outbox_mail.errors import ErrorClass, ProviderError, copy_error
-from outbox_mail.events.destinations.api_cookies import AttemptCookieJar
 from outbox_mail.events.destinations.api_errors import classify_login_exception
 from outbox_mail.events.destinations.api_functions import UserFunction, call_function, load_function
 from outbox_mail.events.destinations.api_secrets import find_environment_secrets, mask_credentials
@@ -66,6 +67,43 @@ class LoginState:
     auth: httpx.Auth | None = None
     cookie_names: frozenset[str] = frozenset()
     """The names of the cookies that the login set. Only these are shared between attempts."""
+
+
+class AttemptCookieJar(CookieJar):
+    """The cookies of one attempt.
+
+    Those that the login set live in its jar, so a renewal also reaches attempts that are running.
+    """
+
+    def __init__(self, login: LoginState) -> None:
+        """Start with only the login's cookies, and follow the policy of its jar."""
+        super().__init__(login.cookies._policy)  # type: ignore[attr-defined]  # noqa: SLF001 - no public getter
+        self._shared, self._shared_names = login.cookies, login.cookie_names
+
+    def __iter__(self) -> Iterator[Cookie]:
+        yield from self._shared
+        yield from super().__iter__()
+
+    def set_cookie(self, cookie: Cookie) -> None:
+        """Renew a cookie of the login, or store any other for this attempt."""
+        if cookie.name in self._shared_names:
+            self._shared.set_cookie(cookie)
+        else:
+            super().set_cookie(cookie)
+
+    def clear(self, domain: str | None = None, path: str | None = None, name: str | None = None) -> None:
+        """Remove the matching cookies, whether or not they are shared."""
+        with suppress(KeyError):
+            self._shared.clear(domain, path, name)
+        with suppress(KeyError):
+            super().clear(domain, path, name)
+
+    def add_cookie_header(self, request: Request) -> None:
+        """Add the shared cookies and this attempt's own to the request."""
+        merged = CookieJar()
+        for cookie in self:
+            merged.set_cookie(cookie)
+        merged.add_cookie_header(request)
 
 
 class ApiSession:
@@ -190,7 +228,7 @@ class SessionClient(httpx.Client):
             transport=transport,
             base_url=state.base_url,
             params=state.params,
-            cookies=AttemptCookieJar(state.cookies, state.cookie_names) if renewal else state.cookies,
+            cookies=AttemptCookieJar(state) if renewal else state.cookies,
             auth=state.auth,
             timeout=None,  # The transport enforces the deadline.
             trust_env=False,
@@ -293,7 +331,7 @@ def _is_repeatable(request: httpx.Request, refusal: httpx.Response) -> bool:
 
 
 def _replace_cookies(cookies: CookieJar, old: LoginState, new: LoginState) -> CookieJar:
-    jar = AttemptCookieJar(new.cookies, new.cookie_names)
+    jar = AttemptCookieJar(new)
     for cookie in cookies:
         if cookie.name not in old.cookie_names | new.cookie_names:
             jar.set_cookie(cookie)
