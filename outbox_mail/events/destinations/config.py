@@ -130,11 +130,9 @@ def load_destinations(settings: Settings) -> ConfiguredDestinations:
 
     Raises ``ConfigurationError`` if the file is invalid.
     """
-    return (
-        read_destinations(Path(settings.destinations), os.environ)
-        if settings.destinations
-        else ConfiguredDestinations()
-    )
+    if not settings.destinations:
+        return ConfiguredDestinations()
+    return read_destinations(Path(settings.destinations), os.environ)
 
 
 def read_destinations(path: Path, environment: Mapping[str, str]) -> ConfiguredDestinations:

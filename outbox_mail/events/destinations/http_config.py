@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 import json
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from pathlib import Path
@@ -48,9 +48,9 @@ class HttpConfig:
     hidden: tuple[str, ...] = field(default=(), repr=False)
     """The configured secrets to redact."""
 
-    def redact(self, text: str, extra: Iterable[str] = ()) -> str:
-        """Mask the configured secrets, the recent OAuth tokens and the ``extra`` secrets in ``text``."""
-        secrets = (*self.hidden, *(self.tokens.secrets if self.tokens else ()), *extra)
+    def redact(self, text: str) -> str:
+        """Mask the configured secrets and the recent OAuth tokens in ``text``."""
+        secrets = (*self.hidden, *(self.tokens.secrets if self.tokens else ()))
         return mask_encoded_secrets(text, _list_secret_variants(secrets))
 
 
