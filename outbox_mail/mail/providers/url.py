@@ -198,22 +198,19 @@ class UrlOptions:
 
         A ``+`` in the secret is not decoded as a space, because secrets are usually pasted without URL encoding.
         """
-        raw_value = self._raw_values.get(name, "")
-        given = {
-            suffix: text for suffix in ("", "_file", "_variable") if (text := self.text(name + suffix)) is not None
-        }
-        if len(given) > 1:
+        value, path, variable = self.text(name), self.text(f"{name}_file"), self.text(f"{name}_variable")
+        if sum(option is not None for option in (value, path, variable)) > 1:
             raise ConfigurationError(f"provider URL: set only one of {name}, {name}_file and {name}_variable")
-        for suffix, text in given.items():
-            if suffix == "_variable" and not os.environ.get(text):
+        if path:
+            return Secret(name, path=Path(path))
+        if variable:
+            if not os.environ.get(variable):
                 raise ConfigurationError(
                     f"provider URL: the environment variable named by {name}_variable is not set. Set that variable "
                     "to the secret"
                 )
-            if suffix == "_file":
-                return Secret(name, path=Path(text))
-            return Secret(name, clean_environment_value(os.environ[text]) if suffix else raw_value)
-        return None
+            return Secret(name, clean_environment_value(os.environ[variable]))
+        return Secret(name, self._raw_values[name]) if value else None
 
     def has_any_option(self, names: Collection[str]) -> bool:
         """Return whether the URL has any of the named options that have not been read yet.
