@@ -86,6 +86,7 @@ REMOVED_NAMES = {
     "outbox_mail.outbox.deliver.delivery": "Following Met NextIdSupplier RateLimitHit",
     "outbox_mail.outbox.deliver.dispatch": "CallObserver Sent",
     "outbox_mail.outbox.deliver.hung_calls": "start_hung_call_monitors",
+    "outbox_mail.outbox.deliver.job": "JobSource",
     "outbox_mail.outbox.deliver.slots": "share_of",
     "outbox_mail.outbox.due": "BROKER_LOST free_out",
     "outbox_mail.outbox.holds.parking": "release_held_messages",

@@ -28,7 +28,7 @@ from outbox_mail.outbox.deliver.channel import Channel, RecipientScreen, SecretS
 from outbox_mail.outbox.deliver.claimed_row import ClaimedMessage
 from outbox_mail.outbox.deliver.classify import classify_error, compute_fingerprint
 from outbox_mail.outbox.deliver.dispatch import Dispatcher, DispatchResult, SendRequest
-from outbox_mail.outbox.deliver.job import Claim, DeliveryJob, JobSource
+from outbox_mail.outbox.deliver.job import Claim, DeliveryJob
 from outbox_mail.outbox.deliver.outcomes import (
     build_attempt_failure,
     build_rejection_failure,
@@ -119,7 +119,7 @@ class DeliveryPipeline:
         self.run_job(job)
         return job
 
-    def run_job(self, job: DeliveryJob, source: JobSource | None = None) -> None:
+    def run_job(self, job: DeliveryJob) -> None:
         """Claim, prepare and send a message, and record the outcome in the database and in ``job``.
 
         Delivery errors are stored instead of being raised. Raises ``DatabaseUnavailableError`` if the database stays
@@ -130,7 +130,7 @@ class DeliveryPipeline:
             if isinstance(claim, Claim):
                 message = self.channel.read(claim.row)
                 with self.span(message):
-                    self._deliver_claimed_message(job, claim, message, source)
+                    self._deliver_claimed_message(job, claim, message)
         finally:
             if job.slot:
                 self.dispatch.limiter.release_slot(job.slot)
@@ -179,9 +179,7 @@ class DeliveryPipeline:
                 extra={"channel": self.channel.outbox.name, "messages": len(ids), "error": get_error_class_name(error)},
             )
 
-    def _deliver_claimed_message(
-        self, job: DeliveryJob, claim: Claim, message: ClaimedMessage, source: JobSource | None
-    ) -> None:
+    def _deliver_claimed_message(self, job: DeliveryJob, claim: Claim, message: ClaimedMessage) -> None:
         started_at = None
         try:
             message, prepared, suppressed = self._prepare(claim, message)
@@ -201,7 +199,7 @@ class DeliveryPipeline:
             failure = build_rejection_failure(ErrorClass.PERMANENT, "suppressed", None, suppressed)
             self._recorder.record_final_failure(job, message, failure)
             return
-        self._record(request, sent, suppressed, time.monotonic() - started_at, source)
+        self._record(request, sent, suppressed, time.monotonic() - started_at)
         self.dispatch.update_circuit_breakers(request, sent)
 
     def _prepare(
@@ -228,7 +226,6 @@ class DeliveryPipeline:
         sent: DispatchResult,
         suppressed: Mapping[str, RecipientOutcome],
         send_seconds: float,
-        source: JobSource | None,
     ) -> None:
         job, message = request.job, request.message
         if self.screen and sent.result:
@@ -242,10 +239,10 @@ class DeliveryPipeline:
             result = sent.result
             if suppressed:
                 result = replace(result, outcomes={**result.outcomes, **suppressed})
-            self._record_final_result(request, sent.provider, result, send_seconds, source)
+            self._record_final_result(request, sent.provider, result, send_seconds)
 
     def _record_final_result(
-        self, request: SendRequest, provider: str, result: SendResult, send_seconds: float, source: JobSource | None
+        self, request: SendRequest, provider: str, result: SendResult, send_seconds: float
     ) -> None:
         job, message = request.job, request.message
         outcomes = dict(result.outcomes)
@@ -260,7 +257,7 @@ class DeliveryPipeline:
             return
         refused = states.count(RecipientState.REFUSED)
         acceptance = _build_acceptance(request, provider, result, outcomes, has_refusals=refused > 0)
-        next_job = source.reserve_next_job() if source else None
+        next_job = job.reserve_next_job() if job.reserve_next_job else None
         self._recorder.mark_sent(
             job, message, acceptance, send_seconds=send_seconds, refused_recipients=refused, next_job=next_job
         )

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple
 from uuid import UUID
 
 from outbox_mail.constants import Priority
@@ -38,6 +38,8 @@ class DeliveryJob:
     """The permission of the rate limiter, obtained before the claim."""
     claim: Claim | NotClaimed | None = None
     """The result of the claim. A job may already have been claimed when the thread recorded its previous job."""
+    reserve_next_job: Callable[[], DeliveryJob | None] | None = None
+    """Returns the thread's next job if one can start now, so that one write records this job and claims that one."""
     at_most_once_kinds: Sequence[str] = ()
     provider_called: bool = False
     may_still_be_running: bool = False
@@ -57,10 +59,3 @@ class DeliveryJob:
     def needs_isolation(self) -> bool:
         """Whether the message may have crashed a worker, so that the job must be repeated in isolation."""
         return isinstance(self.claim, NotClaimed) and self.claim.reason == "suspect"
-
-
-class JobSource(Protocol):
-    """Supplies a thread's next job early, so that one database write records a job and claims the next."""
-
-    def reserve_next_job(self) -> DeliveryJob | None:
-        """Return the job that the thread will run next on the same pipeline, or None if no job can start now."""

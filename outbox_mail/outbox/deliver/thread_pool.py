@@ -10,6 +10,7 @@ import threading
 import time
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Final
 from uuid import UUID
 
@@ -77,19 +78,12 @@ def _make_messages(
 class _Worker:
     """The state of one thread of the pool."""
 
-    pool: DeliveryThreadPool
     channel: ChannelQueue
     message: QueuedMessage | None = None
     next_message: QueuedMessage | None = None
     """The message that was reserved, and possibly claimed, while the current one was being recorded."""
     overflow: list[tuple[list[QueuedMessage], Lane]] = field(default_factory=list)
     """The messages to park behind a limit once the current message is recorded."""
-
-    def reserve_next_job(self) -> DeliveryJob | None:
-        self.next_message = self.pool._reserve_next_message(self)  # noqa: SLF001 - part of the pool
-        if self.next_message is None:
-            return None
-        return self.next_message.job
 
 
 class DeliveryThreadPool:
@@ -282,7 +276,7 @@ class DeliveryThreadPool:
         return limiter.total_threads + 1
 
     def _run_worker_loop(self, channel: ChannelQueue) -> None:
-        worker, thread = _Worker(self, channel), threading.get_ident()
+        worker, thread = _Worker(channel), threading.get_ident()
         self._workers.append(worker)
         while True:
             message = worker.next_message
@@ -310,8 +304,10 @@ class DeliveryThreadPool:
         pipeline, job = message.pipeline, message.job
         fallback = Outcome("unknown", "not_recorded")
         failure = None
+        if not job.is_isolated:
+            job.reserve_next_job = partial(self._reserve_next_job, worker)
         try:
-            pipeline.run_job(job, None if job.is_isolated else worker)
+            pipeline.run_job(job)
             if job.needs_isolation and self._queue_for_isolation(worker.channel, message):
                 return
             if job.is_postponed:
@@ -374,8 +370,8 @@ class DeliveryThreadPool:
             return channel.suspects.pop(most_urgent.id)
         return None
 
-    def _reserve_next_message(self, worker: _Worker) -> QueuedMessage | None:
-        """Return the message for a worker's next job, if it can start now."""
+    def _reserve_next_job(self, worker: _Worker) -> DeliveryJob | None:
+        """Give a worker its next message and return that message's job, if it can start now."""
         with self._lock:
             if self._stopping or self._is_isolating_poison_messages():
                 return None
@@ -386,7 +382,8 @@ class DeliveryThreadPool:
             worker.channel.pop_message(head, now)
         if not self._reserve_slot(head, worker):
             return None
-        return head
+        worker.next_message = head
+        return head.job
 
     def _assign_lanes(self, channel: ChannelQueue, message: QueuedMessage) -> None:
         """Look up the lanes of a message and of those that are waiting behind it, and queue them again."""

@@ -290,13 +290,13 @@ class _Service(Broker):
             self._positions[id_] = self._positions[self._relay._connection.execute(sql, [id_]).fetchone()[0]]
         return self._positions[id_]
 
-    def _observe_job(self, run_job, pipeline, job, source):
+    def _observe_job(self, run_job, pipeline, job):
         # Jobs that fail at the same instant get the same due time, and PostgreSQL returns such rows in any order.
         self._clock.advance_to(self._clock.now + 1.3e-5)
         position, started_at = self._find_position(pipeline.channel.outbox, job.id), self._clock.now
         calls, killed = self._network.begin_delivery(position), False
         try:
-            run_job(pipeline, job, source)
+            run_job(pipeline, job)
         except DatabaseUnavailableError:
             self._run.lost.add(position)
             raise
