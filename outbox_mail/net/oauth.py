@@ -193,26 +193,20 @@ class OAuthClient:
         response = send(token)
         if response.status == 401:
             return send(self.replace_rejected_token(token, deadline))
-        # The first replacement may come from the store, and may also have been issued before the permission.
+        # The token may have been issued before a permission was granted, and so may a replacement from the store.
         for _ in range(2):
             if response.status != 403:
                 break
-            self._renew_forbidden_token(token, deadline)
+            # A new token does not fix most 403 responses, so requests are spaced out and a failure keeps the old token.
+            if time.monotonic() >= self._renew_forbidden_at:
+                # Leave half of the remaining time for sending the message.
+                with suppress(ProviderError):
+                    self._refresh_access_token(token, deadline.split(2))
             if self.latest_token == token:
                 break
             token = self.latest_token
             response = send(token)
         return response
-
-    def _renew_forbidden_token(self, token: str, deadline: Deadline) -> None:
-        """Try to replace a token that may have been issued before a permission was granted.
-
-        A new token does not fix most 403 responses, so requests are spaced out, and a failure keeps the old token.
-        """
-        if time.monotonic() >= self._renew_forbidden_at:
-            # Leave half of the remaining time for sending the message.
-            with suppress(ProviderError):
-                self._refresh_access_token(token, deadline.split(2))
 
     def _refresh_access_token(self, stale: str, deadline: Deadline) -> AccessToken:
         """Fetch and return a new access token, unless another thread has already replaced the stale token.

@@ -98,10 +98,8 @@ def build_email_delivery(
         _log.warning("templates_folder_missing")
     sources = open_template_sources(settings.template_sources, DatabaseSource(database.reading_connection))
     share = LimitShareCalculator(database, MAIL.name, QUEUES.values())
-    dispatch, staging = (
-        build_dispatcher(settings, database, signals, limit_store(share), threads),
-        load_staging_restrictions(settings),
-    )
+    dispatch = build_dispatcher(settings, database, signals, limit_store(share), threads)
+    staging = load_staging_restrictions(settings)
     if staging and not (staging.dry_run or staging.redirect_to or staging.allowed_domains):
         _log.warning(
             "staging_email_not_restricted",

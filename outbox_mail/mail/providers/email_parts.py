@@ -140,7 +140,7 @@ def split_email(mail: ComposedEmail) -> EmailParts:
         cc=cc,
         bcc=tuple(Contact("", address) for address in pending),
         reply_to=tuple(_parse_contacts(message, "reply-to")),
-        subject=_read_header(message, "subject"),
+        subject=_decode_header(str(message.get("subject", ""))),
         message_id=mail.message_id,
         headers=tuple(
             (name, _decode_header(str(value)))
@@ -184,10 +184,6 @@ def _parse_contacts(message: Message, name: str) -> list[Contact]:
         for display_name, address in getaddresses(values)
         if "@" in address
     ]
-
-
-def _read_header(message: Message, name: str) -> str:
-    return _decode_header(str(message.get(name, "")))
 
 
 def _decode_header(value: str) -> str:
