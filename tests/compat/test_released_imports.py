@@ -31,6 +31,7 @@ REMOVED_MODULES += (
     "outbox_mail.mail.templates.locale_environment",
     "outbox_mail.operations.doctor.shared_broker",
     "outbox_mail.operations.doctor.template_usage",
+    "outbox_mail.outbox.deliver.at_most_once",
     "outbox_mail.outbox.deliver.byte_budget",
     "outbox_mail.outbox.deliver.lock_monitor",
     "outbox_mail.outbox.deliver.memory_release",

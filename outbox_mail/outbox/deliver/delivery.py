@@ -23,7 +23,6 @@ from outbox_mail.errors import (
 )
 from outbox_mail.outbox import relay_queries
 from outbox_mail.outbox.db.pool import Database
-from outbox_mail.outbox.deliver.at_most_once import mark_at_most_once
 from outbox_mail.outbox.deliver.channel import Channel, RecipientScreen, SecretStore
 from outbox_mail.outbox.deliver.claimed_row import ClaimedMessage
 from outbox_mail.outbox.deliver.classify import classify_error, compute_fingerprint
@@ -38,7 +37,7 @@ from outbox_mail.outbox.deliver.outcomes import (
 )
 from outbox_mail.outbox.deliver.pre_send_errors import describe_exception
 from outbox_mail.outbox.deliver.provider import Deadline, PreparedMessage, RecipientOutcome, RecipientState, SendResult
-from outbox_mail.outbox.deliver.recorder import DeliveryStateWriter, RetryScheduler
+from outbox_mail.outbox.deliver.recorder import DeliveryStateWriter, RetryScheduler, mark_at_most_once
 from outbox_mail.outbox.deliver.requeue_expiry import was_requeued_before_expiry
 from outbox_mail.outbox.deliver.retry import RetryPolicy
 from outbox_mail.outbox.deliver.row_locks import LockAwareWriter

@@ -19,7 +19,7 @@ import psycopg
 from psycopg import Connection
 
 from outbox_mail.constants import Priority
-from outbox_mail.errors import DatabaseUnavailableError
+from outbox_mail.errors import DatabaseUnavailableError, DeliveryError, ErrorClass
 from outbox_mail.outbox import relay_queries, transitions
 from outbox_mail.outbox.call_history import record_late_call
 from outbox_mail.outbox.db.pool import WRITE_TIMEOUT_SECONDS, Database
@@ -111,6 +111,28 @@ def _find_finished_ids(connection: Connection[Any], outbox: Outbox, ids: set[UUI
         # The batch's claims are committed, and must not be lost. Each thread then looks up its own message.
         return set()
     return {id_ for id_, status in rows if status in {Status.SENT, Status.FAILED}}
+
+
+def mark_at_most_once(connection: Connection[Any], outbox: Outbox, message: ClaimedMessage) -> ClaimedMessage:
+    """Set the row's ``at_most_once`` column, which the reaper reads, and return the updated message.
+
+    The claim sets the column from a cached list of kinds, which may not include a template that was just deployed.
+    Raises ``DeliveryError`` if the worker no longer holds the claim, because another worker may then send the message.
+    It also does so if the row is locked.
+    """
+    updated = connection.execute(
+        f"""UPDATE {outbox.table} SET at_most_once = true
+            WHERE id = (SELECT id FROM {outbox.table} WHERE id = %s FOR UPDATE SKIP LOCKED)
+                AND claims = %s AND status = '{Status.SENDING}'""",
+        [message.id, message.claims],
+    )
+    if not updated.rowcount:
+        raise DeliveryError(
+            "late",
+            "the worker's lease ran out before sending. The message will be retried",
+            error_class=ErrorClass.UNAVAILABLE,
+        )
+    return replace(message, at_most_once=True)
 
 
 class DeliveryStateWriter:
