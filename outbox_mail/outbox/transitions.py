@@ -480,7 +480,7 @@ def requeue(connection: Connection[Any], outbox: Outbox, id_: UUID, *, reason: s
 
     The message is due immediately, or at ``send_at`` if that is later, and keeps its position in its ordering key.
     Recipients that were already accepted do not receive it again. If ``expires_at`` is in the future, it still
-    applies. Otherwise it is set to ``NEVER_EXPIRES``; see ``deliver/requeue_expiry.py`` for a template's expiry.
+    applies. Otherwise it is set to ``NEVER_EXPIRES``; see ``was_requeued_before_expiry()`` for a template's expiry.
 
     An event that a worker has failed keeps the due time that ``fail()`` set.
     """
@@ -496,3 +496,22 @@ def requeue(connection: Connection[Any], outbox: Outbox, id_: UUID, *, reason: s
         {"id": id_, "reason": sanitize_error_text(reason)},
     )
     return requeued.rowcount == 1
+
+
+def was_requeued_before_expiry(connection: Connection[Any], outbox: Outbox, id_: UUID, expiry_seconds: float) -> bool:
+    """Return whether the message was last requeued before ``expiry_seconds`` had passed, so that they still apply.
+
+    The process that requeues a message may not have the templates, so it always sets ``expires_at`` to
+    ``NEVER_EXPIRES``. The worker, which has them, reads the time of the requeue from the audit log.
+    """
+    # OFFSET 0 makes the planner use the index on message_ids.
+    found = connection.execute(
+        f"""SELECT FROM {outbox.table} m
+            WHERE m.id = %(id)s AND m.expires_at = '{NEVER_EXPIRES}'
+              AND greatest(m.created_at, m.send_at) + make_interval(secs => %(expiry_seconds)s) > (
+                SELECT max(j.noted_at)
+                FROM (SELECT action, noted_at FROM outbox_journal WHERE message_ids && ARRAY[m.id] OFFSET 0) j
+                WHERE j.action = 'requeue')""",
+        {"id": id_, "expiry_seconds": expiry_seconds},
+    )
+    return found.rowcount == 1
