@@ -36,6 +36,7 @@ REMOVED_MODULES += (
     "outbox_mail.outbox.deliver.lock_monitor",
     "outbox_mail.outbox.deliver.memory_release",
     "outbox_mail.outbox.deliver.requeue_expiry",
+    "outbox_mail.outbox.holds.provider_state_lock",
     "outbox_mail.outbox.policy.connections",
 )
 # Internals without a successor or an alias, by their released module.

@@ -16,7 +16,7 @@ from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.deliver.claimed_row import ClaimedMessage
 from outbox_mail.outbox.deliver.group_commit import GroupCommit
 from outbox_mail.outbox.holds import circuit_breaker, provider_records
-from outbox_mail.outbox.holds.provider_state_lock import LockedProviderRecord
+from outbox_mail.outbox.holds.provider_records import LockedProviderRecord
 from outbox_mail.outbox.policy.failures import FailurePolicy, record_reply, record_success
 from outbox_mail.outbox.policy.model import (
     ClassifiedFailure,
