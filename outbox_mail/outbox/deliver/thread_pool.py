@@ -25,7 +25,7 @@ from outbox_mail.outbox.deliver.job import Claim, DeliveryJob
 from outbox_mail.outbox.deliver.message_queue import UNKNOWN_LANE, MessageQueue, QueuedMessage
 from outbox_mail.outbox.deliver.poison_isolation import IsolationSchedule
 from outbox_mail.outbox.deliver.pre_send_errors import describe_exception
-from outbox_mail.outbox.limits.memory_release import limit_malloc_retention
+from outbox_mail.outbox.limits.byte_budget import limit_malloc_retention
 from outbox_mail.outbox.limits.rate_limiter import Lane, Slot
 
 _log = logging.getLogger(__name__)
