@@ -16,7 +16,7 @@ from .broker import ChannelConfig
 from .floors import ScanThrottle
 from .polling import ChannelPoller, RelayContext
 from .recovery import LostMessageRecovery
-from .scheduler import Job, ScheduledJob, Scheduler
+from .scheduler import Job, ScheduledJob
 
 DORMANT_SECONDS: Final = 3.0
 LOST_CHECK_SECONDS: Final = 1.0
@@ -25,14 +25,14 @@ _MAX_SKIP_SECONDS: Final = 60.0
 
 
 class Channel:
-    """Adds the jobs of one channel to the scheduler, and skips and resumes them.
+    """Adds the jobs of one channel to the relay, and skips and resumes them.
 
     Until the channel is in use, only its activation job runs. After that, a survey decides once a second which of
     the other jobs are needed.
     """
 
-    def __init__(self, config: ChannelConfig, context: RelayContext, scheduler: Scheduler) -> None:
-        self.config, self._context, self._scheduler = config, context, scheduler
+    def __init__(self, config: ChannelConfig, context: RelayContext) -> None:
+        self.config, self._context = config, context
         self.poller = ChannelPoller(config, context, self.poll_now)
         self._recovery = LostMessageRecovery(config, context.broker, context.settings)
         self._backoff = ChannelBackoff(context.settings.relay_backoff_max_seconds)
@@ -54,7 +54,8 @@ class Channel:
     def _add_job(self, run: Job, throttle: ScanThrottle | None = None) -> ScheduledJob:
         job = ScheduledJob(run=run, channel_name=self.config.outbox.name, backoff=self._backoff, throttle=throttle)
         self._jobs[run] = job
-        return self._scheduler.add(job)
+        self._context.jobs.append(job)
+        return job
 
     def _set_active(self, *, is_active: bool) -> None:
         for job in self._jobs.values():
@@ -79,7 +80,7 @@ class Channel:
             survey = survey_channel(connection, config.outbox, finds_due=replaces_poll, extra_sql=extra_sql)
         except psycopg.Error:
             # Some jobs may still work, and a poll must fail before the relay reports itself as not ready.
-            self._scheduler.resume_all()
+            self._context.resume_jobs()
             raise
         needed = self.poller.housekeeping.find_needed_jobs(survey)
         needed[self._requeue_lost_messages] = survey.has_published

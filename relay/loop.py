@@ -25,7 +25,7 @@ from .database import build_session_factory
 from .heartbeat import RelayHeartbeat
 from .marker import check_broker_marker
 from .polling import RelayContext
-from .scheduler import ScheduledJob, Scheduler
+from .scheduler import ScheduledJob
 from .wakeup import IdleWaiter
 
 SLOW_JOB_SECONDS: Final = 0.25
@@ -54,11 +54,11 @@ class Relay:
         self._sessions = build_session_factory(settings)
         self._idle = IdleWaiter(listens=settings.relay_listen and not settings.transaction_pooler)
         self._context = RelayContext(settings=settings, broker=broker, signals=signals, waiter=self._idle)
-        self._scheduler = Scheduler()
-        self._channels = [Channel(config, self._context, self._scheduler) for config in configs]
+        self._channels = [Channel(config, self._context) for config in configs]
         self._heartbeat = RelayHeartbeat(self._context, self._channels, heartbeat_details)
-        heartbeat_job = self._scheduler.add(ScheduledJob(run=self._heartbeat.send))
-        marker_job = self._scheduler.add(ScheduledJob(run=partial(check_broker_marker, self._context, heartbeat_job)))
+        heartbeat_job = ScheduledJob(run=self._heartbeat.send)
+        marker_job = ScheduledJob(run=partial(check_broker_marker, self._context, heartbeat_job))
+        self._context.jobs += [heartbeat_job, marker_job]
         self._poll_jobs = [each.poll_job for each in self._channels]
         self._broker_jobs = [marker_job, *self._poll_jobs, *(each.recovery_job for each in self._channels)]
         self._table_jobs = [
@@ -158,9 +158,11 @@ class Relay:
     def _run_due_jobs(self, jobs: Iterable[ScheduledJob]) -> bool:
         """Run the jobs that are due, and return True if at least one job ran."""
         done = False
-        for job in self._scheduler.iter_due(jobs):
-            self._run_job(job)
-            done = True
+        for job in jobs:
+            # Each job is checked at its turn, because an earlier one may give it work.
+            if job.next_run_at <= time.monotonic():
+                self._run_job(job)
+                done = True
         return done
 
     def _run_job(self, job: ScheduledJob) -> None:
@@ -195,7 +197,7 @@ class Relay:
 
     def _wait_until_due(self, connection: Connection[Any]) -> None:
         # Read the notifications even if a job is due, or a busy channel would hide the other's new messages.
-        seconds = self._scheduler.compute_wait_seconds()
+        seconds = min(job.next_run_at for job in self._context.jobs) - time.monotonic()
         for table in self._idle.wait_for_messages(connection, seconds):
             channels = [each for each in self._channels if table.startswith(each.config.outbox.table_prefixes)]
             if not channels:
@@ -208,7 +210,7 @@ class Relay:
         self._context.broker_retry_at = time.monotonic() + seconds
         for job in self._broker_jobs:
             job.due_at = self._context.broker_retry_at
-        self._scheduler.resume_all()
+        self._context.resume_jobs()
         self._context.activity = WAITS_FOR_BROKER
         self._signals.emit(PublishFailed(str(error), seconds))
 
@@ -229,7 +231,7 @@ class Relay:
         self._progress_at = time.monotonic()
         if self._connection is None or self._connection.closed:
             self._connection = self._sessions.open()
-            self._scheduler.resume_all()
+            self._context.resume_jobs()
             self._idle.on_connect(self._connection)
             if not self._heartbeat.is_registered:
                 self._register_channels(self._connection)

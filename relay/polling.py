@@ -20,6 +20,7 @@ from .backpressure import PublishWindow, pack_into_tasks
 from .broker import Broker, ChannelConfig
 from .floors import PollFloors
 from .housekeeping import Housekeeping
+from .scheduler import ScheduledJob
 from .wakeup import IdleWaiter
 
 _NOTIFIED_IDLE_ROUNDS: Final = 2
@@ -34,6 +35,7 @@ class RelayContext:
     broker: Broker
     signals: Signals
     waiter: IdleWaiter
+    jobs: list[ScheduledJob] = field(default_factory=list)
     active_pollers: set[ChannelPoller] = field(default_factory=set)
     activity: str = "starting"
     published: int = 0
@@ -56,6 +58,11 @@ class RelayContext:
     def idle_rounds(self) -> int:
         """The number of consecutive polls that found nothing, per active channel."""
         return self.idle_polls // len(self.active_pollers)
+
+    def resume_jobs(self) -> None:
+        """Stop skipping jobs, because an error or a new connection may have hidden a sign of work."""
+        for job in self.jobs:
+            job.resume()
 
 
 class ChannelPoller:

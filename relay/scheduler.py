@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -71,30 +71,3 @@ class ScheduledJob:
         self.due_at = now + wait_seconds if wait_seconds else 0.0
         if self.backoff:
             self.backoff.record_success(self)
-
-
-class Scheduler:
-    """All jobs of one relay."""
-
-    def __init__(self) -> None:
-        self._jobs: list[ScheduledJob] = []
-
-    def add(self, job: ScheduledJob) -> ScheduledJob:
-        """Add a job and return it."""
-        self._jobs.append(job)
-        return job
-
-    def iter_due(self, jobs: Iterable[ScheduledJob]) -> Iterator[ScheduledJob]:
-        """Yield the jobs that may run now. Each is checked at its turn, because an earlier one may give it work."""
-        for job in jobs:
-            if job.next_run_at <= time.monotonic():
-                yield job
-
-    def compute_wait_seconds(self) -> float:
-        """Return the time until the next job may run, which is negative if one is overdue."""
-        return min(job.next_run_at for job in self._jobs) - time.monotonic()
-
-    def resume_all(self) -> None:
-        """Stop skipping jobs, because an error or a new connection may have hidden a sign of work."""
-        for job in self._jobs:
-            job.resume()
