@@ -18,6 +18,7 @@ from outbox_mail.settings import Settings
 
 from .admission import Admission
 from .broker import ChannelConfig
+from .scheduler import Job
 
 EXPIRE_SECONDS: Final = 5.0
 IDLE_SECONDS: Final = 1.0
@@ -52,28 +53,20 @@ class Housekeeping:
         self._key: str | None = None
         self._has_several_pages = False
         self._priority_cursors = dict.fromkeys(Priority, Cursor())
-        self.jobs = [
-            self.fail_expired_messages,
-            self._release_unblocked_messages,
-            self._release_newest_messages,
-            self._find_backlogs,
-            self._release_due_probes,
-        ]
-        if self._outbox.related:
-            self.jobs.append(self._raise_blocker_priorities)
-
-    def find_needed_jobs(self, survey: Survey) -> dict[Callable[[Connection[Any]], float], bool]:
-        """Return each job, and whether it may have anything to do."""
-        needed: dict[Callable[[Connection[Any]], float], bool] = {
-            self.process_ended_holds: survey.has_ended_holds,
-            self.fail_expired_messages: survey.has_expired,
-            self._release_unblocked_messages: survey.has_parked,
-            self._release_newest_messages: survey.has_parked,
-            self._find_backlogs: survey.has_parked or bool(self._admission.backlogs),
-            self._release_due_probes: survey.has_open_breakers,
+        self.jobs: dict[Job, Callable[[Survey], bool]] = {
+            self.fail_expired_messages: lambda survey: survey.has_expired,
+            self._release_unblocked_messages: lambda survey: survey.has_parked,
+            self._release_newest_messages: lambda survey: survey.has_parked,
+            self._find_backlogs: lambda survey: survey.has_parked or bool(admission.backlogs),
+            self._release_due_probes: lambda survey: survey.has_open_breakers,
         }
         if self._outbox.related:
-            needed[self._raise_blocker_priorities] = survey.has_parked
+            self.jobs[self._raise_blocker_priorities] = lambda survey: survey.has_parked
+
+    def find_needed_jobs(self, survey: Survey) -> dict[Job, bool]:
+        """Return each job, and whether it may have anything to do."""
+        needed = {job: is_needed(survey) for job, is_needed in self.jobs.items()}
+        needed[self.process_ended_holds] = survey.has_ended_holds
         return needed
 
     def fail_expired_messages(self, connection: Connection[Any]) -> float:
