@@ -82,7 +82,7 @@ class MessageQueue:
     def __init__(self, capacity: int, max_wait_seconds: float) -> None:
         """Create a queue that holds ``capacity`` messages, and lets them wait ``max_wait_seconds`` for a limit."""
         self._capacity, self._max_wait_seconds = capacity, max_wait_seconds
-        self._lines: dict[_LineKey, _Line] = {}
+        self._lines: defaultdict[_LineKey, _Line] = defaultdict(_Line)
         self._started: defaultdict[_LineKey, RecentCount] = defaultdict(lambda: RecentCount(_LIMITED_SECONDS))
         self._denied_at = self._limited_since = -math.inf
 
@@ -94,7 +94,7 @@ class MessageQueue:
     def add(self, messages: Iterable[QueuedMessage]) -> None:
         """Put each message at the end of its line."""
         for message in messages:
-            self._get_line(message).messages.append(message)
+            self._lines[_get_key(message)].messages.append(message)
 
     def get_room(self, priority: Priority, now: float) -> int:
         """Return how many more messages fit. Less urgent messages, and lines at a limit, take no room."""
@@ -142,7 +142,8 @@ class MessageQueue:
 
         A line keeps as many messages as it will start within the longest wait, and none once that wait is exceeded.
         """
-        key, line = _get_key(message), self._get_line(message)
+        key = _get_key(message)
+        line = self._lines[key]
         line.messages.appendleft(message)
         self._started[key].add(-1, now)
         line.denied_at = now
@@ -195,10 +196,3 @@ class MessageQueue:
         if started_per_second >= _MOVING_PER_SECOND:
             return max(self._max_wait_seconds, _MOVING_LEARNED_WAIT_SECONDS)
         return max(self._max_wait_seconds, _LEARNED_WAIT_SECONDS)
-
-    def _get_line(self, message: QueuedMessage) -> _Line:
-        key = _get_key(message)
-        line = self._lines.get(key)
-        if line is None:
-            line = self._lines[key] = _Line()
-        return line
