@@ -91,7 +91,6 @@ class DeliveryPipeline:
     """Applies the channel's suppression list, if it has one."""
     writer: LockAwareWriter = field(init=False, repr=False, compare=False)
     _recorder: DeliveryStateWriter = field(init=False, repr=False, compare=False)
-    _default_timeouts: SendTimeouts = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "writer", LockAwareWriter(self.database, self.channel.outbox))
@@ -108,9 +107,6 @@ class DeliveryPipeline:
             lease_seconds_by_provider={name: each.lease_seconds for name, each in self.timeouts_by_provider.items()},
         )
         object.__setattr__(self, "_recorder", recorder)
-        # The reaper applies the default lease, so the pipeline does not need to know it.
-        default_timeouts = SendTimeouts(self.deadline_seconds, self.send_within_seconds, lease_seconds=math.inf)
-        object.__setattr__(self, "_default_timeouts", default_timeouts)
 
     def deliver(self, id_: UUID) -> DeliveryJob:
         """Deliver one message while nothing else is being delivered in the process, and return the finished job."""
@@ -399,7 +395,8 @@ class DeliveryPipeline:
         route = self.channel.outbox.route
         if route and claim.row[route] in self.timeouts_by_provider:
             return self.timeouts_by_provider[claim.row[route]]
-        return self._default_timeouts
+        # The reaper applies the default lease, so the pipeline does not need to know it.
+        return SendTimeouts(self.deadline_seconds, self.send_within_seconds, lease_seconds=math.inf)
 
     def _get_deadline(self, claim: Claim, message: ClaimedMessage) -> Deadline:
         timeouts = self._get_timeouts(claim)
