@@ -232,7 +232,9 @@ class Dispatcher:
             return DispatchResult(name, result)
         error.provider = name
         decision, hold_id = self._evaluate_failure(name, request, deadline, error, result)
-        self._report_failure(name, request, decision, started_at)
+        self._slow_provider(name, decision.overload, started_at, decision.pause_seconds)
+        if decision.refunds_rate:
+            self.limiter.refund_learned_rate(name, request.message.priority, request.job.slot)
         if result is not None:
             if _must_store_outcomes_first(result, decision):
                 decision = decision._replace(fail_over=False)
@@ -322,32 +324,22 @@ class Dispatcher:
             self.limiter.record_acceptance(name, started_at)
         if result.overload is None and not result.pause_seconds:
             return
-        overload, pause_seconds = get_overload(result), result.pause_seconds or 0.0
-        if result.overload is Overload.RATE and not pause_seconds:
+        if result.overload is Overload.RATE and not result.pause_seconds:
             self.limiter.record_full_window(name, started_at)
-            return
-        self._pause_provider(name, pause_seconds)
-        if overload:
-            self.limiter.record_overload(name, overload, started_at, pause_seconds)
-
-    def _report_failure(self, name: str, request: SendRequest, decision: FailureDecision, started_at: float) -> None:
-        priority = request.message.priority
-        self._pause_provider(name, decision.pause_seconds)
-        if decision.overload:
-            self.limiter.record_overload(name, decision.overload, started_at, decision.pause_seconds)
-        if decision.refunds_rate:
-            self.limiter.refund_learned_rate(name, priority, request.job.slot)
+        else:
+            self._slow_provider(name, get_overload(result), started_at, result.pause_seconds or 0.0)
 
     def _report_throttled_request(self, name: str, request: SendRequest, started_at: float, seconds: float) -> None:
         """Hold other messages back while a call waits, unless its message keeps failing while they succeed."""
         history = request.build_attempt(name).history
         if history is None or not history.strikes:
-            self._pause_provider(name, seconds)
-            self.limiter.record_overload(name, Overload.RATE, started_at, seconds)
+            self._slow_provider(name, Overload.RATE, started_at, seconds)
 
-    def _pause_provider(self, name: str, seconds: float | None) -> None:
-        if seconds:
-            self.limiter.pause(name, min(seconds, self.max_retry_after_seconds))
+    def _slow_provider(self, name: str, overload: Overload | None, started_at: float, pause_seconds: float) -> None:
+        if pause_seconds:
+            self.limiter.pause(name, min(pause_seconds, self.max_retry_after_seconds))
+        if overload:
+            self.limiter.record_overload(name, overload, started_at, pause_seconds)
 
 
 def _check_time_to_send(name: str, message: ClaimedMessage, deadline: Deadline) -> None:
