@@ -96,9 +96,20 @@ class LockAwareWriter:
         self, id_: UUID, operation: Callable[[Connection[Any]], T], report: Callable[[T, int], None]
     ) -> None:
         """Start a thread that calls ``operation`` once the message is free, and then ``report`` with the result."""
-        thread = threading.Thread(
-            target=self._write_when_free, args=(id_, operation, report), name="locked outcome", daemon=True
-        )
+
+        def write_when_free() -> None:
+            try:
+                result, tries = self._poll_until_written(id_, operation)
+                report(result, tries)
+            except (RowLockedError, DatabaseUnavailableError) as error:
+                # The reaper recovers the message.
+                _log.warning("delivery_deferred", extra={"message_id": str(id_), "error": get_error_class_name(error)})
+            except Exception as error:  # noqa: BLE001 - logged as in a worker thread
+                _log.error("worker_thread_failed", extra=describe_exception(error))
+            finally:
+                self._postponed.discard(threading.current_thread())
+
+        thread = threading.Thread(target=write_when_free, name="locked outcome", daemon=True)
         self._postponed.add(thread)
         thread.start()
 
@@ -118,20 +129,6 @@ class LockAwareWriter:
                 return operation(connection)
         # Raised after the commit, because a rollback makes psycopg discard its prepared statements.
         raise RowLockedError(is_unpublished=is_unpublished)
-
-    def _write_when_free(
-        self, id_: UUID, operation: Callable[[Connection[Any]], T], report: Callable[[T, int], None]
-    ) -> None:
-        try:
-            result, tries = self._poll_until_written(id_, operation)
-            report(result, tries)
-        except (RowLockedError, DatabaseUnavailableError) as error:
-            # The reaper recovers the message.
-            _log.warning("delivery_deferred", extra={"message_id": str(id_), "error": get_error_class_name(error)})
-        except Exception as error:  # noqa: BLE001 - logged as in a worker thread
-            _log.error("worker_thread_failed", extra=describe_exception(error))
-        finally:
-            self._postponed.discard(threading.current_thread())
 
     def _poll_until_written(self, id_: UUID, operation: Callable[[Connection[Any]], T]) -> tuple[T, int]:
         give_up_at = time.monotonic() + WRITE_TIMEOUT_SECONDS
