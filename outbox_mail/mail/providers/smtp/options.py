@@ -9,6 +9,7 @@ from enum import StrEnum
 from typing import TYPE_CHECKING, Final
 from urllib.parse import SplitResult
 
+from outbox_mail.config.toml_table import prefix_errors
 from outbox_mail.errors import ConfigurationError
 from outbox_mail.mail.providers.smtp.bounce_address import validate_bounce_address
 from outbox_mail.mail.providers.smtp.oauth import OAUTH_OPTIONS, SERVICES, parse_oauth_options
@@ -19,6 +20,7 @@ from outbox_mail.mail.providers.url import (
     parse_oauth_username,
     reject_path,
 )
+from outbox_mail.net.http.options import HttpOptions
 from outbox_mail.text import mask_secrets
 
 if TYPE_CHECKING:
@@ -123,13 +125,8 @@ class SmtpOptions:
 
     def create_ssl_context(self) -> ssl.SSLContext:
         """Create the TLS client context. Raises ``ConfigurationError`` if ``ca_file`` is unreadable."""
-        try:
-            context = ssl.create_default_context(cafile=self.ca_file)
-        except (OSError, ssl.SSLError) as error:
-            raise ConfigurationError(
-                f"provider URL: ca_file={self.ca_file} can't be read as PEM ({error}). Set ca_file to the path of a "
-                "PEM file of CA certificates"
-            ) from None
+        with prefix_errors("provider URL: "):
+            context = HttpOptions(self.host, ca_file=self.ca_file).create_ssl_context()
         if not self.verify:
             context.check_hostname = False
             context.verify_mode = ssl.CERT_NONE
