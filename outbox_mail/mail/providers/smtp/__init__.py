@@ -1,6 +1,6 @@
 """An SMTP client (RFC 5321) with a total deadline per send, connection pooling and PIPELINING.
 
 ``provider.py`` is the entry point. It builds on ``connections.py`` (the pool), ``session.py`` (one connection),
-``handshake.py`` (connecting, TLS and AUTH), ``oauth_tokens.py`` (OAuth 2), ``envelope.py`` (commands and body),
+``handshake.py`` (connecting, TLS and AUTH), ``oauth.py`` (OAuth 2), ``envelope.py`` (commands and body),
 ``replies.py`` (reply parsing) and ``transport.py`` (socket I/O).
 """
