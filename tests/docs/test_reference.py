@@ -93,6 +93,7 @@ def find_error_codes(root: Path) -> set[str]:
     kinds: list[type[Exception]] = [errors.DeliveryError, *errors.DeliveryError.__subclasses__()]
     positions = {kind.__name__: 0 for kind in kinds}
     positions["Failure"] = 1
+    positions[errors.build_setup_error.__name__] = 0
     found = {actions.DISCARDED}
     for package in ("outbox_mail", "relay", "tasks"):
         for path in (root / package).rglob("*.py"):
