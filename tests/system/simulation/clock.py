@@ -20,6 +20,7 @@ _TIMED_MODULES = (
     "relay.",
     "outbox_mail.outbox.db.pool",
     "outbox_mail.outbox.deliver.",
+    "outbox_mail.outbox.limits.",
     "outbox_mail.mail.providers.",
     "outbox_mail.net.",
     "outbox_mail.events.",
