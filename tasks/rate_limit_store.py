@@ -175,6 +175,8 @@ class RedisRateLimitStore(LocalRateLimitStore):
     as long as its call runs, even if the call hangs, and expires soon after its process has died.
     """
 
+    is_shared = True
+
     def __init__(
         self,
         connect: Callable[[], redis.Redis],

@@ -15,6 +15,8 @@ from outbox_mail.outbox.policy.adaptive_limit import Estimate, Feedback, apply_f
 
 _REPORT_SECONDS: Final = 0.1
 _LONGEST_URGENT_INTERVAL_SECONDS: Final = 1.0
+_YIELD_SECONDS: Final = 1.5
+"""The time after a refusal in which a process that shares no store leaves one connection to the other processes."""
 
 
 class LimitLearner:
@@ -26,7 +28,7 @@ class LimitLearner:
         self._feedback_lock, self._report_lock = threading.Lock(), threading.Lock()
         self._feedback = Feedback()
         self._estimate: Estimate | None = None
-        self._limited_since = self._reported_at = -math.inf
+        self._limited_since = self._reported_at = self._refused_at = -math.inf
 
     @property
     def value(self) -> float | None:
@@ -50,6 +52,9 @@ class LimitLearner:
         if value is None:
             return None
         if self._kind is Overload.CONCURRENCY:
+            is_yielding = not self._store.is_shared and time.monotonic() - self._refused_at < _YIELD_SECONDS
+            if is_yielding and priority != Priority.HIGH:
+                value = max(1, value - 1)
             return AppliedLimit(self._key, None, 0.0, round(value), is_learned=True)
         if priority == Priority.HIGH and 1 / value > _LONGEST_URGENT_INTERVAL_SECONDS:
             return AppliedLimit(f"{self._key}:urgent", None, _LONGEST_URGENT_INTERVAL_SECONDS, is_learned=True)
@@ -88,6 +93,7 @@ class LimitLearner:
                 elif started_at > self._limited_since:
                     feedback = feedback._replace(refused_send_at=started_at)
                 self._feedback = feedback
+            self._refused_at = time.monotonic()
             self._report()
 
     def _report_if_due(self) -> None:

@@ -116,6 +116,9 @@ EstimateUpdate = Callable[[Estimate | None], Estimate | None]
 class LocalRateLimitStore:
     """An in-memory rate-limit store that enforces this process's ``share`` of each limit."""
 
+    is_shared = False
+    """Whether other processes see this process's slots."""
+
     def __init__(self, share: ShareLookup = lambda _: FULL_SHARE) -> None:
         self._share = share
         self._lock = threading.Lock()

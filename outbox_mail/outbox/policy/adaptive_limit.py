@@ -28,7 +28,7 @@ _SLOWEST_GROWTH: Final = 0.01
 _FIRST_GROWTH: Final = 0.1
 """The growth of a new limit, which is only a rough guess."""
 _FASTEST_GROWTH: Final = 1.0
-_ACCELERATION: Final = 1.5
+_ACCELERATION: Final = 1.2
 
 
 class LearnedLimit(NamedTuple):
@@ -145,6 +145,9 @@ def _lower(kind: Overload, estimate: Estimate, resume_at: float) -> Estimate:
         value, growth = estimate.value / 2, _FASTEST_GROWTH
         if resume_at - estimate.created_at < _EARLY_SECONDS:
             value = max(value, min(estimate.value, 1.0))
+    if value <= _LOWEST[Overload.RATE]:
+        # The provider may count by the minute. Doubling would use up the next one, and block urgent email.
+        growth = _SLOWEST_GROWTH
     value = max(value, _LOWEST[kind])
     return Estimate(value, growth, resume_at, resume_at, resume_at, estimate.created_at, estimate.refused)
 

@@ -215,3 +215,14 @@ def test_limit_survives_a_lost_or_corrupt_value(
     limiter.reserve_slot(SES)
 
     assert limiter.get_learned_limits() == {"ses": LearnedLimit(rate_per_second=5)}
+
+
+def test_process_without_redis_briefly_leaves_a_connection_to_others(limiter: RateLimiter, clock: Clock) -> None:
+    throttle(limiter, clock, kind=Overload.CONCURRENCY)
+    for _ in range(3):
+        limiter.record_acceptance("ses", clock.now)
+
+    clock.now += 0.5
+    assert count_free_slots(limiter) == 2
+    clock.now += 2
+    assert count_free_slots(limiter) == 1

@@ -60,8 +60,8 @@ def test_limit_never_reaches_zero(kind: Overload, lowest: float) -> None:
     assert estimate.value == lowest
 
 
-def test_limit_grows_a_hundredfold_within_twenty_seconds() -> None:
-    assert send_backlog(refuse(start(10), 7, has_accepted=True), range(8, 28)).value > 1000
+def test_limit_grows_a_hundredfold_within_half_a_minute() -> None:
+    assert send_backlog(refuse(start(10), 7, has_accepted=True), range(8, 37)).value > 1000
 
 
 @pytest.mark.parametrize(
@@ -95,3 +95,12 @@ def test_limit_grows_by_one_percent_after_a_refusal() -> None:
 
 def test_limit_doubles_after_a_halving() -> None:
     assert send_backlog(refuse(start(10), 2), range(3, 5)).value == 20
+
+
+def test_rate_recovers_slowly_after_a_provider_has_refused_everything_for_most_of_a_minute() -> None:
+    estimate = start(30)
+    for now in range(2, 58, 2):
+        estimate = refuse(estimate, now)
+
+    assert send_backlog(estimate, range(60, 70)).value < 1
+    assert send_backlog(estimate, range(60, 100)).value > 30
