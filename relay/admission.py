@@ -96,12 +96,14 @@ class Admission:
         """Give every lane the largest allowance, because the relay will not run long enough to measure anything."""
         self._extra = MAX_ALLOWANCE
 
-    def compute_allowances(self, connection: Connection[Any], capacity: Mapping[Priority, int]) -> Allowances:
+    def compute_allowances(
+        self, connection: Connection[Any], capacity: Mapping[Priority, int], limit: int
+    ) -> Allowances:
         """Return what the next poll may publish."""
         now = time.monotonic()
         self._check_lanes(connection, now)
         rooms = {key: self._get_room(key, now) for key in self._lanes}
-        backlogs = self._allot_backlogs(capacity, rooms)
+        backlogs = self._allot_backlogs(capacity, limit, rooms)
         routes = {(name, priority): room for (name, priority), room in rooms.items() if isinstance(name, str)}
         return Allowances(backlogs=backlogs, routes=routes, other_routes=self._extra)
 
@@ -124,7 +126,7 @@ class Admission:
         self._active_holds = active
 
     def _allot_backlogs(
-        self, capacity: Mapping[Priority, int], rooms: Mapping[_LaneKey, int]
+        self, capacity: Mapping[Priority, int], limit: int, rooms: Mapping[_LaneKey, int]
     ) -> list[tuple[int, Priority, int]]:
         """Return the hold id, priority and allowance of each backlog that the next poll serves, in order."""
         if not self.backlogs:
@@ -135,8 +137,12 @@ class Admission:
             if count <= 0:
                 continue
             self._turns[priority] += 1
+            turn, is_odd = divmod(self._turns[priority], 2)
+            # Backlogs get half of a poll, rounded up. If only one message fits, they alternate with new messages.
+            if is_odd and min(count, limit) == 1:
+                continue
             # Each backlog comes first in turn, because the first may fill the whole share.
-            first = self._turns[priority] % len(hold_ids)
+            first = turn % len(hold_ids)
             for hold_id in hold_ids[first:] + hold_ids[:first]:
                 room = self._get_backlog_room(hold_id, priority, rooms)
                 if room:

@@ -108,7 +108,7 @@ class ChannelPoller:
         published = 0
         provider = context.workers_provider if config.workers_know_provider else config.provider
         capacity = admission.apply_head_start(connection, window.capacity)
-        allowances = admission.compute_allowances(connection, capacity)
+        allowances = admission.compute_allowances(connection, capacity, limit)
         with connection.transaction():
             polled_at = time.monotonic()
             batch = relay_queries.take_due_rows(

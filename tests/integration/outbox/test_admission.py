@@ -44,7 +44,7 @@ class Poller:
     def take(self, capacity: int = 1000) -> DueBatch:
         self.clock.advance(0.1)
         places = self.admission.apply_head_start(self.connection, dict.fromkeys(Priority, capacity))
-        allowances = self.admission.compute_allowances(self.connection, places)
+        allowances = self.admission.compute_allowances(self.connection, places, 1000)
         with self.connection.transaction():
             batch = relay_queries.take_due_rows(
                 self.connection, self.outbox, places, limit=1000, provider="smtp", allowances=allowances
@@ -172,7 +172,7 @@ def test_new_email_has_no_allowance(connection: Connection, clock: StoppedClock)
     assert len(relay.poll()) == 2 * EXTRA_MESSAGES
 
 
-@pytest.mark.parametrize("capacities", [[2], [2, 0], [3], [8]], ids=str)
+@pytest.mark.parametrize("capacities", [[1], [1, 0], [2], [3], [8]], ids=str)
 def test_backlogs_and_new_messages_all_get_a_share_of_a_small_capacity(
     connection: Connection, clock: StoppedClock, capacities: list[int]
 ) -> None:
@@ -185,7 +185,7 @@ def test_backlogs_and_new_messages_all_get_a_share_of_a_small_capacity(
     taken = Counter(row.hold_id for capacity in capacities * 8 for row in relay.take(capacity).rows)
 
     assert set(taken) == set(holds)
-    assert taken[None] == 8 * (capacities[0] // 2)
+    assert taken[None] == max(4, 8 * (capacities[0] // 2))
 
 
 @pytest.mark.parametrize("scope", ["all", "kind", "provider", "tag", "ordering_key"])
