@@ -16,7 +16,7 @@ from outbox_mail.mail.attachments.stores import AttachmentStores
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.snapshots import delete_unused_snapshots
-from outbox_mail.outbox.retention import DAY_SECONDS, MAX_SECONDS, PAUSE_SECONDS, apply_retention, run_batches, sleep
+from outbox_mail.outbox.retention import DAY_SECONDS, MAX_SECONDS, apply_retention, run_batches, sleep
 from outbox_mail.outbox.signals import Retained, Signals
 from outbox_mail.outbox.status import STATUS_TIMESTAMPS, Status
 
@@ -100,7 +100,6 @@ def apply_template_retention(
     *,
     ages: Mapping[Status, float],
     batch_size: int,
-    pause_seconds: float = PAUSE_SECONDS,
     max_seconds: float = MAX_SECONDS,
     wait: Callable[[float], bool] = sleep,
 ) -> int:
@@ -123,7 +122,6 @@ def apply_template_retention(
             parameters,
             after=after,
             batch_size=batch_size,
-            pause_seconds=pause_seconds,
             max_seconds=deadline - time.monotonic(),
             wait=wait,
         )
@@ -159,7 +157,6 @@ def apply_email_retention(
     archive: bool,
     only_database: bool = False,
     grace_seconds: float = GRACE_SECONDS,
-    pause_seconds: float = PAUSE_SECONDS,
     max_seconds: float = MAX_SECONDS,
     wait: Callable[[float], bool] = sleep,
 ) -> int:
@@ -187,7 +184,6 @@ def apply_email_retention(
             older_than_days=days,
             batch_size=batch_size,
             archive=archive,
-            pause_seconds=pause_seconds,
             max_seconds=max_seconds,
             wait=wait,
             on_delete=RECORD_WITH_ROWS,

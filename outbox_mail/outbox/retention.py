@@ -134,7 +134,6 @@ def run_batches(
     *,
     after: str,
     batch_size: int,
-    pause_seconds: float = PAUSE_SECONDS,
     max_seconds: float = MAX_SECONDS,
     wait: Callable[[float], bool] = sleep,
 ) -> Iterator[tuple[Any, ...]]:
@@ -151,7 +150,7 @@ def run_batches(
         try:
             row = connection.execute(sql, {**parameters, "after": after, "limit": batch_size}).fetchone()
         except psycopg.errors.QueryCanceled:
-            if batch_size == 1 or time.monotonic() >= give_up_at or wait(pause_seconds):
+            if batch_size == 1 or time.monotonic() >= give_up_at or wait(PAUSE_SECONDS):
                 raise
             batch_size = max(1, batch_size // 2)
             continue
@@ -160,7 +159,7 @@ def run_batches(
         count, after = row[:2]
         yield row
         now = time.monotonic()
-        pause = min(pause_seconds, _PAUSE_RATIO * (now - started_at))
+        pause = min(PAUSE_SECONDS, _PAUSE_RATIO * (now - started_at))
         if count < batch_size or now >= give_up_at or wait(pause):
             return
 
@@ -174,7 +173,6 @@ def apply_retention(
     older_than_days: float,
     batch_size: int,
     archive: bool,
-    pause_seconds: float = PAUSE_SECONDS,
     max_seconds: float = MAX_SECONDS,
     wait: Callable[[float], bool] = sleep,
     on_delete: OnDeleteCte | None = None,
@@ -205,7 +203,6 @@ def apply_retention(
             {"older_than_seconds": older_than_days * DAY_SECONDS},
             after="-infinity",
             batch_size=batch_size,
-            pause_seconds=pause_seconds,
             max_seconds=max_seconds,
             wait=wait,
         ):

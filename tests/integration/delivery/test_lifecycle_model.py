@@ -232,7 +232,6 @@ class LifecycleMachine(RuleBasedStateMachine):
             older_than_days=-1,
             batch_size=10,
             archive=archive,
-            pause_seconds=0,
         )
         gone = [id_ for id_, known in self.model.items() if known.status is status]
         assert removed == len(gone)

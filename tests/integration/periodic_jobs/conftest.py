@@ -67,7 +67,6 @@ class CleanupHarness:
             "batch_size": 100,
             "archive": False,
             "grace_seconds": 0,
-            "pause_seconds": 0,
         }
         return apply_email_retention(self.connection, self.stores, self.signals, **wanted | changes)
 

@@ -49,7 +49,7 @@ def test_manifest_shortens_retention(harness: CleanupHarness, database_url: str,
 
 
 def run(harness: CleanupHarness, days: float, **changes: Any) -> int:
-    wanted: dict[str, Any] = {"ages": AGES, "batch_size": 2, "pause_seconds": 0}
+    wanted: dict[str, Any] = {"ages": AGES, "batch_size": 2}
     return apply_template_retention(harness.connection, {"CODE": days}, harness.signals, **wanted | changes)
 
 

@@ -74,7 +74,7 @@ def test_backlog_is_deleted_oldest_first_in_paced_batches(harness: CleanupHarnes
             left.append(len(harness.fetch_ids()))
         return False
 
-    assert harness.run_retention(batch_size=100, pause_seconds=0.01, wait=wait) == 250
+    assert harness.run_retention(batch_size=100, wait=wait) == 250
     assert left == [150, 50]
 
 

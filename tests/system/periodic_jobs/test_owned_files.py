@@ -90,7 +90,7 @@ from outbox_mail.outbox.signals import Signals
 with psycopg.connect({harness.database_url!r}, autocommit=True) as connection:
     apply_email_retention(connection, AttachmentStores([{harness.store!r}]), Signals(),
         sent_days=60, failed_days=60, batch_size=100,
-        archive=False, grace_seconds=0, pause_seconds=0)
+        archive=False, grace_seconds=0)
 """
 
     def files() -> list[Path]:
