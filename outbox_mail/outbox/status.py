@@ -36,33 +36,27 @@ class Transition:
     """
 
     name: str
-    sources: frozenset[Status]
+    sources: tuple[Status, ...]
     target: Status
     needs_claim: bool = False
     counts_attempt: bool = False
 
 
-def _define_transition(
-    name: str, *sources: Status, to: Status, needs_claim: bool = False, counts_attempt: bool = False
-) -> Transition:
-    return Transition(name, frozenset(sources), to, needs_claim, counts_attempt)
-
-
 _PENDING, _SENDING, _SENT, _FAILED = Status.PENDING, Status.SENDING, Status.SENT, Status.FAILED
 
-CLAIM: Final = _define_transition("claim", _PENDING, to=_SENDING)
+CLAIM: Final = Transition("claim", (_PENDING,), target=_SENDING)
 # Acceptance always wins: the message was sent, even if the row has since been reclaimed or marked FAILED.
-ACCEPT: Final = _define_transition("accept", _SENDING, _PENDING, _FAILED, to=_SENT)
-RETRY: Final = _define_transition("retry", _SENDING, to=_PENDING, needs_claim=True, counts_attempt=True)
-FAIL: Final = _define_transition("fail", _SENDING, to=_FAILED, needs_claim=True, counts_attempt=True)
+ACCEPT: Final = Transition("accept", (_SENDING, _PENDING, _FAILED), target=_SENT)
+RETRY: Final = Transition("retry", (_SENDING,), target=_PENDING, needs_claim=True, counts_attempt=True)
+FAIL: Final = Transition("fail", (_SENDING,), target=_FAILED, needs_claim=True, counts_attempt=True)
 # For causes unrelated to the message, such as a hold, a configuration error or a shutdown.
-RELEASE: Final = _define_transition("release", _SENDING, to=_PENDING, needs_claim=True)
-REAP: Final = _define_transition("reap", _SENDING, to=_PENDING)
+RELEASE: Final = Transition("release", (_SENDING,), target=_PENDING, needs_claim=True)
+REAP: Final = Transition("reap", (_SENDING,), target=_PENDING)
 # The lease expired on a message that must not be retried: an at-most-once or poison message.
-GIVE_UP: Final = _define_transition("give_up", _SENDING, to=_FAILED)
-EXPIRE: Final = _define_transition("expire", _PENDING, to=_FAILED)
-CANCEL: Final = _define_transition("cancel", _PENDING, to=_FAILED)
-REQUEUE: Final = _define_transition("requeue", _FAILED, to=_PENDING)
+GIVE_UP: Final = Transition("give_up", (_SENDING,), target=_FAILED)
+EXPIRE: Final = Transition("expire", (_PENDING,), target=_FAILED)
+CANCEL: Final = Transition("cancel", (_PENDING,), target=_FAILED)
+REQUEUE: Final = Transition("requeue", (_FAILED,), target=_PENDING)
 
 TRANSITIONS: Final = (CLAIM, ACCEPT, RETRY, FAIL, RELEASE, REAP, GIVE_UP, EXPIRE, CANCEL, REQUEUE)
 
