@@ -50,19 +50,21 @@ class MinuteStats:
         self._sums: defaultdict[tuple[str, str], _Sums] = defaultdict(lambda: [0, 0, 0, 0.0, 0.0])
         self._lock = threading.Lock()
         self._local = threading.local()
-        self._handlers: dict[type[Signal], Callable[[Any], None]] = {
-            signals.Claimed: self._on_claimed,
-            signals.Accepted: self._on_accepted,
-            signals.Failed: lambda s: self._increment_counter(s, s.provider, _FAILED),
-            signals.Retried: lambda s: self._increment_counter(s, s.provider, _RETRIED),
-            signals.Released: self._on_released,
-        }
 
     def __call__(self, signal: Signal) -> None:
         """Update the in-memory delivery statistics from a signal."""
-        handler = self._handlers.get(type(signal))
-        if handler:
-            handler(signal)
+        match signal:
+            case signals.Claimed():
+                # The thread that claims a message also emits its outcome.
+                self._local.waited_seconds = signal.waited_seconds
+            case signals.Accepted():
+                self._on_accepted(signal)
+            case signals.Failed():
+                self._increment_counter(signal, _FAILED)
+            case signals.Retried():
+                self._increment_counter(signal, _RETRIED)
+            case signals.Released() if signal.error_code not in NOT_ATTEMPTED_CODES:
+                self._increment_counter(signal, _RETRIED)
 
     def __bool__(self) -> bool:
         """Return whether any statistics are waiting to be written to the database."""
@@ -85,10 +87,6 @@ class MinuteStats:
                     self._sums[key] = [a + b for a, b in zip(self._sums[key], row, strict=True)]
             raise
 
-    def _on_claimed(self, signal: signals.Claimed) -> None:
-        # The thread that claims a message also emits its outcome.
-        self._local.waited_seconds = signal.waited_seconds
-
     def _on_accepted(self, signal: signals.Accepted) -> None:
         waited_seconds = getattr(self._local, "waited_seconds", 0.0)
         with self._lock:
@@ -97,13 +95,9 @@ class MinuteStats:
             sums[_WAITED_SECONDS] += waited_seconds
             sums[_SEND_SECONDS] += signal.send_seconds
 
-    def _on_released(self, signal: signals.Released) -> None:
-        if signal.error_code not in NOT_ATTEMPTED_CODES:
-            self._increment_counter(signal, signal.provider, _RETRIED)
-
-    def _increment_counter(self, signal: signals.ChannelSignal, provider: str | None, index: int) -> None:
+    def _increment_counter(self, signal: signals.Failed | signals.Retried | signals.Released, index: int) -> None:
         with self._lock:
-            self._sums[signal.channel, provider or ""][index] += 1
+            self._sums[signal.channel, signal.provider or ""][index] += 1
 
 
 class MinuteStatsWriter(threading.Thread):
