@@ -75,12 +75,12 @@ _conflicting_names: Final[set[str]] = set()
 """The registry names that this process gave up because another process started using them."""
 
 
-def get_process_name(kind: str, pid: int | None = None) -> str:
-    """Return the name under which a local process is registered, in the form ``kind@host:pid``.
+def get_process_name(kind: str) -> str:
+    """Return the name under which this process is registered, in the form ``kind@host:pid``.
 
-    ``pid`` defaults to the current process. If another process has taken the name, a random suffix is appended.
+    If another process has taken the name, a random suffix is appended.
     """
-    name = f"{kind}@{socket.gethostname()}:{pid or os.getpid()}"
+    name = f"{kind}@{socket.gethostname()}:{os.getpid()}"
     return f"{name}.{_INSTANCE_ID}" if name in _conflicting_names else name
 
 
@@ -194,7 +194,7 @@ def list_provider_names(connection: Connection[Any], *, fresh_seconds: float = F
     return sorted({name for details in workers.values() for name in details.get(PROVIDERS, ())})
 
 
-def uses_broker(connection: Connection[Any], *, fresh_seconds: float = FRESH_SECONDS) -> bool:
+def uses_broker(connection: Connection[Any]) -> bool:
     """Return whether any active relay publishes to a broker, as opposed to delivering messages itself."""
     [(found,)] = connection.execute(
         f"""SELECT EXISTS (SELECT FROM outbox_processes r
@@ -202,7 +202,7 @@ def uses_broker(connection: Connection[Any], *, fresh_seconds: float = FRESH_SEC
               AND NOT EXISTS (SELECT FROM outbox_processes w
                 WHERE w.kind = 'worker' AND (w.host, w.pid) = (r.host, r.pid)
                     AND w.details -> '{INSTANCE}' IS NOT DISTINCT FROM r.details -> '{INSTANCE}'))""",
-        [fresh_seconds],
+        [FRESH_SECONDS],
     ).fetchall()
     return bool(found)
 

@@ -135,8 +135,8 @@ class MinuteStatsWriter(threading.Thread):
             _log.warning("stats_write_failed", extra={"error": get_error_class_name(error)})
 
 
-def prune_old_stats(connection: Connection[Any], *, days: float = RETENTION_DAYS) -> int:
-    """Delete the statistics that are older than the given number of days. Return the number of deleted rows."""
+def prune_old_stats(connection: Connection[Any]) -> int:
+    """Delete the statistics that are older than ``RETENTION_DAYS``. Return the number of deleted rows."""
     return connection.execute(
-        "DELETE FROM outbox_minutes WHERE at < now() - make_interval(secs => %s)", [days * 86_400]
+        "DELETE FROM outbox_minutes WHERE at < now() - make_interval(secs => %s)", [RETENTION_DAYS * 86_400]
     ).rowcount

@@ -56,7 +56,7 @@ def test_single_worker_gets_whole_limit() -> None:
 def test_live_workers_are_listed_with_their_child_processes(
     connection: psycopg.Connection[Any],
 ) -> None:
-    from outbox_mail.outbox.process_registry import get_process_name, read_worker_details
+    from outbox_mail.outbox.process_registry import read_worker_details
 
     for name, kind, silent_seconds, details in (
         ("worker@a:1", "worker", 0, "{}"),
@@ -71,7 +71,6 @@ def test_live_workers_are_listed_with_their_child_processes(
         )
 
     assert read_worker_details(connection) == {"worker@a:1": {}, "worker@a:2": {"processes": 4}}
-    assert get_process_name("worker", 7).endswith(":7")
 
 
 def test_containers_with_same_hostname_and_pid_are_distinguished(
