@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any, Final
 
 from outbox_mail.errors import InvalidRequestError, UsageError, is_missing_migration_error
 from outbox_mail.outbox.write.drivers import (
-    Rows,
     Statement,
     is_asyncpg_connection,
     make_statement_runner,
@@ -51,11 +52,9 @@ def record_event(handle: Any, consumer: str, source: str, event_id: str) -> bool
     """
     run = make_statement_runner(handle)
     _require_transaction(handle)
-    try:
-        return _is_first_delivery(run(_build_insert_statement(consumer, source, event_id)))
-    except Exception as error:
-        _add_missing_table_note(error)
-        raise
+    with _explain_missing_table():
+        [(copies,)] = run(_build_insert_statement(consumer, source, event_id))
+    return not copies
 
 
 async def record_event_async(handle: Any, consumer: str, source: str, event_id: str) -> bool:
@@ -67,13 +66,9 @@ async def record_event_async(handle: Any, consumer: str, source: str, event_id: 
         first: bool = await handle.run_sync(record_event, consumer, source, event_id)
         return first
     _require_transaction(handle)
-    try:
-        return _is_first_delivery(
-            await run_statement_async(handle, _build_insert_statement(consumer, source, event_id))
-        )
-    except Exception as error:
-        _add_missing_table_note(error)
-        raise
+    with _explain_missing_table():
+        [(copies,)] = await run_statement_async(handle, _build_insert_statement(consumer, source, event_id))
+    return not copies
 
 
 def delete_expired_entries(handle: Any, *, sender_keeps_days: float, limit: int) -> int:
@@ -82,11 +77,9 @@ def delete_expired_entries(handle: Any, *, sender_keeps_days: float, limit: int)
     Rows expire after twice the sender's retention period, so that events resent late are still detected as
     duplicates.
     """
-    return int(
-        make_statement_runner(handle)(build_inbox_cleanup_statement(sender_keeps_days=sender_keeps_days, limit=limit))[
-            0
-        ][0]
-    )
+    run = make_statement_runner(handle)
+    [(deleted,)] = run(build_inbox_cleanup_statement(sender_keeps_days=sender_keeps_days, limit=limit))
+    return int(deleted)
 
 
 def build_inbox_cleanup_statement(*, sender_keeps_days: float, limit: int) -> Statement:
@@ -122,10 +115,6 @@ def _build_insert_statement(consumer: str, source: str, event_id: str) -> Statem
     return Statement(_RECORD, build_inbox_key_parameters(consumer, source, event_id))
 
 
-def _is_first_delivery(rows: Rows) -> bool:
-    return bool(rows[0][0] == 0)
-
-
 def _require_transaction(handle: Any) -> None:
     """Raise ``InvalidRequestError`` if the connection is in autocommit mode.
 
@@ -155,6 +144,11 @@ def _get_driver_connection(handle: Any) -> Any:
     return handle.connection.dbapi_connection if hasattr(handle, "dialect") else handle
 
 
-def _add_missing_table_note(error: Exception) -> None:
-    if is_missing_migration_error(error):
-        error.add_note(f"{MISSING_TABLE_MESSAGE}, in the receiver's database")
+@contextmanager
+def _explain_missing_table() -> Iterator[None]:
+    try:
+        yield
+    except Exception as error:
+        if is_missing_migration_error(error):
+            error.add_note(f"{MISSING_TABLE_MESSAGE}, in the receiver's database")
+        raise
