@@ -229,23 +229,13 @@ def build_acceptance_parameters(acceptances: Sequence[ProviderAcceptance]) -> di
 
     The keys ``redacted_parameters`` and ``remote_ids`` are present only if at least one acceptance has such a value.
     """
-    error_codes: list[str | None] = []
-    error_messages: list[str | None] = []
-    for each in acceptances:
-        if each.note:
-            code, message = each.note
-            error_codes.append(code)
-            error_messages.append(sanitize_error_text(message))
-        else:
-            error_codes.append(None)
-            error_messages.append(None)
     parameters = {
         "ids": format_uuid_array([each.id for each in acceptances]),
         "providers": [each.provider for each in acceptances],
         "provider_message_ids": [_format_provider_message_id(each) for each in acceptances],
         "outcomes": [_wrap_jsonb_or_null(each.outcomes) for each in acceptances],
-        "error_codes": error_codes,
-        "error_messages": error_messages,
+        "error_codes": [each.note[0] if each.note else None for each in acceptances],
+        "error_messages": [sanitize_error_text(each.note[1]) if each.note else None for each in acceptances],
         "template_snapshot_ids": format_uuid_array([each.template_snapshot_id for each in acceptances]),
         "calls": _wrap_jsonb({str(each.id): each.call.to_json() for each in acceptances if each.call}),
     }
