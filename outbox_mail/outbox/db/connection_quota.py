@@ -18,11 +18,6 @@ class ConnectionQuota:
         self._urgent: deque[threading.Event] = deque()
         self._others: deque[threading.Event] = deque()
 
-    @property
-    def waiting(self) -> int:
-        """The number of threads that are waiting."""
-        return len(self._urgent) + len(self._others)
-
     def acquire(self, timeout_seconds: float, *, is_urgent: bool = False) -> bool:
         """Wait for a free connection. Return False if the timeout expires first."""
         line = self._urgent if is_urgent else self._others

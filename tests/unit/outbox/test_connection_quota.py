@@ -22,7 +22,7 @@ def serve(*names: str) -> list[str]:
     with ThreadPoolExecutor(len(names)) as threads:
         for count, name in enumerate(names, 1):
             threads.submit(take_turn, name)
-            wait_until(lambda count=count: quota.waiting == count, 60, "the thread waits")
+            wait_until(lambda count=count: len(quota._urgent) + len(quota._others) == count, 60, "the thread waits")
         quota.release()
         take_turn("latecomer")
     return served
