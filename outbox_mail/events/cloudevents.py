@@ -104,8 +104,8 @@ def _read_integer_attribute(attributes: Mapping[str, Any], name: str) -> int:
 
 
 def _parse_subject(subject: str) -> tuple[str, str]:
-    type_, slash, id_ = subject.partition("/")
-    if not type_ or not id_ or "/" in id_ or not slash:
+    type_, _, id_ = subject.partition("/")
+    if not type_ or not id_ or "/" in id_:
         raise EventFormatError("subject", "must be an entity type and id separated by one slash, such as order/42")
     return unquote(type_), unquote(id_)
 

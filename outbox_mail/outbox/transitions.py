@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import cache
-from typing import Any, Final, cast
+from typing import Any, Final
 from uuid import UUID
 
 from psycopg import Connection
@@ -152,8 +152,8 @@ def resolve_failed_claim(connection: Connection[Any], outbox: Outbox, id_: UUID,
 
     A PENDING message is also marked for republishing, unless it is a suspected poison message (code ``suspect``).
     """
-    row = connection.execute(_build_failed_claim_sql(outbox), {"id": id_, "only_provider": provider}).fetchone()
-    return cast("str", row[0]) if row else "gone"
+    [(reason,)] = connection.execute(_build_failed_claim_sql(outbox), {"id": id_, "only_provider": provider})
+    return str(reason)
 
 
 @cache
