@@ -186,19 +186,16 @@ def _build_route(table: _RouteConfig, providers: Sequence[str]) -> Route:
             "a route must set exactly one of providers (an ordered list) and weights (each provider's share "
             "of the emails)"
         )
-    _require_known_providers("weights" if weights else "providers", weights or table.providers, providers)
+    for name in weights or table.providers:
+        if name not in providers:
+            key = "weights" if weights else "providers"
+            raise ConfigurationError(f"{key}: there is no provider {name[:80]!r}. Use one of: {', '.join(providers)}")
     if not weights:
         return Route(conditions, (table.providers,), (1,))
     primaries = [name for name, weight in weights.items() if weight]
     heaviest_first = sorted(weights, key=lambda name: -weights[name])
     orders = tuple((name, *(other for other in heaviest_first if other != name)) for name in primaries)
     return Route(conditions, orders, tuple(accumulate(weights[name] for name in primaries)))
-
-
-def _require_known_providers(key: str, names: Iterable[str], providers: Sequence[str]) -> None:
-    for name in names:
-        if name not in providers:
-            raise ConfigurationError(f"{key}: there is no provider {name[:80]!r}. Use one of: {', '.join(providers)}")
 
 
 def parse_address_domain(address: str | None) -> str:
