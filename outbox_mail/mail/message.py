@@ -76,8 +76,7 @@ class Message(ClaimedMessage):
         return max(self.created_at, self.send_at) if self.send_at else self.created_at
 
 
-_OPTIONAL_COLUMNS: Final = ("parameter_types", "template_version", "deferred_bytes")
-_COLUMNS: Final = tuple(field.name for field in fields(Message) if field.name not in _OPTIONAL_COLUMNS)
+_COLUMNS: Final = tuple(field.name for field in fields(Message))
 
 
 def is_erased_mailbox(mailbox: object) -> bool:
@@ -92,8 +91,6 @@ def message_from_row(row: Mapping[str, Any]) -> Message:
     errors can name the field.
     """
     columns = {name: row[name] for name in _COLUMNS}
-    for name in _OPTIONAL_COLUMNS:
-        columns[name] = row.get(name)
     for name in ("bcc", "reply_to"):
         if isinstance(columns[name], list):
             columns[name] = [mailbox for mailbox in columns[name] if not is_erased_mailbox(mailbox)]
