@@ -40,7 +40,10 @@ _FORGET_SECONDS: Final = 10.0
 """The age at which an unclaimed message stops counting, because a dead worker or a long broker queue may hold it."""
 _URGENT_FORGET_SECONDS: Final = 1.0
 """The age at which an unclaimed urgent message stops using its lane's allowance."""
-_CHECK_SECONDS: Final = 0.05
+_CHECK_SECONDS: Final = 0.02
+_CHECK_SECONDS_PER_MESSAGE: Final = 0.0001
+_SUPPLIED_SECONDS: Final = 0.2
+"""The interval between checks of a lane whose messages are waiting in workers. Fewer checks make larger tasks."""
 
 _LaneKey = tuple[str | int, Priority]
 """A destination's name or a throttle's id, and a priority."""
@@ -53,6 +56,7 @@ class _Lane:
     taken: RecentCount = field(default_factory=RecentCount)
     returned_at: float = -math.inf
     checked_at: float = -math.inf
+    is_supplied: bool = False
 
     def record_check(self, unclaimed: Mapping[str, bool], now: float) -> None:
         """Update the lane. ``unclaimed`` maps each id that no worker has taken to whether it was parked again."""
@@ -62,6 +66,8 @@ class _Lane:
             self.returned_at = now
         self.published_at = {id_: at for id_, at in recent.items() if unclaimed.get(id_) is False}
         self.checked_at = now
+        oldest_at = min(self.published_at.values(), default=now)
+        self.is_supplied = now - oldest_at > 2 * _SUPPLIED_SECONDS
 
 
 class Admission:
@@ -189,6 +195,7 @@ class Admission:
         lane = self._lanes[key]
         count = len(lane.published_at)
         age_seconds = now - lane.checked_at
-        if not count or age_seconds < _CHECK_SECONDS:
+        pause_seconds = _SUPPLIED_SECONDS if lane.is_supplied else _CHECK_SECONDS
+        if not count or age_seconds < pause_seconds + count * _CHECK_SECONDS_PER_MESSAGE:
             return False
         return count >= self._get_room(key, now) or age_seconds > _FORGET_SECONDS

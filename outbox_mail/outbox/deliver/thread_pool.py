@@ -392,7 +392,7 @@ class DeliveryThreadPool:
         found = lanes.find_lanes(message.pipeline, [each.id for each in messages])
         for each in messages:
             each.lane = found.get(each.id)
-        self._queue_or_refuse(message.pipeline, messages)
+        self._queue_or_refuse(message.pipeline, messages, wakes_thread=False)
 
     def _reserve_slot(self, message: QueuedMessage, worker: _Worker) -> bool:
         """Give a message a slot if its lane needs one. Return False if it has to wait, and is back in the queue."""
@@ -466,20 +466,25 @@ class DeliveryThreadPool:
         if not is_published:
             pipeline.unpublish([id_])
 
-    def _queue_or_refuse(self, pipeline: DeliveryPipeline, messages: Sequence[QueuedMessage]) -> None:
+    def _queue_or_refuse(
+        self, pipeline: DeliveryPipeline, messages: Sequence[QueuedMessage], *, wakes_thread: bool = True
+    ) -> None:
         with self._lock:
-            is_queued = self._queue_messages(self._get_channel(pipeline), messages)
+            is_queued = self._queue_messages(self._get_channel(pipeline), messages, wakes_thread=wakes_thread)
         if not is_queued:
             self._refuse_messages(pipeline, messages)
 
-    def _queue_messages(self, channel: ChannelQueue, messages: Sequence[QueuedMessage]) -> bool:
+    def _queue_messages(
+        self, channel: ChannelQueue, messages: Sequence[QueuedMessage], *, wakes_thread: bool = True
+    ) -> bool:
         """Queue the messages. Return False if the pool is shutting down. The caller must hold the lock."""
         if self._stopping:
             return False
         channel.queue.add(messages)
         # Messages take no room in a line that is at a limit.
         channel.not_full.notify_all()
-        channel.wake_idle_thread()
+        if wakes_thread:
+            channel.wake_idle_thread()
         return True
 
     def _refuse_messages(self, pipeline: DeliveryPipeline, messages: Sequence[QueuedMessage]) -> None:
