@@ -42,6 +42,8 @@ _SLOT_TIMEOUT_SECONDS: Final = 0.15
 """The timeout for acquiring a slot that was not reserved before the claim, such as a fallback provider's."""
 _RESERVED_SLOT_TIMEOUT_SECONDS: Final = 1.0
 """The timeout for a message that has reserved a slot, is urgent, or is being delivered in isolation."""
+_URGENT_HEAD_START_SECONDS: Final = 0.2
+"""The pause after an urgent message is throttled. Only urgent messages can reserve a slot that far ahead."""
 _BOUND_RECHECK_SECONDS: Final = 60.0
 _STALL_SECONDS: Final = 1.0
 """If a send fails this many seconds after its deadline, the worker is assumed to have stalled."""
@@ -232,9 +234,7 @@ class Dispatcher:
             return DispatchResult(name, result)
         error.provider = name
         decision, hold_id = self._evaluate_failure(name, request, deadline, error, result)
-        self._slow_provider(name, decision.overload, started_at, decision.pause_seconds)
-        if decision.refunds_rate:
-            self.limiter.refund_learned_rate(name, request.message.priority, request.job.slot)
+        self._report_failure(name, request, decision, started_at)
         if result is not None:
             if _must_store_outcomes_first(result, decision):
                 decision = decision._replace(fail_over=False)
@@ -328,6 +328,15 @@ class Dispatcher:
             self.limiter.record_full_window(name, started_at)
         else:
             self._slow_provider(name, get_overload(result), started_at, result.pause_seconds or 0.0)
+
+    def _report_failure(self, name: str, request: SendRequest, decision: FailureDecision, started_at: float) -> None:
+        priority = request.message.priority
+        keeps_place = decision.action is FailureAction.THROTTLE and not decision.delay_seconds
+        if keeps_place and priority == Priority.HIGH:
+            self.limiter.pause(name, _URGENT_HEAD_START_SECONDS)
+        self._slow_provider(name, decision.overload, started_at, decision.pause_seconds)
+        if decision.refunds_rate:
+            self.limiter.refund_learned_rate(name, priority, request.job.slot)
 
     def _report_throttled_request(self, name: str, request: SendRequest, started_at: float, seconds: float) -> None:
         """Hold other messages back while a call waits, unless its message keeps failing while they succeed."""
