@@ -45,7 +45,13 @@ _OTHER_MODULES: Final = {
     "testing": "See [Test your email](../how-to/test-emails.md).",
 }
 """The other public modules, each with the sentence that introduces its names."""
-_INTERNAL_NAMES: Final = {"apply_manifest", "copy_error", "get_error_class_name", "is_missing_migration_error"}
+_INTERNAL_NAMES: Final = {
+    "apply_manifest",
+    "build_setup_error",
+    "copy_error",
+    "get_error_class_name",
+    "is_missing_migration_error",
+}
 """Functions that are not public, although a public module without ``__all__`` defines them."""
 
 

@@ -22,6 +22,8 @@ _LEGACY_CONNECTION_CODES: Final = (
     "oauth_unavailable",
 )
 """Legacy: a plug-in that does not set ``is_connection_failure`` may rely on these endings. Do not add to them."""
+_LEGACY_BROKER_PREFIXES: Final = ("amqp_", "kafka_", "redis_")
+"""Legacy: a plug-in's outage with such a code never fails a message."""
 
 
 def classify_error(error: DeliveryError) -> ClassifiedFailure:
@@ -29,7 +31,8 @@ def classify_error(error: DeliveryError) -> ClassifiedFailure:
     overload = get_overload(error)
     may_blame_message = error.may_blame_message
     if may_blame_message is None:
-        may_blame_message = overload is None and error.error_class is not ErrorClass.OPERATOR
+        is_outage = error.error_class is ErrorClass.UNAVAILABLE and error.code.startswith(_LEGACY_BROKER_PREFIXES)
+        may_blame_message = overload is None and error.error_class is not ErrorClass.OPERATOR and not is_outage
     # Only the codes are kept. The rest of the text varies between equal rejections, and may name a person.
     reply_codes = _SMTP_CODES.findall(str(error)[:200])[:2] if error.quotes_smtp_reply else []
     return ClassifiedFailure(

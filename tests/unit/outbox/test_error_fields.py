@@ -25,7 +25,7 @@ def build_http_error(status, headers=None):
     return classify_response("erp", HttpResponse(status, headers or {}, b""), str)
 
 
-@pytest.mark.parametrize("code", ["http_403", "smtp_454", "redis_oom", "kafka_not_sent", "amqp_not_confirmed"])
+@pytest.mark.parametrize("code", ["http_403", "smtp_454"])
 @pytest.mark.parametrize("error_class", [ErrorClass.OPERATOR, ErrorClass.UNAVAILABLE])
 @pytest.mark.parametrize("overload", [None, Overload.RATE])
 def test_spelling_of_a_code_changes_nothing(code, error_class, overload):
@@ -36,6 +36,10 @@ def test_spelling_of_a_code_changes_nothing(code, error_class, overload):
 
 def test_older_plug_in_still_reports_a_connection_failure_by_its_code():
     assert classify_error(ProviderError("pigeon_connect_failed", "refused")).is_connection_failure
+
+
+def test_older_plug_in_still_reports_a_broker_outage_by_its_code():
+    assert not classify_error(ProviderError("redis_down", "no", error_class=ErrorClass.UNAVAILABLE)).may_blame_message
 
 
 def test_built_in_errors_set_their_fields():

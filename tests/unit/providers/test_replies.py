@@ -70,6 +70,8 @@ def test_reply_is_classified_by_code_text_and_stage(
         ("retry in 999999 hours", 86400),
         ("retry in 0 seconds", None),
         ("please wait 30 seconds", 30),
+        ("try again later, in 5 minutes", 300),
+        ("retry your message in 5 minutes", 300),
         ("Blocked for the next 10 minutes", 600),
         ("4.7.1 You have sent more than 500 messages in 60 minutes", None),
         ("Try again later: too many messages in 60 minutes", None),

@@ -21,8 +21,8 @@ _NO_EMAIL: Final = ResponseRedactor()
 _MAX_HINT_SECONDS: Final = 24 * 3600.0
 _ENHANCED: Final = re.compile(r"([245]\.\d{1,3}\.\d{1,3})(?:\s|$)")
 _WAIT: Final = re.compile(
-    r"""\b (?:(?:re)?try(?:ing)?|again|later|resend|back|wait|gr[ae]y-?list\w{0,3}|deferred|delayed|blocked)
-    (?:\s+ (?:in|after|for|the|next|another|about|at\ least)){0,3} \s+
+    r"""\b (?:(?:re)?try(?:ing)?|again|later|resend|back|wait|gr[ae]y-?list\w{0,3}|deferred|delayed|blocked) ,?
+    (?:\s+ (?:your\ message|in|after|for|the|next|another|about|at\ least)){0,3} \s+
     (?: (?P<clock>\d{1,2}:[0-5]\d:[0-5]\d)
       | (?P<number>\d{1,6}) \s* (?P<unit>[smh]) (?:ecs?|econds?|ins?|inutes?|ours?)? ) \b""",
     re.IGNORECASE | re.VERBOSE | re.ASCII,
