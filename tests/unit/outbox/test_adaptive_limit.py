@@ -103,4 +103,4 @@ def test_rate_recovers_slowly_after_a_provider_has_refused_everything_for_most_o
         estimate = refuse(estimate, now)
 
     assert send_backlog(estimate, range(60, 70)).value < 1
-    assert send_backlog(estimate, range(60, 100)).value > 30
+    assert send_backlog(estimate, range(60, 90)).value > 30
