@@ -69,7 +69,7 @@ def test_receiver_rejecting_everything_causes_no_dead_letters(pipeline: EventPip
     assert pipeline.receiver.list_sequences("erp") == {f"order/{n}": [1, 2] for n in range(1, 41)}
 
 
-@pytest.mark.parametrize(("status", "header"), [(429, "Retry-After"), (403, "Retry-After"), (429, "X-RateLimit-Reset")])
+@pytest.mark.parametrize(("status", "header"), [(429, "Retry-After"), (403, "Retry-After"), (429, "RateLimit-Reset")])
 def test_retry_after_is_respected(status: int, header: str, pipeline: EventPipeline) -> None:
     class Busy(FakeApi):
         def answer(self, received: ReceivedRequest) -> Reply:  # noqa: ARG002 - all alike
