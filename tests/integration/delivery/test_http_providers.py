@@ -109,7 +109,7 @@ def test_an_api_that_is_down_for_an_hour_fails_no_mail(
 
 
 @pytest.mark.parametrize(
-    ("status", "header"), [(429, "Retry-After"), (477, "Retry-After"), (403, "Retry-After"), (429, "X-RateLimit-Reset")]
+    ("status", "header"), [(429, "Retry-After"), (477, "Retry-After"), (403, "Retry-After"), (429, "RateLimit-Reset")]
 )
 def test_retry_after_is_respected(status: int, header: str, harness: DeliveryHarness, postmark_api: ApiServer) -> None:
     id_ = harness.enqueue()
