@@ -60,5 +60,7 @@ def test_login_codes_are_first_in_the_next_window(deployment, connection, has_br
             return len(api.recipients) >= 2 * PLACES
 
         deployment.wait_until(continue_newsletter)
+        # The server waits for any connection that a worker opens while it is closing.
+        deployment.end()
 
     assert api.recipients[PLACES : 2 * PLACES] == [CODE["to"]] * 3 + [NEWS["to"]] * 2
