@@ -100,7 +100,8 @@ class Dispatcher:
     """The upper limit on a delay or pause that a provider requests."""
     tracks_calls: bool = False
     """Whether to describe each call for the message's history."""
-    throttled_calls: ThrottledCalls = field(default_factory=ThrottledCalls)
+    throttled_calls: ThrottledCalls | None = None
+    """Lets a call wait out a rate limit. None if the channel's providers never repeat a request."""
     calls_in_flight: dict[int, SendRequest] = field(default_factory=dict, init=False, repr=False, compare=False)
     """The requests that a provider is working on, keyed by their ``id()``."""
 
@@ -259,17 +260,12 @@ class Dispatcher:
         """
         job, message, prepared, _ = request
         started_at = time.monotonic()
-        report_refusal = partial(self._report_throttled_request, name, request)
-        deadline_at = min(deadline.at, deadline.held_at)
-        call = RunningCall(name, message.priority, message.at_most_once, started_at, deadline_at, report_refusal)
-        deadline = replace(deadline, wait_to_repeat=partial(self.throttled_calls.wait_to_repeat, call))
         self.calls_in_flight[id(request)] = request
         try:
             try:
-                result = self.sender.send(self.providers[name], prepared, deadline)
+                result = self._send_message(name, request, deadline)
             finally:
                 self.calls_in_flight.pop(id(request), None)
-                self.throttled_calls.discard(call)
         except Exception as error:
             # The placeholder for a provider that this worker lacks always raises, and sends nothing.
             if name in self.providers:
@@ -284,6 +280,19 @@ class Dispatcher:
         if reports_problem(result) or message.outcomes:
             return redact_send_result(result, self.sender.build_redactor(prepared))
         return result
+
+    def _send_message(self, name: str, request: SendRequest, deadline: Deadline) -> SendResult:
+        _, message, prepared, _ = request
+        if self.throttled_calls is None:
+            return self.sender.send(self.providers[name], prepared, deadline)
+        report_refusal = partial(self._report_throttled_request, name, request)
+        deadline_at = min(deadline.at, deadline.held_at)
+        call = RunningCall(name, message.priority, message.at_most_once, time.monotonic(), deadline_at, report_refusal)
+        deadline = replace(deadline, wait_to_repeat=partial(self.throttled_calls.wait_to_repeat, call))
+        try:
+            return self.sender.send(self.providers[name], prepared, deadline)
+        finally:
+            self.throttled_calls.discard(call)
 
     def _evaluate_failure(
         self, name: str, request: SendRequest, deadline: Deadline, error: ProviderError, result: SendResult | None

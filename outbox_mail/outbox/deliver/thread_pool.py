@@ -234,7 +234,8 @@ class DeliveryThreadPool:
             self._stopping = True
             channels = list(self._channels.values())
         for channel in channels:
-            channel.pipeline.dispatch.throttled_calls.shutdown()
+            if throttled_calls := channel.pipeline.dispatch.throttled_calls:
+                throttled_calls.shutdown()
         for channel in channels:
             with self._lock:
                 rest = [*channel.queue.remove(lambda _: True), *channel.suspects.values()]

@@ -53,9 +53,9 @@ class RunningCall:
 class ThrottledCalls:
     """The running calls of this process that have had to wait for a rate limit. Thread-safe."""
 
-    def __init__(self, thread_limits: Mapping[str, int] | None = None, max_wait_seconds: float = math.inf) -> None:
+    def __init__(self, thread_limits: Mapping[str, int], max_wait_seconds: float) -> None:
         self._max_wait_seconds = max_wait_seconds
-        self._thread_limits = thread_limits or {}
+        self._thread_limits = thread_limits
         self._lock = threading.Lock()
         self._calls: set[RunningCall] = set()
         self._is_stopping = False
