@@ -18,6 +18,7 @@ from outbox_mail.events.event import Event, OutgoingEvent
 # The JavaScript CloudEvents SDK recognises the charset only in lowercase.
 CONTENT_TYPE: Final = "application/cloudevents+json; charset=utf-8"
 
+_ENCODER: Final = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"))
 _NUMBER: Final = re.compile("[1-9][0-9]{0,17}")
 _JSON_TYPE: Final = re.compile(r"[^/;\s]+/([^/;\s]+\+)?json\s*(;.*)?", re.IGNORECASE)
 
@@ -49,7 +50,7 @@ def serialize_cloudevent(event: OutgoingEvent) -> bytes:
         "dataschemaversion": str(event.version),
         "datacontenttype": "application/json",
     }
-    head = json.dumps(attributes, ensure_ascii=False, separators=(",", ":"))
+    head = _ENCODER.encode(attributes)
     return f'{head.removesuffix("}")},"data":{event.data}}}'.encode()
 
 

@@ -7,6 +7,7 @@ import re
 import time
 from base64 import b64encode
 from collections.abc import Iterable, Mapping
+from functools import lru_cache
 from secrets import token_bytes
 from typing import Final
 
@@ -91,6 +92,7 @@ def verify(
         )
 
 
+@lru_cache
 def _decode_key(secret: str) -> bytes:
     try:
         key = decode_webhook_secret(secret)

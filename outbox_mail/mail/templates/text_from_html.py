@@ -20,7 +20,7 @@ _INVISIBLE: Final = "".join(
     map(chr, (9, 10, 11, 12, 13, 32, 0xA0, 0xAD, 0x34F, 0x180E, *range(0x2000, 0x2010), 0x2060, 0x2800, 0x3164, 0xFEFF))
 )
 """Whitespace of all widths, and the invisible characters used to pad preheaders."""
-_WORDS: Final = re.compile(r"(?:^|>)(?:&[#\w]+;|[^\w<>&])*\w")
+_WORDS: Final = re.compile(r">(?:&[#\w]+;|[^\w<>&])*\w")
 _NO_TEXT_ENDS: Final = ("-->", "</style", "</script", "</title", "<body")
 _ENDS_CHARS: Final = (250, 1000)
 """How many trailing characters to search first, since nearly every email has visible text near its end."""
@@ -125,7 +125,9 @@ def is_blank_html(html: str) -> bool:
         begins = max(0, len(html) - chars)
         for mark in _NO_TEXT_ENDS:
             begins = max(begins, html.rfind(mark, begins))
-        shown = len(list(islice(_WORDS.finditer(html, begins), _MAX_HIDDEN_RUNS + 1)))
+        # A pattern that starts with a literal is found faster, so the start of the document gets a ">" too.
+        runs = _WORDS.finditer(html, begins) if begins else _WORDS.finditer(f">{html}")
+        shown = len(list(islice(runs, _MAX_HIDDEN_RUNS + 1)))
         if shown > _MAX_HIDDEN_RUNS:
             return False
     if shown and _MAY_HIDE.search(html) is None:

@@ -288,7 +288,8 @@ class Dispatcher:
         report_refusal = partial(self._report_throttled_request, name, request)
         deadline_at = min(deadline.at, deadline.held_at)
         call = RunningCall(name, message.priority, message.at_most_once, time.monotonic(), deadline_at, report_refusal)
-        deadline = replace(deadline, wait_to_repeat=partial(self.throttled_calls.wait_to_repeat, call))
+        wait_to_repeat = partial(self.throttled_calls.wait_to_repeat, call)
+        deadline = Deadline(deadline.at, deadline.held_at, deadline.transmit_by_at, wait_to_repeat)
         try:
             return self.sender.send(self.providers[name], prepared, deadline)
         finally:
