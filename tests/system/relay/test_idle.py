@@ -145,9 +145,19 @@ def test_idle_destination_costs_one_statement_per_survey() -> None:
     assert len(set(about_events)) == 1
 
 
-def test_event_after_a_pause_does_not_wait_for_a_refresh(events_broker, connection):
+def test_announced_event_after_a_pause_does_not_wait_for_a_refresh(events_broker, connection, monkeypatch):
+    survey_channel = channel.survey_channel
+    list_routes_sql = "ARRAY(SELECT destination || ' ' || fingerprint FROM outbox_event_routes)"
+
+    def survey_without_seeing_events(connection, outbox, *, finds_due, extra_sql):
+        return survey_channel(connection, outbox, finds_due=finds_due, extra_sql=list_routes_sql if extra_sql else None)
+
     # These surveys take longer than the interval between refreshes.
     wait_for_surveys(44)
+    # A refresh also follows a survey that sees the event before its notification, or a stall of the relay's thread.
+    monkeypatch.setattr(channel, "survey_channel", survey_without_seeing_events)
+    monkeypatch.setattr("outbox_mail.events.router._REFRESH_SECONDS", 3600)
+    wait_for_surveys(6)
 
     with record_statements() as statements:
         emit(connection, "order.paid", {}, entity=("order", 2))
