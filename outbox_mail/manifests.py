@@ -19,9 +19,9 @@ from outbox_mail.mail.parameter_types.describe import attach_values
 from outbox_mail.mail.request import MessageRequest
 from outbox_mail.mail.secrets.keys import load_producer_keys
 from outbox_mail.mail.sender_domains import SETTING, get_producer_sender_domains
+from outbox_mail.mail.templates.data.parameters import coerce_parameters, upgrade_and_validate_parameters
 from outbox_mail.mail.templates.manifest import FILE_NAME, Manifest, parse_manifest
 from outbox_mail.mail.templates.names import is_template_name
-from outbox_mail.mail.templates.parameters import coerce_parameters, upgrade_and_validate_parameters
 from outbox_mail.mail.templates.placeholders import build_sensitive_name_map
 from outbox_mail.outbox.write.json_object import convert_to_plain_data
 from outbox_mail.text import suggest_close_match

@@ -15,9 +15,9 @@ from outbox_mail.errors import ConfigurationError, OutboxMailError
 from outbox_mail.mail.from_address import load_sender_domains
 from outbox_mail.mail.secrets.keys import parse_encryption_keys
 from outbox_mail.mail.templates import Templates
-from outbox_mail.mail.templates.database_source import DatabaseSource
 from outbox_mail.mail.templates.names import PLAIN
-from outbox_mail.mail.templates.sources import open_template_sources
+from outbox_mail.mail.templates.storage.database_source import DatabaseSource
+from outbox_mail.mail.templates.storage.sources import open_template_sources
 from outbox_mail.net.asgi_server import open_listening_socket, serve_application
 from outbox_mail.net.tcp import is_loopback
 from outbox_mail.operations.auth.api_tokens import ApiCaller, ApiTokenRegistry, load_api_callers

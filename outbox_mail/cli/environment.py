@@ -13,7 +13,7 @@ from outbox_mail.errors import ConfigurationError
 if TYPE_CHECKING:
     from psycopg import Connection
 
-    from outbox_mail.mail.templates.sources import AnyPath
+    from outbox_mail.mail.templates.storage.sources import AnyPath
 
 DATABASE_VARIABLE: Final = "OUTBOX_MAIL_DATABASE_URL"
 TEMPLATES_VARIABLE: Final = "OUTBOX_MAIL_TEMPLATES"
@@ -61,8 +61,8 @@ def open_template_sources(*, stored: bool = True, missing: bool = False) -> list
     Pass ``stored=False`` to exclude templates stored in the database. Unless ``missing=True`` is passed, raises
     ``ConfigurationError`` if a directory does not exist or there are no sources.
     """
-    from outbox_mail.mail.templates import sources
-    from outbox_mail.mail.templates.database_source import DatabaseSource
+    from outbox_mail.mail.templates.storage import sources
+    from outbox_mail.mail.templates.storage.database_source import DatabaseSource
 
     locations = _read_template_locations()
     if missing:

@@ -48,7 +48,7 @@ def render_subjects(
     from psycopg.errors import InsufficientPrivilege
 
     from outbox_mail.mail.templates import Templates
-    from outbox_mail.mail.templates.sources import EMPTY_SOURCE
+    from outbox_mail.mail.templates.storage.sources import EMPTY_SOURCE
     from outbox_mail.operations.messages.subjects import SubjectRenderer
 
     hook = read_setting("OUTBOX_MAIL_TEMPLATE_HOOK")

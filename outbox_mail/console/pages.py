@@ -29,8 +29,8 @@ from outbox_mail.console.token_store import TokenStore
 from outbox_mail.constants import APPLICATION_CANCEL_CODE, DISMISSED_CODES
 from outbox_mail.errors import OutboxMailError
 from outbox_mail.mail.templates import Templates
-from outbox_mail.mail.templates.database_source import DatabaseSource
-from outbox_mail.mail.templates.sources import open_template_sources
+from outbox_mail.mail.templates.storage.database_source import DatabaseSource
+from outbox_mail.mail.templates.storage.sources import open_template_sources
 from outbox_mail.operations import formatting
 from outbox_mail.operations.auth.console_roles import Role
 from outbox_mail.operations.messages.action_registry import format_rows, list_actions

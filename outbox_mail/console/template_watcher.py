@@ -13,7 +13,7 @@ from typing import Final
 
 from outbox_mail.errors import OutboxMailError, TemplateError
 from outbox_mail.mail.templates import Templates
-from outbox_mail.mail.templates.file_cache import Signature, read_file_fingerprint
+from outbox_mail.mail.templates.storage.file_cache import Signature, read_file_fingerprint
 from outbox_mail.operations.preview import build_sample_preview
 from outbox_mail.telemetry.escape import escape_control_characters
 

@@ -19,8 +19,8 @@ from outbox_mail.mail import development_frame
 from outbox_mail.mail.compose.content import RenderedContent
 from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.sent_templates import build_templates_from_snapshot
-from outbox_mail.mail.templates.snapshots import list_recently_used_versions, load_snapshot
-from outbox_mail.mail.templates.sources import DATABASE, AnyPath, open_template_sources
+from outbox_mail.mail.templates.storage.snapshots import list_recently_used_versions, load_snapshot
+from outbox_mail.mail.templates.storage.sources import DATABASE, AnyPath, open_template_sources
 from outbox_mail.operations.auth.console_roles import Role
 from outbox_mail.operations.filters import parse_message_id
 from outbox_mail.operations.preview import (

@@ -19,8 +19,8 @@ from outbox_mail.django.options import merge_options
 from outbox_mail.errors import ConfigurationError, InvalidRequestError
 from outbox_mail.mail.attachments.storage_ref import StorageRef
 from outbox_mail.mail.secrets.keys import load_producer_keys
-from outbox_mail.mail.templates.django_folders import exclude_django_templates
-from outbox_mail.mail.templates.sources import EMPTY_SOURCE
+from outbox_mail.mail.templates.storage.django_folders import exclude_django_templates
+from outbox_mail.mail.templates.storage.sources import EMPTY_SOURCE
 
 
 def check_settings(**_: Any) -> list[checks.CheckMessage]:

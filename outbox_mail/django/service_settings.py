@@ -48,7 +48,7 @@ def build_service_variables() -> dict[str, str]:
     from outbox_mail.django.checks import check_database
     from outbox_mail.django.database import build_outbox_database_url, get_outbox_alias
     from outbox_mail.django.mailers import find_attachment_stores
-    from outbox_mail.mail.templates.sources import EMPTY_SOURCE
+    from outbox_mail.mail.templates.storage.sources import EMPTY_SOURCE
 
     defaults = {}
     if settings.is_overridden("DEFAULT_FROM_EMAIL") and settings.DEFAULT_FROM_EMAIL:

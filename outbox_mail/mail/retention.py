@@ -15,7 +15,7 @@ from outbox_mail.mail.attachments.cleanup import GRACE_SECONDS, RECORD_WITH_ROWS
 from outbox_mail.mail.attachments.stores import AttachmentStores
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.templates import Templates
-from outbox_mail.mail.templates.snapshots import delete_unused_snapshots
+from outbox_mail.mail.templates.storage.snapshots import delete_unused_snapshots
 from outbox_mail.outbox.retention import DAY_SECONDS, MAX_SECONDS, apply_retention, run_batches, sleep
 from outbox_mail.outbox.signals import Retained, Signals
 from outbox_mail.outbox.status import STATUS_TIMESTAMPS, Status

@@ -25,11 +25,11 @@ from outbox_mail.mail.parameter_types.restore import restore_parameters
 from outbox_mail.mail.providers.base import ComposedEmail
 from outbox_mail.mail.secrets.stored_parameters import SECRETS, get_secret_names
 from outbox_mail.mail.templates import Templates
-from outbox_mail.mail.templates.analysis import TemplateAnalysis
+from outbox_mail.mail.templates.data.parameters import ParameterSpec
+from outbox_mail.mail.templates.data.traits import apply_traits
+from outbox_mail.mail.templates.inspection.analysis import TemplateAnalysis
 from outbox_mail.mail.templates.manifest import FILE_NAME, Manifest
-from outbox_mail.mail.templates.parameters import ParameterSpec
 from outbox_mail.mail.templates.placeholders import HIDDEN, build_placeholder, build_sensitive_name_map
-from outbox_mail.mail.templates.traits import apply_traits
 
 MAX_PARAMETERS_BYTES = 5_000_000
 TEST_HEADER: Final[Mapping[str, str]] = {"X-Outbox-Mail-Test": "yes"}

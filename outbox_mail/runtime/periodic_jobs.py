@@ -35,8 +35,8 @@ from outbox_mail.mail.secrets.bulk_update import (
 )
 from outbox_mail.mail.template_usage import retention_needs_templates
 from outbox_mail.mail.templates import Templates
-from outbox_mail.mail.templates.database_source import DatabaseSource
-from outbox_mail.mail.templates.sources import EMPTY_SOURCE, open_template_sources
+from outbox_mail.mail.templates.storage.database_source import DatabaseSource
+from outbox_mail.mail.templates.storage.sources import EMPTY_SOURCE, open_template_sources
 from outbox_mail.operations.messages.subjects import SubjectRenderer
 from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.process_registry import PRUNE_AFTER_SECONDS, is_recovering_from_outage, list_provider_names

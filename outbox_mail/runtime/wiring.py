@@ -34,11 +34,11 @@ from outbox_mail.mail.routes import ProviderRoutes
 from outbox_mail.mail.secrets.keys import parse_encryption_keys
 from outbox_mail.mail.staging_safeguards import GuardedProvider, load_staging_restrictions
 from outbox_mail.mail.templates import Templates
-from outbox_mail.mail.templates.database_source import DatabaseSource
-from outbox_mail.mail.templates.hook import load_template_hook
 from outbox_mail.mail.templates.inventory import TemplateInventory
-from outbox_mail.mail.templates.snapshots import SnapshotWriter
-from outbox_mail.mail.templates.sources import open_template_sources
+from outbox_mail.mail.templates.jinja.hook import load_template_hook
+from outbox_mail.mail.templates.storage.database_source import DatabaseSource
+from outbox_mail.mail.templates.storage.snapshots import SnapshotWriter
+from outbox_mail.mail.templates.storage.sources import open_template_sources
 from outbox_mail.net.oauth_store import share_tokens
 from outbox_mail.operations.feedback.suppression_screen import SCREENED_MAIL, SuppressionScreen
 from outbox_mail.outbox.db.connections import open_session

@@ -11,7 +11,7 @@ from outbox_mail.config.extras import describe_missing_module
 
 try:
     from outbox_mail.errors import OutboxMailError
-    from outbox_mail.mail.templates.sources import EMPTY_SOURCE
+    from outbox_mail.mail.templates.storage.sources import EMPTY_SOURCE
     from outbox_mail.testing.dev_stack.environment import build_libpq_environment
     from outbox_mail.testing.dev_stack.stack import StackOptions, run_stack
 except ModuleNotFoundError as error:

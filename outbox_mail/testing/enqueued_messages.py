@@ -19,7 +19,7 @@ from outbox_mail.mail.secrets.stored_parameters import decrypt_parameter_types, 
 from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.names import PLAIN
 from outbox_mail.mail.templates.plain import build_plain_content
-from outbox_mail.mail.templates.sources import open_template_sources
+from outbox_mail.mail.templates.storage.sources import open_template_sources
 from outbox_mail.outbox.write.drivers import Statement, make_statement_runner
 from outbox_mail.testing.inbox.messages import ReceivedEmail
 from outbox_mail.testing.project_settings import load_project_settings

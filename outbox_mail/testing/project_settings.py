@@ -10,8 +10,8 @@ from typing import Any
 import psycopg
 
 from outbox_mail.mail.templates import Templates
-from outbox_mail.mail.templates.database_source import DatabaseSource
-from outbox_mail.mail.templates.sources import open_template_sources
+from outbox_mail.mail.templates.storage.database_source import DatabaseSource
+from outbox_mail.mail.templates.storage.sources import open_template_sources
 from outbox_mail.settings import Settings, load_settings
 
 

@@ -18,10 +18,10 @@ import pytest
 from outbox_mail import InvalidRequestError
 from outbox_mail.errors import TemplateError
 from outbox_mail.mail.templates import Templates
-from outbox_mail.mail.templates.locale_filters import LocaleFilters, resolve_locale
+from outbox_mail.mail.templates.data.parameters import _SPEC_KEYS, TYPES
 from outbox_mail.mail.templates.manifest import _KEYS, parse_manifest
-from outbox_mail.mail.templates.parameters import _SPEC_KEYS, TYPES
 from outbox_mail.mail.templates.render_limits import RenderLimits
+from outbox_mail.mail.templates.translation.locale_filters import LocaleFilters, resolve_locale
 from outbox_mail.operations.templates.lint import check_templates
 from tests.support.commands import InProcessRunner
 from tests.support.guides import read_section

@@ -8,7 +8,7 @@ from typing import Any
 
 from outbox_mail.errors import TemplateError
 from outbox_mail.mail.templates import Templates
-from outbox_mail.mail.templates.file_cache import ReloadIntervals
+from outbox_mail.mail.templates.storage.file_cache import ReloadIntervals
 
 QUICK_RELOAD = ReloadIntervals(check_seconds=0.02, settle_seconds=0, grace_seconds=0.3)
 

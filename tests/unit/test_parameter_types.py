@@ -14,7 +14,7 @@ from pydantic import BaseModel, Field, field_serializer
 
 from outbox_mail.mail.parameter_types.restore import restore_parameters
 from outbox_mail.mail.request import build_message_row
-from outbox_mail.mail.templates.typed_values import unwrap_value
+from outbox_mail.mail.templates.data.typed_values import unwrap_value
 from outbox_mail.outbox.write.text_encoding import MAX_ROW_BYTES
 
 BERLIN = ZoneInfo("Europe/Berlin")

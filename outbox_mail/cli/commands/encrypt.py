@@ -39,7 +39,7 @@ def encrypt(json: options.Json = False) -> None:
     from outbox_mail.mail.secrets.keys import SETTING, parse_encryption_keys
     from outbox_mail.mail.template_usage import has_templated_emails
     from outbox_mail.mail.templates import Templates
-    from outbox_mail.mail.templates.sources import EMPTY_SOURCE
+    from outbox_mail.mail.templates.storage.sources import EMPTY_SOURCE
     from outbox_mail.operations.messages.subjects import SubjectRenderer
     from outbox_mail.outbox.db.connections import extend_timeout
 

@@ -161,7 +161,7 @@ def load_templates(row: dict[str, Any] | None = None) -> Templates:
     """Open the configured templates, unless ``row`` is a plain email, which needs none."""
     from outbox_mail.mail.templates import Templates
     from outbox_mail.mail.templates.names import PLAIN
-    from outbox_mail.mail.templates.sources import EMPTY_SOURCE
+    from outbox_mail.mail.templates.storage.sources import EMPTY_SOURCE
 
     if row is not None and row["template"] == PLAIN:
         return Templates([EMPTY_SOURCE])

@@ -59,9 +59,9 @@ def check(
     is an error, and with 2 if there are no templates.
     """
     from outbox_mail.mail.templates import Templates
-    from outbox_mail.mail.templates.django_folders import exclude_django_templates
-    from outbox_mail.mail.templates.layout import find_layout_problem
-    from outbox_mail.mail.templates.sources import EMPTY_SOURCE
+    from outbox_mail.mail.templates.storage.django_folders import exclude_django_templates
+    from outbox_mail.mail.templates.storage.layout import find_layout_problem
+    from outbox_mail.mail.templates.storage.sources import EMPTY_SOURCE
     from outbox_mail.operations.templates.lint import check_templates
 
     sources = open_template_sources()
@@ -180,8 +180,8 @@ def _check_pending_emails(locations: Sequence[str]) -> list[str]:
 
     from outbox_mail.mail.secrets.keys import SETTING, parse_encryption_keys
     from outbox_mail.mail.templates import Templates
-    from outbox_mail.mail.templates.database_source import DatabaseSource
-    from outbox_mail.mail.templates.sources import DATABASE, InMemoryPath
+    from outbox_mail.mail.templates.storage.database_source import DatabaseSource
+    from outbox_mail.mail.templates.storage.sources import DATABASE, InMemoryPath
     from outbox_mail.operations.templates.pending_emails import render_pending_emails
 
     try:
@@ -233,7 +233,7 @@ def activate(
 
 def _are_all_overridden(names: Sequence[str], locations: Sequence[str], *, pushed_folder: Path | None = None) -> bool:
     """Return whether the sources before the database have all of these templates, so that no email changes."""
-    from outbox_mail.mail.templates.sources import DATABASE
+    from outbox_mail.mail.templates.storage.sources import DATABASE
     from outbox_mail.operations.templates.versions import explain_unused_versions
 
     # Sources without the database may be those of a checkout or a CI job, which say nothing about the workers.

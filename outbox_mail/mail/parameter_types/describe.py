@@ -12,8 +12,8 @@ from typing import Any, Final
 
 from outbox_mail.errors import InvalidRequestError
 from outbox_mail.mail.parameter_types.scalars import describe_display_zone, describe_zone, get_type_name
-from outbox_mail.mail.templates.traits import apply_traits, read_traits
-from outbox_mail.mail.templates.typed_values import VALUE_TYPES, unwrap_value, wrap_value
+from outbox_mail.mail.templates.data.traits import apply_traits, read_traits
+from outbox_mail.mail.templates.data.typed_values import VALUE_TYPES, unwrap_value, wrap_value
 from outbox_mail.outbox.write.caller_warnings import warn_caller
 from outbox_mail.outbox.write.containers import convert_key, unpack_value
 from outbox_mail.outbox.write.json_object import encode_json_object

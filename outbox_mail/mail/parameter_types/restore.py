@@ -8,8 +8,8 @@ from datetime import datetime, time
 from typing import Any, Final
 
 from outbox_mail.mail.parameter_types.scalars import parse_scalar, restore_display_zone, restore_zone
-from outbox_mail.mail.templates.traits import apply_traits
-from outbox_mail.mail.templates.typed_values import wrap_value
+from outbox_mail.mail.templates.data.traits import apply_traits
+from outbox_mail.mail.templates.data.typed_values import wrap_value
 from outbox_mail.outbox.write.json_object import MAX_DEPTH
 
 _NO_MICROSECONDS: Final[Iterator[object]] = iter(())

@@ -11,7 +11,7 @@ from decimal import Decimal
 from typing import Any, Final
 from zoneinfo import ZoneInfo
 
-from outbox_mail.mail.templates.typed_values import UtcWithDisplayZone
+from outbox_mail.mail.templates.data.typed_values import UtcWithDisplayZone
 
 Scalar = Decimal | datetime | date | time | timedelta
 

@@ -30,7 +30,7 @@ from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.manifest import PRERENDERED_MANIFEST, Manifest
 from outbox_mail.mail.templates.names import PRERENDERED
 from outbox_mail.mail.templates.placeholders import build_placeholder, build_placeholders, build_sensitive_name_map
-from outbox_mail.mail.templates.snapshots import load_last_used_manifests
+from outbox_mail.mail.templates.storage.snapshots import load_last_used_manifests
 from outbox_mail.outbox.db.json import from_json
 from outbox_mail.outbox.retention import DAY_SECONDS, PAUSE_SECONDS, sleep
 from outbox_mail.outbox.status import STATUS_TIMESTAMPS, Status

@@ -11,8 +11,7 @@ from itertools import chain
 from typing import Any, Final
 
 from outbox_mail.config.timestamps import parse_timestamp
-from outbox_mail.mail.templates.manifest import Manifest
-from outbox_mail.mail.templates.parameters import (
+from outbox_mail.mail.templates.data.parameters import (
     ParameterProblem,
     ParameterSpec,
     apply_defaults,
@@ -22,8 +21,8 @@ from outbox_mail.mail.templates.parameters import (
     find_parameter_problem,
     get_field_specs,
 )
-from outbox_mail.mail.templates.traits import RichValue, apply_traits, read_traits, strip_traits
-from outbox_mail.mail.templates.typed_values import (
+from outbox_mail.mail.templates.data.traits import RichValue, apply_traits, read_traits, strip_traits
+from outbox_mail.mail.templates.data.typed_values import (
     DecimalText,
     ExactFloat,
     TypedText,
@@ -31,6 +30,7 @@ from outbox_mail.mail.templates.typed_values import (
     unwrap_value,
     wrap_value,
 )
+from outbox_mail.mail.templates.manifest import Manifest
 from outbox_mail.outbox.write.containers import convert_key, unpack_value
 from outbox_mail.outbox.write.json_object import MAX_DEPTH
 

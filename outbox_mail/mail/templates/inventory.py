@@ -7,10 +7,10 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from outbox_mail.errors import ConfigurationError, ErrorClass, TemplateError
-from outbox_mail.mail.templates.file_cache import Signature, read_file_fingerprint
 from outbox_mail.mail.templates.library import Templates
 from outbox_mail.mail.templates.manifest import FILE_NAME
-from outbox_mail.mail.templates.sources import AnyPath
+from outbox_mail.mail.templates.storage.file_cache import Signature, read_file_fingerprint
+from outbox_mail.mail.templates.storage.sources import AnyPath
 from outbox_mail.outbox.process_registry import TEMPLATES
 
 UNVERSIONED: Final = 0

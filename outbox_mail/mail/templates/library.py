@@ -18,27 +18,27 @@ from outbox_mail.compat import keep_old_field_names
 from outbox_mail.errors import ConfigurationError, TemplateError
 from outbox_mail.mail.attachments.content import LoadedAttachment
 from outbox_mail.mail.compose.content import RenderedContent
-from outbox_mail.mail.templates.analysis import TemplateAnalysis, analyze_template
-from outbox_mail.mail.templates.catalogs import list_catalog_locales
 from outbox_mail.mail.templates.conversion import prepare_parameters
-from outbox_mail.mail.templates.file_cache import FileBackedCache, FileChangeTracker, ReloadIntervals
-from outbox_mail.mail.templates.filters import install_resource_limited_filters
-from outbox_mail.mail.templates.images import IMAGE_KEYWORDS, ImageEmbedder, ImageEmbeddingError
-from outbox_mail.mail.templates.inline_css import apply_style_sheets
-from outbox_mail.mail.templates.layout import SUBJECT
+from outbox_mail.mail.templates.html.images import IMAGE_KEYWORDS, ImageEmbedder, ImageEmbeddingError
+from outbox_mail.mail.templates.html.inline_css import apply_style_sheets
+from outbox_mail.mail.templates.html.text_from_html import extract_visible_content, is_blank, is_blank_html
+from outbox_mail.mail.templates.inspection.analysis import TemplateAnalysis, analyze_template
+from outbox_mail.mail.templates.jinja.filters import install_resource_limited_filters
+from outbox_mail.mail.templates.jinja.sandbox import ResourceLimitedEnvironment
 from outbox_mail.mail.templates.loading import LoadedTemplate, TemplateLoader
-from outbox_mail.mail.templates.locale_filters import DEFAULT_LOCALE, is_known_locale
-from outbox_mail.mail.templates.lookup import TemplateSearchPath, list_content_folders, list_locales
 from outbox_mail.mail.templates.manifest import FILE_NAME, RESERVED_MANIFESTS, Manifest
 from outbox_mail.mail.templates.names import PLAIN, build_locale_chain, is_html_filename, is_template_name
 from outbox_mail.mail.templates.placeholders import build_placeholders
 from outbox_mail.mail.templates.plain import build_plain_content
 from outbox_mail.mail.templates.render_errors import convert_image_error, convert_render_error
 from outbox_mail.mail.templates.render_limits import RenderLimitError, RenderLimits
-from outbox_mail.mail.templates.sandbox import ResourceLimitedEnvironment
-from outbox_mail.mail.templates.sources import InMemoryPath, open_template_sources
+from outbox_mail.mail.templates.storage.file_cache import FileBackedCache, FileChangeTracker, ReloadIntervals
+from outbox_mail.mail.templates.storage.layout import SUBJECT
+from outbox_mail.mail.templates.storage.lookup import TemplateSearchPath, list_content_folders, list_locales
+from outbox_mail.mail.templates.storage.sources import InMemoryPath, open_template_sources
 from outbox_mail.mail.templates.subjects import NO_SUBJECT, clean_subject, reads_variables
-from outbox_mail.mail.templates.text_from_html import extract_visible_content, is_blank, is_blank_html
+from outbox_mail.mail.templates.translation.catalogs import list_catalog_locales
+from outbox_mail.mail.templates.translation.locale_filters import DEFAULT_LOCALE, is_known_locale
 from outbox_mail.outbox.deliver.channel import DeliveryPolicy
 
 logger = logging.getLogger(__name__)

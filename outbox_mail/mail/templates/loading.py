@@ -14,23 +14,28 @@ from outbox_mail.config.environment import clean_environment_value
 from outbox_mail.errors import ConfigurationError, ErrorClass, TemplateError
 from outbox_mail.mail.attachments.content import LoadedAttachment
 from outbox_mail.mail.compose.content import TemplateSnapshot
-from outbox_mail.mail.templates.catalogs import LocaleCatalogs
-from outbox_mail.mail.templates.declared_language import FileLanguages
-from outbox_mail.mail.templates.file_cache import FileChangeTracker
-from outbox_mail.mail.templates.filters import add_filters
-from outbox_mail.mail.templates.hook import HOOK_VARIABLE, apply_hook_options, load_template_hook
-from outbox_mail.mail.templates.layout import HTML, SUBJECT, TEXT
-from outbox_mail.mail.templates.locale_filters import DEFAULT_LOCALE, LocaleFilters, is_known_locale, resolve_locale
-from outbox_mail.mail.templates.lookup import CompiledTemplateCache, LocaleLoader, TemplateSearchPath
+from outbox_mail.mail.templates.html.text_from_html import is_blank
+from outbox_mail.mail.templates.jinja.filters import add_filters
+from outbox_mail.mail.templates.jinja.hook import HOOK_VARIABLE, apply_hook_options, load_template_hook
+from outbox_mail.mail.templates.jinja.sandbox import ResourceLimitedEnvironment
 from outbox_mail.mail.templates.manifest import FILE_NAME, Manifest, parse_manifest
 from outbox_mail.mail.templates.names import build_locale_chain
 from outbox_mail.mail.templates.render_errors import convert_render_error, suggest_fix
 from outbox_mail.mail.templates.render_limits import RenderLimits
-from outbox_mail.mail.templates.sandbox import ResourceLimitedEnvironment
-from outbox_mail.mail.templates.sources import AnyPath
-from outbox_mail.mail.templates.text_from_html import is_blank
-from outbox_mail.mail.templates.text_language import find_other_translations, find_text_locale
-from outbox_mail.mail.templates.version import build_snapshot
+from outbox_mail.mail.templates.storage.file_cache import FileChangeTracker
+from outbox_mail.mail.templates.storage.layout import HTML, SUBJECT, TEXT
+from outbox_mail.mail.templates.storage.lookup import CompiledTemplateCache, LocaleLoader, TemplateSearchPath
+from outbox_mail.mail.templates.storage.sources import AnyPath
+from outbox_mail.mail.templates.storage.version import build_snapshot
+from outbox_mail.mail.templates.translation.catalogs import LocaleCatalogs
+from outbox_mail.mail.templates.translation.declared_language import FileLanguages
+from outbox_mail.mail.templates.translation.legacy_text_language import find_other_translations, find_text_locale
+from outbox_mail.mail.templates.translation.locale_filters import (
+    DEFAULT_LOCALE,
+    LocaleFilters,
+    is_known_locale,
+    resolve_locale,
+)
 
 logger = logging.getLogger(__name__)
 

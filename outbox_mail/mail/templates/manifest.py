@@ -10,14 +10,14 @@ from typing import Any, Final
 
 from outbox_mail.config.files import parse_toml
 from outbox_mail.constants import Priority
-from outbox_mail.mail.templates.names import PRERENDERED, RESERVED_NAMES, build_locale_chain
-from outbox_mail.mail.templates.parameters import (
+from outbox_mail.mail.templates.data.parameters import (
     ParameterSpec,
     ParameterUpgrade,
     parse_parameter_specs,
     parse_parameter_upgrades,
 )
-from outbox_mail.mail.templates.typed_values import convert_scalar
+from outbox_mail.mail.templates.data.typed_values import convert_scalar
+from outbox_mail.mail.templates.names import PRERENDERED, RESERVED_NAMES, build_locale_chain
 
 FILE_NAME: Final = "template.toml"
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
+from outbox_mail.mail.templates.data.parameters import ParameterSpec
 from outbox_mail.mail.templates.manifest import Manifest
-from outbox_mail.mail.templates.parameters import ParameterSpec
 
 HIDDEN: Final = "(hidden)"
 

@@ -11,8 +11,8 @@ from typing import Any
 
 from outbox_mail.errors import TemplateError
 from outbox_mail.mail.compose.content import RenderedContent
+from outbox_mail.mail.templates.html.text_from_html import extract_visible_content, is_blank
 from outbox_mail.mail.templates.render_limits import RenderLimitError
-from outbox_mail.mail.templates.text_from_html import extract_visible_content, is_blank
 
 
 def build_plain_content(parameters: object) -> RenderedContent:

@@ -18,10 +18,10 @@ from jinja2.exceptions import (
 )
 
 from outbox_mail.errors import ErrorClass, TemplateError
-from outbox_mail.mail.templates.allowlist import FilterValueError, UndefinedNameError
-from outbox_mail.mail.templates.images import ImageEmbeddingError
-from outbox_mail.mail.templates.lookup import DisallowedFileError, TemplateTooComplexError, UnreadableFileError
+from outbox_mail.mail.templates.html.images import ImageEmbeddingError
+from outbox_mail.mail.templates.jinja.allowlist import FilterValueError, UndefinedNameError
 from outbox_mail.mail.templates.render_limits import RenderLimitError
+from outbox_mail.mail.templates.storage.lookup import DisallowedFileError, TemplateTooComplexError, UnreadableFileError
 
 _QUOTED: Final = re.compile(r"'([^']*)'")
 _CURLY_QUOTE: Final = re.compile(r"unexpected char '[\u2018-\u201f\u00ab\u00bb]'")

@@ -18,7 +18,7 @@ from jinja2.runtime import Macro, Undefined
 from jinja2.utils import Cycler, Joiner, Namespace
 from markupsafe import Markup, escape
 
-from outbox_mail.mail.templates.traits import RichDict, RichTuple, read_traits, strip_traits
+from outbox_mail.mail.templates.data.traits import RichDict, RichTuple, read_traits, strip_traits
 
 try:
     # Escapes like ``escape`` but skips creating a ``Markup`` object, which costs five times as much.

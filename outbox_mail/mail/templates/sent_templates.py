@@ -10,8 +10,8 @@ from psycopg import Connection
 
 from outbox_mail.mail.compose.content import TemplateSnapshot
 from outbox_mail.mail.templates.library import Templates
-from outbox_mail.mail.templates.snapshots import load_snapshot
-from outbox_mail.mail.templates.sources import FileTree, InMemoryPath, StaticSource
+from outbox_mail.mail.templates.storage.snapshots import load_snapshot
+from outbox_mail.mail.templates.storage.sources import FileTree, InMemoryPath, StaticSource
 
 
 @dataclass(frozen=True, slots=True)

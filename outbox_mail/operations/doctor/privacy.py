@@ -15,8 +15,8 @@ from outbox_mail.mail.secrets.bulk_update import load_sensitive_manifests
 from outbox_mail.mail.secrets.keys import SETTING, parse_encryption_keys
 from outbox_mail.mail.secrets.stored_parameters import SECRETS
 from outbox_mail.mail.templates import Templates
-from outbox_mail.mail.templates.database_source import DatabaseSource
-from outbox_mail.mail.templates.sources import open_template_sources
+from outbox_mail.mail.templates.storage.database_source import DatabaseSource
+from outbox_mail.mail.templates.storage.sources import open_template_sources
 from outbox_mail.operations.doctor.configuration import describe_missing_keys
 from outbox_mail.operations.doctor.finding import CheckResult, report_ok, report_problem, report_warning
 from outbox_mail.operations.privacy.erasure_log import ERASE, FORGET

@@ -12,11 +12,11 @@ from outbox_mail.mail.providers.config import load_provider_config
 from outbox_mail.mail.secrets.keys import parse_encryption_keys
 from outbox_mail.mail.template_usage import has_recent_templated_emails, retention_needs_templates
 from outbox_mail.mail.templates import Templates
-from outbox_mail.mail.templates.database_source import DatabaseSource
-from outbox_mail.mail.templates.django_folders import exclude_django_templates
-from outbox_mail.mail.templates.hook import load_template_hook
-from outbox_mail.mail.templates.layout import find_layout_problem
-from outbox_mail.mail.templates.sources import EMPTY_SOURCE, open_template_sources
+from outbox_mail.mail.templates.jinja.hook import load_template_hook
+from outbox_mail.mail.templates.storage.database_source import DatabaseSource
+from outbox_mail.mail.templates.storage.django_folders import exclude_django_templates
+from outbox_mail.mail.templates.storage.layout import find_layout_problem
+from outbox_mail.mail.templates.storage.sources import EMPTY_SOURCE, open_template_sources
 from outbox_mail.operations.doctor.finding import CheckResult, report_ok, report_problem, report_warning
 from outbox_mail.operations.doctor.sessions import make_connection_factory
 from outbox_mail.operations.templates.pending_emails import render_pending_emails

@@ -10,7 +10,7 @@ from uuid import UUID
 from outbox_mail.errors import ConfigurationError, DeliveryError, ErrorClass, TemplateError
 from outbox_mail.mail.addresses import parse_mailbox
 from outbox_mail.mail.from_address import load_sender_domains
-from outbox_mail.mail.templates.hook import HOOK_VARIABLE
+from outbox_mail.mail.templates.jinja.hook import HOOK_VARIABLE
 from outbox_mail.mail.templates.names import RESERVED_NAMES
 from outbox_mail.operations.preview import build_message_preview
 from outbox_mail.outbox.status import Status

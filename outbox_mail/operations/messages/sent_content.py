@@ -239,7 +239,7 @@ def _render_stored_email(row: Mapping[str, Any], template_cache: TemplateCache) 
 
 
 def _list_accuracy_warnings(row: Mapping[str, Any], version: TemplateSnapshot | None) -> Iterator[str]:
-    from outbox_mail.mail.templates.version import describe_rendering_libraries  # noqa: PLC0415 - as above
+    from outbox_mail.mail.templates.storage.version import describe_rendering_libraries  # noqa: PLC0415 - as above
 
     is_plain = row["template"] in RESERVED_NAMES
     if row["status"] != Status.SENT:
@@ -273,8 +273,8 @@ def _load_sent(connection: Connection[Any], hook: str, version: UUID) -> SentTem
 
 def _load_current_templates(connection: Connection[Any], settings: Settings) -> Templates:
     from outbox_mail.mail.templates import Templates  # noqa: PLC0415 - as above
-    from outbox_mail.mail.templates.database_source import DatabaseSource  # noqa: PLC0415
-    from outbox_mail.mail.templates.sources import open_template_sources  # noqa: PLC0415
+    from outbox_mail.mail.templates.storage.database_source import DatabaseSource  # noqa: PLC0415
+    from outbox_mail.mail.templates.storage.sources import open_template_sources  # noqa: PLC0415
 
     source = DatabaseSource(lambda: nullcontext(connection))
     return Templates(

@@ -21,10 +21,11 @@ from outbox_mail.errors import (
 )
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.secrets.stored_parameters import SECRETS
-from outbox_mail.mail.templates import Templates, snapshots
+from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.manifest import Manifest
 from outbox_mail.mail.templates.names import PRERENDERED_READABLE
 from outbox_mail.mail.templates.sent_templates import build_templates_from_snapshot
+from outbox_mail.mail.templates.storage import snapshots
 from outbox_mail.operations.preview import build_message_preview
 from outbox_mail.operations.row_loading import open_dict_cursor
 

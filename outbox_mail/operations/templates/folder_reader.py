@@ -9,12 +9,12 @@ from pathlib import Path
 from typing import Final
 
 from outbox_mail.errors import NotFoundError, UsageError
-from outbox_mail.mail.templates.catalog_files import CATALOG_SUFFIXES, MAX_CATALOG_BYTES, parse_catalog
-from outbox_mail.mail.templates.encoding import decode_template_file
-from outbox_mail.mail.templates.layout import SUBJECT, find_layout_problem
-from outbox_mail.mail.templates.lookup import TemplateSearchPath
 from outbox_mail.mail.templates.manifest import FILE_NAME
 from outbox_mail.mail.templates.names import has_includable_extension, is_valid_image_path, is_valid_include_path
+from outbox_mail.mail.templates.storage.catalog_files import CATALOG_SUFFIXES, MAX_CATALOG_BYTES, parse_catalog
+from outbox_mail.mail.templates.storage.encoding import decode_template_file
+from outbox_mail.mail.templates.storage.layout import SUBJECT, find_layout_problem
+from outbox_mail.mail.templates.storage.lookup import TemplateSearchPath
 
 MAX_TEXT_BYTES: Final = 256_000
 MAX_IMAGE_BYTES: Final = 1_000_000

@@ -9,11 +9,11 @@ from typing import Final
 
 from outbox_mail.errors import NotFoundError, TemplateError
 from outbox_mail.mail.templates import Templates
-from outbox_mail.mail.templates.analysis import ParameterUse, TemplateAnalysis
-from outbox_mail.mail.templates.expressions import ITEM
-from outbox_mail.mail.templates.layout import is_common_locale
+from outbox_mail.mail.templates.data.parameters import ParameterSpec
+from outbox_mail.mail.templates.inspection.analysis import ParameterUse, TemplateAnalysis
+from outbox_mail.mail.templates.inspection.expressions import ITEM
 from outbox_mail.mail.templates.manifest import FILE_NAME, Manifest
-from outbox_mail.mail.templates.parameters import ParameterSpec
+from outbox_mail.mail.templates.storage.layout import is_common_locale
 from outbox_mail.operations.templates.lint_findings import (
     LintFinding,
     convert_error_to_finding,

@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 
 from lxml import etree
 
-from outbox_mail.mail.templates.text_from_html import UNUSABLE_SCHEMES
+from outbox_mail.mail.templates.html.text_from_html import UNUSABLE_SCHEMES
 
 MAX_HTML_BYTES: Final = 102_000
 """The size above which Gmail clips an email. The limit is observed, not documented by Google:

@@ -9,7 +9,7 @@ from typing import Any, Final
 from outbox_mail.errors import ComposeError, TemplateError
 from outbox_mail.mail.compose.content import RenderedContent
 from outbox_mail.mail.templates import Templates
-from outbox_mail.mail.templates.analysis import TemplateAnalysis
+from outbox_mail.mail.templates.inspection.analysis import TemplateAnalysis
 from outbox_mail.mail.templates.manifest import Manifest
 from outbox_mail.mail.templates.subjects import NO_SUBJECT
 from outbox_mail.operations.preview import compose_test_email

@@ -15,7 +15,7 @@ from outbox_mail.mail.providers.capability_check import require_supported_email
 from outbox_mail.mail.providers.config import ProviderConfig
 from outbox_mail.mail.providers.registry import provider_from_url
 from outbox_mail.mail.templates import Templates
-from outbox_mail.mail.templates.images import find_literal_image_paths
+from outbox_mail.mail.templates.html.images import find_literal_image_paths
 from outbox_mail.operations.preview import compose_test_email
 
 if TYPE_CHECKING:

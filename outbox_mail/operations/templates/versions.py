@@ -14,9 +14,9 @@ from psycopg.rows import class_row
 from outbox_mail.errors import ConfigurationError, NotFoundError, RefusedError, TemplateError
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.templates import Templates
-from outbox_mail.mail.templates.database_source import Unit, fetch_active_folders, flatten_folders
 from outbox_mail.mail.templates.names import is_template_name
-from outbox_mail.mail.templates.sources import (
+from outbox_mail.mail.templates.storage.database_source import Unit, fetch_active_folders, flatten_folders
+from outbox_mail.mail.templates.storage.sources import (
     DATABASE,
     EMPTY_SOURCE,
     AnyPath,

@@ -14,7 +14,8 @@ import pytest
 
 from outbox_mail import enqueue
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.mail.templates import Templates, snapshots
+from outbox_mail.mail.templates import Templates
+from outbox_mail.mail.templates.storage import snapshots
 from outbox_mail.outbox import transitions
 from outbox_mail.outbox.records import ProviderAcceptance
 from outbox_mail.testing.command import CommandResult

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from outbox_mail.mail.templates.sources import EMPTY_SOURCE
+from outbox_mail.mail.templates.storage.sources import EMPTY_SOURCE
 from outbox_mail.operations.doctor.finding import Severity
 from outbox_mail.operations.doctor.templates import check_templates
 from outbox_mail.settings import Settings

@@ -9,7 +9,7 @@ import psycopg
 import pytest
 
 from outbox_mail import enqueue
-from outbox_mail.mail.templates.sources import EMPTY_SOURCE
+from outbox_mail.mail.templates.storage.sources import EMPTY_SOURCE
 from tests.support.commands import InProcessRunner
 
 

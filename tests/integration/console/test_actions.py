@@ -18,8 +18,8 @@ from outbox_mail import enqueue
 from outbox_mail.console import token_store
 from outbox_mail.console.auth import AccessPolicy
 from outbox_mail.mail.templates import Templates
-from outbox_mail.mail.templates.snapshots import save_snapshot
-from outbox_mail.mail.templates.version import build_snapshot
+from outbox_mail.mail.templates.storage.snapshots import save_snapshot
+from outbox_mail.mail.templates.storage.version import build_snapshot
 from outbox_mail.operations.audit_log import list_audit_entries
 from outbox_mail.operations.auth.console_roles import Role
 from outbox_mail.operations.auth.console_users import UserRegistry, hash_password

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from outbox_mail.mail.templates.parameters import TYPES
+from outbox_mail.mail.templates.data.parameters import TYPES
 from outbox_mail.operations.templates.versions import push_templates
 from tests.support.emails import Connection
 

@@ -16,7 +16,7 @@ from psycopg.types.json import Jsonb
 from outbox_mail.console.auth import AccessPolicy
 from outbox_mail.mail.search.indexer import update_search_index
 from outbox_mail.mail.templates import Templates
-from outbox_mail.mail.templates.snapshots import save_snapshot
+from outbox_mail.mail.templates.storage.snapshots import save_snapshot
 from outbox_mail.operations.audit_log import list_audit_entries
 from outbox_mail.operations.auth.console_roles import Role
 from outbox_mail.operations.auth.console_users import UserRegistry, hash_password

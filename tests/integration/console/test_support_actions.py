@@ -22,8 +22,8 @@ from outbox_mail.mail.attachments.stores import AttachmentStores
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.retention import apply_email_retention
 from outbox_mail.mail.templates.names import PRERENDERED
-from outbox_mail.mail.templates.snapshots import save_snapshot
-from outbox_mail.mail.templates.version import build_snapshot
+from outbox_mail.mail.templates.storage.snapshots import save_snapshot
+from outbox_mail.mail.templates.storage.version import build_snapshot
 from outbox_mail.operations.audit_log import list_audit_entries
 from outbox_mail.operations.auth.console_users import read_users_file
 from outbox_mail.operations.holds.pause_resume import pause

@@ -11,7 +11,7 @@ import pytest
 from outbox_mail.errors import ErrorClass, ProviderError
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.templates import Templates, library
-from outbox_mail.mail.templates.file_cache import ReloadIntervals
+from outbox_mail.mail.templates.storage.file_cache import ReloadIntervals
 from outbox_mail.outbox import transitions
 from tests.integration.delivery.conftest import DeliveryHarness
 

@@ -17,7 +17,7 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.providers.base import ComposedEmail, Deadline, SendResult
 from outbox_mail.mail.sender_domains import SenderDomains
 from outbox_mail.mail.templates import Templates
-from outbox_mail.mail.templates.file_cache import ReloadIntervals
+from outbox_mail.mail.templates.storage.file_cache import ReloadIntervals
 from outbox_mail.outbox import signals, transitions
 from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.signals import Claimed, DatabaseUnavailable, Signal

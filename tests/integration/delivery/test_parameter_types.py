@@ -25,7 +25,7 @@ from outbox_mail.mail.secrets.bulk_update import (
 from outbox_mail.mail.secrets.keys import SETTING, KeyRing, parse_encryption_keys
 from outbox_mail.mail.secrets.stored_parameters import SECRETS
 from outbox_mail.mail.templates import Templates
-from outbox_mail.mail.templates.snapshots import save_snapshot
+from outbox_mail.mail.templates.storage.snapshots import save_snapshot
 from outbox_mail.manifests import Manifests
 from outbox_mail.operations.messages.queries import fetch_message
 from outbox_mail.operations.messages.resend import resend_email

@@ -20,7 +20,7 @@ from outbox_mail import enqueue
 from outbox_mail.errors import RefusedError
 from outbox_mail.mail.attachments.stores import AttachmentStores
 from outbox_mail.mail.retention import apply_email_retention
-from outbox_mail.mail.templates.snapshots import delete_unused_snapshots, load_snapshot
+from outbox_mail.mail.templates.storage.snapshots import delete_unused_snapshots, load_snapshot
 from outbox_mail.operations.feedback.suppressions import SuppressionKind, add_suppressions
 from outbox_mail.operations.messages.action_registry import REQUEUE
 from outbox_mail.operations.messages.actions import apply_action

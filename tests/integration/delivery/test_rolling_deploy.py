@@ -20,7 +20,7 @@ from outbox_mail.errors import DatabaseUnavailableError
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.inventory import TemplateInventory
-from outbox_mail.mail.templates.lookup import TemplateSearchPath
+from outbox_mail.mail.templates.storage.lookup import TemplateSearchPath
 from outbox_mail.operations.health import assess_health
 from outbox_mail.operations.messages.state import fetch_message_states
 from outbox_mail.operations.messages.timeline import build_timeline
@@ -364,7 +364,7 @@ def test_missing_template_does_not_scan_the_folders_for_each_email(
     harness: DeliveryHarness, other: OtherWorker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     other.start("NEW")
-    monkeypatch.setattr("outbox_mail.mail.templates.lookup._MISS_SECONDS", HOUR_SECONDS)
+    monkeypatch.setattr("outbox_mail.mail.templates.storage.lookup._MISS_SECONDS", HOUR_SECONDS)
     monkeypatch.setattr("outbox_mail.mail.templates.library._NAMES_SECONDS", HOUR_SECONDS)
     id_ = harness.enqueue(template="NEW")
     deliver(harness, id_)

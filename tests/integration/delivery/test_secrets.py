@@ -24,8 +24,9 @@ from outbox_mail.mail.secrets.bulk_update import (
 )
 from outbox_mail.mail.secrets.keys import SETTING, KeyRing, parse_encryption_keys
 from outbox_mail.mail.secrets.stored_parameters import SECRETS
-from outbox_mail.mail.templates import Templates, snapshots
+from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.names import PRERENDERED
+from outbox_mail.mail.templates.storage import snapshots
 from outbox_mail.manifests import Manifests
 from outbox_mail.operations.messages.queries import fetch_message
 from outbox_mail.outbox.records import ProviderAcceptance

@@ -11,7 +11,7 @@ import psycopg
 import pytest
 
 from outbox_mail import Attachment
-from outbox_mail.mail.templates.snapshots import SnapshotWriter, delete_unused_snapshots
+from outbox_mail.mail.templates.storage.snapshots import SnapshotWriter, delete_unused_snapshots
 from outbox_mail.operations.messages.sent_content import reconstruct_content, reconstruct_eml
 from outbox_mail.settings import Settings, load_settings
 from outbox_mail.testing.waiting import wait_until

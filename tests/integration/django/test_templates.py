@@ -22,7 +22,7 @@ from pydantic import BaseModel
 
 from outbox_mail import enqueue
 from outbox_mail.django.checks import check_settings
-from outbox_mail.mail.templates.sources import EMPTY_SOURCE
+from outbox_mail.mail.templates.storage.sources import EMPTY_SOURCE
 from outbox_mail.testing.deliver_inline import InlineDelivery
 from outbox_mail.testing.enqueued_messages import list_enqueued_messages, render_message
 from outbox_mail.testing.recorder import OutboxRecorder

@@ -21,7 +21,7 @@ from outbox_mail.constants import WAITS_FOR_BROKER
 from outbox_mail.embedded import ports
 from outbox_mail.errors import ConfigurationError
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.mail.templates.sources import EMPTY_SOURCE
+from outbox_mail.mail.templates.storage.sources import EMPTY_SOURCE
 from outbox_mail.operations.doctor import CheckResult, Severity, configuration, examine
 from outbox_mail.operations.migrate import _build_alembic_config, migrate
 from outbox_mail.operations.schema.migration_connection import open_transaction

@@ -9,7 +9,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from outbox_mail.mail.templates import Templates, database_source, file_cache
+from outbox_mail.mail.templates import Templates
+from outbox_mail.mail.templates.storage import database_source, file_cache
 
 Write = Callable[[Mapping[str, str]], Templates]
 

@@ -15,7 +15,7 @@ from outbox_mail.mail.compose import compose
 from outbox_mail.mail.compose.content import RenderedContent
 from outbox_mail.mail.providers.email_parts import EmailParts, split_email
 from outbox_mail.mail.templates import Templates
-from outbox_mail.mail.templates.images import MAX_IMAGE_BYTES, MAX_IMAGES
+from outbox_mail.mail.templates.html.images import MAX_IMAGE_BYTES, MAX_IMAGES
 from outbox_mail.testing.sample_rows import build_claimed_message
 
 Write = Callable[[Mapping[str, str]], Templates]

@@ -15,9 +15,9 @@ import pytest
 from outbox_mail import enqueue
 from outbox_mail.errors import ErrorClass, NotFoundError, RefusedError, TemplateError, UsageError
 from outbox_mail.mail.templates import Templates
-from outbox_mail.mail.templates.database_source import DatabaseSource
-from outbox_mail.mail.templates.file_cache import ReloadIntervals
-from outbox_mail.mail.templates.sources import InMemoryPath, open_template_sources
+from outbox_mail.mail.templates.storage.database_source import DatabaseSource
+from outbox_mail.mail.templates.storage.file_cache import ReloadIntervals
+from outbox_mail.mail.templates.storage.sources import InMemoryPath, open_template_sources
 from outbox_mail.operations.templates.folder_reader import MAX_TEXT_BYTES
 from outbox_mail.operations.templates.versions import (
     PushResult,

@@ -10,7 +10,7 @@ import pytest
 
 from outbox_mail.errors import ErrorClass, TemplateError
 from outbox_mail.mail.templates import Templates
-from outbox_mail.mail.templates.file_cache import ReloadIntervals
+from outbox_mail.mail.templates.storage.file_cache import ReloadIntervals
 
 Write = Callable[[Mapping[str, str]], Templates]
 

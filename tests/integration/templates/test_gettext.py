@@ -13,8 +13,8 @@ from babel.messages.pofile import read_po
 
 from outbox_mail.errors import TemplateError, UsageError
 from outbox_mail.mail.templates import Templates
-from outbox_mail.mail.templates.file_cache import ReloadIntervals
 from outbox_mail.mail.templates.sent_templates import build_templates_from_snapshot
+from outbox_mail.mail.templates.storage.file_cache import ReloadIntervals
 from outbox_mail.operations.templates.folder_reader import read_folder
 from outbox_mail.operations.templates.lint import check_templates
 

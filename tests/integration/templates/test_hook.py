@@ -13,7 +13,7 @@ from markupsafe import Markup
 
 from outbox_mail.errors import ConfigurationError, TemplateError
 from outbox_mail.mail.templates import Templates
-from outbox_mail.mail.templates.hook import load_template_hook
+from outbox_mail.mail.templates.jinja.hook import load_template_hook
 
 pytestmark = pytest.mark.quick
 

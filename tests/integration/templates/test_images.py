@@ -14,7 +14,7 @@ import pytest
 from outbox_mail.errors import ErrorClass, TemplateError
 from outbox_mail.mail.compose import compose
 from outbox_mail.mail.templates import Templates
-from outbox_mail.mail.templates.images import MAX_IMAGES
+from outbox_mail.mail.templates.html.images import MAX_IMAGES
 from outbox_mail.testing.sample_rows import build_claimed_message
 
 pytestmark = pytest.mark.quick

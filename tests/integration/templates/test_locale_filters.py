@@ -12,7 +12,7 @@ from babel import Locale
 
 from outbox_mail.errors import ConfigurationError, ErrorClass, TemplateError
 from outbox_mail.mail.templates import Templates
-from outbox_mail.mail.templates.locale_filters import resolve_locale
+from outbox_mail.mail.templates.translation.locale_filters import resolve_locale
 
 pytestmark = pytest.mark.quick
 

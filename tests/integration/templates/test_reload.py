@@ -14,7 +14,7 @@ import pytest
 
 from outbox_mail.errors import ErrorClass, TemplateError
 from outbox_mail.mail.templates import Templates
-from outbox_mail.mail.templates.file_cache import FileBackedCache, FileChangeTracker, ReloadIntervals
+from outbox_mail.mail.templates.storage.file_cache import FileBackedCache, FileChangeTracker, ReloadIntervals
 from outbox_mail.testing.waiting import wait_until
 from tests.support.template_reload import QUICK_RELOAD, render_outcome, replace_files
 
@@ -120,7 +120,7 @@ def test_broken_edit_uses_previous_version_then_fails_until_fixed(
 def test_fix_made_while_idle_reaches_all_threads(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, advance_clock: Callable[[float], None]
 ) -> None:
-    monkeypatch.setattr("outbox_mail.mail.templates.file_cache.REFRESH_TIMEOUT_SECONDS", 60)
+    monkeypatch.setattr("outbox_mail.mail.templates.storage.file_cache.REFRESH_TIMEOUT_SECONDS", 60)
     file = tmp_path / "body.txt"
     file.write_text("broken")
     reads, read_on = threading.Event(), threading.Event()

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from outbox_mail.mail.templates import Templates
-from outbox_mail.mail.templates.file_cache import ReloadIntervals
 from outbox_mail.mail.templates.sent_templates import build_templates_from_snapshot
+from outbox_mail.mail.templates.storage.file_cache import ReloadIntervals
 
 Write = Callable[[Mapping[str, str]], Templates]
 

@@ -12,7 +12,7 @@ import pytest
 
 from outbox_mail.errors import TemplateError
 from outbox_mail.mail.templates import Templates
-from outbox_mail.mail.templates.typed_values import convert_scalar
+from outbox_mail.mail.templates.data.typed_values import convert_scalar
 from tests.integration.templates.conftest import Write
 
 pytestmark = pytest.mark.quick

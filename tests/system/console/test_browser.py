@@ -21,7 +21,7 @@ from outbox_mail import emit
 from outbox_mail.console.pages import NAVIGATION
 from outbox_mail.events.delivery_mode import EventMode
 from outbox_mail.mail.templates import Templates
-from outbox_mail.mail.templates.snapshots import save_snapshot
+from outbox_mail.mail.templates.storage.snapshots import save_snapshot
 from outbox_mail.operations.holds import pause_resume
 from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.operations.messages.actions import CANCEL, apply_action

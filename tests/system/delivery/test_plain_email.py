@@ -20,7 +20,7 @@ from outbox_mail.mail.secrets.bulk_update import encrypt_or_remove_stored_secret
 from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.manifest import PRERENDERED_MANIFEST
 from outbox_mail.mail.templates.names import PRERENDERED
-from outbox_mail.mail.templates.snapshots import save_snapshot
+from outbox_mail.mail.templates.storage.snapshots import save_snapshot
 from outbox_mail.manifests import Manifests
 from outbox_mail.operations.doctor.templates import check_templates, check_templates_in_use
 from outbox_mail.outbox.signals import Signals

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from outbox_mail.mail.templates import Templates
-from outbox_mail.mail.templates.images import ImageEmbedder
-from outbox_mail.mail.templates.inline_css import MAX_DEPTH, get_inlining_skip_reason, inline_css
+from outbox_mail.mail.templates.html.images import ImageEmbedder
+from outbox_mail.mail.templates.html.inline_css import MAX_DEPTH, get_inlining_skip_reason, inline_css
+from outbox_mail.mail.templates.html.text_from_html import extract_visible_content
 from outbox_mail.mail.templates.render_limits import RenderLimitError
-from outbox_mail.mail.templates.text_from_html import extract_visible_content
 
 pytestmark = pytest.mark.bounds(cpu_seconds=2, memory_mb=200)
 
@@ -98,7 +98,7 @@ def test_parsing_styles_takes_bounded_time(style: str) -> None:
 def test_largest_allowed_html_does_not_overflow_the_stack() -> None:
     program = """
 import threading
-from outbox_mail.mail.templates.inline_css import MAX_DEPTH, MAX_TAGS, inline_css
+from outbox_mail.mail.templates.html.inline_css import MAX_DEPTH, MAX_TAGS, inline_css
 
 style = "<style>b b{color:red}</style>"
 for piece in "<div><!--</div>-->", "<div a='</div>'>", "<td>", "<div></x>", "<p>":

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import Page, sync_playwright
 
-from outbox_mail.mail.templates.inline_css import inline_css
-from outbox_mail.mail.templates.text_from_html import extract_visible_content
+from outbox_mail.mail.templates.html.inline_css import inline_css
+from outbox_mail.mail.templates.html.text_from_html import extract_visible_content
 from tests.support.browser import CHROMIUM, launch_chromium
 
 pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="no Chromium is installed: run .ci/browser")

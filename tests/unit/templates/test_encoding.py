@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from outbox_mail.mail.templates.encoding import decode_template_file
+from outbox_mail.mail.templates.storage.encoding import decode_template_file
 
 TEXT = "Merhaba Ayşe,\r\nİstanbul'dan ağır bir kış: “ılık” çay 12 €\r\n"
 

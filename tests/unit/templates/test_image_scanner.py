@@ -9,7 +9,7 @@ from css_inline import CSSInliner
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
-from outbox_mail.mail.templates.html_tokenizer import tokenize_html
+from outbox_mail.mail.templates.html.html_tokenizer import tokenize_html
 from tests.support.example_counts import scale_examples
 
 SHOWN = ["<img src='a'>", '<img alt="x > y" src=b>', "<IMG\nSRC = c />", "<img/src='d'/>", "<img src=e"]

@@ -10,7 +10,7 @@ from css_inline import CSSInliner
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from outbox_mail.mail.templates.inline_css import apply_style_sheets, get_inlining_skip_reason, inline_css
+from outbox_mail.mail.templates.html.inline_css import apply_style_sheets, get_inlining_skip_reason, inline_css
 from tests.support.example_counts import scale_examples
 
 MOST = 2_000_000

@@ -10,8 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from outbox_mail.constants import Priority
+from outbox_mail.mail.templates.data.parameters import TYPES, upgrade_and_validate_parameters
 from outbox_mail.mail.templates.manifest import parse_manifest
-from outbox_mail.mail.templates.parameters import TYPES, upgrade_and_validate_parameters
 
 ORDER = """
 [parameters]

@@ -14,7 +14,7 @@ def test_django_source_works_without_django_installed() -> None:
 import sys
 sys.modules["django"] = None
 from outbox_mail.mail.templates import Templates
-from outbox_mail.mail.templates.sources import EMPTY_SOURCE, open_template_sources
+from outbox_mail.mail.templates.storage.sources import EMPTY_SOURCE, open_template_sources
 assert Templates(open_template_sources((EMPTY_SOURCE,), None)).list_names() == ()"""
 
     subprocess.run([sys.executable, "-c", code], check=True)

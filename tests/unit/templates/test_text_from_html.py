@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from outbox_mail.mail.templates.html.text_from_html import extract_visible_content
 from outbox_mail.mail.templates.render_limits import RenderLimitError
-from outbox_mail.mail.templates.text_from_html import extract_visible_content
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,1 @@
+"""Process rendered HTML: embed images, inline CSS and generate the text body."""

@@ -1,0 +1,1 @@
+"""Examine templates without rendering them. The entry point is ``analysis.py``."""
