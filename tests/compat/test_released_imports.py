@@ -224,10 +224,10 @@ def test_public_aliases_do_not_warn() -> None:
 
 @pytest.fixture(scope="module")
 def extended_copy(root: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Return a copy of the package with extra public and internal aliases in ``compat.txt``."""
+    """Return a copy of the package with extra public and internal aliases in ``aliases.txt``."""
     folder = tmp_path_factory.mktemp("aliases")
     shutil.copytree(root / "outbox_mail", folder / "outbox_mail")
-    with (folder / "outbox_mail/compat.txt").open("a") as table:
+    with (folder / "outbox_mail/compat/aliases.txt").open("a") as table:
         table.write("outbox_mail.errors Internal=OutboxMailError Public=OutboxMailError!\n")
         table.write("outbox_mail.manifests Internal=Manifests\n")
     return folder
@@ -238,6 +238,7 @@ def extended_copy(root: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     [
         ("import outbox_mail.misspelt", "outbox_mail.text", 1),
         ("from outbox_mail import misspelt", "outbox_mail.text", 1),
+        ("from outbox_mail.legacy import redact_error", "outbox_mail.compat.legacy:redact_error", 1),
         ("from outbox_mail.http import answers", "outbox_mail.net.http.response", 0),
         ("from outbox_mail.operations.holds import pause", "outbox_mail.operations.holds.pause_resume:pause", 0),
         (

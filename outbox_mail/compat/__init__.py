@@ -1,4 +1,4 @@
-"""Keeps the module paths and top-level names of earlier releases importable, as listed in ``compat.txt``.
+"""Keeps the module paths and top-level names of earlier releases importable, as listed in ``aliases.txt``.
 
 The table is read only after a normal import or attribute lookup has failed. Public names resolve silently; all others
 emit a ``DeprecationWarning``. Renamed fields of public classes are declared with ``keep_old_field_names()``.
@@ -74,9 +74,9 @@ def keep_old_field_names(**new_names: str) -> Callable[[_Class], _Class]:
 
 @cache
 def read_import_aliases() -> dict[str, Alias]:
-    """Return the aliases in ``compat.txt``, keyed by old module path or ``module:name``."""
+    """Return the aliases in ``aliases.txt``, keyed by old module path or ``module:name``."""
     aliases = {}
-    for line in Path(__file__).with_suffix(".txt").read_text(encoding="utf-8").splitlines():
+    for line in Path(__file__).with_name("aliases.txt").read_text(encoding="utf-8").splitlines():
         if not line or line.startswith("#"):
             continue
         module, *entries = line.split()

@@ -1,4 +1,4 @@
-"""Released functions that the package does not call. ``compat.txt`` maps their original import paths to this module."""
+"""Released functions that the package does not call. ``aliases.txt`` maps their original import paths here."""
 
 from __future__ import annotations
 
