@@ -24,17 +24,20 @@ _LEGACY_CONNECTION_CODES: Final = (
 """Legacy: a plug-in that does not set ``is_connection_failure`` may rely on these endings. Do not add to them."""
 _LEGACY_BROKER_PREFIXES: Final = ("amqp_", "kafka_", "redis_")
 """Legacy: a plug-in's outage with such a code never fails a message."""
+_LEGACY_HTTP_STATUS: Final = re.compile(r"http_\d{3}")
+"""Legacy: a plug-in's operator error with such a code may be about one message."""
+_LEGACY_SMTP_PREFIX: Final = "smtp_"
+"""Legacy: a plug-in's overload with such a code may be about one message."""
+_LEGACY_REPLY_PREFIXES: Final = (_LEGACY_SMTP_PREFIX, "recipients_")
+"""Legacy: a plug-in's error with such a code quotes an SMTP reply."""
 
 
 def classify_error(error: DeliveryError) -> ClassifiedFailure:
     """Convert a delivery error to the ``ClassifiedFailure`` that the failure policy evaluates."""
     overload = get_overload(error)
-    may_blame_message = error.may_blame_message
-    if may_blame_message is None:
-        is_outage = error.error_class is ErrorClass.UNAVAILABLE and error.code.startswith(_LEGACY_BROKER_PREFIXES)
-        may_blame_message = overload is None and error.error_class is not ErrorClass.OPERATOR and not is_outage
+    quotes_reply = error.quotes_smtp_reply or error.code.startswith(_LEGACY_REPLY_PREFIXES)
     # Only the codes are kept. The rest of the text varies between equal rejections, and may name a person.
-    reply_codes = _SMTP_CODES.findall(str(error)[:200])[:2] if error.quotes_smtp_reply else []
+    reply_codes = _SMTP_CODES.findall(str(error)[:200])[:2] if quotes_reply else []
     return ClassifiedFailure(
         error_class=error.error_class,
         reach=error.reach,
@@ -43,10 +46,20 @@ def classify_error(error: DeliveryError) -> ClassifiedFailure:
         retry_after_seconds=error.retry_after_seconds or 0.0,
         pause_seconds=error.pause_seconds or 0.0,
         is_connection_failure=error.is_connection_failure or error.code.endswith(_LEGACY_CONNECTION_CODES),
-        may_blame_message=may_blame_message,
+        may_blame_message=_may_blame_message(error, overload),
         is_partly_delivered=error.is_partly_delivered,
         overload=overload,
     )
+
+
+def _may_blame_message(error: DeliveryError, overload: Overload | None) -> bool:
+    if error.may_blame_message is not None:
+        return error.may_blame_message
+    if overload is not None and not error.code.startswith(_LEGACY_SMTP_PREFIX):
+        return False
+    if error.error_class is ErrorClass.OPERATOR:
+        return bool(_LEGACY_HTTP_STATUS.fullmatch(error.code))
+    return not (error.error_class is ErrorClass.UNAVAILABLE and error.code.startswith(_LEGACY_BROKER_PREFIXES))
 
 
 def get_overload(response: DeliveryError | SendResult) -> Overload | None:

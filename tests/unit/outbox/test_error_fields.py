@@ -25,13 +25,21 @@ def build_http_error(status, headers=None):
     return classify_response("erp", HttpResponse(status, headers or {}, b""), str)
 
 
-@pytest.mark.parametrize("code", ["http_403", "smtp_454"])
-@pytest.mark.parametrize("error_class", [ErrorClass.OPERATOR, ErrorClass.UNAVAILABLE])
-@pytest.mark.parametrize("overload", [None, Overload.RATE])
-def test_spelling_of_a_code_changes_nothing(code, error_class, overload):
-    named, plain = (ProviderError(c, "454 no", error_class=error_class, overload=overload) for c in (code, "plain"))
+@pytest.mark.parametrize(
+    ("code", "fields"), [("http_403", {"error_class": ErrorClass.OPERATOR}), ("smtp_454", {"overload": Overload.RATE})]
+)
+def test_older_plug_in_blames_the_message_by_its_code_unless_it_sets_the_field(code, fields):
+    named, plain, explicit = (ProviderError(name, "no", **fields) for name in (code, "plain", code))
+    explicit.may_blame_message = False
 
-    assert classify_error(named)._replace(code="plain") == classify_error(plain)
+    assert classify_error(named).may_blame_message
+    assert not classify_error(plain).may_blame_message
+    assert not classify_error(explicit).may_blame_message
+
+
+def test_older_plug_in_still_marks_an_smtp_reply_by_its_code():
+    assert classify_error(ProviderError("smtp_refused", "550 5.7.1 no")).reply_codes == ("550", "5.7.1")
+    assert classify_error(ProviderError("refused", "550 5.7.1 no")).reply_codes == ()
 
 
 def test_older_plug_in_still_reports_a_connection_failure_by_its_code():
