@@ -36,6 +36,12 @@ _IGNORED_ATTRIBUTES: Final = {
     "esp_extra": "Set the provider's options in its URL instead",
 }
 """The attributes that are ignored unless they are empty or false, and what to do instead."""
+_REFUSED_TEST_MODES: Final = (
+    "o:testmode",  # Mailgun
+    "SandboxMode",  # Mailjet
+    "mail_settings.sandbox_mode.enable",  # SendGrid
+)
+_TEST_MODE_SWITCHES: Final = (*_REFUSED_TEST_MODES, "headers.X-Sib-Sandbox")  # Brevo
 _REFUSED_ESP_EXTRA: Final = (
     # Stored templates
     "template",
@@ -52,20 +58,19 @@ _REFUSED_ESP_EXTRA: Final = (
     "params",
     "recipient-variables",
     "substitution_data",
+    *_REFUSED_TEST_MODES,
 )
-"""The providers' own parameters that change an email's content. A dot separates nested keys."""
-_TEST_MODE_SWITCHES: Final = (
-    "o:testmode",  # Mailgun
-    "SandboxMode",  # Mailjet
-    "mail_settings.sandbox_mode.enable",  # SendGrid
-    "headers.X-Sib-Sandbox",  # Brevo
-)
+"""The providers' own parameters that change an email's content or who receives it. A dot separates nested keys."""
 _POSTMARK_TEST_TOKEN: Final = "POSTMARK_API_TEST"  # noqa: S105 - a published value
 _MERGE_FIELD: Final = re.compile(r"\{\{[^{}]*\}\}|\[\[[^\[\]]*\]\]|\*\|[^|]*\|\*|%recipient\.[\w.-]+%|\{\$\w+\}")
 """The placeholders that providers replace with merge data, such as ``{{ name }}`` and ``*|NAME|*``."""
 _USE_ANYMAIL: Final = "or send this message with an Anymail backend"
 
 _Value = TypeVar("_Value")
+
+
+class SandboxModeError(InvalidRequestError):
+    """Raised for an email in a provider's test mode. The backend logs it and skips that email."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -136,7 +141,7 @@ def read_anymail_options(message: EmailMessage) -> AnymailOptions:
 def drop_esp_extra(message: EmailMessage) -> EmailMessage:
     """Return the message without ``esp_extra``, and warn if it had any.
 
-    Raises ``InvalidRequestError`` if it selects a test mode.
+    Raises ``SandboxModeError`` if it selects a test mode.
     """
     _reject_test_mode(message)
     if not _get_attribute(message, "esp_extra"):
@@ -215,25 +220,25 @@ def _reject_required_attributes(message: EmailMessage) -> None:
                 "the message or SEND_DEFAULTS asks for a batch send, but the recipients would see each other",
                 f"Send one email per recipient, {_USE_ANYMAIL}",
             )
-    _reject_test_mode(message)
     esp_extra = _get_attribute(message, "esp_extra")
     for path in _REFUSED_ESP_EXTRA:
         if _is_enabled(esp_extra, path) and not ignores_unsupported_features():
             raise InvalidRequestError(
                 "esp_extra",
-                f"the message or SEND_DEFAULTS sets {path!r}, which changes the content",
+                f"the message or SEND_DEFAULTS sets {path!r}, which changes the content or who receives it",
                 f"Remove it, {_USE_ANYMAIL}",
             )
+    _reject_test_mode(message)
 
 
 def _reject_test_mode(message: EmailMessage) -> None:
-    """Raise ``InvalidRequestError`` if ``esp_extra`` tells a provider to deliver nothing."""
+    """Raise ``SandboxModeError`` if ``esp_extra`` tells a provider to deliver nothing."""
     esp_extra = _get_attribute(message, "esp_extra")
     paths = [path for path in _TEST_MODE_SWITCHES if _is_enabled(esp_extra, path)]
     if isinstance(esp_extra, Mapping) and esp_extra.get("server_token") == _POSTMARK_TEST_TOKEN:
         paths.append("server_token")
     if paths:
-        raise InvalidRequestError(
+        raise SandboxModeError(
             "esp_extra",
             f"the message or SEND_DEFAULTS selects a test mode with {paths[0]!r}, but the outbox would deliver it",
             f"Remove it, {_USE_ANYMAIL}",

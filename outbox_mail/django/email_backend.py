@@ -18,7 +18,7 @@ from django.db import DEFAULT_DB_ALIAS, Error, connections, transaction
 
 from outbox_mail.config.environment import clean_environment_value
 from outbox_mail.constants import MAX_MAIL_BYTES, Priority
-from outbox_mail.django.anymail import apply_send_defaults, combine_tags, drop_esp_extra
+from outbox_mail.django.anymail import SandboxModeError, apply_send_defaults, combine_tags, drop_esp_extra
 from outbox_mail.django.convert import convert_email_message
 from outbox_mail.django.database import get_outbox_alias
 from outbox_mail.django.error_reports import can_commit_separately, commit_separately, is_error_report
@@ -110,6 +110,8 @@ class EmailBackend(BaseEmailBackend):
             try:
                 rows.extend(self._build_rows(message))
                 converted.append(message)
+            except SandboxModeError as error:
+                log_enqueue_failure([message], error)
             except OutboxMailError as error:
                 if not self.fail_silently:
                     raise

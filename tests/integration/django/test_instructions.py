@@ -290,11 +290,17 @@ def test_email_in_test_mode_is_never_sent(
     assert backend.send_messages([build_message(esp_extra=esp_extra)]) == 0
     with override_settings(ANYMAIL={"SEND_DEFAULTS": {"esp_extra": esp_extra}}):
         assert backend.send_messages([build_message()]) == 0
-    with override_settings(ANYMAIL={"IGNORE_UNSUPPORTED_FEATURES": True}), pytest.raises(InvalidRequestError):
-        send(esp_extra=esp_extra)
+    with override_settings(ANYMAIL={"IGNORE_UNSUPPORTED_FEATURES": True}):
+        assert send(esp_extra=esp_extra) == 0
 
     assert list_enqueued_messages(connection) == []
-    assert caplog.messages == ["email_not_enqueued emails=1 error=InvalidRequestError field=esp_extra"] * 2
+    assert caplog.messages == ["email_not_enqueued emails=1 error=SandboxModeError field=esp_extra"] * 3
+
+
+@pytest.mark.parametrize("esp_extra", [{"headers": {"X-Sib-Sandbox": "drop"}}, {"server_token": "POSTMARK_API_TEST"}])
+def test_brevo_and_postmark_test_modes_skip_only_their_email(connection: Connection, esp_extra: dict[str, Any]) -> None:
+    assert EmailBackend().send_messages([build_message(esp_extra=esp_extra), build_message()]) == 1
+    assert len(list_enqueued_messages(connection)) == 1
 
 
 def test_fail_silently_covers_merge_data_in_esp_extra() -> None:
