@@ -110,10 +110,8 @@ class EmailBackend(BaseEmailBackend):
             try:
                 rows.extend(self._build_rows(message))
                 converted.append(message)
-            except SandboxModeError as error:
-                log_enqueue_failure([message], error)
             except OutboxMailError as error:
-                if not self.fail_silently:
+                if not self.fail_silently and not isinstance(error, SandboxModeError):
                     raise
                 log_enqueue_failure([message], error)
         if not rows:
