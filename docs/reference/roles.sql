@@ -317,13 +317,13 @@ END IF;
 
 -- This table exists from migration 0018, and the services also run without it.
 IF EXISTS (SELECT FROM pg_class optional JOIN pg_class messages USING (relnamespace)
-    WHERE optional.oid = to_regclass('email_attachments') AND messages.oid = 'email_messages'::regclass) THEN
-REVOKE ALL ON email_attachments FROM outbox_producer, outbox_api, outbox_relay, outbox_worker, outbox_beat,
+    WHERE optional.oid = to_regclass('email_outbox_files') AND messages.oid = 'email_messages'::regclass) THEN
+REVOKE ALL ON email_outbox_files FROM outbox_producer, outbox_api, outbox_relay, outbox_worker, outbox_beat,
     outbox_console, outbox_support, outbox_author;
-GRANT INSERT (id, content) ON email_attachments TO outbox_producer;
-GRANT INSERT (id, content) ON email_attachments TO outbox_api;
-GRANT SELECT, DELETE ON email_attachments TO outbox_worker;
-GRANT SELECT ON email_attachments TO outbox_console;
+GRANT INSERT (id, content) ON email_outbox_files TO outbox_producer;
+GRANT INSERT (id, content) ON email_outbox_files TO outbox_api;
+GRANT SELECT, DELETE ON email_outbox_files TO outbox_worker;
+GRANT SELECT ON email_outbox_files TO outbox_console;
 END IF;
 
 -- Feedback about an email without secrets is stored unmasked. This function reveals nothing else about parameters.

@@ -15,7 +15,7 @@ depends_on = None
 
 # The table exists if it was created from the metadata, or if this revision runs again after the function was lost.
 TABLE = """\
-CREATE TABLE IF NOT EXISTS email_attachments (
+CREATE TABLE IF NOT EXISTS email_outbox_files (
     id uuid PRIMARY KEY,
     content bytea NOT NULL,
     created_at timestamptz NOT NULL DEFAULT now()
@@ -195,8 +195,8 @@ END $replace$"""
 def upgrade() -> None:
     """Apply the migration. It locks no table, and workers written for revision 0014 keep running."""
     op.execute(TABLE)
-    op.execute("ALTER TABLE email_attachments ALTER content SET STORAGE EXTERNAL")
-    op.execute("COMMENT ON TABLE email_attachments IS 'The attached files that were enqueued without a store'")
+    op.execute("ALTER TABLE email_outbox_files ALTER content SET STORAGE EXTERNAL")
+    op.execute("COMMENT ON TABLE email_outbox_files IS 'The attached files that were enqueued without a store'")
     op.execute(REPLACE_FUNCTION.format(previous=PREVIOUS_SIGNATURE, target=SIGNATURE, function=FUNCTION))
 
 
@@ -204,4 +204,4 @@ def downgrade() -> None:
     """Revert the migration. The stored files are lost."""
     function = run_path(str(Path(__file__).with_name("0016_let_applications_cancel.py")))["FUNCTION"]
     op.execute(REPLACE_FUNCTION.format(previous=SIGNATURE, target=PREVIOUS_SIGNATURE, function=function))
-    op.drop_table("email_attachments")
+    op.drop_table("email_outbox_files")

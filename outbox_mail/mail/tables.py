@@ -216,8 +216,8 @@ email_search_progress: Final = Table(
     comment="A single row that tracks the progress of indexing for email_search",
 )
 
-email_attachments: Final = Table(
-    "email_attachments",
+email_outbox_files: Final = Table(
+    "email_outbox_files",
     metadata,
     Column("id", Uuid, primary_key=True),
     Column("content", LargeBinary, nullable=False),
@@ -226,7 +226,7 @@ email_attachments: Final = Table(
 )
 # Workers read a file in slices, and a compressed value would be decompressed from its start for each one.
 event.listen(
-    email_attachments,
+    email_outbox_files,
     "after_create",
     DDL("ALTER TABLE %(fullname)s ALTER content SET STORAGE EXTERNAL"),  # type: ignore[no-untyped-call]
 )

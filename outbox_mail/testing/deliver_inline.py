@@ -42,7 +42,7 @@ class _Failure(NamedTuple):
 
 
 class _MemoryFiles:
-    """A ``FileSource`` that stands in for the ``email_attachments`` table on SQLite."""
+    """A ``FileSource`` that stands in for the ``email_outbox_files`` table on SQLite."""
 
     def __init__(self, files: Mapping[str, bytes]) -> None:
         self._files = files

@@ -371,7 +371,7 @@ def _delete_files(database_url: str, written: list[RecordedRow]) -> None:
     refs = {item["storage_ref"] for each in written for item in each.row.get("attachments", ())}
     ids = [id_ for id_ in map(parse_database_ref, refs) if id_ is not None]
     if ids:
-        _delete_rows(database_url, "email_attachments", ids)
+        _delete_rows(database_url, "email_outbox_files", ids)
 
 
 def _delete_rows(database_url: str, table: str, ids: list[UUID]) -> None:

@@ -143,6 +143,32 @@ def test_dependent_function_keeps_working(connection: Connection, database_url: 
     assert connection.execute("SELECT stop(%s)", [enqueue(connection, **EMAIL)]).fetchone() == (True,)
 
 
+@pytest.mark.parametrize("is_ours", [True, False])
+def test_only_our_own_email_attachments_table_is_adopted(
+    connection: Connection, database_url: str, is_ours: bool
+) -> None:
+    enqueue(connection, **EMAIL, attachments=[Attachment.from_bytes(b"Mug,2", filename="a.csv")])
+    connection.execute("ALTER TABLE email_outbox_files RENAME TO email_attachments")
+    connection.execute("ALTER INDEX email_outbox_files_pkey RENAME TO email_attachments_pkey")
+    if not is_ours:
+        connection.execute("COMMENT ON TABLE email_attachments IS NULL")
+
+    migrate(database_url)
+
+    assert connection.execute("SELECT FROM email_outbox_files").rowcount == is_ours
+    assert connection.execute("SELECT to_regclass('email_attachments') IS NULL").fetchone() == (is_ours,)
+
+
+def test_application_keeps_its_email_attachments_table(connection: Connection, database_url: str) -> None:
+    downgrade(database_url, "0017")
+    connection.execute("CREATE TABLE email_attachments AS SELECT 'a.pdf' AS path")
+
+    migrate(database_url)
+    enqueue(connection, **EMAIL, attachments=[Attachment.from_bytes(b"Mug,2", filename="a.csv")])
+
+    assert connection.execute("TABLE email_attachments").fetchall() == [("a.pdf",)]
+
+
 def test_producers_cancel_at_every_step(old_shell: Shell, connection: Connection, database_url: str) -> None:
     """The producer's connection stays open, with prepared statements."""
     with psycopg.connect(
@@ -157,6 +183,9 @@ def test_producers_cancel_at_every_step(old_shell: Shell, connection: Connection
         assert_both_versions_cancel()
         migrate(database_url)
         assert_both_versions_cancel()
+        # A rollback can come before the roles are updated.
+        old_shell.run("migrate")
+        connection.execute(old_shell.run("migrate --roles").encode())
         assert_both_versions_cancel(free_sent_keys=True)
         connection.execute(build_roles_sql().encode())
         assert_both_versions_cancel()

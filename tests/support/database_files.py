@@ -1,4 +1,4 @@
-"""Inserts and counts the files in ``email_attachments``."""
+"""Inserts and counts the files in ``email_outbox_files``."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ def insert_file(connection: Connection[Any], content: bytes = b"%PDF", *, age_da
     """Insert a file, and return its entry for an email's ``attachments`` column."""
     id_ = uuid4()
     connection.execute(
-        "INSERT INTO email_attachments (id, content, created_at) VALUES (%s, %s, now() - make_interval(days => %s))",
+        "INSERT INTO email_outbox_files (id, content, created_at) VALUES (%s, %s, now() - make_interval(days => %s))",
         [id_, content, age_days],
     )
     return {"filename": "invoice.pdf", "storage_ref": build_database_ref(id_), "owned": True}
 
 
 def count_files(connection: Connection[Any]) -> int:
-    return connection.execute("SELECT FROM email_attachments").rowcount
+    return connection.execute("SELECT FROM email_outbox_files").rowcount

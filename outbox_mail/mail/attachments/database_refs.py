@@ -1,4 +1,4 @@
-"""References to the files in the ``email_attachments`` table."""
+"""References to the files in the ``email_outbox_files`` table."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The attachment store in the ``email_attachments`` table, which needs no setting."""
+"""The attachment store in the ``email_outbox_files`` table, which needs no setting."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from outbox_mail.outbox.db.connection_quota import ConnectionQuota
 if TYPE_CHECKING:
     from outbox_mail.outbox.db.pool import Database
 
-_TABLE: Final = "email_attachments"
+_TABLE: Final = "email_outbox_files"
 _CHUNK_BYTES: Final = 1 << 20
 _LIST_BATCH: Final = 500
 

@@ -1,4 +1,4 @@
-"""Writes the attachments that have no store to ``email_attachments``, in the statement that inserts their emails."""
+"""Writes the attachments that have no store to ``email_outbox_files``, in the statement that inserts their emails."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ MAX_BATCH_FILE_BYTES: Final = 50_000_000
 """The total size of one call's distinct files. PostgreSQL needs about ten times as much memory to write them."""
 
 # The result is NULL if the table does not exist.
-_MAY_INSERT_SQL: Final = "SELECT has_column_privilege(to_regclass('email_attachments')::oid, 'content', 'INSERT')"
+_MAY_INSERT_SQL: Final = "SELECT has_column_privilege(to_regclass('email_outbox_files')::oid, 'content', 'INSERT')"
 
 
 class PendingFiles:
@@ -31,7 +31,7 @@ class PendingFiles:
 
     # A conflict means that an earlier statement of the same call wrote the file for another email.
     insert_sql = """
-        INSERT INTO email_attachments (id, content)
+        INSERT INTO email_outbox_files (id, content)
         SELECT f.id, decode(f.content, 'base64')
         FROM json_to_recordset(CAST(%(files)s AS json)) AS f(id uuid, ref text, content text)
         WHERE f.ref IN (
@@ -72,11 +72,11 @@ class PendingFiles:
         [(may_insert,)] = yield Statement(_MAY_INSERT_SQL, {})
         if may_insert is None:
             raise MigrationError(
-                "attachments: the table email_attachments does not exist. Run outbox-mail migrate, or pass store"
+                "attachments: the table email_outbox_files does not exist. Run outbox-mail migrate, or pass store"
             )
         if not may_insert:
             raise MigrationError(
-                "attachments: this role may not insert into email_attachments. Run outbox-mail migrate --roles, "
+                "attachments: this role may not insert into email_outbox_files. Run outbox-mail migrate --roles, "
                 "or grant it INSERT on that table"
             )
 

@@ -51,7 +51,7 @@ class AttachmentStores:
         ``allowed`` lists the folders that may be read, and ``owned`` lists the folders in which any file may be
         deleted. In other folders, only files that the outbox created may be deleted. ``max_concurrent_reads`` applies
         to each folder and priority, so that a bulk backlog cannot keep urgent email from a slow store.
-        ``database`` reads the files in the ``email_attachments`` table.
+        ``database`` reads the files in the ``email_outbox_files`` table.
 
         Raises ``ConfigurationError`` if a folder URL is malformed or its driver is not installed.
         """

@@ -27,7 +27,7 @@ _DEFAULT_ADVICE: Final = (
     "delete their rows from the email_files_to_remove table"
 )
 _DATABASE_ADVICE: Final = (
-    "Upgrade every worker, and let them delete from email_attachments: outbox-mail migrate --roles"
+    "Upgrade every worker, and let them delete from email_outbox_files: outbox-mail migrate --roles"
 )
 _CAN_READ_QUEUE_SQL: Final = "SELECT WHERE has_table_privilege(to_regclass('email_files_to_remove'), 'SELECT')"
 

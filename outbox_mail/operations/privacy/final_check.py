@@ -33,7 +33,7 @@ from outbox_mail.outbox.db.timeouts import set_transaction_parameters
 # Attachment files are not searched in any store. The console role cannot read the other tables, which hold tokens,
 # provider health, received events' ids and templates' lifetimes.
 _SKIPPED_TABLES: Final = frozenset(
-    {"email_attachments", "outbox_oauth_tokens", "outbox_provider_records", "outbox_inbox", "email_template_retention"}
+    {"email_outbox_files", "outbox_oauth_tokens", "outbox_provider_records", "outbox_inbox", "email_template_retention"}
 )
 _MAILBOX_COLUMNS: Final = frozenset({"to", "cc", "bcc", "sender", "reply_to", "recipient", "address", "words"})
 # Applications build these by joining words, so user-ada@example.com may well mean ada@example.com.

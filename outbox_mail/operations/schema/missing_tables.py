@@ -12,12 +12,22 @@ from outbox_mail.errors import MigrationError
 from outbox_mail.events.tables import inbox_metadata
 from outbox_mail.events.tables import metadata as events
 from outbox_mail.mail.cancel_function import FUNCTION_NAME
+from outbox_mail.mail.tables import email_outbox_files
 from outbox_mail.mail.tables import metadata as mail
 from outbox_mail.operations.schema.search_path import QueryRunner
 from outbox_mail.operations.schema.version import OPTIONAL_TABLES, find_newer_revision, read_current_revisions
 
 _METADATA: Final = (mail, events, inbox_metadata)
 _TABLES: Final = {**mail.tables, **events.tables, **inbox_metadata.tables}
+# Formats 16 and 17 may have this table under a name that applications also use. Only its comment shows whose it is.
+_ADOPT_FILES_SQL: Final = f"""\
+DO $$ BEGIN
+    IF obj_description(to_regclass('email_attachments'), 'pg_class') = '{email_outbox_files.comment}' THEN
+        DROP TABLE email_outbox_files;
+        ALTER TABLE email_attachments RENAME TO email_outbox_files;
+        ALTER INDEX email_attachments_pkey RENAME TO email_outbox_files_pkey;
+    END IF;
+END $$"""
 
 
 def list_missing_tables(run_query: QueryRunner, names: Collection[str] = _TABLES.keys()) -> list[str]:
@@ -55,7 +65,7 @@ def describe_unseen_schema(schema: str) -> str:
 
 
 def build_recreate_statements(names: Collection[str], applied: Sequence[str]) -> list[str]:
-    """Return the SQL that creates the named tables, empty and at the latest revision. It drops and deletes nothing.
+    """Return the SQL that creates the named tables, empty and at the latest revision. It deletes no data.
 
     Raises ``MigrationError`` if ``applied`` is the revision of a newer release, whose tables this one cannot know.
     """
@@ -79,6 +89,8 @@ def build_recreate_statements(names: Collection[str], applied: Sequence[str]) ->
     for metadata in _METADATA:
         tables = [table for table in metadata.tables.values() if table.name in names]
         metadata.create_all(engine, tables, checkfirst=False)
+    if email_outbox_files.name in names:
+        statements.append(_ADOPT_FILES_SQL)
     for table in _TABLES.values():
         if table.name not in names:
             statements.extend(_build_foreign_key_statements(table, names))

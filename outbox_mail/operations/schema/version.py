@@ -59,7 +59,7 @@ OPTIONAL_OBJECTS: Final = {
     ),
 }
 """Maps each optional revision to the indexes and CHECK constraints that it creates."""
-OPTIONAL_TABLES: Final = {"email_attachments": _ATTACHMENTS_VERSION}
+OPTIONAL_TABLES: Final = {"email_outbox_files": _ATTACHMENTS_VERSION}
 """Maps each table that no process requires to the revision that creates it."""
 LATEST_VERSION: Final = max(REQUIRED_VERSION, *OPTIONAL_FEATURES)
 """The last revision that this release contains."""

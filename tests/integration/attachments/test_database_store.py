@@ -1,4 +1,4 @@
-"""The services treat a file in ``email_attachments`` like any other that the outbox owns, and need no setting."""
+"""The services treat a file in ``email_outbox_files`` like any other that the outbox owns, and need no setting."""
 
 from __future__ import annotations
 
@@ -44,8 +44,8 @@ Connection = psycopg.Connection[Any]
 BuildDelivery = Callable[..., DeliveryPipeline]
 ADA = "ada@example.com"
 NO_STORES = AttachmentStores(())
-REVOKE = "REVOKE ALL ON email_attachments FROM outbox_worker, outbox_console"
-RENAME = "ALTER TABLE email_attachments RENAME TO absent"
+REVOKE = "REVOKE ALL ON email_outbox_files FROM outbox_worker, outbox_console"
+RENAME = "ALTER TABLE email_outbox_files RENAME TO absent"
 
 
 @pytest.fixture
@@ -109,7 +109,7 @@ def fetch_state(connection: Connection, id_: UUID) -> Any:
 
 
 def list_blocked_readers(connection: Connection) -> list[int]:
-    sql = """SELECT pid FROM pg_locks WHERE NOT granted AND relation = 'email_attachments'::regclass
+    sql = """SELECT pid FROM pg_locks WHERE NOT granted AND relation = 'email_outbox_files'::regclass
         AND database = (SELECT oid FROM pg_database WHERE datname = current_database())"""
     return [pid for (pid,) in connection.execute(sql)]
 
@@ -179,7 +179,7 @@ def test_blocked_reads_leave_connections_for_other_email(
     ids = [insert_email_with_files(connection, b"%PDF") for _ in range(8)]
 
     with ThreadPoolExecutor(8) as pool, psycopg.connect(database_url) as locker:
-        locker.execute("LOCK email_attachments")
+        locker.execute("LOCK email_outbox_files")
         pool.map(delivery.deliver, ids)
         wait_until(lambda: set(read_statuses(connection).values()) == {"SENDING"})
         wait_until(lambda: len(list_blocked_readers(connection)) >= 2)
@@ -195,7 +195,7 @@ def test_lost_connection_only_delays_the_email(
 ) -> None:
     delivery, id_ = build_delivery(max_attempts=1), insert_email_with_files(connection, b"%PDF")
     with ThreadPoolExecutor(1) as pool, psycopg.connect(database_url) as locker:
-        locker.execute("LOCK email_attachments")
+        locker.execute("LOCK email_outbox_files")
         delivered = pool.submit(delivery.deliver, id_)
         wait_until(lambda: list_blocked_readers(connection))
         connection.execute("SELECT pg_terminate_backend(%s)", list_blocked_readers(connection))
@@ -272,7 +272,7 @@ def test_retention_deletes_a_shared_file_with_its_last_email(
 
 def test_sweep_queues_only_old_unreferenced_files(connection: Connection, worker: Connection) -> None:
     connection.execute(
-        """INSERT INTO email_attachments
+        """INSERT INTO email_outbox_files
             SELECT gen_random_uuid(), '', now() - interval '9 days' FROM generate_series(1, 501)"""
     )
     insert_file(connection, age_days=1)
@@ -321,7 +321,7 @@ def test_missing_file_is_reported(
     connection: Connection, console: Connection, settings: Settings, build_delivery: BuildDelivery
 ) -> None:
     sent, pending = (insert_email_with_files(connection, b"%PDF", status=status) for status in ("SENT", "PENDING"))
-    connection.execute("DELETE FROM email_attachments")
+    connection.execute("DELETE FROM email_outbox_files")
 
     build_delivery().deliver(pending)
 

@@ -28,14 +28,14 @@ def build_email(*contents: bytes, **options: Any) -> Any:
 
 
 def fetch_files(connection: Connection) -> list[bytes]:
-    return [content for (content,) in connection.execute("SELECT content FROM email_attachments ORDER BY 1")]
+    return [content for (content,) in connection.execute("SELECT content FROM email_outbox_files ORDER BY 1")]
 
 
 def fetch_attached(connection: Connection) -> list[bytes | None]:
     """Return the content behind each reference of each email."""
     rows = connection.execute(
         """SELECT f.content FROM email_messages m CROSS JOIN jsonb_array_elements(m.attachments) WITH ORDINALITY a
-            LEFT JOIN email_attachments f ON a.value ->> 'storage_ref' = 'database://attachments/' || f.id
+            LEFT JOIN email_outbox_files f ON a.value ->> 'storage_ref' = 'database://attachments/' || f.id
             ORDER BY m.id, a.ordinality"""
     )
     return [content for (content,) in rows]
@@ -82,7 +82,7 @@ def test_only_files_of_written_emails_are_stored(isolation: str, connection: Con
 def test_email_and_file_commit_together_with_autocommit(connection: Connection) -> None:
     enqueue(connection, **build_email(b"pdf"))
 
-    assert connection.execute("SELECT m.xmin = f.xmin FROM email_messages m, email_attachments f").fetchall() == [
+    assert connection.execute("SELECT m.xmin = f.xmin FROM email_messages m, email_outbox_files f").fetchall() == [
         (True,)
     ]
 
@@ -97,14 +97,14 @@ def test_other_emails_take_one_statement_that_does_not_need_the_table(database_u
         enqueue_many(mine, [build_email(), build_email(attachments=[stored])])
 
     assert len(statements) == 3
-    assert "email_attachments" not in "".join(statements)
+    assert "email_outbox_files" not in "".join(statements)
 
 
 @pytest.mark.parametrize(
     ("change", "remedy"),
     [
-        (b"DROP TABLE email_attachments", "outbox-mail migrate,"),
-        (b"REVOKE ALL ON email_attachments FROM outbox_producer; SET LOCAL ROLE outbox_producer", "migrate --roles"),
+        (b"DROP TABLE email_outbox_files", "outbox-mail migrate,"),
+        (b"REVOKE ALL ON email_outbox_files FROM outbox_producer; SET LOCAL ROLE outbox_producer", "migrate --roles"),
     ],
 )
 def test_missing_migration_is_named_and_keeps_the_transaction_usable(
@@ -167,7 +167,7 @@ def test_content_appears_in_no_repr_or_database_error(database_url: str) -> None
     content = b"diagnosis"
     email = build_email(content)
     with sqlalchemy_connection(database_url) as mine:
-        mine.exec_driver_sql("ALTER TABLE email_attachments ADD CHECK (false)")
+        mine.exec_driver_sql("ALTER TABLE email_outbox_files ADD CHECK (false)")
         with pytest.raises(sa.exc.IntegrityError) as caught:
             enqueue(mine, **email)
 

@@ -107,7 +107,7 @@ def test_repair_at_an_earlier_revision_adds_nothing_of_a_later_one(connection: C
         upgrade("0017")
 
     assert connection.execute("SELECT FROM outbox_cancel_emails(idempotency_key => 'k')").fetchall() == []
-    assert connection.execute("SELECT to_regclass('email_attachments')").fetchone() == (None,)
+    assert connection.execute("SELECT to_regclass('email_outbox_files')").fetchone() == (None,)
     assert check_migrations(connection).level is Severity.WARNING
 
 

@@ -151,9 +151,11 @@ def upgrade_in_application_revision(database_url: str) -> None:
 
 
 def test_attachments_table_is_recreated_without_compression(connection: Connection, database_url: str) -> None:
-    query = "SELECT attstorage FROM pg_attribute WHERE attrelid = 'email_attachments'::regclass AND attname = 'content'"
+    query = (
+        "SELECT attstorage FROM pg_attribute WHERE attrelid = 'email_outbox_files'::regclass AND attname = 'content'"
+    )
     assert connection.execute(query).fetchall() == [("e",)]
-    connection.execute("DROP TABLE email_attachments")
+    connection.execute("DROP TABLE email_outbox_files")
 
     migrate(database_url)
 

@@ -64,7 +64,7 @@ def test_every_text_column_is_searched_or_declared_free_of_personal_data(connect
         if column not in searched.get(table, ())
         and column not in _FREE_OF_PERSONAL_DATA.get(table.removesuffix("_archive"), "").split()
         # A file is deleted with its emails, and is not searched in any store.
-        and (table, column) != ("email_attachments", "content")
+        and (table, column) != ("email_outbox_files", "content")
     ] == []
 
 

@@ -74,4 +74,4 @@ def test_cleanup_deletes_only_the_files_of_the_test(connection: psycopg.Connecti
 
     recorder.delete_committed_rows()
 
-    assert connection.execute("SELECT content FROM email_attachments").fetchall() == [(b"ada",)]
+    assert connection.execute("SELECT content FROM email_outbox_files").fetchall() == [(b"ada",)]

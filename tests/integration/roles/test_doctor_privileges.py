@@ -44,7 +44,7 @@ def test_outdated_grants_are_a_problem(
 def test_missing_grants_on_the_optional_table_are_a_warning(
     login: Login, redis_url: str, connection: psycopg.Connection[Any]
 ) -> None:
-    connection.execute("REVOKE ALL ON email_attachments FROM outbox_worker")
+    connection.execute("REVOKE ALL ON email_outbox_files FROM outbox_worker")
 
     checks = {check.name: check for check in run_database_checks(login("worker"), redis_url)}
 

@@ -64,7 +64,7 @@ def test_only_workers_and_operators_can_read_attachments(connection: psycopg.Con
     rows = connection.execute(
         """SELECT privilege, array_agg(role ORDER BY role)
             FROM unnest(%s::text[]) role, unnest(ARRAY['SELECT', 'INSERT', 'UPDATE']) privilege
-            WHERE has_any_column_privilege('outbox_' || role, 'email_attachments', privilege) GROUP BY 1""",
+            WHERE has_any_column_privilege('outbox_' || role, 'email_outbox_files', privilege) GROUP BY 1""",
         [list(DATABASE_ROLES)],
     )
 

@@ -45,7 +45,7 @@ def test_pdf_arrives_through_each_kind_of_connection(deployment: Deployment, dat
     for handle in ASYNC_HANDLES:
         asyncio.run(produce_async(handle, url))
     handles = HANDLES + ASYNC_HANDLES
-    assert deployment.query("SELECT count(*) FROM email_attachments") == [(len(handles),)]
+    assert deployment.query("SELECT count(*) FROM email_outbox_files") == [(len(handles),)]
 
     deployment.start_relay()
     deployment.start_worker()

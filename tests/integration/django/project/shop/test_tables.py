@@ -57,7 +57,7 @@ def migrate(*arguments: str, **options: object) -> str:
 def return_to_revision_0015() -> None:
     migrate("outbox_mail", "0016")
     execute("DROP FUNCTION outbox_cancel_emails; UPDATE outbox_alembic_version SET version_num = '0015'")
-    execute("DROP TABLE email_attachments")
+    execute("DROP TABLE email_outbox_files")
     execute("ALTER TABLE outbox_events DROP required_entities, DROP replaced_types, DROP retried_types")
     execute("DROP INDEX outbox_event_deliveries_unsent, outbox_event_deliveries_unreplaced")
     execute("ALTER TABLE outbox_event_deliveries DROP is_replacing")
