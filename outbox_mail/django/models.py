@@ -143,7 +143,7 @@ class OutboxAttachment(OutboxModel):
     id = models.UUIDField(primary_key=True)
 
     class Meta(OutboxModel.Meta):
-        db_table = "email_attachments"
+        db_table = "email_outbox_files"
         default_permissions = ()
 
 

@@ -18,7 +18,7 @@ class Migration(migrations.Migration):
                     name="OutboxAttachment",
                     fields=[("id", models.UUIDField(primary_key=True, serialize=False))],
                     options={
-                        "db_table": "email_attachments",
+                        "db_table": "email_outbox_files",
                         "base_manager_name": "_fixture_manager",
                         "default_permissions": (),
                         # A new content type would shift the ids that fixtures contain.
