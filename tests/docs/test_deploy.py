@@ -1,20 +1,27 @@
-"""The systemd and Kubernetes examples use valid commands and allow a graceful shutdown."""
+"""The production settings, and the deployment guide's systemd, Kubernetes and staging examples."""
 
 from __future__ import annotations
 
 import configparser
 import re
 import shlex
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from typing import Any
 
+import psycopg
 import pytest
 import typer
 import yaml
 
+from outbox_mail import enqueue
 from outbox_mail.cli.app import app
 from outbox_mail.mail.from_address import parse_default_sender
 from outbox_mail.mail.providers.config import load_provider_config
 from outbox_mail.settings import Settings, load_settings
+from tests.support.commands import InProcessRunner
+from tests.support.emails import insert_email, read_statuses
+from tests.support.guides import read_section
 
 
 def read_snippet(root: Path, kind: str, page: str = "how-to/deploy") -> str:
@@ -37,6 +44,37 @@ def test_example_settings_are_valid(root: Path, monkeypatch: pytest.MonkeyPatch)
     assert not settings.provider_is_missing
     assert list(load_provider_config(settings).urls) == ["smtp"]
     assert parse_default_sender(settings)
+
+
+@pytest.mark.parametrize(
+    "file",
+    [
+        "README.md",
+        ".env.example",
+        "docs/tutorial/first-outbox.md",
+        "docs/how-to/deploy.md",
+        "docs/reference/settings.md",
+    ],
+)
+def test_production_settings_wait_for_new_templates(root: Path, file: str) -> None:
+    assert "OUTBOX_MAIL_TEMPLATE_GRACE_SECONDS=600" in (root / file).read_text().splitlines()
+
+
+def test_staging_command_cancels_every_pending_email(
+    database_url: str, connection: psycopg.Connection[Any], tmp_path: Path
+) -> None:
+    (command,) = re.findall(r"outbox-mail (cancel .*)", read_section("deploy", "Keep staging from emailing customers"))
+    env_file = tmp_path / "staging.env"
+    env_file.write_text(f"OUTBOX_MAIL_DATABASE_URL='{database_url}'\n")
+    sent = insert_email(connection, "SENT")
+    new = enqueue(connection, to="ayse@example.com", template="WELCOME")
+    tomorrow = datetime.now(UTC) + timedelta(days=1)
+    scheduled = enqueue(connection, to="ayse@example.com", template="REMINDER", send_at=tomorrow)
+
+    result = InProcessRunner(USER="ayse")(*shlex.split(command.replace("staging.env", str(env_file))), "--yes")
+
+    assert result.code == 0, result.err
+    assert read_statuses(connection) == {sent: "SENT", new: "cancelled", scheduled: "cancelled"}
 
 
 def test_systemd_unit_allows_graceful_shutdown(root: Path, commands: set[str]) -> None:

@@ -14,6 +14,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 from outbox_mail import enqueue
 from outbox_mail.testing.sink import Sink
+from outbox_mail.testing.waiting import wait_until
 from tests.support.handles import driver_url
 from tests.support.tutorials import TutorialRunner
 
@@ -67,7 +68,8 @@ def test_second_example_cancels_the_reminder_and_prints_the_states(
     assert capsys.readouterr().out == "ORDER_CONFIRMED waiting\nPAYMENT_REMINDER cancelled\n"
 
 
-def test_production_setup_creates_the_stated_tables_and_sends_email(
+@pytest.mark.timeout(600)
+def test_production_setup_creates_the_stated_tables_and_waits_for_a_new_template(
     root: Path, database_url: str, connection: psycopg.Connection[Any], tmp_path: Path
 ) -> None:
     section = (root / "README.md").read_text().partition("## Run in production")[2]
@@ -83,7 +85,17 @@ def test_production_setup_creates_the_stated_tables_and_sends_email(
         settings = re.sub(r"smtp://\S+", sink.url, settings)
         runner.write("outbox.env", settings.replace("/srv/shop", str(tmp_path)))
         runner.run_and_check(migrate, "…\n")
-        enqueue(connection, to="ayse@example.com", template="WELCOME")
+        enqueue(connection, to="ayse@example.com", template="NEW")
+        runner.start_in_background(f"exec {run}")
+        try:
+            errors = "SELECT error_code FROM email_messages WHERE error_code IS NOT NULL"
+            wait_until(lambda: connection.execute(errors).fetchall(), 120, "the old worker to try the email")
+        finally:
+            runner.stop()
+        assert connection.execute("SELECT status FROM email_messages").fetchall() == [("PENDING",)]
+
+        (tmp_path / "templates/WELCOME").rename(tmp_path / "templates/NEW")
+        runner = TutorialRunner(tmp_path)
         runner.start_in_background(f"exec {run}")
         try:
             (email,) = sink.wait_for(1, timeout_seconds=120)

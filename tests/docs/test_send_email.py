@@ -9,7 +9,7 @@ from types import SimpleNamespace
 
 import psycopg
 import pytest
-from sqlalchemy import create_engine
+from sqlalchemy import create_engine, text
 from sqlalchemy.orm import Session
 
 from outbox_mail import Attachment, Priority, cancel, enqueue
@@ -43,6 +43,7 @@ def test_enqueue_example_stores_one_email_when_repeated(session, connection):
     order = SimpleNamespace(id=42, name="Ayşe", email="ayse@example.com", total=Decimal("12.50"))
 
     for _ in range(2):
+        session.execute(text("SELECT 1"))  # Loading the order begins a transaction.
         exec(EXAMPLES["enqueue"], {"session": session, "order": order})
 
     assert connection.execute("SELECT template, entity_id FROM email_messages").fetchall() == [
@@ -94,6 +95,7 @@ def test_worker_can_load_an_image_or_invitation(connection, tmp_path, filename, 
 )
 def test_cancel_example(session, connection, capsys, status, result, output):
     id_ = insert_email(connection, status, template="REMINDER", entity_type="appointment", entity_id="7")
+    session.execute(text("SELECT 1"))
 
     exec(EXAMPLES["cancel"], {"session": session, "appointment": SimpleNamespace(id=7)})
 
@@ -101,12 +103,37 @@ def test_cancel_example(session, connection, capsys, status, result, output):
     assert capsys.readouterr().out == output
 
 
-def test_move_example_leaves_one_reminder(session, connection):
-    appointment = SimpleNamespace(id=7, email="ayse@example.com")
-    names = {"cancel": cancel, "enqueue": enqueue, "timedelta": timedelta}
+@pytest.fixture
+def schedule_reminder():
+    names = {"enqueue": enqueue, "UTC": UTC, "datetime": datetime, "timedelta": timedelta}
     exec(EXAMPLES["schedule"], names)
+    return names["schedule_reminder"]
+
+
+@pytest.mark.parametrize(("hours", "is_due"), [(48, False), (2, True)])
+def test_reminder_expires_when_the_appointment_starts(connection, schedule_reminder, hours, is_due):
+    starts_at = datetime.now(UTC) + timedelta(hours=hours)
+
+    schedule_reminder(connection, SimpleNamespace(id=7, email="ayse@example.com", starts_at=starts_at))
+
+    rows = connection.execute("SELECT expires_at, due_at <= now() FROM email_messages").fetchall()
+    assert rows == [(starts_at, is_due)]
+
+
+def test_past_appointment_gets_no_reminder(connection, schedule_reminder):
+    starts_at = datetime.now(UTC) - timedelta(minutes=1)
+
+    schedule_reminder(connection, SimpleNamespace(id=7, email="ayse@example.com", starts_at=starts_at))
+
+    assert read_statuses(connection) == {}
+
+
+def test_move_example_leaves_one_reminder(session, connection, schedule_reminder):
+    appointment = SimpleNamespace(id=7, email="ayse@example.com")
+    names = {"cancel": cancel, "schedule_reminder": schedule_reminder}
 
     for new_time in (NEXT_WEEK, NEXT_WEEK + timedelta(hours=5)):
+        session.execute(text("SELECT 1"))
         exec(EXAMPLES["move"], names | {"session": session, "appointment": appointment, "new_time": new_time})
 
     pending = connection.execute("SELECT send_at FROM email_messages WHERE status = 'PENDING'").fetchall()

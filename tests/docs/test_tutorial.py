@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shlex
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -36,7 +37,8 @@ def test_email_tutorial(root: Path, redis_url: str, runner: TutorialRunner) -> N
 @pytest.mark.timeout(600)
 def test_email_tutorials_production_settings(root: Path, empty_url: str, runner: TutorialRunner) -> None:
     page = (root / "docs/tutorial/first-outbox.md").read_text()
-    follow_tutorial("\n".join(re.findall(r"`templates/\S+`\n\n```.*?```", page, re.DOTALL)), runner)
+    runner.run_and_check("outbox-mail init", "…\n")
+    follow_tutorial("\n".join(re.findall(r"`(?:templates/\S+|\w+\.py)`\n\n```.*?```", page, re.DOTALL)), runner)
     settings, commands = re.findall(r"```sh\n(.*?)```", page.partition("## 6. Send real email")[2], re.DOTALL)
     migrate, send_test, run = commands.splitlines()
 
@@ -47,10 +49,13 @@ def test_email_tutorials_production_settings(root: Path, empty_url: str, runner:
         runner.run_and_check(send_test, "…\n")
         runner.start_in_background(run)
         runner.run_and_check(f"{send_test} --enqueue", "…\n")
+        sink.wait_for(2, 180)
+        runner.run_and_check(f"env OUTBOX_MAIL_DATABASE_URL={shlex.quote(empty_url)} python report.py", "…\n")
 
-        emails = sink.wait_for(2, 180)
+        *emails, report = sink.wait_for(3, 180)
 
     assert [(email.sender, *email.recipients) for email in emails] == [("hello@shop.example", "you@example.com")] * 2
+    assert b"orders.csv" in report.data
 
 
 @pytest.mark.timeout(600)
