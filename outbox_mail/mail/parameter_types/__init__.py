@@ -14,8 +14,9 @@ The column maps the name of a parameter to ``{"shape": shape}``. A shape is one 
 A dictionary's ``keys`` holds an entry, like that of a parameter, for each key that was not a plain string. There, a
 shape may also be ``{"type": "integer"}``.
 
-Any shape may have ``traits``, which ``mail/templates/data/traits.py`` lists. A ``default`` among them is an entry that also
-has the JSON ``value``. ``stored`` is the JSON value of an enum member, so that an edited value does not keep its name.
+Any shape may have ``traits``, which ``mail/templates/data/traits.py`` lists. A ``default`` among them is an entry that
+also has the JSON ``value``. ``stored`` is the JSON value of an enum member, so that an edited value does not keep its
+name.
 
 The stored text of a time ends at milliseconds. The remaining digits are listed in ``microseconds`` beside ``shape``,
 one number for each datetime and time in the parameter, so that the lines of an order can share a shape.

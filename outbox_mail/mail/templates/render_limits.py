@@ -29,7 +29,7 @@ except ImportError:  # MarkupSafe 2, or a build without the C extension
 _CLOCK_CHECK_INTERVAL: Final = 2000
 _SLOW_OPERATION_WEIGHT: Final = 100
 _SCALAR_COST: Final = 8
-_SCALARS: Final = frozenset({int, float, bool, type(None)})
+SCALAR_TYPES: Final = frozenset({int, float, bool, type(None)})
 _RICH_CONTAINERS: Final = frozenset({RichDict, RichTuple})
 
 
@@ -136,7 +136,7 @@ class RenderCostMeter:
                 budget.left -= len(value)
             else:
                 budget.left -= _SCALAR_COST
-                if kind not in _SCALARS:
+                if kind not in SCALAR_TYPES:
                     value = fallback(value)
                 elif value is None:
                     value = ""
@@ -154,7 +154,7 @@ class RenderCostMeter:
         def escape_html(value: Any) -> str:
             kind = type(value)
             if kind is not str:
-                return str(count_output_size(value)) if kind in _SCALARS else escape(count_output_size(value))
+                return str(count_output_size(value)) if kind in SCALAR_TYPES else escape(count_output_size(value))
             text = escaped(value)
             # Text that needs no escaping is not copied, so it is charged only when the fragments are joined.
             if text is not value:
@@ -187,7 +187,7 @@ class RenderCostMeter:
         limit = self.limits.output_chars
         total = 0
         pending = [value]
-        while pending:
+        while pending and total <= limit:
             item = pending.pop()
             kind = type(item)
             if isinstance(item, str):
@@ -202,15 +202,10 @@ class RenderCostMeter:
                 total += len(item) + 1
                 pending.extend(item)
             else:
-                if kind not in _SCALARS:
+                if kind not in SCALAR_TYPES:
                     self._require_allowed_type(item)
                 total += _SCALAR_COST
-            if total > limit:
-                raise RenderLimitError(
-                    f"the template creates a value larger than {limit} characters. "
-                    "Shorten the text or list that it builds"
-                )
-        self.tick(total)
+        self.reserve_output_size(total)
 
     @staticmethod
     def _require_allowed_type(item: Any) -> None:

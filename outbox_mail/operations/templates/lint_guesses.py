@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from typing import Final
 
 from outbox_mail.mail.templates.inspection.analysis import FilterUse, TemplateAnalysis
+from outbox_mail.mail.templates.jinja.date_attributes import DATE_FILTERS
 from outbox_mail.mail.templates.manifest import FILE_NAME, Manifest
-from outbox_mail.mail.templates.translation.locale_filters import DATE_FILTERS
 from outbox_mail.operations.templates.lint_findings import LintFinding
 
 _WORD_FILTERS: Final = DATE_FILTERS | {"duration", "plural"}

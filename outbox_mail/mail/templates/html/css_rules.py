@@ -26,7 +26,7 @@ _GROUPING_RULES: Final = frozenset({"media", "supports", "container", "layer", "
 _CONDITIONAL_MARKUP: Final = re.compile(
     r"<(?:(!(?:--)?\[if\b|template\b|noscript\b)|!(?:--)?\[endif|/template|/noscript)", re.IGNORECASE
 )
-_STYLE_TAG: Final = re.compile("<style", re.IGNORECASE | re.ASCII)
+STYLE_TAG: Final = re.compile("<style", re.IGNORECASE | re.ASCII)
 
 
 class StyleSheet(NamedTuple):
@@ -61,7 +61,7 @@ _ANY_ELEMENT: Final = Selector("*", _UNKNOWN_SPECIFICITY, is_conditional=True)
 
 def find_style_sheets(html: str) -> Iterator[StyleSheet]:
     """Yield the style sheets of the HTML in order, including those in Outlook's conditional comments."""
-    last_start = max((found.end() for found in _STYLE_TAG.finditer(html)), default=0)
+    last_start = max((found.end() for found in STYLE_TAG.finditer(html)), default=0)
     attributes: dict[str, str] = {}
     depth = position = 0
     for token in tokenize_html(html):

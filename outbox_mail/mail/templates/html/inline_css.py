@@ -11,7 +11,13 @@ from typing import Final, NamedTuple
 from css_inline import CSSInliner, InlineError
 
 from outbox_mail.mail.templates.html.css_cascade import Declaration, MatchedRule, build_style_attribute
-from outbox_mail.mail.templates.html.css_rules import StyleSheet, find_style_sheets, parse_rules, parse_style_attribute
+from outbox_mail.mail.templates.html.css_rules import (
+    STYLE_TAG,
+    StyleSheet,
+    find_style_sheets,
+    parse_rules,
+    parse_style_attribute,
+)
 from outbox_mail.mail.templates.html.html_tokenizer import tokenize_html
 
 MAX_TAGS: Final = 5_000
@@ -37,7 +43,6 @@ _NON_NESTING_TAGS: Final = frozenset(
     | {"p", "li", "td", "th", "tr", "tbody", "thead", "tfoot", "dt", "dd", "option"}
 )
 # Avoids lower(), which is ten times slower if the text has any character outside Latin-1.
-_STYLE: Final = re.compile("<style", re.IGNORECASE | re.ASCII)
 _DOCTYPE: Final = re.compile(r"<!doctype[^<>]*+>", re.IGNORECASE)
 _REVEALED: Final = re.compile(r"<(?:!\[(?!endif\]--)|\?)")
 # The inliner rewrites <![if !mso]> as <!--[if !mso]-->, which Outlook treats as a plain comment, so declarations are
@@ -195,7 +200,7 @@ def _mask_declarations(html: str) -> str:
 
 def get_inlining_skip_reason(html: str) -> str | None:
     """Return the reason why CSS inlining must be skipped for this HTML, or None if the CSS can be inlined."""
-    if _STYLE.search(html) is None:
+    if STYLE_TAG.search(html) is None:
         return "the HTML has no <style> element"
     lowered = html.lower()
     start, ends, last = lowered.find("<style"), lowered.rfind("</style"), lowered.rfind("<style")

@@ -15,7 +15,7 @@ from outbox_mail.mail.templates.inspection.expressions import (
     find_defined_names,
 )
 from outbox_mail.mail.templates.inspection.unsafe_html import DynamicLink, UnsafeAttribute, find_unsafe_attributes
-from outbox_mail.mail.templates.jinja.allowlist import TemplateHookFunction
+from outbox_mail.mail.templates.jinja.allowlist import TemplateHookFunction, is_hook_filter
 from outbox_mail.mail.templates.jinja.gettext_functions import GettextFunction, find_gettext_calls
 from outbox_mail.mail.templates.names import is_html_filename
 from outbox_mail.mail.templates.storage.lookup import DisallowedFileError, LocaleLoader
@@ -140,7 +140,7 @@ def analyze_template(environment: Environment, loader: LocaleLoader) -> Template
 
 def _find_filter_uses(environment: Environment, tree: nodes.Template, file: str) -> Iterator[FilterUse]:
     for node in tree.find_all(nodes.Filter):
-        if not isinstance(environment.filters.get(node.name), TemplateHookFunction):
+        if not is_hook_filter(environment, node.name):
             keywords = frozenset(str(keyword.key) for keyword in node.kwargs)
             yield FilterUse(node.name, len(node.args), keywords, file, node.lineno)
 

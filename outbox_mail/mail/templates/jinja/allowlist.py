@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, Final, cast
 
-from jinja2 import StrictUndefined
+from jinja2 import Environment, StrictUndefined
 from jinja2.exceptions import TemplateRuntimeError, UndefinedError
 from jinja2.runtime import BlockReference, LoopContext, Macro, Undefined
 from jinja2.utils import Cycler, Namespace, missing
@@ -135,3 +135,8 @@ class TemplateHookFunction:
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         return self._function(*args, **kwargs)
+
+
+def is_hook_filter(environment: Environment, name: str) -> bool:
+    """Return whether the application's template hook added or replaced the named filter."""
+    return isinstance(environment.filters.get(name), TemplateHookFunction)

@@ -15,6 +15,8 @@ from outbox_mail.mail.templates.data.typed_values import MAX_DATE_FORMAT_CHARS, 
 from outbox_mail.mail.templates.jinja.allowlist import FilterValueError, SizeCheckedStringMethod
 from outbox_mail.mail.templates.render_limits import RenderLimitError
 
+DATE_FILTERS: Final = frozenset({"date", "time", "datetime"})
+"""The filters that take a format and a time zone."""
 DATE_ATTRIBUTES: Final = frozenset({"strftime", "year", "month", "day", "hour", "minute", "second"})
 _VALUE_ATTRIBUTES: Final = DATE_ATTRIBUTES | frozenset(
     """

@@ -16,7 +16,9 @@ from jinja2.tests import TESTS
 from outbox_mail.mail.templates.data.traits import strip_traits
 from outbox_mail.mail.templates.data.typed_values import TypedText
 from outbox_mail.mail.templates.jinja.allowlist import DATA_TYPES
+from outbox_mail.mail.templates.jinja.internals import count_context_arguments
 from outbox_mail.mail.templates.jinja.sandbox import ResourceLimitedEnvironment
+from outbox_mail.mail.templates.jinja.string_limits import check_join_size, check_printf_size, check_replace_size
 from outbox_mail.mail.templates.jinja.value_filters import build_value_filters
 from outbox_mail.mail.templates.render_limits import RenderLimitError
 
@@ -57,8 +59,7 @@ def add_filters(environment: ResourceLimitedEnvironment, more: Mapping[str, Call
 def _wrap_filter_with_limits(
     environment: ResourceLimitedEnvironment, name: str, function: Callable[..., Any]
 ) -> Callable[..., Any]:
-    # Jinja2 passes the context as the first argument to filters marked with jinja_pass_arg.
-    first = 1 if hasattr(function, "jinja_pass_arg") else 0
+    first = count_context_arguments(function)
     check = _CHECKS.get(name)
     limits = _LIMITS.get(name, {})
     checked = bool(check or limits)
@@ -78,7 +79,7 @@ def _wrap_filter_with_limits(
         for value in kwargs.values():
             require_data(value)
         if name == "format":
-            environment.check_printf_size(args[first], kwargs or list(args[first + 1 :]))
+            check_printf_size(environment, args[first], kwargs or list(args[first + 1 :]))
         elif checked:
             arguments = dict(zip(names, args[first:], strict=False)) | kwargs
             for parameter, limit in limits.items():
@@ -157,13 +158,13 @@ def _check_indent_output_size(env: ResourceLimitedEnvironment, arguments: Argume
 def _check_replace_output_size(env: ResourceLimitedEnvironment, arguments: Arguments) -> None:
     text, old, new, count = (arguments.get(name) for name in ("s", "old", "new", "count"))
     if isinstance(text, str) and isinstance(old, str) and isinstance(new, str):
-        env.check_replace_size(text, old, new, count if isinstance(count, int) else None)
+        check_replace_size(env, text, old, new, count if isinstance(count, int) else None)
 
 
 def _check_join_output_size(env: ResourceLimitedEnvironment, arguments: Arguments) -> None:
     value, separator = arguments.get("value"), arguments.get("d", "")
     if isinstance(value, (str, list, tuple, dict, range)):
-        env.check_join_size(separator if isinstance(separator, str) else str(separator), value)
+        check_join_size(env, separator if isinstance(separator, str) else str(separator), value)
 
 
 _CHECKS: Final[Mapping[str, Callable[[ResourceLimitedEnvironment, Arguments], None]]] = {

@@ -118,26 +118,27 @@ def _parse_count(value: Any) -> int:
     return int(number) if number.is_integer() else 2
 
 
+def _find_calls(environment: Environment, tree: nodes.Template) -> Iterator[tuple[nodes.Call, dict[str, nodes.Expr]]]:
+    """Yield each call of a gettext function, and its positional arguments by name."""
+    for call in tree.find_all(nodes.Call):
+        function: object = environment.globals.get(call.node.name) if isinstance(call.node, nodes.Name) else None
+        if isinstance(function, GettextFunction):
+            yield call, dict(zip(function.arguments, call.args, strict=False))
+
+
 def find_gettext_calls(environment: Environment, tree: nodes.Template) -> Iterator[tuple[nodes.Call, bool]]:
     """Yield each call of a gettext function, and whether its message is a literal."""
-    for call in tree.find_all(nodes.Call):
-        if not isinstance(call.node, nodes.Name):
-            continue
-        function: object = environment.globals.get(call.node.name)
-        if isinstance(function, GettextFunction):
-            texts = [node for name, node in zip(function.arguments, call.args, strict=False) if name != "num"]
-            yield call, call.dyn_args is None and all(isinstance(text, nodes.Const) for text in texts)
+    for call, arguments in _find_calls(environment, tree):
+        texts = [node for name, node in arguments.items() if name != "num"]
+        yield call, call.dyn_args is None and all(isinstance(text, nodes.Const) for text in texts)
 
 
 def find_message_keys(environment: Environment, tree: nodes.Template) -> Iterator[str]:
     """Yield the catalogue keys of the literal messages in a file."""
-    for call in tree.find_all(nodes.Call):
-        function: object = environment.globals.get(call.node.name) if isinstance(call.node, nodes.Name) else None
-        if isinstance(function, GettextFunction):
-            arguments = zip(function.arguments, call.args, strict=False)
-            literals = {name: node.value for name, node in arguments if isinstance(node, nodes.Const)}
-            if "message" in literals:
-                yield from _build_keys(literals)
+    for _, arguments in _find_calls(environment, tree):
+        literals = {name: node.value for name, node in arguments.items() if isinstance(node, nodes.Const)}
+        if "message" in literals:
+            yield from _build_keys(literals)
 
 
 def find_format_strings(tree: nodes.Template) -> Iterator[nodes.Node | None]:

@@ -19,6 +19,7 @@ from outbox_mail.mail.templates.data.typed_values import TypedText, convert_scal
 from outbox_mail.mail.templates.data.untyped_numbers import JoinedDigits
 from outbox_mail.mail.templates.jinja.allowlist import DATA_TYPES, TemplateHookFunction
 from outbox_mail.mail.templates.jinja.gettext_functions import GETTEXT_FUNCTIONS, GettextFunction
+from outbox_mail.mail.templates.jinja.internals import count_context_arguments
 from outbox_mail.mail.templates.jinja.sandbox import ResourceLimitedEnvironment
 from outbox_mail.mail.templates.render_limits import RenderLimitError
 
@@ -112,11 +113,11 @@ def _wrap_value(environment: ResourceLimitedEnvironment, name: str, value: Any) 
         return value
     if not callable(value):
         return _convert_to_data(value, visit_item)
-    pass_arg = getattr(value, "jinja_pass_arg", None)
+    first = count_context_arguments(value)
 
     def call_with_limits(*args: Any, **kwargs: Any) -> Any:
         environment.slow()
-        template_args = args[1:] if pass_arg else args
+        template_args = args[first:]
         for argument in (*template_args, *kwargs.values()):
             environment.require_plain_data(argument)
         try:
@@ -124,11 +125,11 @@ def _wrap_value(environment: ResourceLimitedEnvironment, name: str, value: Any) 
         except (UndefinedError, RenderLimitError, MemoryError):
             raise
         except Exception as error:  # noqa: BLE001 - its message may contain a parameter's value
-            environment.meter.count_value_size([args[1 if pass_arg else 0 :], kwargs])  # Reports a missing parameter.
+            environment.meter.count_value_size([template_args, kwargs])  # Reports a missing parameter.
             raise TemplateRuntimeError(f"{name} from {HOOK_VARIABLE} raised {type(error).__name__}") from None
         return environment.measure(_convert_to_data(result, visit_item))
 
-    return TemplateHookFunction(call_with_limits, pass_arg)
+    return TemplateHookFunction(call_with_limits, getattr(value, "jinja_pass_arg", None))
 
 
 def _convert_to_data(value: Any, visit: Callable[[object], None]) -> Any:

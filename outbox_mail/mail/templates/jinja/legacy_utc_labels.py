@@ -15,9 +15,9 @@ from typing import Final
 
 from jinja2 import Environment, nodes
 
-from outbox_mail.mail.templates.jinja.allowlist import TemplateHookFunction
+from outbox_mail.mail.templates.jinja.allowlist import is_hook_filter
+from outbox_mail.mail.templates.jinja.date_attributes import DATE_FILTERS
 from outbox_mail.mail.templates.jinja.gettext_functions import GETTEXT_FUNCTIONS
-from outbox_mail.mail.templates.translation.locale_filters import DATE_FILTERS
 
 _GAP: Final = r"(?:[ \xa0]|&nbsp;|</?(?:b|i|em|span|strong)>)*"
 # "UTC+3" and "UTC -5" name other zones.
@@ -45,7 +45,7 @@ def mark_filters_labelled_utc(environment: Environment, tree: nodes.Template) ->
     if not values:
         return
     for node in list(tree.find_all(nodes.Filter)):
-        is_custom = isinstance(environment.filters.get(node.name), TemplateHookFunction)
+        is_custom = is_hook_filter(environment, node.name)
         if _uses_default_zone(node) and not is_custom and node.node in values:
             keyword = nodes.Keyword("is_labelled_utc", nodes.Const(True), lineno=node.lineno)
             node.kwargs.append(keyword)  # type: ignore[arg-type]  # Jinja2 annotates the keywords as pairs.

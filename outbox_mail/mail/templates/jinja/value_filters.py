@@ -17,6 +17,7 @@ from outbox_mail.mail.templates.data.printf import format_printf, replace_none
 from outbox_mail.mail.templates.data.traits import strip_traits
 from outbox_mail.mail.templates.data.typed_values import TypedText, unwrap_value, wrap_result
 from outbox_mail.mail.templates.data.untyped_numbers import reject_joined_digits
+from outbox_mail.mail.templates.jinja.internals import count_context_arguments
 
 _JINJA_FILTERS: Final[Mapping[str, Any]] = FILTERS
 _WORD: Final = re.compile(r"\S+")
@@ -69,8 +70,7 @@ def build_value_filters() -> dict[str, Callable[..., Any]]:
 
 
 def _wrap_text_filter(function: Callable[..., Any]) -> Callable[..., Any]:
-    # Jinja2 passes the context as the first argument to filters marked with jinja_pass_arg.
-    index = int(hasattr(function, "jinja_pass_arg"))
+    index = count_context_arguments(function)
 
     @functools.wraps(function)
     def call_with_text(*args: Any, **kwargs: Any) -> Any:

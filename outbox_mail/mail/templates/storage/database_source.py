@@ -20,9 +20,7 @@ from outbox_mail.errors import DatabaseUnavailableError, ErrorClass, TemplateErr
 from outbox_mail.mail.templates.storage.file_cache import REFRESH_TIMEOUT_SECONDS
 from outbox_mail.mail.templates.storage.sources import DATABASE, FileTree
 
-logger = logging.getLogger(
-    "outbox_mail.mail.templates.storage.database_source"
-)  # Logging configurations use this name.
+logger = logging.getLogger("outbox_mail.mail.templates.database_source")  # Logging configurations use this name.
 
 Unit = tuple[str, int]
 """The name and version of a template or layout folder."""

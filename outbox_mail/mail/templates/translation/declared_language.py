@@ -7,7 +7,7 @@ from collections.abc import Collection
 from babel import Locale
 from jinja2 import Environment, nodes
 
-from outbox_mail.mail.templates.jinja.allowlist import TemplateHookFunction
+from outbox_mail.mail.templates.jinja.allowlist import is_hook_filter
 from outbox_mail.mail.templates.jinja.filters import add_filters
 from outbox_mail.mail.templates.jinja.gettext_functions import find_message_keys
 from outbox_mail.mail.templates.jinja.sandbox import ResourceLimitedEnvironment
@@ -64,9 +64,7 @@ class FileLanguages:
     def _build_overlay(self, filters: LocaleFilters) -> Environment:
         overlay = self._environment.overlay()
         built_in = {
-            name: function
-            for name, function in filters.get_filters().items()
-            if not isinstance(overlay.filters.get(name), TemplateHookFunction)
+            name: function for name, function in filters.get_filters().items() if not is_hook_filter(overlay, name)
         }
         add_filters(overlay, built_in)
         return overlay

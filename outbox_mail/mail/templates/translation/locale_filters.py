@@ -26,14 +26,10 @@ from outbox_mail.mail.templates.jinja.allowlist import FilterValueError
 from outbox_mail.mail.templates.names import build_locale_chain
 from outbox_mail.mail.templates.placeholders import HIDDEN
 
-logger = logging.getLogger(
-    "outbox_mail.mail.templates.translation.locale_filters"
-)  # Logging configurations use this name.
+logger = logging.getLogger("outbox_mail.mail.templates.locale_filters")  # Logging configurations use this name.
 
 DEFAULT_LOCALE: Final = "en"
 """The default locale, used if neither the message nor the settings specify a locale."""
-DATE_FILTERS: Final = frozenset({"date", "time", "datetime"})
-"""The filters that take a format and a time zone."""
 
 _NO_CURRENCY: Final = 'a three-letter currency code is required, as in money("TRY")'
 _NO_NUMBER: Final = "the value must be a number, such as 1250.50"

@@ -1,24 +1,28 @@
-"""A Jinja2 code generator that adds resource limit checks to compiled templates.
+"""The overrides of Jinja2's private code: its lexer, its code generator and parts of its environment.
 
-Jinja2 3.1 compiles a template to Python code. Filters, tests, calls and attribute lookups already pass through the
-environment, which counts their cost against the render limits. This generator does the same for loops, literals,
-``~``, slices and comparisons, which could otherwise run forever or build a huge value.
+Review this module when you upgrade Jinja2. Three others rely on undocumented names: ``allowlist.py`` on the classes of
+runtime objects, ``value_filters.py`` on the functions behind the built-in filters, and ``sandbox.py`` on
+``wrap_str_format()``, whose formatters ``string_limits.py`` extends.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Final
 
 from jinja2 import nodes
 from jinja2.compiler import CodeGenerator, Frame
+from jinja2.lexer import TOKEN_FLOAT, Lexer, Token
+from jinja2.sandbox import ImmutableSandboxedEnvironment
 
 from outbox_mail.mail.templates.jinja.gettext_functions import find_format_strings, find_gettext_calls
 from outbox_mail.mail.templates.jinja.legacy_utc_labels import mark_filters_labelled_utc
+from outbox_mail.mail.templates.render_limits import RenderCostMeter, RenderLimitError
 
 CALLED: Final = "called"
 """The ``ctx`` that distinguishes the ``Getattr`` in ``x.items()`` from the one in ``x.items``."""
 
+_FLOAT_TEXT: Final = "float_text"
 _LOOP_STEP: Final = "slow()"
 _VALUE: Final = "value"
 _KIND: Final = "kind"
@@ -26,7 +30,12 @@ _KIND: Final = "kind"
 
 
 class ResourceLimitedCodeGenerator(CodeGenerator):
-    """A Jinja2 code generator that inserts resource limit checks into compiled templates."""
+    """A Jinja2 code generator that inserts resource limit checks into compiled templates.
+
+    Filters, tests, calls and attribute lookups already pass through the environment, which counts their cost. This
+    generator does the same for loops, literals, ``~``, slices and comparisons, which could otherwise run forever or
+    build a huge value. The generated code calls methods of ``ResourceLimitedEnvironment``.
+    """
 
     def visit_Template(self, node: nodes.Template, frame: Frame | None = None) -> None:  # noqa: N802 - named by Jinja2
         """Compile a template file, first recording its gettext calls for ``visit_Name``."""
@@ -46,7 +55,7 @@ class ResourceLimitedCodeGenerator(CodeGenerator):
             super().visit_Name(node, frame)
             return
         is_literal, is_formatted_later = self._gettext_names[id(node)]
-        escapes = "context.eval_ctx.autoescape" if frame.eval_ctx.volatile else frame.eval_ctx.autoescape
+        escapes = _get_autoescape_expression(frame)
         self.write("environment.bind_gettext(")
         super().visit_Name(node, frame)
         self.write(f", {is_literal and escapes}, {is_formatted_later})")
@@ -81,7 +90,7 @@ class ResourceLimitedCodeGenerator(CodeGenerator):
     def visit_Concat(self, node: nodes.Concat, frame: Frame) -> None:  # noqa: N802 - named by Jinja2
         """Compile the ``~`` concatenation operator so that the size of its result is checked."""
         # Decide escaping lexically, as for output: a macro's caller may have a different autoescape setting.
-        escapes = "context.eval_ctx.autoescape" if frame.eval_ctx.volatile else frame.eval_ctx.autoescape
+        escapes = _get_autoescape_expression(frame)
         self.write(f"environment.concatenate({escapes}, (")
         for part in node.nodes:
             self.visit(part, frame)
@@ -90,12 +99,10 @@ class ResourceLimitedCodeGenerator(CodeGenerator):
 
     def visit_Getitem(self, node: nodes.Getitem, frame: Frame) -> None:  # noqa: N802 - named by Jinja2
         """Compile a subscript expression. For a slice, add a check of the size of the copied data."""
-        sliced = isinstance(node.arg, nodes.Slice)
-        if sliced:
-            self.write("environment.measure(")
-        super().visit_Getitem(node, frame)
-        if sliced:
-            self.write(")")
+        if isinstance(node.arg, nodes.Slice):
+            self._visit_measured(super().visit_Getitem, node, frame)
+        else:
+            super().visit_Getitem(node, frame)
 
     def visit_List(self, node: nodes.List, frame: Frame) -> None:  # noqa: N802 - named by Jinja2
         """Compile a list literal with a size check, because a list can repeat the same large value many times."""
@@ -139,6 +146,9 @@ class ResourceLimitedCodeGenerator(CodeGenerator):
         if all(isinstance(part, nodes.Const) for part in parts):
             visit(node, frame)
             return
+        self._visit_measured(visit, node, frame)
+
+    def _visit_measured(self, visit: Any, node: nodes.Expr, frame: Frame) -> None:
         self.write("environment.measure(")
         visit(node, frame)
         self.write(")")
@@ -171,3 +181,71 @@ class ResourceLimitedCodeGenerator(CodeGenerator):
 
 def _count_fragments(node: nodes.Node) -> int:
     return len(node.nodes) if isinstance(node, nodes.Output) else 1
+
+
+def _get_autoescape_expression(frame: Frame) -> str | bool:
+    return "context.eval_ctx.autoescape" if frame.eval_ctx.volatile else frame.eval_ctx.autoescape
+
+
+class _ThreadSafeLexer(Lexer):
+    """Converts float literals with ``float()``.
+
+    Jinja2 uses ``ast.literal_eval()``, which can raise ``SystemError`` on Python 3.11.7 if another thread is parsing
+    Python source.
+    """
+
+    def wrap(
+        self, stream: Iterable[tuple[int, str, str]], name: str | None = None, filename: str | None = None
+    ) -> Iterator[Token]:
+        """Convert the values of the raw tokens in ``stream``."""
+        # Jinja2 leaves tokens of an unknown type unchanged.
+        renamed = ((line, _FLOAT_TEXT if kind == TOKEN_FLOAT else kind, text) for line, kind, text in stream)
+        for token in super().wrap(renamed, name, filename):
+            yield Token(token.lineno, TOKEN_FLOAT, float(token.value)) if token.type == _FLOAT_TEXT else token  # type: ignore[arg-type]
+
+
+class MeteredEnvironment(ImmutableSandboxedEnvironment):
+    """The base of the sandbox, which connects Jinja2's compiler, loader and output to a ``RenderCostMeter``."""
+
+    code_generator_class = ResourceLimitedCodeGenerator
+
+    def __init__(self, meter: RenderCostMeter, meter_output: Callable[[Any], Any], **options: Any) -> None:
+        self.meter = meter
+        self.meter_output = meter_output
+        self.as_html = meter.build_html_escaper(meter_output)
+        self.escaped = meter.escaped
+        self.tick = meter.tick
+        self.slow = meter.slow
+        # Constant folding is disabled, because it would bypass the meter.
+        super().__init__(optimized=False, finalize=meter_output, **options)
+        # Compiled templates call concat to join macro and block output. Set via __dict__ because it is typed as a
+        # method.
+        self.__dict__["concat"] = self.meter.join_output
+
+    @property
+    def lexer(self) -> _ThreadSafeLexer:
+        """A lexer for the current options, which a template hook may change."""
+        return _ThreadSafeLexer(self)
+
+    def make_globals(self, d: Mapping[str, Any] | None) -> dict[str, Any]:
+        """Return a file's globals as a dict, because Jinja2's ``ChainMap`` is slow to copy for each include."""
+        return {**self.globals, **(d or {})}
+
+    def _generate(self, source: nodes.Template, *args: Any, **kwargs: Any) -> str:
+        if sum(1 for _ in source.find_all(nodes.Node)) > self.meter.limits.nodes:
+            raise RenderLimitError(
+                "the template is too complex. "
+                f"It has more than {self.meter.limits.nodes} names, operators, calls and tags. "
+                "Split it into smaller included files"
+            )
+        return super()._generate(source, *args, **kwargs)
+
+    def _load_template(self, name: str, globals: Any) -> Any:  # noqa: A002 - as Jinja2 calls it
+        # Every lookup of a missing file hits the disk.
+        self.slow()
+        return super()._load_template(name, globals)
+
+
+def count_context_arguments(function: Callable[..., Any]) -> int:
+    """Return 1 if Jinja2 passes a context or environment as the function's first argument, and otherwise 0."""
+    return 1 if getattr(function, "jinja_pass_arg", None) else 0
