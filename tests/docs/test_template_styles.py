@@ -44,4 +44,4 @@ def test_mjml_compiles_to_a_template(template: Path) -> None:
     assert "Welcome, &lt;Ayşe&gt;" in content.html
     assert "@media" in content.html
     assert "Get started (https://shop.example/start)" in content.text
-    assert templates.render("WELCOME", {"name": "Ada", "link": ""}).text == "Welcome, Ada"
+    assert templates.render("WELCOME", {"name": "Ada"}).text == "Welcome, Ada"

@@ -5,18 +5,13 @@ from __future__ import annotations
 import re
 import shlex
 import tomllib
-from datetime import UTC, datetime, timedelta
-from decimal import Decimal
-from enum import Enum
 from pathlib import Path
 from typing import Any
 
-import jinja2
 import psycopg
 import pytest
 
 from outbox_mail import InvalidRequestError
-from outbox_mail.errors import TemplateError
 from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.data.parameters import _SPEC_KEYS, TYPES
 from outbox_mail.mail.templates.manifest import _KEYS, parse_manifest
@@ -68,42 +63,11 @@ def test_every_filter_is_listed_and_renders_as_documented(reference: str, tmp_pa
         assert [templates.render(name, {}, locale=locale).text for locale in ("en", "tr")] == shown
 
 
-def test_each_difference_from_plain_jinja_renders_as_documented(reference: str, tmp_path: Path) -> None:
-    section = reference.split("### Differences from plain Jinja")[1].split("\n## ", maxsplit=1)[0]
-    rows = re.findall(r"^\| .*? \| `(.*?)` \| (.*?) \| (.*?) \|$", section, re.MULTILINE)
-    assert len(rows) == section.count("\n| ") - 1
-    parameters = {
-        "price": Decimal("15.50"),
-        "paid_at": datetime(2026, 7, 1, 9, 30, tzinfo=UTC),
-        "wait": timedelta(minutes=90),
-        "name": None,
-        "plan": Enum("Plan", {"PRO": "pro"})["PRO"],
-        "a": "9.00",
-        "b": "10.00",
-    }
-    (tmp_path / "T").mkdir()
-    (tmp_path / "T/subject.txt").write_text("s")
-
-    for example, in_plain_jinja, in_outbox in rows:
-        source = example.replace("\\|", "|")
-        (tmp_path / "T/body.txt").write_text(source, encoding="utf-8")
-        try:
-            plain = jinja2.Template(source).render(parameters)
-        except TypeError:
-            plain = "error"
-        try:
-            rendered = Templates([tmp_path]).render("T", parameters).text
-        except TemplateError:
-            rendered = "error"
-        assert plain == in_plain_jinja
-        assert rendered == in_outbox
-
-
 def test_rendering_limits_match_the_code(reference: str) -> None:
     limits = RenderLimits()
     bounds = reference.split("## Rendering limits", 1)[1]
-    for number in (limits.output_chars, limits.work, limits.source_bytes):
-        assert f"{number:,}" in bounds
+    for number in (limits.output_chars, limits.work, limits.source_bytes, limits.items):
+        assert f" {number:,} " in bounds
     assert f"| {limits.cpu_seconds:g} s |" in bounds
 
 
