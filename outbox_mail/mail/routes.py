@@ -25,6 +25,10 @@ from outbox_mail.mail.addresses import MailboxError, parse_mailbox
 from outbox_mail.mail.message import Message
 from outbox_mail.mail.outbox import MAIL
 
+CATCH_ALL_ADVICE: Final = (
+    "End the providers file with a [[routes]] table that has no conditions, and lists the providers for all other email"
+)
+
 _UniqueStrings = Annotated[
     tuple[str, ...],
     Field(min_length=1),
@@ -76,6 +80,11 @@ class Route:
     shares: tuple[int, ...]
     """The cumulative weights of the entries in ``orders``. The last value is the total weight."""
 
+    @property
+    def is_catch_all(self) -> bool:
+        """Whether the rule has no conditions, or only ``templates = ["*"]``."""
+        return all(name == "templates" and "*" in condition.values for name, condition in self.conditions.items())
+
     def matches(self, message: Message, recipients: Iterable[str]) -> bool:
         """Return whether the rule applies to this email. A domain condition must match every recipient."""
         return all(
@@ -121,6 +130,11 @@ class ProviderRoutes:
     rules: tuple[Route, ...] = ()
     find_default_sender: Callable[[str], str] | None = field(default=None, repr=False, compare=False)
     """A function that takes a template name and returns the From address for messages that have none."""
+
+    @property
+    def lacks_catch_all(self) -> bool:
+        """Whether an email can miss every rule, and so reach a provider that a rule selects for other email."""
+        return len(self.providers) > 1 and bool(self.rules) and not any(rule.is_catch_all for rule in self.rules)
 
     def with_default_senders(self, find_default_sender: Callable[[str], str]) -> ProviderRoutes:
         """Return routes in which ``sender_domains`` also matches the From address of a template, or the default one."""

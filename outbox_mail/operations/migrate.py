@@ -8,7 +8,7 @@ import logging
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
@@ -17,7 +17,7 @@ from alembic import command
 from alembic.config import Config
 from alembic.util import CommandError
 from sqlalchemy import Connection
-from sqlalchemy.exc import DBAPIError
+from sqlalchemy.exc import DBAPIError, ProgrammingError
 
 from outbox_mail.errors import MigrationError
 from outbox_mail.operations.schema.concurrent_indexes import list_indexes_to_prebuild, prebuild_indexes
@@ -34,6 +34,12 @@ from outbox_mail.operations.schema.missing_tables import (
     find_unseen_schema,
     list_missing_tables,
 )
+from outbox_mail.operations.schema.name_clashes import (
+    NameClash,
+    describe_name_clashes,
+    find_name_clashes,
+    format_name_clash_advice,
+)
 from outbox_mail.operations.schema.revisions import (
     LOCK_TIMEOUT_SECONDS,
     Revision,
@@ -43,7 +49,12 @@ from outbox_mail.operations.schema.revisions import (
     set_schema_and_read_revision,
 )
 from outbox_mail.operations.schema.search_path import QueryRunner, quote_schema
-from outbox_mail.operations.schema.version import describe_newer_revision, find_newer_revision, read_current_revisions
+from outbox_mail.operations.schema.version import (
+    OPTIONAL_TABLES,
+    describe_newer_revision,
+    find_newer_revision,
+    read_current_revisions,
+)
 from outbox_mail.outbox.db.connections import WAIT_CALLBACK_SECONDS
 from outbox_mail.outbox.db.locks import AdvisoryLock
 
@@ -76,6 +87,7 @@ class SchemaState:
     """The tables that do not exist although the migrations that create them have been applied."""
     unseen_schema: str | None = None
     """The schema outside the search path that contains tables which would otherwise count as missing."""
+    name_clashes: list[NameClash] = field(default_factory=list)
 
     @property
     def newer_revision(self) -> str | None:
@@ -117,6 +129,8 @@ def migrate(
         _log.warning("tables_recreated", extra={"tables": before.missing_tables})
     if before.unseen_schema:
         _log.warning("tables_not_on_search_path", extra={"schema": before.unseen_schema})
+    if before.name_clashes:
+        _log.warning("table_names_clash", extra={"tables": [str(clash) for clash in before.name_clashes]})
     return before.pending
 
 
@@ -135,10 +149,11 @@ def upgrade_schema(
         run_query = make_sqlalchemy_query_runner(connection)
         # Look before the search path is narrowed, so that a table in another of its schemas is not hidden by a new one.
         not_visible = list_missing_tables(run_query)
+        clashes = find_name_clashes(run_query)
         applied = set_schema_and_read_revision(connection, schema)
         pending = list_revisions_after(applied)
         set_lock_timeout(connection, lock_timeout_seconds)
-        with _translate_errors(lock_timeout_seconds):
+        with _translate_errors(lock_timeout_seconds), _report_name_clashes(run_query, pending):
             if pending:
                 if schema and not connection.exec_driver_sql("SELECT current_schema()").scalar():
                     connection.exec_driver_sql(f"CREATE SCHEMA {quote_schema(schema)}")
@@ -155,10 +170,10 @@ def upgrade_schema(
             missing_tables = list_missing_tables(run_query, not_visible)
             unseen_schema = find_unseen_schema(run_query, missing_tables)
             if unseen_schema:
-                return SchemaState(applied, pending, [], unseen_schema)
+                return SchemaState(applied, pending, [], unseen_schema, clashes)
             for statement in build_recreate_statements(missing_tables, applied):
                 connection.exec_driver_sql(statement, execution_options={"no_parameters": True})
-        return SchemaState(applied, pending, missing_tables)
+        return SchemaState(applied, pending, missing_tables, name_clashes=clashes)
 
 
 def list_upgrade_notices(before: SchemaState) -> list[str]:
@@ -170,7 +185,14 @@ def list_upgrade_notices(before: SchemaState) -> list[str]:
         notices.append(describe_recreated_tables(before.missing_tables))
     if before.unseen_schema:
         notices.append(describe_unseen_schema(before.unseen_schema))
+    if before.name_clashes:
+        notices.append(format_name_clash_notice(before.name_clashes))
     return notices
+
+
+def format_name_clash_notice(clashes: list[NameClash]) -> str:
+    """Return the clashes and their remedies as one message."""
+    return f"{describe_name_clashes(clashes)}. {format_name_clash_advice(clashes)}."
 
 
 def read_schema_state(database_url: str, *, schema: str = "") -> SchemaState:
@@ -182,11 +204,11 @@ def read_schema_state(database_url: str, *, schema: str = "") -> SchemaState:
     with open_transaction(database_url) as connection:
         run_query = make_sqlalchemy_query_runner(connection)
         not_visible = list_missing_tables(run_query)
+        clashes = find_name_clashes(run_query)
         applied = set_schema_and_read_revision(connection, schema)
         pending = list_revisions_after(applied)
-        if pending:
-            return SchemaState(applied, pending, [])
-        return SchemaState(applied, [], list_missing_tables(run_query, not_visible))
+        missing_tables = [] if pending else list_missing_tables(run_query, not_visible)
+        return SchemaState(applied, pending, missing_tables, name_clashes=clashes)
 
 
 def list_pending_migrations(database_url: str, *, schema: str = "") -> list[Revision]:
@@ -268,6 +290,23 @@ def _acquire_migration_lock(connection: Connection, wait_seconds: float, on_wait
             on_wait("waiting for another migration to finish")
             report_at += WAIT_CALLBACK_SECONDS
         time.sleep(_POLL_SECONDS)
+
+
+@contextmanager
+def _report_name_clashes(run_query: QueryRunner, pending: list[Revision]) -> Iterator[None]:
+    """Raise ``MigrationError`` if an application's table is in the way of the migrations in the ``with`` block."""
+    [target] = run_query("SELECT quote_ident(current_schema())")
+    clashes = [clash for clash in find_name_clashes(run_query) if clash.quoted_schema == target]
+    message = f"database: nothing was changed. {format_name_clash_notice(clashes)}"
+    # An optional table is created only if it does not exist, so its migration would take over the application's.
+    if any(OPTIONAL_TABLES.get(clash.name) == revision.id for clash in clashes for revision in pending):
+        raise MigrationError(message)
+    try:
+        yield
+    except ProgrammingError as error:
+        if clashes:
+            raise MigrationError(message) from error
+        raise
 
 
 @contextmanager

@@ -30,7 +30,7 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.providers.base import ProviderCapabilities
 from outbox_mail.mail.providers.capability_check import EmailSender
 from outbox_mail.mail.providers.config import load_provider_config
-from outbox_mail.mail.routes import ProviderRoutes
+from outbox_mail.mail.routes import CATCH_ALL_ADVICE, ProviderRoutes
 from outbox_mail.mail.secrets.keys import parse_encryption_keys
 from outbox_mail.mail.staging_safeguards import GuardedProvider, load_staging_restrictions
 from outbox_mail.mail.templates import Templates
@@ -112,6 +112,8 @@ def build_email_delivery(
     routes = cast("ProviderRoutes", dispatch.routes).with_default_senders(
         partial(find_template_sender, templates, settings.default_sender)
     )
+    if routes.lacks_catch_all:
+        _log.warning("catch_all_route_missing", extra={"providers": list(routes.providers), "advice": CATCH_ALL_ADVICE})
     capabilities = [cast("ProviderCapabilities", provider.capabilities) for provider in dispatch.providers.values()]
     # Email without attachments needs connections while reads are slow or the table is locked.
     files = DatabaseStore.from_pool(

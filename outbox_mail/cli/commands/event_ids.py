@@ -34,10 +34,7 @@ app = typer.Typer(
 Destination = Annotated[str, typer.Argument(help="The name of the destination.")]
 Since = Annotated[
     str | None,
-    typer.Option(
-        help="Select only ids assigned since this time, such as 2h or 2026-07-01T09:30. Ids from before migration "
-        "0011 date from that migration."
-    ),
+    typer.Option(help="Select only ids assigned since this time, such as 2h or 2026-07-01T09:30."),
 ]
 Stale = Annotated[bool, typer.Option("--stale", help="Select only ids that a replay has marked as stale.")]
 DryRun = Annotated[bool, typer.Option("--dry-run", help="Count the ids without changing them.")]

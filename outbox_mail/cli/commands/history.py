@@ -142,7 +142,7 @@ def build_audit_table(entries: Sequence[AuditEntry]) -> Table:
             )
             for entry in entries
         ],
-        optional=("operator", "reason"),
+        second_line=("operator", "reason"),
     )
 
 

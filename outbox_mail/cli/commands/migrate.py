@@ -76,6 +76,8 @@ def _check_migrations(schema: str, *, json: bool) -> None:
     state = migrations.read_schema_state(read_database_url(), schema=schema)
     if state.newer_revision:
         _print_notice(describe_newer_revision(state.newer_revision))
+    if state.name_clashes:
+        _print_notice(migrations.format_name_clash_notice(state.name_clashes))
     if state.missing_tables:
         _print_notice(
             f"These tables are missing: {', '.join(state.missing_tables)}. Restore them from a backup, or run "

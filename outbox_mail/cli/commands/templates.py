@@ -324,8 +324,15 @@ def _print_versions(versions: Sequence[StoredVersion], *, json: bool) -> None:
     ]
     pushed, activated = ["pushed (UTC)", "by", "reason"], ["activated (UTC)", "activated by", "activation reason"]
     columns = ["name", "version", "", *pushed, *activated]
-    optional = ["reason", "pushed (UTC)", "by", *activated]
-    create_console().print(build_table(columns, rows, right=["version"], whole=["name"], optional=optional))
+    table = build_table(
+        columns,
+        rows,
+        right=["version"],
+        whole=["name"],
+        optional=["pushed (UTC)", "by", "activated (UTC)", "activated by"],
+        second_line=["reason", "activation reason"],
+    )
+    create_console().print(table)
 
 
 app = typer.Typer(

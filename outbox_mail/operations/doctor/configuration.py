@@ -12,6 +12,7 @@ from outbox_mail.mail.compose.dkim_keys import RECOMMENDED_RSA_BITS
 from outbox_mail.mail.from_address import load_dkim_key_ring, load_sender_domains, parse_default_sender
 from outbox_mail.mail.providers.config import ProviderConfig, load_provider_config
 from outbox_mail.mail.providers.registry import redact_url
+from outbox_mail.mail.routes import CATCH_ALL_ADVICE, ProviderRoutes
 from outbox_mail.mail.staging_safeguards import load_staging_restrictions
 from outbox_mail.operations.auth.api_tokens import load_api_callers
 from outbox_mail.operations.auth.console_users import read_users_file
@@ -64,7 +65,14 @@ def check_provider(settings: Settings) -> list[CheckResult]:
     tokens = check_access_tokens(created, settings)
     for instance in created.values():
         instance.close()
-    return [result, *tokens]
+    return [result, *tokens, *_check_catch_all(configured.routes)]
+
+
+def _check_catch_all(routes: ProviderRoutes) -> list[CheckResult]:
+    if not routes.lacks_catch_all:
+        return []
+    found = f"no catch-all route: email that matches no route goes through {', then '.join(routes.providers)}"
+    return [report_warning("provider routes", found, CATCH_ALL_ADVICE)]
 
 
 def _describe_providers(config: ProviderConfig, settings: Settings) -> str:

@@ -24,6 +24,11 @@ from outbox_mail.operations.doctor.finding import (
 from outbox_mail.operations.doctor.role_access import check_privileges, check_public_access, check_row_security
 from outbox_mail.operations.migrate import make_query_runner, read_pending_migrations
 from outbox_mail.operations.schema.missing_tables import list_missing_tables
+from outbox_mail.operations.schema.name_clashes import (
+    describe_name_clashes,
+    find_name_clashes,
+    format_name_clash_advice,
+)
 from outbox_mail.operations.schema.revisions import Revision, format_upgrade_advice
 from outbox_mail.operations.schema.search_path import QueryRunner, build_set_search_path_sql
 from outbox_mail.operations.schema.version import (
@@ -77,6 +82,14 @@ def check_server(connection: Connection[Any]) -> CheckResult:
             "but the difference affects log timestamps and TLS certificate checks",
         )
     return report_ok("database", summary)
+
+
+def check_table_names(connection: Connection[Any]) -> CheckResult | list[CheckResult]:
+    """Warn about an application's tables that have the outbox's names. Features that use other tables still work."""
+    clashes = find_name_clashes(make_query_runner(connection))
+    if not clashes:
+        return []
+    return report_warning("table names", describe_name_clashes(clashes), format_name_clash_advice(clashes))
 
 
 def check_migrations(connection: Connection[Any]) -> CheckResult:
@@ -312,7 +325,7 @@ def check_listen_notify(connection: Connection[Any], settings: Settings) -> Chec
     )
 
 
-CHECKS: Final = (check_server, check_long_transactions, check_migrations)
+CHECKS: Final = (check_server, check_long_transactions, check_table_names, check_migrations)
 TABLE_CHECKS: Final = (
     check_privileges,
     check_row_security,

@@ -27,8 +27,8 @@ def read_rows(run: CommandRunner, *arguments: str, width: int) -> list[str]:
     """Return the lines of a table's body, after checking that no line is wider than the terminal."""
     lines = read_screen(run, *arguments, width=width)
     assert max(map(cell_len, lines)) <= width
-    assert set(lines[1]) == {"─"}, "\n".join(lines)
-    return [line for line in lines[2:] if not line.startswith("Hidden at this width: ")]
+    [rule] = [number for number, line in enumerate(lines) if set(line) == {"─"}]
+    return [line for line in lines[rule + 1 :] if not line.startswith("Hidden at this width: ")]
 
 
 def read_messages(run: CommandRunner, *arguments: str, width: int) -> dict[str, str]:
@@ -158,3 +158,24 @@ def test_status_keeps_destinations_and_pauses_in_tables(run: CommandRunner, conn
         assert max(map(cell_len, lines)) <= width
         assert any(line.split()[:2] == ["erp", "paused:"] for line in lines)
         assert any(line.startswith("held") and line.endswith("reason") for line in lines)
+
+
+def test_narrow_history_shows_the_operator_and_reason(run: CommandRunner, emails: dict[str, str]) -> None:
+    assert run("requeue", emails["FAILED"], "--reason", "the template was fixed").code == 0
+
+    screen = "\n".join(read_screen(run, "history", width=80))
+
+    assert "the template was fixed" in screen
+    assert "Hidden" not in screen
+
+
+def test_narrow_template_history_shows_both_reasons(run: CommandRunner, hello: Path) -> None:
+    assert run("templates", "push", str(hello), "--reason", "the first wording").code == 0
+    (hello / "HELLO/subject.txt").write_text("Changed")
+    assert run("templates", "push", str(hello), "--reason", "a shorter subject").code == 0
+    assert run("templates", "activate", "HELLO", "1", "--reason", "customers complained").code == 0
+
+    screen = "\n".join(read_screen(run, "templates", "history", "HELLO", width=80))
+
+    assert "the first wording" in screen
+    assert "customers complained" in screen

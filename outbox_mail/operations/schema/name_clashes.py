@@ -1,0 +1,71 @@
+"""Find an application's tables and views that have the name of an outbox table, but not its columns."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from outbox_mail.events.tables import inbox_metadata
+from outbox_mail.events.tables import metadata as events
+from outbox_mail.mail.tables import metadata as mail
+from outbox_mail.operations.schema.search_path import QueryRunner
+
+_TABLES: Final = {**mail.tables, **events.tables, **inbox_metadata.tables}
+_ADDED_COLUMNS: Final = {"outbox_holds": {"kind"}, "outbox_event_remote_ids": {"assigned_at", "stale", "revision"}}
+"""The NOT NULL columns that a migration adds to an existing table."""
+
+
+@dataclass(frozen=True, slots=True)
+class NameClash:
+    """An application's table or view that has the name of an outbox table."""
+
+    quoted_schema: str
+    name: str
+
+    def __str__(self) -> str:
+        """Return the qualified name."""
+        return f"{self.quoted_schema}.{self.name}"
+
+
+def find_name_clashes(run_query: QueryRunner) -> list[NameClash]:
+    """Return the clashes in every schema of the search path, because either table can hide the other."""
+    relations = run_query(
+        f"""SELECT ARRAY[quote_ident(nspname), relname::text]
+                || ARRAY(SELECT attname::text FROM pg_attribute WHERE attrelid = c.oid)
+            FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
+            WHERE relname = ANY ('{{{",".join(_TABLES)}}}') AND nspname = ANY (current_schemas(false))
+            ORDER BY nspname, relname"""
+    )
+    clashes = []
+    for schema, name, *columns in relations:
+        if not _list_identifying_columns(name).issubset(columns):
+            clashes.append(NameClash(schema, name))
+    return clashes
+
+
+def _list_identifying_columns(name: str) -> set[str]:
+    """Return columns that the outbox's table has at every revision."""
+    columns = _TABLES[name].columns
+    required = {column.name for column in columns if not column.nullable}
+    if required == {"id"}:  # Almost every table has this column.
+        return set(columns.keys())
+    return required.difference(_ADDED_COLUMNS.get(name, ()))
+
+
+def describe_name_clashes(clashes: Sequence[NameClash]) -> str:
+    """Return a sentence that lists the clashes."""
+    return f"These tables have a name that the outbox needs, but different columns: {', '.join(map(str, clashes))}"
+
+
+def format_name_clash_advice(clashes: Sequence[NameClash]) -> str:
+    """Return the remedies for the clashes."""
+    renames = " ".join(f"ALTER TABLE {clash} RENAME TO app_{clash.name};" for clash in clashes)
+    advice = f"Rename them in your application's code and in the database: {renames} then run outbox-mail migrate"
+    if all(clash.name not in mail.tables for clash in clashes):
+        advice += (
+            ". If you send only email, you can instead migrate into a separate schema with OUTBOX_MAIL_SCHEMA. Put it "
+            "last on your application's search_path, and add options=-csearch_path%3DSCHEMA to the database URL of "
+            "the services and commands"
+        )
+    return advice

@@ -1,0 +1,131 @@
+"""``migrate`` and ``doctor`` name an application's table that has one of the outbox's names, and their advice works."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from typing import Any
+
+import psycopg
+import pytest
+from alembic.operations import Operations
+from alembic.runtime.migration import MigrationContext
+
+from outbox_mail import emit, enqueue
+from outbox_mail.alembic import TABLES, upgrade
+from outbox_mail.constants import VERSION_TABLE
+from outbox_mail.operations.doctor import database
+from outbox_mail.operations.doctor.events import check_routing
+from outbox_mail.operations.doctor.finding import CheckResult, Severity
+from outbox_mail.operations.schema.migration_connection import open_transaction
+from outbox_mail.operations.schema.revisions import list_revisions_after
+from outbox_mail.settings import load_settings
+from tests.integration.operations.empty_database import empty_url
+from tests.support.commands import InProcessRunner
+
+__all__ = ["empty_url"]
+
+
+def execute(url: str, statement: str) -> None:
+    with psycopg.connect(url) as connection:
+        connection.execute(statement.encode())
+
+
+def create_application_tables(url: str, names: Iterable[str]) -> None:
+    execute(url, "; ".join(f"CREATE TABLE {name} (id serial PRIMARY KEY, content text)" for name in names))
+
+
+def follow_advice(url: str, advice: str) -> None:
+    statements = re.findall(r"ALTER .*?;", advice)
+    assert statements, advice
+    execute(url, " ".join(statements))
+
+
+def find_warnings(url: str) -> list[CheckResult]:
+    with psycopg.connect(url) as connection:
+        results: list[Any] = [check(connection) for check in database.CHECKS]
+    return [result for result in results if result and result.name == "table names"]
+
+
+def upgrade_to(url: str, revision: str) -> None:
+    with open_transaction(url) as connection, Operations.context(MigrationContext.configure(connection)):
+        upgrade(revision)
+
+
+def assert_outbox_works(url: str) -> None:
+    assert find_warnings(url) == []
+    with psycopg.connect(url) as connection:
+        enqueue(connection, to="ayse@example.com", template="HELLO")
+        emit(connection, "order.placed", {}, entity=("order", "42"))
+        assert database.check_constraints_and_indexes(connection).level is Severity.OK
+
+
+@pytest.mark.parametrize(
+    ("revision", "names"),
+    [
+        (None, {"outbox_events"}),
+        (None, {"outbox_inbox"}),
+        (None, TABLES - {VERSION_TABLE}),
+        ("0009", {"email_suppressions"}),
+        ("0017", {"email_attachments"}),
+    ],
+)
+def test_clash_in_the_same_schema(empty_url: str, revision: str | None, names: set[str]) -> None:
+    if revision:
+        upgrade_to(empty_url, revision)
+    create_application_tables(empty_url, names)
+    run = InProcessRunner(OUTBOX_MAIL_DATABASE_URL=empty_url)
+
+    refused = run("migrate")
+    [warning] = find_warnings(empty_url)
+
+    assert refused.code == 1
+    assert set(re.findall(r"TABLE public\.(\w+)", refused.err)) == names
+    assert warning.advice in refused.err
+    follow_advice(empty_url, refused.err)
+    migrated = run("migrate")
+    assert (migrated.code, migrated.err) == (0, "")
+    assert_outbox_works(empty_url)
+
+
+@pytest.mark.parametrize("name", ["outbox_events", "email_messages"])
+def test_clash_on_the_search_path_is_a_warning(empty_url: str, name: str) -> None:
+    create_application_tables(empty_url, [name])
+    url = f"{empty_url}?options=-csearch_path%3Dpublic,mail"
+    run = InProcessRunner(OUTBOX_MAIL_DATABASE_URL=url, OUTBOX_MAIL_SCHEMA="mail")
+
+    migrated, checked = run("migrate"), run("migrate", "--check")
+
+    assert (migrated.code, checked.code) == (0, 0)
+    assert f"public.{name}" in migrated.err
+    assert f"public.{name}" in checked.err
+    [warning] = find_warnings(url)
+    assert warning.level is Severity.WARNING
+    assert ("only email" in warning.advice) == (name == "outbox_events")
+    follow_advice(url, warning.advice)
+    assert_outbox_works(url)
+
+
+def test_application_that_sends_only_email_keeps_its_table(empty_url: str) -> None:
+    create_application_tables(empty_url, ["outbox_events"])
+    migrated = InProcessRunner(OUTBOX_MAIL_DATABASE_URL=empty_url, OUTBOX_MAIL_SCHEMA="mail")("migrate")
+    follow_advice(empty_url, migrated.out)
+    [option] = re.findall(r"options=\S+", migrated.err)
+    service_url = f"{empty_url}?{option.replace('SCHEMA', 'mail')}"
+
+    with psycopg.connect(empty_url) as application:
+        application.execute("INSERT INTO outbox_events (content) VALUES ('its own')")
+        id_ = enqueue(application, to="ayse@example.com", template="HELLO")
+
+    assert find_warnings(service_url) == []
+    with psycopg.connect(service_url) as service:
+        assert service.execute("SELECT id FROM email_messages").fetchall() == [(id_,)]
+        assert check_routing(service, load_settings(database_url=service_url)) == []
+
+
+def test_own_tables_are_recognised_at_every_revision(empty_url: str) -> None:
+    for revision in list_revisions_after([]):
+        upgrade_to(empty_url, revision.id)
+        execute(empty_url, "ALTER TABLE email_messages ADD COLUMN IF NOT EXISTS added_by_application text")
+
+        assert find_warnings(empty_url) == [], revision.id
