@@ -30,6 +30,7 @@ NEXT_MIGRATION = f"""
 READ_SCHEMA = """
     SELECT version_num, has_column_privilege('outbox_producer', 'email_messages', 'future', 'INSERT')
     FROM outbox_alembic_version"""
+READ_FUNCTIONS = "SELECT pg_get_functiondef(oid), proacl::text FROM pg_proc WHERE proname LIKE 'outbox%' ORDER BY 1"
 DJANGO_MIGRATE = """
 import os, django, psycopg
 from django.conf import settings
@@ -111,11 +112,15 @@ def test_rollback_and_forward_again(
     deployment: Deployment, older: Deployment, connection: Connection, migrate_exit_code: int
 ) -> None:
     run_django_migrations(deployment)
+    functions = connection.execute(READ_FUNCTIONS).fetchall()
     leave_pending_emails(deployment, connection)
 
     with open_shell(older.root, older.environment) as shell:
         assert shell.call("run_command", "migrate")["code"] == migrate_exit_code
+        if migrate_exit_code == 0:
+            connection.execute(shell.run("migrate --roles").encode())
         run_django_migrations(older)
+        assert connection.execute(READ_FUNCTIONS).fetchall() == functions
         deliver(older, 10)
         older.wait_until(lambda: shell.call("run_command", *read_health_command().split())["code"] == 0)
     older.end()
