@@ -99,6 +99,11 @@ def upgrade_from_application_migration(version: str, *, since: str | None, schem
     _require_known_revision(version)
     if since and context.as_sql:
         _require_known_revision(since)
+    # Applications also run their revisions on test databases. On SQLite, the pytest fixtures need no tables.
+    if context.dialect.name == "sqlite":
+        # The fileConfig() call in a standard env.py disables existing loggers, but not Alembic's.
+        logging.getLogger("alembic.outbox_mail").warning("outbox_tables_skipped_on_sqlite", extra={"revision": version})
+        return
     # Save these settings, so that the rest of the application's revision is unaffected.
     op.execute("SELECT set_config('outbox_mail.search_path', current_setting('search_path'), true)")
     op.execute("SELECT set_config('outbox_mail.lock_timeout', current_setting('lock_timeout'), true)")

@@ -163,6 +163,20 @@ def test_application_revisions_create_and_upgrade_outbox(
     assert outbox_mail("migrate", "--check").code == 0
 
 
+def test_revision_is_skipped_on_sqlite(tmp_path: Path) -> None:
+    (tmp_path / "models.py").write_text(MODELS)
+    project = with_alembic(tmp_path, "sqlite:///shop.db")
+    section = read_section("use-your-own-alembic", "Create the tables in your revisions")
+    [code] = re.findall(r"```python\n(.*?)```", section, re.DOTALL)
+    (tmp_path / "migrations/versions/first.py").write_text(f'revision, down_revision = "first", None\n{code}')
+
+    assert "outbox_tables_skipped_on_sqlite" in project("upgrade", "head")
+    assert "Running downgrade first" in project("downgrade", "base")
+    script = project("upgrade", "head", "--sql")
+    assert re.findall(r"CREATE TABLE (\w+)", script) == ["alembic_version"]
+    assert "set_config" not in script
+
+
 def test_integration_requires_only_alembic() -> None:
     """The filter does not even require Alembic."""
     code = """
