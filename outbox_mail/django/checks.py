@@ -91,10 +91,20 @@ def _check_routers() -> Iterator[checks.CheckMessage]:
     if find_outbox_mailers() and not check_database(alias) and not router.allow_migrate(alias, "outbox_mail"):
         yield checks.Warning(
             f"DATABASE_ROUTERS: a router prevents 'migrate' from creating or upgrading the outbox tables in {alias!r}.",
-            "Allow the app 'outbox_mail' there, or set OUTBOX_MAIL_DATABASE. Run 'manage.py outbox_mail migrate' to "
-            "apply the migrations that were skipped.",
+            _build_router_hint(),
             id="outbox_mail.W006",
         )
+
+
+def _build_router_hint() -> str:
+    migrate = "Run 'manage.py outbox_mail migrate' to apply the migrations that were skipped."
+    shared_apps = getattr(settings, "SHARED_APPS", None)
+    if shared_apps is None or any(app.startswith("outbox_mail.django") for app in shared_apps):
+        return f"Allow the app 'outbox_mail' there, or set OUTBOX_MAIL_DATABASE. {migrate}"
+    return (
+        f"List 'outbox_mail.django' in SHARED_APPS, not in TENANT_APPS. {migrate} If a tenant's schema already has "
+        "outbox tables, back them up and drop them: they hide the shared tables, and their email is not delivered."
+    )
 
 
 def _check_attachment_stores() -> Iterator[checks.CheckMessage]:

@@ -63,6 +63,17 @@ class SystemCheckTests(TestCase):
             with use_outbox_backend(), override_settings(DATABASE_ROUTERS=[router]):
                 assert [each.id for each in run_checks()] == ids
 
+    def test_router_hint_names_shared_apps_only_if_they_lack_the_app(self) -> None:
+        router = Mock(**{"allow_migrate.return_value": False})
+        for tenancy, is_named in (
+            ({}, False),
+            ({"SHARED_APPS": ["shop"], "TENANT_APPS": ["outbox_mail.django"]}, True),
+            ({"SHARED_APPS": ["outbox_mail.django.apps.OutboxMailConfig"]}, False),
+        ):
+            with use_outbox_backend(), override_settings(DATABASE_ROUTERS=[router], **tenancy):
+                [warning] = run_checks()
+                assert ("SHARED_APPS" in warning.hint) is is_named
+
     def test_invalid_attachment_store(self) -> None:
         for store in ("/srv/mail-files", Path("/srv/mail-files")):
             with override_settings(OUTBOX_MAIL_ATTACHMENT_STORE=store):
