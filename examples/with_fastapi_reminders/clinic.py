@@ -57,13 +57,14 @@ async def get_appointment(session: AsyncSession, appointment_id: int) -> Appoint
 async def update_reminder(session: AsyncSession, appointment: Appointment) -> None:
     entity = ("appointment", appointment.id)
     await acancel(session, entity=entity, template="REMINDER", free_sent_keys=True)
-    if not appointment.is_cancelled:
+    if not appointment.is_cancelled and appointment.starts_at > datetime.now(UTC):
         await aenqueue(
             session,
             to=appointment.email,
             template="REMINDER",
             parameters={"starts_at": appointment.starts_at.astimezone(UTC)},
             send_at=appointment.starts_at - timedelta(days=1),
+            expires_at=appointment.starts_at,
             entity=entity,
         )
 

@@ -31,6 +31,19 @@ def test_the_reminder_is_sent_a_day_before(client, outbox_delivers):
     assert client.get(appointment).json()["reminder"] == "sent"
 
 
+def test_a_delayed_reminder_is_not_sent_after_the_appointment(client, outbox_delivers):
+    book(client)
+
+    with pytest.raises(AssertionError, match="expired"):
+        outbox_delivers(at=AFTERNOON)
+
+
+def test_a_past_appointment_has_no_reminder(client, outbox):
+    client.patch(book(client), json={"starts_at": (MORNING - 9 * DAY).isoformat()})
+
+    assert outbox.mails == []
+
+
 def test_moving_an_appointment_moves_its_reminder(client, outbox_delivers):
     client.patch(book(client), json={"starts_at": AFTERNOON.isoformat()})
 

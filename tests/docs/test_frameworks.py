@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from pathlib import Path
+from textwrap import dedent
 
 import pytest
 
@@ -26,6 +28,16 @@ def test_each_snippet_is_an_excerpt_of_its_example(root: Path, page: str, headin
         source = normalize((root / "examples" / example).read_text())
         for paragraph in snippet.split("\n\n"):
             assert normalize(paragraph) in source
+
+
+@pytest.mark.parametrize("apps", [["shop"], ("shop",)])
+def test_django_settings_extend_a_list_or_a_tuple(apps: Sequence[str]) -> None:
+    section = read_section("use-with-django", "Configure the backend")
+    with_backend, with_mailers = re.findall(r"```python\n(.*?)```", section, re.DOTALL)
+    for snippet in (with_backend, with_mailers):
+        settings = {"INSTALLED_APPS": apps[:]}
+        exec(dedent(snippet), settings)
+        assert list(settings["INSTALLED_APPS"]) == ["shop", "outbox_mail.django"]
 
 
 def normalize(code: str) -> str:

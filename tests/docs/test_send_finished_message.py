@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
 from email import charset, message_from_bytes
 from typing import Any
 
@@ -16,20 +17,27 @@ from outbox_mail.testing.deliver_inline import InlineDelivery
 from tests.support.guides import read_section
 from tests.support.handles import driver_url
 
-SECTION = read_section("send-without-a-template", "Send a finished message")
-SMTPLIB_EXAMPLE, FLASK_MAIL_EXAMPLE = re.findall(r"```python\n(.*?)```", SECTION, re.DOTALL)
+[SMTPLIB_EXAMPLE], [FLASK_MAIL_EXAMPLE] = (
+    re.findall(r"```python\n(.*?)```", read_section("send-without-a-template", heading), re.DOTALL)
+    for heading in ("Send a finished message", "Use Flask-Mail")
+)
 
 
 @pytest.fixture
-def app(monkeypatch: pytest.MonkeyPatch) -> Flask:
+def app(database_url: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[Flask]:
+    """An application that has followed the Flask-Mail recipe."""
     # Importing Flask-Mail changes how the whole process encodes UTF-8 text, so confine that to the test.
     monkeypatch.setitem(charset.CHARSETS, "utf-8", (charset.SHORTEST, None, "utf-8"))
-    from flask_mail import Mail
-
+    # This undoes the recipe afterwards, and prevents an SMTP connection if the recipe has no effect.
+    monkeypatch.setattr("flask_mail.Connection.configure_host", None)
     app = Flask(__name__)
     app.config["MAIL_DEFAULT_SENDER"] = ("Mağaza", "shop@example.com")
-    Mail(app)
-    return app
+    app.config["SQLALCHEMY_DATABASE_URI"] = driver_url(database_url, "psycopg")
+    db = SQLAlchemy(app)
+    exec(FLASK_MAIL_EXAMPLE, {"db": db})
+    yield app
+    with app.app_context():
+        db.engine.dispose()
 
 
 def test_smtplib_example(connection: psycopg.Connection[Any], outbox_delivers: InlineDelivery) -> None:
@@ -42,45 +50,88 @@ def test_smtplib_example(connection: psycopg.Connection[Any], outbox_delivers: I
     assert [file.get_content() for file in mail.iter_attachments()] == [b"%PDF-1"]
 
 
-def test_flask_mail_example(app: Flask, database_url: str, outbox_delivers: InlineDelivery) -> None:
-    app.config["SQLALCHEMY_DATABASE_URI"] = driver_url(database_url, "psycopg")
-    db = SQLAlchemy(app)
+@pytest.mark.parametrize(
+    ("config", "delivered"),
+    [
+        ({}, 1),
+        ({"MAIL_SUPPRESS_SEND": True}, 0),
+        ({"TESTING": True}, 0),
+        ({"TESTING": True, "MAIL_SUPPRESS_SEND": False}, 1),
+    ],
+)
+def test_flask_mail_records_and_suppresses(
+    app: Flask, outbox_delivers: InlineDelivery, config: dict[str, bool], delivered: int
+) -> None:
+    from flask_mail import Mail
+
+    app.config.update(config)
+    mail = Mail(app)
+    with app.app_context(), mail.record_messages() as recorded:
+        mail.send_message("Welcome", ["ayse@example.com"], "Hello")
+
+    assert [message.subject for message in recorded] == ["Welcome"]
+    assert len(outbox_delivers()) == delivered
+
+
+def test_flask_mail_commits_only_the_email(
+    app: Flask, connection: psycopg.Connection[Any], outbox_delivers: InlineDelivery
+) -> None:
+    from flask_mail import Mail
+
+    session = app.extensions["sqlalchemy"].session
     with app.app_context():
-        exec(FLASK_MAIL_EXAMPLE, {"db": db})
-        db.engine.dispose()
+        session.connection().exec_driver_sql("CREATE TABLE orders ()")
+        Mail(app).send_message("Welcome", ["ayse@example.com"], "Hello")
+        session.rollback()
 
-    [received] = outbox_delivers()
+    assert len(outbox_delivers()) == 1
+    assert connection.execute("SELECT to_regclass('orders')").fetchall() == [(None,)]
 
-    assert list(received.envelope_recipients) == ["ayse@example.com", "archive@example.com"]
-    assert received.header("From") == "Mağaza <shop@example.com>"
-    assert b"archive" not in received.data
+
+def test_flask_mail_sends_in_bulk(app: Flask, outbox_delivers: InlineDelivery) -> None:
+    from flask_mail import Mail, Message
+
+    app.config["MAIL_MAX_EMAILS"] = 2
+    with app.app_context(), Mail(app).connect() as smtp:
+        for subject in "ABC":
+            smtp.send(Message(subject, ["ayse@example.com"], "Hello"), envelope_from="bounces@example.com")
+
+    delivered = outbox_delivers()
+
+    assert [received.header("Subject") for received in delivered] == ["A", "B", "C"]
+    assert {received.envelope_sender for received in delivered} == {"bounces@example.com"}
 
 
 def test_flask_mail_message_with_every_feature(
     app: Flask, connection: psycopg.Connection[Any], outbox_delivers: InlineDelivery
 ) -> None:
-    from flask_mail import Message
+    from flask_mail import Mail, Message
 
+    extension = Mail(app)
     with app.app_context():
         message = Message("Günaydın " * 20 + "!", [("Yılmaz, Ayşe", "ayse@örnek.example")], "ş", "<p>ş</p>")
         message.cc, message.bcc = ["Bob <bob@example.com>"], [("Arşiv", "archive@example.com")]
         message.attach("özet.pdf", "application/pdf", b"%PDF-1")
+        extension.send(message)
         for mime in (message_from_bytes(message.as_bytes()), message._message()):
             enqueue_message(connection, mime, to_addrs=message.send_to)
 
     delivered = outbox_delivers()
 
-    assert len(delivered) == 2
+    assert len(delivered) == 3
     for received in delivered:
         mail = received.message
-        assert list(received.envelope_recipients) == [
+        assert sorted(received.envelope_recipients) == [
+            "archive@example.com",
             "ayse@xn--rnek-4qa.example",
             "bob@example.com",
-            "archive@example.com",
         ]
+        assert received.envelope_sender == "shop@example.com"
+        assert mail["From"] == "Mağaza <shop@example.com>"
         assert mail["To"] == '"Yılmaz, Ayşe" <ayse@xn--rnek-4qa.example>'
         assert mail["Subject"] == message.subject
         assert mail["Message-ID"] == message.msgId
         assert mail.get_body().get_content() == "<p>ş</p>"
         assert [file.get_filename() for file in mail.iter_attachments()] == ["özet.pdf"]
+        assert [file.get_content() for file in mail.iter_attachments()] == [b"%PDF-1"]
         assert b"archive" not in received.data

@@ -1,4 +1,4 @@
-"""A Django project moves a reminder that it sent through the email backend."""
+"""A Django project moves and cancels scheduled email."""
 
 from __future__ import annotations
 
@@ -8,10 +8,11 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from django.core.mail import EmailMessage
 from django.db import connection
 from django.test import override_settings
 
-from outbox_mail import get_email_statuses
+from outbox_mail import cancel, get_email_statuses
 from tests.integration.django.smtp_backends import Backends
 from tests.support.guides import read_section
 
@@ -27,12 +28,29 @@ def test_guide_moves_a_reminder(backends: Backends) -> None:
     exec(snippet, names)
     next_week = datetime.now(UTC) + 7 * DAY
 
-    with override_settings(EMAIL_BACKEND="outbox_mail.django.EmailBackend"):
-        for starts_at in (next_week, next_week + DAY):
-            names["schedule_reminder"](SimpleNamespace(id=7, email="ada@example.com", starts_at=starts_at))
+    for starts_at in (next_week - 8 * DAY, next_week, next_week + DAY):
+        names["schedule_reminder"](SimpleNamespace(id=7, email="ada@example.com", starts_at=starts_at))
 
     statuses = get_email_statuses(connection, entities=[("appointment_reminder", 7)])
     assert [(each.state, each.send_at) for each in statuses] == [
         ("cancelled", next_week - DAY),
         ("scheduled", next_week),
     ]
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT expires_at FROM email_messages WHERE status = 'PENDING'")
+        assert cursor.fetchall() == [(next_week + DAY,)]
+
+
+def test_email_scheduled_through_the_backend_can_be_cancelled(backends: Backends) -> None:
+    entity = ("appointment_reminder", 7)
+    message: Any = EmailMessage("Your appointment", "See you soon.", to=["ada@example.com"])
+    message.send_at = datetime.now(UTC) + DAY
+    message.outbox_options = {"entity": entity}
+    with override_settings(EMAIL_BACKEND="outbox_mail.django.EmailBackend"):
+        message.send()
+
+    cancel(connection, entity=entity, free_sent_keys=True)
+
+    [status] = get_email_statuses(connection, entities=[entity])
+    assert status.state == "cancelled"
+    assert status.send_at == message.send_at
