@@ -63,7 +63,7 @@ def test_priority_example(connection):
 def test_attachment_example_needs_no_store(connection):
     exec(EXAMPLES["attach"], {"enqueue": enqueue, "session": connection, "pdf": b"%PDF"})
 
-    assert connection.execute("SELECT content FROM email_attachments").fetchall() == [(b"%PDF",)]
+    assert connection.execute("SELECT content FROM email_outbox_files").fetchall() == [(b"%PDF",)]
 
 
 def test_worker_can_load_the_examples_attachments(connection, tmp_path):
