@@ -4,7 +4,8 @@ A delivery with either option:
 
 1. Replaces the dead letters that block nothing.
 2. Does no more while it waits for a related entity. In an earlier place, it could hold up what it waits for.
-3. Goes to the front if the first delivery is rejected, and it replaces or retries that one.
+3. Goes to the front if the first delivery is rejected, and it replaces or retries that one. It passes the
+   correction whose turn comes first only by replacing that too.
 4. Otherwise replaces only the deliveries directly ahead of it that wait for no entity, which keeps the order.
 """
 
@@ -71,6 +72,10 @@ class Delivery:
         # Entities with very long names can share an ordering key.
         is_same_entity = (other.entity_type, other.entity_id) == (self.entity_type, self.entity_id)
         return other.type in types and other.seq < self.seq and is_same_entity and other.is_replaceable
+
+    def can_retry(self, other: Delivery, types: Collection[str]) -> bool:
+        """Return whether this delivery applies to ``other``, and no operator has given that one up."""
+        return self.applies_to(other, types) and not other.is_abandoned
 
     def covers(self, other: Delivery) -> bool:
         """Return whether this delivery would make every correction that ``other`` may yet make."""
@@ -170,7 +175,10 @@ class _LinePlanner:
         # Whatever the correction passes and replaces must go too, or its outdated data would arrive last.
         outdated, retried_types = _find_outdated(correction, self._ahead[:-1])
         needs_retry = rejected not in outdated
-        if needs_retry and (rejected.is_abandoned or not correction.applies_to(rejected, retried_types)):
+        if needs_retry and not correction.can_retry(rejected, retried_types):
+            return False
+        first = _find_first_correction(rejected, self._ahead[1:-1])
+        if first is not None and first not in outdated:
             return False
         if not all(map(self._can_change, self._ahead if needs_retry else outdated)):
             return False
@@ -219,6 +227,18 @@ class _LinePlanner:
 
     def _can_change(self, delivery: Delivery) -> bool:
         return delivery.id in self._locked and delivery.status != Status.SENDING
+
+
+def _find_first_correction(rejected: Delivery, behind: Sequence[Delivery]) -> Delivery | None:
+    """Return the first delivery that corrects the rejected one or, if others will replace it, the last of those."""
+    first = None
+    for each in behind:
+        if not each.is_replacing or each.is_abandoned:
+            continue
+        is_first_retry = first is None and each.can_retry(rejected, each.retried_types)
+        if is_first_retry or each.applies_to(first or rejected, each.replaced_types):
+            first = each
+    return first
 
 
 def _find_outdated(correction: Delivery, ahead: Sequence[Delivery]) -> tuple[list[Delivery], set[str]]:

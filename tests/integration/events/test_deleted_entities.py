@@ -182,3 +182,32 @@ def test_deleted_entity_has_no_id_until_an_operator_sets_one(worker: Worker, del
     assert worker.run("ids", "set", "erp", "product:mug", "P-5", "--reason", "entered by hand").code == 0
 
     assert worker.deliver(place_order(worker)).related_remote_ids == {PRODUCT: "P-5"}
+
+
+@pytest.mark.parametrize("option", ["replaces", "retries"])
+@pytest.mark.parametrize("has_waiting_change", [False, True])
+def test_correction_does_not_pass_a_waiting_deletion(shop: Shop, option: str, has_waiting_change: bool) -> None:
+    shop.worker.deliver(shop.emit("product.created", PRODUCT), "P-1")
+    order = shop.emit("order.placed", after=[PRODUCT])
+    shop.worker.deliver(shop.emit("product.changed", PRODUCT), REJECTION)
+    if has_waiting_change:
+        shop.emit("product.changed", PRODUCT, replaces=WHOLE_PRODUCT, after=[ORDER])
+    deletion = shop.emit("product.deleted", PRODUCT, replaces=WHOLE_PRODUCT, after=[ORDER])
+    creation = shop.emit("product.created", PRODUCT, **{option: WHOLE_PRODUCT})
+
+    assert shop.drain() == [order, deletion, creation]
+    assert not shop.has_routing_work()
+
+
+def test_deletion_whose_order_waits_for_the_rejection_keeps_its_place(shop: Shop) -> None:
+    shop.worker.deliver(shop.emit("product.created", PRODUCT), "P-1")
+    rejected = shop.emit("product.changed", PRODUCT)
+    shop.worker.deliver(rejected, REJECTION)
+    order = shop.emit("order.placed", after=[PRODUCT])
+    deletion = shop.emit("product.deleted", PRODUCT, replaces=WHOLE_PRODUCT, after=[ORDER])
+    creation = shop.emit("product.created", PRODUCT, replaces=WHOLE_PRODUCT)
+    assert shop.drain() == []
+
+    shop.operate("skip", rejected)
+
+    assert shop.drain() == [order, deletion, creation]

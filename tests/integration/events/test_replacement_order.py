@@ -236,3 +236,20 @@ def test_replay_repeats_the_order_of_retries(shop: Shop) -> None:
     shop.worker.replay("--since", "1h")
 
     assert shop.drain() == [first, second, paid]
+
+
+def test_retries_of_one_rejection_keep_their_order(shop: Shop) -> None:
+    paid, customer = shop.reject("order.paid"), shop.emit("customer.created", CUSTOMER)
+    cancelled = shop.emit("order.cancelled", retries=["order.paid"], after=[CUSTOMER])
+    reopened = shop.emit("order.reopened", retries=["order.paid"])
+
+    assert shop.drain() == [customer, cancelled, paid, reopened]
+
+
+def test_event_that_replaces_the_first_correction_passes_the_second(shop: Shop) -> None:
+    shop.reject()
+    shop.worker.deliver(shop.emit("product.created", PRODUCT), REJECTION)
+    shop.correct(requires=[PRODUCT])
+    second = shop.emit("order.confirmed", replaces=["order.placed"])
+
+    assert [shop.correct(), second] == shop.drain()
