@@ -47,13 +47,12 @@ def load_function(*snippets: str) -> Any:
 
 
 ORDERS = read_snippet("Handle several event types", "python")
+MERCHANTS = read_snippet("Handle a limit for each merchant", "python")
 SQS = read_snippet("Use an SDK", "python", "publish-to-a-broker")
 # The guide shows only the lookup, and leaves it to the reader to call it.
 CUSTOMERS = (
     read_snippet("Send a customer before their order", "python")
     + """
-from outbox_mail.events import EventRefusedError
-
 def send(event, client):
     if event.entity[0] == "customer":
         return client.post("customers", json=event.data).json()["id"]
@@ -87,10 +86,10 @@ def run_command(deployment: Deployment, *arguments: str) -> str:
     return result.out
 
 
-def start_erp_destination(deployment: Deployment, project: Path, server, function: str) -> None:
+def start_erp_destination(deployment: Deployment, project: Path, server, function: str, name: str = "send") -> None:
     """Start a relay and a worker that deliver every event to the server through the function."""
     (project / "shop/erp.py").write_text(function)
-    toml = f'[destinations.erp]\nurl = "{server.url}"\nallow = ["127.0.0.1"]\ncall = "shop.erp:send"\nevents = ["*"]'
+    toml = f'[destinations.erp]\nurl = "{server.url}"\nallow = ["127.0.0.1"]\ncall = "shop.erp:{name}"\nevents = ["*"]'
     deployment.environment |= write_destinations(project, toml)
     deployment.start_relay()
     deployment.start_worker()
@@ -251,11 +250,57 @@ def test_locked_order_is_postponed() -> None:
     assert run_api_function(send, **event, responses=[httpx.Response(204)]).outcome == "sent"
 
 
-def test_only_the_creating_event_returns_an_id() -> None:
+@pytest.mark.parametrize(
+    ("header", "seconds"), [("7", 7), (None, 60), ("1.5", 60), ("-1", 60), ("Wed, 21 Oct 2026 07:28:00 GMT", 60)]
+)
+def test_limited_merchant_is_postponed_with_any_retry_after(header: str | None, seconds: int, build, server) -> None:
+    server.always = Reply(429, headers={"Retry-After": header} if header else {})
+
+    error = catch_failure(build(load_function(MERCHANTS)), data='{"merchant": 1}')
+
+    assert error.code == "event_postponed"
+    assert error.retry_after_seconds == seconds
+
+
+def test_limited_merchant_does_not_hold_up_another(deployment: Deployment, project: Path, connection, server) -> None:
+    limited = Reply(429, headers={"Retry-After": "3600"})
+    server.api.respond = lambda request: limited if request.path == "/merchants/1/stock" else Reply(200)
+    start_erp_destination(deployment, project, server, MERCHANTS)
+    for stock_id in range(20):
+        emit(connection, "stock.counted", {"merchant": 1}, entity=("stock", stock_id))
+    postponed = "SELECT FROM outbox_event_deliveries WHERE error_code = 'event_postponed'"
+    deployment.wait_until(lambda: len(deployment.query(postponed)) == 20)
+
+    for stock_id in range(20, 25):
+        emit(connection, "stock.counted", {"merchant": 2}, entity=("stock", stock_id))
+    deployment.wait_until(lambda: count_deliveries(deployment) == {"PENDING": 20, "SENT": 5})
+    assert not deployment.query("SELECT FROM outbox_event_holds")
+
+    server.always = Reply(200)
+    connection.execute(
+        "UPDATE outbox_event_deliveries SET due_at = now(), published_at = NULL WHERE status = 'PENDING'"
+    )
+    deployment.wait_until(lambda: count_deliveries(deployment) == {"SENT": 25})
+    assert [request.json()["merchant"] for request in server.seen] == [1] * 20 + [2] * 5 + [1] * 20
+
+
+@pytest.mark.parametrize(("status", "writes"), [("open", ["/orders/7/invoices"]), ("invoiced", [])])
+def test_order_entered_by_hand_is_invoiced_once(status: str, writes: list[str]) -> None:
+    responses = [httpx.Response(200, json=body) for body in ([{"id": 7}], {"status": status}, *writes)]
+
+    result = run_api_function(load_function(ORDERS), type="order.paid", entity=("order", 42), responses=responses)
+
+    assert result.remote_id == "7"
+    assert [request.url.path for request in result.requests if request.method == "POST"] == writes
+
+
+def test_invoice_does_not_replace_the_id_of_its_order() -> None:
     send, order = load_function(ORDERS), ("order", 42)
 
     def run(type_: str, remote_id: str | None, answer: int):
         responses = [httpx.Response(200, json={"id": answer})]
+        if remote_id is None:
+            responses.insert(0, httpx.Response(200, json=[]))
         if type_ == "order.paid":
             responses.insert(0, httpx.Response(200, json={"status": "open"}))
         return run_api_function(send, type=type_, entity=order, data={}, remote_id=remote_id, responses=responses)
@@ -263,17 +308,19 @@ def test_only_the_creating_event_returns_an_id() -> None:
     assert run("order.placed", None, 7).remote_id == "7"
     paid = run("order.paid", "7", 3)
     assert paid.outcome == "sent"
-    assert paid.remote_id is None
+    assert paid.remote_id == "7"
     assert run("order.cancelled", "7", 7).requests[0].url.path == "/orders/7/cancel"
 
 
 def test_cancellation_of_an_order_that_was_never_created_is_not_a_dead_letter() -> None:
     send = load_function(ORDERS)
 
-    result = run_api_function(send, type="order.cancelled", entity=("order", 42), data={})
+    responses = [httpx.Response(200, json=[])]
+
+    result = run_api_function(send, type="order.cancelled", entity=("order", 42), data={}, responses=responses)
 
     assert result.outcome == "sent"
-    assert not result.requests
+    assert [request.method for request in result.requests] == ["GET"]
 
 
 def test_correction_updates_the_order_that_the_replaced_event_created() -> None:
@@ -292,7 +339,9 @@ def test_correction_creates_a_rejected_order_and_updates_an_existing_one() -> No
     send = load_function(ORDERS)
     event = {"type": "order.changed", "entity": ("order", 42), "data": {}}
 
-    created = run_api_function(send, **event, responses=[httpx.Response(201, json={"id": 7})])
+    created = run_api_function(
+        send, **event, responses=[httpx.Response(200, json=[]), httpx.Response(201, json={"id": 7})]
+    )
     updated = run_api_function(send, **event, remote_id="7", responses=[httpx.Response(204)])
 
     assert created.remote_id == "7"
@@ -301,7 +350,7 @@ def test_correction_creates_a_rejected_order_and_updates_an_existing_one() -> No
 
 @pytest.mark.parametrize(("status", "outcome"), [(422, "failed"), (400, "wait"), (404, "wait")])
 def test_only_an_explicit_rejection_fails_an_order_immediately(status: int, outcome: str) -> None:
-    responses = [httpx.Response(status)]
+    responses = [httpx.Response(200, json=[]), httpx.Response(status)]
 
     result = run_api_function(load_function(ORDERS), type="order.placed", entity=("order", 42), responses=responses)
 
@@ -311,8 +360,10 @@ def test_only_an_explicit_rejection_fails_an_order_immediately(status: int, outc
 def test_order_rejected_with_400_is_delivered_once_corrected(
     deployment: Deployment, project: Path, connection, server
 ) -> None:
-    start_erp_destination(deployment, project, server, ORDERS + read_snippet("Handle rejected records", "python"))
-    server.next(Reply(400, {"message": "Unknown SKU"}))
+    start_erp_destination(
+        deployment, project, server, ORDERS + read_snippet("Handle rejected records", "python"), "send_or_refuse"
+    )
+    server.next(Reply(200, []), Reply(400, {"message": "Unknown SKU"}))
     emit(connection, "order.placed", {"sku": "A-0"}, entity=("order", 42))
     emit(connection, "order.paid", {}, entity=("order", 42))
     deployment.wait_until(lambda: count_deliveries(deployment) == {"FAILED": 1, "PENDING": 1})
@@ -323,9 +374,9 @@ def test_order_rejected_with_400_is_delivered_once_corrected(
     deployment.wait_until(lambda: count_deliveries(deployment).get("SENT") == 2)
 
     assert "Unknown SKU" in reason
-    assert [request.method for request in server.seen] == ["POST", "GET", "POST", "GET", "POST"]
-    assert server.seen[2].json() == {"sku": "A-1"}
-    assert server.seen[4].path == "/orders/SO-1/invoices"
+    assert [request.method for request in server.seen] == ["GET", "POST", "GET", "POST", "GET", "POST"]
+    assert server.seen[3].json() == {"sku": "A-1"}
+    assert server.seen[5].path == "/orders/SO-1/invoices"
 
 
 def cancel_as_advised(connection) -> None:
@@ -337,7 +388,7 @@ def cancel_as_advised(connection) -> None:
 
 def test_cancelled_order_is_not_invoiced(deployment: Deployment, project: Path, connection, server) -> None:
     start_erp_destination(deployment, project, server, ORDERS)
-    server.next(Reply(201, {"id": "SO-1"}), Reply(422, {"message": "Unknown SKU"}))
+    server.next(Reply(200, []), Reply(201, {"id": "SO-1"}), Reply(422, {"message": "Unknown SKU"}))
     for type_ in ("order.placed", "order.changed", "order.paid"):
         emit(connection, type_, {}, entity=("order", 42))
     deployment.wait_until(lambda: count_deliveries(deployment) == {"SENT": 1, "FAILED": 1, "PENDING": 1})
@@ -346,11 +397,12 @@ def test_cancelled_order_is_not_invoiced(deployment: Deployment, project: Path, 
     cancel_as_advised(connection)
     deployment.wait_until(lambda: count_deliveries(deployment) == {"SENT": 3, "FAILED": 1})
 
-    requests = [(request.method, request.path) for request in server.seen[2:]]
+    requests = [(request.method, request.path) for request in server.seen[3:]]
     assert requests == [("POST", "/orders/SO-1/cancel"), ("GET", "/orders/SO-1")]
 
 
 def test_cancellation_keeps_a_queued_payment(deployment: Deployment, project: Path, connection, server) -> None:
+    server.next(Reply(200, []))
     server.always = Reply(200, {"id": "SO-1", "status": "open"})
     for type_ in ("order.placed", "order.paid"):
         emit(connection, type_, {}, entity=("order", 42))
@@ -367,7 +419,7 @@ def test_payment_follows_the_cancellation_of_a_rejected_order(
     deployment: Deployment, project: Path, connection, server
 ) -> None:
     start_erp_destination(deployment, project, server, ORDERS)
-    server.next(Reply(422, {"message": "Unknown SKU"}))
+    server.next(Reply(200, []), Reply(422, {"message": "Unknown SKU"}))
     for type_ in ("order.placed", "order.paid"):
         emit(connection, type_, {}, entity=("order", 42))
     deployment.wait_until(lambda: count_deliveries(deployment) == {"FAILED": 1, "PENDING": 1})
@@ -377,7 +429,7 @@ def test_payment_follows_the_cancellation_of_a_rejected_order(
     deployment.wait_until(lambda: count_deliveries(deployment) == {"SENT": 2, "FAILED": 1})
 
     assert deployment.query("SELECT error_code FROM outbox_event_deliveries WHERE status = 'FAILED'") == [("replaced",)]
-    assert [request.method for request in server.seen] == ["POST", "GET", "GET"]
+    assert [request.method for request in server.seen] == ["GET", "POST", "GET", "GET"]
 
 
 def test_order_with_a_remote_id_is_not_created_again() -> None:

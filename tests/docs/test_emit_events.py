@@ -46,13 +46,15 @@ def test_examples_emit_the_expected_events(
 
     for example in examples:
         exec(example, names)
+    [deduplicated] = [example for example in examples if "payment-7" in example]
+    exec(deduplicated, names)
     engine.dispose()
 
     assert connection.execute("SELECT status FROM orders").fetchall() == [("cancelled",)]
     assert connection.execute("SELECT type, entity_id, seq FROM outbox_events ORDER BY position").fetchall() == [
         ("order.cancelled", "42", 1),
-        ("stock.moved", "A-1", 1),
-        ("stock.moved", "B-2", 1),
+        ("stock.moved", "1", 1),
+        ("stock.moved", "2", 1),
         ("customer.registered", "7", 1),
         ("order.placed", "43", 1),
         ("order.paid", "42", 2),
