@@ -67,7 +67,7 @@ def assert_outbox_works(url: str) -> None:
         (None, {"outbox_inbox"}),
         (None, TABLES - {VERSION_TABLE}),
         ("0009", {"email_suppressions"}),
-        ("0017", {"email_attachments"}),
+        ("0017", {"email_outbox_files"}),
     ],
 )
 def test_clash_in_the_same_schema(empty_url: str, revision: str | None, names: set[str]) -> None:
