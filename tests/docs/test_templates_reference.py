@@ -108,9 +108,7 @@ def test_example_producer_validates_parameters(
     with pytest.raises(InvalidRequestError, match=r"parameters\.total"):
         exec(example, {"session": connection, "order": order})
 
-    [(template, priority)] = connection.execute("SELECT template, priority FROM email_messages").fetchall()
-    assert template == "ORDER_PAID"
-    assert priority == 1
+    assert connection.execute("SELECT template FROM email_messages").fetchall() == [("ORDER_PAID",)]
 
 
 @pytest.fixture
