@@ -19,7 +19,7 @@ from outbox_mail.testing.deployment import Deployment
 
 # Internal test machinery, which is in tests/support and not in the wheel.
 REMOVED_MODULES = tuple(f"outbox_mail.testing.{name}" for name in ("cpu", "crash", "proxy", "random_mails", "soak"))
-# Internal modules without a successor or an alias.
+# Internal modules that were moved or removed, and have no alias.
 REMOVED_MODULES += (
     "outbox_mail.cli.channels",
     "outbox_mail.cli.commands.channel_commands",
@@ -28,6 +28,14 @@ REMOVED_MODULES += (
     "outbox_mail.events.concurrency",
     "outbox_mail.events.destinations.event_loop",
     "outbox_mail.events.share",
+    "outbox_mail.mail.templates.catalog_files",
+    "outbox_mail.mail.templates.catalogs",
+    "outbox_mail.mail.templates.css_cascade",
+    "outbox_mail.mail.templates.css_rules",
+    "outbox_mail.mail.templates.date_attributes",
+    "outbox_mail.mail.templates.gettext_functions",
+    "outbox_mail.mail.templates.hook",
+    "outbox_mail.mail.templates.layout",
     "outbox_mail.mail.templates.locale_environment",
     "outbox_mail.operations.doctor.shared_broker",
     "outbox_mail.operations.doctor.template_usage",
