@@ -33,9 +33,13 @@ def app(database_url: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[Flask]:
     app = Flask(__name__)
     app.config["MAIL_DEFAULT_SENDER"] = ("Mağaza", "shop@example.com")
     app.config["SQLALCHEMY_DATABASE_URI"] = driver_url(database_url, "psycopg")
+    # A view that uses its session leaves no connection in this pool.
+    app.config["SQLALCHEMY_ENGINE_OPTIONS"] = {"pool_size": 1, "max_overflow": 0, "pool_timeout": 1}
     db = SQLAlchemy(app)
-    exec(FLASK_MAIL_EXAMPLE, {"db": db})
+    namespace = {"app": app, "db": db}
+    exec(FLASK_MAIL_EXAMPLE, namespace)
     yield app
+    namespace["mail_engine"].dispose()
     with app.app_context():
         db.engine.dispose()
 
@@ -86,6 +90,18 @@ def test_flask_mail_commits_only_the_email(
 
     assert len(outbox_delivers()) == 1
     assert connection.execute("SELECT to_regclass('orders')").fetchall() == [(None,)]
+
+
+def test_flask_mail_with_names_that_fill_several_lines(app: Flask, outbox_delivers: InlineDelivery) -> None:
+    from flask_mail import Mail
+
+    name = "Иванова Екатерина Александровна"
+    with app.app_context():
+        Mail(app).send_message("Welcome", [(name, "katya@example.com")], "Hello", sender=(name, "shop@example.com"))
+
+    [received] = outbox_delivers()
+
+    assert (received.envelope_sender, *received.envelope_recipients) == ("shop@example.com", "katya@example.com")
 
 
 def test_flask_mail_sends_in_bulk(app: Flask, outbox_delivers: InlineDelivery) -> None:
