@@ -49,8 +49,10 @@ def send_order_event(event: ApiEvent, client: httpx.Client) -> str | None:
     """Create, update or invoice the sale, and return its id."""
     sale_id = find_record_id(event, client, "sale.sale", "reference")
     if sale_id is None:
-        if event.type in {"order.cancelled", "order.paid"}:
+        if event.type == "order.cancelled":
             return None  # The order was cancelled before Tryton accepted it.
+        if event.type == "order.paid":
+            raise EventRefusedError("The paid order is not in Tryton.")
         return str(create_sale(event, client))
     if event.type == "order.paid":
         create_invoice(event, client, sale_id)
@@ -147,12 +149,12 @@ def save_address(event: ApiEvent, client: httpx.Client, party_id: int) -> dict[s
 
 
 def create_invoice(event: ApiEvent, client: httpx.Client, sale_id: int) -> None:
-    """Create a draft invoice for the amount that was paid, unless the sale has been cancelled."""
+    """Create a draft invoice for the amount that was paid, or refuse the payment of a cancelled sale."""
     if event.may_be_duplicate and call(client, "account.invoice.search", [["reference", "=", event.id]]):
         return
     [sale] = call(client, "sale.sale.read", [sale_id], ["state", "party", "invoice_address"])
     if sale["state"] == "cancelled":
-        return
+        raise EventRefusedError("The paid order is cancelled in Tryton.")
     receivable, revenue = find_by_code(client, "account.account", [RECEIVABLE_ACCOUNT, REVENUE_ACCOUNT], [])
     amount = {"__class__": "Decimal", "decimal": event.data["amount"]}
     invoice = {

@@ -16,6 +16,7 @@ import httpx
 import pytest
 from moto.server import ThreadedMotoServer
 
+from examples.api_destinations import tryton
 from outbox_mail import emit
 from outbox_mail.embedded import ports
 from outbox_mail.errors import ErrorClass
@@ -46,12 +47,15 @@ def load_function(*snippets: str) -> Any:
     return recipe["send"]
 
 
+OPEN_ORDER = {"id": "SO-1", "status": "open", "invoices": []}
+CANCELLED_ORDER = OPEN_ORDER | {"status": "cancelled"}
 ORDERS = read_snippet("Handle several event types", "python")
 MERCHANTS = read_snippet("Handle a limit for each merchant", "python")
 SQS = read_snippet("Use an SDK", "python", "publish-to-a-broker")
 # The guide shows only the lookup, and leaves it to the reader to call it.
 CUSTOMERS = (
-    read_snippet("Send a customer before their order", "python")
+    ORDERS
+    + read_snippet("Send a customer before their order", "python")
     + """
 def send(event, client):
     if event.entity[0] == "customer":
@@ -251,9 +255,20 @@ def test_locked_order_is_postponed() -> None:
 
 
 @pytest.mark.parametrize(
-    ("header", "seconds"), [("7", 7), (None, 60), ("1.5", 60), ("-1", 60), ("Wed, 21 Oct 2026 07:28:00 GMT", 60)]
+    ("header", "seconds"),
+    [
+        ("7", 7),
+        (None, 60),
+        ("2.0", 2),
+        ("1.5", 1.5),
+        ("0", 1),
+        ("-1", 60),
+        ("inf", 60),
+        ("1.2.3", 60),
+        ("Wed, 21 Oct 2026 07:28:00 GMT", 60),
+    ],
 )
-def test_limited_merchant_is_postponed_with_any_retry_after(header: str | None, seconds: int, build, server) -> None:
+def test_limited_merchant_is_postponed_with_any_retry_after(header: str | None, seconds: float, build, server) -> None:
     server.always = Reply(429, headers={"Retry-After": header} if header else {})
 
     error = catch_failure(build(load_function(MERCHANTS)), data='{"merchant": 1}')
@@ -284,14 +299,50 @@ def test_limited_merchant_does_not_hold_up_another(deployment: Deployment, proje
     assert [request.json()["merchant"] for request in server.seen] == [1] * 20 + [2] * 5 + [1] * 20
 
 
-@pytest.mark.parametrize(("status", "writes"), [("open", ["/orders/7/invoices"]), ("invoiced", [])])
-def test_order_entered_by_hand_is_invoiced_once(status: str, writes: list[str]) -> None:
-    responses = [httpx.Response(200, json=body) for body in ([{"id": 7}], {"status": status}, *writes)]
+@pytest.mark.parametrize(("invoices", "writes"), [([], ["/orders/7/invoices"]), ([3], [])])
+def test_order_entered_by_hand_is_invoiced_once(invoices: list[int], writes: list[str]) -> None:
+    responses = [httpx.Response(200, json=body) for body in ([{"id": 7}], OPEN_ORDER | {"invoices": invoices}, *writes)]
 
     result = run_api_function(load_function(ORDERS), type="order.paid", entity=("order", 42), responses=responses)
 
     assert result.remote_id == "7"
     assert [request.url.path for request in result.requests if request.method == "POST"] == writes
+
+
+def run_payment(send: Any, bodies: list[Any]) -> Any:
+    """Deliver a payment as a replay does, to an ERP that answers with the bodies."""
+    responses = [httpx.Response(200, json=body) for body in bodies]
+    return run_api_function(send, type="order.paid", entity=("order", 42), may_be_duplicate=True, responses=responses)
+
+
+@pytest.mark.parametrize("bodies", [[[]], [[{"id": 7}], CANCELLED_ORDER]], ids=["missing", "cancelled"])
+def test_unbookable_payment_is_refused(bodies: list[Any]) -> None:
+    result = run_payment(load_function(ORDERS), bodies)
+
+    assert result.outcome == "failed"
+    assert result.error.code == "event_refused"
+
+
+def test_replayed_payment_of_an_order_that_was_invoiced_and_cancelled_is_harmless() -> None:
+    result = run_payment(load_function(ORDERS), [[{"id": 7}], CANCELLED_ORDER | {"invoices": [3]}])
+
+    assert result.outcome == "sent"
+    assert [request.method for request in result.requests] == ["GET", "GET"]
+
+
+@pytest.mark.parametrize("results", [[[]], [[7], [], [{"state": "cancelled"}]]], ids=["missing", "cancelled"])
+def test_tryton_example_refuses_an_unbookable_payment(results: list[Any]) -> None:
+    result = run_payment(tryton.send, [{"result": each} for each in results])
+
+    assert result.outcome == "failed"
+    assert result.error.code == "event_refused"
+
+
+def test_tryton_example_accepts_a_replayed_payment() -> None:
+    result = run_payment(tryton.send, [{"result": [7]}, {"result": [3]}])
+
+    assert result.outcome == "sent"
+    assert json.loads(result.requests[-1].content)["method"] == "model.account.invoice.search"
 
 
 def test_invoice_does_not_replace_the_id_of_its_order() -> None:
@@ -302,7 +353,7 @@ def test_invoice_does_not_replace_the_id_of_its_order() -> None:
         if remote_id is None:
             responses.insert(0, httpx.Response(200, json=[]))
         if type_ == "order.paid":
-            responses.insert(0, httpx.Response(200, json={"status": "open"}))
+            responses.insert(0, httpx.Response(200, json=OPEN_ORDER))
         return run_api_function(send, type=type_, entity=order, data={}, remote_id=remote_id, responses=responses)
 
     assert run("order.placed", None, 7).remote_id == "7"
@@ -369,7 +420,7 @@ def test_order_rejected_with_400_is_delivered_once_corrected(
     deployment.wait_until(lambda: count_deliveries(deployment) == {"FAILED": 1, "PENDING": 1})
     [(reason,)] = deployment.query("SELECT error_message FROM outbox_event_deliveries WHERE status = 'FAILED'")
 
-    server.next(Reply(200, []), Reply(201, {"id": "SO-1"}), Reply(200, {"status": "open"}), Reply(201, {"id": "INV-1"}))
+    server.next(Reply(200, []), Reply(201, {"id": "SO-1"}), Reply(200, OPEN_ORDER), Reply(201, {"id": "INV-1"}))
     emit(connection, "order.changed", {"sku": "A-1"}, entity=("order", 42), replaces=["order.placed"])
     deployment.wait_until(lambda: count_deliveries(deployment).get("SENT") == 2)
 
@@ -377,6 +428,11 @@ def test_order_rejected_with_400_is_delivered_once_corrected(
     assert [request.method for request in server.seen] == ["GET", "POST", "GET", "POST", "GET", "POST"]
     assert server.seen[3].json() == {"sku": "A-1"}
     assert server.seen[5].path == "/orders/SO-1/invoices"
+
+
+def list_error_codes(deployment: Deployment) -> list[str]:
+    rows = deployment.query("SELECT error_code FROM outbox_event_deliveries WHERE status = 'FAILED'")
+    return sorted(code for (code,) in rows)
 
 
 def cancel_as_advised(connection) -> None:
@@ -393,17 +449,18 @@ def test_cancelled_order_is_not_invoiced(deployment: Deployment, project: Path, 
         emit(connection, type_, {}, entity=("order", 42))
     deployment.wait_until(lambda: count_deliveries(deployment) == {"SENT": 1, "FAILED": 1, "PENDING": 1})
 
-    server.always = Reply(200, {"status": "cancelled"})
+    server.always = Reply(200, CANCELLED_ORDER)
     cancel_as_advised(connection)
-    deployment.wait_until(lambda: count_deliveries(deployment) == {"SENT": 3, "FAILED": 1})
+    deployment.wait_until(lambda: count_deliveries(deployment) == {"SENT": 2, "FAILED": 2})
 
+    assert list_error_codes(deployment) == ["event_refused", "replaced"]
     requests = [(request.method, request.path) for request in server.seen[3:]]
     assert requests == [("POST", "/orders/SO-1/cancel"), ("GET", "/orders/SO-1")]
 
 
 def test_cancellation_keeps_a_queued_payment(deployment: Deployment, project: Path, connection, server) -> None:
     server.next(Reply(200, []))
-    server.always = Reply(200, {"id": "SO-1", "status": "open"})
+    server.always = Reply(200, OPEN_ORDER)
     for type_ in ("order.placed", "order.paid"):
         emit(connection, type_, {}, entity=("order", 42))
     cancel_as_advised(connection)
@@ -415,7 +472,7 @@ def test_cancellation_keeps_a_queued_payment(deployment: Deployment, project: Pa
     assert writes == ["/orders", "/orders/SO-1/invoices", "/orders/SO-1/cancel"]
 
 
-def test_payment_follows_the_cancellation_of_a_rejected_order(
+def test_payment_is_refused_after_the_cancellation_of_a_rejected_order(
     deployment: Deployment, project: Path, connection, server
 ) -> None:
     start_erp_destination(deployment, project, server, ORDERS)
@@ -426,9 +483,9 @@ def test_payment_follows_the_cancellation_of_a_rejected_order(
 
     server.always = Reply(200, [])
     cancel_as_advised(connection)
-    deployment.wait_until(lambda: count_deliveries(deployment) == {"SENT": 2, "FAILED": 1})
+    deployment.wait_until(lambda: count_deliveries(deployment) == {"SENT": 1, "FAILED": 2})
 
-    assert deployment.query("SELECT error_code FROM outbox_event_deliveries WHERE status = 'FAILED'") == [("replaced",)]
+    assert list_error_codes(deployment) == ["event_refused", "replaced"]
     assert [request.method for request in server.seen] == ["GET", "POST", "GET", "GET"]
 
 

@@ -14,7 +14,7 @@ from fastapi.testclient import TestClient
 from standardwebhooks import Webhook
 
 from outbox_mail.errors import SignatureError
-from outbox_mail.events import Event
+from outbox_mail.events import Event, EventRefusedError
 from outbox_mail.events.signing import verify
 from tests.integration.inbox.receiver_process import SECRET, read_snippet
 
@@ -164,3 +164,20 @@ def test_sequence_check_keeps_the_correction_and_the_payment_behind_it(root: Pat
         apply(event, connection)
 
     assert connection.execute("SELECT total, paid FROM orders").fetchall() == [(12, True)]
+
+
+def test_payment_of_an_unknown_order_is_refused(root: Path, connection: Connection) -> None:
+    connection.execute("CREATE TABLE orders (id text PRIMARY KEY, paid boolean)")
+    event = Event(
+        id="2",
+        source="/shop",
+        type="order.paid",
+        version=1,
+        entity=("order", "7"),
+        sequence=2,
+        occurred_at=datetime.now(UTC),
+        data={},
+    )
+
+    with pytest.raises(EventRefusedError):
+        run_snippets(root, "sequence")["apply"](event, connection)
