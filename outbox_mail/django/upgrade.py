@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import partial
 from io import StringIO
 from typing import Any, Final, TextIO
 
 from alembic import command
 from alembic.config import Config
-from django.db import connections, transaction
+from django.db import ProgrammingError, connections, transaction
 from django.db.migrations import RunPython
 from django.db.migrations.exceptions import IrreversibleError
 
@@ -19,15 +20,18 @@ from outbox_mail.constants import VERSION_TABLE
 from outbox_mail.django.database import get_outbox_alias
 from outbox_mail.mail.cancel_function import FUNCTION_NAME
 from outbox_mail.operations.schema.missing_tables import (
+    RENAME_FILES_TABLE_SQL,
     build_recreate_statements,
     describe_recreated_tables,
     describe_unseen_schema,
     find_unseen_schema,
     list_missing_tables,
 )
+from outbox_mail.operations.schema.name_clashes import find_name_clashes, format_name_clash_notice, report_name_clashes
 from outbox_mail.operations.schema.revisions import LOCK_TIMEOUT_SECONDS, find_migrations_folder
 from outbox_mail.operations.schema.search_path import resolve_schema
 from outbox_mail.operations.schema.version import (
+    LATEST_VERSION,
     TABLES_VERSION,
     describe_newer_revision,
     find_newer_revision,
@@ -39,7 +43,7 @@ _HISTORY_TABLE: Final = "django_migrations"
 _CONFIGURE_SQL: Final = "SELECT set_config('search_path', %s, true), set_config('lock_timeout', %s, true)"
 
 
-def build_upgrade_operation(version: str, *, since: str = "base") -> RunPython:
+def build_upgrade_operation(version: str, *, since: str = "") -> RunPython:
     """Return an irreversible migration operation that upgrades the outbox tables to the given schema version.
 
     The operation skips databases that are already upgraded or are not the outbox database. It sets a short
@@ -55,7 +59,7 @@ def build_upgrade_operation(version: str, *, since: str = "base") -> RunPython:
         ):
             return
         schema_editor.execute(f"SET LOCAL lock_timeout = '{LOCK_TIMEOUT_SECONDS}s'", None)
-        schema_editor.execute(_build_upgrade_sql(f"{since}:{version}"), None)
+        _upgrade(connection, version, since=since)
 
     return RunPython(run, _refuse_to_reverse)
 
@@ -73,7 +77,8 @@ def build_optional_operation(version: str, *, since: str) -> RunPython:
             and connection.vendor == "postgresql"
             and _read_schema_version(connection) == since
         ):
-            _execute_in_outbox_schema(connection, [_build_upgrade_sql(f"{since}:{version}")])
+            with _use_outbox_schema(connection):
+                _upgrade(connection, version, since=since)
 
     return RunPython(run, RunPython.noop)
 
@@ -98,8 +103,8 @@ def create_missing_tables(alias: str) -> None:
     connection = connections[alias]
     if _read_schema_version(connection) or "email_messages" in connection.introspection.table_names():
         return
-    with connection.schema_editor() as schema_editor:
-        schema_editor.execute(_build_upgrade_sql("base:head"), None)
+    with transaction.atomic(alias):
+        _upgrade(connection, LATEST_VERSION, since="")
 
 
 def recreate_dropped_tables(alias: str, output: TextIO) -> None:
@@ -113,14 +118,19 @@ def recreate_dropped_tables(alias: str, output: TextIO) -> None:
     applied = read_current_revisions(run_query)
     if max(applied, default="") < TABLES_VERSION:
         return
+    with _use_outbox_schema(connection) as cursor:
+        cursor.execute(RENAME_FILES_TABLE_SQL)
     missing_tables = list_missing_tables(run_query)
     if find_unseen_schema(run_query, missing_tables, _HISTORY_TABLE):
         return
     if missing_tables:
-        _execute_in_outbox_schema(connection, build_recreate_statements(missing_tables, applied))
+        with _use_outbox_schema(connection) as cursor:
+            for statement in build_recreate_statements(missing_tables, applied):
+                cursor.execute(statement)
         output.write(f"outbox_mail: {describe_recreated_tables(missing_tables)}\n")
     if applied == [TABLES_VERSION] and (recorded := _read_schema_version(connection)) > TABLES_VERSION:
-        _execute_in_outbox_schema(connection, [_build_upgrade_sql(f"{TABLES_VERSION}:{recorded}")])
+        with _use_outbox_schema(connection):
+            _upgrade(connection, recorded, since=TABLES_VERSION)
         output.write(
             f"outbox_mail: The function {FUNCTION_NAME} was missing, and has been recreated. If you use separate "
             "database roles, apply the SQL printed by outbox-mail migrate --roles.\n"
@@ -128,7 +138,7 @@ def recreate_dropped_tables(alias: str, output: TextIO) -> None:
 
 
 def describe_unexpected_schema(alias: str) -> str | None:
-    """Return a notice if the tables are out of sight, do not exist, or have been migrated by a newer release."""
+    """Return a notice if the tables are out of sight, do not exist, are from a newer release, or clash by name."""
     run_query = partial(_run_query, connections[alias])
     applied = read_current_revisions(run_query)
     missing_tables = list_missing_tables(run_query)
@@ -141,18 +151,27 @@ def describe_unexpected_schema(alias: str) -> str | None:
         )
     if newer_revision := find_newer_revision(applied):
         return describe_newer_revision(newer_revision)
+    if clashes := find_name_clashes(run_query):
+        return format_name_clash_notice(clashes)
     return None
 
 
-def _execute_in_outbox_schema(connection: Any, statements: Sequence[str]) -> None:
-    """Run the statements in one transaction, in the schema that contains the outbox tables."""
+def _upgrade(connection: Any, version: str, *, since: str) -> None:
+    """Run the revisions after ``since``, which is empty for a new database, in the current schema."""
+    run_query = partial(_run_query, connection)
+    with report_name_clashes(run_query, ProgrammingError, since=since, version=version), connection.cursor() as cursor:
+        cursor.execute(_build_upgrade_sql(f"{since or 'base'}:{version}"))
+
+
+@contextmanager
+def _use_outbox_schema(connection: Any) -> Iterator[Any]:
+    """Yield a cursor, and run the ``with`` block in one transaction, in the schema that contains the outbox tables."""
     with transaction.atomic(connection.alias), connection.cursor() as cursor:
         cursor.execute("SELECT current_setting('search_path'), current_setting('lock_timeout')")
         search_path, lock_timeout = cursor.fetchone()
         schema = resolve_schema(partial(_run_query, connection), "")
         cursor.execute(_CONFIGURE_SQL, [schema or search_path, f"{LOCK_TIMEOUT_SECONDS}s"])
-        for statement in statements:
-            cursor.execute(statement)
+        yield cursor
         # The settings would otherwise last until the end of an enclosing transaction.
         cursor.execute(_CONFIGURE_SQL, [search_path, lock_timeout])
 

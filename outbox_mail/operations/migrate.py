@@ -28,6 +28,7 @@ from outbox_mail.operations.schema.migration_connection import (
     set_lock_timeout,
 )
 from outbox_mail.operations.schema.missing_tables import (
+    RENAME_FILES_TABLE_SQL,
     build_recreate_statements,
     describe_recreated_tables,
     describe_unseen_schema,
@@ -36,9 +37,9 @@ from outbox_mail.operations.schema.missing_tables import (
 )
 from outbox_mail.operations.schema.name_clashes import (
     NameClash,
-    describe_name_clashes,
     find_name_clashes,
-    format_name_clash_advice,
+    format_name_clash_notice,
+    report_name_clashes,
 )
 from outbox_mail.operations.schema.revisions import (
     LOCK_TIMEOUT_SECONDS,
@@ -50,7 +51,7 @@ from outbox_mail.operations.schema.revisions import (
 )
 from outbox_mail.operations.schema.search_path import QueryRunner, quote_schema
 from outbox_mail.operations.schema.version import (
-    OPTIONAL_TABLES,
+    LATEST_VERSION,
     describe_newer_revision,
     find_newer_revision,
     read_current_revisions,
@@ -153,7 +154,11 @@ def upgrade_schema(
         applied = set_schema_and_read_revision(connection, schema)
         pending = list_revisions_after(applied)
         set_lock_timeout(connection, lock_timeout_seconds)
-        with _translate_errors(lock_timeout_seconds), _report_name_clashes(run_query, pending):
+        with (
+            _translate_errors(lock_timeout_seconds),
+            report_name_clashes(run_query, ProgrammingError, since=max(applied, default=""), version=LATEST_VERSION),
+        ):
+            connection.exec_driver_sql(RENAME_FILES_TABLE_SQL)
             if pending:
                 if schema and not connection.exec_driver_sql("SELECT current_schema()").scalar():
                     connection.exec_driver_sql(f"CREATE SCHEMA {quote_schema(schema)}")
@@ -188,11 +193,6 @@ def list_upgrade_notices(before: SchemaState) -> list[str]:
     if before.name_clashes:
         notices.append(format_name_clash_notice(before.name_clashes))
     return notices
-
-
-def format_name_clash_notice(clashes: list[NameClash]) -> str:
-    """Return the clashes and their remedies as one message."""
-    return f"{describe_name_clashes(clashes)}. {format_name_clash_advice(clashes)}."
 
 
 def read_schema_state(database_url: str, *, schema: str = "") -> SchemaState:
@@ -290,23 +290,6 @@ def _acquire_migration_lock(connection: Connection, wait_seconds: float, on_wait
             on_wait("waiting for another migration to finish")
             report_at += WAIT_CALLBACK_SECONDS
         time.sleep(_POLL_SECONDS)
-
-
-@contextmanager
-def _report_name_clashes(run_query: QueryRunner, pending: list[Revision]) -> Iterator[None]:
-    """Raise ``MigrationError`` if an application's table is in the way of the migrations in the ``with`` block."""
-    [target] = run_query("SELECT quote_ident(current_schema())")
-    clashes = [clash for clash in find_name_clashes(run_query) if clash.quoted_schema == target]
-    message = f"database: nothing was changed. {format_name_clash_notice(clashes)}"
-    # An optional table is created only if it does not exist, so its migration would take over the application's.
-    if any(OPTIONAL_TABLES.get(clash.name) == revision.id for clash in clashes for revision in pending):
-        raise MigrationError(message)
-    try:
-        yield
-    except ProgrammingError as error:
-        if clashes:
-            raise MigrationError(message) from error
-        raise
 
 
 @contextmanager

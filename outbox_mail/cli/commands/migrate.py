@@ -66,6 +66,7 @@ def migrate(
 
 def _check_migrations(schema: str, *, json: bool) -> None:
     from outbox_mail.operations import migrate as migrations
+    from outbox_mail.operations.schema.name_clashes import format_name_clash_notice
     from outbox_mail.operations.schema.revisions import format_upgrade_advice
     from outbox_mail.operations.schema.version import (
         OPTIONAL_FEATURES,
@@ -77,7 +78,7 @@ def _check_migrations(schema: str, *, json: bool) -> None:
     if state.newer_revision:
         _print_notice(describe_newer_revision(state.newer_revision))
     if state.name_clashes:
-        _print_notice(migrations.format_name_clash_notice(state.name_clashes))
+        _print_notice(format_name_clash_notice(state.name_clashes))
     if state.missing_tables:
         _print_notice(
             f"These tables are missing: {', '.join(state.missing_tables)}. Restore them from a backup, or run "

@@ -20,10 +20,11 @@ from outbox_mail.operations.schema.version import OPTIONAL_TABLES, find_newer_re
 _METADATA: Final = (mail, events, inbox_metadata)
 _TABLES: Final = {**mail.tables, **events.tables, **inbox_metadata.tables}
 # Formats 16 and 17 may have this table under a name that applications also use. Only its comment shows whose it is.
-_ADOPT_FILES_SQL: Final = f"""\
+RENAME_FILES_TABLE_SQL: Final = f"""\
 DO $$ BEGIN
-    IF obj_description(to_regclass('email_attachments'), 'pg_class') = '{email_outbox_files.comment}' THEN
-        DROP TABLE email_outbox_files;
+    IF obj_description(to_regclass('email_attachments'), 'pg_class') = '{email_outbox_files.comment}'
+        AND to_regclass('email_outbox_files') IS NULL
+    THEN
         ALTER TABLE email_attachments RENAME TO email_outbox_files;
         ALTER INDEX email_attachments_pkey RENAME TO email_outbox_files_pkey;
     END IF;
@@ -89,8 +90,6 @@ def build_recreate_statements(names: Collection[str], applied: Sequence[str]) ->
     for metadata in _METADATA:
         tables = [table for table in metadata.tables.values() if table.name in names]
         metadata.create_all(engine, tables, checkfirst=False)
-    if email_outbox_files.name in names:
-        statements.append(_ADOPT_FILES_SQL)
     for table in _TABLES.values():
         if table.name not in names:
             statements.extend(_build_foreign_key_statements(table, names))

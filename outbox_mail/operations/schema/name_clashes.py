@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Final
 
+from outbox_mail.errors import MigrationError
 from outbox_mail.events.tables import inbox_metadata
 from outbox_mail.events.tables import metadata as events
 from outbox_mail.mail.tables import metadata as mail
 from outbox_mail.operations.schema.search_path import QueryRunner
+from outbox_mail.operations.schema.version import OPTIONAL_TABLES
 
 _TABLES: Final = {**mail.tables, **events.tables, **inbox_metadata.tables}
 _ADDED_COLUMNS: Final = {"outbox_holds": {"kind"}, "outbox_event_remote_ids": {"assigned_at", "stale", "revision"}}
@@ -51,6 +54,34 @@ def _list_identifying_columns(name: str) -> set[str]:
     if required == {"id"}:  # Almost every table has this column.
         return set(columns.keys())
     return required.difference(_ADDED_COLUMNS.get(name, ()))
+
+
+@contextmanager
+def report_name_clashes(
+    run_query: QueryRunner, error_type: type[Exception], *, since: str, version: str
+) -> Iterator[None]:
+    """Raise ``MigrationError`` if an application's table is in the way of the migrations in the ``with`` block.
+
+    The block upgrades the current schema from ``since``, which is empty for a new database, to ``version``.
+    ``error_type`` is the ``ProgrammingError`` of the library that runs its statements.
+    """
+    [target] = run_query("SELECT quote_ident(current_schema())")
+    clashes = [clash for clash in find_name_clashes(run_query) if clash.quoted_schema == target]
+    message = f"database: cannot migrate. {format_name_clash_notice(clashes)}"
+    # An optional table is created only if it does not exist, so its migration would take over the application's.
+    if any(since < OPTIONAL_TABLES.get(clash.name, "") <= version for clash in clashes):
+        raise MigrationError(message)
+    try:
+        yield
+    except error_type as error:
+        if clashes:
+            raise MigrationError(message) from error
+        raise
+
+
+def format_name_clash_notice(clashes: Sequence[NameClash]) -> str:
+    """Return the clashes and their remedies as one message."""
+    return f"{describe_name_clashes(clashes)}. {format_name_clash_advice(clashes)}."
 
 
 def describe_name_clashes(clashes: Sequence[NameClash]) -> str:

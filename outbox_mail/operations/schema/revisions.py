@@ -14,15 +14,18 @@ from alembic.script import Script, ScriptDirectory
 from alembic.script.revision import RevisionError
 from alembic.util import CommandError
 from sqlalchemy import Connection
+from sqlalchemy.exc import ProgrammingError
 
 import outbox_mail
 from outbox_mail.constants import VERSION_TABLE
 from outbox_mail.errors import MigrationError
 from outbox_mail.operations.schema.missing_tables import (
+    RENAME_FILES_TABLE_SQL,
     build_recreate_statements,
     find_unseen_schema,
     list_missing_tables,
 )
+from outbox_mail.operations.schema.name_clashes import find_name_clashes, report_name_clashes
 from outbox_mail.operations.schema.search_path import QueryRunner, quote_schema, resolve_schema
 from outbox_mail.operations.schema.version import TABLES_VERSION, find_newer_revision, read_current_revisions
 
@@ -112,23 +115,34 @@ def upgrade_from_application_migration(version: str, *, since: str | None, schem
         f"SELECT set_config('lock_timeout', '{LOCK_TIMEOUT_SECONDS}s', true) "
         "WHERE current_setting('lock_timeout') = '0'"
     )
-    applied = [since] if since else []
-    not_visible = []
-    if not context.as_sql:
-        # Look before the search path is narrowed, so that a table in another of its schemas is not hidden by a new one.
-        not_visible = list_missing_tables(make_sqlalchemy_query_runner(op.get_bind()))
-        applied = set_schema_and_read_revision(op.get_bind(), schema)
-    elif schema:
-        op.execute(f"SET LOCAL search_path = {quote_schema(schema)}")
+    if context.as_sql:
+        if schema:
+            op.execute(f"SET LOCAL search_path = {quote_schema(schema)}")
+        _run_scripts([since] if since else [], version, schema)
+    else:
+        _upgrade_online(op.get_bind(), version, schema)
+    op.execute("SELECT set_config('search_path', current_setting('outbox_mail.search_path'), true)")
+    op.execute("SELECT set_config('lock_timeout', current_setting('outbox_mail.lock_timeout'), true)")
+
+
+def _upgrade_online(connection: Connection, version: str, schema: str) -> None:
+    """Apply the migrations that the database lacks, up to ``version``, and recreate dropped tables."""
+    run_query = make_sqlalchemy_query_runner(connection)
+    # Look before the search path is narrowed, so that a table in another of its schemas is not hidden by a new one.
+    not_visible = list_missing_tables(run_query)
+    clashes = find_name_clashes(run_query)
+    applied = set_schema_and_read_revision(connection, schema)
+    connection.exec_driver_sql(RENAME_FILES_TABLE_SQL)
     newer_revision = find_newer_revision(applied)
     if newer_revision:
         _log.warning("schema_newer", extra={"revision": newer_revision})
     else:
-        _run_scripts(applied, version, schema)
+        with report_name_clashes(run_query, ProgrammingError, since=max(applied, default=""), version=version):
+            _run_scripts(applied, version, schema)
     if not_visible:
-        _recreate_dropped_tables(op.get_bind(), not_visible)
-    op.execute("SELECT set_config('search_path', current_setting('outbox_mail.search_path'), true)")
-    op.execute("SELECT set_config('lock_timeout', current_setting('outbox_mail.lock_timeout'), true)")
+        _recreate_dropped_tables(connection, not_visible)
+    if clashes:
+        _log.warning("table_names_clash", extra={"tables": [str(clash) for clash in clashes]})
 
 
 def _require_known_revision(version: str) -> None:

@@ -14,11 +14,13 @@ from alembic.runtime.migration import MigrationContext
 from outbox_mail import emit, enqueue
 from outbox_mail.alembic import TABLES, upgrade
 from outbox_mail.constants import VERSION_TABLE
+from outbox_mail.errors import MigrationError
 from outbox_mail.operations.doctor import database
 from outbox_mail.operations.doctor.events import check_routing
 from outbox_mail.operations.doctor.finding import CheckResult, Severity
 from outbox_mail.operations.schema.migration_connection import open_transaction
 from outbox_mail.operations.schema.revisions import list_revisions_after
+from outbox_mail.operations.schema.version import LATEST_VERSION
 from outbox_mail.settings import load_settings
 from tests.integration.operations.empty_database import empty_url
 from tests.support.commands import InProcessRunner
@@ -77,9 +79,12 @@ def test_clash_in_the_same_schema(empty_url: str, revision: str | None, names: s
     run = InProcessRunner(OUTBOX_MAIL_DATABASE_URL=empty_url)
 
     refused = run("migrate")
+    with pytest.raises(MigrationError) as from_alembic:
+        upgrade_to(empty_url, LATEST_VERSION)
     [warning] = find_warnings(empty_url)
 
     assert refused.code == 1
+    assert str(from_alembic.value) in refused.err
     assert set(re.findall(r"TABLE public\.(\w+)", refused.err)) == names
     assert warning.advice in refused.err
     follow_advice(empty_url, refused.err)
@@ -104,6 +109,16 @@ def test_clash_on_the_search_path_is_a_warning(empty_url: str, name: str) -> Non
     assert ("only email" in warning.advice) == (name == "outbox_events")
     follow_advice(url, warning.advice)
     assert_outbox_works(url)
+
+
+def test_alembic_only_warns_before_the_revision_that_needs_the_name(
+    empty_url: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    create_application_tables(empty_url, ["email_outbox_files"])
+
+    upgrade_to(empty_url, "0017")
+
+    assert "table_names_clash" in caplog.messages
 
 
 def test_application_that_sends_only_email_keeps_its_table(empty_url: str) -> None:

@@ -16,6 +16,7 @@ from django.test import TestCase, TransactionTestCase
 
 from outbox_mail import cancel, emit, enqueue
 from outbox_mail.alembic import TABLES
+from outbox_mail.errors import MigrationError
 
 KEPT_BY_FLUSH = {
     "outbox_alembic_version",
@@ -130,6 +131,32 @@ class MissingTableTests(TestCase):
         execute("DROP TABLE email_suppressions")
 
         assert "email_suppressions" in migrate(verbosity=0)
+
+    def test_files_table_is_renamed_without_a_notice(self) -> None:
+        execute("INSERT INTO email_outbox_files VALUES (gen_random_uuid(), 'a')")
+        execute("ALTER TABLE email_outbox_files RENAME TO email_attachments")
+        execute("ALTER INDEX email_outbox_files_pkey RENAME TO email_attachments_pkey")
+
+        assert migrate(verbosity=0) == ""
+        assert execute("SELECT count(*) FROM email_outbox_files") == [(1,)]
+
+    def test_name_clash_stops_the_installation(self) -> None:
+        execute("CREATE SCHEMA tenant; SET LOCAL search_path = tenant; CREATE TABLE outbox_events (id int)")
+
+        with self.assertRaisesMessage(MigrationError, "ALTER TABLE tenant.outbox_events RENAME"):
+            migrate("outbox_mail")
+
+    def test_name_clash_stops_only_the_migration_that_needs_the_name(self) -> None:
+        return_to_revision_0015()
+        execute("CREATE TABLE email_outbox_files (id int, content bytea)")
+        execute("CREATE SCHEMA shop; SET LOCAL search_path = shop, public")
+        advice = "ALTER TABLE public.email_outbox_files RENAME"
+
+        output = migrate("outbox_mail", "0019")
+        with self.assertRaisesMessage(MigrationError, advice):
+            migrate()
+
+        assert advice in output
 
     def test_faked_migrations_create_no_table(self) -> None:
         execute(f"DROP TABLE {', '.join(TABLES)}")
