@@ -40,6 +40,7 @@ def test_skipped_checks_keep_their_released_names(database_url: str, monkeypatch
             "routes",
             "sequences",
             "shared broker",
+            "table names",
             "templates in use",
             "urgent email",
             "waiting for templates",
