@@ -73,14 +73,14 @@ def test_fastapi_inbox_answers_400_to_a_foreign_format(fastapi) -> None:
     assert fastapi.post("/events", content=WEBHOOK, headers=sign(WEBHOOK)).status_code == 400
 
 
-def test_receivers_answer_400_to_an_event_that_they_refuse(flask, fastapi) -> None:
+def test_receivers_answer_422_to_an_event_that_they_refuse(flask, fastapi) -> None:
     def refuse():
         raise EventRefusedError("Unknown order")
 
     flask.application.post("/refused")(refuse)
     fastapi.app.post("/refused")(refuse)
 
-    assert flask.post("/refused").status_code == fastapi.post("/refused").status_code == 400
+    assert flask.post("/refused").status_code == fastapi.post("/refused").status_code == 422
 
 
 def test_verify_accepts_a_single_secret() -> None:
