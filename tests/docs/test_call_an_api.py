@@ -289,7 +289,8 @@ def test_limited_merchant_does_not_hold_up_another(deployment: Deployment, proje
     for stock_id in range(20, 25):
         emit(connection, "stock.counted", {"merchant": 2}, entity=("stock", stock_id))
     deployment.wait_until(lambda: count_deliveries(deployment) == {"PENDING": 20, "SENT": 5})
-    assert not deployment.query("SELECT FROM outbox_event_holds")
+    # Any burst that exceeds the destination's threads can leave a row of the kind "pace".
+    assert not deployment.query("SELECT FROM outbox_event_holds WHERE kind <> 'pace'")
 
     server.always = Reply(200)
     connection.execute(
