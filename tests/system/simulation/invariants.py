@@ -246,10 +246,14 @@ def check_limits(run):
 def check_no_claims_for_limits(run):
     """A message is not claimed only to be released for a limit, unless it is a fallback's or the server reveals it."""
     scenario = run.scenario
+    pausing_calls = [call for call in run.calls if call.reply and call.reply.pause_seconds]
     for job in run.jobs:
         if any(each.message == job.message and job.started_at <= each.at <= job.ended_at for each in run.refusals):
             continue
         first, *fallbacks = scenario.get_providers(scenario.messages[job.message])
+        # A claim cannot foresee the pause that the reply to another message requests.
+        if any(call.provider == first and job.started_at < call.ended_at <= job.ended_at for call in pausing_calls):
+            continue
         has_failed = any(call.provider == first and call.reply and call.ended_at <= job.ended_at for call in run.calls)
         was_paused = any(each.provider == first and each.at <= job.ended_at for each in scenario.interruptions)
         if job.released_for == "limit_reached" and not (fallbacks and (has_failed or was_paused)):
