@@ -52,7 +52,8 @@ INSERT INTO email_feedback (provider, event_key, recipient, kind) VALUES ('smtp'
 
 
 def read_guide_commands() -> list[str]:
-    steps = (GUIDES / "upgrade.md").read_text().partition("\n## ")[0]
+    paragraphs = (GUIDES / "upgrade.md").read_text().split("\n\n")
+    steps = next(paragraph for paragraph in paragraphs if paragraph.startswith("1. "))
     return re.findall(r"[Rr]un\s+`outbox-mail ([^`|]*\w)", steps)
 
 
