@@ -271,7 +271,7 @@ class Settings(BaseSettings):
         90,
         gt=0,
         le=36_500,
-        description="how long failed events are kept. They are not deleted until an operator has skipped them",
+        description="how long failed events are kept. One that blocks later events is never deleted",
     )
     retention_orphan_days: float = Field(
         7,
