@@ -46,3 +46,12 @@ def test_round_has_every_fault_and_does_not_leave_early_faults_until_last(seed: 
 
     assert set(first_round) == set(FAULTS)
     assert set(EARLY_FAULTS) <= set(first_round[: len(FAULTS) * 2 // 3])
+
+
+def test_fault_that_shuts_a_worker_down_is_not_paired_with_a_worker_fault() -> None:
+    groups = [[fault.name for fault in group] for group in islice(schedule_faults(random.Random(1), FAULTS), 50_000)]
+
+    components = {name.split()[0] for names in groups if "SMTP fails on QUIT" in names for name in names}
+
+    assert "Redis" in components
+    assert "worker" not in components
