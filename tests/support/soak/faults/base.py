@@ -36,6 +36,8 @@ class Fault:
     """Arguments for ``Cluster.launch``, to start a self-killing process before any fault is activated."""
     urgent_limit_seconds: float | None = NORMAL_LIMIT_SECONDS
     """The promised delay of urgent email, or None if the fault breaks something that the promise depends on."""
+    other_components: tuple[str, ...] = ()
+    """The components that the fault disturbs, apart from the one with which its name starts."""
 
 
 def define_fault(
@@ -48,6 +50,7 @@ def define_fault(
     costs_attempts: bool = False,
     needs_api: bool = False,
     urgent_limit_seconds: float | None = NORMAL_LIMIT_SECONDS,
+    other_components: tuple[str, ...] = (),
     **options: Any,
 ) -> Fault:
     """Define a fault whose context is ``activate(cluster, **options)``."""
@@ -60,6 +63,7 @@ def define_fault(
         costs_attempts,
         needs_api,
         urgent_limit_seconds=urgent_limit_seconds,
+        other_components=other_components,
     )
 
 

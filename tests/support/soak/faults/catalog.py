@@ -63,9 +63,8 @@ _COMPONENTS: Final = (
 _EARLY_SHARE: Final = 0.4
 
 
-def _affects_a_worker(fault: Fault) -> bool:
-    # The SMTP fault shuts a worker down to make it send QUIT.
-    return fault.name.startswith(("worker", "SMTP fails on QUIT"))
+def _find_components(fault: Fault) -> set[str]:
+    return {name for name in _COMPONENTS if fault.name.startswith(name) or name in fault.other_components}
 
 
 def schedule_faults(rng: random.Random, faults: Sequence[Fault]) -> Iterator[list[Fault]]:
@@ -79,7 +78,7 @@ def schedule_faults(rng: random.Random, faults: Sequence[Fault]) -> Iterator[lis
             yield [fault]
             if number % 4 == 0 and len(groups) > 1:
                 pair = [rng.choice(group) for group in rng.sample(groups, 2)]
-                if all(_affects_a_worker(each) for each in pair):
+                if _find_components(pair[0]) & _find_components(pair[1]):
                     continue
                 # A database fault comes last, because the other fault may have to commit a backlog.
                 yield sorted(pair, key=lambda fault: (fault.name.startswith("PostgreSQL"), not fault.needs_traffic))

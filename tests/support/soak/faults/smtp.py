@@ -156,7 +156,13 @@ _FAILURES: Final = without_urgent_limit(
     ),
     define_fault("SMTP drops after its reply", _misbehave, at=SmtpStep.REPLIED, way=FaultAction.CLOSE),
     define_fault(
-        "SMTP fails on QUIT", _misbehave, needs_traffic=True, at=SmtpStep.QUIT, way=FaultAction.CLOSE, times=None
+        "SMTP fails on QUIT",
+        _misbehave,
+        needs_traffic=True,
+        other_components=("worker",),
+        at=SmtpStep.QUIT,
+        way=FaultAction.CLOSE,
+        times=None,
     ),
 )
 SMTP_FAULTS: Final = (
