@@ -346,9 +346,9 @@ GRANT EXECUTE ON FUNCTION outbox_emails_without_secrets(uuid[]) TO outbox_api;
 -- Applications cancel emails through this function, because their roles cannot update the table.
 DECLARE
     place regnamespace := (SELECT relnamespace FROM pg_class WHERE oid = 'email_messages'::regclass);
-    target regprocedure := coalesce(
-        to_regprocedure(place || '.outbox_cancel_emails(uuid, text, text, text, text, text)'),
-        to_regprocedure(place || '.outbox_cancel_emails(uuid, text, text, text, text, varchar, boolean)'));
+    target regprocedure := to_regprocedure(place || '.outbox_cancel_emails(uuid, text, text, text, text, text)');
+    wrapper regprocedure := to_regprocedure(
+        place || '.outbox_cancel_emails_v2(uuid, text, text, text, text, text, boolean)');
     holder regrole;
 BEGIN
     IF target IS NOT NULL THEN
@@ -360,6 +360,11 @@ BEGIN
         EXECUTE format('REVOKE ALL ON FUNCTION %s FROM PUBLIC', target);
         EXECUTE format('GRANT EXECUTE ON FUNCTION %s TO outbox_producer, outbox_api', target);
         EXECUTE format('ALTER FUNCTION %s SECURITY DEFINER SET search_path = pg_catalog, %s, pg_temp', target, place);
+    END IF;
+    -- The wrapper runs as its caller, who still needs the privilege on the function above.
+    IF wrapper IS NOT NULL THEN
+        EXECUTE format('GRANT EXECUTE ON FUNCTION %s TO PUBLIC', wrapper);
+        EXECUTE format('ALTER FUNCTION %s SET search_path = pg_catalog, %s, pg_temp', wrapper, place);
     END IF;
 END;
 

@@ -1,4 +1,4 @@
-"""Store attachments in the database, and add free_sent_keys to the cancel function
+"""Store attachments in the database, and add a cancel function with free_sent_keys
 
 Revision: 0018, after 0017
 """
@@ -21,18 +21,20 @@ CREATE TABLE IF NOT EXISTS email_outbox_files (
     created_at timestamptz NOT NULL DEFAULT now()
 )"""
 
-PREVIOUS_SIGNATURE = "outbox_cancel_emails(uuid, text, text, text, text, text)"
-SIGNATURE = "outbox_cancel_emails(uuid, text, text, text, text, varchar, boolean)"
+SIGNATURE = "outbox_cancel_emails(uuid, text, text, text, text, text)"
+V2_SIGNATURE = "outbox_cancel_emails_v2(uuid, text, text, text, text, text, boolean)"
+# A database from a development version of 0.6.0 may have only this function, in which case this revision runs again.
+DEVELOPMENT_SIGNATURE = "outbox_cancel_emails(uuid, text, text, text, text, varchar, boolean)"
 
 FUNCTION = """\
 CREATE OR REPLACE FUNCTION outbox_cancel_emails(
     id uuid DEFAULT NULL, idempotency_key text DEFAULT NULL, entity_type text DEFAULT NULL,
-    entity_id text DEFAULT NULL, template text DEFAULT NULL, tag varchar DEFAULT NULL,
-    free_sent_keys boolean DEFAULT NULL)
+    entity_id text DEFAULT NULL, template text DEFAULT NULL, tag text DEFAULT NULL)
 RETURNS TABLE (message_id uuid, cancelled boolean) LANGUAGE plpgsql
 SET enable_seqscan = off SET jit = off AS $function$
 #variable_conflict use_variable
 DECLARE
+    free_sent_keys boolean := nullif(current_setting('outbox_mail.cancel_free_sent_keys', true), '');
     lock_count int := coalesce(nullif(current_setting('outbox_mail.cancel_locks', true), ''), '0');
     selected uuid[];
     stoppable uuid[];
@@ -75,7 +77,7 @@ BEGIN
             AND (entity_id IS NULL OR m.entity_type = entity_type AND m.entity_id = entity_id) IS TRUE
             AND (template IS NULL OR m.template = template
                 OR (template, m.template) = ('outbox_mail/ready_made', 'outbox_mail/ready_made_readable'))
-            AND (tag IS NULL OR tag::text = ANY (m.tags)));
+            AND (tag IS NULL OR tag = ANY (m.tags)));
     IF selected[1] IS NULL THEN
         RETURN;
     END IF;
@@ -112,7 +114,7 @@ BEGIN
                 AND (pg_catalog.num_nonnulls(id, idempotency_key, template) > 0 OR m.send_at IS NOT NULL)) IS TRUE;
         IF is_guessed THEN
             RAISE WARNING 'An email with an idempotency key was too late to cancel. '
-                'Pass free_sent_keys => true to free such keys, or false to keep them';
+                'Call outbox_cancel_emails_v2 with free_sent_keys => true to free such keys, or false to keep them';
         END IF;
     END IF;
     PERFORM set_config('outbox_mail.cancel_guessed', is_guessed::text, true);
@@ -137,59 +139,49 @@ BEGIN
         FROM email_messages m WHERE m.id = ANY (selected) ORDER BY m.created_at + interval '0', m.id;
 END $function$"""
 
-# An overload would make calls with untyped arguments ambiguous, and also a GRANT or DROP that gives only the name. So
-# the new function replaces the old one, and takes over its owner, privileges and search path.
-REPLACE_FUNCTION = """\
-DO $replace$
-DECLARE
-    previous regprocedure := to_regprocedure('{previous}');
-    prefix text := coalesce(
-        (SELECT pronamespace::regnamespace::text FROM pg_proc WHERE oid = previous),
-        quote_ident(current_schema())) || '.';
-    target text := prefix || '{target}';
-    original record;
-    command text;
+V2_FUNCTION = """\
+CREATE OR REPLACE FUNCTION outbox_cancel_emails_v2(
+    id uuid DEFAULT NULL, idempotency_key text DEFAULT NULL, entity_type text DEFAULT NULL,
+    entity_id text DEFAULT NULL, template text DEFAULT NULL, tag text DEFAULT NULL,
+    free_sent_keys boolean DEFAULT NULL)
+RETURNS TABLE (message_id uuid, cancelled boolean) LANGUAGE plpgsql AS $function$
 BEGIN
-    SELECT proowner, prosecdef, proconfig, coalesce(proacl, acldefault('f', proowner)) AS acl INTO original
-    FROM pg_proc WHERE oid = coalesce(previous, to_regprocedure(target));
+    PERFORM set_config('outbox_mail.cancel_free_sent_keys', coalesce(free_sent_keys::text, ''), true);
+    RETURN QUERY SELECT * FROM outbox_cancel_emails(id, idempotency_key, entity_type, entity_id, template, tag);
+    PERFORM set_config('outbox_mail.cancel_free_sent_keys', '', true);
+END $function$"""
+
+# CREATE OR REPLACE keeps a function's privileges, but resets SECURITY DEFINER and the search path.
+DEFINE_FUNCTION = """\
+DO $define$
+DECLARE
+    original pg_proc;
+    prefix text;
+    target regprocedure;
+    setting text;
+BEGIN
+    SELECT * INTO original FROM pg_proc WHERE oid = to_regprocedure('{original}');
+    prefix := coalesce(original.pronamespace::regnamespace::text, quote_ident(current_schema())) || '.';
 
     EXECUTE replace($create${function}$create$, 'REPLACE FUNCTION ', 'REPLACE FUNCTION ' || prefix);
-    IF original.proowner IS NULL THEN
-        RETURN;
-    END IF;
+    target := to_regprocedure(prefix || '{target}');
 
-    EXECUTE 'ALTER FUNCTION ' || target || ' OWNER TO ' || original.proowner::regrole::text;
-    -- Default privileges may have granted the new function to any role.
-    FOR command IN
-        SELECT 'REVOKE ALL ON FUNCTION ' || target || ' FROM '
-            || coalesce(nullif(grantee, 0)::regrole::text, 'PUBLIC') || ' CASCADE'
-        FROM pg_proc, aclexplode(coalesce(proacl, acldefault('f', proowner))) WHERE oid = to_regprocedure(target)
-    LOOP
-        EXECUTE command;
-    END LOOP;
-    FOR command IN
-        SELECT 'GRANT EXECUTE ON FUNCTION ' || target || ' TO '
-            || coalesce(nullif(grantee, 0)::regrole::text, 'PUBLIC')
-            || CASE WHEN is_grantable THEN ' WITH GRANT OPTION' ELSE '' END
-        FROM aclexplode(original.acl)
-        UNION ALL
-        SELECT 'ALTER FUNCTION ' || target || ' SECURITY DEFINER' WHERE original.prosecdef
-        UNION ALL
-        SELECT 'ALTER FUNCTION ' || target || ' SET ' || setting
-        FROM pg_catalog.unnest(original.proconfig) setting WHERE starts_with(setting, 'search_path=')
-    LOOP
-        EXECUTE command;
-    END LOOP;
-
-    IF previous IS NOT NULL THEN
-        BEGIN
-            EXECUTE 'DROP FUNCTION ' || previous::text;
-        EXCEPTION WHEN dependent_objects_still_exist THEN
-            -- An application's rule or BEGIN ATOMIC function is bound to the old function, and keeps calling it.
-            EXECUTE 'ALTER FUNCTION ' || previous::text || ' RENAME TO outbox_cancel_emails_replaced';
-        END;
+    IF target <> original.oid THEN
+        EXECUTE 'ALTER FUNCTION ' || target::text || ' OWNER TO ' || original.proowner::regrole::text;
+    ELSIF original.prosecdef THEN
+        EXECUTE 'ALTER FUNCTION ' || target::text || ' SECURITY DEFINER';
     END IF;
-END $replace$"""
+    FOR setting IN
+        SELECT entry FROM pg_catalog.unnest(original.proconfig) entry WHERE starts_with(entry, 'search_path=')
+    LOOP
+        EXECUTE 'ALTER FUNCTION ' || target::text || ' SET ' || setting;
+    END LOOP;
+END $define$"""
+
+
+def define_function(signature: str, definition: str) -> None:
+    """Create or replace a function, with the schema, owner and search path of ``outbox_cancel_emails``."""
+    op.execute(DEFINE_FUNCTION.format(original=SIGNATURE, target=signature, function=definition))
 
 
 def upgrade() -> None:
@@ -197,11 +189,14 @@ def upgrade() -> None:
     op.execute(TABLE)
     op.execute("ALTER TABLE email_outbox_files ALTER content SET STORAGE EXTERNAL")
     op.execute("COMMENT ON TABLE email_outbox_files IS 'The attached files that were enqueued without a store'")
-    op.execute(REPLACE_FUNCTION.format(previous=PREVIOUS_SIGNATURE, target=SIGNATURE, function=FUNCTION))
+    op.execute(f"DROP FUNCTION IF EXISTS {DEVELOPMENT_SIGNATURE}")
+    define_function(SIGNATURE, FUNCTION)
+    define_function(V2_SIGNATURE, V2_FUNCTION)
 
 
 def downgrade() -> None:
     """Revert the migration. The stored files are lost."""
     function = run_path(str(Path(__file__).with_name("0016_let_applications_cancel.py")))["FUNCTION"]
-    op.execute(REPLACE_FUNCTION.format(previous=SIGNATURE, target=PREVIOUS_SIGNATURE, function=function))
+    define_function(SIGNATURE, function)
+    op.execute(f"DROP FUNCTION {V2_SIGNATURE}")
     op.drop_table("email_outbox_files")

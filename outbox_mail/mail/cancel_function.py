@@ -14,11 +14,10 @@ from outbox_mail.outbox.status import CANCEL, Status
 from outbox_mail.outbox.transition_sql import build_guard_sql, build_set_clause
 
 FUNCTION_NAME: Final = "outbox_cancel_emails"
-# If 0.5.0 migrates tables that were created from this metadata, it adds its own function. The varchar keeps the call
-# that cancel() makes from matching both.
-FUNCTION_SIGNATURE: Final = f"{FUNCTION_NAME}(uuid, text, text, text, text, varchar, boolean)"
-PREVIOUS_SIGNATURE: Final = f"{FUNCTION_NAME}(uuid, text, text, text, text, text)"
-"""The signature before migration 0018, without ``free_sent_keys``."""
+FUNCTION_SIGNATURE: Final = f"{FUNCTION_NAME}(uuid, text, text, text, text, text)"
+V2_FUNCTION_NAME: Final = "outbox_cancel_emails_v2"
+V2_FUNCTION_SIGNATURE: Final = f"{V2_FUNCTION_NAME}(uuid, text, text, text, text, text, boolean)"
+_FREE_SENT_KEYS_SETTING: Final = "outbox_mail.cancel_free_sent_keys"
 GUESSED_SETTING: Final = "outbox_mail.cancel_guessed"
 """A setting that is ``true`` if the last call that returned rows needed ``free_sent_keys``, but lacked it."""
 
@@ -34,12 +33,12 @@ _MAY_HAVE_ARRIVED_SQL: Final = """(
 CREATE_FUNCTION_SQL: Final = f"""\
 CREATE OR REPLACE FUNCTION {FUNCTION_NAME}(
     id uuid DEFAULT NULL, idempotency_key text DEFAULT NULL, entity_type text DEFAULT NULL,
-    entity_id text DEFAULT NULL, template text DEFAULT NULL, tag varchar DEFAULT NULL,
-    free_sent_keys boolean DEFAULT NULL)
+    entity_id text DEFAULT NULL, template text DEFAULT NULL, tag text DEFAULT NULL)
 RETURNS TABLE (message_id uuid, cancelled boolean) LANGUAGE plpgsql
 SET enable_seqscan = off SET jit = off AS $function$
 #variable_conflict use_variable
 DECLARE
+    free_sent_keys boolean := nullif(current_setting('{_FREE_SENT_KEYS_SETTING}', true), '');
     lock_count int := coalesce(nullif(current_setting('outbox_mail.cancel_locks', true), ''), '0');
     selected uuid[];
     stoppable uuid[];
@@ -82,7 +81,7 @@ BEGIN
             AND (entity_id IS NULL OR m.entity_type = entity_type AND m.entity_id = entity_id) IS TRUE
             AND (template IS NULL OR m.template = template
                 OR (template, m.template) = {PRERENDERED_NAMES})
-            AND (tag IS NULL OR tag::text = ANY (m.tags)));
+            AND (tag IS NULL OR tag = ANY (m.tags)));
     IF selected[1] IS NULL THEN
         RETURN;
     END IF;
@@ -117,7 +116,7 @@ BEGIN
                 AND (pg_catalog.num_nonnulls(id, idempotency_key, template) > 0 OR m.send_at IS NOT NULL)) IS TRUE;
         IF is_guessed THEN
             RAISE WARNING 'An email with an idempotency key was too late to cancel. '
-                'Pass free_sent_keys => true to free such keys, or false to keep them';
+                'Call {V2_FUNCTION_NAME} with free_sent_keys => true to free such keys, or false to keep them';
         END IF;
     END IF;
     PERFORM set_config('{GUESSED_SETTING}', is_guessed::text, true);
@@ -138,15 +137,32 @@ BEGIN
         FROM email_messages m WHERE m.id = ANY (selected) ORDER BY m.created_at + interval '0', m.id;
 END $function$"""
 
+# A user's GRANT or REVOKE names the function with or without its argument types, so it can gain neither an argument nor
+# an overload. This wrapper passes free_sent_keys in a setting. It runs as its caller, so those statements apply to it.
+_CREATE_V2_FUNCTION_SQL: Final = f"""\
+CREATE OR REPLACE FUNCTION {V2_FUNCTION_NAME}(
+    id uuid DEFAULT NULL, idempotency_key text DEFAULT NULL, entity_type text DEFAULT NULL,
+    entity_id text DEFAULT NULL, template text DEFAULT NULL, tag text DEFAULT NULL,
+    free_sent_keys boolean DEFAULT NULL)
+RETURNS TABLE (message_id uuid, cancelled boolean) LANGUAGE plpgsql AS $function$
+BEGIN
+    PERFORM set_config('{_FREE_SENT_KEYS_SETTING}', coalesce(free_sent_keys::text, ''), true);
+    RETURN QUERY SELECT * FROM {FUNCTION_NAME}(id, idempotency_key, entity_type, entity_id, template, tag);
+    PERFORM set_config('{_FREE_SENT_KEYS_SETTING}', '', true);
+END $function$"""
+
+CANCEL_FUNCTIONS: Final = {FUNCTION_NAME: CREATE_FUNCTION_SQL, V2_FUNCTION_NAME: _CREATE_V2_FUNCTION_SQL}
+"""Maps the name of each function to the statement that creates it."""
+
 # Default privileges may have granted the function to any role, which is harmless only while it runs as its caller. So
 # the first run revokes every grant. Later runs keep those of other role prefixes, and those made by hand.
 _GRANT_FUNCTION_SQL: Final = f"""\
 -- Applications cancel emails through this function, because their roles cannot update the table.
 DECLARE
     place regnamespace := (SELECT relnamespace FROM pg_class WHERE oid = 'email_messages'::regclass);
-    target regprocedure := coalesce(
-        to_regprocedure(place || '.{PREVIOUS_SIGNATURE}'),
-        to_regprocedure(place || '.{FUNCTION_SIGNATURE}'));
+    target regprocedure := to_regprocedure(place || '.{FUNCTION_SIGNATURE}');
+    wrapper regprocedure := to_regprocedure(
+        place || '.{V2_FUNCTION_SIGNATURE}');
     holder regrole;
 BEGIN
     IF target IS NOT NULL THEN
@@ -158,6 +174,11 @@ BEGIN
         EXECUTE format('REVOKE ALL ON FUNCTION %s FROM PUBLIC', target);
         EXECUTE format('GRANT EXECUTE ON FUNCTION %s TO {{roles}}', target);
         EXECUTE format('ALTER FUNCTION %s SECURITY DEFINER SET search_path = pg_catalog, %s, pg_temp', target, place);
+    END IF;
+    -- The wrapper runs as its caller, who still needs the privilege on the function above.
+    IF wrapper IS NOT NULL THEN
+        EXECUTE format('GRANT EXECUTE ON FUNCTION %s TO PUBLIC', wrapper);
+        EXECUTE format('ALTER FUNCTION %s SET search_path = pg_catalog, %s, pg_temp', wrapper, place);
     END IF;
 END;"""
 

@@ -9,7 +9,7 @@ from typing import Any
 from uuid import UUID
 
 from outbox_mail.errors import InvalidRequestError
-from outbox_mail.mail.cancel_function import FUNCTION_NAME, GUESSED_SETTING
+from outbox_mail.mail.cancel_function import FUNCTION_NAME, GUESSED_SETTING, V2_FUNCTION_NAME
 from outbox_mail.outbox.write.drivers import Rows, Statement
 from outbox_mail.outbox.write.options import validate_entity
 from outbox_mail.outbox.write.statements import run_statements, run_statements_async
@@ -130,15 +130,17 @@ def log_omitted_free_sent_keys() -> None:
 
 def _build_cancel_sql(selector: EmailSelector) -> str:
     arguments = "s.id, s.idempotency_key, s.entity_type, s.entity_id, s.template, s.tag"
-    # Before migration 0018, the function does not have this argument.
-    if selector.free_sent_keys is not None:
-        arguments += ", s.free_sent_keys"
+    # A call without free_sent_keys must also work before migration 0018.
+    if selector.free_sent_keys is None:
+        call = f"{FUNCTION_NAME}({arguments})"
+    else:
+        call = f"{V2_FUNCTION_NAME}({arguments}, s.free_sent_keys)"
     return f"""
         SELECT c.message_id::text, c.cancelled, current_setting('{GUESSED_SETTING}', true) = 'true'
         FROM json_to_record(CAST(%(selector)s AS json)) AS s (
                 id uuid, idempotency_key text, entity_type text, entity_id text, template text, tag text,
                 free_sent_keys boolean),
-            {FUNCTION_NAME}({arguments}) c"""
+            {call} c"""
 
 
 def _generate_statements(selector: EmailSelector) -> Generator[Statement, Rows, CancelResult]:

@@ -30,7 +30,7 @@ from sqlalchemy import (
 )
 from sqlalchemy.dialects.postgresql import ARRAY, JSONB, TSVECTOR
 
-from outbox_mail.mail.cancel_function import CREATE_FUNCTION_SQL, FUNCTION_NAME, PREVIOUS_SIGNATURE
+from outbox_mail.mail.cancel_function import CANCEL_FUNCTIONS
 from outbox_mail.outbox.columns import (
     build_storage_options,
     define_archive_table,
@@ -125,26 +125,26 @@ email_messages: Final = define_outbox_table(
 )
 
 
-def _qualify_function_name(table: Table, connection: Connection) -> str:
-    """Return the name of the cancel function in the table's schema, which ``schema_translate_map`` may have changed."""
+def _qualify_function_name(name: str, table: Table, connection: Connection) -> str:
+    """Return the name of a function in the table's schema, which ``schema_translate_map`` may have changed."""
     schema = connection.schema_for_object(table)
     if schema is None:
-        return FUNCTION_NAME
-    return f"{connection.dialect.identifier_preparer.quote_schema(schema)}.{FUNCTION_NAME}"
+        return name
+    return f"{connection.dialect.identifier_preparer.quote_schema(schema)}.{name}"
 
 
 @event.listens_for(email_messages, "after_create")
-def _create_cancel_function(table: Table, connection: Connection, **_: Any) -> None:
-    name = _qualify_function_name(table, connection)
-    # An earlier release's function outlives its tables, and would make calls ambiguous.
-    for sql in (f"DROP FUNCTION IF EXISTS {PREVIOUS_SIGNATURE}", CREATE_FUNCTION_SQL):
-        connection.execute(DDL(sql.replace(FUNCTION_NAME, name, 1)))  # type: ignore[no-untyped-call]
+def _create_cancel_functions(table: Table, connection: Connection, **_: Any) -> None:
+    for name, definition in CANCEL_FUNCTIONS.items():
+        sql = definition.replace(name, _qualify_function_name(name, table, connection), 1)
+        connection.execute(DDL(sql))  # type: ignore[no-untyped-call]
 
 
 @event.listens_for(email_messages, "after_drop")
-def _drop_cancel_function(table: Table, connection: Connection, **_: Any) -> None:
-    sql = f"DROP FUNCTION IF EXISTS {_qualify_function_name(table, connection)}"
-    connection.execute(DDL(sql))  # type: ignore[no-untyped-call]
+def _drop_cancel_functions(table: Table, connection: Connection, **_: Any) -> None:
+    for name in CANCEL_FUNCTIONS:
+        sql = f"DROP FUNCTION IF EXISTS {_qualify_function_name(name, table, connection)}"
+        connection.execute(DDL(sql))  # type: ignore[no-untyped-call]
 
 
 email_attempts: Final = define_attempts_table("email_attempts", _TABLE, metadata)

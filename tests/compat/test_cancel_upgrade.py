@@ -95,7 +95,7 @@ def test_0_5_0_adopts_tables_from_the_current_metadata(root: Path, format_15_rel
         id_ = shell.call("enqueue", to="ada@example.com", template="HELLO")
         assert shell.call("cancel", "none", id=id_) == [id_]
 
-    assert migrate(empty_url)[0].id == "0018"
+    assert migrate(empty_url) == []
     with psycopg.connect(empty_url) as connection:
         assert connection.execute("SELECT FROM outbox_cancel_emails(idempotency_key => 'k')").fetchall() == []
 

@@ -1,4 +1,4 @@
-"""Migration 0018 replaces the cancel function and adds a table, without disturbing the programs and roles of 0.5.0."""
+"""Migration 0018 adds a cancel function and a table, without disturbing the programs and roles of 0.5.0."""
 
 from __future__ import annotations
 
@@ -90,6 +90,37 @@ def test_released_sql_calls_resolve(connection: Connection, database_url: str) -
     asyncio.run(check_calls())
 
 
+@pytest.mark.parametrize("argument_types", ["", "(uuid, text, text, text, text, text)"])
+@pytest.mark.parametrize("free_sent_keys", [None, True])
+def test_released_grant_and_revoke_decide_who_can_cancel(
+    connection: Connection, database_url: str, argument_types: str, free_sent_keys: bool | None
+) -> None:
+    privilege = f"EXECUTE ON FUNCTION outbox_cancel_emails{argument_types}"
+    downgrade(database_url, "0017")
+    connection.execute(f"GRANT {privilege} TO outbox_support".encode())
+    id_ = enqueue(connection, **EMAIL)
+
+    migrate(database_url)
+
+    connection.execute(f"REVOKE {privilege} FROM outbox_support; SET ROLE outbox_support".encode())
+    with pytest.raises(psycopg.errors.InsufficientPrivilege):
+        cancel(connection, id=id_, free_sent_keys=free_sent_keys)
+    connection.execute(f"RESET ROLE; GRANT {privilege} TO outbox_support; SET ROLE outbox_support".encode())
+    assert cancel(connection, id=id_, free_sent_keys=free_sent_keys).cancelled == [id_]
+
+
+def test_argument_does_not_affect_a_later_call_that_omits_it(connection: Connection) -> None:
+    for key in ("first", "second"):
+        insert_email(connection, "SENT", idempotency_key=key, entity_type="order", entity_id=key)
+
+    with connection.transaction():
+        cancel(connection, entity=("order", "first"), free_sent_keys=True)
+        cancel(connection, entity=("order", "second"))
+
+    keys = connection.execute("SELECT entity_id, idempotency_key FROM email_messages").fetchall()
+    assert dict(keys) == {"first": None, "second": "second"}
+
+
 def test_omitting_the_argument_gives_the_results_of_0_5_0(connection: Connection, database_url: str) -> None:
     choose = random.Random(16).choice
     for number in range(200):
@@ -136,6 +167,30 @@ def test_function_keeps_its_owner_and_privileges(connection: Connection, databas
     migrate(database_url)
 
     assert connection.execute(READ_FUNCTION).fetchall() == before
+
+
+def test_restoring_the_wrapper_keeps_the_privileges(connection: Connection, database_url: str) -> None:
+    connection.execute("DROP FUNCTION outbox_cancel_emails_v2")
+    id_ = enqueue(connection, **EMAIL)
+
+    migrate(database_url)
+
+    connection.execute("SET ROLE outbox_producer; SET search_path = ''")
+    query = "SELECT * FROM public.outbox_cancel_emails_v2(%s, free_sent_keys => true)"
+    assert connection.execute(query, [id_]).fetchall() == [(id_, True)]
+
+
+def test_function_of_a_development_version_is_replaced(connection: Connection, database_url: str) -> None:
+    connection.execute(
+        """DROP FUNCTION outbox_cancel_emails, outbox_cancel_emails_v2;
+        CREATE FUNCTION outbox_cancel_emails(uuid, text, text, text, text, varchar, boolean) RETURNS int RETURN 1"""
+    )
+    id_ = enqueue(connection, **EMAIL)
+
+    migrate(database_url)
+
+    assert connection.execute(READ_FUNCTION).rowcount == 1
+    assert cancel(connection, id=id_, free_sent_keys=True).cancelled == [id_]
 
 
 def test_dependent_function_keeps_working(connection: Connection, database_url: str) -> None:

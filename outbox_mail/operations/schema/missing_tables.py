@@ -11,7 +11,7 @@ from outbox_mail.constants import VERSION_TABLE
 from outbox_mail.errors import MigrationError
 from outbox_mail.events.tables import inbox_metadata
 from outbox_mail.events.tables import metadata as events
-from outbox_mail.mail.cancel_function import FUNCTION_NAME
+from outbox_mail.mail.cancel_function import CANCEL_FUNCTIONS
 from outbox_mail.mail.tables import email_outbox_files
 from outbox_mail.mail.tables import metadata as mail
 from outbox_mail.operations.schema.search_path import QueryRunner
@@ -81,8 +81,8 @@ def build_recreate_statements(names: Collection[str], applied: Sequence[str]) ->
     statements = []
 
     def collect(statement: Any, *_: Any, **__: Any) -> None:
-        # The cancel function must match the database's revision, so only migrations restore it.
-        if not (isinstance(statement, DDL) and FUNCTION_NAME in statement.statement):
+        # The cancel functions must match the database's revision, so only migrations restore them.
+        if not (isinstance(statement, DDL) and statement.statement in CANCEL_FUNCTIONS.values()):
             statements.append(str(statement.compile(dialect=engine.dialect)))
 
     # With the default parameter style, every % in the SQL would be doubled.

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from outbox_mail.constants import VERSION_TABLE
-from outbox_mail.mail.cancel_function import FUNCTION_SIGNATURE, PREVIOUS_SIGNATURE
+from outbox_mail.mail.cancel_function import FUNCTION_SIGNATURE, V2_FUNCTION_SIGNATURE
 from outbox_mail.operations.schema.search_path import QueryRunner
 
 _MARKERS: Final = {
@@ -100,13 +100,13 @@ def read_current_revisions(run_query: QueryRunner) -> list[str]:
     If the version table is missing or unreadable, the revision is determined from the tables and columns that exist.
     The version table is missing if the application created the outbox tables from the SQLAlchemy metadata.
 
-    A restore of selected tables leaves out the function behind ``cancel()``. Its revision and the later ones, which
-    can safely run again, then count as not applied.
+    A restore of selected tables leaves out the functions behind ``cancel()``. Their revisions and the later ones,
+    which can safely run again, then count as not applied.
     """
     if any(run_query(f"SELECT has_table_privilege(to_regclass('{VERSION_TABLE}'), 'SELECT')")):
         recorded = list(run_query(f"SELECT version_num FROM {VERSION_TABLE}"))
-        if len(recorded) == 1 and recorded[0] in OPTIONAL_FEATURES and not _has_cancel_function(run_query):
-            return [TABLES_VERSION]
+        if len(recorded) == 1 and recorded[0] in OPTIONAL_FEATURES:
+            return [_find_intact_revision(run_query, recorded[0])]
         return recorded
     markers = ", ".join(f"('{version}', '{table}', '{column}')" for version, (table, column) in _MARKERS.items())
     marked = run_query(
@@ -122,19 +122,24 @@ def read_current_revisions(run_query: QueryRunner) -> list[str]:
 
 def _find_optional_revision(run_query: QueryRunner) -> str:
     """Return the revision of a schema that has reached ``TABLES_VERSION``."""
-    if not _has_cancel_function(run_query):
+    if not _has_function(run_query, FUNCTION_SIGNATURE):
         return TABLES_VERSION
     if not all(run_query(_HAS_REPLACES_COLUMNS_SQL)):
         return _CANCEL_VERSION
-    if _has_function(run_query, PREVIOUS_SIGNATURE):
+    if not _has_function(run_query, V2_FUNCTION_SIGNATURE):
         return _REPLACES_VERSION
     if not any(run_query(_HAS_RETRIES_COLUMN_SQL)):
         return _ATTACHMENTS_VERSION
     return _RETRIES_VERSION
 
 
-def _has_cancel_function(run_query: QueryRunner) -> bool:
-    return _has_function(run_query, FUNCTION_SIGNATURE) or _has_function(run_query, PREVIOUS_SIGNATURE)
+def _find_intact_revision(run_query: QueryRunner, recorded: str) -> str:
+    """Return the last revision, up to the recorded one, whose functions all exist."""
+    if not _has_function(run_query, FUNCTION_SIGNATURE):
+        return TABLES_VERSION
+    if not _has_function(run_query, V2_FUNCTION_SIGNATURE):
+        return min(recorded, _REPLACES_VERSION)
+    return recorded
 
 
 def _has_function(run_query: QueryRunner, signature: str) -> bool:

@@ -14,7 +14,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from outbox_mail import cancel, enqueue
 from outbox_mail.alembic import upgrade
-from outbox_mail.mail.cancel_function import CREATE_FUNCTION_SQL
+from outbox_mail.mail.cancel_function import CANCEL_FUNCTIONS
 from outbox_mail.operations.doctor.database import check_migrations
 from outbox_mail.operations.doctor.finding import Severity
 from outbox_mail.operations.migrate import migrate
@@ -29,10 +29,11 @@ Connection = psycopg.Connection[Any]
 
 
 def assert_function_is_current(connection: Connection) -> None:
-    query = "SELECT pg_get_functiondef('outbox_cancel_emails'::regproc)"
-    migrated = connection.execute(query).fetchall()
-    connection.execute(CREATE_FUNCTION_SQL.encode())
-    assert migrated == connection.execute(query).fetchall(), "A change to the function needs a migration"
+    for name, definition in CANCEL_FUNCTIONS.items():
+        query = f"SELECT pg_get_functiondef('{name}'::regproc)".encode()
+        migrated = connection.execute(query).fetchall()
+        connection.execute(definition.encode())
+        assert migrated == connection.execute(query).fetchall(), "A change to a function needs a migration"
 
 
 def run_application_revision(connection: sa.Connection) -> None:

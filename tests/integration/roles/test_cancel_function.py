@@ -10,7 +10,7 @@ import pytest
 from psycopg.errors import InsufficientPrivilege
 
 from outbox_mail import cancel, enqueue
-from outbox_mail.mail.cancel_function import CREATE_FUNCTION_SQL
+from outbox_mail.mail.cancel_function import CANCEL_FUNCTIONS
 from outbox_mail.operations.migrate import migrate
 from outbox_mail.operations.schema.grants import DATABASE_ROLES
 from outbox_mail.operations.schema.public_access import find_public_access
@@ -38,14 +38,15 @@ def apply_roles(owner: Connection, prefix: str | None = None) -> None:
 
 
 def recreate_function(owner: Connection) -> None:
-    """Return the function to the state that the migration leaves."""
-    owner.execute(f"DROP FUNCTION outbox_cancel_emails; {CREATE_FUNCTION_SQL}".encode())
+    """Return the functions to the state that the migration leaves."""
+    for name, definition in CANCEL_FUNCTIONS.items():
+        owner.execute(f"DROP FUNCTION {name}; {definition}".encode())
 
 
-def count_cancelled_as(owner: Connection, role: str) -> int:
+def count_cancelled_as(owner: Connection, role: str, free_sent_keys: bool | None = None) -> int:
     with owner.transaction(force_rollback=True):
         owner.execute(f"SET LOCAL ROLE {role}".encode())
-        return len(cancel(owner, entity=ORDER).cancelled)
+        return len(cancel(owner, entity=ORDER, free_sent_keys=free_sent_keys).cancelled)
 
 
 @pytest.mark.parametrize("role", ["producer", "api"])
@@ -58,10 +59,11 @@ def test_application_can_cancel_but_not_update(connection: Connection, login: Lo
             application.execute("UPDATE email_messages SET status = 'PENDING'")
 
 
-def test_other_roles_cannot_call_the_function(owner: Connection) -> None:
+@pytest.mark.parametrize("free_sent_keys", [None, True])
+def test_other_roles_cannot_call_the_function(owner: Connection, free_sent_keys: bool | None) -> None:
     for role in ["cancel_test", *(f"outbox_{name}" for name in DATABASE_ROLES.keys() - {"producer", "api"})]:
         with pytest.raises(InsufficientPrivilege, match="permission denied for function outbox_cancel_emails"):
-            count_cancelled_as(owner, role)
+            count_cancelled_as(owner, role, free_sent_keys)
 
 
 @pytest.mark.parametrize("privilege", ["SELECT", "INSERT"])
@@ -88,6 +90,17 @@ def test_default_privileges_do_not_survive_the_script(owner: Connection) -> None
 
     with pytest.raises(InsufficientPrivilege, match="for function"):
         count_cancelled_as(owner, "cancel_test")
+
+
+def test_one_grant_is_enough_if_new_functions_are_private(owner: Connection) -> None:
+    owner.execute("ALTER DEFAULT PRIVILEGES REVOKE EXECUTE ON FUNCTIONS FROM PUBLIC")
+    recreate_function(owner)
+
+    apply_roles(owner)
+    owner.execute("GRANT EXECUTE ON FUNCTION outbox_cancel_emails TO cancel_test")
+
+    for role in ("outbox_producer", "cancel_test"):
+        assert count_cancelled_as(owner, role, free_sent_keys=True) == 1
 
 
 def test_script_keeps_another_prefix_and_a_later_grant(owner: Connection) -> None:
@@ -142,6 +155,7 @@ def test_script_runs_before_and_after_the_migration(connection: Connection, data
     connection.execute(build_roles_sql().encode())
 
     assert count_cancelled_as(connection, "outbox_producer") == 1
+    assert count_cancelled_as(connection, "outbox_producer", free_sent_keys=True) == 1
 
 
 def test_recreating_another_table_keeps_the_producers_access(connection: Connection, database_url: str) -> None:
@@ -151,3 +165,4 @@ def test_recreating_another_table_keeps_the_producers_access(connection: Connect
     migrate(database_url)
 
     assert count_cancelled_as(connection, "outbox_producer") == 1
+    assert count_cancelled_as(connection, "outbox_producer", free_sent_keys=True) == 1
