@@ -35,6 +35,8 @@ pytest.register_assert_rewrite("outbox_mail.testing.conformance")
 _UNSAFE = {"fsync": "off", "synchronous_commit": "off", "full_page_writes": "off"}
 _MIN_FREE_BYTES = 8_000_000_000
 _TEMPLATE = "migrated"
+# Browsers refuse to connect to 10080 and to some lower ports.
+_FIRST_PORT = 10_100
 # Loading the system's CA certificates into a TLS context takes longer than most tests, which don't need them.
 _AUTHORITIES = os.environ.get("SSL_CERT_FILE")
 os.environ["SSL_CERT_FILE"] = os.devnull
@@ -103,12 +105,15 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Give each test process its own port range, because a picked port looks free until its server starts."""
+    """Give each test process its own port range, because a port looks free whenever its server is not running.
+
+    The ranges lie below the default one, from which the tests' subprocesses pick their ports.
+    """
     if worker := getattr(config, "workerinput", None):
-        number, of = int(worker["workerid"].removeprefix("gw")), worker["workercount"]
-        first, each = ports._FIRST, (ports._LAST - ports._FIRST) // of
-        ports._FIRST = first + number % of * each
-        ports._LAST = ports._FIRST + each
+        number, count = int(worker["workerid"].removeprefix("gw")), worker["workercount"]
+        size = (ports._FIRST - _FIRST_PORT) // count
+        ports._FIRST = _FIRST_PORT + number % count * size
+        ports._LAST = ports._FIRST + size
 
 
 @pytest.hookimpl(optionalhook=True)

@@ -14,6 +14,7 @@ import psycopg
 import pytest
 import redis
 
+from outbox_mail.embedded import PostgresServer, RedisServer
 from outbox_mail.testing.waiting import wait_until
 
 _DEADLINE_SECONDS = 60.0
@@ -53,7 +54,11 @@ class _ParentProcess:
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A shared data folder, so that each test must recover from the previous test's shutdown."""
-    return tmp_path_factory.mktemp("state")
+    folder = tmp_path_factory.mktemp("state")
+    # The first start saves ports from this process's own range, so no other test takes them during a restart.
+    with PostgresServer(folder / "postgres"), RedisServer(folder / "redis", persistent=True):
+        pass
+    return folder
 
 
 @pytest.fixture
