@@ -78,7 +78,7 @@ def reference_output(tmp_path_factory: pytest.TempPathFactory) -> str:
 
 
 @pytest.mark.matrix
-@pytest.mark.parametrize("version", ["3.11", "3.12", "3.13", "3.14"])
+@pytest.mark.parametrize("version", ["3.11", "3.12", "3.13", "3.14", "3.15"])
 def test_output_is_identical_across_python_versions(version: str, reference_output: str, tmp_path: Path) -> None:
     python = shutil.which(f"python{version}")
     works = python and subprocess.run([python, "-c", ""], capture_output=True, check=False).returncode == 0

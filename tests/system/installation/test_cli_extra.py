@@ -151,8 +151,9 @@ def test_every_command_has_a_case() -> None:
 @pytest.mark.parametrize("extra", MODULES_BY_EXTRA)
 def test_each_listed_module_is_installed_by_its_extra(extra: str, distributions: dict[str, set[str]]) -> None:
     declared = {canonicalize_name(Requirement(line).name) for line in PROJECT["optional-dependencies"][extra]}
-    # These come with pydantic-settings and pyjwt[crypto].
-    declared |= {"cli": {"pydantic"}, "oauth": {"cryptography"}}.get(extra, set())
+    if extra == "oauth":
+        # It comes with pyjwt[crypto].
+        declared.add("cryptography")
 
     assert [module for module in MODULES_BY_EXTRA[extra] if not distributions[module] & declared] == []
 

@@ -66,7 +66,8 @@ def test_wheel_works_with_minimum_dependency_versions(
 
 
 @pytest.mark.parametrize(
-    ("version", "origin"), [("3.12", "the source archive"), ("3.13", "a git address"), ("3.14", "the wheel")]
+    ("version", "origin"),
+    [("3.12", "the source archive"), ("3.13", "a git address"), ("3.14", "the wheel"), ("3.15", "the wheel")],
 )
 def test_fresh_install_delivers_on_each_python_version(
     version: str, origin: str, root: Path, dist_folder: Path, tmp_path: Path, deployment: Deployment

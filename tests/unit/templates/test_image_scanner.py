@@ -17,7 +17,7 @@ AROUND = (
     "<!--|-->|--!>|<!-->|<!--->|<!|<?php|<|>|</|=|/|'|\"| x |-|&lt;|<p>|</p>|<td>|<br/>|<a b|<p title=\"|<b a='|"
     "<title>|</title>|<textarea>|</textarea>|<script>|</script>|<xmp>|</xmp>"
 )
-_MARKING = CSSInliner(load_remote_stylesheets=False, keep_style_tags=False)
+_MARKING = CSSInliner()
 
 
 @pytest.mark.slow

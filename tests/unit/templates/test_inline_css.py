@@ -126,7 +126,9 @@ def test_inlined_html_is_sent_as_written() -> None:
 def test_receipt_from_another_inliner_does_not_grow() -> None:
     css = 'td{padding:8px 0;font-family:"Open Sans",Arial;border-top:1px solid #EEE} .price{text-align:right!important}'
     lines = "".join(f"<tr><td>Item {number}</td><td class=price>{number}.00</td></tr>" for number in range(100))
-    receipt = CSSInliner(keep_style_tags=True).inline(f"<style>{css}</style><table>{lines}</table>")
+    inlined = CSSInliner().inline(f"<style>{css}</style><table>{lines}</table>")
+    receipt = inlined.replace("<head></head>", f"<head><style>{css}</style></head>")
+    assert "<style>" in receipt
 
     assert inline_css(receipt, max_chars=MOST) == receipt
 
