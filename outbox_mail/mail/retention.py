@@ -11,7 +11,13 @@ from psycopg import Connection
 
 from outbox_mail.constants import APPLICATION_CANCEL_CODE
 from outbox_mail.errors import TemplateError
-from outbox_mail.mail.attachments.cleanup import GRACE_SECONDS, RECORD_WITH_ROWS, remove_unreferenced_files
+from outbox_mail.mail.attachments.cleanup import (
+    GRACE_SECONDS,
+    RECORD_DATABASE_FILES,
+    RECORD_STORE_FILES,
+    RECORD_WITH_ROWS,
+    remove_unreferenced_files,
+)
 from outbox_mail.mail.attachments.stores import AttachmentStores
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.templates import Templates
@@ -61,7 +67,8 @@ _REMOVE_ARCHIVED: Final = f"""
             SELECT s.id FROM seen s JOIN unnest(%(templates)s::text[], %(seconds)s::float8[]) t (name, seconds)
                 ON t.name = s.template
             WHERE s.ended_at < now() - make_interval(secs => t.seconds)))
-        RETURNING a.id),
+        RETURNING a.attachments),
+    {RECORD_DATABASE_FILES.sql},
     last AS (SELECT count(*) AS seen, (array_agg(s.id ORDER BY s.id DESC))[1] AS id FROM seen s),
     passed AS (
         INSERT INTO {_PROGRESS} (template, place, passed_at, passed_id)
@@ -186,7 +193,7 @@ def apply_email_retention(
             archive=archive,
             max_seconds=max_seconds,
             wait=wait,
-            on_delete=RECORD_WITH_ROWS,
+            on_delete=RECORD_STORE_FILES if archive else RECORD_WITH_ROWS,
         )
         for status, error_code, days in periods
     )

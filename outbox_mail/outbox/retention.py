@@ -22,6 +22,7 @@ PAUSE_SECONDS: Final = 0.05
 _PAUSE_RATIO: Final = 0.2
 MAX_SECONDS: Final = 100.0
 DAY_SECONDS: Final = 86_400
+_IS_FINISHED_SQL: Final = "m.status IN ({})".format(", ".join(f"'{status}'" for status in sorted(REMOVABLE_STATUSES)))
 
 
 class OnDeleteCte(NamedTuple):
@@ -214,7 +215,12 @@ def apply_retention(
 
 
 def erase_finished_messages(
-    connection: Connection[Any], outbox: Outbox, ids: Sequence[UUID], *, on_delete: OnDeleteCte | None = None
+    connection: Connection[Any],
+    outbox: Outbox,
+    ids: Sequence[UUID],
+    *,
+    on_delete: OnDeleteCte | None = None,
+    on_delete_archived: OnDeleteCte | None = None,
 ) -> set[UUID]:
     """Delete the given messages and their archived copies, regardless of age. Return the deleted ids.
 
@@ -224,19 +230,18 @@ def erase_finished_messages(
     parameters = {"ids": list(ids)}
     with extend_timeout(connection), connection.transaction():
         connection.execute("SELECT set_config('statement_timeout', '0', true)")
-        removed = connection.execute(_build_erase_sql(outbox, on_delete), parameters).fetchall()
+        removed = connection.execute(_build_erase_sql(outbox.table, _IS_FINISHED_SQL, on_delete), parameters).fetchall()
         # A separate statement also sees rows that retention archived while the first one was waiting for them.
-        archived = connection.execute(f"DELETE FROM {outbox.archive} WHERE id = ANY (%(ids)s) RETURNING id", parameters)
+        archived = connection.execute(_build_erase_sql(outbox.archive, "true", on_delete_archived), parameters)
         return {row[0] for row in (*removed, *archived)}
 
 
 @cache
-def _build_erase_sql(outbox: Outbox, on_delete: OnDeleteCte | None) -> str:
-    finished = ", ".join(f"'{status}'" for status in sorted(REMOVABLE_STATUSES))
+def _build_erase_sql(table: str, condition: str, on_delete: OnDeleteCte | None) -> str:
     columns = _build_returned_columns_sql("id", on_delete)
     on_delete_cte = f",{on_delete.sql}" if on_delete else ""
     return f"""
         WITH removed AS (
-            DELETE FROM {outbox.table} m WHERE m.id = ANY (%(ids)s) AND m.status IN ({finished})
+            DELETE FROM {table} m WHERE m.id = ANY (%(ids)s) AND {condition}
             RETURNING {columns}){on_delete_cte}
         SELECT id FROM removed"""

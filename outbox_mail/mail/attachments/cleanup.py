@@ -3,6 +3,9 @@
 Removal has two steps. A file is first recorded in ``email_files_to_remove``, either by the statement that deletes its
 row or by the orphan sweep. After a grace period, it is removed if it is still unreferenced. The record survives a crash
 between the steps, so no file is leaked, and none is removed before the commit.
+
+An archived email keeps its files in the database, but not those in a store. The archive has no index on its
+attachments, so a run reads it once for all of its files, and only if it has any.
 """
 
 from __future__ import annotations
@@ -10,7 +13,7 @@ from __future__ import annotations
 import logging
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from itertools import islice
 from typing import Any, Final
 
@@ -22,6 +25,8 @@ from outbox_mail.mail.attachments.database_store import DatabaseStore
 from outbox_mail.mail.attachments.storage_ref import MAX_LENGTH, StorageRef
 from outbox_mail.mail.attachments.stores import AttachmentStores
 from outbox_mail.mail.outbox import MAIL
+from outbox_mail.outbox.db.connections import extend_timeout
+from outbox_mail.outbox.db.timeouts import set_transaction_parameters
 from outbox_mail.outbox.retention import DAY_SECONDS, OnDeleteCte, sleep
 from outbox_mail.outbox.signals import FilesRemoved, Signals
 
@@ -54,22 +59,50 @@ _IS_REFERENCED_SQL: Final = f"""EXISTS (SELECT FROM {MAIL.table} m WHERE m.attac
 _ADVICE: Final = "For details, run: outbox-mail doctor"
 _log = logging.getLogger(__name__)
 
-# Sorted, so that concurrent runs recording the same files cannot deadlock. Recording a file again restarts its grace
-# period.
-RECORD_WITH_ROWS: Final = OnDeleteCte(
-    f"""
+
+def _build_record_cte(condition: str) -> OnDeleteCte:
+    # Sorted, so that concurrent runs recording the same files cannot deadlock. Recording a file again restarts its
+    # grace period.
+    return OnDeleteCte(
+        f"""
         recorded AS (
             INSERT INTO {_TABLE} (storage_ref)
             SELECT DISTINCT a.item ->> 'storage_ref'
             FROM removed r CROSS JOIN LATERAL jsonb_array_elements(r.attachments) a(item)
             WHERE a.item -> 'owned' = 'true'::jsonb AND jsonb_typeof(a.item -> 'storage_ref') = 'string'
                 AND char_length(a.item ->> 'storage_ref') <= {MAX_LENGTH}
-                AND octet_length(a.item ->> 'storage_ref') <= {_MAX_KEY_BYTES}
+                AND octet_length(a.item ->> 'storage_ref') <= {_MAX_KEY_BYTES} AND {condition}
             ORDER BY 1
             ON CONFLICT (storage_ref) DO UPDATE SET recorded_at = now())""",
-    reads=("attachments",),
-)
+        reads=("attachments",),
+    )
+
+
+_IS_IN_DATABASE_SQL: Final = f"starts_with(a.item ->> 'storage_ref', '{DATABASE_REF_PREFIX}')"
+RECORD_WITH_ROWS: Final = _build_record_cte("true")
 """SQL that queues the outbox-managed attachment files of deleted messages for deletion."""
+RECORD_STORE_FILES: Final = _build_record_cte(f"NOT {_IS_IN_DATABASE_SQL}")
+"""The same for messages that move to the archive, which keep their files in the database."""
+RECORD_DATABASE_FILES: Final = _build_record_cte(_IS_IN_DATABASE_SQL)
+"""The same for messages that are deleted from the archive, whose other files have already been queued."""
+
+_ARCHIVED_REFS_SQL: Final = f"""
+    SELECT jsonb_path_query(attachments, '$[*].storage_ref') #>> '{{}}' FROM {MAIL.archive}
+    WHERE attachments <> '[]'::jsonb"""
+
+# One statement reads both tables, or it could miss an email that is being archived. Unlike a join, INTERSECT reads the
+# archive only once whatever the statistics say. Deleting a file's last email queues the file again.
+_UNQUEUE_USED_DATABASE_FILES_SQL: Final = f"""
+    WITH due AS MATERIALIZED (
+        SELECT storage_ref FROM {_TABLE}
+        WHERE recorded_at < %(before)s AND starts_with(storage_ref, '{DATABASE_REF_PREFIX}')),
+    used AS (
+        SELECT storage_ref FROM due WHERE {_IS_REFERENCED_SQL % "due.storage_ref"}
+        UNION ALL (SELECT storage_ref FROM due INTERSECT {_ARCHIVED_REFS_SQL} AND EXISTS (SELECT FROM due)))
+    DELETE FROM {_TABLE} WHERE storage_ref = ANY (ARRAY(
+        SELECT storage_ref FROM {_TABLE}
+        WHERE storage_ref = ANY (ARRAY(SELECT storage_ref FROM used)) AND recorded_at < %(before)s
+        ORDER BY storage_ref FOR UPDATE))"""
 
 _TAKE_SQL: Final = f"""
         UPDATE {_TABLE} SET recorded_at = now()
@@ -79,13 +112,21 @@ _TAKE_SQL: Final = f"""
             ORDER BY f.recorded_at LIMIT {_BATCH} FOR UPDATE SKIP LOCKED))
         RETURNING storage_ref, error_code"""
 
-RECORD_ORPHANS_SQL: Final = f"""
+_RECORD_CANDIDATES_SQL: Final = f"""
         INSERT INTO {_TABLE} (storage_ref)
-        SELECT o.ref FROM unnest(%(refs)s::text[]) o(ref)
+        SELECT o.ref FROM candidates o
         WHERE octet_length(o.ref) <= {_MAX_KEY_BYTES} AND NOT {_IS_REFERENCED_SQL % "o.ref"}
             AND NOT EXISTS (SELECT FROM {_TABLE} t WHERE t.storage_ref = o.ref)
         ORDER BY 1 LIMIT %(limit)s
         ON CONFLICT (storage_ref) DO NOTHING"""
+RECORD_ORPHANS_SQL: Final = f"WITH candidates (ref) AS (SELECT unnest(%(refs)s::text[])) {_RECORD_CANDIDATES_SQL}"
+_RECORD_DATABASE_ORPHANS_SQL: Final = f"""
+    WITH old AS MATERIALIZED (
+        SELECT '{DATABASE_REF_PREFIX}' || id FROM email_outbox_files
+        WHERE created_at < now() - make_interval(secs => %(seconds)s)),
+    candidates (ref) AS (SELECT * FROM old EXCEPT {_ARCHIVED_REFS_SQL} AND EXISTS (SELECT FROM old))
+    {_RECORD_CANDIDATES_SQL}"""
+_CAN_LIST_FILES_SQL: Final = "SELECT WHERE has_table_privilege(to_regclass('email_outbox_files'), 'SELECT')"
 
 
 def remove_unreferenced_files(
@@ -106,8 +147,9 @@ def remove_unreferenced_files(
 
     The run stops after ``max_seconds``, or when the ``wait`` callback returns True. Concurrent runs are safe.
     """
-    deadline = time.monotonic() + max_seconds
     (before,) = connection.execute("SELECT now() - make_interval(secs => %s)", [grace_seconds]).fetchone() or (None,)
+    _execute_without_timeout(connection, _UNQUEUE_USED_DATABASE_FILES_SQL, {"before": before})
+    deadline = time.monotonic() + max_seconds
     prefix = DATABASE_REF_PREFIX if only_database else ""
     removed = 0
     problems: Counter[str] = Counter()
@@ -169,11 +211,9 @@ def queue_orphaned_files_for_removal(
     deadline = time.monotonic() + max_seconds
     age_seconds = older_than_days * DAY_SECONDS
     folders = () if only_database else stores.allowed_folders
-    listings = {store: stores.list_managed_files(store, age_seconds) for store in folders}
-    listings[_DATABASE_STORE] = DatabaseStore.from_connection(connection).list_old_files(age_seconds)
-    for store, listing in listings.items():
+    for store in folders:
         try:
-            for refs in _iter_batches(listing):
+            for refs in _iter_batches(stores.list_managed_files(store, age_seconds)):
                 recorded += connection.execute(
                     RECORD_ORPHANS_SQL, {"refs": refs, "limit": max_files - recorded}
                 ).rowcount
@@ -184,7 +224,20 @@ def queue_orphaned_files_for_removal(
                     return recorded
         except AttachmentError as error:
             _log.warning("orphan_sweep_failed", extra={"store": store, "error_code": error.code})
+    # The table is optional until it has been created and granted.
+    if connection.execute(_CAN_LIST_FILES_SQL).rowcount:
+        parameters = {"seconds": age_seconds, "limit": max_files - recorded}
+        recorded += _execute_without_timeout(connection, _RECORD_DATABASE_ORPHANS_SQL, parameters)
+        if recorded >= max_files:
+            _log.warning("orphans_swept_in_part", extra={"store": _DATABASE_STORE, "recorded": recorded})
     return recorded
+
+
+def _execute_without_timeout(connection: Connection[Any], sql: str, parameters: Mapping[str, Any]) -> int:
+    """Run a statement that may read the whole archive, and return the number of rows that it changed."""
+    with extend_timeout(connection), connection.transaction():
+        set_transaction_parameters(connection, {"statement_timeout": "0", "jit": "off"})
+        return connection.execute(sql, parameters).rowcount
 
 
 def _remove_file(connection: Connection[Any], stores: AttachmentStores, ref: str) -> bool:

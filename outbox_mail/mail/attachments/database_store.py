@@ -13,7 +13,6 @@ import psycopg
 from psycopg import Connection
 
 from outbox_mail.errors import AttachmentError, DatabaseUnavailableError, ErrorClass
-from outbox_mail.mail.attachments.database_refs import build_database_ref
 from outbox_mail.mail.attachments.store_interface import FileTooLargeError
 from outbox_mail.outbox.db.connection_quota import ConnectionQuota
 
@@ -22,17 +21,12 @@ if TYPE_CHECKING:
 
 _TABLE: Final = "email_outbox_files"
 _CHUNK_BYTES: Final = 1 << 20
-_LIST_BATCH: Final = 500
 
 # octet_length() reads only the value's header, so a file above the limit is never fetched.
 _READ_SQL: Final = f"""
     SELECT octet_length(content), CASE WHEN octet_length(content) <= %(max_bytes)s::bigint
         THEN substring(content FROM %(offset)s::integer + 1 FOR {_CHUNK_BYTES}) END
     FROM {_TABLE} WHERE id = %(id)s::uuid"""
-_LIST_SQL: Final = f"""
-    SELECT id, created_at < now() - make_interval(secs => %(seconds)s) FROM {_TABLE}
-    WHERE id > %(after)s ORDER BY id LIMIT {_LIST_BATCH}"""
-_CAN_LIST_SQL: Final = f"SELECT 1 WHERE has_table_privilege(to_regclass('{_TABLE}'), 'SELECT')"
 
 
 class DatabaseStore:
@@ -93,15 +87,6 @@ class DatabaseStore:
     def remove(self, file_id: UUID) -> bool:
         """Delete a file, and return whether it existed."""
         return bool(self._execute(f"DELETE FROM {_TABLE} WHERE id = %(id)s RETURNING id", {"id": file_id}))
-
-    def list_old_files(self, older_than_seconds: float) -> Iterator[str]:
-        """Yield the references of the files above this age. Yield none until the optional table has been granted."""
-        if not self._execute(_CAN_LIST_SQL, {}):
-            return
-        after = UUID(int=0)
-        while rows := self._execute(_LIST_SQL, {"seconds": older_than_seconds, "after": after}):
-            yield from (build_database_ref(file_id) for file_id, is_old in rows if is_old)
-            after, _ = rows[-1]
 
     def _execute(self, sql: str, parameters: Mapping[str, Any]) -> list[Any]:
         try:

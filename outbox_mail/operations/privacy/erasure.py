@@ -9,7 +9,7 @@ from uuid import UUID
 from psycopg import Connection
 
 from outbox_mail.errors import UsageError
-from outbox_mail.mail.attachments.cleanup import RECORD_WITH_ROWS
+from outbox_mail.mail.attachments.cleanup import RECORD_DATABASE_FILES, RECORD_WITH_ROWS
 from outbox_mail.mail.feedback.matching import fetch_email_references
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.search.indexer import remove_from_index
@@ -112,6 +112,7 @@ def erase_messages(
     """
     by, reason = validate_actor(by), validate_reason(reason)
     on_delete = RECORD_WITH_ROWS if outbox is MAIL else None
+    on_delete_archived = RECORD_DATABASE_FILES if outbox is MAIL else None
     done: list[UUID] = []
     refused: dict[UUID, str] = {}
     missing: list[UUID] = []
@@ -123,7 +124,9 @@ def erase_messages(
             for batch in split_into_batches(entry_ids):
                 with begin_unlimited_transaction(connection):
                     emails = fetch_email_references(connection, batch) if outbox.receives_feedback else {}
-                    erased = retention.erase_finished_messages(connection, outbox, batch, on_delete=on_delete)
+                    erased = retention.erase_finished_messages(
+                        connection, outbox, batch, on_delete=on_delete, on_delete_archived=on_delete_archived
+                    )
                     erase_email_feedback(connection, {id_: email for id_, email in emails.items() if id_ in erased})
                     query = f"SELECT id, status FROM {outbox.table} WHERE id = ANY (%s)"
                     for id_, status in connection.execute(query, [batch]).fetchall():

@@ -21,7 +21,7 @@ from outbox_mail.errors import RefusedError
 from outbox_mail.mail.attachments.cleanup import queue_orphaned_files_for_removal, remove_unreferenced_files
 from outbox_mail.mail.attachments.stores import AttachmentStores
 from outbox_mail.mail.providers.memory import MemoryProvider
-from outbox_mail.mail.retention import apply_email_retention
+from outbox_mail.mail.retention import apply_email_retention, apply_template_retention
 from outbox_mail.operations.doctor.attachments import check_leftover_files
 from outbox_mail.operations.messages.downloads import download_attachment, download_eml
 from outbox_mail.operations.messages.resend import resend_email
@@ -255,19 +255,76 @@ def test_refused_deletion_is_reported_and_retried(
     assert check_leftover_files(worker, settings) == []
 
 
-@pytest.mark.parametrize("archive", [pytest.param(False, marks=pytest.mark.quick), True])
-def test_retention_deletes_a_shared_file_with_its_last_email(
-    connection: Connection, worker: Connection, archive: bool
-) -> None:
+@pytest.mark.quick
+def test_retention_deletes_a_shared_file_with_its_last_email(connection: Connection, worker: Connection) -> None:
     shared = Jsonb([insert_file(connection)])
     for days in (100, 10):
         insert_email(connection, "SENT", since=timedelta(days=-days), attachments=shared)
 
-    run_retention(worker, archive=archive)
+    run_retention(worker)
     assert count_files(connection) == 1
 
-    run_retention(worker, sent_days=1, archive=archive)
+    run_retention(worker, sent_days=1)
     assert count_files(connection) == 0
+
+
+def test_archived_email_keeps_its_file_until_it_is_erased(
+    connection: Connection, worker: Connection, console: Connection, settings: Settings
+) -> None:
+    id_ = insert_email_with_files(connection, b"%PDF", status="SENT")
+
+    run_retention(worker, sent_days=0, archive=True)
+
+    assert read_statuses(connection) == {}
+    assert download_attachment(console, id_, 1, settings, by="ops").data == b"%PDF"
+    data = export_personal_data(console, ADA, [id_], settings)
+    exported = dict(generate_export_files(data, settings, pytest.fail, connection=console))
+    assert exported[f"attachments/{id_}/1-invoice.pdf"] == b"%PDF"
+
+    erase_messages(console, [id_])
+    run_retention(worker, archive=True)
+
+    assert count_files(connection) == 0
+
+
+@pytest.mark.parametrize("erased_first", [0, 1], ids=["archived", "live"])
+def test_file_of_a_live_and_an_archived_email_is_deleted_with_the_last(
+    connection: Connection, worker: Connection, console: Connection, erased_first: int
+) -> None:
+    shared = Jsonb([insert_file(connection)])
+    ids = [insert_email(connection, "SENT", since=timedelta(days=-days), attachments=shared) for days in (100, 10)]
+    run_retention(worker, archive=True)
+
+    erase_messages(console, [ids.pop(erased_first)])
+    run_retention(worker)
+    assert count_files(connection) == 1
+    assert connection.execute("SELECT FROM email_files_to_remove").rowcount == 0
+
+    erase_messages(console, ids)
+    run_retention(worker)
+    assert count_files(connection) == 0
+
+
+def test_keep_days_deletes_the_file_of_an_archived_email(connection: Connection, worker: Connection) -> None:
+    file = Jsonb([insert_file(connection)])
+    insert_email(connection, "SENT", template="NOTE", since=timedelta(days=-100), attachments=file)
+    run_retention(worker, archive=True)
+    assert count_files(connection) == 1
+
+    apply_template_retention(worker, {"NOTE": 70}, Signals(), ages={}, batch_size=10)
+    run_retention(worker, archive=True)
+
+    assert count_files(connection) == 0
+
+
+def test_sweep_queues_a_file_only_after_its_archived_email_is_gone(connection: Connection, worker: Connection) -> None:
+    insert_email(connection, "SENT", attachments=Jsonb([insert_file(connection, age_days=9)]))
+    run_retention(worker, sent_days=0, archive=True)
+    assert queue_orphaned_files_for_removal(worker, NO_STORES, older_than_days=7) == 0
+
+    connection.execute("DELETE FROM email_messages_archive")
+
+    assert queue_orphaned_files_for_removal(worker, NO_STORES, older_than_days=7) == 1
 
 
 def test_sweep_queues_only_old_unreferenced_files(connection: Connection, worker: Connection) -> None:
