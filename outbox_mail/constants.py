@@ -105,6 +105,12 @@ OPERATOR_ACTION_CODES: Final = ("cancelled", "discarded", "skipped")
 APPLICATION_CANCEL_CODE: Final = "cancelled_by_application"
 """The error code of an email that the application has cancelled. It cannot be requeued."""
 
+OPERATOR_CANCELLING_CODE: Final = "cancelling"
+"""The error code of a SENDING message that an operator has cancelled, and that will not be retried."""
+
+APPLICATION_CANCELLING_CODE: Final = "cancelling_by_application"
+"""The error code of a SENDING email that the application has cancelled, and that will not be retried."""
+
 REPLACED_CODE: Final = "replaced"
 """The error code of an event delivery that a later event has replaced. It cannot be requeued."""
 

@@ -30,7 +30,7 @@ BEGIN
 
 -- After a rollback, keep the privileges on the newer schema. The statements below would revoke those on new columns.
 IF to_regclass('outbox_alembic_version') IS NOT NULL AND has_table_privilege('outbox_worker', 'email_messages', 'SELECT') THEN
-    IF EXISTS (SELECT FROM outbox_alembic_version WHERE version_num > '0019') THEN
+    IF EXISTS (SELECT FROM outbox_alembic_version WHERE version_num > '0020') THEN
         RAISE NOTICE 'A newer release has migrated the outbox, so the privileges of the roles were left as they are.';
         RETURN;
     END IF;
@@ -172,6 +172,7 @@ GRANT UPDATE (status, due_at, expires_at, published_at, locked_at, sent_at, fail
     refund_claim, provider_message_id, outcomes, blocks, history, unsent_claims, lease_seconds) ON
     outbox_event_deliveries TO outbox_worker;
 GRANT UPDATE (parameters, parameter_types) ON email_messages TO outbox_worker;
+GRANT UPDATE (idempotency_key) ON email_messages TO outbox_worker;
 GRANT UPDATE (routed_at) ON outbox_events TO outbox_worker;
 GRANT SELECT, INSERT ON email_attempts, outbox_event_attempts, outbox_event_routes TO outbox_worker;
 GRANT UPDATE (retired_at) ON outbox_event_routes TO outbox_worker;

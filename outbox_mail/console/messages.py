@@ -49,7 +49,7 @@ def _build_context(
 ) -> dict[str, Any]:
     statuses = {row["status"] for row in page.messages if row["error_code"] != APPLICATION_CANCEL_CODE}
     return {
-        "bulk_actions": [action for action in (REQUEUE, CANCEL) if action.status in statuses],
+        "bulk_actions": [action for action in (REQUEUE, CANCEL) if statuses.intersection(action.selected_statuses)],
         "subjects": subjects.render([row["id"] for row in page.messages]),
         "subject_notice": SUBJECT_NOTICE,
     }

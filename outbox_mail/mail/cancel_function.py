@@ -8,8 +8,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from outbox_mail.constants import APPLICATION_CANCEL_CODE, PRERENDERED_NAMES
+from outbox_mail.constants import APPLICATION_CANCEL_CODE, APPLICATION_CANCELLING_CODE, PRERENDERED_NAMES
 from outbox_mail.outbox.db.locks import AdvisoryLock
+from outbox_mail.outbox.records import MAX_ERROR_MESSAGE_CHARS
 from outbox_mail.outbox.status import CANCEL, Status
 from outbox_mail.outbox.transition_sql import build_guard_sql, build_set_clause
 
@@ -25,6 +26,15 @@ _MAY_HAVE_ARRIVED_SQL: Final = """(
             (m.outcomes @? 'lax $.* ? (@.state == "accepted")'::jsonpath) IS TRUE
             OR EXISTS (SELECT FROM email_attempts a WHERE a.message_id = m.id AND a.error_class = 'unknown' OFFSET 0))\
 """
+
+CANCEL_REASON: Final = "cancelled by the application"
+# Only a template knows which parameters are secret, so all are removed. Workers of every release fail an email whose
+# secret is null, instead of sending it.
+_REMOVE_CONTENT_SQL: Final = """parameters = '{"$secrets": {"content": null}}', parameter_types = NULL"""
+
+COMPLETE_CANCELLATION_SQL: Final = f"""error_code = '{APPLICATION_CANCEL_CODE}', {_REMOVE_CONTENT_SQL},
+    idempotency_key = CASE WHEN {_MAY_HAVE_ARRIVED_SQL} THEN m.idempotency_key END"""
+"""The assignments for an email that the function marked in flight, after the failure of its attempt was recorded."""
 
 # The function may run as its owner, and other roles may be able to create objects in its schema. So every call whose
 # arguments do not match a built-in signature exactly names pg_catalog, and a closer match cannot replace it.
@@ -86,13 +96,18 @@ BEGIN
         RETURN;
     END IF;
 
-    -- FAILED emails are included, so that no operator can requeue them. Locking comes first, so that the statements
-    -- below see every attempt.
+    -- Locking comes first, so that no status changes and the statements below see every attempt.
+    PERFORM FROM email_messages m WHERE m.id = ANY (selected) AND (m.status <> '{Status.SENT}') IS TRUE
+    FOR NO KEY UPDATE;
+    -- FAILED emails are included, so that no operator can requeue them.
     stoppable := ARRAY(
         SELECT m.id FROM email_messages m
-        WHERE m.id = ANY (selected) AND ({build_guard_sql(CANCEL)} OR m.status = '{Status.FAILED}') IS TRUE
-        FOR NO KEY UPDATE);
+        WHERE m.id = ANY (selected) AND ({build_guard_sql(CANCEL)} OR m.status = '{Status.FAILED}') IS TRUE);
     sent := ARRAY(SELECT pg_catalog.unnest(selected) EXCEPT SELECT pg_catalog.unnest(stoppable));
+
+    -- An attempt cannot be interrupted. If it fails, the worker or the reaper finds this code and cancels the email.
+    UPDATE email_messages m SET error_code = '{APPLICATION_CANCELLING_CODE}', error_message = '{CANCEL_REASON}'
+    WHERE sent[1] IS NOT NULL AND m.id = ANY (sent) AND (m.status = '{Status.SENDING}') IS TRUE;
 
     IF free_sent_keys THEN
         UPDATE email_messages m SET idempotency_key = NULL
@@ -121,12 +136,15 @@ BEGIN
     END IF;
     PERFORM set_config('{GUESSED_SETTING}', is_guessed::text, true);
 
-    -- Only a template knows which parameters are secret, so all are removed. Workers of every release fail an email
-    -- whose secret is null, instead of sending it.
+    -- The content is removed. An email that had already failed keeps its error after the new reason.
     UPDATE email_messages m
     SET {build_set_clause(CANCEL, at="coalesce(m.failed_at, now())")},
-        error_code = '{APPLICATION_CANCEL_CODE}', error_message = 'cancelled by the application',
-        parameters = '{{"$secrets": {{"content": null}}}}', parameter_types = NULL,
+        error_code = '{APPLICATION_CANCEL_CODE}',
+        error_message = CASE WHEN m.status = '{Status.PENDING}' THEN '{CANCEL_REASON}'
+            WHEN m.error_code = '{APPLICATION_CANCEL_CODE}' THEN m.error_message
+            ELSE pg_catalog.left(pg_catalog.concat(
+                '{CANCEL_REASON} (was ', m.error_code, ': ', m.error_message, ')'), {MAX_ERROR_MESSAGE_CHARS}) END,
+        {_REMOVE_CONTENT_SQL},
         idempotency_key = CASE WHEN free_sent_keys IS FALSE AND {_MAY_HAVE_ARRIVED_SQL}
             THEN m.idempotency_key END
     WHERE stoppable[1] IS NOT NULL AND m.id = ANY (stoppable);

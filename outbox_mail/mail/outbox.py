@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from outbox_mail.constants import PRERENDERED_NAMES
+from outbox_mail.mail.cancel_function import COMPLETE_CANCELLATION_SQL
 from outbox_mail.outbox.limits.byte_budget import SMALL_MESSAGE_BYTES
 from outbox_mail.outbox.records import HAS_ACCEPTED_RECIPIENT, MAIL_FAILED, FailureEventSql, Outbox
 
@@ -46,6 +47,7 @@ MAIL: Final = Outbox(
     template_snapshot_column="template_version",
     content="parameters",
     redaction_assignment=_REDACT_TYPES,
+    application_cancel_assignments=COMPLETE_CANCELLATION_SQL,
     has_multiple_recipients=True,
     table_prefixes=("email_", "outbox_holds"),
     parent_kinds=((PRERENDERED_NAMES[1], PRERENDERED_NAMES[0]),),

@@ -52,7 +52,7 @@ class EmailStatus:
     failed_at: datetime | None
     """When the email finally failed or was cancelled, or None."""
     error_code: str | None
-    """The code of the error or bounce that explains the state, or None."""
+    """The code of the error or bounce that explains the state, or None. A failed email keeps it after ``cancel``."""
     error: str | None
     """The text of that error or bounce, or None. It may quote the provider, and contain the recipient's address."""
 

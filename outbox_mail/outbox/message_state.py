@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from enum import StrEnum
 from typing import Final, Self
 
@@ -95,6 +96,30 @@ DISMISSED_STATES: Final = {
     APPLICATION_CANCEL_CODE: MessageState.CANCELLED,
 }
 """The states that the action of an operator or the application leads to, by the stored error code."""
+
+_ORIGINAL_ERROR: Final = re.compile(r" \(was (\w+): (.*?)\)?$", re.DOTALL)
+
+
+def append_original_error(reason: str, code: str, message: str) -> str:
+    """Return the reason for dismissing a message, followed by the failure that the dismissal replaces."""
+    return f"{reason} (was {code}: {message})"
+
+
+def extract_original_error(code: str, message: str) -> tuple[str, str]:
+    """Return the code and text that a FAILED message had before it was discarded, skipped or cancelled."""
+    while code in DISMISSED_STATES and (original := _ORIGINAL_ERROR.search(message)):
+        code, message = original.groups()
+    return code, message
+
+
+def find_error_before_cancellation(code: str | None, message: str | None) -> tuple[str, str] | None:
+    """Return the code and text with which an email had failed before the application cancelled it, if it had."""
+    if code != APPLICATION_CANCEL_CODE:
+        return None
+    original_code, original_message = extract_original_error(code, message or "")
+    if original_code in DISMISSED_STATES:
+        return None
+    return original_code, original_message
 
 
 def derive_state(status: str, error_code: str | None, feedback_state: MessageState | None = None) -> MessageState:

@@ -171,6 +171,16 @@ class Failed(MessageSignal):
 
 
 @dataclass(frozen=True, slots=True)
+class Cancelled(MessageSignal):
+    """A message that was cancelled during an attempt was not accepted, and will not be retried."""
+
+    error_code: str
+    """The code of the failure that ended the attempt."""
+    provider: str | None = None
+    """The provider that reported the error, if any."""
+
+
+@dataclass(frozen=True, slots=True)
 class ClaimLost(ChannelSignal):
     """A worker's update to a message was ignored, because the worker no longer held the claim on that message."""
 

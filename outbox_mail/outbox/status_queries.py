@@ -18,7 +18,12 @@ from typing import Any, Final, NamedTuple
 from uuid import UUID
 
 from outbox_mail.errors import InvalidRequestError
-from outbox_mail.outbox.message_state import MessageState, build_pending_state_sql, derive_state
+from outbox_mail.outbox.message_state import (
+    MessageState,
+    build_pending_state_sql,
+    derive_state,
+    find_error_before_cancellation,
+)
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status
 from outbox_mail.outbox.write.drivers import CopyStatement, Rows, Statement
@@ -131,6 +136,8 @@ def read_outcome(row: Mapping[str, Any]) -> Outcome:
         state = MessageState(row["pending_state"])
     if state in _STATES_WITH_ERROR or (state is MessageState.WAITING and row["is_postponed"]):
         return Outcome(state, row["error_code"], row["error_message"] or None)
+    if original := find_error_before_cancellation(row["error_code"], row["error_message"]):
+        return Outcome(state, *original)
     return Outcome(state)
 
 

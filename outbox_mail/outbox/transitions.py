@@ -20,6 +20,7 @@ from psycopg.types.json import Jsonb
 
 from outbox_mail.outbox import status
 from outbox_mail.outbox.call_history import IS_ERASED, build_failure_assignments_sql, build_history_assignment_sql
+from outbox_mail.outbox.cancellation_marks import IS_MARKED, CancellationMark
 from outbox_mail.outbox.claim_conditions import (
     IS_SUSPECT,
     build_blocking_hold_sql,
@@ -367,7 +368,8 @@ def _build_reap_sql(outbox: Outbox, *, emits: bool = False) -> str:
     return f"""
         WITH stuck AS (
             SELECT m.id, m.at_most_once, format(%(message)s::text, {lease}::float8) AS message,
-                m.at_most_once OR {is_poison} AS must_fail,
+                (m.at_most_once OR {is_poison}) AND NOT {IS_MARKED} AS must_fail,
+                CASE WHEN {IS_MARKED} THEN ARRAY[m.error_code, coalesce(m.error_message, '')] END AS mark,
                 CASE WHEN m.at_most_once THEN 'outcome_unknown'
                     WHEN {is_poison} THEN 'poison' ELSE 'lease_expired' END AS code
             FROM {outbox.table} m
@@ -379,7 +381,7 @@ def _build_reap_sql(outbox: Outbox, *, emits: bool = False) -> str:
             SET {build_set_clause(status.REAP)}, reap_count = m.reap_count + 1, published_at = NULL,
                 error_code = stuck.code, error_message = stuck.message{history}
             FROM stuck WHERE m.id = stuck.id AND NOT stuck.must_fail AND {build_guard_sql(status.REAP)}
-            RETURNING m.id, m.claims, stuck.code, stuck.message),
+            RETURNING m.id, m.claims, stuck.code, stuck.message, stuck.mark),
         given_up AS (
             UPDATE {outbox.table} m
             SET {build_set_clause(status.GIVE_UP)}, reap_count = m.reap_count + 1,
@@ -391,8 +393,8 @@ def _build_reap_sql(outbox: Outbox, *, emits: bool = False) -> str:
             INSERT INTO {outbox.attempts} (message_id, claim, error_class, error_code, error_message)
             SELECT id, claims, 'unknown', code, message FROM released
             UNION ALL SELECT id, claims, 'unknown', code, message FROM given_up)
-        SELECT NULL AS id, NULL AS kind, NULL AS code, NULL AS attempt_count FROM released
-        UNION ALL SELECT id, kind, code, attempt_count FROM given_up"""
+        SELECT id, false AS has_failed, mark, NULL AS kind, NULL AS code, NULL AS attempt_count FROM released
+        UNION ALL SELECT id, true, NULL, kind, code, attempt_count FROM given_up"""
 
 
 def reap_expired_leases(
@@ -402,6 +404,8 @@ def reap_expired_leases(
 
     At-most-once messages are marked FAILED instead, as are suspected poison messages whose lease has expired
     ``max_reaps`` times. Returns the number of recovered messages and a ``Failed`` signal for each failed message.
+
+    A message that was cancelled during its attempt is recovered and then cancelled, so call this in a transaction.
     """
     rows = connection.execute(
         _build_reap_sql(outbox, emits=has_failure_subscriber(connection, outbox)),
@@ -413,7 +417,12 @@ def reap_expired_leases(
             "Check the worker's log for a crash or hang",
         },
     ).fetchall()
-    given_up = [Failed(id_, kind, code, attempts) for id_, kind, code, attempts in rows if id_ is not None]
+    given_up = []
+    for id_, has_failed, mark, kind, code, attempts in rows:
+        if has_failed:
+            given_up.append(Failed(id_, kind, code, attempts))
+        elif mark:
+            complete_cancellation(connection, outbox, id_, CancellationMark(*mark))
     return len(rows) - len(given_up), given_up
 
 
@@ -465,6 +474,16 @@ def cancel_messages(connection: Connection[Any], outbox: Outbox, ids: Sequence[U
         SET {build_set_clause(status.CANCEL)}, error_code = 'cancelled', error_message = %(reason)s{unblock}
         WHERE m.id = ANY (%(ids)s::uuid[]) AND {build_guard_sql(status.CANCEL)}"""
     return connection.execute(sql, {"ids": format_uuid_array(ids), "reason": sanitize_error_text(reason)}).rowcount
+
+
+def complete_cancellation(connection: Connection[Any], outbox: Outbox, id_: UUID, mark: CancellationMark) -> None:
+    """Cancel a message that had the given mark, in the transaction that has just returned it to PENDING."""
+    is_cancelled = cancel(connection, outbox, id_, reason=mark.reason)
+    # This is a separate statement, because workers have the privilege to free a key only from migration 0020.
+    if is_cancelled and mark.is_by_application and outbox.application_cancel_assignments:
+        connection.execute(
+            f"UPDATE {outbox.table} m SET {outbox.application_cancel_assignments} WHERE m.id = %s", [id_]
+        )
 
 
 # Most clients cannot represent an infinite timestamp.

@@ -28,6 +28,7 @@ LEVELS: Final[dict[type[Signal], int]] = {
     signals.ProviderHeld: logging.ERROR,
     signals.ProviderRecovered: logging.WARNING,
     signals.Failed: logging.ERROR,
+    signals.Cancelled: logging.INFO,
     signals.ClaimLost: logging.WARNING,
     signals.Reaped: logging.WARNING,
     signals.Retained: logging.INFO,

@@ -16,7 +16,7 @@ from opentelemetry.trace import Span, SpanKind, Status, StatusCode
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 from outbox_mail.errors import WAITING_FOR_TEMPLATE, DeliveryError
-from outbox_mail.outbox.signals import Accepted, AcceptedAgain, ClaimLost, Failed, Released, Retried, Signal
+from outbox_mail.outbox.signals import Accepted, AcceptedAgain, Cancelled, ClaimLost, Failed, Released, Retried, Signal
 
 _PROPAGATOR: Final = TraceContextTextMapPropagator()
 _MAX_CARRIER_CHARS: Final = 1024
@@ -48,24 +48,33 @@ def record_span_outcome(signal: Signal) -> None:
     message_id, span = current
     if getattr(signal, "message_id", None) != message_id:
         return
+    outcome, error_code = _classify_outcome(signal)
+    if outcome is None:
+        return
+    span.set_attribute("outbox_mail.outcome", outcome)
+    if provider := getattr(signal, "provider", None):
+        span.set_attribute("outbox_mail.provider", provider)
+    if error_code:
+        _mark_as_error(span, error_code)
+
+
+def _classify_outcome(signal: Signal) -> tuple[str | None, str | None]:
+    """Return the outcome that a signal reports, if any, and the code of its error, if it is one."""
+    outcome = error_code = None
     match signal:
         case Accepted() | AcceptedAgain():
-            outcome, error_code = "sent", None
+            outcome = "sent"
         case Failed():
             outcome, error_code = "failed", signal.error_code
         case Retried():
             outcome, error_code = "retried", signal.error_code
         case Released():
             outcome, error_code = "postponed", None if signal.error_code in _WAITING_CODES else signal.error_code
+        case Cancelled():
+            outcome = "cancelled"
         case ClaimLost():
             outcome = error_code = "claim_lost"
-        case _:
-            return
-    span.set_attribute("outbox_mail.outcome", outcome)
-    if provider := getattr(signal, "provider", None):
-        span.set_attribute("outbox_mail.provider", provider)
-    if error_code:
-        _mark_as_error(span, error_code)
+    return outcome, error_code
 
 
 def _mark_as_error(span: Span, code: str) -> None:

@@ -12,9 +12,11 @@ from typing import Any, Final, NamedTuple
 from uuid import UUID, uuid4
 
 from outbox_mail.constants import APPLICATION_CANCEL_CODE
+from outbox_mail.mail.cancel_function import CANCEL_REASON
 from outbox_mail.mail.cancellation import CancelResult, EmailSelector, log_omitted_free_sent_keys
 from outbox_mail.mail.enqueue import EMAIL_MESSAGES
 from outbox_mail.mail.outbox import MAIL
+from outbox_mail.outbox.message_state import append_original_error
 from outbox_mail.outbox.write.idempotency import Conflicts, require_distinct_keys, require_same_request
 from outbox_mail.outbox.write.skipped_requests import warn_if_send_at_differs
 from outbox_mail.outbox.write.table_spec import Row, TableSpec
@@ -109,11 +111,14 @@ class SqliteOutbox:
                     updates.append(_Update(uuid4(), id_, {"idempotency_key": None}))
             else:
                 result.cancelled.append(id_)
+                reason = CANCEL_REASON
+                if row.get("failed_at"):
+                    reason = append_original_error(reason, row["error_code"], row["error_message"])
                 columns = {
                     "idempotency_key": None,
                     "failed_at": row.get("failed_at") or datetime.now(UTC),
                     "error_code": APPLICATION_CANCEL_CODE,
-                    "error_message": "cancelled by the application",
+                    "error_message": reason,
                 }
                 updates.append(_Update(uuid4(), id_, columns))
         self._add_to_transaction(connection, [update.id for update in updates])

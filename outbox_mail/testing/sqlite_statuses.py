@@ -11,7 +11,7 @@ from outbox_mail.constants import APPLICATION_CANCEL_CODE
 from outbox_mail.events.statuses import EventStatus, EventStatusQuery
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.statuses import EmailStatus, EmailStatusQuery
-from outbox_mail.outbox.message_state import MessageState
+from outbox_mail.outbox.message_state import MessageState, find_error_before_cancellation
 from outbox_mail.outbox.status_queries import RequestedEntities, restore_entity
 from outbox_mail.testing.sqlite_outbox import StoredRow, parse_time
 
@@ -35,6 +35,8 @@ def _build_email_status(row: StoredRow, requested: RequestedEntities | None) -> 
         entity = restore_entity(requested, row["entity_type"], row["entity_id"])
     if state is MessageState.FAILED:
         error_code, error = row["error_code"], row["error_message"]
+    elif original := find_error_before_cancellation(row.get("error_code"), row.get("error_message")):
+        error_code, error = original
     return EmailStatus(
         id=UUID(row["id"]),
         entity=entity,

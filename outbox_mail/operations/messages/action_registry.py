@@ -61,7 +61,7 @@ class MessageAction:
     destructive.
     """
     waits_for_workers: bool = False
-    """Whether a bulk run also selects SENDING messages, and applies the action if they return to PENDING."""
+    """Whether the action also selects SENDING messages, and applies to them if their attempt fails."""
     requires_blocking: bool = False
     """Whether a message in ``status`` is eligible only while it blocks later messages."""
     excluded_codes: tuple[str, ...] = ()
@@ -94,7 +94,7 @@ class MessageAction:
         if error_code in _FINAL_CODES:
             return False
         is_excluded = error_code in self.excluded_codes or (self.requires_blocking and not blocks)
-        return status == self.status and not is_excluded
+        return status in self.selected_statuses and not is_excluded
 
     def describe_eligibility(self, outbox: Outbox) -> str:
         """Return a clause such as "only FAILED messages can be requeued"."""
@@ -237,17 +237,19 @@ CANCEL: Final = MessageAction(
     Status.PENDING,
     _cancel_message,
     waits_for_workers=True,
-    help="""Cancel PENDING messages.
+    help="""Cancel PENDING messages. One that is being sent is not retried.
 
-    The messages become FAILED with the error code "cancelled". If a worker is sending a message, the command
-    waits up to 5 seconds for it to become PENDING again. Exits with 1 if a selected message was sent or may still be
-    sent. Warns about matches that had already failed, which can be requeued until you discard them.
+    The messages become FAILED with the error code "cancelled". If a worker is sending a message, it is cancelled when
+    that attempt fails, and the command waits up to 5 seconds for the outcome. Exits with 1 if a selected message was
+    sent or may still be sent. Warns about matches that had already failed, which can be requeued until you discard
+    them.
     """,
     event_help="""Cancel PENDING deliveries. Later events for the same entity are still delivered.
 
-    The deliveries become FAILED with the error code "cancelled". If a worker is sending a delivery, the command waits
-    up to 5 seconds for it to become PENDING again. Exits with 1 if a selected delivery was sent or may still be sent.
-    Warns about matches that had already failed, which can be requeued until you discard them.
+    The deliveries become FAILED with the error code "cancelled". If a worker is sending a delivery, it is cancelled
+    when that attempt fails, and the command waits up to 5 seconds for the outcome. Exits with 1 if a selected delivery
+    was sent or may still be sent. Warns about matches that had already failed, which can be requeued until you discard
+    them.
     """,
 )
 """The action that marks a PENDING message as FAILED with the error code ``cancelled``.

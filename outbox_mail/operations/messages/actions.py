@@ -41,7 +41,7 @@ from outbox_mail.operations.messages.action_registry import SKIP as SKIP
 from outbox_mail.operations.messages.action_registry import SKIPPED as SKIPPED
 from outbox_mail.operations.messages.action_registry import ActionHandler as ActionHandler
 from outbox_mail.operations.messages.action_registry import MessageAction as MessageAction
-from outbox_mail.operations.messages.cancellation import cancel_pending_messages
+from outbox_mail.operations.messages.cancellation import cancel_unfinished_messages
 from outbox_mail.operations.messages.eligibility import MAX_BULK_MESSAGES as MAX_BULK_MESSAGES
 from outbox_mail.operations.messages.eligibility import MessageGroup as MessageGroup
 from outbox_mail.operations.messages.eligibility import build_matching_ids_sql, lock_if_eligible, split_distinct_ids
@@ -54,6 +54,7 @@ from outbox_mail.operations.messages.eligibility import sort_within_ordering_key
 from outbox_mail.operations.messages.missing import build_not_found_error
 from outbox_mail.operations.messages.queries import TIMEOUT_SECONDS
 from outbox_mail.outbox import audit_log
+from outbox_mail.outbox.cancellation_marks import IS_MARKED, mark_messages
 from outbox_mail.outbox.db.timeouts import begin_read_only_transaction
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status
@@ -61,7 +62,7 @@ from outbox_mail.outbox.status import Status
 MAX_INTERACTIVE_MESSAGES: Final = 10_000
 """The maximum number of events that the console replays within one request."""
 WORKER_WAIT_SECONDS: Final = 5.0
-"""How long a bulk cancellation waits for workers to release the messages that they have claimed."""
+"""How long a bulk cancellation waits for the outcome of the attempts that are in flight."""
 _POLL_SECONDS: Final = 0.2
 
 
@@ -79,14 +80,18 @@ def apply_action(
 
     If the message was selected by a filter, pass that filter as ``criteria`` so that the message's eligibility is
     checked again. Raises ``NotFoundError`` if the message does not exist, and ``RefusedError`` if it has the wrong
-    status.
+    status. Cancelling a SENDING message raises it too, because the attempt may succeed, but prevents any retry.
     """
     note = _format_action_note(action, by, reason)
     with connection.transaction():
+        if action is CANCEL:
+            # The lock keeps a worker from claiming or releasing the message between the two updates below.
+            connection.execute(f"SELECT FROM {outbox.table} WHERE id = %s FOR NO KEY UPDATE", [id_])
         done = lock_if_eligible(connection, action, id_, criteria) and action.change(
             connection, outbox, id_, reason=note
         )
-        if done:
+        is_marked = action is CANCEL and not done and mark_messages(connection, outbox, [id_], reason=note)
+        if done or is_marked:
             audit_log.add_entry(
                 connection,
                 outbox,
@@ -104,10 +109,12 @@ def build_action_error(
     connection: Connection[Any], action: MessageAction, id_: UUID, outbox: Outbox = MAIL
 ) -> OutboxMailError:
     """Return the ``NotFoundError`` or ``RefusedError`` that explains why ``action`` did not apply to a message."""
-    row = connection.execute(f"SELECT status, error_code FROM {outbox.table} WHERE id = %s", [id_]).fetchone()
+    row = connection.execute(
+        f"SELECT m.status, m.error_code, {IS_MARKED} FROM {outbox.table} m WHERE m.id = %s", [id_]
+    ).fetchone()
     if row is None:
         return _explain_missing_message(connection, action, id_, outbox)
-    status, error_code = row
+    status, error_code, is_marked = row
     if error_code == APPLICATION_CANCEL_CODE:
         if action.resumes_delivery:
             return RefusedError(f"{APPLICATION_CANCEL_NOTICE}, so it cannot be {action.done}")
@@ -119,10 +126,10 @@ def build_action_error(
         return RefusedError(f"{describe_replaced_deliveries(action)} To find the replacement, run: {command}")
     subject = f"the {get_row_noun(outbox)}"
     if action.waits_for_workers and status in action.selected_statuses:
-        state = "SENDING" if status == Status.SENDING else "SENDING or locked"
-        return RefusedError(
-            f"status: {subject} was {state}, so it could not be {action.done} and may still be sent. Try again"
-        )
+        problem = f"was locked, so it could not be {action.done} and may still be sent. Try again"
+        if is_marked:
+            problem = f"is SENDING, and may still be sent. If this attempt fails, it is {action.done} and not retried"
+        return RefusedError(f"status: {subject} {problem}")
     state = status
     if status == Status.FAILED and error_code:
         state = f"{status} {error_code}"
@@ -170,8 +177,8 @@ def apply_bulk_action(
 
     Messages that are no longer eligible are skipped. ``criteria`` is the filter that selected the messages, if any,
     and ``rate`` is the maximum number of changes per second for an action that sends. Each change has its own
-    transaction, except that a cancellation stops all PENDING messages together. It then waits a few seconds for the
-    messages that workers have claimed.
+    transaction, except that a cancellation stops all messages together. It then waits a few seconds for the outcome
+    of those that workers are sending.
 
     The ``on_progress(processed, total)`` callback can return False to stop the run. The ``after_first(id)`` callback
     runs after the first change if more messages remain, and can raise an exception to stop the run.
@@ -195,8 +202,7 @@ def apply_bulk_action(
         message_ids=ids,
     ) as done:
         if action is CANCEL:
-            _cancel_and_wait(connection, outbox, ids, done, note=note, should_continue=should_continue)
-            return done
+            return _cancel_and_wait(connection, outbox, ids, done, note=note, should_continue=should_continue)
         interval_seconds = 1 / rate if rate and action.resumes_delivery else 0
         next_at = 0.0
         for number, id_ in enumerate(ids):
@@ -227,26 +233,44 @@ def _cancel_and_wait(
     connection: Connection[Any],
     outbox: Outbox,
     ids: Sequence[UUID],
-    done: list[UUID],
+    audited: list[UUID],
     *,
     note: str,
     should_continue: Callable[[int], bool],
-) -> None:
-    """Cancel the PENDING messages, and then those that workers release within the wait. Add their ids to ``done``.
+) -> list[UUID]:
+    """Cancel the messages, wait for the attempts that are in flight, and return the ids of the cancelled messages.
 
-    While a provider is throttling, workers claim and release the same messages over and over, so one pass misses some.
+    ``audited`` receives these ids for the audit log, and those of the messages whose last attempt is still in flight.
     """
-    done.extend(cancel_pending_messages(connection, outbox, ids, reason=note))
-    if not should_continue(len(ids)):
-        return
-    deadline = time.monotonic() + WORKER_WAIT_SECONDS
+    cancelled: list[UUID] = []
+    marked: list[UUID] = []
+
+    def cancel(remaining: Sequence[UUID]) -> None:
+        changes = cancel_unfinished_messages(connection, outbox, remaining, reason=note)
+        cancelled.extend(changes.cancelled)
+        marked.extend(changes.marked)
+        audited[:] = dict.fromkeys([*cancelled, *marked])
+
+    cancel(ids)
+    wait_seconds = WORKER_WAIT_SECONDS if should_continue(len(ids)) else 0
+    deadline = time.monotonic() + wait_seconds
     while time.monotonic() < deadline:
-        statuses = find_unstopped_messages(connection, CANCEL, ids, done, outbox)
+        statuses = find_unstopped_messages(connection, CANCEL, ids, cancelled, outbox)
         ids = [id_ for id_, status in statuses.items() if status is not Status.SENT]
         if not ids:
-            return
-        done.extend(cancel_pending_messages(connection, outbox, ids, reason=note))
+            break
+        # These were locked, or a worker of an earlier release, which ignores the mark, has released them.
+        missed = [id_ for id_ in ids if statuses[id_] is Status.PENDING]
+        if missed:
+            cancel(missed)
         time.sleep(_POLL_SECONDS)
+    outcomes = connection.execute(
+        f"SELECT id, status, error_code FROM {outbox.table} WHERE id = ANY (%s) ORDER BY id", [marked]
+    ).fetchall()
+    cancelled += [id_ for id_, status, code in outcomes if status == Status.FAILED and code == "cancelled"]
+    in_flight = [id_ for id_, status, _ in outcomes if status == Status.SENDING]
+    audited[:] = dict.fromkeys([*cancelled, *in_flight])
+    return list(dict.fromkeys(cancelled))
 
 
 def find_unstopped_messages(
@@ -255,6 +279,8 @@ def find_unstopped_messages(
     """Return the status of each message that a cancellation skipped, and that was sent or may still be sent.
 
     ``done`` is the result of ``apply_bulk_action()`` for ``ids``. For other actions, the result is empty.
+
+    SENDING means that the message will not be retried. One that could not be marked counts as PENDING.
     """
     if not action.waits_for_workers:
         return {}
@@ -262,7 +288,10 @@ def find_unstopped_messages(
     statuses: dict[UUID, str] = {}
     for batch in split_distinct_ids(list(skipped)):
         rows = connection.execute(
-            f"SELECT id, status FROM {outbox.table} WHERE id = ANY (%s) AND status <> '{Status.FAILED}'", [batch]
+            f"""SELECT m.id, CASE WHEN m.status = '{Status.SENT}' OR {IS_MARKED} THEN m.status
+                    ELSE '{Status.PENDING}' END
+                FROM {outbox.table} m WHERE m.id = ANY (%s) AND m.status <> '{Status.FAILED}'""",
+            [batch],
         )
         statuses.update(rows.fetchall())
     return {id_: Status(statuses[id_]) for id_ in ids if id_ in statuses}
@@ -276,11 +305,13 @@ def describe_unstopped_messages(statuses: Mapping[UUID, Status], outbox: Outbox 
         sentences.append(f"{format_rows(outbox, counts[Status.SENT])} had already been sent.")
     if counts[Status.SENDING]:
         in_flight = format_rows(outbox, counts[Status.SENDING])
-        sentences.append(f"{in_flight} could not be cancelled during a delivery attempt, and may still be sent.")
+        sentences.append(
+            f"{in_flight} could not be cancelled during a delivery attempt, and may still be sent, but will not be "
+            "retried."
+        )
     if counts[Status.PENDING]:
         in_use = format_rows(outbox, counts[Status.PENDING])
-        sentences.append(f"{in_use} could not be cancelled while locked or in flight, and may still be sent.")
-    if counts[Status.SENDING] or counts[Status.PENDING]:
+        sentences.append(f"{in_use} could not be cancelled while locked, and may still be sent.")
         sentences.append("Cancel again to stop any further attempts.")
     return " ".join(sentences)
 

@@ -12,13 +12,14 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator, Sequence
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from uuid import UUID
 
 from psycopg import Connection
 from psycopg.pq import TransactionStatus
 
 from outbox_mail.outbox import transitions
+from outbox_mail.outbox.cancellation_marks import mark_messages
 from outbox_mail.outbox.records import Outbox, format_uuid_array
 from outbox_mail.outbox.status import Status
 
@@ -29,47 +30,58 @@ _LOCK_WAIT_SECONDS: Final = 1.0
 _LOCK_POLL_SECONDS: Final = 0.01
 
 
-def cancel_pending_messages(
-    connection: Connection[Any], outbox: Outbox, ids: Sequence[UUID], *, reason: str
-) -> list[UUID]:
-    """Cancel the messages in one transaction, and return the ids of those that were cancelled.
+class CancellationChanges(NamedTuple):
+    """The ids of the messages that a cancellation changed."""
 
-    A message is left out if it is not PENDING, or if another transaction keeps it locked.
+    cancelled: list[UUID]
+    marked: list[UUID]
+    """The messages that a worker is sending. Each is cancelled if that attempt fails."""
+
+
+def cancel_unfinished_messages(
+    connection: Connection[Any], outbox: Outbox, ids: Sequence[UUID], *, reason: str
+) -> CancellationChanges:
+    """Cancel the PENDING messages and mark the SENDING ones, in one transaction.
+
+    A message is left out if another transaction keeps it locked.
     """
     is_outermost = connection.info.transaction_status is TransactionStatus.IDLE
     with connection.transaction():
         if is_outermost:
             # At a stricter level, one message that a worker claims meanwhile would fail the whole transaction.
             connection.execute("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
-        locked = _lock_pending_messages(connection, outbox, ids)
-        cancelled = [id_ for id_ in dict.fromkeys(ids) if id_ in locked]
+        statuses = _lock_unfinished_messages(connection, outbox, ids)
+        in_flight = [id_ for id_, status in statuses.items() if status == Status.SENDING]
+        marked = mark_messages(connection, outbox, in_flight, reason=reason) if in_flight else []
+        cancelled = [id_ for id_ in dict.fromkeys(ids) if statuses.get(id_) == Status.PENDING]
         for batch in _split_into_batches(cancelled):
             transitions.cancel_messages(connection, outbox, batch, reason=reason)
-    return cancelled
+    return CancellationChanges(cancelled, marked)
 
 
-def _lock_pending_messages(connection: Connection[Any], outbox: Outbox, ids: Sequence[UUID]) -> set[UUID]:
-    """Lock the PENDING messages, and return their ids.
+def _lock_unfinished_messages(connection: Connection[Any], outbox: Outbox, ids: Sequence[UUID]) -> dict[UUID, str]:
+    """Lock the PENDING and SENDING messages, and return their statuses by id.
 
     Waiting in PostgreSQL could deadlock with an application that cancels the same emails, so this function polls.
     """
-    find_sql = f"SELECT id FROM {outbox.table} WHERE id = ANY (%s::uuid[]) AND status = '{Status.PENDING}'"
+    find_sql = f"""SELECT id, status FROM {outbox.table}
+        WHERE id = ANY (%s::uuid[]) AND status IN ('{Status.PENDING}', '{Status.SENDING}')"""
     lock_sql = f"{find_sql} FOR NO KEY UPDATE SKIP LOCKED"
-    locked = set(_select_ids(connection, lock_sql, ids))
+    locked = _select_statuses(connection, lock_sql, ids)
     deadline = time.monotonic() + _LOCK_WAIT_SECONDS
     while True:
-        ids = _select_ids(connection, find_sql, [id_ for id_ in ids if id_ not in locked])
+        ids = list(_select_statuses(connection, find_sql, [id_ for id_ in ids if id_ not in locked]))
         if not ids or time.monotonic() >= deadline:
             return locked
         time.sleep(_LOCK_POLL_SECONDS)
-        locked.update(_select_ids(connection, lock_sql, ids))
+        locked.update(_select_statuses(connection, lock_sql, ids))
 
 
-def _select_ids(connection: Connection[Any], sql: str, ids: Sequence[UUID]) -> list[UUID]:
-    selected: list[UUID] = []
+def _select_statuses(connection: Connection[Any], sql: str, ids: Sequence[UUID]) -> dict[UUID, str]:
+    statuses: dict[UUID, str] = {}
     for batch in _split_into_batches(ids):
-        selected.extend(id_ for (id_,) in connection.execute(sql, [format_uuid_array(batch)]).fetchall())
-    return selected
+        statuses.update(connection.execute(sql, [format_uuid_array(batch)]).fetchall())
+    return statuses
 
 
 def _split_into_batches(ids: Sequence[UUID]) -> Iterator[Sequence[UUID]]:

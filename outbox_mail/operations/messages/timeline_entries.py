@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 from itertools import groupby
@@ -16,7 +15,7 @@ from outbox_mail.operations.formatting import format_time_with_zone
 from outbox_mail.operations.messages.action_registry import ACTIONS
 from outbox_mail.operations.row_loading import FAR_FUTURE
 from outbox_mail.outbox.deliver.provider import RecipientState
-from outbox_mail.outbox.message_state import DISMISSED_STATES
+from outbox_mail.outbox.message_state import DISMISSED_STATES, extract_original_error, find_error_before_cancellation
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status
 from outbox_mail.text import format_quantity
@@ -51,8 +50,6 @@ _JSON_LABELS: Final = {
 _REPUBLISHED_NOTE: Final = "the latest of several times"
 _OPERATOR_NOTES: Final = ("requeued by ", "replayed by ")
 """The prefixes of the notes that operators' actions store in ``error_message``."""
-_ORIGINAL_ERROR: Final = re.compile(r" \(was (\w+): (.*?)\)?$", re.DOTALL)
-"""The failure that discarding or skipping a message keeps after the operator's note."""
 
 
 class TimelineEntry(NamedTuple):
@@ -206,8 +203,11 @@ def _describe_outcome(
     if row["status"] == Status.SENT:
         yield make_entry(row["sent_at"], "accepted", join_details(_describe_provider_acceptance(row)))
     elif row["error_code"] == APPLICATION_CANCEL_CODE:
+        had_failed = find_error_before_cancellation(row["error_code"], row["error_message"]) is not None
+        if had_failed:
+            yield from _describe_failure(row, attempts, to, logged_actions)
         # The time is not stored if the email had already failed, or if an operator had already stopped it.
-        if attempts or logged_actions & {"cancel", "discard"}:
+        if had_failed or attempts or logged_actions & {"cancel", "discard"}:
             yield SortableEntry(FAR_FUTURE, TimelineEntry(None, "cancelled", "by the application"))
         else:
             yield make_entry(row["failed_at"], "cancelled", "by the application")
@@ -225,13 +225,8 @@ def _describe_outcome(
 def _describe_failure(
     row: Mapping[str, Any], attempts: Sequence[Mapping[str, Any]], to: str, logged_actions: set[str]
 ) -> Iterator[SortableEntry]:
-    code, message = row["error_code"], row["error_message"] or ""
-    # Discarding or skipping happened later and has its own entry.
-    while code in DISMISSED_STATES:
-        original = _ORIGINAL_ERROR.search(message)
-        if original is None:
-            break
-        code, message = original.groups()
+    # Dismissing the message happened later and has its own entry.
+    code, message = extract_original_error(row["error_code"], row["error_message"] or "")
     if code == "expired":
         yield make_entry(row["failed_at"], "expired", join_details([to, "still waiting at its expiry time"]))
     elif code == "cancelled":

@@ -273,6 +273,8 @@ _WORKER: Final = (
     *_TRANSITION_GRANTS,
     # Sensitive parameters are removed when the email is SENT.
     Grant("UPDATE", (MAIL.table,), ("parameters", "parameter_types")),
+    # Needed to free the key of an email that was cancelled during its attempt.
+    Grant("UPDATE", (MAIL.table,), ("idempotency_key",)),
     Grant("UPDATE", ("outbox_events",), ("routed_at",)),
     Grant(_READ_INSERT, (*_ATTEMPTS, *_ROUTES)),
     Grant("UPDATE", _ROUTES, ("retired_at",)),

@@ -6,7 +6,7 @@ import re
 from collections.abc import Sequence
 from typing import Final
 
-from outbox_mail.constants import VERSION_TABLE
+from outbox_mail.constants import APPLICATION_CANCELLING_CODE, VERSION_TABLE
 from outbox_mail.mail.cancel_function import FUNCTION_SIGNATURE, V2_FUNCTION_SIGNATURE
 from outbox_mail.operations.schema.search_path import QueryRunner
 
@@ -43,11 +43,14 @@ _ATTACHMENTS_VERSION: Final = "0018"
 """The revision that adds the attachments table and ``free_sent_keys``. No process requires it."""
 _RETRIES_VERSION: Final = "0019"
 """The revision that adds the column behind ``retries``. No process requires it."""
+_IN_FLIGHT_CANCEL_VERSION: Final = "0020"
+"""The revision from which ``cancel()`` also marks the emails that are being sent. No process requires it."""
 OPTIONAL_FEATURES: Final = {
     _CANCEL_VERSION: "cancel()",
     _REPLACES_VERSION: "emit(requires=..., replaces=...)",
     _ATTACHMENTS_VERSION: "cancel(free_sent_keys=...) or attachments without a store",
     _RETRIES_VERSION: "emit(retries=...)",
+    _IN_FLIGHT_CANCEL_VERSION: "cancel() on an email that is being sent",
 }
 """Maps each revision that no process requires to the feature that does."""
 OPTIONAL_OBJECTS: Final = {
@@ -130,7 +133,9 @@ def _find_optional_revision(run_query: QueryRunner) -> str:
         return _REPLACES_VERSION
     if not any(run_query(_HAS_RETRIES_COLUMN_SQL)):
         return _ATTACHMENTS_VERSION
-    return _RETRIES_VERSION
+    if not _cancels_emails_in_flight(run_query):
+        return _RETRIES_VERSION
+    return _IN_FLIGHT_CANCEL_VERSION
 
 
 def _find_intact_revision(run_query: QueryRunner, recorded: str) -> str:
@@ -142,11 +147,21 @@ def _find_intact_revision(run_query: QueryRunner, recorded: str) -> str:
     return recorded
 
 
+def _cancels_emails_in_flight(run_query: QueryRunner) -> bool:
+    return any(APPLICATION_CANCELLING_CODE in source for source in _read_function_source(run_query, FUNCTION_SIGNATURE))
+
+
 def _has_function(run_query: QueryRunner, signature: str) -> bool:
+    return bool(_read_function_source(run_query, signature))
+
+
+def _read_function_source(run_query: QueryRunner, signature: str) -> list[str]:
+    """Return a list that contains the body of the outbox's function, or an empty list if it does not exist."""
     # A function in another schema of the search path may belong to another outbox.
-    return any(
+    return list(
         run_query(
-            f"""SELECT to_regprocedure(relnamespace::regnamespace || '.{signature}') IS NOT NULL
-                FROM pg_class WHERE oid = coalesce(to_regclass('outbox_turns'), to_regclass('{VERSION_TABLE}'))"""
+            f"""SELECT prosrc FROM pg_proc WHERE oid = (
+                SELECT to_regprocedure(relnamespace::regnamespace || '.{signature}')
+                FROM pg_class WHERE oid = coalesce(to_regclass('outbox_turns'), to_regclass('{VERSION_TABLE}')))"""
         )
     )

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
-from outbox_mail.outbox.signals import Accepted, AcceptedAgain, Failed, Released, Retried, Signal, Withdrawn
+from outbox_mail.outbox.signals import Accepted, AcceptedAgain, Cancelled, Failed, Released, Retried, Signal, Withdrawn
 
 MAX_BATCH_SIZE: Final = 500
 """The size at which a batch stops accepting successors, so that a busy ordering key cannot keep it open forever."""
@@ -118,6 +118,8 @@ def _classify(outcome: Signal | Outcome) -> tuple[str, str | None]:
             group, code = "retry", outcome.error_code
         case Released():
             group, code = "deferred", outcome.error_code
+        case Cancelled():
+            group, code = "skipped", "cancelled"
         case Withdrawn(reason="finished" | "taken" | "gone" | "expired"):
             group, code = "skipped", outcome.reason
         case Withdrawn():

@@ -183,7 +183,8 @@ class DeliveryPipeline:
             if suppressed and not prepared.recipients:
                 sent = None
             else:
-                sent = self.dispatch.send(request, self._get_deadline(claim, message))
+                is_cancelled = partial(self._recorder.is_cancelled, message)
+                sent = self.dispatch.send(request, self._get_deadline(claim, message), is_cancelled)
         except BudgetExceededError as exceeded:
             self._postpone_large_message(job, message, exceeded)
             return

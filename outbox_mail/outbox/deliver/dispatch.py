@@ -114,7 +114,9 @@ class Dispatcher:
         """The name of the only provider, or None if there are several."""
         return self.routes.providers[0] if len(self.providers) == 1 else None
 
-    def send(self, request: SendRequest, deadline: Deadline) -> DispatchResult:
+    def send(
+        self, request: SendRequest, deadline: Deadline, is_cancelled: Callable[[], bool] = lambda: False
+    ) -> DispatchResult:
         """Try each eligible provider in order until the message is accepted or failover is not allowed.
 
         Returns the result that determines what happens to the message next.
@@ -145,6 +147,10 @@ class Dispatcher:
             results.append(result)
             decisions.append(result.decision)
             if not result.decision.fail_over:
+                break
+            # The call may have hung for a long time, and a fallback provider's would be a new attempt.
+            has_fallback = index + 1 < len(order)
+            if has_fallback and job.provider_called and is_cancelled():
                 break
         chosen = select_final_decision_index(decisions)
         is_failover_delayed = message.bound_to in self.providers and len(self.providers) > 1

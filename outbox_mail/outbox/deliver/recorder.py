@@ -22,12 +22,14 @@ from outbox_mail.constants import Priority
 from outbox_mail.errors import DatabaseUnavailableError, DeliveryError, ErrorClass
 from outbox_mail.outbox import relay_queries, transitions
 from outbox_mail.outbox.call_history import record_late_call
+from outbox_mail.outbox.cancellation_marks import CancellationMark, find_mark
 from outbox_mail.outbox.db.pool import WRITE_TIMEOUT_SECONDS, Database
 from outbox_mail.outbox.deliver.claimed_row import ClaimedMessage
 from outbox_mail.outbox.deliver.group_commit import GroupCommit
 from outbox_mail.outbox.deliver.job import Claim, DeliveryJob, NotClaimed
 from outbox_mail.outbox.deliver.row_locks import LockAwareWriter, RowLockedError
 from outbox_mail.outbox.holds.parking import reserve_next_in_order
+from outbox_mail.outbox.message_state import append_original_error
 from outbox_mail.outbox.partial_delivery import (
     SecretRemover,
     begin_transaction_with_idle_timeout,
@@ -39,6 +41,7 @@ from outbox_mail.outbox.records import AttemptFailure, Outbox, ProviderAcceptanc
 from outbox_mail.outbox.signals import (
     Accepted,
     AcceptedAgain,
+    Cancelled,
     Claimed,
     ClaimLost,
     Failed,
@@ -321,6 +324,11 @@ class DeliveryStateWriter:
         release = partial(transitions.release, delay_seconds=delay_seconds, hold_id=hold_id)
         self._apply_transition("release", job, message, failure, release, partial(self._emit_outcome, job, released))
 
+    def is_cancelled(self, message: ClaimedMessage) -> bool:
+        """Return whether the message has been cancelled since it was claimed."""
+        mark = self._database.write_with_retries(partial(find_mark, outbox=self._outbox, id_=message.id))
+        return mark is not None
+
     def _reserve_next_in_order(self, job: DeliveryJob, message: ClaimedMessage) -> None:
         """Reserve the next message with the same ordering key, so that it is sent without waiting for the relay."""
         key = message.ordering_key
@@ -343,12 +351,30 @@ class DeliveryStateWriter:
         on_moved: Callable[[], None],
     ) -> None:
         failure = replace(failure, call=job.call, unsent=not job.provider_called)
+        mark: CancellationMark | None = None
 
         def write(connection: Connection[Any]) -> bool:
-            return transition(connection, self._outbox, message.id, message.claims, failure)
+            nonlocal mark
+            # The writer has locked the row, so a cancellation either has marked it or will find it after this change.
+            mark = find_mark(connection, self._outbox, message.id)
+            arguments = (connection, self._outbox, message.id, message.claims, failure)
+            if mark is None:
+                return transition(*arguments)
+            if name == "fail":
+                # A cancelled message is no dead letter, and emits no failure event. A retry records the same attempt.
+                moved = transitions.retry(*arguments, delay_seconds=0, countdown=False)
+                mark = mark._replace(reason=append_original_error(mark.reason, failure.code, failure.message))
+            else:
+                moved = transition(*arguments)
+            if moved:
+                transitions.complete_cancellation(connection, self._outbox, message.id, mark)
+            return moved
 
         def report(moved: bool, tries: int) -> None:
-            if moved:
+            if moved and mark:
+                self._emit_outcome(job, Cancelled(message.id, message.kind, failure.code, failure.provider))
+                self._reserve_next_in_order(job, message)
+            elif moved:
                 on_moved()
             elif tries == 1:
                 self._emit_outcome(job, ClaimLost(message.id, name))

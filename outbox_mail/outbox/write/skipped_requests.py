@@ -6,7 +6,7 @@ from collections.abc import Generator, Mapping
 from datetime import UTC, datetime, timedelta
 from typing import Final
 
-from outbox_mail.constants import APPLICATION_CANCEL_CODE, OPERATOR_ACTION_CODES
+from outbox_mail.constants import APPLICATION_CANCEL_CODE, APPLICATION_CANCELLING_CODE, OPERATOR_ACTION_CODES
 from outbox_mail.outbox.status import Status
 from outbox_mail.outbox.write.caller_warnings import warn_caller
 from outbox_mail.outbox.write.drivers import Rows, Statement
@@ -41,6 +41,12 @@ def warn_about_skipped_requests(table: TableSpec, skipped: Mapping[str, Row]) ->
         is_sent = status == Status.SENT or error_code == APPLICATION_CANCEL_CODE
         if status == Status.FAILED and not is_sent:
             _warn_about_failed_message(id_, error_code)
+        elif error_code == APPLICATION_CANCELLING_CODE:
+            warn_caller(
+                f"idempotency_key: already used by message {id_}, which was cancelled while it was being sent, so this "
+                "request sends nothing. Enqueue it again after that attempt has ended, which frees the key if the "
+                "email reached nobody"
+            )
         else:
             warn_if_send_at_differs(
                 id_,

@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 from unittest import mock
-from uuid import uuid4
+from uuid import UUID, uuid4
 
 import psycopg
 import pytest
@@ -15,10 +15,13 @@ import pytest
 from outbox_mail import cancel, enqueue
 from outbox_mail.api.openapi import MAX_WARNINGS
 from outbox_mail.mail.cancel_function import CREATE_FUNCTION_SQL
+from outbox_mail.mail.outbox import MAIL
+from outbox_mail.outbox.transitions import reap_expired_leases
 from outbox_mail.outbox.write.caller_warnings import collect_warnings, warn_caller
 from outbox_mail.testing.waiting import wait_until
 from tests.integration.api.client import ApiClient, ApiResponse
 from tests.integration.api.threaded_server import run_api_in_thread
+from tests.support.leases import claim_message
 from tests.support.logins import build_role_url
 
 Connection = psycopg.Connection[Any]
@@ -55,6 +58,19 @@ def test_selected_email_is_cancelled(api: ApiClient, key: str, field: str) -> No
 
     assert response.json == {"cancelled": [fields["id"]], "too_late": []}
     assert get_state(api, fields["id"]) == "cancelled"
+
+
+def test_email_in_flight_is_too_late_but_is_not_retried(api: ApiClient, api_connection: Connection, key: str) -> None:
+    id_ = api.post_email(idempotency_key=key).json["id"]
+    claim_message(api_connection, MAIL, UUID(id_), provider="memory")
+
+    response = post_cancel(api, id=id_, free_sent_keys=False)
+    assert response.json == {"cancelled": [], "too_late": [id_]}
+    assert get_state(api, id_) == "sending"
+    api_connection.execute("UPDATE email_messages SET locked_at = now() - interval '1 hour' WHERE id = %s", [id_])
+    reap_expired_leases(api_connection, MAIL, lease_seconds=60, max_reaps=3, limit=10)
+
+    assert get_state(api, id_) == "cancelled"
 
 
 def test_template_narrows_the_entity(api: ApiClient, key: str) -> None:

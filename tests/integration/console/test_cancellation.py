@@ -13,6 +13,7 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.messages import actions
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status
+from outbox_mail.outbox.transitions import reap_expired_leases
 from outbox_mail.testing.waiting import wait_until
 from tests.integration.console.conftest import Browser
 from tests.integration.outbox.channels import Connection, insert
@@ -38,6 +39,21 @@ def test_job_reports_messages_that_were_not_cancelled(connection: Connection, co
     page = console.get(job).text
     assert "1 message could not be cancelled" in page
     assert "1 message had already been sent" in page
+
+
+@pytest.mark.parametrize(("outbox", "page"), [(MAIL, "/messages"), (EVENTS, "/events")], ids=["mail", "events"])
+def test_message_in_flight_can_be_selected_and_is_not_retried(
+    connection: Connection, console: Browser, outbox: Outbox, page: str
+) -> None:
+    id_ = insert(connection, outbox, Status.SENDING)
+    assert f'name="id:{id_}"' in console.get(page).text
+    form = "/selection" if outbox is MAIL else "/events/selected"
+
+    response = console.submit(page, form, action="cancel", reason="wrong price", **{f"id:{id_}": "on"})
+    reap_expired_leases(connection, outbox, lease_seconds=0, max_reaps=3, limit=10)
+
+    assert "will not be retried" in response.text
+    assert connection.execute(f"SELECT status, error_code FROM {outbox.table}").fetchall() == [("FAILED", "cancelled")]
 
 
 def test_cancellation_starts_when_no_other_job_could(

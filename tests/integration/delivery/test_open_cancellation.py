@@ -89,11 +89,11 @@ def test_worker_waits_for_the_relay_to_commit(harness: DeliveryHarness, monkeypa
     ("error_class", "expected"),
     [
         (None, SENT_AT_ONCE),
-        (ErrorClass.UNKNOWN, MessageState("PENDING", attempts=1, claims=1)),
-        (ErrorClass.UNAVAILABLE, MessageState("PENDING", attempts=0, claims=1)),
+        (ErrorClass.UNKNOWN, MessageState("FAILED", attempts=1, claims=1)),
+        (ErrorClass.UNAVAILABLE, MessageState("FAILED", attempts=0, claims=1)),
         (ErrorClass.PERMANENT, MessageState("FAILED", attempts=1, claims=1)),
     ],
-    ids=["sent", "retried", "released", "failed"],
+    ids=["sent", "unknown", "unavailable", "permanent"],
 )
 def test_outcome_of_a_locked_email_is_recorded_later_and_occupies_no_thread(
     harness: DeliveryHarness,

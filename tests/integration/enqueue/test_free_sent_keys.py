@@ -13,7 +13,7 @@ from outbox_mail.operations.messages.actions import CANCEL, apply_action
 from tests.support.emails import insert_email
 from tests.support.handles import ASYNC_HANDLES, HANDLES
 
-pytestmark = pytest.mark.filterwarnings("error::UserWarning")
+pytestmark = pytest.mark.filterwarnings("error::UserWarning", "ignore:.*cancelled while it was being sent")
 
 ENTITY = ("course", 7)
 WARNING = "free_sent_keys_omitted"

@@ -49,6 +49,20 @@ def test_migration_after_a_downgrade_creates_the_current_function(connection: Co
     assert_function_is_current(connection)
 
 
+def test_function_of_the_previous_release_is_detected_without_a_version_table(
+    connection: Connection, database_url: str
+) -> None:
+    downgrade(database_url, "0019")
+    connection.execute("DROP TABLE outbox_alembic_version")
+
+    assert "an email that is being sent" in check_migrations(connection).found
+    assert migrate(database_url)[0].id == "0020"
+    query = "SELECT prosrc, prosecdef FROM pg_proc WHERE proname = 'outbox_cancel_emails'"
+    [(source, runs_as_owner)] = connection.execute(query)
+    assert source in CANCEL_FUNCTIONS["outbox_cancel_emails"]
+    assert runs_as_owner
+
+
 def test_application_revision_restores_the_function_with_psycopg2(connection: Connection, database_url: str) -> None:
     connection.execute("DROP FUNCTION outbox_cancel_emails")
 

@@ -83,6 +83,8 @@ def test_action_applies_only_to_eligible_status(
 
     with pytest.raises(RefusedError, match=status.value):
         apply_action(connection, action, id_, by="ayse", reason="r")
+    if (action, status) == (CANCEL, Status.SENDING):
+        before |= {"error_code": "cancelling", "error_message": "cancelled by ayse: r"}
     assert fetch_message(connection, id_) == before
 
 

@@ -115,7 +115,7 @@ def test_message_that_the_relay_is_publishing_is_cancelled_with_the_others(
         relay.execute("UPDATE email_messages SET published_at = now() WHERE id = %s", [ids[0]])
         monkeypatch.setattr(cancellation, "time", SimpleNamespace(monotonic=lambda: 0, sleep=lambda _: relay.commit()))
 
-        assert cancellation.cancel_pending_messages(connection, MAIL, ids, reason="r") == ids
+        assert cancellation.cancel_unfinished_messages(connection, MAIL, ids, reason="r").cancelled == ids
 
 
 def test_locked_message_is_reported_and_does_not_hold_up_the_others(

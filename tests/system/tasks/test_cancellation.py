@@ -17,6 +17,8 @@ import pytest
 
 from outbox_mail import Priority, cancel, enqueue, enqueue_many
 from outbox_mail.testing.deployment import Deployment
+from outbox_mail.testing.sink import Fault, FaultAction, SmtpStep
+from tests.support.commands import InProcessRunner
 from tests.support.sink_gate import SinkGate
 from tests.support.soak.email_checks import count_deliveries
 
@@ -82,6 +84,46 @@ def test_open_cancellation_delays_no_other_email(
     assert result.too_late
     assert count_arrivals(deployment) == Counter([*others, *(result.too_late if commits else ids)])
     assert_no_problem_was_logged(deployment)
+
+
+@pytest.mark.parametrize("mode", ["run", "celery"])
+@pytest.mark.parametrize("stopped_by", ["application", "operator"])
+def test_newsletter_stops_while_its_server_hangs(
+    deployment: Deployment, connection: Connection, monkeypatch: pytest.MonkeyPatch, mode: str, stopped_by: str
+) -> None:
+    gate = SinkGate(monkeypatch, after=10)
+    start_services(deployment, mode)
+    newsletter = [
+        REQUEST | CAMPAIGN | {"to": f"reader{n}@example.com", "idempotency_key": str(n), "tags": ["news"]}
+        for n in range(60)
+    ]
+    enqueue_many(connection, newsletter)
+    deployment.wait_until(lambda: gate.held and deployment.count_by_status().get("SENT") == 10)
+    sent_before = count_arrivals(deployment)
+
+    if stopped_by == "application":
+        assert len(cancel(connection, **CAMPAIGN, free_sent_keys=False).too_late) > 10
+    else:
+        command = InProcessRunner(OUTBOX_MAIL_DATABASE_URL=deployment.database_url, USER="ayse")
+        result = command("cancel", "--tag", "news", "--reason", "wrong link", "--yes")
+        assert result.code == 1
+        assert "will not be retried" in result.err
+    # The server refuses every attempt that had begun, and then recovers.
+    deployment.sink.behaviour.faults = [Fault(SmtpStep.END, FaultAction.REPLY, b"451 4.3.0 try later\r\n", times=None)]
+    gate.open()
+    deployment.wait_until(lambda: "SENDING" not in deployment.count_by_status())
+    deployment.sink.behaviour.faults = []
+    receipt = enqueue(connection, **REQUEST)
+    deployment.wait_until(lambda: not deployment.query(UNFINISHED_SQL))
+
+    assert count_arrivals(deployment) == sent_before + Counter([receipt])
+    assert deployment.count_by_status() == {"SENT": 11, "FAILED": 50}
+
+    cancel(connection, **CAMPAIGN, free_sent_keys=False)
+    resumed = enqueue_many(connection, newsletter)
+    deployment.wait_until(lambda: not deployment.query(UNFINISHED_SQL))
+
+    assert count_arrivals(deployment) == Counter([*resumed, receipt])
 
 
 @dataclass

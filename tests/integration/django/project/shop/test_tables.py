@@ -17,6 +17,7 @@ from django.test import TestCase, TransactionTestCase
 from outbox_mail import cancel, emit, enqueue
 from outbox_mail.alembic import TABLES
 from outbox_mail.errors import MigrationError
+from outbox_mail.operations.schema.version import LATEST_VERSION
 
 KEPT_BY_FLUSH = {
     "outbox_alembic_version",
@@ -243,7 +244,7 @@ class MissingTableTests(TestCase):
 
         schemas = execute("SELECT pronamespace::regnamespace::text FROM pg_proc WHERE proname = 'outbox_cancel_emails'")
         assert schemas == [("public",)]
-        assert execute("SELECT version_num FROM outbox_alembic_version") == [("0019",)]
+        assert execute("SELECT version_num FROM outbox_alembic_version") == [(LATEST_VERSION,)]
 
     def test_event_can_require_and_replace_after_the_upgrade_from_0_4_0(self) -> None:
         return_to_revision_0015()
