@@ -48,7 +48,7 @@ def check(
         list[str] | None, typer.Argument(metavar="[NAME]…", help="The templates to check. Default: all.")
     ] = None,
     strict: Annotated[
-        bool, typer.Option("--strict", help="Treat warnings as errors, except a missing language or time zone.")
+        bool, typer.Option("--strict", help="Treat warnings as errors, except those that a correct template can get.")
     ] = False,
     json: options.Json = False,
 ) -> None:

@@ -22,6 +22,7 @@ from outbox_mail.mail.templates.html.images import ImageEmbeddingError
 from outbox_mail.mail.templates.jinja.allowlist import FilterValueError, UndefinedNameError
 from outbox_mail.mail.templates.render_limits import RenderLimitError
 from outbox_mail.mail.templates.storage.lookup import DisallowedFileError, TemplateTooComplexError, UnreadableFileError
+from outbox_mail.mail.templates.translation.patterns import PatternError
 
 _QUOTED: Final = re.compile(r"'([^']*)'")
 _CURLY_QUOTE: Final = re.compile(r"unexpected char '[\u2018-\u201f\u00ab\u00bb]'")
@@ -106,7 +107,7 @@ def _describe_problem(error: Exception, source: str) -> str:
         match = _ATTRIBUTE.search(str(error))
         subject = f"the attribute {match[1]!r}" if match and match[1] in source else "an operation used here"
         return f"{subject} is not allowed in templates"
-    if isinstance(error, (RenderLimitError, TemplateSyntaxError, UnreadableFileError)) or (
+    if isinstance(error, (RenderLimitError, TemplateSyntaxError, UnreadableFileError, PatternError)) or (
         isinstance(error, TemplateRuntimeError) and all(part in source for part in _QUOTED.findall(str(error)))
     ):
         return str(error.message).rstrip(".")

@@ -21,6 +21,7 @@ from outbox_mail.operations.templates.lint_findings import (
     make_manifest_finding,
 )
 from outbox_mail.operations.templates.lint_guesses import check_language, check_time_zones
+from outbox_mail.operations.templates.lint_patterns import check_patterns
 from outbox_mail.operations.templates.lint_samples import BUILT_IN_PARAMETERS, TEST_ADDRESS, SampleLinter
 from outbox_mail.operations.templates.provider_support import ProviderSupport
 
@@ -89,6 +90,7 @@ class _TemplateLinter:
             yield from self._check_links(manifest, analysis, locale)
             yield from self._check_single_braces(manifest, analysis, locale)
             yield from self._check_translations(analysis, locale)
+            yield from check_patterns(self.name, analysis, locale)
             yield from check_time_zones(self.name, analysis, locale)
             if not locale:
                 yield from check_language(self.name, manifest, analysis)

@@ -21,6 +21,7 @@ from outbox_mail.mail.templates.names import is_html_filename
 from outbox_mail.mail.templates.storage.lookup import DisallowedFileError, LocaleLoader
 
 _MAX_FILES: Final = 500
+_PATTERN_FILTERS: Final = frozenset({"date", "time", "datetime", "decimal", "percent", "money"})
 _REFERENCES: Final = (nodes.Extends, nodes.Include, nodes.Import, nodes.FromImport)
 
 
@@ -42,6 +43,8 @@ class FilterUse:
     keywords: frozenset[str]
     file: str
     line: int
+    pattern: str | None = None
+    """The date or number pattern, if the filter takes one and it is a literal."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,7 +145,18 @@ def _find_filter_uses(environment: Environment, tree: nodes.Template, file: str)
     for node in tree.find_all(nodes.Filter):
         if not is_hook_filter(environment, node.name):
             keywords = frozenset(str(keyword.key) for keyword in node.kwargs)
-            yield FilterUse(node.name, len(node.args), keywords, file, node.lineno)
+            yield FilterUse(node.name, len(node.args), keywords, file, node.lineno, _find_literal_pattern(node))
+
+
+def _find_literal_pattern(node: nodes.Filter) -> str | None:
+    if node.name not in _PATTERN_FILTERS:
+        return None
+    # The first argument of money is the currency.
+    arguments = [] if node.name == "money" else node.args[:1]
+    arguments += [keyword.value for keyword in node.kwargs if str(keyword.key) in {"format", "digits"}]
+    return next(
+        (each.value for each in arguments if isinstance(each, nodes.Const) and isinstance(each.value, str)), None
+    )
 
 
 def _uses_hook_filter_or_test(environment: Environment, tree: nodes.Template) -> bool:

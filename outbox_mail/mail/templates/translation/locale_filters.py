@@ -25,6 +25,7 @@ from outbox_mail.mail.templates.data.untyped_numbers import reject_joined_digits
 from outbox_mail.mail.templates.jinja.allowlist import FilterValueError
 from outbox_mail.mail.templates.names import build_locale_chain
 from outbox_mail.mail.templates.placeholders import HIDDEN
+from outbox_mail.mail.templates.translation.patterns import normalize_date_pattern, validate_number_pattern
 
 logger = logging.getLogger("outbox_mail.mail.templates.locale_filters")  # Logging configurations use this name.
 
@@ -57,6 +58,7 @@ _DURATION: Final = re.compile(
 )
 _UNKNOWN_ZONE: Final = "Etc/Unknown"
 """The name that a browser reports if it cannot determine its time zone."""
+_EXAMPLE_PATTERNS: Final = {"date": "EEEE, d MMMM y", "time": "HH:mm:ss", "datetime": "EEEE, d MMMM y, HH:mm:ss"}
 _PLURALS: Final = frozenset({"zero", "one", "two", "few", "many", "other"})
 
 
@@ -213,7 +215,7 @@ class LocaleFilters:
         # A date in figures keeps the order of day and month that the recipient expects, even if "PM" follows it.
         is_short_date = pattern == "short" and name != "time"
         with _report_invalid_pattern(name, pattern):
-            pattern = _use_calendar_year(str(pattern))
+            pattern = normalize_date_pattern(name, str(pattern))
             formatted = formatter(moment, pattern, locale=selected)
             if text_locale is selected or is_short_date or not any(map(str.isalpha, formatted)):
                 return formatted
@@ -343,6 +345,7 @@ def _format_number(name: str, formatter: Callable[..., str], number: Decimal, /,
         if options.get("format") is None:
             return formatter(number, *args, **options)
         with _report_invalid_pattern(name, options["format"]):
+            validate_number_pattern(name, options["format"])
             return formatter(number, *args, **options)
     except InvalidOperation:
         raise _build_value_error(name, _TOO_MANY_DIGITS, number) from None
@@ -356,17 +359,9 @@ def _report_invalid_pattern(name: str, pattern: object) -> Iterator[None]:
     try:
         yield
     except (ValueError, LookupError, AttributeError):
-        raise _build_value_error(name, "format is not a CLDR pattern that fits this filter", pattern) from None
-
-
-def _use_calendar_year(pattern: str) -> str:
-    """Replace ``Y``, the year that a week belongs to, with ``y`` in a pattern that has a month and no week."""
-    # Every second part is quoted text.
-    parts = pattern.split("'")
-    fields = set("".join(parts[::2]))
-    if fields & {"M", "L"} and not fields & {"w", "W"}:
-        parts[::2] = [part.replace("Y", "y") for part in parts[::2]]
-    return "'".join(parts)
+        example = _EXAMPLE_PATTERNS.get(name, "#,##0.00")
+        problem = f'format is not a CLDR pattern that fits this filter, such as "{example}"'
+        raise _build_value_error(name, problem, pattern) from None
 
 
 def _read_moment(name: str, value: object, timezone: object, *, is_labelled_utc: bool) -> datetime | time:
