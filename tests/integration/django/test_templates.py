@@ -112,6 +112,7 @@ def test_only_the_filters_print_a_utc_datetime_in_the_time_zone_of_the_enqueuing
     [
         ("UTC {{ v.offset }}", "09"),
         ("UTC&nbsp;<span class='zone'>{{ v.offset }}</span>", "09"),
+        ("(UTC offset {{ v.offset }})", "09"),
         ("UTC -{{ 5 }}", "09"),
         ("UTC&minus;5", "09"),
         ("UTC\N{EN DASH}5", "09"),

@@ -110,7 +110,7 @@ def test_other_dialect_is_an_error_that_shows_what_to_write(name, advice, patter
 @pytest.mark.parametrize("call", ["decimal(format=p)", "percent(format=p)", "money('EUR', format=p)"])
 @pytest.mark.parametrize("pattern", ["%.2f", "%d", ",.2f", "{:,.2f}", "{0:N2}", "N2", "C", "$0,0.00", "0.[00]"])
 def test_number_pattern_of_another_dialect_is_an_error(call, pattern):
-    with pytest.raises(TemplateError, match='Write "0.00"'):
+    with pytest.raises(TemplateError, match=r'Write "0\.00"'):
         render(f"1234.5 | {call}", p=pattern)
 
 
