@@ -80,7 +80,9 @@ class Settings(BaseSettings):
         0, ge=0, description="how long a new email waits for a template or schema version that no running worker has"
     )
     default_locale: str = Field(
-        "en", description="locale for numbers, dates and gettext if a message specifies no locale, such as tr-TR"
+        "",
+        description="locale for numbers, dates and gettext if a message specifies none, such as tr-TR. "
+        "If empty, it is the template's language, or else en",
     )
     default_sender: str = Field(
         "Outbox <no-reply@localhost.localdomain>", description="From address when neither message nor template sets one"

@@ -91,8 +91,8 @@ def _read_template_locations() -> list[str]:
 
 
 def read_default_locale() -> str:
-    """Read the default locale from the environment."""
-    return read_setting("OUTBOX_MAIL_DEFAULT_LOCALE") or "en"
+    """Read the default locale from the environment. It is empty if it is not set."""
+    return read_setting("OUTBOX_MAIL_DEFAULT_LOCALE") or ""
 
 
 @contextmanager

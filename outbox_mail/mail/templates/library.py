@@ -38,7 +38,7 @@ from outbox_mail.mail.templates.storage.lookup import TemplateSearchPath, list_c
 from outbox_mail.mail.templates.storage.sources import InMemoryPath, open_template_sources
 from outbox_mail.mail.templates.subjects import NO_SUBJECT, clean_subject, reads_variables
 from outbox_mail.mail.templates.translation.catalogs import list_catalog_locales
-from outbox_mail.mail.templates.translation.locale_filters import DEFAULT_LOCALE, is_known_locale
+from outbox_mail.mail.templates.translation.locale_filters import is_known_locale
 from outbox_mail.outbox.deliver.channel import DeliveryPolicy
 
 logger = logging.getLogger(__name__)
@@ -82,12 +82,14 @@ class Templates:
         *,
         limits: RenderLimits | None = None,
         timing: ReloadIntervals | None = None,
-        default_locale: str = DEFAULT_LOCALE,
+        default_locale: str = "",
         hook: str | None = None,
     ) -> None:
         """Open the given template folders or Python packages, which are searched in order.
 
-        ``default_locale`` applies to messages without a known locale. ``hook`` overrides ``OUTBOX_MAIL_TEMPLATE_HOOK``.
+        ``default_locale`` applies to messages without a known locale. If it is empty, each template's ``language``
+        applies. ``hook`` overrides ``OUTBOX_MAIL_TEMPLATE_HOOK``.
+
         Raises ``ConfigurationError`` if a source does not exist or the default locale is unknown.
         """
         if default_locale and not is_known_locale(default_locale):
@@ -318,7 +320,7 @@ class Templates:
         self._validate_template_name(name)
         loaded = self._loader.load(name, build_locale_chain(locale), FileChangeTracker())
         try:
-            analysis = analyze_template(loaded.subject.environment, loaded.loader)
+            analysis = analyze_template(loaded.environment, loaded.loader)
             if analysis.translated_files:
                 loaded.catalogs.load()
         except TemplateError:

@@ -33,6 +33,7 @@ from outbox_mail.mail.templates.translation.legacy_text_language import find_oth
 from outbox_mail.mail.templates.translation.locale_filters import (
     DEFAULT_LOCALE,
     LocaleFilters,
+    build_lookup_order,
     is_known_locale,
     resolve_locale,
 )
@@ -49,6 +50,7 @@ class LoadedTemplate:
 
     name: str
     loader: LocaleLoader
+    environment: Environment
     manifest: Manifest
     subject: Template
     text: Template | None
@@ -137,32 +139,37 @@ class TemplateLoader:
         root = folders.find_template_folder(name, watch)
         for _ in name.split("/"):
             root = root.parent
-        loader = LocaleLoader(folders, chain, self._code_cache, self._limits.source_bytes)
+        default_locale = self._default_locale or manifest.language or DEFAULT_LOCALE
+        locale = _choose_locale(name, chain, default_locale)
+        lookup_order = build_lookup_order(chain[0]) if chain else ()
+        loader = LocaleLoader(folders, lookup_order, self._code_cache, self._limits.source_bytes)
         # Also watch the files that are included lazily during rendering.
         loader.watch = watch
         loader.own = root
-        catalogs = LocaleCatalogs(folders, self._choose_locale(name, chain), watch, self._environment.meter)
+        catalogs = LocaleCatalogs(folders, locale, watch, self._environment.meter)
         filters = LocaleFilters(resolve_locale(catalogs.locale))
         environment = self._build_environment(loader, catalogs, filters)
+        languages = None
         if manifest.language is not None:
-            languages = FileLanguages(name, manifest.language, chain, environment, catalogs)
+            languages = FileLanguages(name, manifest.language, lookup_order, environment, catalogs)
             loader.select_environment = languages.select_environment
-        subject, text, html = _load_subject_and_bodies(environment, loader, root, name, chain)
+        subject, text, html = _load_subject_and_bodies(environment, loader, root, name, lookup_order)
+        if languages is not None:
+            languages.follow_body([str(body.filename) for body in (text, html) if body is not None], loader)
         other_translations: frozenset[str] = frozenset()
         if manifest.language is None and chain and is_known_locale(chain[0]):
             # Legacy: guess the language.
             own_sources = list(loader.sources.values())
             watch.list_folder(root / name)
             other_translations = find_other_translations(root / name, folders, environment, loader, chain)
-            text_locale = find_text_locale(
-                environment, own_sources, other_translations, resolve_locale(self._default_locale)
-            )
+            text_locale = find_text_locale(environment, own_sources, other_translations, resolve_locale(default_locale))
             if text_locale and text_locale.language != filters.text_locale.language:
-                filters.text_locale = text_locale
-        image_folders = (*(root / f"{name}/{locale}" for locale in chain), root / name, root)
+                filters.text_locale = filters.plural_locale = text_locale
+        image_folders = (*(root / f"{name}/{tag}" for tag in lookup_order), root / name, root)
         return LoadedTemplate(
             name=name,
             loader=loader,
+            environment=environment,
             manifest=manifest,
             subject=subject,
             text=text,
@@ -170,18 +177,9 @@ class TemplateLoader:
             image_folders=image_folders,
             manifest_text=manifest_text,
             catalogs=catalogs,
-            default_locale=self._default_locale,
+            default_locale=default_locale,
             other_translations=other_translations,
         )
-
-    def _choose_locale(self, name: str, chain: tuple[str, ...]) -> str:
-        """Return the locale for translations and formatting: the message's if it is known, or else the default."""
-        if chain:
-            if is_known_locale(chain[0]):
-                return chain[0]
-            # For example "Turkish". Sending in the default language is better than failing, but deserves a warning.
-            logger.warning("template_locale_unknown", extra={"template": name, "locale": chain[0]})
-        return build_locale_chain(self._default_locale or DEFAULT_LOCALE)[0]
 
     def _build_environment(
         self, loader: LocaleLoader, catalogs: LocaleCatalogs, filters: LocaleFilters
@@ -207,6 +205,16 @@ class TemplateLoader:
         add_filters(environment, filters.get_filters())
         apply_hook_options(environment, options)
         return environment
+
+
+def _choose_locale(name: str, chain: tuple[str, ...], default_locale: str) -> str:
+    """Return the locale for translations and formatting: the message's if it is known, or else the default."""
+    if chain:
+        if is_known_locale(chain[0]):
+            return chain[0]
+        # For example "Turkish". Sending in the default language is better than failing, but deserves a warning.
+        logger.warning("template_locale_unknown", extra={"template": name, "locale": chain[0]})
+    return build_locale_chain(default_locale)[0]
 
 
 def _parse_and_check_manifest(text: str) -> Manifest:

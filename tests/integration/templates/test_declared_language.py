@@ -47,12 +47,17 @@ def assert_french_reader_gets(templates: Templates, expected: str) -> None:
         pytest.param({"T/subject.txt": "Report {% include '_p/s.txt' %}", "_p/fr/s.txt": "Salut"}, id="shared file"),
         pytest.param({"T/fr/subject.txt": "Rapport"}, id="subject in a folder"),
         pytest.param({"T/subject.txt": "{{ _('Report') }}", **FRENCH_CATALOG}, id="subject in a catalogue"),
-        pytest.param({"T/fr/body.txt": "{% include '_p/a.txt' %}", "_p/a.txt": WORDS}, id="untranslated include"),
-        pytest.param({"T/fr/body.txt": "{% extends '_p/a.txt' %}", "_p/a.txt": WORDS}, id="untranslated layout"),
     ],
 )
 def test_untranslated_text_has_the_words_of_its_language(write: Write, others: Mapping[str, str]) -> None:
     assert_french_reader_gets(write(build_files(WORDS, others)), "0 tests failed, 2 hours, January 31, 2027")
+
+
+@pytest.mark.parametrize("tag", ["include", "extends"])
+def test_untranslated_shared_file_keeps_only_its_plurals(write: Write, tag: str) -> None:
+    files = build_files(WORDS, {"T/fr/body.txt": f"{{% {tag} '_p/a.txt' %}}", "_p/a.txt": WORDS})
+
+    assert_french_reader_gets(write(files), "0 tests failed, 2\N{NO-BREAK SPACE}heures, 31 janvier 2027")
 
 
 @pytest.mark.parametrize(

@@ -21,7 +21,7 @@ from outbox_mail.mail.templates.storage.catalog_files import (
 from outbox_mail.mail.templates.storage.file_cache import FileChangeTracker
 from outbox_mail.mail.templates.storage.lookup import TemplateSearchPath, UnreadableFileError
 from outbox_mail.mail.templates.storage.sources import AnyPath
-from outbox_mail.mail.templates.translation.locale_filters import is_known_locale, resolve_locale
+from outbox_mail.mail.templates.translation.locale_filters import build_lookup_order, is_known_locale, resolve_locale
 
 _FOLDER: Final = "_translations"
 _MESSAGES: Final = "LC_MESSAGES"
@@ -73,9 +73,7 @@ class LocaleCatalogs:
         return self._catalogs
 
     def _read_catalogs(self) -> Iterator[tuple[str, ParsedCatalog]]:
-        # Babel adds the implied script, so that zh-CN finds the folder zh_Hans.
-        tags = dict.fromkeys(build_locale_chain(self.locale) + build_locale_chain(str(resolve_locale(self.locale))))
-        for tag in sorted(tags, key=lambda each: -each.count("-")):
+        for tag in build_lookup_order(self.locale):
             for _, root, name in _find_catalog_files(self._folders.roots, self._watch, tag):
                 path = root / name
                 self._folders.require_inside_template_folders(path)

@@ -30,7 +30,7 @@ from outbox_mail.mail.templates.translation.patterns import normalize_date_patte
 logger = logging.getLogger("outbox_mail.mail.templates.locale_filters")  # Logging configurations use this name.
 
 DEFAULT_LOCALE: Final = "en"
-"""The default locale, used if neither the message nor the settings specify a locale."""
+"""The locale that is used if the message, the settings and the template's manifest specify none."""
 
 _NO_CURRENCY: Final = 'a three-letter currency code is required, as in money("TRY")'
 _NO_NUMBER: Final = "the value must be a number, such as 1250.50"
@@ -71,6 +71,18 @@ def resolve_locale(locale: str | None, default: str = DEFAULT_LOCALE) -> Locale:
     return _find_cldr_locale(locale) or _find_cldr_locale(default) or Locale(DEFAULT_LOCALE)
 
 
+@lru_cache(maxsize=1024)
+def build_lookup_order(locale: str | None) -> tuple[str, ...]:
+    """Return the names of the folders and catalogues to search for a locale, starting with the most specific.
+
+    They include the script that the locale implies: ``zh-TW`` gives ``zh-Hant-TW``, ``zh-TW``, ``zh-Hant`` and ``zh``.
+    """
+    tags = build_locale_chain(locale)
+    if known := _find_cldr_locale(locale):
+        tags += build_locale_chain(str(known))
+    return tuple(sorted(dict.fromkeys(tags), key=lambda tag: -tag.count("-")))
+
+
 def is_known_locale(locale: str) -> bool:
     """Return whether Babel has formatting data for the locale's language."""
     return _find_cldr_locale(locale) is not None
@@ -93,9 +105,11 @@ class LocaleFilters:
     def __init__(self, default: Locale) -> None:
         self._default = default
         self.text_locale = default
-        """The locale of words, such as month names and plural forms. Figures keep the default locale."""
+        """The locale of words, such as month names and durations. Figures keep the default locale."""
+        self.plural_locale = default
+        """The locale of plural forms."""
         self.form_locales: dict[str, Locale] = {}
-        """The locale of each plural form that is not in ``text_locale``."""
+        """The locale of each plural form that is not in ``plural_locale``."""
         self._has_warned_about_zero = False
 
     def get_filters(self) -> dict[str, Callable[..., str]]:
@@ -244,9 +258,9 @@ class LocaleFilters:
                 "plural",
                 'the plural forms are invalid. Pass other="…", and optionally zero, one, two, few and many',
             )
-        form_locale = self._select_text_locale(locale)
+        form_locale = self._select_locale(locale)
         if _is_blank(locale):
-            form_locale = self.form_locales.get(str(forms["other"]), form_locale)
+            form_locale = self.form_locales.get(str(forms["other"]), self.plural_locale)
         # 1.00 is printed as 1, so it takes the form of 1.
         category = form_locale.plural_form(number.normalize())
         if number == 0 and forms.get("zero") is not None:
