@@ -27,6 +27,7 @@ from outbox_mail.operations.preview import (
     MissingSampleError,
     build_sample_preview,
     build_standalone_html,
+    list_image_warnings,
     suggest_sample,
 )
 from outbox_mail.operations.templates.versions import (
@@ -139,6 +140,7 @@ def _show_template(request: PageRequest) -> Response:
         locales=locales,
         chosen={"sample": sample or "", "locale": locale or ""},
         content=content,
+        image_warnings=list_image_warnings(content) if content else [],
         view=view,
         views=_VIEWS,
         query={key: request.query[key] for key in ("version", "sample", "locale") if request.query.get(key)},

@@ -40,6 +40,7 @@ from outbox_mail.mail.sender_domains import SenderDomains
 from outbox_mail.mail.staging_safeguards import StagingRestrictions
 from outbox_mail.mail.template_rollout import TemplateRollout
 from outbox_mail.mail.templates import TemplatePolicy, Templates
+from outbox_mail.mail.templates.html.missing_images import find_missing_images
 from outbox_mail.mail.templates.manifest import Manifest
 from outbox_mail.mail.templates.placeholders import build_placeholder, build_placeholders
 from outbox_mail.mail.templates.sent_templates import SentTemplate, load_sent_template
@@ -95,6 +96,7 @@ class MailChannel:
     """The time for which a new email waits for a template or schema version that no running worker has."""
     _get_sent_template: Callable[[UUID], SentTemplate] = field(init=False, repr=False, compare=False)
     _warned_templates: set[str] = field(default_factory=set, init=False, repr=False, compare=False)
+    _templates_missing_images: set[str] = field(default_factory=set, init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "_get_sent_template", lru_cache(_MAX_CACHED_SNAPSHOTS)(self._load_sent_template))
@@ -148,6 +150,7 @@ class MailChannel:
             body_bytes = len(content.text or "") + len(content.html or "")
             body_bytes += sum(len(image.data) for image in content.images)
             attachments = self._load_attachments(message, body_bytes)
+            self._warn_about_missing_images(message, content, attachments)
             placeholders = content.placeholders
         mail = compose(
             message,
@@ -198,6 +201,24 @@ class MailChannel:
                 "Pass manifests= to enqueue(), or ignore this warning if you chose normal priority",
             },
         )
+
+    def _warn_about_missing_images(
+        self, message: Message, content: RenderedContent, attachments: Sequence[LoadedAttachment]
+    ) -> None:
+        """Log, once for each template, that an email displays a ``cid:`` image that it does not contain."""
+        if message.template in self._templates_missing_images:
+            return
+        if find_missing_images(content, [attachment.content_id for attachment in attachments]):
+            self._templates_missing_images.add(message.template)
+            _log.warning(
+                "inline_image_missing",
+                extra={
+                    "template": message.template,
+                    "message_id": str(message.id),
+                    "advice": "This email is sent with a broken image, because no attachment has the content_id of "
+                    "a cid: URL in its HTML. To see which, run outbox-mail preview with the message id",
+                },
+            )
 
     def _add_tags_and_tracking(
         self, mail: ComposedEmail, message: Message, parameters: Mapping[str, Any], *, tracking: bool | None

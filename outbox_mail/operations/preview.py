@@ -6,6 +6,7 @@ import base64
 import json
 import re
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, fields
 from datetime import UTC, datetime
 from typing import Any, Final
@@ -14,9 +15,10 @@ from uuid import UUID
 from uuid_utils import uuid7
 
 from outbox_mail.constants import PRERENDERED_NAMES
-from outbox_mail.errors import TemplateError, UsageError
+from outbox_mail.errors import AttachmentError, TemplateError, UsageError
 from outbox_mail.mail.addresses import MailboxError, parse_mailbox
 from outbox_mail.mail.attachments.content import LoadedAttachment
+from outbox_mail.mail.attachments.deserialize import parse_attachment_refs
 from outbox_mail.mail.compose import compose
 from outbox_mail.mail.compose.content import RenderedContent
 from outbox_mail.mail.compose.dkim import DkimKeyRing
@@ -27,6 +29,7 @@ from outbox_mail.mail.secrets.stored_parameters import SECRETS, get_secret_names
 from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.data.parameters import ParameterSpec
 from outbox_mail.mail.templates.data.traits import apply_traits
+from outbox_mail.mail.templates.html.missing_images import describe_missing_image, find_missing_images
 from outbox_mail.mail.templates.inspection.analysis import TemplateAnalysis
 from outbox_mail.mail.templates.manifest import FILE_NAME, Manifest
 from outbox_mail.mail.templates.placeholders import HIDDEN, build_placeholder, build_sensitive_name_map
@@ -270,6 +273,15 @@ def compose_stored_email(
     return compose(
         message, content, attachments, default_sender=default_sender, message_id_domain=message_id_domain, dkim=dkim
     )
+
+
+def list_image_warnings(content: RenderedContent, row: Mapping[str, Any] | None = None) -> list[str]:
+    """Return a warning for each ``cid:`` image that neither the template nor the stored message in ``row`` provides."""
+    attached_ids = []
+    if row is not None:
+        with suppress(AttachmentError):
+            attached_ids = [ref.content_id for ref in parse_attachment_refs(row["attachments"])]
+    return [". ".join(describe_missing_image(content_id)) for content_id in find_missing_images(content, attached_ids)]
 
 
 def build_standalone_html(content: RenderedContent) -> str | None:

@@ -141,6 +141,7 @@ def preview(
     templates = load_templates(row) if version is None else _load_template_version(template, version)
     request = build_preview_request(templates, template, parameters, sample, locale, schema_version, row)
     content = request.render(templates)
+    print_image_warnings(content, row)
     if eml:
         write_bytes(compose_email(load_preview_settings(), content, request.template, PREVIEW_RECIPIENT, row).data)
     elif json:
@@ -155,6 +156,14 @@ def preview(
         _print_body(_require_body(content.text, "--text"))
     else:
         _print_content(content)
+
+
+def print_image_warnings(content: RenderedContent, row: dict[str, Any] | None = None) -> None:
+    """Warn on standard error about each ``cid:`` image that the email lacks."""
+    from outbox_mail.operations.preview import list_image_warnings
+
+    for warning in list_image_warnings(content, row):
+        _print_warning(warning)
 
 
 def load_templates(row: dict[str, Any] | None = None) -> Templates:

@@ -16,6 +16,7 @@ from outbox_mail.cli.commands.preview import (
     compose_email,
     load_preview_settings,
     load_templates,
+    print_image_warnings,
 )
 from outbox_mail.cli.environment import (
     DATABASE_VARIABLE,
@@ -56,6 +57,7 @@ def send_test(
     request = build_preview_request(templates, template, parameters, sample, locale, schema_version)
     # Render even with --enqueue, so that a template error does not create a dead letter.
     content = request.render(templates)
+    print_image_warnings(content)
     if enqueue and provider:
         raise UsageError(
             "--enqueue, --provider",

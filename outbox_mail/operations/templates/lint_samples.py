@@ -9,6 +9,7 @@ from typing import Any, Final
 from outbox_mail.errors import ComposeError, TemplateError
 from outbox_mail.mail.compose.content import RenderedContent
 from outbox_mail.mail.templates import Templates
+from outbox_mail.mail.templates.html.missing_images import describe_missing_image, find_missing_images
 from outbox_mail.mail.templates.inspection.analysis import TemplateAnalysis
 from outbox_mail.mail.templates.manifest import Manifest
 from outbox_mail.mail.templates.subjects import NO_SUBJECT
@@ -122,6 +123,12 @@ class SampleLinter:
                 sample=sample,
                 file=_find_path_by_filename(analysis, "body.txt") or html_file,
             )
+        for content_id in find_missing_images(content):
+            # A sample has no attachments, so the application may well provide the image.
+            problem, advice = describe_missing_image(content_id)
+            issue = HtmlIssue("inline_image_missing", problem, advice, value=f"cid:{content_id}")
+            file, line = _find_issue_location(issue, analysis)
+            yield LintFinding(self.name, issue.code, problem, advice, False, locale, sample, file, line, advisory=True)
         for issue in issues:
             file, line = _find_issue_location(issue, analysis)
             if issue.literal_only and line is None:

@@ -54,3 +54,11 @@ def test_suggested_sample_makes_the_preview_work(
     push_template(connection, tmp_path, body, manifest + html.unescape(sample))
 
     assert "<strong>Hello</strong>" in browse().get("/templates/HELLO").text
+
+
+def test_preview_warns_about_an_image_that_needs_an_attachment(connection: Connection, browse, tmp_path: Path) -> None:
+    (tmp_path / "HELLO").mkdir()
+    (tmp_path / "HELLO/body.html").write_text('<img src="cid:chart" alt="Sales">')
+    push_template(connection, tmp_path, "Sales")
+
+    assert "the image cid:chart is broken" in browse().get("/templates/HELLO").text
