@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from typing import Final
 
@@ -12,12 +13,14 @@ from outbox_mail.mail.templates.translation.locale_filters import LocaleFilters,
 from outbox_mail.mail.templates.translation.patterns import extract_fields
 from outbox_mail.operations.templates.lint_findings import LintFinding
 
-_ANY_MOMENT: Final = "2026-07-01T09:30:00Z"
-"""Whether a pattern is valid does not depend on the value."""
+_ANY_MOMENT: Final = "2025-12-30T09:30:00Z"
+"""Whether a pattern is valid does not depend on the value. On this day, Y differs from y, and D from d."""
+_STYLE_ELSEWHERE: Final = re.compile(r"LL?|[cFgGsu]|(?:d )?M(?: d| Y)")
+"""Valid CLDR patterns that are whole dates or month names in Day.js, Django or .NET."""
 
 
 def check_patterns(name: str, analysis: TemplateAnalysis, locale: str) -> Iterator[LintFinding]:
-    """Report each literal pattern that its filter refuses, or that is right only on some days."""
+    """Report each literal pattern that its filter refuses, and warn about one that other libraries read differently."""
     filters = LocaleFilters(resolve_locale(locale)).get_filters()
     for use in analysis.filters:
         if use.pattern is None:
@@ -35,12 +38,13 @@ def check_patterns(name: str, analysis: TemplateAnalysis, locale: str) -> Iterat
                 name, "template_error", problem, "Fix the template", locale=locale, file=use.file, line=use.line
             )
             continue
-        if use.name in DATE_FILTERS and _has_ambiguous_field(use.pattern):
+        if use.name in DATE_FILTERS and _is_ambiguous(use.pattern):
+            printed = filters[use.name](_ANY_MOMENT, use.pattern)
             yield LintFinding(
                 name,
                 "pattern_ambiguous",
-                "without a month, Y is the year that the week belongs to, and D is the day of the year",
-                "Write y for the calendar year, and d for the day of the month",
+                f"the pattern {use.pattern!r} prints 30 December 2025 as {printed!r}",
+                'Unless that is intended, write "long", or a pattern such as "d MMM y"',
                 error=False,
                 locale=locale,
                 file=use.file,
@@ -49,7 +53,9 @@ def check_patterns(name: str, analysis: TemplateAnalysis, locale: str) -> Iterat
             )
 
 
-def _has_ambiguous_field(pattern: str) -> bool:
+def _is_ambiguous(pattern: str) -> bool:
+    if _STYLE_ELSEWHERE.fullmatch(pattern):
+        return True
     fields = extract_fields(pattern)
     if "M" in fields or "L" in fields:
         return False

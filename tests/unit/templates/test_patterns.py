@@ -95,7 +95,19 @@ def test_no_pattern_of_cldr_is_refused_or_changed(language):
         ('"h:mm a"', ["h:mm A", "hA", "h:mm tt", "M/d/yyyy h:mmtt"]),
         ('"HH:mm:ss.SSS"', ["HH:mm:ss.fff"]),
         ('"HH:mm XXX"', ["yyyy-MM-ddTHH:mm:ssK", "O"]),
-        ("'at' HH:mm", ["MMMM D [at] H:mm", "D [de] MMMM", "D [of] MMMM", "d MMMM at HH:mm", "HH:mm Uhr"]),
+        (
+            "'at' HH:mm",
+            [
+                "MMMM D [at] H:mm",
+                "D [de] MMMM",
+                "[Week] w",
+                "D MMM [à] H[h]mm",
+                "[Q]Q",
+                "D [of] MMMM",
+                "d MMMM at HH:mm",
+                "HH:mm Uhr",
+            ],
+        ),
         ('"short", "medium"', ["LT", "ll", "PPP", "SHORT_DATE_FORMAT", "t", "r", "2006-01-02"]),
     ],
 )
@@ -114,7 +126,9 @@ def test_number_pattern_of_another_dialect_is_an_error(call, pattern):
         render(f"1234.5 | {call}", p=pattern)
 
 
-@pytest.mark.parametrize(("pattern", "expected"), [("%0", "%1200"), ("0,000", "0,012"), ("R0.00", "R12.00")])
+@pytest.mark.parametrize(
+    ("pattern", "expected"), [("%0", "%1200"), ("0,000", "0,012"), ("R0.00", "R12.00"), ("[0]", "[12]")]
+)
 def test_unusual_number_pattern_keeps_its_result(pattern, expected):
     assert render("12 | decimal(p)", p=pattern) == expected
 
@@ -149,9 +163,19 @@ def test_check_reports_a_rendered_pattern_once(day):
 
 
 @pytest.mark.parametrize(
-    ("pattern", "is_reported"), [("YYYY", True), ("DD", True), ("Y-'W'ww", False), ("y-DDD", False), ("D MMM", False)]
+    ("pattern", "is_reported"),
+    [
+        ("YYYY", True),
+        ("DD", True),
+        ("LL", True),
+        ("d M Y", True),
+        ("LLLL", False),
+        ("Y-'W'ww", False),
+        ("y-DDD", False),
+        ("D MMM", False),
+    ],
 )
-def test_check_warns_about_year_and_day_without_a_month(pattern, is_reported):
+def test_check_warns_about_a_valid_pattern_that_other_libraries_read_differently(pattern, is_reported):
     findings = check(f'{{{{ at | date("{pattern}") }}}}')
 
     assert [(each.code, each.advisory) for each in findings] == [("pattern_ambiguous", True)] * is_reported

@@ -28,6 +28,7 @@ _DJANGO_ADVICE: Final = (
     '"y-MM-dd HH:mm:ss" for "Y-m-d H:i:s", and "h:mm a" for "g:i A"'
 )
 _QUOTE_ADVICE: Final = "Put words in single quotes, as in \"d MMMM y 'at' HH:mm\""
+_BRACKET_ADVICE: Final = f"has a word in square brackets. {_QUOTE_ADVICE}"
 
 _DATE_MISTAKES: Final = {
     # %d %B %Y
@@ -46,7 +47,7 @@ _DATE_MISTAKES: Final = {
     # F, b or E in the place of the month
     rf"{_HAS_NO_MONTH}(?:\b(?:dS?\.? [FbE],? [Yy]|[Fb],? [dYy])|\bdS?\.? [Fb]\b)": _DJANGO_ADVICE,
     # D as the weekday, and M as the name of the month
-    r"^D,? (?:d|M+ d)|(?<![-/.\w])M d+,": _DJANGO_ADVICE,
+    r"^D,? (?:d|M+ d)|(?<![-/.\w])M\.? d+,": _DJANGO_ADVICE,
     # Y-m-d and dd/mm/yyyy
     rf"{_HAS_NO_MONTH}(?:[dDyY]{_SEPARATOR}m(?!m*[:.]s)|(?<![Hhkm:{_QUOTED_TEXT}])(?<![Hhk]\.)m+{_SEPARATOR}[dDyY])": (
         'has m, the minute, in the place of the month. Write MM, as in "y-MM-dd"'
@@ -66,9 +67,10 @@ _DATE_MISTAKES: Final = {
     # ss.fff
     r"s[.,:][fF]": 'has f in the place of a fraction of a second. Write S, as in "HH:mm:ss.SSS"',
     # HH:mm:ssK, and O, for which Babel prints "None"
-    rf"{_HOUR}.*[msS] ?K\b|\bO\b": 'has K or O in the place of the UTC offset. Write XXX, as in "HH:mm XXX"',
+    rf"{_HOUR}.*[msS] ?K\b|(?<!O)O(?!O)": 'has K or O in the place of the UTC offset. Write XXX, as in "HH:mm XXX"',
     # Day.js escapes words as [at]. Brackets around fields, as in [HH:mm], are printed.
-    r"\[(?:de|um|a las|às|[A-Z]?[a-z]*[fijlnoprt][a-z]*)\]": (f"has a word in square brackets. {_QUOTE_ADVICE}"),
+    r"\[(?:de|um|a las|às|[A-Z][a-z]{2,}|[a-z]*[fijlnoprt][a-z]*|[^\W\x00-\x7f]+)\]": _BRACKET_ADVICE,
+    r"[Hh]\[h\]|\[Q\]Q|\[W\]w": _BRACKET_ADVICE,
     # A word such as "at" or "Uhr", of which some letters are fields. The Polish "2027r." is intended.
     rf"{_FIELD}[fijlnoprt](?<![yY]r)|[fijlnoprt]{_FIELD}": f"has a word whose letters are fields. {_QUOTE_ADVICE}",
 }
@@ -79,7 +81,7 @@ _NUMBER_MISTAKES: Final = re.compile(
     %[-+,]?\d*(?:\.\d+)?[df]\b | ^,?\.\d+f$  # printf and Python
     | \{0?[:}]                               # str.format() and .NET
     | ^[CFNP]\d?$                            # .NET
-    | ^[^#]*(?<![0,])0,0(?![0,]) | \[\.?0*\] # Numeral.js
+    | ^[^#]*(?<![0,])0,0(?![0,]) | 0\.?\[\.?0+\] # Numeral.js
     """,
     re.VERBOSE,
 )
