@@ -140,6 +140,8 @@ def format_pending_counts(counts: QueueCounts) -> str:
     parts = (
         (counts.due, "due"),
         (counts.scheduled, "scheduled"),
+        (counts.retrying, "retrying"),
+        (counts.postponed, "postponed"),
         (counts.out, "queued for a worker"),
         (counts.countdown, "waiting for a Celery retry"),
         (counts.in_line, "waiting on an ordering key"),

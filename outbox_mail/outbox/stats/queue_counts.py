@@ -24,6 +24,8 @@ _PRIORITIES: Final = ", ".join(str(priority.value) for priority in Priority)
 LAST_HOLD_END: Final = f"""SELECT max(j.noted_at) FROM (SELECT noted_at, action, about FROM outbox_journal
     WHERE channel = %(channel)s ORDER BY id DESC LIMIT 200) j WHERE {IS_PAUSE_END}"""
 _EACH_PRIORITY: Final = ", ".join(f"({priority.value})" for priority in Priority)
+_MAX_SCHEDULED_ROWS: Final = 10_000
+"""How many scheduled messages of one priority are read in the search for those that wait for another try."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,7 +36,7 @@ class RowCount:
     estimated: bool = False
 
 
-PENDING_STATES: Final = ("due", "scheduled", "out", "countdown", "in_line", "limited", "held")
+PENDING_STATES: Final = ("due", "scheduled", "retrying", "postponed", "out", "countdown", "in_line", "limited", "held")
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,7 +46,9 @@ class QueueCounts:
     PENDING messages are divided into these states:
 
     - ``due``: waiting for the relay, including the messages that are still parked under a hold that has ended.
-    - ``scheduled``: due at a later time, including retries.
+    - ``scheduled``: not tried yet, and due at a later time.
+    - ``retrying``: waiting in the database for the next attempt after a failed one.
+    - ``postponed``: put off by a worker without a failed attempt, for example until its template is deployed.
     - ``out``: published to the broker.
     - ``countdown``: waiting for a retry that is scheduled in Celery.
     - ``in_line``: waiting for an earlier message with the same ordering key.
@@ -54,6 +58,8 @@ class QueueCounts:
 
     due: RowCount
     scheduled: RowCount
+    retrying: RowCount
+    postponed: RowCount
     out: RowCount
     countdown: RowCount
     in_line: RowCount
@@ -72,7 +78,9 @@ class QueueCounts:
     def get_status_totals(self) -> dict[Status, RowCount]:
         """Return the number of PENDING, SENDING, SENT and FAILED messages, keyed by status."""
         parts = self.get_pending_counts().values()
-        pending = RowCount(sum(part.rows for part in parts), any(part.estimated for part in parts))
+        rows = sum(part.rows for part in parts)
+        # Below the limit, only the division between the states can be an estimate.
+        pending = RowCount(rows, rows > MAX_COUNTED_ROWS and any(part.estimated for part in parts))
         return {
             Status.PENDING: pending,
             Status.SENDING: self.sending,
@@ -116,7 +124,7 @@ def _build_buckets(outbox: Outbox) -> dict[str, _Bucket]:
         failed = _Bucket(f"{failed.condition} AND m.error_code <> '{REPLACED_CODE}'", "unreplaced")
     return {
         "due": _Bucket(f"{_UNPUBLISHED} AND m.priority IN ({_PRIORITIES}) AND m.due_at <= now()", "due"),
-        "scheduled": _Bucket(f"{_UNPUBLISHED} AND m.priority IN ({_PRIORITIES}) AND m.due_at > now()", "due"),
+        "future": _Bucket(f"{_UNPUBLISHED} AND m.priority IN ({_PRIORITIES}) AND m.due_at > now()", "due"),
         "out": _Bucket(f"{_PENDING} AND m.published_at IS NOT NULL AND m.due_at <= now()", "out"),
         "countdown": _Bucket(f"{_PENDING} AND m.published_at IS NOT NULL AND m.due_at > now()", "out"),
         "in_line": _Bucket(f"m.hold_id = {ORDERING_HOLD_ID}", "held"),
@@ -157,8 +165,43 @@ def count_by_state(connection: Connection[Any], outbox: Outbox) -> QueueCounts:
     # Only emails can be cancelled by the application, and only they have an index on the error code.
     if "errors" in entries and counted["failed"].rows:
         counted["failed"], counted["cancelled_by_application"] = _split_failed(connection, outbox, counted["failed"])
+    counted |= _split_future(connection, outbox, counted.pop("future"))
     due, resumed = counted.pop("due"), counted.pop("resumed")
     return QueueCounts(due=RowCount(due.rows + resumed.rows, due.estimated or resumed.estimated), **counted)
+
+
+def _split_future(connection: Connection[Any], outbox: Outbox, total: RowCount) -> dict[str, RowCount]:
+    """Divide the ``total`` messages that are due later into those that are scheduled, retrying and postponed.
+
+    No index has the columns that tell them apart, and an application may schedule millions of reminders. Retries are
+    due soon, so rows are read in the order in which they are due, up to a horizon: the time by which more than
+    ``_MAX_SCHEDULED_ROWS`` are scheduled. The rows beyond it are assumed to be scheduled too.
+    """
+    counts = dict.fromkeys(("scheduled", "retrying", "postponed"), 0)
+    if not total.rows:
+        return {state: RowCount(0) for state in counts}
+    future = f"""SELECT m.due_at, CASE WHEN m.attempt_count > 0 THEN 'retrying'
+            WHEN m.error_code IS NULL THEN 'scheduled' ELSE 'postponed' END AS state
+        FROM {outbox.table} m WHERE {_UNPUBLISHED} AND m.priority = p.priority AND m.due_at > now()"""
+    rows = connection.execute(
+        f"""SELECT soonest.state, count(soonest.state), bool_or(horizon.due_at IS NOT NULL)
+            FROM (VALUES {_EACH_PRIORITY}) p (priority)
+            LEFT JOIN LATERAL (
+                SELECT f.due_at FROM ({future} ORDER BY m.due_at LIMIT {MAX_COUNTED_ROWS + 1}) f
+                WHERE f.state = 'scheduled' ORDER BY f.due_at OFFSET {_MAX_SCHEDULED_ROWS} LIMIT 1) horizon ON true
+            LEFT JOIN LATERAL (
+                {future} AND m.due_at < coalesce(horizon.due_at, 'infinity')
+                ORDER BY m.due_at LIMIT {MAX_COUNTED_ROWS + 1}) soonest ON true
+            GROUP BY 1"""
+    ).fetchall()
+    counts |= {state: number for state, number, _ in rows if state is not None}
+    has_horizon = any(is_cut_short for _, _, is_cut_short in rows)
+    unread = max(0, total.rows - sum(counts.values()))
+    if total.estimated and not has_horizon:
+        counts[max(counts, key=counts.__getitem__)] += unread
+    else:
+        counts["scheduled"] += unread
+    return {state: RowCount(number, has_horizon or total.estimated) for state, number in counts.items()}
 
 
 def _split_failed(connection: Connection[Any], outbox: Outbox, total: RowCount) -> tuple[RowCount, RowCount]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from datetime import timedelta
 from html import unescape
 from typing import Any
 from xml.etree import ElementTree as ET
@@ -171,3 +172,15 @@ def test_mass_cancellation_does_not_claim_that_nothing_failed(browse: Browse, co
     assert "Nothing has failed" not in failures
     assert "covers every failure, but only the newest 10,000 of the others" in failures
     assert "the newest 10,000 of 10,001" in console.get("/").text
+
+
+def test_retries_are_not_shown_as_scheduled(browse: Browse, connection: Connection, database_url: str) -> None:
+    later = timedelta(hours=1)
+    insert_emails(connection, 3, due_at=later)
+    insert_emails(connection, 2, due_at=later, claims=1, attempt_count=1, error_code="smtp_451")
+    insert_emails(connection, 1, due_at=later, claims=1, error_code="waiting_for_template")
+
+    status = InProcessRunner(OUTBOX_MAIL_DATABASE_URL=database_url)("status").out
+
+    assert "3 scheduled, 2 retrying, 1 postponed" in status
+    assert "3 scheduled, 2 retrying, 1 postponed" in browse().get("/").text

@@ -100,6 +100,8 @@ def test_rows_are_counted_by_state(connection: Connection, outbox: Outbox) -> No
     rows: dict[str, dict[str, object]] = {
         "due": {},
         "scheduled": {"due_at": later},
+        "retrying": {"due_at": later, "claims": 1, "attempt_count": 1, "error_code": "http_503"},
+        "postponed": {"due_at": later, "claims": 1, "error_code": "waiting_for_template"},
         "out": {"published_at": now},
         "countdown": {"published_at": now, "due_at": later},
         "in_line": {"hold_id": 0},
@@ -119,3 +121,44 @@ def test_rows_are_counted_by_state(connection: Connection, outbox: Outbox) -> No
         Status.PENDING: len(rows),
     }
     assert (queue_counts.measure_queue_ages(connection, outbox).oldest_sending_seconds or 0) >= 3600
+
+
+def insert_future_rows(connection: Connection, outbox: Outbox, *, retrying: int, scheduled: int) -> None:
+    for _ in range(retrying):
+        insert(connection, outbox, due_at="now() + interval '1 hour'", claims=1, attempt_count=1, error_code="timeout")
+    for _ in range(scheduled):
+        insert(connection, outbox, due_at="now() + interval '1 day'")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("retrying", "scheduled", "estimated"), [(6, 3, False), (6, 4, True), (0, 8, True)])
+def test_many_scheduled_rows_do_not_hide_earlier_retries(
+    connection: Connection,
+    outbox: Outbox,
+    monkeypatch: pytest.MonkeyPatch,
+    retrying: int,
+    scheduled: int,
+    estimated: bool,
+) -> None:
+    monkeypatch.setattr(queue_counts, "_MAX_SCHEDULED_ROWS", 3)
+    insert_future_rows(connection, outbox, retrying=retrying, scheduled=scheduled)
+
+    counts = queue_counts.count_by_state(connection, outbox)
+
+    assert counts.retrying.rows == retrying
+    assert counts.scheduled == queue_counts.RowCount(scheduled, estimated)
+    assert counts.get_status_totals()[Status.PENDING] == queue_counts.RowCount(retrying + scheduled)
+
+
+@pytest.mark.slow
+def test_retries_beyond_the_counting_limit_are_not_scheduled(
+    connection: Connection, outbox: Outbox, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(queue_counts, "MAX_COUNTED_ROWS", 3)
+    insert_future_rows(connection, outbox, retrying=8, scheduled=0)
+    connection.execute(f"ANALYZE {outbox.table}")
+
+    counts = queue_counts.count_by_state(connection, outbox)
+
+    assert counts.retrying == queue_counts.RowCount(8, estimated=True)
+    assert counts.scheduled.rows == 0
