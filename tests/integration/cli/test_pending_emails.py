@@ -125,14 +125,76 @@ def test_doctor_warns_about_a_removed_template(connection: Connection, settings:
     ids=["oldest", "newest", "locale", "schema version", "template", "published", "held"],
 )
 def test_sample_is_bounded_and_varied(connection: Connection, folder: Path, columns: dict[str, Any]) -> None:
-    insert_emails(connection, 500, parameters=COMPLETE, created_at=SQL("now() - n * interval '1 hour'"))
-    id_ = insert_email(connection, **{"created_at": timedelta(days=-10), **columns})
+    (folder / "NOTE/body.txt").write_text("{{ teacher.name }}")
+    created_at = SQL("now() - n * interval '1 hour'")
+    insert_emails(connection, 500, parameters={"teacher": {"name": "Grace"}}, created_at=created_at)
+    id_ = insert_email(connection, parameters={"teacher": {}}, **{"created_at": timedelta(days=-10), **columns})
 
     report = render_pending_emails(connection, Templates([folder]), None)
 
     [failure] = report.failures
     assert str(id_) in failure
     assert report.checked_count == SAMPLE_SIZE + ("template" in columns)
+
+
+def insert_reminders(connection: Connection, *thirds: dict[str, Any]) -> None:
+    """Insert 200 emails with each set of parameters, from the oldest to the newest."""
+    for days, parameters in enumerate(thirds, -len(thirds)):
+        insert_emails(connection, 200, parameters=parameters, created_at=timedelta(days=days), due_at=LATER)
+
+
+def test_each_set_of_parameter_names_is_rendered(
+    run: InProcessRunner, connection: Connection, folder: Path, settings: Settings
+) -> None:
+    insert_reminders(connection, COMPLETE, {"pupil": "Zeynep"}, COMPLETE)
+
+    assert "'teacher' is missing" in read_warning(connection, settings).found
+    assert "'teacher' is missing" in push(run, folder)
+    assert "'teacher' is missing" in run("templates", "activate", "NOTE", "1", "--reason", "r").err
+
+
+def test_encrypted_parameters_count_as_names(connection: Connection, folder: Path) -> None:
+    keys = parse_encryption_keys(KEYS)
+    for number in range(300):
+        id_ = uuid4()
+        secrets = {"pupil": "Zeynep"} if number == 150 else COMPLETE
+        parameters = encrypt_parameters(id_, secrets, secrets, keys)
+        insert_email(connection, id=id_, parameters=parameters, created_at=timedelta(hours=-number))
+
+    [failure] = render_pending_emails(connection, Templates([folder]), keys).failures
+
+    assert "'teacher' is missing" in failure
+
+
+@pytest.mark.parametrize(("sets", "is_reached"), [(3, False), (2, True)])
+def test_bound_on_sets_of_names_is_reported(
+    connection: Connection, folder: Path, monkeypatch: pytest.MonkeyPatch, sets: int, is_reached: bool
+) -> None:
+    monkeypatch.setattr(pending_emails, "_MAX_NAME_SETS", sets)
+    insert_reminders(connection, COMPLETE, COMPLETE | {"room": 1}, COMPLETE | {"floor": 1})
+
+    report = render_pending_emails(connection, Templates([folder]), None)
+
+    assert [f"more than {sets} sets" in reason for reason in report.omissions] == [True] * is_reached
+
+
+def test_large_backlog_is_reported_and_hides_no_other_template(
+    connection: Connection, folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pending_emails, "_MAX_COMPARED_EMAILS", 600)
+    (folder / "NEWS").mkdir()
+    (folder / "NEWS/subject.txt").write_text("News")
+    (folder / "NEWS/body.txt").write_text("{{ pupil }}")
+    insert_emails(connection, 2000, template="NEWS", parameters=COMPLETE)
+    insert_reminders(connection, COMPLETE, COMPLETE)
+    id_ = insert_email(connection, parameters={"pupil": "Zeynep"}, created_at=timedelta(hours=-36))
+
+    report = render_pending_emails(connection, Templates([folder]), None)
+
+    [failure], [reason] = report.failures, report.omissions
+    assert str(id_) in failure
+    assert reason.startswith("NEWS: ")
+    assert "about 500 of 2,000" in reason
 
 
 def test_emails_that_need_no_current_template_are_left_out(connection: Connection, settings: Settings) -> None:
@@ -187,12 +249,14 @@ def test_timeout_is_only_a_warning(
         assert "not checked" in read_warning(connection, settings).found
 
 
-def test_finished_emails_are_not_read(connection: Connection) -> None:
+@pytest.mark.parametrize("query", ["_SAMPLE_SQL", "_COUNTS_SQL", "_NAME_SETS_SQL"])
+def test_finished_emails_are_not_read(connection: Connection, query: str) -> None:
     insert_emails(connection, 10_000, "SENT")
     insert_emails(connection, 50)
     connection.execute("ANALYZE email_messages")
 
-    plan = str(connection.execute(f"EXPLAIN {pending_emails._SAMPLE_SQL}", {"names": None}).fetchall())
+    arguments = {"names": None, "steps": "{}", "sampled": [], "limit": 10}
+    plan = str(connection.execute(f"EXPLAIN {getattr(pending_emails, query)}", arguments).fetchall())
 
     assert "email_messages_due" in plan
     assert "Seq Scan" not in plan
