@@ -25,7 +25,13 @@ from outbox_mail.operations.doctor.finding import (
     report_warning,
 )
 from outbox_mail.operations.doctor.processes import check_processes, check_workers
-from outbox_mail.operations.doctor.providers import check_failing_providers, check_holds, check_latency
+from outbox_mail.operations.doctor.providers import (
+    check_failing_providers,
+    check_holds,
+    check_latency,
+    describe_learned_limit,
+    get_learned_limit_advice,
+)
 from outbox_mail.operations.doctor.urgent_email import check_urgent_email
 from outbox_mail.operations.formatting import format_backlog_time, format_capped_count
 from outbox_mail.operations.messages.ordering import find_blocking_message
@@ -83,17 +89,17 @@ def check_oldest_pending(connection: Connection[Any], settings: Settings) -> Che
         return report_ok(name, details)
     rows = count_overdue(connection, MAIL, seconds=LATE_SECONDS)
     brief = f"{format_email_count(rows, 'is', 'are')} late, the oldest by {format_duration(waited)}"
-    throttled = _find_throttled_provider(connection, rows)
-    if throttled is not None:
-        cause = f"{throttled.provider} is throttling you to {throttled.learned_description}"
-        if throttled.backlog_seconds is not None:
-            cause += f", so the backlog will take {format_backlog_time(throttled)}"
-        if _is_bulk_email_draining(connection, throttled, waited):
+    learned = _find_learned_limit_bottleneck(connection, rows)
+    if learned is not None:
+        cause = f"{learned.provider} {describe_learned_limit(learned)}"
+        if learned.backlog_seconds is not None:
+            cause += f", so the backlog will take {format_backlog_time(learned)}"
+        if _is_bulk_email_draining(connection, learned, waited):
             return report_ok(name, f"{details}; {cause}", cause)
         details += f"; {cause}"
         brief += f"; {cause}"
         advice = (
-            f"Ask {throttled.provider} for a higher limit, or add a provider. "
+            f"{get_learned_limit_advice(learned)}, or add a provider. "
             "Enqueue newsletters with bulk priority, so that other email goes first"
         )
     elif limited := _find_rate_limit_bottleneck(connection, rows):
@@ -114,7 +120,7 @@ def check_oldest_pending(connection: Connection[Any], settings: Settings) -> Che
     return report_problem(name, details, advice, brief).about(Topic.WAITING_EMAIL)
 
 
-def _find_throttled_provider(connection: Connection[Any], late_rows: int) -> ProviderLimit | None:
+def _find_learned_limit_bottleneck(connection: Connection[Any], late_rows: int) -> ProviderLimit | None:
     """Return the provider whose learned limit most of the late emails are waiting for, if any."""
     learned = [limit for limit in list_limits(connection, MAIL) if limit.is_learned]
     for limit in measure_backlogs(connection, MAIL, learned):

@@ -15,6 +15,7 @@ from outbox_mail.operations.holds.listing import Hold, list_holds
 from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.operations.status.throughput import read_latest_send_seconds, read_recent_stats
 from outbox_mail.outbox.claim_conditions import IS_REPORTED, build_hold_is_active_sql
+from outbox_mail.outbox.stats.provider_limits import ProviderLimit
 from outbox_mail.outbox.stats.queue_counts import count_messages_by_hold, measure_queue_ages
 from outbox_mail.outbox.status import Status
 from outbox_mail.settings import Settings
@@ -130,3 +131,17 @@ def _check_in_flight_latency(connection: Connection[Any], settings: Settings, ba
             f"emails are waiting behind sends that have taken {elapsed:.1f} s so far",
         ).about(Topic.LATENCY)
     ]
+
+
+def describe_learned_limit(limit: ProviderLimit) -> str:
+    """Return the phrase that follows a provider's name, such as "is throttling you to 5/s"."""
+    if limit.is_throttling:
+        return f"is throttling you to {limit.learned_description}"
+    return f"is slow or limits connections (now {limit.learned_description})"
+
+
+def get_learned_limit_advice(limit: ProviderLimit) -> str:
+    """Return the first step for an operator whose email is delayed by a learned limit."""
+    if limit.is_throttling:
+        return f"Ask {limit.provider} for a higher limit"
+    return f"Check whether {limit.provider} is slow. If it is not, ask for more connections"

@@ -17,6 +17,7 @@ from outbox_mail.operations.doctor.finding import (
     report_ok,
     report_warning,
 )
+from outbox_mail.operations.doctor.providers import describe_learned_limit, get_learned_limit_advice
 from outbox_mail.operations.status.processes import ProcessHealth, ProcessRecord, read_process_health
 from outbox_mail.operations.status.urgent_email import (
     SlowEmails,
@@ -91,8 +92,10 @@ def _report_late_email(
         advice = "Start a worker"
     elif limited_by is not None and limited_by in learned and processes.alive["relay"]:
         topic = Topic.LATENCY
-        awaited = _describe_throttling(learned[limited_by])
-        advice = f"Ask {limited_by} for a higher limit, or route high-priority email through another provider"
+        awaited = _describe_limited_provider(learned[limited_by])
+        advice = (
+            f"{get_learned_limit_advice(learned[limited_by])}, or route high-priority email through another provider"
+        )
     elif limited_by is not None and processes.alive["relay"]:
         topic = Topic.LATENCY
         awaited = f"capacity at {limited_by}"
@@ -122,13 +125,13 @@ def _report_late_email(
         )
         # An email that waits in a worker's memory does not say which provider it waits for.
         for limit in learned.values():
-            awaited += f" or for {_describe_throttling(limit)}"
+            awaited += f" or for {_describe_limited_provider(limit)}"
     waited = f"the oldest has waited {format_duration(email.waited_seconds)} for {awaited}"
     return report_warning(_NAME, waited, advice, f"urgent email is late: {waited}").about(topic)
 
 
-def _describe_throttling(limit: ProviderLimit) -> str:
-    return f"{limit.provider}, which is throttling you to {limit.learned_description}"
+def _describe_limited_provider(limit: ProviderLimit) -> str:
+    return f"{limit.provider}, which {describe_learned_limit(limit)}"
 
 
 def _describe_next_try(email: WaitingEmail) -> str:
@@ -172,7 +175,7 @@ def _explain_delay(slow: SlowEmails, learned: Mapping[str | None, ProviderLimit]
     if slow.held_by is not None:
         return f"while delivery was suspended for {slow.held_by}"
     if slow.provider in learned:
-        return f"through {_describe_throttling(learned[slow.provider])}"
+        return f"through {_describe_limited_provider(learned[slow.provider])}"
     if slow.claims > 1:
         return f"after {slow.claims:,} tries"
     return ""
@@ -187,7 +190,8 @@ def _describe_rejections(failure_history: object) -> str:
         if history is None:
             continue
         if history.is_throttling or history.is_long_pause:
-            rejections.append(f"{provider} was throttling you ({history.code})")
+            # The history does not tell a rate limit from the Retry-After of a slow or unavailable server.
+            rejections.append(f"{provider} asked you to wait ({history.code})")
         else:
             rejections.append(f"{provider} deferred delivery ({history.code})")
     return " and ".join(rejections)

@@ -40,8 +40,16 @@ class ProviderLimit:
 
     @property
     def is_learned(self) -> bool:
-        """Whether the workers have slowed down because the provider throttled them."""
+        """Whether the workers have slowed down because the provider throttled them or took no more connections."""
         return self.learned_rate_per_second is not None or self.learned_concurrency is not None
+
+    @property
+    def is_throttling(self) -> bool:
+        """Whether the provider has said that it is sent too much.
+
+        Only a learned rate shows that. Workers also lower the concurrency if a slow server lets a handshake time out.
+        """
+        return self.learned_rate_per_second is not None
 
     @property
     def is_in_effect(self) -> bool:

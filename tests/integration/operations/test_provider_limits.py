@@ -218,3 +218,14 @@ def test_other_backlog_at_a_learned_rate_is_a_problem(connection: Connection, ch
 
     assert part.level is Severity.PROBLEM
     assert "smtp is throttling you to 5/s" in part.found
+
+
+def test_fewer_connections_are_not_called_throttling(connection: Connection) -> None:
+    report_learned_limit(connection, MAIL, "smtp", LearnedLimit(concurrency=3))
+    insert_emails(connection, 50, due_at=LATE)
+
+    (part,) = assess(connection).parts
+
+    assert "throttling" not in part.found
+    assert "smtp is slow or limits connections (now 3 concurrent)" in part.found
+    assert "is slow" in part.advice

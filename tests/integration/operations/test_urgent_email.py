@@ -224,6 +224,16 @@ def test_waiting_email_names_the_learned_limit(connection: Connection, settings:
     assert part.found.endswith(" for smtp, which is throttling you to 4.5/s.")
 
 
+@pytest.mark.parametrize("status", ["PENDING", "SENT"])
+def test_fewer_connections_are_not_called_throttling(connection: Connection, settings: Settings, status: str) -> None:
+    report_learned_limit(connection, MAIL, "smtp", LearnedLimit(concurrency=3))
+    add_released(connection, status, due_at=timedelta(seconds=-37))
+
+    sentence = assess_health(connection, settings).sentence
+
+    assert sentence.endswith(" smtp, which is slow or limits connections (now 3 concurrent).")
+
+
 def test_postponed_email_names_its_error(connection: Connection, settings: Settings) -> None:
     add_released(connection, due_at=timedelta(hours=1), error_code="smtp_421")
 
@@ -246,13 +256,17 @@ def test_backoff_after_a_failed_attempt_is_mentioned_without_a_warning(
 @pytest.mark.parametrize(
     ("columns", "cause"),
     [
-        ({"failure_history": build_history()}, "because smtp was throttling you (smtp_454)"),
+        ({"failure_history": build_history()}, "because smtp asked you to wait (smtp_454)"),
+        (
+            {"failure_history": build_history("unavailable http_504 throttled")},
+            "because smtp asked you to wait (http_504)",
+        ),
         ({"failure_history": build_history("transient smtp_451 451")}, "because smtp deferred delivery (smtp_451)"),
         ({"reap_count": 1}, "because a worker crashed or hung"),
         ({"failure_history": build_history(seconds_ago=1)}, "after 4 tries"),
         ({"failure_history": {"smtp": ["x", 0, "never"], "ses": [0, 0, 1e300], "other": 7}}, "after 4 tries"),
     ],
-    ids=["throttled", "deferred", "crash", "one brief rejection", "malformed history"],
+    ids=["throttled", "gateway timeout", "deferred", "crash", "one brief rejection", "malformed history"],
 )
 def test_email_that_took_several_claims_is_mentioned_with_the_cause(
     connection: Connection, settings: Settings, columns: dict[str, Any], cause: str
