@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any, Final
@@ -23,6 +23,7 @@ from outbox_mail.operations.health import HealthSummary, assess_health
 from outbox_mail.operations.holds.listing import Hold, describe_hold_target, list_holds, redact_personal_data_in_hold
 from outbox_mail.operations.messages.actions import DISCARDED, DISMISSED_CODES
 from outbox_mail.operations.messages.queries import list_messages
+from outbox_mail.operations.status.failure_labels import FailureLabel, read_failure_labels
 from outbox_mail.operations.status.overview import FailedMessage, Overview, list_recent_failures, read_overview
 from outbox_mail.operations.status.processes import ProcessRecord
 from outbox_mail.operations.status.providers import ProviderStatus, RouteDescription, describe_providers
@@ -36,6 +37,7 @@ from outbox_mail.settings import Settings
 from outbox_mail.text import redact_text
 
 MAX_DEAD_LETTERS: Final = 20
+_MAX_FAILURES_SHOWN: Final = 8
 _MAX_FAILURES_SCANNED: Final = 200
 _CONNECT_SECONDS: Final = 5
 _RESPONSE_TIMEOUT_SECONDS: Final = 15
@@ -94,6 +96,9 @@ class OverviewState:
     queue: QueueContents = field(default_factory=QueueContents)
     """Not part of the JSON version, which viewers may read, because a tag may identify a person."""
     destination_limits: Sequence[ProviderLimit] = ()
+    recent_event_failures: Sequence[DeadLetter] = ()
+    failure_labels: Mapping[UUID, FailureLabel] = field(default_factory=dict)
+    """The label of each recent failure. Not part of the JSON version either."""
 
     def as_json(self) -> dict[str, Any]:
         """Return the overview as a dict for ``/status.json``."""
@@ -166,6 +171,10 @@ def _read_overview_state(
     providers, routes = describe_providers(connection, settings) if outbox is MAIL else ([], [])
     providers = [replace(provider, holds=redact_holds(provider.holds, MAIL)) for provider in providers]
     failed = list_recent_failures(connection, outbox, limit=_MAX_FAILURES_SCANNED)
+    failures = _list_dead_letters(connection, outbox, failed, excluded=DISMISSED_CODES)[:_MAX_FAILURES_SHOWN]
+    event_failures = _list_event_failures(connection) if any(status.failed for status in destinations) else []
+    labels = read_failure_labels(connection, outbox, [failure.id for failure in failures])
+    labels |= read_failure_labels(connection, EVENTS, [failure.id for failure in event_failures])
     return OverviewState(
         _detect_delivery_mode(found.processes, settings, mail_viewer_url),
         health,
@@ -174,7 +183,7 @@ def _read_overview_state(
         routes,
         _list_dead_letters(connection, outbox, failed, excluded=(DISCARDED, APPLICATION_CANCEL_CODE)),
         settings.health_stale_seconds,
-        _list_dead_letters(connection, outbox, failed, excluded=DISMISSED_CODES),
+        failures,
         [
             (describe_hold_target(hold.scope, hold.value, channel, quoted=False), hold)
             for channel in (MAIL, EVENTS)
@@ -183,7 +192,14 @@ def _read_overview_state(
         ],
         queue=read_queue_contents(connection),
         destination_limits=measure_backlogs(connection, EVENTS, list_limits(connection, EVENTS)),
+        recent_event_failures=event_failures,
+        failure_labels=labels,
     )
+
+
+def _list_event_failures(connection: Connection[Any]) -> list[DeadLetter]:
+    newest = list_recent_failures(connection, EVENTS, limit=_MAX_FAILURES_SCANNED)
+    return _list_dead_letters(connection, EVENTS, newest, excluded=DISMISSED_CODES)[:_MAX_FAILURES_SHOWN]
 
 
 def redact_holds(holds: Sequence[Hold], outbox: Outbox) -> list[Hold]:

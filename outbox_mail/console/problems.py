@@ -19,6 +19,8 @@ class _Link(NamedTuple):
 class Problem:
     """A problem or warning on a console page."""
 
+    name: str
+    """The name of the check, which may report several problems."""
     level: Severity
     summary: str
     advice: str
@@ -46,4 +48,4 @@ def describe_problem(check: CheckResult, *, may_read_messages: bool) -> Problem:
     if link.shows_messages and not may_read_messages:
         link = _PROVIDERS
     path = link.path.format(quote(check.subject, safe=""))
-    return Problem(check.level, check.found, check.advice_without_commands, path, link.title)
+    return Problem(check.name, check.level, check.found, check.advice_without_commands, path, link.title)

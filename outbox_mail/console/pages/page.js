@@ -1,4 +1,4 @@
-// Refresh in place to preserve the scroll position and focus.
+// Refresh in place to preserve the scroll position, the focus and the open problems.
 const REFRESH_TIMEOUT_MS = 20000;
 for (const part of document.querySelectorAll("[data-refresh]")) {
   const warning = document.getElementById("stale");
@@ -16,10 +16,12 @@ for (const part of document.querySelectorAll("[data-refresh]")) {
     part.classList.toggle("stale", !found);
     document.title = found ? page.title : "✗ Out of date · outbox-mail";
     if (found && !String(getSelection())) {
-      const identify = (control) => control.href ?? control.textContent;
+      const identify = (control) => control.href ?? control.parentElement.dataset.key ?? control.textContent;
       const focused = part.contains(document.activeElement) && identify(document.activeElement);
+      const opened = [...part.querySelectorAll("details[open] > summary")].map(identify);
       part.innerHTML = found.innerHTML;
-      [...part.querySelectorAll("a, button")].find((control) => identify(control) === focused)?.focus({ preventScroll: true });
+      for (const summary of part.querySelectorAll("summary")) summary.parentElement.open = opened.includes(identify(summary));
+      [...part.querySelectorAll("a, button, summary")].find((control) => identify(control) === focused)?.focus({ preventScroll: true });
       updatedAt = new Date();
       if (!found.hasAttribute("data-refresh")) return;
     }

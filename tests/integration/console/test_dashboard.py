@@ -16,11 +16,13 @@ from outbox_mail.console.auth import AccessPolicy
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.holds import pause_resume
 from outbox_mail.operations.holds.scope import HoldScope
+from outbox_mail.operations.status.failure_labels import FailureLabel, read_failure_labels
 from outbox_mail.outbox.records import AttemptFailure
 from tests.integration.console.conftest import Browser
 from tests.support.circuits import open_circuit
 from tests.support.commands import InProcessRunner
-from tests.support.emails import insert_emails
+from tests.support.emails import insert_email, insert_emails
+from tests.support.failed_events import insert_failed_order_event
 from tests.support.sample_emails import insert_dead_letter
 
 Browse = Callable[..., Browser]
@@ -184,3 +186,45 @@ def test_retries_are_not_shown_as_scheduled(browse: Browse, connection: Connecti
 
     assert "3 scheduled, 2 retrying, 1 postponed" in status
     assert "3 scheduled, 2 retrying, 1 postponed" in browse().get("/").text
+
+
+@pytest.mark.quick
+def test_failures_show_their_recipient_and_entity(browse: Browse, connection: Connection) -> None:
+    to = ['"<b>Jan</b>" <jan@example.com>', "eva@example.com"]
+    email = insert_email(connection, "FAILED", to=to, cc=["max@example.com"], entity_type="invoice", entity_id="7")
+    _, delivery = insert_failed_order_event(connection)
+    console = browse()
+
+    page = console.get("/").text
+
+    assert "<b>" not in page
+    text = " ".join(unescape(re.sub(r"<[^>]*>", " ", page)).split())
+    assert '"<b>Jan</b>" <jan@example.com> and 2 more invoice:7 NOTE smtp_550' in text
+    assert "order:42 order.placed erp http_422" in text
+    for path, id_ in (("messages", email), ("events", delivery)):
+        assert str(id_) not in text
+        assert f'href="./{path}/{id_}"' in page
+        assert console.get(f"/{path}/{id_}").status_code == 200
+
+
+def test_viewer_sees_failures_without_recipient_or_entity(browse: Browse, connection: Connection) -> None:
+    insert_email(connection, "FAILED", to=["jan@example.com"], entity_type="invoice", entity_id="secret-7")
+    insert_failed_order_event(connection)
+    console = browse(AccessPolicy())
+
+    page, status = console.get("/").text, console.get("/status.json").text
+
+    assert "smtp_550" in page
+    assert "order.placed" in page
+    for personal in ("jan@example.com", "secret-7", "order:42"):
+        assert personal not in page + status
+
+
+def test_label_omits_what_the_database_role_cannot_read(connection: Connection) -> None:
+    id_ = insert_email(connection, "FAILED", entity_type="invoice", entity_id="7")
+
+    with connection.transaction(force_rollback=True):
+        connection.execute("GRANT SELECT (id, entity_type, entity_id) ON email_messages TO pg_monitor")
+        connection.execute("SET LOCAL ROLE pg_monitor")
+
+        assert read_failure_labels(connection, MAIL, [id_]) == {id_: FailureLabel([], "invoice:7")}

@@ -9,6 +9,8 @@ import pytest
 from playwright.sync_api import Page, expect
 
 from outbox_mail.events.missing_destinations import pause_unconfigured_destinations
+from outbox_mail.operations.holds.pause_resume import pause as pause_delivery
+from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.testing.waiting import wait_until
 from tests.support.browser import (
     CHROMIUM,
@@ -19,6 +21,7 @@ from tests.support.browser import (
     wait_for_time_zone,
 )
 from tests.support.doctor_checks import run_database_checks
+from tests.support.emails import insert_email, insert_emails
 from tests.support.event_routes import configure, emit_and_route, set_workers
 
 __all__ = ["browser", "page", "url"]
@@ -44,7 +47,9 @@ def test_removed_destination_has_the_advice_of_doctor(
     wait_for_time_zone(page)
 
     assert "outbox-mail events retire erp" in check.advice
-    expect(page.get_by_role("listitem").filter(has_text="Destination erp")).to_contain_text(check.advice)
+    expect(page.get_by_text(check.advice)).to_be_hidden()
+    page.locator("summary", has_text="Destination erp").click()
+    expect(page.get_by_text(check.advice)).to_be_visible()
     assert_accessible(page)
     page.get_by_role("link", name="View destination").click()
     expect(page.get_by_role("heading", name="erp")).to_be_visible()
@@ -78,3 +83,41 @@ def test_email_and_events_are_paused_separately(page: Page, url: str) -> None:
         what="the cached overview to expire",
     )
     expect(page.get_by_role("listitem").filter(has_text="All event delivery is paused")).to_be_visible()
+
+
+def test_long_problem_is_cut_off_until_opened_and_stays_open(page: Page, url: str, connection: Connection) -> None:
+    for letter in "ABC":
+        pause_delivery(connection, HoldScope.TEMPLATE, letter * 60, by="ayse", reason="wrong prices")
+    insert_emails(connection, 11, "FAILED")
+    page.clock.install()
+    page.goto(url)
+    wait_for_time_zone(page)
+    paused, failed = page.locator("summary", has_text="is paused"), page.locator("summary", has_text="emails failed")
+    closed_lines = 1 if page.evaluate("innerWidth") > 768 else 2
+    assert count_lines(page, "is paused") == closed_lines
+
+    def refresh() -> str:
+        with page.expect_request_finished(lambda request: request.url == url):
+            page.clock.run_for(16_000)
+        return failed.inner_text()
+
+    paused.click()
+    failed.press("Enter")
+    insert_email(connection, "FAILED")
+    wait_until(lambda: "12 emails" in refresh(), what="the cached overview to expire")
+
+    assert count_lines(page, "is paused") > closed_lines
+    expect(page.get_by_text("Fix the cause, then requeue")).to_be_visible()
+    expect(failed).to_be_focused()
+    expect(page.locator(".health details[open]")).to_have_count(2)
+
+
+def count_lines(page: Page, text: str) -> int:
+    """Return how many lines a problem takes. One script finds and measures it, because a refresh replaces it."""
+    return page.evaluate(
+        """text => {
+            const summary = [...document.querySelectorAll("summary")].find(each => each.textContent.includes(text));
+            return Math.floor(summary.offsetHeight / parseFloat(getComputedStyle(summary).lineHeight));
+        }""",
+        text,
+    )
