@@ -87,6 +87,11 @@ def guess_content_type(name: str) -> str:
     return _TYPES_BY_EXTENSION.get(name.rpartition(".")[2].lower(), DEFAULT_CONTENT_TYPE)
 
 
+def guess_extension(media_type: str) -> str | None:
+    """Return the usual file extension of a media type, without its dot, or None if the type has none."""
+    return _EXTENSIONS_BY_TYPE.get(media_type)
+
+
 # ``mimetypes`` varies with the host and Python version, but a row must always produce the same email.
 _OFFICE: Final = "application/vnd.openxmlformats-officedocument"
 _OPENDOCUMENT: Final = "application/vnd.oasis.opendocument"
@@ -129,4 +134,15 @@ _TYPES_BY_EXTENSION: Final = {
     "xlsx": f"{_OFFICE}.spreadsheetml.sheet",
     "xml": "application/xml",
     "zip": "application/zip",
+}
+# Adding these types to the table above would change the emails that existing rows produce.
+_EXTENSIONS_BY_TYPE: Final = {media_type: extension for extension, media_type in _TYPES_BY_EXTENSION.items()} | {
+    "application/gzip": "gz",
+    "application/ics": "ics",
+    "application/x-pdf": "pdf",
+    "application/x-zip-compressed": "zip",
+    "audio/mp3": "mp3",
+    "message/rfc822": "eml",
+    "text/x-vcard": "vcf",
+    "text/xml": "xml",
 }

@@ -86,6 +86,8 @@ class BrevoProvider(HttpProvider):
         payload["headers"]["idempotencyKey"] = str(derive_idempotency_token(mail, encode_json(payload)))
         # Brevo does not compare bodies, so the changes below need not affect the token.
         _shorten_long_names(payload)
+        for attachment, file in zip(payload.get("attachment", ()), parts.files, strict=True):
+            attachment["name"] = file.filename_with_extension
         payload |= {name: escape_brevo_text(payload[name]) for name in ("subject", "textContent") if name in payload}
         payload["htmlContent"] = escape_brevo_html(payload["htmlContent"])
         if tags := self.forwarding.select_tags(mail):

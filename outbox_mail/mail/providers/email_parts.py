@@ -17,6 +17,7 @@ from typing import Final, NamedTuple
 
 from outbox_mail.errors import ProviderError
 from outbox_mail.mail.addresses.mailbox import SPECIALS, quote_string
+from outbox_mail.mail.attachments.validation import guess_extension
 from outbox_mail.mail.headers.content_ids import references_content_id
 from outbox_mail.mail.headers.decoding import decode_header_text
 from outbox_mail.mail.headers.encoded_words import ENCODED_WORD, decode_words
@@ -27,6 +28,7 @@ _TOKEN: Final = re.compile(r"[A-Za-z0-9!#$%&'*+^_`{|}~.-]+")
 _TEXT: Final = "text/plain"
 _HTML: Final = "text/html"
 _CALENDAR: Final = "text/calendar"
+_DEFAULT_FILENAME: Final = "attachment"
 _STANDARD_HEADERS: Final = frozenset(
     {"from", "to", "cc", "bcc", "reply-to", "subject", "date", "message-id", "mime-version", "dkim-signature"}
 )
@@ -71,6 +73,19 @@ class AttachedFile:
     content_id: str | None = None
     is_also_attached: bool = False
     """Whether an inline image is marked as an attachment too, so that a provider without inline images can send it."""
+    is_unnamed: bool = field(default=False, compare=False)
+    """Whether the email gives the file no name, so that ``filename`` is a default."""
+
+    @property
+    def filename_with_extension(self) -> str:
+        """The file's own name, or a default with the extension of its type, such as ``attachment.eml``.
+
+        ``filename`` lacks that extension, because providers derive idempotency tokens from it.
+        """
+        extension = guess_extension(self.media_type)
+        if self.is_unnamed and extension and "." not in self.filename:
+            return f"{_DEFAULT_FILENAME}.{extension}"
+        return self.filename
 
     @property
     def media_type(self) -> str:
@@ -327,12 +342,17 @@ def _parse_part(data: bytes, start: int, end: int) -> _MimePart:
     return _MimePart(message_from_bytes(data[start:body], policy=policy.compat32), data, body, end)
 
 
-def _build_attachment(part: _MimePart, html: str | None, name: str = "attachment") -> AttachedFile:
+def _build_attachment(part: _MimePart, html: str | None, name: str = _DEFAULT_FILENAME) -> AttachedFile:
     headers = part.headers
     if headers.get_content_maintype() == "image":
         # Some APIs derive the type from the file name.
         name += f".{headers.get_content_subtype().partition('+')[0]}"
-    file = AttachedFile(_read_filename(headers, name), _format_content_type(headers), _decode_body(part))
+    file = AttachedFile(
+        _read_filename(headers, name),
+        _format_content_type(headers),
+        _decode_body(part),
+        is_unnamed=not _read_filename(headers, ""),
+    )
     content_id = _decode_header(str(headers.get("content-id", ""))).strip(" \t<>")
     is_attached = headers.get_content_disposition() == "attachment"
     # Clients show any part that the HTML references, and add_related() marks one with a file name as an attachment.

@@ -206,5 +206,9 @@ def _build_payload(parts: EmailParts, stream: str) -> dict[str, Any]:
 
 
 def _serialize_attachment(file: AttachedFile) -> dict[str, str]:
-    fields = {"Name": file.filename, "Content": encode_base64(file.data), "ContentType": file.content_type}
+    fields = {
+        "Name": file.filename_with_extension,
+        "Content": encode_base64(file.data),
+        "ContentType": file.content_type,
+    }
     return fields | {"ContentID": f"cid:{file.content_id}"} if file.content_id else fields

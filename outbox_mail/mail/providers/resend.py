@@ -144,6 +144,7 @@ def _build_payload(parts: EmailParts) -> dict[str, Any]:
 
 def _serialize_attachment(file: AttachedFile) -> dict[str, str]:
     fields = {
+        # Not filename_with_extension: a retry by another release must send the same body to be deduplicated.
         "filename": file.filename,
         "content": encode_base64(file.data),
         "content_type": _resolve_content_type(file),

@@ -182,7 +182,7 @@ def _serialize_contact(contact: Contact) -> dict[str, str]:
 
 
 def _serialize_attachment(file: AttachedFile) -> dict[str, str]:
-    fields = {"content": encode_base64(file.data), "filename": file.filename, "type": file.media_type}
+    fields = {"content": encode_base64(file.data), "filename": file.filename_with_extension, "type": file.media_type}
     if file.content_id:
         return fields | {"disposition": "inline", "content_id": file.content_id}
     return fields | {"disposition": "attachment"}
