@@ -31,11 +31,10 @@ def test_the_reminder_is_sent_a_day_before(client, outbox_delivers):
     assert client.get(appointment).json()["reminder"] == "sent"
 
 
-def test_a_delayed_reminder_is_not_sent_after_the_appointment(client, outbox_delivers):
+def test_the_reminder_expires_when_the_appointment_starts(client, outbox):
     book(client)
 
-    with pytest.raises(AssertionError, match="expired"):
-        outbox_delivers(at=AFTERNOON)
+    assert datetime.fromisoformat(outbox.mail("REMINDER").row["expires_at"]) == MORNING
 
 
 def test_a_past_appointment_has_no_reminder(client, outbox):

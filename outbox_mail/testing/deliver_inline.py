@@ -7,14 +7,12 @@ from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager
 from dataclasses import fields, replace
 from datetime import UTC, datetime, timedelta
-from operator import methodcaller
+from operator import itemgetter, methodcaller
 from typing import Any, Final, NamedTuple, cast
 from uuid import UUID
 
 from outbox_mail.constants import APPLICATION_CANCEL_CODE
 from outbox_mail.errors import DeliveryError
-from outbox_mail.mail.attachments.database_refs import build_database_ref
-from outbox_mail.mail.attachments.store_interface import FileTooLargeError
 from outbox_mail.mail.channel import MailChannel
 from outbox_mail.mail.message import Message
 from outbox_mail.mail.providers.memory import MemoryProvider
@@ -27,6 +25,7 @@ from outbox_mail.runtime.wiring import build_attachment_stores, build_email_deli
 from outbox_mail.testing.clock import is_clock_moved
 from outbox_mail.testing.inbox.messages import ReceivedEmail
 from outbox_mail.testing.project_settings import open_project_templates
+from outbox_mail.testing.recorded_attachments import RecordedFiles
 from outbox_mail.testing.recorder import MAILS, OutboxRecorder, RecordedRow, TransactionOutcome
 from outbox_mail.testing.sqlite_outbox import StoredRow, parse_time
 
@@ -41,17 +40,12 @@ class _Failure(NamedTuple):
     message: str
 
 
-class _MemoryFiles:
-    """A ``FileSource`` that stands in for the ``email_outbox_files`` table on SQLite."""
-
-    def __init__(self, files: Mapping[str, bytes]) -> None:
-        self._files = files
-
-    def read(self, parts: tuple[str, ...], max_bytes: int, timeout_seconds: float | None) -> bytes:  # noqa: ARG002
-        content = self._files[build_database_ref(UUID(parts[0]))]
-        if len(content) > max_bytes:
-            raise FileTooLargeError(len(content))
-        return content
+class _PendingEmail(NamedTuple):
+    id: UUID
+    written_at: datetime
+    """The time on the test's clock."""
+    send_at: datetime | None
+    ordering_key: str | None
 
 
 class InlineDelivery:
@@ -64,8 +58,8 @@ class InlineDelivery:
     def __call__(self, *, at: datetime | None = None) -> list[ReceivedEmail]:
         """Deliver the emails that this test has committed and that are due, and return all emails delivered so far.
 
-        ``at`` is the time that decides which emails are due or expired. It defaults to the test's clock, which
-        time-machine or freezegun may have moved.
+        Time passes until ``at``, and each email is delivered at the moment when it becomes due. ``at`` defaults to the
+        test's clock, which time-machine or freezegun may have moved.
 
         The test fails if an email cannot be sent, or if the transaction that enqueued or cancelled it is still open.
         """
@@ -101,15 +95,14 @@ class InlineDelivery:
         delivery = build_email_delivery(written[0].build_settings(self._settings), Signals(), process="test")
         dispatch = replace(delivery.dispatch, providers=dict.fromkeys(delivery.dispatch.providers, self._provider))
         delivery = replace(delivery, dispatch=dispatch)
-        uses_real_time = at is None and not is_clock_moved()
         with closing(delivery.database):
-            for each in written:
-                if uses_real_time:
+            if at is None and not is_clock_moved():
+                for each in written:
                     delivery.deliver(each.id)
-                    continue
-                with _simulate_time(delivery.database, each, at) as is_due:
-                    if is_due:
-                        delivery.deliver(each.id)
+            else:
+                for email, due_at in _list_due_emails(_fetch_pending_emails(delivery.database, written), at):
+                    with _simulate_time(delivery.database, email, due_at):
+                        delivery.deliver(email.id)
             with delivery.database.connection() as connection:
                 failed = connection.execute(
                     """SELECT id, status, error_code, error_message FROM email_messages
@@ -124,28 +117,25 @@ class InlineDelivery:
         channel = replace(
             cast("MailChannel", build_email_delivery(settings, Signals(), process="test").channel),
             templates=open_project_templates(settings, ""),
-            stores=build_attachment_stores(settings, _MemoryFiles(self._record.sqlite.files)),
+            stores=build_attachment_stores(settings, RecordedFiles(self._record.files)),
             queue_snapshot=lambda _snapshot: None,
             budget=None,
             database=None,
         )
         sqlite = self._record.sqlite
-        waiting_keys = set()
-        for row in sqlite.list_rows(MAILS):
-            if row.get("sent_at") or row.get("failed_at") or row["ordering_key"] in waiting_keys:
-                continue
-            id_ = UUID(row["id"])
-            now = _choose_delivery_time(parse_time(row["send_at"]), at)
-            if now is None:
-                if row["ordering_key"] is not None:
-                    waiting_keys.add(row["ordering_key"])
-                continue
+        rows = {UUID(row["id"]): row for row in sqlite.list_rows(MAILS)}
+        pending = [
+            _PendingEmail(id_, row["created_at"], parse_time(row["send_at"]), row["ordering_key"])
+            for id_, row in rows.items()
+            if not row.get("sent_at") and not row.get("failed_at")
+        ]
+        for email, due_at in _list_due_emails(pending, at):
             try:
-                self._send_row(channel, row, now)
+                self._send_row(channel, rows[email.id], due_at)
             except DeliveryError as error:
-                sqlite.update(id_, failed_at=now, error_code=error.code, error_message=str(error))
+                sqlite.update(email.id, failed_at=due_at, error_code=error.code, error_message=str(error))
             else:
-                sqlite.update(id_, sent_at=now)
+                sqlite.update(email.id, sent_at=due_at)
         return [
             _Failure(UUID(row["id"]), Status.FAILED, row["error_code"], row["error_message"])
             for row in sqlite.list_rows(MAILS)
@@ -166,34 +156,48 @@ class InlineDelivery:
         self._provider.send(channel.prepare(message), Deadline(math.inf))
 
 
-def _choose_delivery_time(send_at: datetime | None, at: datetime | None) -> datetime | None:
-    """Return the time at which to deliver an email, or None if it is not due."""
+def _fetch_pending_emails(database: Database, written: list[RecordedRow]) -> list[_PendingEmail]:
+    with database.connection() as connection:
+        rows = connection.execute(
+            "SELECT id, send_at, ordering_key FROM email_messages WHERE id = ANY (%s) AND status = 'PENDING'",
+            [[each.id for each in written]],
+        ).fetchall()
+    columns = {id_: others for id_, *others in rows}
+    return [_PendingEmail(each.id, each.written_at, *columns[each.id]) for each in written if each.id in columns]
+
+
+def _list_due_emails(emails: list[_PendingEmail], at: datetime | None) -> list[tuple[_PendingEmail, datetime]]:
+    """Return the emails that are due by ``at``, each with the time when it became due, earliest first.
+
+    ``emails`` must be in the order in which they were enqueued.
+    """
     now = at or datetime.now(UTC)
-    if send_at is not None and send_at > now:
-        return None
-    return now.astimezone(UTC)
+    due_at_by_key: dict[str, datetime] = {}
+    due = []
+    for email in emails:
+        # An email that exists is never too new, even if the test has moved time backwards.
+        due_at = min(email.written_at, now)
+        if email.send_at is not None:
+            due_at = max(due_at, email.send_at)
+        if email.ordering_key is not None:
+            due_at = max(due_at, due_at_by_key.get(email.ordering_key, due_at))
+            due_at_by_key[email.ordering_key] = due_at
+        if due_at <= now:
+            due.append((email, due_at.astimezone(UTC)))
+    return sorted(due, key=itemgetter(1))
 
 
 @contextmanager
-def _simulate_time(database: Database, email: RecordedRow, at: datetime | None) -> Iterator[bool]:
-    """Yield whether the email is due. If so, make its row as old as it is in the test, until the block ends.
+def _simulate_time(database: Database, email: _PendingEmail, now: datetime) -> Iterator[None]:
+    """Make the email's row due, and as old as it is at the test's time ``now``, until the block ends.
 
     Workers take the time from the database, whose clock a test cannot move.
     """
     with database.connection() as connection:
-        times = connection.execute(
-            """SELECT created_at, due_at, send_at, expires_at FROM email_messages
-                WHERE id = %s AND status = 'PENDING'""",
-            [email.id],
-        ).fetchone()
-    if times is None:
-        yield False
-        return
+        [times] = connection.execute(
+            "SELECT created_at, due_at, send_at, expires_at FROM email_messages WHERE id = %s", [email.id]
+        ).fetchall()
     _, _, send_at, expires_at = times
-    now = _choose_delivery_time(send_at, at)
-    if now is None:
-        yield False
-        return
     age = max(now - max(email.written_at, send_at or email.written_at), timedelta(0))
     is_expired = None if expires_at is None else expires_at <= now
     with database.connection() as connection:
@@ -204,7 +208,7 @@ def _simulate_time(database: Database, email: RecordedRow, at: datetime | None) 
             [age, is_expired, email.id],
         )
     try:
-        yield True
+        yield
     finally:
         with database.connection() as connection:
             connection.execute(

@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import fields, replace
 from datetime import datetime
 from pathlib import Path
 from typing import Any
 
 from outbox_mail.constants import PRERENDERED_NAMES
+from outbox_mail.mail.attachments.content import LoadedAttachment
 from outbox_mail.mail.compose.content import RenderedContent
 from outbox_mail.mail.compose.prerendered import parse_prerendered_content
 from outbox_mail.mail.message import ESSENTIAL_TAG, Message
 from outbox_mail.mail.parameter_types.restore import restore_parameters
+from outbox_mail.mail.providers.email_parts import AttachedFile, extract_bodies_and_attachments
 from outbox_mail.mail.secrets.keys import load_producer_keys
 from outbox_mail.mail.secrets.stored_parameters import decrypt_parameter_types, decrypt_parameters, get_secret_names
 from outbox_mail.mail.templates import Templates
@@ -61,15 +63,27 @@ def render_message(message: Message, *places: str | Path) -> RenderedContent:
     return templates.render(message.template, values, locale=message.locale, schema_version=message.schema_version)
 
 
-def extract_prerendered_content(parameters: Mapping[str, Any]) -> RenderedContent:
+def extract_prerendered_content(
+    parameters: Mapping[str, Any], chunks: Sequence[LoadedAttachment] = ()
+) -> RenderedContent:
     """Return the content of a prerendered email, extracting the bodies from its MIME parts."""
-    content = parse_prerendered_content(parameters, ())
-    if content.entity is None:
-        return content
-    parts = [content.entity.head, b"\r\n"]
-    content.entity.write_body(parts.append)
-    mail = ReceivedEmail(1, "", (), b"".join(parts))
+    content = parse_prerendered_content(parameters, chunks)
+    mail = ReceivedEmail(1, "", (), _serialize_entity(content))
     return replace(content, text=mail.text, html=mail.html)
+
+
+def extract_prerendered_files(content: RenderedContent) -> Sequence[AttachedFile]:
+    """Return the attachments and inline images in the MIME parts of a prerendered email."""
+    _, _, files = extract_bodies_and_attachments(_serialize_entity(content))
+    return files
+
+
+def _serialize_entity(content: RenderedContent) -> bytes:
+    parts: list[bytes] = []
+    if content.entity is not None:
+        parts += [content.entity.head, b"\r\n"]
+        content.entity.write_body(parts.append)
+    return b"".join(parts)
 
 
 def _build_message(row: dict[str, Any]) -> Message:

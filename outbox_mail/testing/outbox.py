@@ -6,7 +6,7 @@ import json
 import reprlib
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import cached_property
+from functools import cached_property, partial
 from operator import methodcaller
 from typing import Any, Final, TypeVar
 from uuid import UUID
@@ -14,15 +14,21 @@ from uuid import UUID
 from outbox_mail.constants import PRERENDERED_NAMES
 from outbox_mail.mail.addresses import parse_mailbox
 from outbox_mail.mail.addresses.canonical import Address, normalize_mailboxes
+from outbox_mail.mail.attachments.content import LoadedAttachment
+from outbox_mail.mail.attachments.deserialize import parse_attachment_refs
 from outbox_mail.mail.compose.content import RenderedContent
+from outbox_mail.mail.message import AttachmentRef
 from outbox_mail.mail.parameter_types.restore import restore_parameters
+from outbox_mail.mail.providers.email_parts import AttachedFile
 from outbox_mail.mail.secrets.keys import load_producer_keys
 from outbox_mail.mail.secrets.stored_parameters import decrypt_parameter_types, decrypt_parameters, get_secret_names
 from outbox_mail.mail.templates.names import PLAIN
 from outbox_mail.mail.templates.plain import build_plain_content
 from outbox_mail.outbox.write.json_object import encode_json_object
-from outbox_mail.testing.enqueued_messages import extract_prerendered_content
+from outbox_mail.runtime.wiring import build_attachment_stores
+from outbox_mail.testing.enqueued_messages import extract_prerendered_content, extract_prerendered_files
 from outbox_mail.testing.project_settings import open_project_templates
+from outbox_mail.testing.recorded_attachments import RecordedAttachment, RecordedFiles
 from outbox_mail.testing.recorder import (
     EVENTS,
     MAILS,
@@ -94,6 +100,8 @@ class RecordedEmail(RecordedMessage):
     """An email that was enqueued during a test."""
 
     settings: Mapping[str, Any] = field(compare=False)
+    files: Mapping[str, bytes] = field(default_factory=dict, compare=False, kw_only=True)
+    """The content of the test's attachments that have no store, by ``storage_ref``."""
 
     @property
     def template(self) -> str:
@@ -125,7 +133,8 @@ class RecordedEmail(RecordedMessage):
         if self.template == PLAIN:
             return build_plain_content(self.parameters)
         if self.template in PRERENDERED_NAMES:
-            return extract_prerendered_content(self.parameters)
+            # The row's attachments are the chunks of a large email.
+            return extract_prerendered_content(self.parameters, self._load_files(self._attachment_refs))
         templates = open_project_templates(self.written.build_settings(self.settings), self.written.database_url)
         types = decrypt_parameter_types(self.row["id"], self.row.get("parameter_types"), load_producer_keys())
         values = restore_parameters(self.parameters, types)
@@ -147,6 +156,31 @@ class RecordedEmail(RecordedMessage):
     def html(self) -> str:
         """The rendered HTML body, or an empty string if the template has none."""
         return self.content.html or ""
+
+    @property
+    def attachments(self) -> list[RecordedAttachment]:
+        """The files that were enqueued with the email, including inline images."""
+        if self.template in PRERENDERED_NAMES:
+            return [_describe_mime_file(file) for file in extract_prerendered_files(self.content)]
+        return [
+            RecordedAttachment(ref.filename, ref.content_type, ref.content_id, partial(self._read_file, ref))
+            for ref in self._attachment_refs
+        ]
+
+    @property
+    def _attachment_refs(self) -> Sequence[AttachmentRef]:
+        return parse_attachment_refs(self.row["attachments"])
+
+    def _read_file(self, ref: AttachmentRef) -> bytes:
+        [file] = self._load_files([ref])
+        return file.data
+
+    def _load_files(self, refs: Sequence[AttachmentRef]) -> Sequence[LoadedAttachment]:
+        if not refs:
+            return ()
+        settings = self.written.build_settings(self.settings)
+        stores = build_attachment_stores(settings, RecordedFiles(self.files))
+        return stores.load(refs, timeout_seconds=settings.send_deadline_seconds)
 
     def __repr__(self) -> str:
         recipients = ", ".join([*self.to, *self.row["cc"], *self.row["bcc"]])
@@ -265,7 +299,7 @@ class RecordedOutbox:
         states = self._fetch_states(MAILS)
         removals = self._record.fetch_removals(states)
         return [
-            RecordedEmail(written, outcome, self._settings, removal=removals.get(written.id))
+            RecordedEmail(written, outcome, self._settings, removal=removals.get(written.id), files=self._record.files)
             for written, outcome in states
         ]
 
@@ -274,6 +308,10 @@ class RecordedOutbox:
 
     def _list_duplicate_keys(self, table: str) -> list[str]:
         return [str(state.written.row["idempotency_key"]) for state in self._fetch_states(table, repeats=True)]
+
+
+def _describe_mime_file(file: AttachedFile) -> RecordedAttachment:
+    return RecordedAttachment(file.filename_with_extension, file.media_type, file.content_id, lambda: file.data)
 
 
 def _is_listed(message: RecordedMessage) -> bool:

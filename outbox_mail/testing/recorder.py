@@ -120,6 +120,8 @@ class OutboxRecorder:
         """The outcomes of finished transactions, by database URL and transaction id."""
         self._writers: Final[dict[UUID, tuple[int, Any]]] = {}
         """The thread and the driver's connection that wrote each row, if the connection is synchronous."""
+        self.files: Final[dict[str, bytes]] = {}
+        """The content of the attachments that have no store, by ``storage_ref``."""
         self.sqlite: Final = SqliteOutbox()
 
     @contextmanager
@@ -220,6 +222,7 @@ class OutboxRecorder:
 
     def _build_recording_wrappers(self, table: str) -> dict[str, Callable[..., Any]]:
         def run(handle: Any, statements: Statements) -> list[UUID]:
+            self._record_files(statements)
             connection = unwrap_connection(handle)
             if is_sync_sqlite(connection):
                 return self._write_to_memory(connection, table, statements)
@@ -230,6 +233,7 @@ class OutboxRecorder:
             return ids
 
         async def run_async_(handle: Any, statements: Statements) -> list[UUID]:
+            self._record_files(statements)
             connection = await unwrap_async_connection(handle)
             if is_async_sqlite(connection):
                 return list(await connection.run_sync(self._write_to_memory, table, statements))
@@ -296,14 +300,18 @@ class OutboxRecorder:
         arguments = inspect.getgeneratorlocals(statements)
         spec = EMAIL_MESSAGES if table == MAILS else OUTBOX_EVENTS
         ids = self.sqlite.write(connection, spec, arguments["rows"], arguments.get("conflicts"))
-        if arguments.get("related") is not None:
-            self.sqlite.files.update(arguments["related"].find_contents(arguments["rows"]))
         for id_ in ids:
             self._written.setdefault(id_, RecordedRow(table, self.sqlite.rows[table][id_], str(id_), "", repeats=False))
         return ids
 
     def _cancel_in_memory(self, connection: Any, statements: Any) -> cancellation.CancelResult:
         return self.sqlite.cancel(connection, inspect.getgeneratorlocals(statements)["selector"])
+
+    def _record_files(self, statements: Statements) -> None:
+        # Only the writer's connection could read uncommitted files back, and it may be asynchronous.
+        arguments = inspect.getgeneratorlocals(statements)
+        if arguments.get("related") is not None:
+            self.files.update(arguments["related"].find_contents(arguments["rows"]))
 
     def _record_row(self, written: RecordedRow) -> None:
         self._written.setdefault(written.id, replace(written, repeats=written.row["id"] < self._start_id))

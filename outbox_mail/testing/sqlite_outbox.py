@@ -42,8 +42,6 @@ class SqliteOutbox:
         """Whether each message or update was committed or rolled back. Those of open transactions are absent."""
         self.rows: Final[dict[str, dict[UUID, dict[str, Any]]]] = {}
         """The columns that producers write, by table name and message id."""
-        self.files: Final[dict[str, bytes]] = {}
-        """The content of the attachments that have no store, by ``storage_ref``."""
         self._updates: Final[list[_Update]] = []
         self._trackers: Final[dict[Any, TransactionTracker]] = {}
         self._cleanup: Final = ExitStack()
