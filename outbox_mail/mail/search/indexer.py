@@ -20,7 +20,15 @@ from psycopg import Connection
 
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.search.subject_terms import HAS_SUBJECT_SQL, SUBJECT_TERMS_SQL, build_subject_terms
-from outbox_mail.mail.search.terms import ANY_PROVIDER_ID_QUERY, INDEXED_TERMS_SQL, LATE_SECONDS, UNINDEXED_SEARCH_LIMIT
+from outbox_mail.mail.search.terms import (
+    ANY_PROVIDER_ID_QUERY,
+    FOLDED_TERM_SQL,
+    INDEXED_TERMS_SQL,
+    LATE_SECONDS,
+    NEEDS_FOLDING_SQL,
+    TERMS_SQL,
+    UNINDEXED_SEARCH_LIMIT,
+)
 from outbox_mail.mail.templates.names import PRERENDERED
 from outbox_mail.outbox.db.timeouts import INDEX_SCAN_SETTINGS, set_transaction_parameters
 from outbox_mail.outbox.retention import sleep
@@ -90,6 +98,12 @@ _REMOVE_OUTDATED: Final = f"""
 _REMOVE_WITHOUT_SUBJECT: Final = f"""
     DELETE FROM email_search s WHERE s.message_id > %(after)s AND s.message_id <= %(last)s
         AND CASE WHEN NOT {HAS_SUBJECT_SQL} THEN (SELECT true FROM {MAIL.table} m WHERE m.id = s.message_id) END"""
+# The entry is extended instead of replaced, because an archived email's subject would not be rendered again.
+_ADD_FOLDED_TERMS: Final = f"""
+    UPDATE email_search s SET words = s.words || array_to_tsvector(ARRAY[{FOLDED_TERM_SQL}]) || coalesce(
+        (SELECT {TERMS_SQL} FROM {MAIL.table} m WHERE m.id = s.message_id),
+        (SELECT {TERMS_SQL} FROM {MAIL.archive} m WHERE m.id = s.message_id), '')
+    WHERE s.message_id > %(after)s AND s.message_id <= %(last)s AND {NEEDS_FOLDING_SQL}"""
 _REMOVE_SUBJECT_TERMS: Final = f"""
     UPDATE email_search s SET words = ts_delete(s.words, {SUBJECT_TERMS_SQL})
     WHERE s.message_id = ANY (%s) AND CASE WHEN {HAS_SUBJECT_SQL} THEN true END RETURNING s.message_id"""
@@ -248,4 +262,5 @@ def _sync_index_batch(
     _add_entries(connection, missing, render_subjects)
     connection.execute(_ADD_ARCHIVED_BATCH, bounds)
     connection.execute(_REMOVE_BATCH, bounds)
+    connection.execute(_ADD_FOLDED_TERMS, bounds)
     return bounds["last"]

@@ -1,6 +1,7 @@
 """Define the terms by which an email can be found, and build search queries for them.
 
 The terms are the recipient addresses and domains, the words in addresses and display names, and the template name.
+Words that are not ASCII are stored both as written and folded, which means without case and accents.
 The search index also stores a digest of the provider's message id.
 """
 
@@ -15,6 +16,7 @@ from typing import Final
 from outbox_mail.constants import MAX_RECIPIENTS
 from outbox_mail.mail.addresses import MailboxError, parse_mailbox
 from outbox_mail.mail.outbox import MAIL
+from outbox_mail.mail.search.folding import build_fold_name_sql, fold_name, list_stored_spellings
 from outbox_mail.mail.search.subject_terms import build_subject_tsquery
 
 UNINDEXED_SEARCH_LIMIT: Final = 20_000
@@ -35,20 +37,37 @@ Above this size, only some recipients are indexed, and their display names may b
 limited to 1 MB, and one oversized row would break search for all messages.
 """
 
+_MAX_FOLDED_BYTES: Final = 50_000
+"""The maximum total size of the recipients whose names are folded. Folding can make a text eleven times as long."""
+
+_SEPARATORS: Final = r"[\x01-/:-@[-`{-\x7f]+"
+# A control character cannot be part of an address or a word.
+FOLDED_TERM_SQL: Final = "chr(1)"
+"""SQL for the term that marks an index entry whose names have been folded."""
+NEEDS_FOLDING_SQL: Final = f"""CASE WHEN NOT s.words @@ quote_literal({FOLDED_TERM_SQL})::tsquery
+    THEN octet_length(s.words::text) > length(s.words::text) ELSE false END"""
+"""SQL that tests whether the index entry ``s`` has non-ASCII terms that may lack their folded form."""
+
 # Lowercase in the C locale first, because a Turkish database locale would not map I to i. The default locale then
 # handles the non-ASCII letters.
 TERMS_SQL: Final = rf"""array_to_tsvector(array_remove(ARRAY(
     SELECT left(unnest(
-        regexp_split_to_array(lower(before COLLATE "default") COLLATE "C", '[\x01-/:-@[-`{{-\x7f]+')
+        regexp_split_to_array(lower(before COLLATE "default") COLLATE "C", '{_SEPARATORS}')
+        || CASE WHEN is_foldable THEN array_append(
+            regexp_split_to_array({build_fold_name_sql("before")} COLLATE "C", '{_SEPARATORS}'), {FOLDED_TERM_SQL}) END
         || ARRAY[address, lower(address COLLATE "default") COLLATE "C", '@' || split_part(address, '@', -1)]
     ), {_MAX_TERM_CHARS})
-    FROM (SELECT split_part(lower(t COLLATE "C"), '@', 1) AS before, lower({ADDRESS_SQL} COLLATE "C") AS address
-        FROM (SELECT m."to" || m.cc || m.bcc AS everybody OFFSET 0) r, unnest(everybody[
-            1:CASE WHEN octet_length(everybody::text) > {_MAX_BYTES} THEN 50 ELSE {MAX_RECIPIENTS} END]) whole,
+    FROM (SELECT split_part(lower(t COLLATE "C"), '@', 1) AS before, lower({ADDRESS_SQL} COLLATE "C") AS address,
+            octet_length(t) > length(t) AND size <= {_MAX_FOLDED_BYTES}
+                AND getdatabaseencoding() = 'UTF8' AS is_foldable
+        FROM (SELECT everybody, octet_length(everybody::text) AS size
+            FROM (SELECT m."to" || m.cc || m.bcc AS everybody OFFSET 0) e OFFSET 0) r, unnest(everybody[
+            1:CASE WHEN size > {_MAX_BYTES} THEN 50 ELSE {MAX_RECIPIENTS} END]) whole,
             right(whole, 2000) t WHERE t IS NOT NULL OFFSET 0) mailbox) || ('/' || m.template), ''))"""
 """SQL that computes the search terms of the message row ``m``."""
 
-WORDS_MATCH_SQL: Final = f"""coalesce((SELECT s.words FROM email_search s WHERE s.message_id = m.id), {TERMS_SQL})
+WORDS_MATCH_SQL: Final = f"""coalesce(
+    (SELECT s.words FROM email_search s WHERE s.message_id = m.id AND NOT {NEEDS_FOLDING_SQL}), {TERMS_SQL})
     @@ %(words)s::tsquery"""
 """SQL that tests whether the message row ``m``, indexed or not, matches the ``words`` parameter."""
 
@@ -136,16 +155,26 @@ def _build_recipient_query(recipient: str) -> str:
         return _join_terms_with_or(
             sorted({f"@{form.rpartition('@')[2]}" for form in list_address_variants(f"x{text}")})
         )
-    words = [_build_prefix_query(word) for word in _SPLIT.split(recipient.strip()) if word]
+    words = [_build_prefix_query(_list_lowercase_spellings(word)) for word in _SPLIT.split(recipient.strip()) if word]
+    if not words:
+        return _quote_tsquery_term(text)
     # The fragment may also be the start of a domain.
-    return f"({' & '.join(words)} | {_quote_tsquery_term('@' + text)}:*)" if words else _quote_tsquery_term(text)
+    alternatives = [" & ".join(words), f"{_quote_tsquery_term('@' + text)}:*"]
+    if not recipient.isascii():
+        folded_words = [word for word in _SPLIT.split(fold_name(recipient)) if word]
+        alternatives.append(" & ".join(_build_prefix_query(list_stored_spellings(word)) for word in folded_words))
+    return f"({' | '.join(filter(None, alternatives))})"
 
 
-def _build_prefix_query(word: str) -> str:
-    """Build a ``tsquery`` for the words that start with ``word``, however the database's locale lowercases them."""
+def _list_lowercase_spellings(word: str) -> set[str]:
+    """Return the ways in which a database's locale may lowercase ``word``."""
     # ICU lowercases as Python does. libc maps one letter at a time, which differs for İ and a final Σ.
-    by_letter = "".join(letter.lower()[0] for letter in word)
-    prefixes = [f"{_quote_tsquery_term(spelling)}:*" for spelling in sorted({word.lower(), by_letter})]
+    return {word.lower(), "".join(letter.lower()[0] for letter in word)}
+
+
+def _build_prefix_query(spellings: set[str]) -> str:
+    """Build a ``tsquery`` for the words that start with any of the spellings."""
+    prefixes = [f"{_quote_tsquery_term(spelling)}:*" for spelling in sorted(spellings)]
     return f"({' | '.join(prefixes)})"
 
 

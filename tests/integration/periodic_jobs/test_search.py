@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from typing import Any
-from uuid import UUID
+from uuid import UUID, uuid4
 
 import psycopg
 import pytest
 from psycopg.sql import SQL
 
 from outbox_mail.mail.search.indexer import update_search_index
+from outbox_mail.mail.search.terms import TERMS_SQL, build_tsquery
 from outbox_mail.operations.filters import MessageFilter
 from outbox_mail.operations.messages.queries import list_messages
 from outbox_mail.outbox.status import Status
@@ -61,8 +62,10 @@ def test_new_mail_is_found_after_a_run(connection: Connection) -> None:
             FROM generate_series(1, 999) n)""",
         """(SELECT array_agg((SELECT string_agg(md5((n * 1000 + word)::text), ' ') FROM generate_series(1, 200) word)
             || ' <bob@example.com>') FROM generate_series(1, 500) n)""",
+        """(SELECT array_agg((SELECT string_agg(chr(65018) || n || 'x' || word, '') FROM generate_series(1, 100) word)
+            || ' <bob@example.com>') FROM generate_series(1, 50) n)""",
     ],
-    ids=["none among them", "a list in a list", "long addresses", "long names"],
+    ids=["none among them", "a list in a list", "long addresses", "long names", "names that folding expands"],
 )
 def test_malformed_recipients_do_not_block_indexing(connection: Connection, recipients: str) -> None:
     insert_email(connection, to=SQL(recipients))
@@ -143,3 +146,63 @@ def test_incomplete_results_are_flagged(connection: Connection) -> None:
     assert not list_messages(connection, ADA).complete
     update_search_index(connection)
     assert list_messages(connection, ADA).complete
+
+
+NAMES = {
+    "Jan Müller": ["muller", "MÜLLER", "jan mul", "mu\u0308ller", "Múller"],
+    "Zoe\u0308 Strauß": ["zoë", "STRAUSS", "strauß"],
+    "İpek Yılmaz": ["ipek yilmaz", "YILMAZ", "İPEK"],
+    "Rene Dupont": ["René"],
+    "Nguyễn Łukasz": ["nguyen", "łukasz"],
+    "Γιώργος": ["γιωργος", "ΓΙΩΡΓΟΣ"],
+    "ПЁТР": ["петр"],
+    "김민준": ["김민"],
+}
+
+
+def test_names_ignore_case_and_accents(connection: Connection) -> None:
+    ids = {name: insert_email(connection, to=[f"{name} <customer@example.com>"]) for name in NAMES}
+    update_search_index(connection)
+
+    for name, spellings in NAMES.items():
+        for spelling in spellings:
+            found = list_messages(connection, MessageFilter(recipient=spelling)).messages
+            assert [row["id"] for row in found] == [ids[name]], spelling
+
+
+def test_entry_without_folded_names_is_completed_once(connection: Connection, monkeypatch: pytest.MonkeyPatch) -> None:
+    muller = MessageFilter(recipient="muller")
+    id_ = insert_email(connection, to=["Jan Müller <jan@example.com>"])
+    connection.execute(
+        "INSERT INTO email_search SELECT id, created_at, array_to_tsvector('{jan,müller,kept}') FROM email_messages"
+    )
+    with monkeypatch.context() as patch:
+        patch.setattr("outbox_mail.operations.messages.search._SCAN_LIMIT", 10)
+        assert [row["id"] for row in list_messages(connection, muller).messages] == [id_]
+
+    update_search_index(connection)
+    [(version, terms)] = connection.execute("SELECT xmin, tsvector_to_array(words) FROM email_search")
+    connection.execute("UPDATE email_search_progress SET complete_at = NULL")
+    update_search_index(connection)
+
+    assert [row["id"] for row in list_messages(connection, muller).messages] == [id_]
+    assert {"müller", "kept"} < set(terms)
+    assert connection.execute("SELECT xmin FROM email_search").fetchall() == [(version,)]
+
+
+@pytest.mark.parametrize(("encoding", "name"), [("UTF8", "Γιώργος Müller"), ("LATIN1", "Jan Müller")])
+def test_name_is_found_in_a_database_with_the_c_locale(
+    connection: Connection, database_url: str, encoding: str, name: str
+) -> None:
+    database = f"search_{uuid4().hex}"
+    connection.execute(f"CREATE DATABASE {database} ENCODING '{encoding}' LOCALE 'C' TEMPLATE template0".encode())
+    try:
+        with psycopg.connect(database_url, dbname=database) as other:
+            other.execute("""CREATE TABLE m ("to" text[], cc text[], bcc text[], template text DEFAULT 'T')""")
+            other.execute("INSERT INTO m VALUES (%s)", [[f"{name} <jan@example.com>"]])
+            sql = f"SELECT {TERMS_SQL} @@ %s::tsquery FROM m"
+            found = other.execute(sql.encode(), [build_tsquery([name.upper()])]).fetchall()
+    finally:
+        connection.execute(f"DROP DATABASE {database} WITH (FORCE)".encode())
+
+    assert found == [(True,)]
