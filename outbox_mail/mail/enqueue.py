@@ -173,7 +173,8 @@ def enqueue_many(
     Args:
         handle: As in ``enqueue()``.
         messages: A dict of ``enqueue()`` arguments for each email. Batches of thousands are fine. Attachments without
-            a store may total 50 MB, and a file that several emails share is stored and counted once.
+            a store may total 50 MB, and a file that several emails share is stored and counted once. The limit is
+            checked as each email is read.
         manifests: As in ``enqueue()``.
         on_error: Called with the index and error of each invalid or conflicting email, after the others are written.
             That email's id is None.
@@ -407,14 +408,29 @@ class _Batch:
         self._invalid: dict[int, InvalidRequestError] = {}
         self.rows = build_rows(
             "messages",
-            messages,
+            self._read_within_limit(messages),
             "enqueue",
-            lambda message: _build_row(message, manifests, self.files),
+            lambda message: self._build_row(message, manifests),
             None if on_error is None else self._invalid,
         )
         self._count = len(self.rows) + len(self._invalid)
         self._indexes = [index for index in range(self._count) if index not in self._invalid]
         """The index in ``messages`` of each row."""
+
+    def _read_within_limit(self, messages: Iterable[MessageRequest]) -> Iterator[MessageRequest]:
+        # The check runs between two emails, so that it rejects the batch instead of reaching on_error.
+        for message in messages:
+            yield message
+            self.files.require_within_limit()
+
+    def _build_row(self, message: MessageRequest, manifests: ManifestSource | None) -> Row:
+        file_count = self.files.count
+        try:
+            return _build_row(message, manifests, self.files)
+        except InvalidRequestError:
+            # The files of a skipped email must neither count towards the limit nor stay in memory.
+            self.files.truncate(file_count)
+            raise
 
     def list_errors(self) -> list[tuple[int, InvalidRequestError]]:
         """Return the index in ``messages`` and the error of each skipped email, in order."""

@@ -40,6 +40,12 @@ class PendingFiles:
 
     def __init__(self) -> None:
         self._refs: Final[dict[bytes, str]] = {}
+        self._size_bytes = 0
+
+    @property
+    def count(self) -> int:
+        """The number of files."""
+        return len(self._refs)
 
     def add(self, attachment: Attachment) -> Attachment:
         """Keep the attachment's content, if it has any, and return the attachment to put in the email's row."""
@@ -47,7 +53,23 @@ class PendingFiles:
             return attachment
         if attachment.content not in self._refs:
             self._refs[attachment.content] = build_database_ref(uuid4())
+            self._size_bytes += len(attachment.content)
         return replace(attachment, storage_ref=self._refs[attachment.content], content=None)
+
+    def truncate(self, count: int) -> None:
+        """Keep only the first ``count`` files that were added."""
+        while len(self._refs) > count:
+            content, _ = self._refs.popitem()
+            self._size_bytes -= len(content)
+
+    def require_within_limit(self) -> None:
+        """Raise ``InvalidRequestError`` if the files are too large for one call."""
+        if self._size_bytes > MAX_BATCH_FILE_BYTES:
+            raise InvalidRequestError(
+                "messages",
+                f"the attachments without a store are too large (at least {self._size_bytes} bytes in total)",
+                f"Use smaller batches of at most {MAX_BATCH_FILE_BYTES} bytes, or create the attachments with a store",
+            )
 
     def find_contents(self, rows: Sequence[Row]) -> dict[str, bytes]:
         """Return the files that the rows refer to, by ``storage_ref``."""
@@ -60,15 +82,9 @@ class PendingFiles:
         """Return whether any of the rows refers to one of the files."""
         return bool(self.find_contents(rows))
 
-    def require_writable(self, rows: Sequence[Row]) -> Generator[Statement, Rows]:
+    def require_writable(self) -> Generator[Statement, Rows]:
         """Raise an error if the database would refuse the files, which would abort the caller's transaction."""
-        size_bytes = sum(map(len, self.find_contents(rows).values()))
-        if size_bytes > MAX_BATCH_FILE_BYTES:
-            raise InvalidRequestError(
-                "messages",
-                f"the attachments without a store are too large ({size_bytes} bytes in total)",
-                f"Enqueue at most {MAX_BATCH_FILE_BYTES} bytes in each call, or pass store",
-            )
+        self.require_within_limit()
         [(may_insert,)] = yield Statement(_MAY_INSERT_SQL, {})
         if may_insert is None:
             raise MigrationError(

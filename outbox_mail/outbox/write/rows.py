@@ -64,8 +64,8 @@ class RelatedRows(Protocol):
     def is_needed_by(self, rows: Sequence[Row]) -> bool:
         """Return whether any of the messages has a related row."""
 
-    def require_writable(self, rows: Sequence[Row]) -> Generator[Statement, Rows]:
-        """Raise an error if the related rows of these messages cannot be written."""
+    def require_writable(self) -> Generator[Statement, Rows]:
+        """Raise an error if the related rows cannot be written."""
 
     def build_parameters(self, rows: Sequence[Row]) -> dict[str, str]:
         """Return the parameters of ``insert_sql`` for these messages."""
@@ -109,7 +109,7 @@ def _generate_statements(
     if not rows:
         return []
     if related is not None and related.is_needed_by(rows):
-        yield from related.require_writable(rows)
+        yield from related.require_writable()
     else:
         related = None
     is_plain = related is None and all(_LOOKUP_COLUMNS.isdisjoint(row) for row in rows)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import traceback
 from base64 import b64encode
 from dataclasses import replace
@@ -12,7 +13,7 @@ import psycopg
 import pytest
 import sqlalchemy as sa
 
-from outbox_mail import Attachment, IdempotencyKeyError, InvalidRequestError, enqueue, enqueue_many
+from outbox_mail import Attachment, IdempotencyKeyError, InvalidRequestError, aenqueue_many, enqueue, enqueue_many
 from outbox_mail.constants import MAX_ATTACHMENT_BYTES
 from outbox_mail.errors import MigrationError
 from outbox_mail.mail.attachments import pending_files
@@ -146,6 +147,46 @@ def test_size_limits(connection: Connection, monkeypatch: pytest.MonkeyPatch) ->
     enqueue_many(connection, [build_email(b"abc"), build_email(b"abc")])
 
     assert fetch_files(connection) == [b"abc"]
+
+
+@pytest.mark.parametrize("on_error", [None, pytest.fail], ids=["default", "on_error"])
+@pytest.mark.parametrize("is_async", [False, True], ids=["sync", "async"])
+def test_batch_is_read_only_up_to_the_limit(
+    connection: Connection, database_url: str, is_async: bool, on_error: Any
+) -> None:
+    numbers = iter(range(60))
+    emails = (build_email(bytes([number]) * 1_000_000) for number in numbers)
+
+    async def enqueue_async() -> None:
+        async with await psycopg.AsyncConnection.connect(database_url) as handle:
+            await aenqueue_many(handle, emails, on_error=on_error)
+
+    with pytest.raises(InvalidRequestError, match=r"^messages: .*smaller batches.*a store"):
+        asyncio.run(enqueue_async()) if is_async else enqueue_many(connection, emails, on_error=on_error)
+
+    assert next(numbers) == 51
+    assert fetch_files(connection) == []
+
+
+def test_files_of_skipped_emails_do_not_count(connection: Connection, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pending_files, "MAX_BATCH_FILE_BYTES", 4)
+    emails = [build_email(b"ab"), build_email(b"ab", b"cd", b"skipped", sensitive=["absent"]), build_email(b"cd")]
+
+    ids = enqueue_many(connection, emails, on_error=lambda _index, _error: None)
+
+    assert [id_ is None for id_ in ids] == [False, True, False]
+    assert fetch_attached(connection) == [b"ab", b"cd"]
+
+
+@pytest.mark.parametrize(("size_bytes", "read"), [(1, 51), (1_000_000, 26)])
+def test_attachments_are_read_only_up_to_the_limits(connection: Connection, size_bytes: int, read: int) -> None:
+    numbers = iter(range(60))
+    attachments = (Attachment.from_bytes(bytes(size_bytes), filename="a.pdf") for _ in numbers)
+
+    with pytest.raises(InvalidRequestError, match=r"^attachments: "):
+        enqueue(connection, **build_email(attachments=attachments))
+
+    assert next(numbers) == read
 
 
 def test_file_cannot_be_attached_by_reference(connection: Connection) -> None:
