@@ -67,7 +67,11 @@ def erase(
     from outbox_mail.mail.outbox import MAIL
     from outbox_mail.operations.filters import parse_message_id
     from outbox_mail.operations.privacy import erasure
-    from outbox_mail.operations.privacy.leftover_files import count_leftover_files, find_leftover_files
+    from outbox_mail.operations.privacy.leftover_files import (
+        count_leftover_files,
+        find_leftover_files,
+        find_queued_files,
+    )
 
     criteria = require_ids_or_filter(ids, build_filter(MAIL.name, {"to": to, "entity": entity_}))
     operator = get_operator_name(by)
@@ -81,6 +85,7 @@ def erase(
         if selected_ids and criteria and not yes:
             confirm(f"erase {format_message_count(len(selected_ids))}?")
         files = find_leftover_files(connection, selected_ids, read_owned_attachment_stores())
+        queued_files = find_queued_files(connection, selected_ids) - files
         erased = erasure.erase_messages(
             connection,
             selected_ids,
@@ -94,12 +99,16 @@ def erase(
     missing = erased.missing if ids else ()
     refused = {**erased.refused, **dict.fromkeys(missing, "there is no such message")}
     warn_leftover_files(count_leftover_files(files, erased.done))
-    _print_erasure("erased", erased.done, refused, json=json)
+    _print_erasure("erased", erased.done, refused, count_leftover_files(queued_files, erased.done), json=json)
 
 
 def _reapply_erasures(lists: list[Path], *, by: str, yes: bool, json: bool) -> None:
     from outbox_mail.operations.privacy import reapply_erasures
-    from outbox_mail.operations.privacy.leftover_files import count_leftover_files, find_leftover_files
+    from outbox_mail.operations.privacy.leftover_files import (
+        count_leftover_files,
+        find_leftover_files,
+        find_queued_files,
+    )
 
     log_path = _read_erasure_log_path()
     if log_path and Path(log_path).exists():
@@ -114,6 +123,7 @@ def _reapply_erasures(lists: list[Path], *, by: str, yes: bool, json: bool) -> N
         if count and not yes:
             confirm(f"erase {format_message_count(count)} again?")
         files = find_leftover_files(connection, restored.mail, read_owned_attachment_stores())
+        queued_files = find_queued_files(connection, restored.mail) - files
         erased = reapply_erasures.erase_restored_data(connection, restored, by=by, erasure_log_path=log_path)
         mentions = reapply_erasures.count_restored_mentions(connection, lists)
         if mentions:
@@ -122,11 +132,17 @@ def _reapply_erasures(lists: list[Path], *, by: str, yes: bool, json: bool) -> N
                 "log contains no addresses, so run outbox-mail person ADDRESS --erase for each recent request\n"
             )
     warn_leftover_files(count_leftover_files(files, erased.done))
-    _print_erasure("erased again", erased.done, erased.refused, json=json)
+    _print_erasure(
+        "erased again", erased.done, erased.refused, count_leftover_files(queued_files, erased.done), json=json
+    )
 
 
-def _print_erasure(past_tense: str, done: Sequence[UUID], refused: Mapping[UUID, str], *, json: bool) -> None:
+def _print_erasure(
+    past_tense: str, done: Sequence[UUID], refused: Mapping[UUID, str], files_queued: int, *, json: bool
+) -> None:
     """Print the result of an erasure. Exit with status 1 if a message could not be erased."""
+    from outbox_mail.operations.privacy.erasure_reports import describe_queued_files
+
     if json:
         print_json(
             {"action": "erase", "found": len(done) + len(refused), "done": done, "refused": list_reasons(refused)}
@@ -134,6 +150,8 @@ def _print_erasure(past_tense: str, done: Sequence[UUID], refused: Mapping[UUID,
     elif done or not refused:
         subject = str(done[0]) if len(done) == 1 else format_message_count(len(done))
         create_console().print(f"{subject} {past_tense}.")
+        if files_queued:
+            create_console().print(f"{describe_queued_files(files_queued)}.", soft_wrap=True)
     print_refusals(refused)
     if refused:
         raise typer.Exit(1)

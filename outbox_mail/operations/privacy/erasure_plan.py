@@ -33,7 +33,7 @@ from outbox_mail.operations.privacy.erasure_log import ERASE, FORGET, REDACT, ap
 from outbox_mail.operations.privacy.erasure_reports import ErasurePreview, ErasureReceipt
 from outbox_mail.operations.privacy.feedback_data import export_suppression
 from outbox_mail.operations.privacy.final_check import find_occurrences
-from outbox_mail.operations.privacy.leftover_files import count_leftover_files, find_leftover_files
+from outbox_mail.operations.privacy.leftover_files import count_leftover_files, find_leftover_files, find_queued_files
 from outbox_mail.operations.privacy.mentions import (
     FEEDBACK_COLUMNS,
     IMMUTABLE_COLUMNS,
@@ -206,6 +206,7 @@ def apply_erasure(
     if plan.preview.undecided:
         return _build_refusal(connection, plan, number, {}, 0)
     files = find_leftover_files(connection, plan.preview.ids, owned_stores)
+    queued_files = find_queued_files(connection, plan.preview.ids) - files
     try:
         with begin_unlimited_transaction(connection):
             _require_delivered(connection, plan)
@@ -217,6 +218,7 @@ def apply_erasure(
     return replace(
         receipt,
         files_left=count_leftover_files(files, plan.preview.ids),
+        files_queued=count_leftover_files(queued_files, plan.preview.ids),
         remaining=dict(Counter(table for table, _ in remaining_rows)),
         occurrences=[each.describe() for each in occurrences],
     )

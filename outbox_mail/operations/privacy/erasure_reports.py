@@ -68,6 +68,8 @@ class ErasureReceipt:
     """The records that prevented the erasure, because the operator has not said whose they are."""
     kept: int = 0
     """See ``ErasurePreview.kept``."""
+    files_queued: int = 0
+    """The number of attachment files that retention deletes after its grace period."""
 
     @property
     def is_complete(self) -> bool:
@@ -140,6 +142,14 @@ def describe_unrouted_events(count: int) -> str:
     return f"No destination is registered, so after erasure {format_quantity(count, 'event')} will never be delivered"
 
 
+def describe_queued_files(count: int) -> str:
+    """Return the notice that an erased email's files are not deleted immediately."""
+    return (
+        f"{format_quantity(count, 'attachment file')} will remain for at least another hour. "
+        "Retention then deletes each file that no other email uses"
+    )
+
+
 def describe_receipt(receipt: ErasureReceipt) -> Iterator[str]:
     """Yield a sentence for the suppression and for everything that the erasure left."""
     if receipt.undecided:
@@ -152,6 +162,8 @@ def describe_receipt(receipt: ErasureReceipt) -> Iterator[str]:
         return
     if receipt.suppression:
         yield f"The {_name_suppression(receipt.suppression)} was removed, so the address can receive email again"
+    if receipt.files_queued:
+        yield describe_queued_files(receipt.files_queued)
     if receipt.events_unrouted:
         yield describe_unrouted_events(receipt.events_unrouted)
     yield from _describe_linked_emails(receipt.linked)

@@ -1,4 +1,4 @@
-"""Find the attachment files that remain after their messages are erased, because the outbox may not delete them."""
+"""Find the attachment files that remain after their messages are erased, either for good or until retention runs."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from uuid import UUID
 
 from psycopg import Connection
 
-from outbox_mail.mail.attachments.database_refs import parse_database_ref
+from outbox_mail.mail.attachments.database_refs import DATABASE_REF_PREFIX, parse_database_ref
 from outbox_mail.mail.attachments.managed_files import is_managed_file
 from outbox_mail.mail.attachments.storage_ref import StorageRef
 from outbox_mail.mail.outbox import MAIL
@@ -19,6 +19,13 @@ _OWNED_FILES_SQL: Final = f"""
     FROM (SELECT id, attachments FROM {MAIL.table} UNION ALL SELECT id, attachments FROM {MAIL.archive}) m
         CROSS JOIN LATERAL jsonb_path_query(m.attachments, '$[*] ? (@.owned == true).storage_ref') f(ref)
     WHERE m.id = ANY (%s)"""
+_QUEUED_FILES_SQL: Final = f"""
+    SELECT m.id, f.ref #>> '{{}}'
+    FROM (SELECT id, attachments, '' AS prefix FROM {MAIL.table}
+        UNION ALL SELECT id, attachments, '{DATABASE_REF_PREFIX}' FROM {MAIL.archive}) m
+        CROSS JOIN LATERAL jsonb_path_query(m.attachments, '$[*] ? (@.owned == true).storage_ref') f(ref)
+    WHERE m.id = ANY (%s) AND starts_with(f.ref #>> '{{}}', m.prefix)"""
+"""A query for the files that erasure queues for deletion. An archived email keeps only its files in the database."""
 
 
 def find_leftover_files(
@@ -40,8 +47,19 @@ def find_leftover_files(
     return files
 
 
+def find_queued_files(connection: Connection[Any], ids: Iterable[UUID]) -> set[tuple[UUID, str]]:
+    """Return ``(message id, storage reference)`` for each attachment file that erasing would queue for deletion.
+
+    Call this function before erasing the messages. Retention deletes the files that are not also leftover files.
+    """
+    files: set[tuple[UUID, str]] = set()
+    for batch in split_into_batches(sorted(ids)):
+        files.update(connection.execute(_QUEUED_FILES_SQL, [batch]))
+    return files
+
+
 def count_leftover_files(files: Iterable[tuple[UUID, str]], erased: Iterable[UUID]) -> int:
-    """Count the distinct files in the result of ``find_leftover_files()`` whose messages were actually erased."""
+    """Count the distinct files, among those found before an erasure, whose messages were actually erased."""
     erased_ids = set(erased)
     return len({ref for id_, ref in files if id_ in erased_ids})
 
