@@ -126,3 +126,13 @@ def _is_part_of_spelling(text: str, index: int) -> bool:
 def escape_control_characters(value: object) -> str:
     """Convert ``value`` to a string, replacing control characters with escape sequences."""
     return replace_control_characters(str(value), lambda character: ascii(character)[1:-1])
+
+
+def format_size(size_bytes: int | None) -> str:
+    """Format a file size in decimal units, such as "1.2 MB"."""
+    if size_bytes is None:
+        return "size unknown"
+    for unit, unit_bytes in (("GB", 10**9), ("MB", 10**6), ("kB", 10**3)):
+        if size_bytes >= unit_bytes:
+            return f"{size_bytes / unit_bytes:,.1f} {unit}"
+    return format_quantity(size_bytes, "byte")

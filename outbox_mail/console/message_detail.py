@@ -34,10 +34,11 @@ from outbox_mail.operations.messages.resend import (
 )
 from outbox_mail.operations.messages.resend_template import CopyTemplate, choose_copy_template
 from outbox_mail.operations.messages.retry_now import RETRY_NOTICE, is_waiting_for_retry, retry_now
-from outbox_mail.operations.messages.sent_content import TemplateCache, reconstruct_content
+from outbox_mail.operations.messages.sent_content import SentContent, TemplateCache, reconstruct_content
 from outbox_mail.operations.messages.snapshot import begin_snapshot
 from outbox_mail.operations.messages.state import fetch_message_states
 from outbox_mail.operations.messages.timeline import build_timeline
+from outbox_mail.text import format_size
 
 
 def build_routes(console: Console) -> list[Route]:
@@ -85,7 +86,7 @@ def _show_message(request: PageRequest, parameters: Mapping[str, str] | None = N
         steps=steps,
         delivery=delivery,
         mail=mail,
-        attachments=() if row["template"] in PRERENDERED_NAMES and mail.subject is None else mail.attachments,
+        attachments=_list_attachments(row, mail),
         actions=[action for action in offered if action.applies_to(row["status"], row["error_code"])],
         may_retry=may_retry,
         copy_template=copy_template,
@@ -95,6 +96,13 @@ def _show_message(request: PageRequest, parameters: Mapping[str, str] | None = N
         idempotency_key=secrets.token_urlsafe(16),
         parameters=parameters,
     )
+
+
+def _list_attachments(row: Mapping[str, Any], mail: SentContent) -> list[tuple[str, str]]:
+    """Return the name and formatted size of each attachment that can be downloaded."""
+    if row["template"] in PRERENDERED_NAMES and mail.subject is None:
+        return []
+    return list(zip(mail.attachments, map(format_size, mail.attachment_sizes_bytes), strict=True))
 
 
 def _show_body(request: PageRequest) -> Response:
@@ -151,9 +159,11 @@ def _download(request: PageRequest) -> Response:
             download = download_attachment(connection, id_, int(file), settings, by=by)
         else:
             raise UsageError("file", "unknown file", "Use eml or the number of an attachment")
+    # A browser stays on the page during a download, so only the file's name can carry the warning.
+    filename = download.filename if download.is_complete else f"incomplete-{download.filename}"
     # The producer chose the content and its type, so the browser must never display it on the console's origin.
     headers = {
-        "Content-Disposition": f"attachment; filename*=UTF-8''{quote(download.filename, safe='')}",
+        "Content-Disposition": f"attachment; filename*=UTF-8''{quote(filename, safe='')}",
         "Content-Security-Policy": "sandbox; default-src 'none'",
     }
     return Response(download.data, media_type="application/octet-stream", headers=headers)

@@ -22,10 +22,10 @@ from outbox_mail.cli.output import (
     print_json,
 )
 from outbox_mail.cli.parsing import get_operator_name
-from outbox_mail.constants import ORDERING_HOLD_ID
+from outbox_mail.constants import ORDERING_HOLD_ID, PRERENDERED_NAMES
 from outbox_mail.errors import ConfigurationError, TemplateError
 from outbox_mail.outbox.status import Status
-from outbox_mail.text import format_quantity
+from outbox_mail.text import format_quantity, format_size
 
 if TYPE_CHECKING:
     from uuid import UUID
@@ -105,6 +105,7 @@ def _print_email(connection: Connection[Any], id_: UUID, outbox: Outbox, *, cont
         delivery = build_delivery_report(connection, email)
     if content:
         _record_parameter_view(connection, id_)
+    attachments = _measure_attachments(connection, email)
     if json:
         print_json(
             email
@@ -114,18 +115,47 @@ def _print_email(connection: Connection[Any], id_: UUID, outbox: Outbox, *, cont
                 "story": [step.as_json() for step in timeline.events],
                 "delivery": delivery.recipients,
                 "arrived": delivery.arrived,
+                "attachment_sizes_bytes": [size_bytes for _, size_bytes in attachments],
             }
         )
         return
     out = create_console()
     out.print(build_timeline_table(timeline))
     _print_delivery_report(delivery)
+    _print_attachments(attachments)
     if email["status"] == Status.SENT:
         out.print(f"\nView the content: outbox-mail read {id_}", soft_wrap=True)
     out.print()
     fields = dict(format_columns(email)) | {"status": build_state_cell(state)}
     out.print(build_field_grid(fields.items()))
     _print_email_attempts(email["attempts"])
+
+
+def _measure_attachments(connection: Connection[Any], email: dict[str, Any]) -> list[tuple[str, int | None]]:
+    """Return the name and size of each attachment. The size is None if this process cannot find the file."""
+    # The database role may not be allowed to read the column, and a pre-rendered email's files are not attachments.
+    if not email.get("attachments") or email["template"] in PRERENDERED_NAMES:
+        return []
+    from outbox_mail.operations.messages.attachment_files import measure_attachments
+    from outbox_mail.operations.messages.sent_content import list_attachments
+    from outbox_mail.settings import load_settings
+
+    refs = list_attachments(email)
+    try:
+        sizes = [each.size_bytes for each in measure_attachments(connection, refs, load_settings())]
+    except ConfigurationError:
+        # The rest of this command needs only the database URL.
+        sizes = [None] * len(refs)
+    return [(ref.filename, size_bytes) for ref, size_bytes in zip(refs, sizes, strict=True)]
+
+
+def _print_attachments(attachments: list[tuple[str, int | None]]) -> None:
+    if not attachments:
+        return
+    rows = [(str(number), name, format_size(size_bytes)) for number, (name, size_bytes) in enumerate(attachments, 1)]
+    out = create_console()
+    out.print()
+    out.print(build_table(("#", "attachment", "size"), rows, right=("#", "size")))
 
 
 def _print_email_attempts(attempts: list[dict[str, Any]]) -> None:

@@ -116,18 +116,26 @@ class AttachmentStores:
 
         Raises ``AttachmentError`` if the location is not allowed, is not a file or cannot be reached.
         """
-        ref, source, parts = self._find_source(storage_ref)
         try:
-            source.read(parts, 0, timeout_seconds)
+            self.measure_file(storage_ref, timeout_seconds=timeout_seconds)
         except FileNotFoundError:
             return False
-        except FileTooLargeError:
-            return True
-        except AttachmentError:
+        return True
+
+    def measure_file(self, storage_ref: str, *, timeout_seconds: float) -> int | None:
+        """Return the file's size in bytes, or None if it is being written, without reading its content.
+
+        Raises ``FileNotFoundError`` if the file does not exist, and otherwise the same errors as ``has_file()``.
+        """
+        ref, source, parts = self._find_source(storage_ref)
+        try:
+            return len(source.read(parts, 0, timeout_seconds))
+        except FileTooLargeError as error:
+            return error.size_bytes
+        except (FileNotFoundError, AttachmentError):
             raise
         except Exception as error:  # noqa: BLE001 - drivers raise whatever their SDK does
             raise_store_unavailable(ref, "read", error)
-        return True
 
     def remove(self, storage_ref: str) -> bool:
         """Delete a file from a folder. Return True if it was deleted, or False if it did not exist.

@@ -11,7 +11,7 @@ from outbox_mail.mail.attachments.database_refs import DATABASE_REF_PREFIX
 from outbox_mail.mail.attachments.stores import AttachmentStores
 from outbox_mail.operations.doctor.finding import CheckResult, pluralize, report_ok, report_problem, report_warning
 from outbox_mail.settings import Settings
-from outbox_mail.text import format_quantity
+from outbox_mail.text import format_quantity, format_size
 
 _ADVICE: Final = {
     "attachment_not_owned": "To have these files deleted once no message uses them, add their folder to "
@@ -86,4 +86,12 @@ def check_leftover_files(connection: Connection[Any], settings: Settings) -> lis
     return warnings
 
 
-CHECKS: Final = (check_leftover_files,)
+def check_files_table(connection: Connection[Any], _settings: Settings) -> list[CheckResult]:
+    """Report the disk space that the attachments in the database use."""
+    [(size_bytes,)] = connection.execute("SELECT pg_total_relation_size(to_regclass('email_outbox_files'))").fetchall()
+    if size_bytes is None:
+        return []
+    return [report_ok("files table", f"email_outbox_files uses {format_size(size_bytes)}")]
+
+
+CHECKS: Final = (check_files_table, check_leftover_files)

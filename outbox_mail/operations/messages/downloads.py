@@ -12,15 +12,15 @@ from uuid import UUID
 from psycopg import Connection
 
 from outbox_mail.errors import DeliveryError, NotFoundError, RefusedError
-from outbox_mail.mail.attachments.database_store import DatabaseStore
-from outbox_mail.mail.attachments.stores import AttachmentStores
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.secrets.stored_parameters import SECRETS, get_secret_names
 from outbox_mail.mail.templates.names import PRERENDERED, PRERENDERED_READABLE
 from outbox_mail.operations.actor_validation import validate_actor
+from outbox_mail.operations.messages.attachment_files import open_stores
 from outbox_mail.operations.messages.prerendered_content import load_readable_content
 from outbox_mail.operations.messages.queries import HIDDEN, fetch_message
 from outbox_mail.operations.messages.sent_content import (
+    OMISSION_NOTICE,
     TemplateCache,
     find_sensitive_names,
     list_attachments,
@@ -48,6 +48,11 @@ class Download:
     data: bytes = field(repr=False)
     caveats: str = ""
     """Sentences that explain how the file may differ from what was sent."""
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether no attachment was left out."""
+        return OMISSION_NOTICE not in self.caveats
 
 
 def download_eml(
@@ -84,7 +89,7 @@ def download_attachment(
             _, files = load_readable_content(connection, row, settings)
             loaded = _select_attachment(files, number)
         else:
-            stores = AttachmentStores(settings.attachment_stores, database=DatabaseStore.from_connection(connection))
+            stores = open_stores(connection, row, settings)
             ref = _select_attachment(list_attachments(row), number)
             [loaded] = stores.load([ref], timeout_seconds=settings.send_deadline_seconds)
     except DeliveryError as error:

@@ -10,13 +10,12 @@ from psycopg import Connection
 
 from outbox_mail.errors import ComposeError
 from outbox_mail.mail.attachments.content import LoadedAttachment
-from outbox_mail.mail.attachments.database_store import DatabaseStore
 from outbox_mail.mail.attachments.deserialize import parse_attachment_refs
-from outbox_mail.mail.attachments.stores import AttachmentStores
 from outbox_mail.mail.compose.content import RenderedContent
 from outbox_mail.mail.compose.prerendered import parse_prerendered_content
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.providers.email_parts import extract_bodies_and_attachments
+from outbox_mail.operations.messages.attachment_files import open_stores
 
 if TYPE_CHECKING:
     from outbox_mail.settings import Settings
@@ -31,7 +30,7 @@ def load_readable_content(
     """
     table = MAIL.archive if "archived_at" in row else MAIL.table
     [parameters] = connection.execute(f"SELECT parameters FROM {table} WHERE id = %s", [row["id"]]).fetchone() or [{}]
-    stores = AttachmentStores(settings.attachment_stores, database=DatabaseStore.from_connection(connection))
+    stores = open_stores(connection, row, settings)
     chunks = stores.load(parse_attachment_refs(row["attachments"]), timeout_seconds=settings.send_deadline_seconds)
     content = parse_prerendered_content(parameters, chunks)
     data: list[bytes] = []

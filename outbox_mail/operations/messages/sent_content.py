@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass
@@ -13,7 +12,7 @@ from uuid import UUID
 
 from psycopg import Connection
 
-from outbox_mail.constants import APPLICATION_CANCEL_CODE
+from outbox_mail.constants import APPLICATION_CANCEL_CODE, PRERENDERED_NAMES
 from outbox_mail.errors import AttachmentError, ConfigurationError, DeliveryError, ErrorClass, TemplateError
 from outbox_mail.mail.secrets.stored_parameters import get_secret_names
 from outbox_mail.mail.templates.names import PRERENDERED, PRERENDERED_READABLE, RESERVED_NAMES
@@ -30,8 +29,8 @@ if TYPE_CHECKING:
     from outbox_mail.mail.templates.sent_templates import SentTemplate
     from outbox_mail.settings import Settings
 
-_STORE_TIMEOUT_SECONDS: Final = 2.0
-"""The total timeout for checking the attachment stores."""
+OMISSION_NOTICE: Final = "Attachment omitted"
+"""Starts the caveat for each attachment that an ``.eml`` file lacks."""
 _VERSION_CACHE_SIZE: Final = 20
 """The number of template versions cached in memory."""
 _PRERENDERED_NOTICE: Final = (
@@ -62,6 +61,8 @@ class SentContent:
     to: Sequence[str] = ()
     """The recipients as they appear in the email."""
     sent_at: datetime | None = None
+    attachment_sizes_bytes: Sequence[int | None] = ()
+    """The size of each attachment, or None if its file cannot be found."""
 
 
 class TemplateCache:
@@ -99,6 +100,7 @@ def reconstruct_content(
     Raises ``NotFoundError`` if the email does not exist.
     """
     # Imported lazily throughout this module: Jinja2 and related packages would dominate the startup time.
+    from outbox_mail.operations.messages.attachment_files import measure_attachments  # noqa: PLC0415
     from outbox_mail.operations.messages.prerendered_content import load_readable_content  # noqa: PLC0415
     from outbox_mail.operations.preview import build_standalone_html  # noqa: PLC0415
 
@@ -106,22 +108,26 @@ def reconstruct_content(
     refs = list_attachments(row)
     metadata: dict[str, Any] = {
         "attachments": tuple(ref.filename for ref in refs),
+        "attachment_sizes_bytes": (None,) * len(refs),
         "to": tuple(row["to"]),
         "sent_at": row["sent_at"],
     }
     try:
+        measurements = list(measure_attachments(connection, refs, settings))
+        metadata["attachment_sizes_bytes"] = tuple(each.size_bytes for each in measurements)
         require_content(row)
         if row["template"] == PRERENDERED_READABLE:
             content, files = load_readable_content(connection, row, settings)
             caveats = list(_list_accuracy_warnings(row, None))
             metadata["attachments"] = tuple(file.filename for file in files)
+            metadata["attachment_sizes_bytes"] = tuple(len(file.data) for file in files)
         else:
             content, caveats = _render_stored_email(row, templates or TemplateCache(connection, settings))
     except DeliveryError as error:
         return SentContent(None, None, None, exact=False, doubt=f"{error.message_without_requeue_hint}.", **metadata)
     except ConfigurationError as error:
         return SentContent(None, None, None, exact=False, doubt=f"{error}.", **metadata)
-    caveats += _describe_missing_attachments(connection, refs, settings)
+    caveats += [each.problem for each in measurements if each.problem]
     return SentContent(
         content.subject,
         build_standalone_html(content),
@@ -142,9 +148,9 @@ def reconstruct_eml(
 
     Raises ``NotFoundError`` if the email does not exist, and ``DeliveryError`` if it cannot be rendered.
     """
-    from outbox_mail.mail.attachments.database_store import DatabaseStore  # noqa: PLC0415 - as above
-    from outbox_mail.mail.attachments.stores import AttachmentStores  # noqa: PLC0415
+    from outbox_mail.mail.attachments.deserialize import parse_attachment_refs  # noqa: PLC0415 - as above
     from outbox_mail.mail.from_address import load_dkim_key_ring  # noqa: PLC0415
+    from outbox_mail.operations.messages.attachment_files import open_stores  # noqa: PLC0415
     from outbox_mail.operations.messages.prerendered_content import load_readable_content  # noqa: PLC0415
     from outbox_mail.operations.preview import compose_stored_email  # noqa: PLC0415
 
@@ -156,14 +162,17 @@ def reconstruct_eml(
         caveats = list(_list_accuracy_warnings(row, None))
     else:
         content, caveats = _render_stored_email(row, TemplateCache(connection, settings))
-        refs = list_attachments(row)
-    stores = AttachmentStores(settings.attachment_stores, database=DatabaseStore.from_connection(connection))
+        try:
+            refs = parse_attachment_refs(row["attachments"])
+        except AttachmentError as error:
+            caveats.append(f"{OMISSION_NOTICE}: {error.message_without_requeue_hint}.")
+    stores = open_stores(connection, row, settings)
     loaded: list[LoadedAttachment] = []
     for ref in refs:
         try:
             loaded += stores.load([ref], timeout_seconds=settings.send_deadline_seconds)
         except AttachmentError as error:
-            caveats.append(f"Attachment omitted: {error.message_without_requeue_hint}.")
+            caveats.append(f"{OMISSION_NOTICE}: {error.message_without_requeue_hint}.")
     mail = compose_stored_email(
         row,
         content,
@@ -177,8 +186,13 @@ def reconstruct_eml(
 
 def require_content(row: Mapping[str, Any]) -> None:
     """Raise ``DeliveryError`` if the application has cancelled the email, so that nothing is left to render."""
-    if row["error_code"] == APPLICATION_CANCEL_CODE:
-        raise DeliveryError(APPLICATION_CANCEL_CODE, APPLICATION_CANCEL_NOTICE)
+    if row["error_code"] != APPLICATION_CANCEL_CODE:
+        return
+    notice = APPLICATION_CANCEL_NOTICE
+    # The files of a pre-rendered email are chunks of its content, and cannot be downloaded.
+    if row["attachments"] and row["template"] not in PRERENDERED_NAMES:
+        notice += " except for the attachments"
+    raise DeliveryError(APPLICATION_CANCEL_CODE, notice)
 
 
 def find_sensitive_names(row: Mapping[str, Any], template_cache: TemplateCache) -> frozenset[str] | None:
@@ -291,25 +305,3 @@ def list_attachments(row: Mapping[str, Any]) -> Sequence[AttachmentRef]:
     with suppress(AttachmentError):
         return parse_attachment_refs(row["attachments"])
     return ()
-
-
-def _describe_missing_attachments(
-    connection: Connection[Any], refs: Sequence[AttachmentRef], settings: Settings
-) -> Iterator[str]:
-    from outbox_mail.mail.attachments.database_store import DatabaseStore  # noqa: PLC0415 - as above
-    from outbox_mail.mail.attachments.stores import AttachmentStores  # noqa: PLC0415
-
-    if not refs:
-        return
-    stores = AttachmentStores(settings.attachment_stores, database=DatabaseStore.from_connection(connection))
-    deadline = time.monotonic() + _STORE_TIMEOUT_SECONDS
-    for ref in refs:
-        remaining_seconds = deadline - time.monotonic()
-        if remaining_seconds <= 0:
-            yield f"The attachment {ref.filename} is in a store that timed out."
-            continue
-        try:
-            if not stores.has_file(ref.storage_ref, timeout_seconds=remaining_seconds):
-                yield f"The attachment {ref.filename} is missing."
-        except AttachmentError as error:
-            yield f"The attachment {ref.filename} could not be checked: {error.message_without_requeue_hint}."

@@ -9,11 +9,10 @@ from typing import Any
 from psycopg import Connection
 
 from outbox_mail.errors import ConfigurationError, DeliveryError
-from outbox_mail.mail.attachments.database_store import DatabaseStore
 from outbox_mail.mail.attachments.deserialize import parse_attachment_refs
-from outbox_mail.mail.attachments.stores import AttachmentStores
 from outbox_mail.mail.templates.names import PRERENDERED, PRERENDERED_READABLE
 from outbox_mail.operations.formatting import format_json
+from outbox_mail.operations.messages.attachment_files import open_stores
 from outbox_mail.operations.messages.downloads import sanitize_filename
 from outbox_mail.operations.messages.prerendered_content import load_readable_content
 from outbox_mail.operations.privacy.personal_data import format_personal_data_export
@@ -41,7 +40,7 @@ def generate_export_files(
         for number, attachment in enumerate(stored, 1):
             if attachment.get("owned") is True:
                 with _report_errors(message, warn):
-                    for loaded in _build_stores(settings, connection).load(parse_attachment_refs([attachment])):
+                    for loaded in open_stores(connection, message, settings).load(parse_attachment_refs([attachment])):
                         yield _build_path(message, number, loaded.filename), loaded.data
         if message["template"] == PRERENDERED_READABLE and connection is not None:
             with _report_errors(message, warn):
@@ -60,13 +59,3 @@ def _report_errors(message: Mapping[str, Any], warn: Callable[[str], object]) ->
 
 def _build_path(message: Mapping[str, Any], number: int, filename: str) -> str:
     return f"attachments/{message['id']}/{number}-{sanitize_filename(filename)}"
-
-
-def _build_stores(settings: Settings, connection: Connection[Any] | None) -> AttachmentStores:
-    return AttachmentStores(
-        settings.attachment_stores,
-        database=None if connection is None else DatabaseStore.from_connection(connection),
-        owned=settings.owned_stores,
-        max_file_bytes=settings.max_attachment_bytes,
-        max_mail_bytes=settings.max_mail_bytes,
-    )

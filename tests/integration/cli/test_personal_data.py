@@ -12,7 +12,7 @@ import pytest
 
 from outbox_mail import Attachment, emit, enqueue
 from outbox_mail.mail.search.indexer import update_search_index
-from outbox_mail.operations.messages import sent_content
+from outbox_mail.operations.messages import attachment_files
 from outbox_mail.operations.privacy import final_check, personal_data
 from outbox_mail.settings import Settings
 from tests.support.commands import InProcessRunner
@@ -34,7 +34,7 @@ def insert_sent(connection: Connection, **options: Any) -> UUID:
 def test_export_is_complete_and_omits_other_people(
     run: InProcessRunner, connection: Connection, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sent_content, "_STORE_TIMEOUT_SECONDS", 3600)
+    monkeypatch.setattr(attachment_files, "_MEASURE_TIMEOUT_SECONDS", 3600)
     store = f"file://{tmp_path}/files"
     (tmp_path / "files").mkdir()
     template = tmp_path / "templates/ORDER"

@@ -18,7 +18,7 @@ from starlette.types import Receive, Scope, Send
 from outbox_mail.console import pages
 from outbox_mail.console.app import create_app
 from outbox_mail.console.auth import AccessPolicy
-from outbox_mail.operations.messages import resend, sent_content, subjects
+from outbox_mail.operations.messages import attachment_files, resend, subjects
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.runtime.wiring import build_database
 from outbox_mail.settings import load_settings
@@ -55,7 +55,7 @@ class _CompiledPages(BytecodeCache):
 def _extend_page_budgets(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep a slow machine from leaving subjects and attachments out of a page."""
     monkeypatch.setattr(subjects, "_MAX_CPU_SECONDS", 3600)
-    monkeypatch.setattr(sent_content, "_STORE_TIMEOUT_SECONDS", 3600)
+    monkeypatch.setattr(attachment_files, "_MEASURE_TIMEOUT_SECONDS", 3600)
     monkeypatch.setattr(resend, "_STORE_TIMEOUT_SECONDS", 3600)
 
 

@@ -29,6 +29,7 @@ def test_skipped_checks_keep_their_released_names(database_url: str, monkeypatch
         [
             *NAMES_IN_0_2_0.split(", "),
             "feedback",
+            "files table",
             "locks",
             "operator errors",
             "pending emails",
