@@ -140,7 +140,7 @@ def _show_template(request: PageRequest) -> Response:
         locales=locales,
         chosen={"sample": sample or "", "locale": locale or ""},
         content=content,
-        image_warnings=list_image_warnings(content) if content else [],
+        list_image_warnings=list_image_warnings,
         view=view,
         views=_VIEWS,
         query={key: request.query[key] for key in ("version", "sample", "locale") if request.query.get(key)},
