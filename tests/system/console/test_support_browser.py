@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import pytest
 from playwright.sync_api import Page, expect
+from psycopg.types.json import Jsonb
 
 from tests.support.browser import CHROMIUM, assert_accessible, browser, follow_menu_link, page, url
-from tests.support.emails import Connection
+from tests.support.database_files import insert_file
+from tests.support.emails import Connection, insert_email
 from tests.support.sample_emails import insert_sent, insert_waiting, list_pending
 
 __all__ = ["browser", "page", "url"]
@@ -58,3 +60,14 @@ def test_one_waiting_email_is_retried_now(page: Page, url: str, connection: Conn
 
     expect(page.get_by_text("The message is due now")).to_be_visible()
     assert connection.execute("SELECT id FROM email_messages WHERE due_at <= now()").fetchall() == [(id_,)]
+
+
+@pytest.mark.parametrize(("page", "url"), [("phone", "/mail")], indirect=True)
+def test_long_attachment_name_and_its_size_fit_a_phone(page: Page, url: str, connection: Connection) -> None:
+    file = insert_file(connection, bytes(1_240)) | {"filename": "Allgemeine Geschäftsbedingungen 2027.pdf"}
+    id_ = insert_email(connection, "SENT", attachments=Jsonb([file]))
+
+    page.goto(f"{url}messages/{id_}")
+
+    expect(page.get_by_role("button", name="(1.2 kB)")).to_be_visible()
+    assert_accessible(page)
