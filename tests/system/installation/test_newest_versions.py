@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import os
+import shutil
+import subprocess
 from pathlib import Path
 
 import pytest
 
-from tests.system.installation.environments import ROOT, create_environment, run_command
+from tests.system.installation.environments import PROJECT, ROOT, create_environment, run_command
 
 TESTS = [
     "tests/integration/broker",
@@ -18,6 +21,8 @@ TESTS = [
     "tests/integration/migration",
     "tests/unit",
 ]
+RUNTIME_EXTRAS = sorted(PROJECT["optional-dependencies"].keys() - {"dev", "docs"})
+WARNING_OPTIONS = ["-Werror::DeprecationWarning", "-Werror::FutureWarning"]
 
 
 @pytest.mark.matrix
@@ -26,4 +31,39 @@ TESTS = [
 def test_product_works_with_newest_versions(tmp_path: Path) -> None:
     programs = create_environment(tmp_path, f"--editable={ROOT}[dev]")
 
-    run_command(programs / "python", "-m", "pytest", "--quiet", "--tb=short", "--strict-skips", *TESTS, folder=ROOT)
+    options = ["--quiet", "--tb=short", "--strict-skips", *WARNING_OPTIONS]
+    run_command(programs / "python", "-m", "pytest", *options, *TESTS, folder=ROOT)
+
+
+@pytest.mark.matrix
+@pytest.mark.usefixtures("public_authorities")
+@pytest.mark.parametrize("version", ["3.11", "3.15"])
+def test_fresh_installation_prints_no_warning(version: str, hello: Path, tmp_path: Path) -> None:
+    python = shutil.which(f"python{version}")
+    if not python or subprocess.run([python, "-c", ""], capture_output=True, check=False).returncode:
+        pytest.skip(f"Python {version} is not installed")
+    # outbox_mail.testing imports pytest.
+    programs = create_environment(tmp_path, f"{ROOT}[{','.join(RUNTIME_EXTRAS)}]", "pytest", python=python)
+    (hello / "HELLO/body.html").write_text("<style>p { color: red }</style><p>Hello {{ name }}</p>")
+    (hello / "HELLO/template.toml").write_text('language = "en"\n[samples.default]\nname = "Ada"\n')
+    environment = os.environ | {
+        # As an error, a warning could be caught and never be seen.
+        # On Python 3.11, pygal's import hook causes an ImportWarning, which is hidden by default.
+        "PYTHONWARNINGS": "always,ignore:PluginImportFixer.find_spec() not found:ImportWarning",
+        "OUTBOX_MAIL_TEMPLATES": str(hello),
+        "OUTBOX_MAIL_DEFAULT_SENDER": "shop@example.com",
+        # Importing the Celery tasks needs the setting, but opens no connection.
+        "OUTBOX_MAIL_DATABASE_URL": f"postgresql:///unused?host={tmp_path}",
+    }
+
+    def run(program: str, *arguments: str | Path) -> str:
+        command = [programs / program, *arguments]
+        result = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
+        assert result.stderr == ""
+        assert result.returncode == 0, result.stdout
+        return result.stdout
+
+    assert '<p style="color: red;">Hello Ada</p>' in run("outbox-mail", "preview", "HELLO", "--html")
+    run("outbox-mail", "templates", "check")
+    run("outbox-mail", "--help")
+    assert "outbox_mail.events.destinations.api\n" in run("python", Path(__file__).with_name("import_all.py"))
