@@ -195,7 +195,7 @@ services:
       - |
         {
           if [ -n "$$OUTBOX_MAIL_SCHEMA" ]; then
-            echo 'SET search_path = public, :"schema"; ALTER DATABASE :"DBNAME" SET search_path FROM CURRENT;'
+            echo 'SET search_path = :"schema";'
           fi
           cat /roles.sql
           env | sed -n "s/^\([A-Z]*\)_DATABASE_PASSWORD=\(..*\)/ALTER ROLE outbox_\1 LOGIN PASSWORD '\2';/p"

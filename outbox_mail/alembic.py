@@ -47,7 +47,7 @@ def upgrade(version: str, *, since: str | None = None, schema: str = "") -> None
 
     Migrations that are already applied are skipped. ``since`` is the version that your previous revision upgraded to.
     It is only needed for ``alembic upgrade --sql``, which cannot query the database. ``schema`` is the schema for the
-    tables. On SQLite, this function only logs ``outbox_tables_skipped_on_sqlite``.
+    tables, by default ``OUTBOX_MAIL_SCHEMA``. On SQLite, this function only logs ``outbox_tables_skipped_on_sqlite``.
 
     At the latest revision, tables that have been dropped are recreated, empty, and ``tables_recreated`` is logged. If a
     newer release has migrated the database, this function logs ``schema_newer`` and changes nothing. Raises

@@ -84,7 +84,7 @@ def is_missing_migration_error(error: BaseException) -> bool:
     """Return whether the exception, or the database error that it wraps, reports a missing schema object."""
     causes = (error, getattr(error, "orig", None), error.__cause__)
     states = {getattr(cause, name, None) for cause in causes for name in ("sqlstate", "pgcode")}
-    return not states.isdisjoint({"42P01", "42703", "42883"})  # A table, a column or a function.
+    return not states.isdisjoint({"42P01", "42703", "42883", "3F000"})  # A table, column, function or schema.
 
 
 class DatabaseUnavailableError(OutboxMailError):

@@ -51,6 +51,7 @@ _HAS_PSYCOPG: Final = find_spec("psycopg") is not None
 if _HAS_PSYCOPG:
     from outbox_mail.operations.messages.actions import CANCEL, get_excluded_error_codes
     from outbox_mail.operations.messages.selection import apply_to_selection, reject_newly_dismissed
+    from outbox_mail.outbox.db.qualifying_cursor import qualify_statements
 
 _MAX_COUNT: Final = 10_000
 _MAX_SELECTED: Final = 50_000
@@ -388,19 +389,21 @@ class MessageAdmin(admin.ModelAdmin):
         database = connections[queryset.db]
         database.ensure_connection()
         try:
-            reject_newly_dismissed(database.connection, action, MAIL, found, request.POST.get("undismissed", ""))
+            with qualify_statements(database.connection):
+                reject_newly_dismissed(database.connection, action, MAIL, found, request.POST.get("undismissed", ""))
         except RefusedError as error:
             self.message_user(request, str(error), messages.ERROR)
             return
-        result = apply_to_selection(
-            database.connection,
-            action,
-            found,
-            by=request.user.get_username(),
-            reason="in Django's admin",
-            outbox=MAIL,
-            criteria=criteria,
-        )
+        with qualify_statements(database.connection):
+            result = apply_to_selection(
+                database.connection,
+                action,
+                found,
+                by=request.user.get_username(),
+                reason="in Django's admin",
+                outbox=MAIL,
+                criteria=criteria,
+            )
         if criteria and action is CANCEL:
             result = replace(result, requeueable=list(failed.values_list("pk", flat=True)))
         is_complete = bool(result.done) and result.is_complete

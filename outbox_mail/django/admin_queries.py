@@ -24,6 +24,7 @@ from outbox_mail.operations.messages.delivery_report import RecipientDelivery, l
 from outbox_mail.operations.messages.search import find_rows, require_feedback_access
 from outbox_mail.operations.messages.state import fetch_current_hold, read_message_states
 from outbox_mail.operations.search_terms import find_entities, may_be_subject
+from outbox_mail.outbox.db.qualified_names import qualify_sql
 from outbox_mail.outbox.message_state import MessageState, derive_state
 from outbox_mail.outbox.status import Status
 from outbox_mail.text import redact_text
@@ -34,6 +35,7 @@ CANCELLED: Final = "CANCELLED"
 _TIMEOUT_SECONDS: Final = 15.0
 _TABLES: Final = (MAIL.table, MAIL.holds, "email_feedback", "email_search", "email_search_progress")
 """The tables that the pages read."""
+_MISSING_TABLES_SQL: Final = "SELECT name FROM unnest(%s::text[]) name WHERE to_regclass(name) IS NULL"
 _PREFIXES: Final = {"to": "", "cc": "Cc: ", "bcc": "Bcc: "}
 _CAN_READ_CONTENT_SQL: Final = f"SELECT WHERE has_column_privilege('{MAIL.table}', 'parameters', 'SELECT')"
 _MAX_CONTENT_BYTES: Final = 50_000_000
@@ -72,7 +74,7 @@ def find_database_problem() -> str | None:
             "messages. Use PostgreSQL for this database, or set OUTBOX_MAIL_DATABASE to a PostgreSQL alias."
         )
     with database.cursor() as cursor:
-        cursor.execute("SELECT name FROM unnest(%s::text[]) name WHERE to_regclass(name) IS NULL", [list(_TABLES)])
+        cursor.execute(qualify_sql(_MISSING_TABLES_SQL), [list(_TABLES)])
         missing_tables = [name for (name,) in cursor.fetchall()]
     if missing_tables:
         return f"These tables are missing: {', '.join(missing_tables)}. Run manage.py migrate --database {alias}."
@@ -176,8 +178,10 @@ def _open_cursor() -> Iterator[Any]:
 def _build_dict_cursor(database: Any) -> Any:
     if database.Database.__name__ == "psycopg":
         from outbox_mail.operations.row_loading import open_dict_cursor  # noqa: PLC0415 - only one driver is installed
+        from outbox_mail.outbox.db.qualifying_cursor import qualify_statements  # noqa: PLC0415 - see above
 
-        return open_dict_cursor(database.connection)
+        with qualify_statements(database.connection):
+            return open_dict_cursor(database.connection)
 
     from psycopg2.extras import RealDictCursor  # noqa: PLC0415 - see above
 
@@ -185,7 +189,7 @@ def _build_dict_cursor(database: Any) -> Any:
         """A psycopg2 cursor whose ``execute()`` returns the cursor, as in psycopg 3."""
 
         def execute(self, sql: str, parameters: Any = None) -> Any:
-            super().execute(sql, parameters)
+            super().execute(qualify_sql(sql), parameters)
             return self
 
     return database.connection.cursor(cursor_factory=ChainingCursor)

@@ -13,6 +13,7 @@ from django.db.models.signals import pre_migrate
 
 from outbox_mail.django.checks import check_settings
 from outbox_mail.django.database import get_outbox_alias
+from outbox_mail.django.separate_schema import move_models_to_schema
 from outbox_mail.django.service_settings import build_service_overrides
 
 
@@ -25,7 +26,8 @@ class OutboxMailConfig(AppConfig):
     default_auto_field = "django.db.models.BigAutoField"
 
     def ready(self) -> None:
-        """Register the system checks and the handler that creates missing tables."""
+        """Register the system checks and the handler that creates missing tables, and apply the schema."""
+        move_models_to_schema(list(self.get_models()))
         register(check_settings)
         pre_migrate.connect(_create_missing_tables, sender=self)
 

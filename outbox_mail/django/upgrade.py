@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from io import StringIO
 from typing import Any, Final, TextIO
@@ -16,6 +16,7 @@ from django.db import ProgrammingError, connections, transaction
 from django.db.migrations import RunPython
 from django.db.migrations.exceptions import IrreversibleError
 
+from outbox_mail.config.database_schema import quote_schema, read_schema
 from outbox_mail.constants import VERSION_TABLE
 from outbox_mail.django.database import get_outbox_alias
 from outbox_mail.mail.cancel_function import FUNCTION_NAME
@@ -29,7 +30,7 @@ from outbox_mail.operations.schema.missing_tables import (
 )
 from outbox_mail.operations.schema.name_clashes import find_name_clashes, format_name_clash_notice, report_name_clashes
 from outbox_mail.operations.schema.revisions import LOCK_TIMEOUT_SECONDS, find_migrations_folder
-from outbox_mail.operations.schema.search_path import resolve_schema
+from outbox_mail.operations.schema.search_path import SET_FUNCTION_PATHS_SQL, QueryRunner, resolve_schema
 from outbox_mail.operations.schema.version import (
     LATEST_VERSION,
     TABLES_VERSION,
@@ -52,14 +53,12 @@ def build_upgrade_operation(version: str, *, since: str = "") -> RunPython:
 
     def run(_apps: Any, schema_editor: Any) -> None:
         connection = schema_editor.connection
-        if (
-            connection.alias != get_outbox_alias()
-            or connection.vendor != "postgresql"
-            or _read_schema_version(connection) >= version
-        ):
+        if connection.alias != get_outbox_alias() or connection.vendor != "postgresql":
             return
-        schema_editor.execute(f"SET LOCAL lock_timeout = '{LOCK_TIMEOUT_SECONDS}s'", None)
-        _upgrade(connection, version, since=since)
+        with _use_separate_schema(connection):
+            if _read_schema_version(connection) < version:
+                schema_editor.execute(f"SET LOCAL lock_timeout = '{LOCK_TIMEOUT_SECONDS}s'", None)
+                _upgrade(connection, version, since=since)
 
     return RunPython(run, _refuse_to_reverse)
 
@@ -72,13 +71,12 @@ def build_optional_operation(version: str, *, since: str) -> RunPython:
 
     def run(_apps: Any, schema_editor: Any) -> None:
         connection = schema_editor.connection
-        if (
-            connection.alias == get_outbox_alias()
-            and connection.vendor == "postgresql"
-            and _read_schema_version(connection) == since
-        ):
-            with _use_outbox_schema(connection):
-                _upgrade(connection, version, since=since)
+        if connection.alias != get_outbox_alias() or connection.vendor != "postgresql":
+            return
+        with _use_separate_schema(connection):
+            if _read_schema_version(connection) == since:
+                with _use_outbox_schema(connection):
+                    _upgrade(connection, version, since=since)
 
     return RunPython(run, RunPython.noop)
 
@@ -101,10 +99,11 @@ def build_recreate_operation() -> RunPython:
 def create_missing_tables(alias: str) -> None:
     """Create the tables at the newest version, unless the database has an outbox. For use without migrations."""
     connection = connections[alias]
-    if _read_schema_version(connection) or "email_messages" in connection.introspection.table_names():
-        return
-    with transaction.atomic(alias):
-        _upgrade(connection, LATEST_VERSION, since="")
+    with _use_separate_schema(connection):
+        if _read_schema_version(connection) or "email_messages" in connection.introspection.table_names():
+            return
+        with transaction.atomic(alias):
+            _upgrade(connection, LATEST_VERSION, since="")
 
 
 def recreate_dropped_tables(alias: str, output: TextIO) -> None:
@@ -113,13 +112,19 @@ def recreate_dropped_tables(alias: str, output: TextIO) -> None:
     Django's record of applied migrations is no evidence of an outbox: they may have been faked, or the tables moved.
     Raises ``MigrationError`` if tables are missing from the schema of a newer release.
     """
-    connection = connections[alias]
+    with _use_separate_schema(connections[alias]):
+        _recreate_dropped_tables(connections[alias], output)
+
+
+def _recreate_dropped_tables(connection: Any, output: TextIO) -> None:
     run_query = partial(_run_query, connection)
     applied = read_current_revisions(run_query)
     if max(applied, default="") < TABLES_VERSION:
         return
     with _use_outbox_schema(connection) as cursor:
         cursor.execute(RENAME_FILES_TABLE_SQL)
+        if read_schema():
+            cursor.execute(SET_FUNCTION_PATHS_SQL)
     missing_tables = list_missing_tables(run_query)
     if find_unseen_schema(run_query, missing_tables, _HISTORY_TABLE):
         return
@@ -139,7 +144,11 @@ def recreate_dropped_tables(alias: str, output: TextIO) -> None:
 
 def describe_unexpected_schema(alias: str) -> str | None:
     """Return a notice if the tables are out of sight, do not exist, are from a newer release, or clash by name."""
-    run_query = partial(_run_query, connections[alias])
+    with _use_separate_schema(connections[alias]):
+        return _describe_unexpected_schema(partial(_run_query, connections[alias]))
+
+
+def _describe_unexpected_schema(run_query: QueryRunner) -> str | None:
     applied = read_current_revisions(run_query)
     missing_tables = list_missing_tables(run_query)
     if unseen_schema := find_unseen_schema(run_query, missing_tables, _HISTORY_TABLE):
@@ -159,8 +168,19 @@ def describe_unexpected_schema(alias: str) -> str | None:
 def _upgrade(connection: Any, version: str, *, since: str) -> None:
     """Run the revisions after ``since``, which is empty for a new database, in the current schema."""
     run_query = partial(_run_query, connection)
+    schema = read_schema()
+    if schema and not any(run_query("SELECT current_schema()")):
+        with connection.cursor() as cursor:
+            cursor.execute(f"CREATE SCHEMA {quote_schema(schema)}")
     with report_name_clashes(run_query, ProgrammingError, since=since, version=version), connection.cursor() as cursor:
         cursor.execute(_build_upgrade_sql(f"{since or 'base'}:{version}"))
+        if schema:
+            cursor.execute(SET_FUNCTION_PATHS_SQL)
+
+
+def _use_separate_schema(connection: Any) -> AbstractContextManager[Any]:
+    """Run a ``with`` block in ``OUTBOX_MAIL_SCHEMA``. If that is not set, leave the search path as it is."""
+    return _use_outbox_schema(connection) if read_schema() else nullcontext()
 
 
 @contextmanager
@@ -169,7 +189,7 @@ def _use_outbox_schema(connection: Any) -> Iterator[Any]:
     with transaction.atomic(connection.alias), connection.cursor() as cursor:
         cursor.execute("SELECT current_setting('search_path'), current_setting('lock_timeout')")
         search_path, lock_timeout = cursor.fetchone()
-        schema = resolve_schema(partial(_run_query, connection), "")
+        schema = resolve_schema(partial(_run_query, connection), read_schema())
         cursor.execute(_CONFIGURE_SQL, [schema or search_path, f"{LOCK_TIMEOUT_SECONDS}s"])
         yield cursor
         # The settings would otherwise last until the end of an enclosing transaction.

@@ -15,11 +15,13 @@ from outbox_mail.events.inbox_store import (
     delete_expired_entries,
     record_event,
     record_event_async,
+    run_inbox_statement,
+    run_inbox_statement_async,
 )
 from outbox_mail.events.signing import validate_signing_secret, verify
 from outbox_mail.events.upcast import INFER_VERSIONS, upcast_event
 from outbox_mail.outbox.records import FAILURE_ENTITY_TYPE
-from outbox_mail.outbox.write.drivers import Statement, make_statement_runner, run_statement_async
+from outbox_mail.outbox.write.drivers import Statement
 from outbox_mail.outbox.write.options import prevent_failure_loops
 
 
@@ -72,7 +74,7 @@ class Inbox:
             yield event
         if event:
             try:
-                [(recorded,)] = make_statement_runner(handle)(self._build_is_recorded_query(event))
+                [(recorded,)] = run_inbox_statement(handle, self._build_is_recorded_query(event))
             except Exception as error:
                 raise TransactionAbortedError from error
             if not recorded:
@@ -86,7 +88,7 @@ class Inbox:
             yield event
         if event:
             try:
-                [(recorded,)] = await run_statement_async(handle, self._build_is_recorded_query(event))
+                [(recorded,)] = await run_inbox_statement_async(handle, self._build_is_recorded_query(event))
             except Exception as error:
                 raise TransactionAbortedError from error
             if not recorded:

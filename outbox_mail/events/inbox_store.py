@@ -6,8 +6,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, Final
 
+from outbox_mail.config.database_schema import read_schema
 from outbox_mail.errors import InvalidRequestError, UsageError, is_missing_migration_error
 from outbox_mail.outbox.write.drivers import (
+    Rows,
     Statement,
     is_asyncpg_connection,
     make_statement_runner,
@@ -35,10 +37,31 @@ _REMOVE: Final = """
         ORDER BY received_at LIMIT CAST(%(limit)s AS int) FOR UPDATE SKIP LOCKED),
     removed AS (DELETE FROM outbox_inbox WHERE ctid = ANY (ARRAY(SELECT ctid FROM old)) RETURNING 1)
     SELECT count(*) FROM removed"""
+_FIND_ON_SEARCH_PATH: Final = Statement("SELECT to_regclass('outbox_inbox') IS NOT NULL", {}, uses_search_path=True)
 _RETENTION_FACTOR: Final = 2
 _DAY_SECONDS: Final = 86_400
 _IDLE: Final = 0
 """The libpq transaction status of a session outside a transaction."""
+
+
+def run_inbox_statement(handle: Any, statement: Statement) -> Rows:
+    """Run a statement on the inbox on the connection's search path, or else on the one in ``OUTBOX_MAIL_SCHEMA``.
+
+    A consumer may use another database than the outbox's, where it has created an inbox among its own tables.
+    """
+    run = make_statement_runner(handle)
+    if read_schema():
+        [(is_found,)] = run(_FIND_ON_SEARCH_PATH)
+        statement = statement._replace(uses_search_path=is_found)
+    return run(statement)
+
+
+async def run_inbox_statement_async(handle: Any, statement: Statement) -> Rows:
+    """Run a statement on the inbox of an async connection or session. See ``run_inbox_statement()``."""
+    if read_schema():
+        [(is_found,)] = await run_statement_async(handle, _FIND_ON_SEARCH_PATH)
+        statement = statement._replace(uses_search_path=is_found)
+    return await run_statement_async(handle, statement)
 
 
 def record_event(handle: Any, consumer: str, source: str, event_id: str) -> bool:
@@ -50,10 +73,11 @@ def record_event(handle: Any, consumer: str, source: str, event_id: str) -> bool
     Blocks while another transaction records the same event. Raises ``InvalidRequestError`` if the handle is unsupported
     or in autocommit mode. Driver errors propagate.
     """
-    run = make_statement_runner(handle)
+    # An unsupported handle is reported before its transaction is examined.
+    make_statement_runner(handle)
     _require_transaction(handle)
     with _explain_missing_table():
-        [(copies,)] = run(_build_insert_statement(consumer, source, event_id))
+        [(copies,)] = run_inbox_statement(handle, _build_insert_statement(consumer, source, event_id))
     return not copies
 
 
@@ -67,7 +91,7 @@ async def record_event_async(handle: Any, consumer: str, source: str, event_id: 
         return first
     _require_transaction(handle)
     with _explain_missing_table():
-        [(copies,)] = await run_statement_async(handle, _build_insert_statement(consumer, source, event_id))
+        [(copies,)] = await run_inbox_statement_async(handle, _build_insert_statement(consumer, source, event_id))
     return not copies
 
 
@@ -77,8 +101,8 @@ def delete_expired_entries(handle: Any, *, sender_keeps_days: float, limit: int)
     Rows expire after twice the sender's retention period, so that events resent late are still detected as
     duplicates.
     """
-    run = make_statement_runner(handle)
-    [(deleted,)] = run(build_inbox_cleanup_statement(sender_keeps_days=sender_keeps_days, limit=limit))
+    statement = build_inbox_cleanup_statement(sender_keeps_days=sender_keeps_days, limit=limit)
+    [(deleted,)] = run_inbox_statement(handle, statement)
     return int(deleted)
 
 

@@ -19,6 +19,7 @@ from alembic.util import CommandError
 from sqlalchemy import Connection
 from sqlalchemy.exc import DBAPIError, ProgrammingError
 
+from outbox_mail.config.database_schema import quote_schema, read_schema
 from outbox_mail.errors import MigrationError
 from outbox_mail.operations.schema.concurrent_indexes import list_indexes_to_prebuild, prebuild_indexes
 from outbox_mail.operations.schema.migration_connection import (
@@ -49,7 +50,7 @@ from outbox_mail.operations.schema.revisions import (
     make_sqlalchemy_query_runner,
     set_schema_and_read_revision,
 )
-from outbox_mail.operations.schema.search_path import QueryRunner, quote_schema
+from outbox_mail.operations.schema.search_path import SET_FUNCTION_PATHS_SQL, QueryRunner
 from outbox_mail.operations.schema.version import (
     LATEST_VERSION,
     describe_newer_revision,
@@ -106,7 +107,7 @@ def migrate(
 ) -> list[Revision]:
     """Apply all pending migrations in one transaction, and return the applied revisions, oldest first.
 
-    Tables are created in ``schema``, which defaults to the first schema in the ``search_path``.
+    Tables are created in ``schema``, which defaults to ``OUTBOX_MAIL_SCHEMA`` and then to the ``search_path``.
     ``lock_timeout_seconds`` limits the wait for a table lock. ``wait_seconds`` limits the wait for another migration
     or for a transaction that blocks an index build. While waiting, ``on_wait`` receives a progress message every ten
     seconds.
@@ -144,13 +145,14 @@ def upgrade_schema(
     on_wait: WaitCallback = ignore_wait_message,
 ) -> SchemaState:
     """Do the work of ``migrate()``, and return the state that the database was in, for the caller to report."""
+    schema = schema or read_schema()
     with open_transaction(database_url, on_wait) as connection:
         set_lock_timeout(connection, wait_seconds)
         _acquire_migration_lock(connection, wait_seconds, on_wait)
         run_query = make_sqlalchemy_query_runner(connection)
         # Look before the search path is narrowed, so that a table in another of its schemas is not hidden by a new one.
         not_visible = list_missing_tables(run_query)
-        clashes = find_name_clashes(run_query)
+        clashes = find_name_clashes(run_query, schema)
         applied = set_schema_and_read_revision(connection, schema)
         pending = list_revisions_after(applied)
         set_lock_timeout(connection, lock_timeout_seconds)
@@ -172,6 +174,8 @@ def upgrade_schema(
                     # No revision is recorded if the application's Alembic created the tables from their metadata.
                     command.stamp(_build_alembic_config(connection), applied)
                 command.upgrade(_build_alembic_config(connection), "head")
+            if schema:
+                connection.exec_driver_sql(SET_FUNCTION_PATHS_SQL)
             missing_tables = list_missing_tables(run_query, not_visible)
             unseen_schema = find_unseen_schema(run_query, missing_tables)
             if unseen_schema:
@@ -201,10 +205,11 @@ def read_schema_state(database_url: str, *, schema: str = "") -> SchemaState:
     Missing tables are listed only if no migration is pending. Raises ``MigrationError`` if the database's revision
     belongs to no release, and ``psycopg.OperationalError`` if the database is unreachable.
     """
+    schema = schema or read_schema()
     with open_transaction(database_url) as connection:
         run_query = make_sqlalchemy_query_runner(connection)
         not_visible = list_missing_tables(run_query)
-        clashes = find_name_clashes(run_query)
+        clashes = find_name_clashes(run_query, schema)
         applied = set_schema_and_read_revision(connection, schema)
         pending = list_revisions_after(applied)
         missing_tables = [] if pending else list_missing_tables(run_query, not_visible)
@@ -237,7 +242,12 @@ def needs_alembic_warning(database_url: str, folder: Path, *, ran: bool) -> bool
 
     If ``folder`` contains an Alembic project, return True unless its ``env.py`` mentions ``outbox_mail``. Otherwise,
     return True if migrations were just applied (``ran`` is true) and the database has an ``alembic_version`` table.
+    Autogenerate does not see a separate schema that is not on the search path.
     """
+    if read_schema():
+        with open_transaction(database_url) as connection:
+            if connection.exec_driver_sql("SELECT to_regclass('outbox_turns')").scalar() is None:
+                return False
     # Flask-Migrate keeps alembic.ini next to env.py.
     for ini_path in (folder / "alembic.ini", folder / "migrations/alembic.ini"):
         if ini_path.is_file():
@@ -264,7 +274,8 @@ def build_migration_sql(schema: str = "") -> str:
     name = quote_schema(schema)
     # Outside the transaction, the setting would reach other clients of a transaction pooler.
     begin = f"BEGIN;\n\nCREATE SCHEMA IF NOT EXISTS {name};\n\nSET LOCAL search_path = {name};"
-    return output.getvalue().replace("BEGIN;", begin, 1)
+    migrations, commit, rest = output.getvalue().replace("BEGIN;", begin, 1).rpartition("COMMIT;")
+    return f"{migrations}{SET_FUNCTION_PATHS_SQL};\n\n{commit}{rest}"
 
 
 def _build_alembic_config(connection: Connection | None = None, *, output: io.StringIO | None = None) -> Config:

@@ -17,6 +17,7 @@ import psycopg
 
 from outbox_mail.embedded.process import spawn_child_process
 from outbox_mail.outbox.db.connections import merge_url_options
+from outbox_mail.outbox.db.qualified_names import qualify_sql
 from outbox_mail.testing.fork_server import can_use_fork_server, start_python
 from outbox_mail.testing.sink import Sink
 
@@ -95,7 +96,7 @@ class Deployment:
 
     def count_by_status(self) -> dict[str, int]:
         """Count messages by status."""
-        return dict(self.query("SELECT status, count(*) FROM email_messages GROUP BY 1"))
+        return dict(self.query(qualify_sql("SELECT status, count(*) FROM email_messages GROUP BY 1")))
 
     def wait_until(self, condition: Callable[[], object], seconds: float = 90) -> float:
         """Wait until ``condition()`` is true and return the elapsed time in seconds.

@@ -12,6 +12,7 @@ import psycopg
 from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.storage.database_source import DatabaseSource
 from outbox_mail.mail.templates.storage.sources import open_template_sources
+from outbox_mail.outbox.db.qualifying_cursor import QualifyingCursor
 from outbox_mail.settings import Settings, load_settings
 
 
@@ -33,6 +34,7 @@ def load_project_settings(overrides: Mapping[str, Any], database_url: str | None
 
 def open_project_templates(settings: Settings, database_url: str) -> Templates:
     """Open the project's templates. ``database_url`` is empty on SQLite, which cannot store templates."""
-    stored = DatabaseSource(partial(psycopg.connect, database_url, autocommit=True)) if database_url else None
+    connect = partial(psycopg.connect, database_url, autocommit=True, cursor_factory=QualifyingCursor)
+    stored = DatabaseSource(connect) if database_url else None
     sources = open_template_sources(settings.template_sources, stored)
     return Templates(sources, default_locale=settings.default_locale, hook=settings.template_hook)

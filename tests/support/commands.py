@@ -19,7 +19,7 @@ from unittest import mock
 import pytest
 
 from outbox_mail.cli import main
-from outbox_mail.config import environment
+from outbox_mail.config import database_schema, environment
 from outbox_mail.events import consumers
 from outbox_mail.events.types import _declared as declared_event_types
 from outbox_mail.events.upcast import _steps as upcast_steps
@@ -28,7 +28,12 @@ from outbox_mail.mail.templates.jinja import hook
 from outbox_mail.testing.command import COMMAND, CommandResult, CommandRunner
 
 # These caches assume that settings and files stay the same for the life of a process.
-_PROCESS_CACHES: Final = (environment._warn_about_unknown_names, hook.load_template_hook, keys._load_cached_keys)
+_PROCESS_CACHES: Final = (
+    database_schema._list_variable_spellings,
+    environment._warn_about_unknown_names,
+    hook.load_template_hook,
+    keys._load_cached_keys,
+)
 _CHECKOUT: Final = Path(__file__).parents[2]
 _INSTALLED_FOLDERS: Final = tuple(f"{folder}{os.sep}" for folder in (_CHECKOUT, *sys.path) if folder)
 _SAMPLE_FOLDERS: Final = (f"{_CHECKOUT / 'tests'}{os.sep}", f"{_CHECKOUT / 'examples'}{os.sep}")

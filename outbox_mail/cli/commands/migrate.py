@@ -11,6 +11,7 @@ import typer
 from outbox_mail.cli import options
 from outbox_mail.cli.environment import connect_database, read_database_url, read_setting
 from outbox_mail.cli.output import escape_control_characters, print_json
+from outbox_mail.config.database_schema import SCHEMA_VARIABLE
 from outbox_mail.errors import UsageError
 
 if TYPE_CHECKING:
@@ -48,7 +49,7 @@ def migrate(
     from outbox_mail.operations import migrate as migrations
     from outbox_mail.operations.schema.role_script import build_roles_sql
 
-    schema = read_setting("OUTBOX_MAIL_SCHEMA") or ""
+    schema = read_setting(SCHEMA_VARIABLE) or ""
     if prefix is not None and not roles:
         raise UsageError("--prefix", "requires --roles", "Add --roles or remove --prefix")
     if (sql or roles) and sum([sql, roles, check, json]) > 1:
@@ -101,7 +102,6 @@ def _apply_migrations(schema: str, *, json: bool) -> None:
     from outbox_mail.operations import migrate as migrations
     from outbox_mail.operations.schema.public_access import find_public_access
     from outbox_mail.operations.schema.revisions import format_upgrade_call, is_managed_by_application
-    from outbox_mail.operations.schema.search_path import build_set_search_path_sql, quote_schema
 
     before = migrations.upgrade_schema(read_database_url(), schema=schema, on_wait=_print_notice)
     for notice in migrations.list_upgrade_notices(before):
@@ -118,19 +118,15 @@ def _apply_migrations(schema: str, *, json: bool) -> None:
                 "→ To upgrade your other databases, add an Alembic revision with "
                 f"{format_upgrade_call(run_query, applied)}"
             )
-        table = "outbox_processes"
-        if schema:
-            table = f"{quote_schema(schema)}.{table}"
-            search_path_sql = build_set_search_path_sql(run_query, quote_schema(schema))
-            if search_path_sql:
-                typer.echo(f"→ As the database owner, add the schema to the search path:\n    {search_path_sql};")
-        granted = run_query(f"SELECT 1 FROM pg_class WHERE oid = to_regclass('{table}') AND relacl IS NOT NULL")  # noqa: S608 - a validated name
+        if schema and not before.applied:
+            typer.echo(f"→ Set {SCHEMA_VARIABLE}={schema} for your application, and for every service and command")
+        granted = run_query("SELECT 1 FROM pg_class WHERE oid = to_regclass('outbox_processes') AND relacl IS NOT NULL")
         if granted and (applied or before.missing_tables):
             typer.echo(
                 "→ To give existing roles access to the new tables, apply the SQL printed by outbox-mail "
                 "migrate --roles"
             )
-        access = find_public_access(connection, schema)
+        access = find_public_access(connection)
         if access:
             typer.echo(escape_control_characters(f"→ {access.description}. As their owner, run: {access.revoke_sql}"))
     if migrations.needs_alembic_warning(read_database_url(), Path.cwd(), ran=bool(applied)):

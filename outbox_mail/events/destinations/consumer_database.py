@@ -54,13 +54,13 @@ class ConsumerDatabase:
         mode.run_coroutine(run_in_transaction())
 
     def fetch_value(self, statement: Statement, deadline: Deadline) -> Any:
-        """Run the statement in a separate transaction and return the first column of the first row, or None."""
+        """Query the inbox in a separate transaction and return the first column of the first row, or None."""
         rows: Rows = ()
 
         async def fetch(mode: Mode, handle: Any) -> None:
             nonlocal rows
             await mode.execute(handle, _build_timeout_statement(_SET_TIMEOUT, deadline))
-            rows = await mode.execute(handle, statement)
+            rows = await mode.query_inbox(handle, statement)
 
         self.run_transaction(fetch, deadline)
         return rows[0][0] if rows else None

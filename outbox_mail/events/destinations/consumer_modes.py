@@ -11,7 +11,12 @@ from contextlib import asynccontextmanager, suppress
 from typing import Any, Final, TypeVar
 
 from outbox_mail.errors import ErrorClass, ProviderError
-from outbox_mail.events.inbox_store import record_event, record_event_async
+from outbox_mail.events.inbox_store import (
+    record_event,
+    record_event_async,
+    run_inbox_statement,
+    run_inbox_statement_async,
+)
 from outbox_mail.outbox.deliver.provider import Deadline
 from outbox_mail.outbox.write.drivers import Rows, Statement, make_statement_runner, run_statement_async
 
@@ -57,6 +62,10 @@ class SyncTransactionAdapter:
         """Execute the SQL statement on the synchronous connection and return its rows."""
         return make_statement_runner(handle)(statement)
 
+    async def query_inbox(self, handle: Any, statement: Statement) -> Rows:
+        """Execute a SQL statement that uses the inbox, and return its rows."""
+        return run_inbox_statement(handle, statement)
+
     async def record_in_inbox(self, handle: Any, key: tuple[str, str, str]) -> bool:
         """Add an event to the inbox. Return False for a duplicate."""
         return record_event(handle, *key)
@@ -101,6 +110,10 @@ class AsyncTransactionAdapter:
     async def execute(self, handle: Any, statement: Statement) -> Rows:
         """Execute the SQL statement on the asynchronous connection and return its rows."""
         return await run_statement_async(handle, statement)
+
+    async def query_inbox(self, handle: Any, statement: Statement) -> Rows:
+        """Execute a SQL statement that uses the inbox, and return its rows."""
+        return await run_inbox_statement_async(handle, statement)
 
     async def record_in_inbox(self, handle: Any, key: tuple[str, str, str]) -> bool:
         """Add an event to the inbox. Return False for a duplicate."""

@@ -8,6 +8,7 @@ from typing import Any, Final
 from psycopg import Connection
 from sqlalchemy import CheckConstraint
 
+from outbox_mail.config.database_schema import SCHEMA_VARIABLE, read_schema
 from outbox_mail.constants import NOTIFY_CHANNEL
 from outbox_mail.errors import MigrationError
 from outbox_mail.events.tables import metadata as events
@@ -30,7 +31,7 @@ from outbox_mail.operations.schema.name_clashes import (
     format_name_clash_advice,
 )
 from outbox_mail.operations.schema.revisions import Revision, format_upgrade_advice
-from outbox_mail.operations.schema.search_path import QueryRunner, build_set_search_path_sql
+from outbox_mail.operations.schema.search_path import QueryRunner
 from outbox_mail.operations.schema.version import (
     LATEST_VERSION,
     OPTIONAL_FEATURES,
@@ -86,7 +87,7 @@ def check_server(connection: Connection[Any]) -> CheckResult:
 
 def check_table_names(connection: Connection[Any]) -> CheckResult | list[CheckResult]:
     """Warn about an application's tables that have the outbox's names. Features that use other tables still work."""
-    clashes = find_name_clashes(make_query_runner(connection))
+    clashes = find_name_clashes(make_query_runner(connection), read_schema())
     if not clashes:
         return []
     return report_warning("table names", describe_name_clashes(clashes), format_name_clash_advice(clashes))
@@ -107,8 +108,8 @@ def check_migrations(connection: Connection[Any]) -> CheckResult:
         if schemas:
             return report_problem(
                 "migrations",
-                f"the tables are in the schema {' and '.join(schemas)}, which is not in the search_path",
-                f"As the database owner, run: {build_set_search_path_sql(make_query_runner(connection), schemas[0])}",
+                f"the tables are in the schema {' and '.join(schemas)}, where this process does not look for them",
+                f"Set {SCHEMA_VARIABLE}={schemas[0]} for your application, and for every service and command",
             )
     return _check_revision(make_query_runner(connection), pending)
 
@@ -295,7 +296,7 @@ def _describe_abandoned_slots(connection: Connection[Any]) -> list[str]:
 
 def _find_outbox_schemas(connection: Connection[Any]) -> list[str]:
     rows = connection.execute(
-        """SELECT quote_ident(nspname) FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace
+        """SELECT nspname FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace
             WHERE relname = %s AND relkind IN ('r', 'p') ORDER BY 1""",
         [MAIL.table],
     )
@@ -303,7 +304,7 @@ def _find_outbox_schemas(connection: Connection[Any]) -> list[str]:
 
 
 def has_outbox_tables(connection: Connection[Any]) -> bool:
-    """Return whether the messages table is visible on the search path."""
+    """Return whether the messages table is in ``OUTBOX_MAIL_SCHEMA``, or else on the search path."""
     return connection.execute("SELECT to_regclass(%s)", [MAIL.table]).fetchone() != (None,)
 
 

@@ -352,7 +352,7 @@ def erase_other_mentions(connection: Connection[Any], address: str) -> None:
             _delete_rows(connection, matcher, outbox.holds, "value", unused)
             redact_columns(connection, matcher, outbox.holds, ["reason"], REDACTED_VALUE)
         for table in ("outbox_journal", "email_template_versions", "email_template_activations"):
-            if connection.execute("SELECT has_table_privilege(%s, 'UPDATE')", [table]).fetchone() == (True,):
+            if connection.execute("SELECT has_table_privilege(%s::regclass, 'UPDATE')", [table]).fetchone() == (True,):
                 redact_columns(connection, matcher, table, IMMUTABLE_COLUMNS[table], REDACTED_VALUE)
     for table, (subject, *columns) in FEEDBACK_COLUMNS.items():
         if not is_table_unused(connection, table):

@@ -75,6 +75,8 @@ def open_connection(database_url: str, on_wait: WaitCallback, *, autocommit: boo
         response_timeout_seconds=_RESPONSE_TIMEOUT_SECONDS,
     )
     connection.autocommit = autocommit
+    # Migrations choose their schema with the search path, and their SQL must reach the server as it was released.
+    connection.cursor_factory = psycopg.Cursor
     connection.on_wait = lambda: report_blocking_processes(database_url, connection, on_wait)
     return connection
 

@@ -62,7 +62,7 @@ def find_unseen_schema(run_query: QueryRunner, missing: Collection[str], history
 
 def describe_unseen_schema(schema: str) -> str:
     """Return the notice that an operator sees when the missing tables exist in another schema."""
-    return f"Outbox tables are in the schema {schema}, which is not on this connection's search_path."
+    return f"Outbox tables are in the schema {schema}, where this process does not look for them."
 
 
 def build_recreate_statements(names: Collection[str], applied: Sequence[str]) -> list[str]:

@@ -7,6 +7,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Final
 
+from outbox_mail.config.database_schema import quote_schema
 from outbox_mail.errors import MigrationError
 from outbox_mail.events.tables import inbox_metadata
 from outbox_mail.events.tables import metadata as events
@@ -31,19 +32,22 @@ class NameClash:
         return f"{self.quoted_schema}.{self.name}"
 
 
-def find_name_clashes(run_query: QueryRunner) -> list[NameClash]:
-    """Return the clashes in every schema of the search path, because either table can hide the other."""
+def find_name_clashes(run_query: QueryRunner, schema: str = "") -> list[NameClash]:
+    """Return the clashes in ``schema``. By default, search the whole path, where either table can hide the other."""
+    is_searched = "nspname = ANY (current_schemas(false))"
+    if schema:
+        is_searched = f"n.oid = to_regnamespace('{quote_schema(schema)}')"
     relations = run_query(
         f"""SELECT ARRAY[quote_ident(nspname), relname::text]
                 || ARRAY(SELECT attname::text FROM pg_attribute WHERE attrelid = c.oid)
             FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
-            WHERE relname = ANY ('{{{",".join(_TABLES)}}}') AND nspname = ANY (current_schemas(false))
+            WHERE relname = ANY ('{{{",".join(_TABLES)}}}') AND {is_searched}
             ORDER BY nspname, relname"""
     )
     clashes = []
-    for schema, name, *columns in relations:
+    for quoted_schema, name, *columns in relations:
         if not _list_identifying_columns(name).issubset(columns):
-            clashes.append(NameClash(schema, name))
+            clashes.append(NameClash(quoted_schema, name))
     return clashes
 
 
@@ -92,11 +96,7 @@ def describe_name_clashes(clashes: Sequence[NameClash]) -> str:
 def format_name_clash_advice(clashes: Sequence[NameClash]) -> str:
     """Return the remedies for the clashes."""
     renames = " ".join(f"ALTER TABLE {clash} RENAME TO app_{clash.name};" for clash in clashes)
-    advice = f"Rename them in your application's code and in the database: {renames} then run outbox-mail migrate"
-    if all(clash.name not in mail.tables for clash in clashes):
-        advice += (
-            ". If you send only email, you can instead migrate into a separate schema with OUTBOX_MAIL_SCHEMA. Put it "
-            "last on your application's search_path, and add options=-csearch_path%3DSCHEMA to the database URL of "
-            "the services and commands"
-        )
-    return advice
+    return (
+        f"Rename them in your application's code and in the database: {renames} then run outbox-mail migrate. "
+        "Or give the outbox a schema of its own, with OUTBOX_MAIL_SCHEMA"
+    )

@@ -9,7 +9,6 @@ from psycopg import Connection
 from outbox_mail.mail.cancel_function import FUNCTION_NAME
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.schema.grants import DATABASE_ROLES, PREFIX, list_granted_tables
-from outbox_mail.operations.schema.search_path import quote_schema
 from outbox_mail.operations.schema.sequences import SEQUENCE_COLUMNS
 
 _API_ROLES: Final = ("anon", "anonymous", "authenticated", "web_anon")
@@ -69,24 +68,23 @@ class PublicAccess(NamedTuple):
     revoke_sql: str
 
 
-def find_public_access(connection: Connection[Any], schema: str = "") -> PublicAccess | None:
+def find_public_access(connection: Connection[Any]) -> PublicAccess | None:
     """Return the access that ``PUBLIC`` and public API roles have to the outbox tables and sequences, if any.
 
     A privilege is ignored if the role cannot use the schema, or if row-level security hides every row from the role.
     If the tables are closed to these roles, return their access to the function that cancels emails.
     """
-    table = f"{quote_schema(schema)}.{MAIL.table}" if schema else MAIL.table
     rows = connection.execute(
         _EXPOSURES_SQL,
         {
-            "table": table,
+            "table": MAIL.table,
             "relations": [*list_granted_tables(), *SEQUENCE_COLUMNS, "outbox_turns"],
             "api_roles": list(_API_ROLES),
             "own_roles": [f"{PREFIX}{name}" for name in DATABASE_ROLES],
         },
     ).fetchall()
     if not rows:
-        return _find_function_access(connection, table)
+        return _find_function_access(connection)
     statements = sorted({f"REVOKE {parent} FROM {role};" for role, parent, _ in rows if parent})
     direct = [(role, relation) for role, parent, relation in rows if not parent]
     if direct:
@@ -98,8 +96,8 @@ def find_public_access(connection: Connection[Any], schema: str = "") -> PublicA
     return PublicAccess(f"{names} can read or write {count} of the outbox tables and sequences", " ".join(statements))
 
 
-def _find_function_access(connection: Connection[Any], table: str) -> PublicAccess | None:
-    parameters = {"table": table, "function": FUNCTION_NAME, "api_roles": list(_API_ROLES)}
+def _find_function_access(connection: Connection[Any]) -> PublicAccess | None:
+    parameters = {"table": MAIL.table, "function": FUNCTION_NAME, "api_roles": list(_API_ROLES)}
     rows = connection.execute(_CANCELLING_ROLES_SQL, parameters).fetchall()
     if not rows:
         return None

@@ -17,6 +17,7 @@ from sqlalchemy import Connection
 from sqlalchemy.exc import ProgrammingError
 
 import outbox_mail
+from outbox_mail.config.database_schema import quote_schema, read_schema
 from outbox_mail.constants import VERSION_TABLE
 from outbox_mail.errors import MigrationError
 from outbox_mail.operations.schema.missing_tables import (
@@ -26,7 +27,7 @@ from outbox_mail.operations.schema.missing_tables import (
     list_missing_tables,
 )
 from outbox_mail.operations.schema.name_clashes import find_name_clashes, report_name_clashes
-from outbox_mail.operations.schema.search_path import QueryRunner, quote_schema, resolve_schema
+from outbox_mail.operations.schema.search_path import SET_FUNCTION_PATHS_SQL, QueryRunner, resolve_schema
 from outbox_mail.operations.schema.version import TABLES_VERSION, find_newer_revision, read_current_revisions
 
 LOCK_TIMEOUT_SECONDS: Final = 5.0
@@ -89,7 +90,8 @@ def format_upgrade_call(run_query: QueryRunner, revisions: Sequence[Revision]) -
         arguments.append(f'since="{before[-1]}"')
     schema = resolve_schema(run_query, "")
     if [schema] != list(run_query("SELECT quote_ident(current_schema())")):
-        arguments.append(f'schema="{schema}"')
+        name = schema.strip('"')
+        arguments.append(f'schema="{name}"')
     return f"outbox_mail.alembic.upgrade({', '.join(arguments)})"
 
 
@@ -107,6 +109,7 @@ def upgrade_from_application_migration(version: str, *, since: str | None, schem
         # The fileConfig() call in a standard env.py disables existing loggers, but not Alembic's.
         logging.getLogger("alembic.outbox_mail").warning("outbox_tables_skipped_on_sqlite", extra={"revision": version})
         return
+    schema = schema or read_schema()
     # Save these settings, so that the rest of the application's revision is unaffected.
     op.execute("SELECT set_config('outbox_mail.search_path', current_setting('search_path'), true)")
     op.execute("SELECT set_config('outbox_mail.lock_timeout', current_setting('lock_timeout'), true)")
@@ -130,7 +133,7 @@ def _upgrade_online(connection: Connection, version: str, schema: str) -> None:
     run_query = make_sqlalchemy_query_runner(connection)
     # Look before the search path is narrowed, so that a table in another of its schemas is not hidden by a new one.
     not_visible = list_missing_tables(run_query)
-    clashes = find_name_clashes(run_query)
+    clashes = find_name_clashes(run_query, schema)
     applied = set_schema_and_read_revision(connection, schema)
     connection.exec_driver_sql(RENAME_FILES_TABLE_SQL)
     newer_revision = find_newer_revision(applied)
@@ -172,6 +175,8 @@ def _run_scripts(applied: Sequence[str], version: str, schema: str) -> None:
         f"""CREATE TABLE IF NOT EXISTS {VERSION_TABLE} (
                 version_num VARCHAR(32) NOT NULL CONSTRAINT {VERSION_TABLE}_pkc PRIMARY KEY)"""
     )
+    if schema:
+        op.execute(SET_FUNCTION_PATHS_SQL)
     op.execute(f"DELETE FROM {VERSION_TABLE}")
     op.execute(f"INSERT INTO {VERSION_TABLE} VALUES ('{applied[0]}')")
     op.execute(f"COMMENT ON TABLE {VERSION_TABLE} IS '{_APPLICATION_MANAGED_COMMENT}'")

@@ -7,6 +7,7 @@ import textwrap
 from collections.abc import Iterator
 from typing import Final
 
+from outbox_mail.config.database_schema import quote_schema
 from outbox_mail.constants import VERSION_TABLE
 from outbox_mail.errors import UsageError
 from outbox_mail.events.error_details import build_error_details_function_sql
@@ -16,7 +17,6 @@ from outbox_mail.mail.feedback.secrecy import FUNCTION_NAME, build_without_secre
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.schema.audit_log_guard import AUDIT_LOG_GUARD_SQL
 from outbox_mail.operations.schema.grants import ALL_SEQUENCES, DATABASE_ROLES, PREFIX, Grant, list_granted_tables
-from outbox_mail.operations.schema.search_path import quote_schema
 from outbox_mail.operations.schema.version import LATEST_VERSION, OPTIONAL_TABLES
 from outbox_mail.outbox.db.locks import AdvisoryLock
 

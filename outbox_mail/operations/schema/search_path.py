@@ -1,21 +1,39 @@
 """Find the PostgreSQL schema that contains the outbox tables.
 
-Only migrations select the schema explicitly. All other code relies on the connection's ``search_path``.
+Migrations put it on their transaction's ``search_path``. All other code names it: see ``db/qualified_names.py``.
 """
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
+from outbox_mail.config.database_schema import quote_schema
 from outbox_mail.constants import VERSION_TABLE
-from outbox_mail.errors import MigrationError, UsageError
+from outbox_mail.errors import MigrationError
+from outbox_mail.mail.cancel_function import CANCEL_FUNCTIONS
 
 QueryRunner = Callable[[str], Sequence[Any]]
 """A function that runs a SQL query and returns the first column of every row."""
 
 _TABLE: Final = "outbox_turns"
+
+# The role script sets the same path. A migration that replaces a function may lose it, so every run checks it.
+SET_FUNCTION_PATHS_SQL: Final = f"""\
+-- Let the functions find their tables, whatever the caller's search path.
+DO $$
+DECLARE
+    path text := 'pg_catalog, ' || quote_ident(current_schema()) || ', pg_temp';
+    target regprocedure;
+BEGIN
+    FOR target IN SELECT p.oid FROM pg_proc p JOIN pg_namespace n ON n.oid = p.pronamespace
+        WHERE n.nspname = current_schema() AND p.proname = ANY ('{{{",".join(CANCEL_FUNCTIONS)}}}')
+            AND pg_has_role(p.proowner, 'USAGE') AND ('search_path=' || path = ANY (p.proconfig)) IS NOT TRUE
+    LOOP
+        EXECUTE 'ALTER FUNCTION ' || target || ' SET search_path = ' || path;
+    END LOOP;
+END $$"""
+"""The statement that ends a migration of a separate schema, which must be the current schema."""
 
 
 def resolve_schema(run_query: QueryRunner, requested: str) -> str:
@@ -44,26 +62,3 @@ def _find_schema_of(run_query: QueryRunner, table: str) -> str:
                 WHERE oid = (SELECT relnamespace FROM pg_class WHERE oid = to_regclass('{table}'))"""
         )
     )
-
-
-def quote_schema(name: str) -> str:
-    """Return the schema name quoted for use in SQL.
-
-    Raises ``UsageError`` unless the name is an identifier made of lowercase letters, digits and underscores.
-    """
-    if not re.fullmatch(r"[a-z_][a-z0-9_]{0,62}", name):
-        raise UsageError(
-            "schema", f"{name[:70]!r} is not a valid schema name", "Use lowercase letters, digits and underscores"
-        )
-    return f'"{name}"'
-
-
-def build_set_search_path_sql(run_query: QueryRunner, schema: str) -> str | None:
-    """Return the ALTER DATABASE statement that adds a schema to the ``search_path``.
-
-    The schema name must already be quoted. Return None if the outbox tables are already on the search path.
-    """
-    if list(run_query("SELECT to_regclass('email_messages') IS NOT NULL")) == [True]:
-        return None
-    database, path = run_query("SELECT unnest(ARRAY[quote_ident(current_database()), current_setting('search_path')])")
-    return f"ALTER DATABASE {database} SET search_path = {path}, {schema}"

@@ -19,6 +19,7 @@ from psycopg.types.json import set_json_loads
 from outbox_mail.config.secret_files import get_latest_secret, reload_secret
 from outbox_mail.outbox.db.json import from_json
 from outbox_mail.outbox.db.prepared import PoolerConnection, PreparedStatementSupport, begin_with_settings
+from outbox_mail.outbox.db.qualifying_cursor import use_qualifying_cursors
 from outbox_mail.outbox.db.timeouts import INDEX_SCAN_SETTINGS
 
 ENCODING: Final = "utf8"
@@ -82,6 +83,7 @@ def open_session(
     )
     if response_timeout_seconds is not None:
         connection.response_timeout_seconds = response_timeout_seconds
+    use_qualifying_cursors(connection)
     _set_iso_date_style(connection)
     return connection
 
@@ -126,11 +128,12 @@ class SessionFactory:
             self._prepared_statements = PreparedStatementSupport(self._connect, {**INDEX_SCAN_SETTINGS, **parameters})
 
     def configure(self, connection: TimeoutConnection) -> None:
-        """Set the response timeout and date style of a new connection.
+        """Set the response timeout, cursors and date style of a new connection.
 
         Behind a pooler, prepared statements are disabled, unless it was declared and proves that it supports them.
         """
         connection.response_timeout_seconds = self._response_timeout_seconds
+        use_qualifying_cursors(connection)
         self._pooler = self._pooler or not has_session_options(connection)
         if self._pooler:
             connection.prepare_threshold = None

@@ -21,10 +21,12 @@ from contextlib import closing, contextmanager, suppress
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import psycopg
-from psycopg import Connection, Cursor, generators, sql
+from psycopg import Connection, generators, sql
 from psycopg.abc import Buffer, PQGen
 from psycopg.pq import ExecStatus, Format, TransactionStatus
 from psycopg.pq.abc import PGconn, PGresult
+
+from outbox_mail.outbox.db.qualifying_cursor import QualifyingCursor
 
 if TYPE_CHECKING:
     from psycopg._queries import PostgresQuery
@@ -110,7 +112,7 @@ class PoolerConnection(Connection[Any]):
         """Whether the current transaction has set the planner settings."""
 
 
-class _PreparingCursor(Cursor[Any]):
+class _PreparingCursor(QualifyingCursor):
     """Prepares statements under the planner settings, and stops preparing if the server rejects one."""
 
     __slots__ = ()

@@ -12,6 +12,7 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from outbox_mail.errors import InvalidRequestError
+from outbox_mail.outbox.db.qualified_names import qualify_sql
 from outbox_mail.outbox.write.sessions import get_async_session_connection, get_session_connection
 
 if TYPE_CHECKING:
@@ -27,6 +28,8 @@ class Statement(NamedTuple):
     sql: str
     parameters: dict[str, str]
     returns_rows: bool = True
+    uses_search_path: bool = False
+    """Whether its tables are looked up on the connection's search path even if ``OUTBOX_MAIL_SCHEMA`` is set."""
 
 
 class CopyStatement(NamedTuple):
@@ -46,6 +49,18 @@ def make_statement_runner(handle: Any) -> StatementRunner:
 
     Raises ``InvalidRequestError`` if ``handle`` has an unsupported type or is not connected to PostgreSQL.
     """
+    run = _make_driver_runner(handle)
+    return lambda statement: run(_qualify_statement(statement))
+
+
+def _qualify_statement(statement: Statement | CopyStatement) -> Statement | CopyStatement:
+    if isinstance(statement, Statement) and statement.uses_search_path:
+        return statement
+    sql = qualify_sql(statement.sql)
+    return statement if sql is statement.sql else statement._replace(sql=sql)
+
+
+def _make_driver_runner(handle: Any) -> StatementRunner:
     if _isinstance_if_imported(handle, "sqlalchemy", "Connection"):
         return _make_sqlalchemy_runner(handle)
     if _isinstance_if_imported(handle, "sqlalchemy.orm", "Session", "scoped_session"):
@@ -78,6 +93,7 @@ async def run_statement_async(handle: Any, statement: Statement | CopyStatement)
 
     Raises ``InvalidRequestError`` if ``handle`` has an unsupported type.
     """
+    statement = _qualify_statement(statement)
     if isinstance(statement, CopyStatement):
         async with handle.cursor() as cursor, cursor.copy(statement.sql) as copy:
             for data in statement.data:

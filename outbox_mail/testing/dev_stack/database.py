@@ -11,7 +11,6 @@ from typing import Any, Final
 
 from psycopg import Connection, sql
 
-from outbox_mail.config.environment import clean_environment_value
 from outbox_mail.config.secret_files import read_secret
 from outbox_mail.embedded import PostgresServer
 from outbox_mail.embedded.binaries import POSTGRES_OVERRIDE
@@ -64,7 +63,7 @@ def open_database(choice: str, report: Callable[[str], None]) -> Iterator[str]:
         report(f"Starting PostgreSQL in {STATE_FOLDER}")
         clear_libpq_environment()
         with PostgresServer(_POSTGRES_FOLDER) as server:
-            _migrate(server.url, "", report)
+            _migrate(server.url, report)
             yield server.url
         return
     url = load_settings().database_url.get_secret_value()
@@ -74,12 +73,10 @@ def open_database(choice: str, report: Callable[[str], None]) -> Iterator[str]:
             "its messages SENT without delivering them, and other workers could send your email to real recipients. "
             "Pass --database embedded for a private database, or --database configured to use this one anyway"
         )
-    if schema := clean_environment_value(os.environ.get("OUTBOX_MAIL_SCHEMA", "")):
-        _require_schema_on_search_path(url, schema)
     report(f"Using the database in {_VARIABLE}. Its pending messages will be processed here and marked SENT.")
     if choice == "configured":
         report("If other workers use this database, they can send your email to real recipients.")
-    _migrate(url, schema, report)
+    _migrate(url, report)
     if choice == "auto":
         with connect(url) as connection:
             _KNOWN_DATABASE.write_text(_identify_outbox(connection), "utf-8")
@@ -118,19 +115,6 @@ def _find_sign_of_sharing(url: str) -> str | None:
     return None
 
 
-def _require_schema_on_search_path(url: str, schema: str) -> None:
-    """Raise ``ConfigurationError`` if ``schema`` is not on the database's ``search_path``.
-
-    Otherwise neither the workers nor the check for a shared database would find the outbox tables.
-    """
-    with connect(url) as connection:
-        [(path, user)] = connection.execute("SELECT current_setting('search_path'), current_user").fetchall()
-    if schema not in {name.strip(' "').replace("$user", user) for name in path.split(",")}:
-        raise ConfigurationError(
-            "OUTBOX_MAIL_SCHEMA: the schema is not on the search_path. Run outbox-mail migrate and follow its advice"
-        )
-
-
 def _has_rows(connection: Connection[Any], table: str) -> bool:
     [(exists,)] = connection.execute("SELECT to_regclass(%s) IS NOT NULL", [table]).fetchall()
     query = sql.SQL("SELECT 1 FROM {} LIMIT 1").format(sql.Identifier(table))
@@ -153,8 +137,8 @@ def _read_state_file(path: Path) -> str:
     return path.read_text("utf-8", "replace").strip() if path.is_file() else ""
 
 
-def _migrate(url: str, schema: str, report: Callable[[str], None]) -> None:
-    before = upgrade_schema(url, schema=schema, on_wait=report)
+def _migrate(url: str, report: Callable[[str], None]) -> None:
+    before = upgrade_schema(url, on_wait=report)
     for notice in list_upgrade_notices(before):
         report(notice)
     if needs_alembic_warning(url, Path.cwd(), ran=bool(before.pending)):

@@ -15,6 +15,7 @@ from functools import partial
 from importlib.util import find_spec
 from typing import Final, TypeVar
 
+from outbox_mail.config.database_schema import SCHEMA_VARIABLE, read_schema
 from outbox_mail.config.django_project import is_django_project
 from outbox_mail.config.environment import DEV_SETTINGS_FILE
 from outbox_mail.embedded import RedisServer, ports
@@ -165,6 +166,8 @@ def _start_services(options: StackOptions, cleanup: ExitStack) -> Supervisor:
     variables["OUTBOX_MAIL_DRY_RUN_REMOTE_EVENTS"] = str(not options.send_events).lower()
     if options.redis:
         variables["REDIS_URL"] = cleanup.enter_context(RedisServer(STATE_FOLDER / "redis", persistent=True)).url
+    if schema := read_schema():
+        variables[SCHEMA_VARIABLE] = schema
     environment.export_variables(variables | environment.provide_development_key())
     settings = load_settings()
     if not settings.names_provider:

@@ -119,7 +119,7 @@ def test_command_succeeds_with_a_schema_that_is_not_on_the_search_path(
     migrated = InProcessRunner(OUTBOX_MAIL_DATABASE_URL=database_url, OUTBOX_MAIL_SCHEMA="mail")("migrate")
 
     assert migrated.code == 0
-    assert "SET search_path" in migrated.out
+    assert "search_path" not in migrated.out
 
 
 def test_tables_are_recreated_next_to_the_version_table(connection: Connection, database_url: str) -> None:

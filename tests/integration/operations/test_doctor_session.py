@@ -65,16 +65,17 @@ def test_non_utf8_database_is_reported(encoded_database: tuple[str, str]) -> Non
     assert ("client_encoding=utf8" in check.advice) is (encoding == "SQL_ASCII")
 
 
-def test_tables_outside_search_path_are_reported(connection: psycopg.Connection[Any], database_url: str) -> None:
-    connection.execute("CREATE SCHEMA shop")
-    connection.execute("ALTER TABLE email_messages SET SCHEMA shop")
-    connection.execute("ALTER TABLE outbox_alembic_version SET SCHEMA shop")
+def test_tables_outside_search_path_are_reported(
+    connection: psycopg.Connection[Any], database_url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    connection.execute("ALTER SCHEMA public RENAME TO shop")
 
     check = run_session_checks(database_url)["migrations"]
 
     assert check.level is Severity.PROBLEM
     assert "in the schema shop" in check.found
-    connection.execute(check.advice.removeprefix("As the database owner, run: ").encode())
+    assert "OUTBOX_MAIL_SCHEMA=shop" in check.advice
+    monkeypatch.setenv("OUTBOX_MAIL_SCHEMA", "shop")
     assert run_session_checks(database_url)["migrations"].level is Severity.OK
 
 

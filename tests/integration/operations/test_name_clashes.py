@@ -16,12 +16,10 @@ from outbox_mail.alembic import TABLES, upgrade
 from outbox_mail.constants import VERSION_TABLE
 from outbox_mail.errors import MigrationError
 from outbox_mail.operations.doctor import database
-from outbox_mail.operations.doctor.events import check_routing
 from outbox_mail.operations.doctor.finding import CheckResult, Severity
 from outbox_mail.operations.schema.migration_connection import open_transaction
 from outbox_mail.operations.schema.revisions import list_revisions_after
 from outbox_mail.operations.schema.version import LATEST_VERSION
-from outbox_mail.settings import load_settings
 from tests.integration.operations.empty_database import empty_url
 from tests.support.commands import InProcessRunner
 
@@ -97,7 +95,8 @@ def test_clash_in_the_same_schema(empty_url: str, revision: str | None, names: s
 def test_clash_on_the_search_path_is_a_warning(empty_url: str, name: str) -> None:
     create_application_tables(empty_url, [name])
     url = f"{empty_url}?options=-csearch_path%3Dpublic,mail"
-    run = InProcessRunner(OUTBOX_MAIL_DATABASE_URL=url, OUTBOX_MAIL_SCHEMA="mail")
+    run = InProcessRunner(OUTBOX_MAIL_DATABASE_URL=url)
+    run("migrate", OUTBOX_MAIL_SCHEMA="mail")
 
     migrated, checked = run("migrate"), run("migrate", "--check")
 
@@ -106,7 +105,7 @@ def test_clash_on_the_search_path_is_a_warning(empty_url: str, name: str) -> Non
     assert f"public.{name}" in checked.err
     [warning] = find_warnings(url)
     assert warning.level is Severity.WARNING
-    assert ("only email" in warning.advice) == (name == "outbox_events")
+    assert "OUTBOX_MAIL_SCHEMA" in warning.advice
     follow_advice(url, warning.advice)
     assert_outbox_works(url)
 
@@ -119,23 +118,6 @@ def test_alembic_only_warns_before_the_revision_that_needs_the_name(
     upgrade_to(empty_url, "0017")
 
     assert "table_names_clash" in caplog.messages
-
-
-def test_application_that_sends_only_email_keeps_its_table(empty_url: str) -> None:
-    create_application_tables(empty_url, ["outbox_events"])
-    migrated = InProcessRunner(OUTBOX_MAIL_DATABASE_URL=empty_url, OUTBOX_MAIL_SCHEMA="mail")("migrate")
-    follow_advice(empty_url, migrated.out)
-    [option] = re.findall(r"options=\S+", migrated.err)
-    service_url = f"{empty_url}?{option.replace('SCHEMA', 'mail')}"
-
-    with psycopg.connect(empty_url) as application:
-        application.execute("INSERT INTO outbox_events (content) VALUES ('its own')")
-        id_ = enqueue(application, to="ayse@example.com", template="HELLO")
-
-    assert find_warnings(service_url) == []
-    with psycopg.connect(service_url) as service:
-        assert service.execute("SELECT id FROM email_messages").fetchall() == [(id_,)]
-        assert check_routing(service, load_settings(database_url=service_url)) == []
 
 
 def test_own_tables_are_recognised_at_every_revision(empty_url: str) -> None:

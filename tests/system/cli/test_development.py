@@ -191,13 +191,23 @@ def test_saved_settings_suit_both_the_shell_and_env_file(password: str, monkeypa
 def test_empty_local_database_is_accepted_and_remembered(
     database_url: str, connection: psycopg.Connection[Any]
 ) -> None:
-    assert "search_path" in cli("dev", *FREE_PORTS, OUTBOX_MAIL_DATABASE_URL=database_url, OUTBOX_MAIL_SCHEMA="x").err
     broken = cli("dev", *FREE_PORTS, OUTBOX_MAIL_DATABASE_URL=database_url, OUTBOX_MAIL_TEMPLATES="missing")
     assert broken.code == 1
     assert "delivery exited" in broken.err
     enqueue_welcome(connection)
 
     assert cli("dev", *FREE_PORTS, "--exit", "--", "true", OUTBOX_MAIL_DATABASE_URL=database_url).code == 0
+
+
+def test_separate_schema_needs_no_search_path(tmp_path: Path) -> None:
+    cli("init")
+
+    with start_dev(tmp_path, OUTBOX_MAIL_SCHEMA="order") as dev:
+        dev.wait_for_output("Received mail")
+        sent = cli("--env-file", ".state/settings.env", "send-test", "WELCOME", "--to", "can@example.com", "--enqueue")
+
+        assert sent.code == 0, sent
+        dev.wait_for_email("can@example.com")
 
 
 def test_busy_port_and_missing_program_are_reported_before_postgresql_starts() -> None:

@@ -337,3 +337,47 @@ else:
 assert "--no-such-option" in errors.getvalue()
 assert dict(os.environ) == environ
 assert sys.argv == argv""")
+
+
+USE_SEPARATE_SCHEMA = f"""
+from django.db import connection
+from outbox_mail.django.models import Message
+call_command("migrate", run_syncdb=True)
+{SEND_AND_OPEN_ADMIN}
+assert not [name for name in connection.introspection.table_names() if name.startswith(("email_", "outbox_"))]
+selection = {{"action": "cancel", "_selected_action": [Message.objects.get().pk]}}
+client.post("/admin/outbox_mail/message/", selection)
+assert Message.objects.get().status == "FAILED"
+call_command("flush", interactive=False)
+assert not Message.objects.exists()
+"""
+
+
+@pytest.mark.parametrize("has_migrations", [True, False])
+def test_separate_schema_is_migrated_shown_and_flushed(manage: ManageCommand, has_migrations: bool) -> None:
+    manage.environ["OUTBOX_MAIL_SCHEMA"] = "order"
+    if not has_migrations:
+        manage.add_settings('\nMIGRATION_MODULES = {"outbox_mail": None}\n')
+
+    printed = manage.run_code(USE_SEPARATE_SCHEMA)
+
+    assert "outbox_mail: " not in printed
+    if has_migrations:
+        manage("makemigrations", "--check", "outbox_mail")
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
+def test_admin_searches_a_separate_schema(manage: ManageCommand, driver: str) -> None:
+    code = f"""
+import sys
+if {driver == "psycopg2"}:
+    sys.modules["psycopg"] = None
+from django.core.management import execute_from_command_line
+execute_from_command_line(["manage.py", "test", "shop.test_admin_support"])"""
+    environ = manage.environ | {"DJANGO_SETTINGS_MODULE": "shop.settings", "OUTBOX_MAIL_SCHEMA": "order"}
+
+    result = subprocess.run(
+        [sys.executable, "-c", code], cwd=manage.project, env=environ, check=False, capture_output=True, text=True
+    )
+
+    assert result.returncode == 0, result.stderr

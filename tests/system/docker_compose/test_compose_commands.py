@@ -174,10 +174,11 @@ def test_each_service_gets_its_own_database_role(
     for name in ("relay", "worker", "api", "console"):
         with psycopg.connect(services[name]["environment"]["OUTBOX_MAIL_DATABASE_URL"], **address) as session:
             assert session.info.user == f"outbox_{name}"
-            session.execute("SELECT id FROM email_messages")
+            assert session.execute("SHOW search_path").fetchone() == ('"$user", public',)
+            session.execute(f"SELECT id FROM {schema or 'public'}.email_messages")
             if name == "relay":
                 with pytest.raises(psycopg.errors.InsufficientPrivilege):
-                    session.execute("SELECT parameters FROM email_messages")
+                    session.execute(f"SELECT parameters FROM {schema or 'public'}.email_messages")
 
 
 def test_postgres_is_healthy_only_when_it_accepts_tcp(project: ComposeProject, database_url: str) -> None:

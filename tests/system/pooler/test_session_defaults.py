@@ -63,13 +63,13 @@ def restricted_url(database_url: str) -> Iterator[str]:
 
 @pytest.fixture(params=["", "pooler"], ids=["directly", "behind a pooler"])
 def service(request: pytest.FixtureRequest, deployment: Deployment) -> Deployment:
-    """A deployment with unusual session defaults and its tables in a separate schema."""
+    """A deployment with unusual session defaults and its tables in a separate schema on the search path."""
     with psycopg.connect(deployment.database_url, autocommit=True) as connection:
         connection.execute("DROP SCHEMA public CASCADE")
         connection.execute("CREATE SCHEMA public")
-    migrated = CommandRunner(OUTBOX_MAIL_DATABASE_URL=deployment.database_url, OUTBOX_MAIL_SCHEMA="mail")("migrate")
+    CommandRunner(OUTBOX_MAIL_DATABASE_URL=deployment.database_url, OUTBOX_MAIL_SCHEMA="mail")("migrate")
     with psycopg.connect(deployment.database_url, autocommit=True) as connection:
-        connection.execute(migrated.out.splitlines()[-1].encode())
+        connection.execute(f"ALTER DATABASE {connection.info.dbname} SET search_path = public, mail".encode())
     with psycopg.connect(deployment.database_url, autocommit=True) as connection:
         for setting in _SETTINGS if request.param else _SETTINGS + _DIRECTLY:
             connection.execute(f"ALTER DATABASE {connection.info.dbname} SET {setting}".encode())

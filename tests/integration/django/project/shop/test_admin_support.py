@@ -14,6 +14,7 @@ from django.test import TestCase
 from outbox_mail import enqueue
 from outbox_mail.mail.search.subject_terms import build_subject_terms
 from outbox_mail.mail.search.terms import INDEXED_TERMS_SQL
+from outbox_mail.outbox.db.qualified_names import qualify_sql
 
 from .mailers import use_outbox_backend
 
@@ -22,7 +23,7 @@ MESSAGES = "/admin/outbox_mail/message/"
 
 def execute(sql: str, *parameters: Any) -> None:
     with connection.cursor() as cursor:
-        cursor.execute(sql, parameters or None)
+        cursor.execute(qualify_sql(sql), parameters or None)
 
 
 class SupportTests(TestCase):

@@ -1,0 +1,40 @@
+"""Read ``OUTBOX_MAIL_SCHEMA``, in the same way for producers, services and migrations."""
+
+from __future__ import annotations
+
+import os
+import re
+from functools import cache
+from typing import Final
+
+from outbox_mail.config.environment import clean_environment_value
+from outbox_mail.errors import UsageError
+
+SCHEMA_VARIABLE: Final = "OUTBOX_MAIL_SCHEMA"
+
+
+def read_schema() -> str:
+    """Return the name of the outbox's PostgreSQL schema, or an empty string if the ``search_path`` decides."""
+    for name in _list_variable_spellings():
+        if value := os.environ.get(name):
+            return clean_environment_value(value)
+    return ""
+
+
+@cache
+def _list_variable_spellings() -> tuple[str, ...]:
+    # The names of settings are case-insensitive, but searching the environment for every statement would be slow.
+    others = [name for name in os.environ if name.upper() == SCHEMA_VARIABLE and name != SCHEMA_VARIABLE]
+    return (SCHEMA_VARIABLE, *others)
+
+
+def quote_schema(name: str) -> str:
+    """Return the schema name quoted for use in SQL.
+
+    Raises ``UsageError`` unless the name is an identifier made of lowercase letters, digits and underscores.
+    """
+    if not re.fullmatch(r"[a-z_][a-z0-9_]{0,62}", name):
+        raise UsageError(
+            "schema", f"{name[:70]!r} is not a valid schema name", "Use lowercase letters, digits and underscores"
+        )
+    return f'"{name}"'

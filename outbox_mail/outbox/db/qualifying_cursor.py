@@ -1,0 +1,62 @@
+"""psycopg cursors that add ``OUTBOX_MAIL_SCHEMA`` to their statements. Only our own SQL may run on them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any
+
+from psycopg import Connection, Cursor, ServerCursor
+from psycopg.abc import Params, Query
+from psycopg.sql import Composable
+
+from outbox_mail.config.database_schema import read_schema
+from outbox_mail.outbox.db.qualified_names import qualify_sql
+
+if TYPE_CHECKING:
+    from psycopg._queries import PostgresQuery
+
+
+class QualifyingCursor(Cursor[Any]):
+    """A cursor that passes each statement through ``qualify_sql()``."""
+
+    __slots__ = ()
+
+    # This is the only method that execute(), executemany(), stream() and copy() all call.
+    def _convert_query(self, query: Query, params: Params | None = None) -> PostgresQuery:
+        return super()._convert_query(_qualify_query(query, self), params)
+
+
+class _QualifyingServerCursor(ServerCursor[Any]):
+    __slots__ = ()
+
+    def _convert_query(self, query: Query, params: Params | None = None) -> PostgresQuery:
+        return super()._convert_query(_qualify_query(query, self), params)
+
+
+def use_qualifying_cursors(connection: Connection[Any]) -> None:
+    """Make one of our own connections name the schema in its statements, if a schema is set."""
+    if read_schema():
+        connection.cursor_factory = QualifyingCursor
+        connection.server_cursor_factory = _QualifyingServerCursor
+
+
+@contextmanager
+def qualify_statements(connection: Connection[Any]) -> Iterator[None]:
+    """Make an application's connection name the schema in the cursors that a ``with`` block opens."""
+    factories = connection.cursor_factory, connection.server_cursor_factory
+    use_qualifying_cursors(connection)
+    try:
+        yield
+    finally:
+        connection.cursor_factory, connection.server_cursor_factory = factories
+
+
+def _qualify_query(query: Any, cursor: Cursor[Any]) -> Any:
+    if not read_schema():
+        return query
+    if isinstance(query, Composable):
+        query = query.as_string(cursor)
+    elif isinstance(query, bytes):
+        query = query.decode(cursor.connection.info.encoding)
+    return qualify_sql(query)
