@@ -26,6 +26,8 @@ FORMAT_13_RELEASE: Final = "0ba4afcdffdd1bd2c0ab7b2d61669d7a1f562f06"
 """Version 0.4.0."""
 FORMAT_15_RELEASE: Final = "cd5ea5c6a51d34b36f302b8d573b915e9bb19a81"
 """Version 0.5.0."""
+FORMAT_17_RELEASE: Final = "fd3a97e933834888a16f20fb6436d1dcd383760a"
+"""Version 0.6.0."""
 
 
 @pytest.fixture(scope="session")
@@ -62,6 +64,12 @@ def format_13_release(root: Path, tmp_path_factory: pytest.TempPathFactory) -> P
 def format_15_release(root: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A checkout of the release with database format 15, in which applications cancel emails and replace events."""
     return _check_out(root, FORMAT_15_RELEASE, tmp_path_factory)
+
+
+@pytest.fixture(scope="session")
+def format_17_release(root: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A checkout of the release with database format 17, which stores attachments in the database."""
+    return _check_out(root, FORMAT_17_RELEASE, tmp_path_factory)
 
 
 @pytest.fixture

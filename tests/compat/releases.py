@@ -21,6 +21,7 @@ RELEASES: Final = {
     "0.3.0": "format_10_release",
     "0.4.0": "format_13_release",
     "0.5.0": "format_15_release",
+    "0.6.0": "format_17_release",
 }
 """Maps each version, oldest first, to the fixture that checks it out."""
 PREVIOUS_VERSION: Final = list(RELEASES)[-1]

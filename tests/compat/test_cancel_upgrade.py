@@ -100,7 +100,10 @@ def test_0_5_0_adopts_tables_from_the_current_metadata(root: Path, format_15_rel
         assert connection.execute("SELECT FROM outbox_cancel_emails(idempotency_key => 'k')").fetchall() == []
 
 
-@pytest.mark.parametrize(("release", "first_revision"), [("format_13_release", "0016"), ("format_15_release", "0018")])
+@pytest.mark.parametrize(
+    ("release", "first_revision"),
+    [("format_13_release", "0016"), ("format_15_release", "0018"), ("format_17_release", "0020")],
+)
 def test_tables_from_the_metadata_of_a_release_are_upgraded(
     request: pytest.FixtureRequest, empty_url: str, release: str, first_revision: str
 ) -> None:
