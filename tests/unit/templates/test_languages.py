@@ -45,8 +45,14 @@ def test_subject_and_shared_file_follow_a_translated_body(body):
 
 
 @pytest.mark.parametrize("line", [{"_shared/de/line.txt": DATE}, {"_shared/line.txt": "{{ _('Due')[:0] }}" + DATE}])
-def test_subject_and_shared_file_follow_an_untranslated_body(line):
-    content = render({"T/de/subject.txt": DATE, "T/body.txt": f"Due {LINE}", **line, **CATALOG}, "de")
+def test_translated_subject_and_shared_file_keep_their_language_beside_an_untranslated_body(line):
+    content = render({"T/de/subject.txt": DATE, "T/body.txt": f"Due {DATE} {LINE}", **line, **CATALOG}, "de")
+
+    assert (content.subject, content.text) == (GERMAN, f"Due {ENGLISH} {GERMAN}")
+
+
+def test_subject_and_shared_file_follow_an_untranslated_body():
+    content = render({"T/subject.txt": DATE, "T/body.txt": f"Due {LINE}", "_shared/line.txt": DATE}, "de")
 
     assert (content.subject, content.text) == (ENGLISH, f"Due {ENGLISH}")
 

@@ -71,7 +71,7 @@ class FileLanguages:
         return self._files[file].environment
 
     def follow_body(self, bodies: Collection[str], loader: LocaleLoader) -> None:
-        """Make all files follow the language of the bodies, which must have been loaded.
+        """Make the untranslated files follow the language of the bodies, which must have been loaded.
 
         If the bodies have no single language, each file keeps its own.
         """
@@ -86,7 +86,9 @@ class FileLanguages:
             self._apply_body(file)
 
     def _apply_body(self, file: _File) -> None:
-        file.filters.text_locale = self._body_locale or file.locale
+        # A translated subject or footer needs its own month names, even if the body has no translation.
+        is_translated = file.locale is self._requested
+        file.filters.text_locale = file.locale if is_translated else self._body_locale or file.locale
         # The body may pass its own plural forms to a shared macro.
         file.filters.form_locales = self._body_forms | file.forms
 
