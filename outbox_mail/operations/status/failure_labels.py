@@ -35,7 +35,7 @@ def read_failure_labels(connection: Connection[Any], outbox: Outbox, ids: Sequen
         is_readable = read_column_privileges(cursor, outbox.table)
         columns = ", ".join(f'"{name}"' for name in ("id", *_COLUMNS) if is_readable.get(name))
         for row in cursor.execute(f"SELECT {columns} FROM {outbox.table} WHERE id = ANY (%s)", [list(ids)]):
-            recipients = [address for name in _RECIPIENT_COLUMNS for address in row.get(name) or () if address]
+            recipients = [str(address) for name in _RECIPIENT_COLUMNS for address in row.get(name) or () if address]
             entity = ":".join(row[name] for name in ("entity_type", "entity_id") if row.get(name))
             labels[row["id"]] = FailureLabel(recipients, entity, row.get("destination", ""))
     return labels

@@ -64,7 +64,10 @@ def test_overview_shows_status_without_addresses(connection: Connection, start: 
         "auth_failed",
     ):
         assert words in page.text
-    assert id_ in page.text
+    failures = page.text.partition("Recent email failures")[2]
+    assert "smtp_550" in failures
+    assert "discarded" not in failures
+    assert id_ not in page.text
     assert discarded not in page.text
     status = json.loads(told.text)
     assert status["messages"]["FAILED"]["rows"] == 2
