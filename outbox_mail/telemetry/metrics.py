@@ -124,6 +124,7 @@ class _ChannelMetrics:
             signals.AcceptedAgain: lambda s: self._increment_counter(metric_definitions.ACCEPTED_AGAIN, s.kind),
             signals.Retried: self._on_retried,
             signals.Released: self._on_released,
+            signals.Cancelled: self._on_cancelled,
             signals.ProviderHeld: lambda s: self._increment_counter(
                 metric_definitions.PROVIDER_HELD, s.provider, s.error_class
             ),
@@ -212,7 +213,13 @@ class _ChannelMetrics:
         self._increment_counter(metric_definitions.FAILED, signal.kind, signal.error_code)
         self._count_provider_error(signal)
 
-    def _count_provider_error(self, signal: signals.Retried | signals.Released | signals.Failed) -> None:
+    def _on_cancelled(self, signal: signals.Cancelled) -> None:
+        if signal.error_code not in _NOT_ATTEMPTED_CODES:
+            self._count_provider_error(signal)
+
+    def _count_provider_error(
+        self, signal: signals.Retried | signals.Released | signals.Failed | signals.Cancelled
+    ) -> None:
         if signal.provider is not None:
             self._increment_counter(metric_definitions.PROVIDER_ERRORS, signal.provider, signal.error_code)
 

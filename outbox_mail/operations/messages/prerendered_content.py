@@ -43,5 +43,7 @@ def load_readable_content(
         raise ComposeError(
             "invalid_content", "parameters.content: has a malformed MIME part. Have the application send a new email"
         ) from None
-    files = [LoadedAttachment(part.filename, part.media_type, part.data, part.content_id) for part in parts]
+    files = [
+        LoadedAttachment(part.filename_with_extension, part.media_type, part.data, part.content_id) for part in parts
+    ]
     return replace(content, text=text, html=html, images=[file for file in files if file.content_id]), files
