@@ -101,6 +101,7 @@ def test_producer_project_needs_no_service_dependencies(
         {re.split(r"[\[<>=]", need)[0].replace("-", "_") for need in needs}
         for needs in (extras["cli"] + extras["service"], extras[extra] + project["dependencies"])
     )
+    own.add("markupsafe")  # Alembic depends on it.
     code = f"""
 import sys
 sys.modules.update(dict.fromkeys({service - own - {"outbox_mail"}}))
