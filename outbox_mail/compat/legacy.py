@@ -14,6 +14,7 @@ from outbox_mail.mail.providers.quoted_secrets import build_email_redactor
 from outbox_mail.net.http.refusals import get_retry_seconds
 from outbox_mail.net.http.response import HttpResponse
 from outbox_mail.operations.privacy.address_matcher import AddressMatcher
+from outbox_mail.operations.schema.search_path import QueryRunner
 from outbox_mail.outbox.deliver.redaction import redact_send_result
 
 
@@ -60,3 +61,14 @@ def build_match_sql(column: str) -> str:
     """Return a SQL condition that is true if the column of the table ``t`` contains the address."""
     # The simple pattern is much faster, so it is tried first.
     return f"""CASE WHEN t."{column}"::text ~* %(part)s THEN t."{column}"::text ~* %(whole)s ELSE false END"""
+
+
+def build_set_search_path_sql(run_query: QueryRunner, schema: str) -> str | None:
+    """Return the ALTER DATABASE statement that adds a quoted schema name to the ``search_path``.
+
+    Return None if the outbox tables are already found.
+    """
+    if list(run_query("SELECT to_regclass('email_messages') IS NOT NULL")) == [True]:
+        return None
+    database, path = run_query("SELECT unnest(ARRAY[quote_ident(current_database()), current_setting('search_path')])")
+    return f"ALTER DATABASE {database} SET search_path = {path}, {schema}"

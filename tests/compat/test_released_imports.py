@@ -86,7 +86,6 @@ REMOVED_NAMES = {
     "outbox_mail.operations.doctor.erasures": "CHECKS",
     "outbox_mail.operations.doctor.events": "assess_destinations",
     "outbox_mail.operations.revisions": "versions",
-    "outbox_mail.operations.schema": "path_to_set",
     "outbox_mail.operations.schema.search_path": "build_set_search_path_sql",
     "outbox_mail.operations.templates.lint": "MAX_SUBJECT_CHARS",
     "outbox_mail.outbox.claim_conditions": "build_published_per_provider_sql",
