@@ -9,10 +9,16 @@ from outbox_mail.console.pages import Notice, PageRequest
 from outbox_mail.errors import RefusedError, UsageError
 from outbox_mail.operations.filters import MessageFilter, parse_message_id
 from outbox_mail.operations.messages.action_registry import MessageAction, get_action, get_row_noun
-from outbox_mail.operations.messages.actions import apply_action
+from outbox_mail.operations.messages.actions import (
+    AttemptInFlightError,
+    apply_action,
+    count_possible_arrivals,
+    describe_possible_arrivals,
+)
 from outbox_mail.operations.messages.related_waits import describe_remaining_waits
 from outbox_mail.operations.messages.selection import apply_to_selection, reject_newly_dismissed
 from outbox_mail.outbox.records import Outbox
+from outbox_mail.outbox.status import Status
 
 _ROW_PREFIX: Final = "id:"
 _MAX_TICKED_ROWS: Final = 50
@@ -24,23 +30,27 @@ def apply_submitted_action(request: PageRequest, outbox: Outbox, id_: UUID | Non
     id_ = id_ or parse_message_id(request.form.get("id", ""))
     with request.console.database.connection() as connection:
         reject_newly_dismissed(connection, action, outbox, [id_], request.form.get("undismissed", ""))
-        apply_action(
-            connection,
-            action,
-            id_,
-            by=request.auth.user.name,
-            reason=request.form.get("reason", ""),
-            outbox=outbox,
-            criteria=_build_status_guard(action, outbox),
-        )
-        warning = describe_remaining_waits(connection, action, outbox, [id_])
+        try:
+            apply_action(
+                connection,
+                action,
+                id_,
+                by=request.auth.user.name,
+                reason=request.form.get("reason", ""),
+                outbox=outbox,
+                criteria=_build_status_guard(action, outbox),
+            )
+        except AttemptInFlightError as in_flight:
+            return Notice(f"{in_flight}.", is_warning=True)
+        arrivals = describe_possible_arrivals(count_possible_arrivals(connection, action, [id_], outbox), outbox)
+        warning = f"{arrivals} {describe_remaining_waits(connection, action, outbox, [id_])}".strip()
     return Notice(f"The {get_row_noun(outbox)} was {action.done}. {warning}".strip(), is_warning=bool(warning))
 
 
 def apply_submitted_selection(request: PageRequest, outbox: Outbox) -> Notice:
     """Apply the form's action to exactly the ticked rows, and return a notice for the user.
 
-    Raises ``RefusedError`` if no row was changed.
+    Raises ``RefusedError`` if no row was changed or marked.
     """
     action = get_action(request.form.get("action", ""), outbox.name)
     ids = {parse_message_id(name.removeprefix(_ROW_PREFIX)) for name in request.form if name.startswith(_ROW_PREFIX)}
@@ -57,7 +67,7 @@ def apply_submitted_selection(request: PageRequest, outbox: Outbox) -> Notice:
             outbox=outbox,
             criteria=_build_status_guard(action, outbox),
         )
-    if not result.done:
+    if not result.done and Status.SENDING not in result.unstopped.values():
         raise RefusedError(result.describe().removesuffix("."))
     return Notice(result.describe(), is_warning=not result.is_complete)
 

@@ -32,9 +32,20 @@ CANCEL_REASON: Final = "cancelled by the application"
 # secret is null, instead of sending it.
 _REMOVE_CONTENT_SQL: Final = """parameters = '{"$secrets": {"content": null}}', parameter_types = NULL"""
 
-COMPLETE_CANCELLATION_SQL: Final = f"""error_code = '{APPLICATION_CANCEL_CODE}', {_REMOVE_CONTENT_SQL},
-    idempotency_key = CASE WHEN {_MAY_HAVE_ARRIVED_SQL} THEN m.idempotency_key END"""
-"""The assignments for an email that the function marked in flight, after the failure of its attempt was recorded."""
+_REASON_WITH_ERROR_SQL: Final = f"""pg_catalog.left(pg_catalog.concat(
+                '{CANCEL_REASON} (was ', m.error_code, ': ', m.error_message, ')'), {MAX_ERROR_MESSAGE_CHARS})"""
+
+COMPLETE_CANCELLATION_SQL: Final = f"""
+    UPDATE email_messages m
+    SET {build_set_clause(CANCEL)}, error_code = '{APPLICATION_CANCEL_CODE}', {_REMOVE_CONTENT_SQL},
+        error_message = CASE WHEN m.status = '{Status.FAILED}' OR {_MAY_HAVE_ARRIVED_SQL}
+            THEN {_REASON_WITH_ERROR_SQL} ELSE '{CANCEL_REASON}' END,
+        idempotency_key = CASE WHEN {_MAY_HAVE_ARRIVED_SQL} THEN m.idempotency_key END
+    WHERE m.id = %(id)s AND ({build_guard_sql(CANCEL)} OR m.status = '{Status.FAILED}') IS TRUE"""
+"""Cancels an email that the function marked in flight, after the failure of that attempt was recorded.
+
+The email keeps the attempt's error if that was final, or if the email may have arrived.
+"""
 
 # The function may run as its owner, and other roles may be able to create objects in its schema. So every call whose
 # arguments do not match a built-in signature exactly names pg_catalog, and a closer match cannot replace it.
@@ -142,8 +153,7 @@ BEGIN
         error_code = '{APPLICATION_CANCEL_CODE}',
         error_message = CASE WHEN m.status = '{Status.PENDING}' THEN '{CANCEL_REASON}'
             WHEN m.error_code = '{APPLICATION_CANCEL_CODE}' THEN m.error_message
-            ELSE pg_catalog.left(pg_catalog.concat(
-                '{CANCEL_REASON} (was ', m.error_code, ': ', m.error_message, ')'), {MAX_ERROR_MESSAGE_CHARS}) END,
+            ELSE {_REASON_WITH_ERROR_SQL} END,
         {_REMOVE_CONTENT_SQL},
         idempotency_key = CASE WHEN free_sent_keys IS FALSE AND {_MAY_HAVE_ARRIVED_SQL}
             THEN m.idempotency_key END

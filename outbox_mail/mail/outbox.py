@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from outbox_mail.constants import PRERENDERED_NAMES
+from outbox_mail.constants import APPLICATION_CANCELLING_CODE, PRERENDERED_NAMES
 from outbox_mail.mail.cancel_function import COMPLETE_CANCELLATION_SQL
 from outbox_mail.outbox.limits.byte_budget import SMALL_MESSAGE_BYTES
 from outbox_mail.outbox.records import HAS_ACCEPTED_RECIPIENT, MAIL_FAILED, FailureEventSql, Outbox
@@ -17,6 +17,9 @@ _IS_LARGE: Final = f"""m.template IN {PRERENDERED_NAMES}
 # An entry names the keys of its parameter, so it is removed with a secret's value.
 _REDACT_TYPES: Final = """parameter_types = CASE jsonb_typeof(m.parameter_types) WHEN 'object' THEN
     nullif(m.parameter_types - ARRAY(SELECT jsonb_object_keys(a.redacted_parameters -> '$secrets')), '{}') END"""
+# In a RETURNING clause, a subquery sees the row as it was before the update replaced the mark.
+_WAS_MARKED_BY_APPLICATION: Final = f"""((SELECT earlier.error_code FROM email_messages earlier WHERE earlier.id = m.id)
+    IS NOT DISTINCT FROM '{APPLICATION_CANCELLING_CODE}')"""
 
 MAIL: Final = Outbox(
     name="mail",
@@ -47,7 +50,7 @@ MAIL: Final = Outbox(
     template_snapshot_column="template_version",
     content="parameters",
     redaction_assignment=_REDACT_TYPES,
-    application_cancel_assignments=COMPLETE_CANCELLATION_SQL,
+    complete_cancellation_sql=COMPLETE_CANCELLATION_SQL,
     has_multiple_recipients=True,
     table_prefixes=("email_", "outbox_holds"),
     parent_kinds=((PRERENDERED_NAMES[1], PRERENDERED_NAMES[0]),),
@@ -55,8 +58,8 @@ MAIL: Final = Outbox(
     receives_feedback=True,
     failure_event=FailureEventSql(
         type=MAIL_FAILED,
-        # A partly delivered email becomes SENT in the same transaction.
-        condition=f"({HAS_ACCEPTED_RECIPIENT}) IS NOT TRUE",
+        # In the same transaction, a partly delivered email becomes SENT, and a marked one is cancelled.
+        condition=f"({HAS_ACCEPTED_RECIPIENT}) IS NOT TRUE AND NOT {_WAS_MARKED_BY_APPLICATION}",
         fields="'message_id', m.id, 'template', m.template",
         idempotency_key="m.idempotency_key",
     ),

@@ -4,8 +4,9 @@ An attempt cannot be interrupted, so the message stays SENDING, and the mark rep
 its earlier failure is still in the table of attempts. Whatever ends the attempt also removes the mark:
 
 - An acceptance makes the message SENT.
-- After any other outcome, the worker or the reaper returns the message to PENDING as usual, and calls
-  ``transitions.complete_cancellation()`` in the same transaction. No other worker can claim it in between.
+- The worker or the reaper records any other outcome as usual, and calls ``transitions.complete_cancellation()`` in the
+  same transaction, so no other worker can claim the message in between. The result is that of a cancellation just
+  after the attempt: an operator's applies to a PENDING message, and the application's also to a FAILED one.
 
 A mark needs its own codes, because a message that was cancelled and then requeued still has the code ``cancelled``.
 """

@@ -94,8 +94,8 @@ class Outbox:
     """Whether providers report deliveries, bounces and complaints after they accept a message."""
     redaction_assignment: str | None = None
     """A SQL assignment that clears what another column says about the secrets that are removed from ``content``."""
-    application_cancel_assignments: str | None = None
-    """The SQL assignments that complete the application's cancellation of a message in flight, if it can cancel any."""
+    complete_cancellation_sql: str | None = None
+    """The statement that completes the application's cancellation of the message ``id``, if it can cancel any."""
     related: RelatedSql | None = None
     """The SQL for messages that wait for those of other ordering keys, if the channel has any."""
     failure_event: FailureEventSql | None = None

@@ -368,7 +368,7 @@ def _build_reap_sql(outbox: Outbox, *, emits: bool = False) -> str:
     return f"""
         WITH stuck AS (
             SELECT m.id, m.at_most_once, format(%(message)s::text, {lease}::float8) AS message,
-                (m.at_most_once OR {is_poison}) AND NOT {IS_MARKED} AS must_fail,
+                m.at_most_once OR {is_poison} AS must_fail,
                 CASE WHEN {IS_MARKED} THEN ARRAY[m.error_code, coalesce(m.error_message, '')] END AS mark,
                 CASE WHEN m.at_most_once THEN 'outcome_unknown'
                     WHEN {is_poison} THEN 'poison' ELSE 'lease_expired' END AS code
@@ -387,14 +387,14 @@ def _build_reap_sql(outbox: Outbox, *, emits: bool = False) -> str:
             SET {build_set_clause(status.GIVE_UP)}, reap_count = m.reap_count + 1,
                 error_code = stuck.code, error_message = stuck.message{history}
             FROM stuck WHERE m.id = stuck.id AND stuck.must_fail AND {build_guard_sql(status.GIVE_UP)}
-            RETURNING m.id, m.claims, stuck.code, stuck.message, m.{outbox.kind} AS kind, m.attempt_count
+            RETURNING m.id, m.claims, stuck.code, stuck.message, stuck.mark, m.{outbox.kind} AS kind, m.attempt_count
                 {event_columns}){emission},
         recorded AS (
             INSERT INTO {outbox.attempts} (message_id, claim, error_class, error_code, error_message)
             SELECT id, claims, 'unknown', code, message FROM released
             UNION ALL SELECT id, claims, 'unknown', code, message FROM given_up)
         SELECT id, false AS has_failed, mark, NULL AS kind, NULL AS code, NULL AS attempt_count FROM released
-        UNION ALL SELECT id, true, NULL, kind, code, attempt_count FROM given_up"""
+        UNION ALL SELECT id, true, mark, kind, code, attempt_count FROM given_up"""
 
 
 def reap_expired_leases(
@@ -419,10 +419,9 @@ def reap_expired_leases(
     ).fetchall()
     given_up = []
     for id_, has_failed, mark, kind, code, attempts in rows:
-        if has_failed:
+        is_cancelled = mark is not None and complete_cancellation(connection, outbox, id_, CancellationMark(*mark))
+        if has_failed and not is_cancelled:
             given_up.append(Failed(id_, kind, code, attempts))
-        elif mark:
-            complete_cancellation(connection, outbox, id_, CancellationMark(*mark))
     return len(rows) - len(given_up), given_up
 
 
@@ -476,14 +475,14 @@ def cancel_messages(connection: Connection[Any], outbox: Outbox, ids: Sequence[U
     return connection.execute(sql, {"ids": format_uuid_array(ids), "reason": sanitize_error_text(reason)}).rowcount
 
 
-def complete_cancellation(connection: Connection[Any], outbox: Outbox, id_: UUID, mark: CancellationMark) -> None:
-    """Cancel a message that had the given mark, in the transaction that has just returned it to PENDING."""
-    is_cancelled = cancel(connection, outbox, id_, reason=mark.reason)
-    # This is a separate statement, because workers have the privilege to free a key only from migration 0020.
-    if is_cancelled and mark.is_by_application and outbox.application_cancel_assignments:
-        connection.execute(
-            f"UPDATE {outbox.table} m SET {outbox.application_cancel_assignments} WHERE m.id = %s", [id_]
-        )
+def complete_cancellation(connection: Connection[Any], outbox: Outbox, id_: UUID, mark: CancellationMark) -> bool:
+    """Cancel a message that had the given mark, in the transaction that has just recorded the end of its attempt.
+
+    Returns False if the attempt has left the message in a status to which this cancellation does not apply.
+    """
+    if mark.is_by_application and outbox.complete_cancellation_sql:
+        return connection.execute(outbox.complete_cancellation_sql, {"id": id_}).rowcount == 1
+    return cancel(connection, outbox, id_, reason=mark.reason)
 
 
 # Most clients cannot represent an infinite timestamp.

@@ -208,7 +208,7 @@ def _print_action_result(
 
 def _print_warning(result: ActionResult, *, by_id: bool) -> None:
     # With ids, each message that was left unchanged has its own refusal.
-    warning = result.wait_warning if by_id else result.warning
+    warning = f"{result.arrival_warning} {result.wait_warning}".strip() if by_id else result.warning
     if warning:
         sys.stderr.write(f"outbox-mail: {escape_control_characters(warning)}\n")
 

@@ -10,7 +10,12 @@ from dataclasses import KW_ONLY, dataclass
 from inspect import cleandoc
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
-from outbox_mail.constants import APPLICATION_CANCEL_CODE, REPLACED_CODE
+from outbox_mail.constants import (
+    APPLICATION_CANCEL_CODE,
+    APPLICATION_CANCELLING_CODE,
+    OPERATOR_CANCELLING_CODE,
+    REPLACED_CODE,
+)
 from outbox_mail.constants import DISMISSED_CODES as DISMISSED_CODES  # noqa: PLC0414 - public here
 from outbox_mail.errors import UsageError
 from outbox_mail.outbox.records import MAX_ERROR_MESSAGE_CHARS, Outbox
@@ -91,7 +96,7 @@ class MessageAction:
 
     def applies_to(self, status: str, error_code: str | None = None, blocks: bool = True) -> bool:
         """Return whether a page should offer the action for a message."""
-        if error_code in _FINAL_CODES:
+        if error_code in {*_FINAL_CODES, OPERATOR_CANCELLING_CODE, APPLICATION_CANCELLING_CODE}:
             return False
         is_excluded = error_code in self.excluded_codes or (self.requires_blocking and not blocks)
         return status in self.selected_statuses and not is_excluded
@@ -239,17 +244,17 @@ CANCEL: Final = MessageAction(
     waits_for_workers=True,
     help="""Cancel PENDING messages. One that is being sent is not retried.
 
-    The messages become FAILED with the error code "cancelled". If a worker is sending a message, it is cancelled when
-    that attempt fails, and the command waits up to 5 seconds for the outcome. Exits with 1 if a selected message was
-    sent or may still be sent. Warns about matches that had already failed, which can be requeued until you discard
+    The messages become FAILED with the error code "cancelled". If a worker is sending a message, it is cancelled
+    instead of being retried, and the command waits up to 5 seconds for that attempt. Exits with 1 if a selected message
+    was sent or may still be sent. Warns about matches that had already failed, which can be requeued until you discard
     them.
     """,
     event_help="""Cancel PENDING deliveries. Later events for the same entity are still delivered.
 
     The deliveries become FAILED with the error code "cancelled". If a worker is sending a delivery, it is cancelled
-    when that attempt fails, and the command waits up to 5 seconds for the outcome. Exits with 1 if a selected delivery
-    was sent or may still be sent. Warns about matches that had already failed, which can be requeued until you discard
-    them.
+    instead of being retried, and the command waits up to 5 seconds for that attempt. Exits with 1 if a selected
+    delivery was sent or may still be sent. Warns about matches that had already failed, which can be requeued until you
+    discard them.
     """,
 )
 """The action that marks a PENDING message as FAILED with the error code ``cancelled``.

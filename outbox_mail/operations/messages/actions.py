@@ -56,7 +56,7 @@ from outbox_mail.operations.messages.queries import TIMEOUT_SECONDS
 from outbox_mail.outbox import audit_log
 from outbox_mail.outbox.cancellation_marks import IS_MARKED, mark_messages
 from outbox_mail.outbox.db.timeouts import begin_read_only_transaction
-from outbox_mail.outbox.records import Outbox
+from outbox_mail.outbox.records import HAS_ACCEPTED_RECIPIENT, Outbox, format_uuid_array
 from outbox_mail.outbox.status import Status
 
 MAX_INTERACTIVE_MESSAGES: Final = 10_000
@@ -64,6 +64,10 @@ MAX_INTERACTIVE_MESSAGES: Final = 10_000
 WORKER_WAIT_SECONDS: Final = 5.0
 """How long a bulk cancellation waits for the outcome of the attempts that are in flight."""
 _POLL_SECONDS: Final = 0.2
+
+
+class AttemptInFlightError(RefusedError):
+    """A message could not be cancelled because a worker is sending it, but it will not be retried."""
 
 
 def apply_action(
@@ -126,10 +130,7 @@ def build_action_error(
         return RefusedError(f"{describe_replaced_deliveries(action)} To find the replacement, run: {command}")
     subject = f"the {get_row_noun(outbox)}"
     if action.waits_for_workers and status in action.selected_statuses:
-        problem = f"was locked, so it could not be {action.done} and may still be sent. Try again"
-        if is_marked:
-            problem = f"is SENDING, and may still be sent. If this attempt fails, it is {action.done} and not retried"
-        return RefusedError(f"status: {subject} {problem}")
+        return _explain_unstopped_message(outbox, is_marked=is_marked)
     state = status
     if status == Status.FAILED and error_code:
         state = f"{status} {error_code}"
@@ -140,6 +141,13 @@ def build_action_error(
         f"status: {subject} is {state}, but {action.describe_eligibility(outbox)}.{advice}"
         f" For details, run: {format_command(outbox, 'show')} {id_}"
     )
+
+
+def _explain_unstopped_message(outbox: Outbox, *, is_marked: bool) -> RefusedError:
+    noun = get_row_noun(outbox)
+    if is_marked:
+        return AttemptInFlightError(f"The {noun} is SENDING, so it may still be sent, but it will not be retried")
+    return RefusedError(f"status: the {noun} was locked, so it could not be cancelled and may still be sent. Try again")
 
 
 def _explain_missing_message(
@@ -252,7 +260,9 @@ def _cancel_and_wait(
         audited[:] = dict.fromkeys([*cancelled, *marked])
 
     cancel(ids)
-    wait_seconds = WORKER_WAIT_SECONDS if should_continue(len(ids)) else 0
+    # An enclosing transaction keeps the marked rows locked, so no worker could record an outcome during the wait.
+    is_committed = connection.info.transaction_status is TransactionStatus.IDLE
+    wait_seconds = WORKER_WAIT_SECONDS if should_continue(len(ids)) and is_committed else 0
     deadline = time.monotonic() + wait_seconds
     while time.monotonic() < deadline:
         statuses = find_unstopped_messages(connection, CANCEL, ids, cancelled, outbox)
@@ -314,6 +324,32 @@ def describe_unstopped_messages(statuses: Mapping[UUID, Status], outbox: Outbox 
         sentences.append(f"{in_use} could not be cancelled while locked, and may still be sent.")
         sentences.append("Cancel again to stop any further attempts.")
     return " ".join(sentences)
+
+
+def count_possible_arrivals(
+    connection: Connection[Any], action: MessageAction, done: Sequence[UUID], outbox: Outbox
+) -> int:
+    """Count the cancelled messages that had reached some recipients, or had an attempt with an unknown outcome."""
+    if action is not CANCEL:
+        return 0
+    total = 0
+    for batch in split_distinct_ids(done):
+        [(count,)] = connection.execute(
+            f"""SELECT count(*) FROM {outbox.table} m
+                WHERE m.id = ANY (%s::uuid[]) AND m.claims > 0 AND ({HAS_ACCEPTED_RECIPIENT} OR EXISTS (
+                    SELECT FROM {outbox.attempts} a
+                    WHERE a.message_id = m.id AND a.error_class = 'unknown' OFFSET 0))""",
+            [format_uuid_array(batch)],
+        ).fetchall()
+        total += count
+    return total
+
+
+def describe_possible_arrivals(count: int, outbox: Outbox) -> str:
+    """Return a warning about the result of ``count_possible_arrivals()``, or an empty string if that is zero."""
+    if not count:
+        return ""
+    return f"An earlier attempt may already have delivered {format_rows(outbox, count)}, wholly or in part."
 
 
 def find_requeueable_messages(

@@ -20,6 +20,8 @@ from outbox_mail.operations.messages.action_registry import (
 )
 from outbox_mail.operations.messages.actions import (
     apply_bulk_action,
+    count_possible_arrivals,
+    describe_possible_arrivals,
     describe_requeueable_messages,
     describe_unstopped_messages,
     find_requeueable_messages,
@@ -54,6 +56,8 @@ class ActionResult:
     """Whether a filter selected the messages. It leaves out the matches that had been sent by then."""
     wait_warning: str = ""
     """A warning about the events that still wait for the entities of the changed deliveries."""
+    arrival_warning: str = ""
+    """A warning about the cancelled messages that an earlier attempt may have delivered."""
 
     @property
     def total(self) -> int:
@@ -62,8 +66,8 @@ class ActionResult:
 
     @property
     def is_complete(self) -> bool:
-        """Whether every selected message was changed, and no FAILED match or waiting event was left behind."""
-        return len(self.done) == self.total and not self.requeueable and not self.wait_warning
+        """Whether every selected message was changed, and there is nothing to warn about."""
+        return len(self.done) == self.total and not self.warning
 
     @property
     def warning(self) -> str:
@@ -72,7 +76,7 @@ class ActionResult:
         if self.is_filtered and Status.SENT in self.unstopped.values():
             unstopped += " Matches that were sent before you started are not counted."
         requeueable = describe_requeueable_messages(self.requeueable, self.outbox)
-        return " ".join(filter(None, [unstopped, requeueable, self.wait_warning]))
+        return " ".join(filter(None, [unstopped, self.arrival_warning, requeueable, self.wait_warning]))
 
     def describe(self) -> str:
         """Describe the result of an action on rows that the operator ticked."""
@@ -215,6 +219,7 @@ def apply_to_selection(
         cancelled_by_application=_count_application_cancellations(connection, outbox, ineligible),
         is_filtered=criteria is not None,
         wait_warning=describe_remaining_waits(connection, action, outbox, done),
+        arrival_warning=describe_possible_arrivals(count_possible_arrivals(connection, action, done, outbox), outbox),
     )
 
 

@@ -22,14 +22,13 @@ from outbox_mail.constants import Priority
 from outbox_mail.errors import DatabaseUnavailableError, DeliveryError, ErrorClass
 from outbox_mail.outbox import relay_queries, transitions
 from outbox_mail.outbox.call_history import record_late_call
-from outbox_mail.outbox.cancellation_marks import CancellationMark, find_mark
+from outbox_mail.outbox.cancellation_marks import find_mark
 from outbox_mail.outbox.db.pool import WRITE_TIMEOUT_SECONDS, Database
 from outbox_mail.outbox.deliver.claimed_row import ClaimedMessage
 from outbox_mail.outbox.deliver.group_commit import GroupCommit
 from outbox_mail.outbox.deliver.job import Claim, DeliveryJob, NotClaimed
 from outbox_mail.outbox.deliver.row_locks import LockAwareWriter, RowLockedError
 from outbox_mail.outbox.holds.parking import reserve_next_in_order
-from outbox_mail.outbox.message_state import append_original_error
 from outbox_mail.outbox.partial_delivery import (
     SecretRemover,
     begin_transaction_with_idle_timeout,
@@ -351,27 +350,19 @@ class DeliveryStateWriter:
         on_moved: Callable[[], None],
     ) -> None:
         failure = replace(failure, call=job.call, unsent=not job.provider_called)
-        mark: CancellationMark | None = None
+        is_cancelled = False
 
         def write(connection: Connection[Any]) -> bool:
-            nonlocal mark
+            nonlocal is_cancelled
             # The writer has locked the row, so a cancellation either has marked it or will find it after this change.
             mark = find_mark(connection, self._outbox, message.id)
-            arguments = (connection, self._outbox, message.id, message.claims, failure)
-            if mark is None:
-                return transition(*arguments)
-            if name == "fail":
-                # A cancelled message is no dead letter, and emits no failure event. A retry records the same attempt.
-                moved = transitions.retry(*arguments, delay_seconds=0, countdown=False)
-                mark = mark._replace(reason=append_original_error(mark.reason, failure.code, failure.message))
-            else:
-                moved = transition(*arguments)
-            if moved:
-                transitions.complete_cancellation(connection, self._outbox, message.id, mark)
+            moved = transition(connection, self._outbox, message.id, message.claims, failure)
+            if moved and mark:
+                is_cancelled = transitions.complete_cancellation(connection, self._outbox, message.id, mark)
             return moved
 
         def report(moved: bool, tries: int) -> None:
-            if moved and mark:
+            if moved and is_cancelled:
                 self._emit_outcome(job, Cancelled(message.id, message.kind, failure.code, failure.provider))
                 self._reserve_next_in_order(job, message)
             elif moved:

@@ -180,8 +180,9 @@ def _split_future(connection: Connection[Any], outbox: Outbox, total: RowCount) 
     counts = dict.fromkeys(("scheduled", "retrying", "postponed"), 0)
     if not total.rows:
         return {state: RowCount(0) for state in counts}
+    # A requeued message keeps its error code while it waits for its send_at.
     future = f"""SELECT m.due_at, CASE WHEN m.attempt_count > 0 THEN 'retrying'
-            WHEN m.error_code IS NULL THEN 'scheduled' ELSE 'postponed' END AS state
+            WHEN m.error_code IS NULL OR m.send_at > now() THEN 'scheduled' ELSE 'postponed' END AS state
         FROM {outbox.table} m WHERE {_UNPUBLISHED} AND m.priority = p.priority AND m.due_at > now()"""
     rows = connection.execute(
         f"""SELECT soonest.state, count(soonest.state), bool_or(horizon.due_at IS NOT NULL)

@@ -56,6 +56,17 @@ def test_message_in_flight_can_be_selected_and_is_not_retried(
     assert connection.execute(f"SELECT status, error_code FROM {outbox.table}").fetchall() == [("FAILED", "cancelled")]
 
 
+def test_message_page_confirms_that_an_attempt_is_the_last(connection: Connection, console: Browser) -> None:
+    page = f"/messages/{insert(connection, MAIL, Status.SENDING)}"
+    assert 'value="cancel"' in console.get(page).text
+
+    response = console.submit(page, page, action="cancel", reason="wrong price")
+
+    assert response.status_code == 200
+    assert "will not be retried" in response.text
+    assert 'value="cancel"' not in response.text
+
+
 def test_cancellation_starts_when_no_other_job_could(
     connection: Connection, console: Browser, monkeypatch: pytest.MonkeyPatch
 ) -> None:

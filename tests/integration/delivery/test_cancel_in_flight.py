@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from datetime import UTC, datetime, timedelta
+
 import psycopg
 import pytest
 
@@ -14,6 +16,7 @@ from outbox_mail.operations.messages.actions import CANCEL, DISCARD, REQUEUE, ap
 from outbox_mail.operations.messages.selection import apply_to_selection
 from outbox_mail.operations.migrate import migrate
 from outbox_mail.operations.schema.role_script import build_roles_sql
+from outbox_mail.outbox import transitions
 from outbox_mail.outbox.limits.rate_limits import RateLimits
 from outbox_mail.outbox.reaper import run_reaper
 from outbox_mail.outbox.signals import Reaped, Signals
@@ -43,7 +46,7 @@ def cancel_as_application(connection, id_):
 
 
 def cancel_as_operator(connection, id_):
-    with pytest.raises(RefusedError, match="not retried"):
+    with pytest.raises(RefusedError, match="not be retried"):
         apply_action(connection, CANCEL, id_, by="ayse", reason="wrong link")
 
 
@@ -70,7 +73,7 @@ def test_failed_attempt_ends_as_cancelled_and_frees_the_key_if_nobody_was_reache
     assert "Failed" not in harness.list_signal_names()
 
 
-@pytest.mark.parametrize("error_class", ErrorClass)
+@pytest.mark.parametrize("error_class", sorted(set(ErrorClass) - {ErrorClass.PERMANENT}))
 def test_operator_can_requeue_an_email_that_they_cancelled_in_flight(harness, monkeypatch, error_class):
     id_ = deliver_with_cancellation(harness, monkeypatch, cancel_as_operator, error_class)
 
@@ -81,6 +84,66 @@ def test_operator_can_requeue_an_email_that_they_cancelled_in_flight(harness, mo
     assert harness.connection.execute("SELECT message_ids FROM outbox_journal WHERE action = 'cancel'").fetchall() == [
         ([id_],)
     ]
+
+
+@pytest.mark.parametrize(
+    ("error_class", "code"), [(ErrorClass.PERMANENT, "smtp_refused"), (ErrorClass.UNKNOWN, "outcome_unknown")]
+)
+def test_operator_does_not_hide_a_final_failure(harness, monkeypatch, error_class, code):
+    harness.write_template("HELLO", body="Hello", manifest='delivery = "at_most_once"')
+
+    id_ = deliver_with_cancellation(harness, monkeypatch, cancel_as_operator, error_class)
+
+    assert harness.fetch_row(id_)["error_code"] == code
+    assert harness.list_signal_names()[-1] == "Failed"
+
+
+@pytest.mark.parametrize(("error_class", "code"), [(ErrorClass.TRANSIENT, None), (ErrorClass.UNKNOWN, "smtp_refused")])
+def test_status_has_an_error_if_the_email_may_have_arrived(harness, monkeypatch, error_class, code):
+    id_ = deliver_with_cancellation(harness, monkeypatch, cancel_as_application, error_class)
+
+    [status] = get_email_statuses(harness.connection, ids=[id_])
+    assert (status.state, status.error_code) == ("cancelled", code)
+
+
+@pytest.mark.parametrize(("cancel_email", "events"), [(cancel_as_application, 0), (cancel_as_operator, 1)])
+def test_only_a_dead_letter_emits_a_failure_event(harness, monkeypatch, cancel_email, events):
+    monkeypatch.setattr(transitions, "has_failure_subscriber", lambda *_: True)
+
+    deliver_with_cancellation(harness, monkeypatch, cancel_email, ErrorClass.PERMANENT)
+
+    assert harness.connection.execute("SELECT FROM outbox_events WHERE type = 'mail.failed'").rowcount == events
+
+
+@pytest.mark.parametrize("error_class", [ErrorClass.TRANSIENT, ErrorClass.UNKNOWN])
+def test_command_says_if_a_cancelled_email_may_have_arrived(harness, database_url, error_class):
+    harness.deliver_healthy_email()
+    id_ = harness.enqueue()
+    harness.provider.fail_next(ProviderError("smtp_refused", "not now", error_class=error_class))
+    harness.deliver(id_)
+
+    result = InProcessRunner(OUTBOX_MAIL_DATABASE_URL=database_url, USER="ayse")("cancel", str(id_), "--reason", "r")
+
+    assert ("may already have delivered 1 message" in result.err) is (error_class is ErrorClass.UNKNOWN)
+
+
+def test_cancellation_in_a_transaction_does_not_wait_for_the_rows_that_it_has_locked(harness, monkeypatch):
+    monkeypatch.setattr(actions, "WORKER_WAIT_SECONDS", 3600)
+    id_ = harness.enqueue()
+    claim_message(harness.connection, MAIL, id_, provider="memory")
+
+    with harness.connection.transaction():
+        result = apply_to_selection(harness.connection, CANCEL, [id_], by="ayse", reason="r", outbox=MAIL)
+
+    assert result.unstopped == {id_: "SENDING"}
+
+
+def test_requeued_reminder_counts_as_scheduled(harness, database_url):
+    id_ = harness.enqueue(send_at=datetime.now(UTC) + timedelta(days=1))
+    for action in (CANCEL, REQUEUE):
+        apply_action(harness.connection, action, id_, by="ayse", reason="r")
+
+    assert "1 scheduled" in InProcessRunner(OUTBOX_MAIL_DATABASE_URL=database_url)("status").out
 
 
 def test_requeued_email_is_retried_like_any_other(harness, monkeypatch):
@@ -123,11 +186,16 @@ def test_application_outranks_an_operator(harness, monkeypatch, order):
     assert harness.fetch_row(id_)["error_code"] == "cancelled_by_application"
 
 
-@pytest.mark.parametrize("at_most_once", [False, True])
 @pytest.mark.parametrize(
-    ("cancel_email", "code"), [(cancel_as_application, "cancelled_by_application"), (cancel_as_operator, "cancelled")]
+    ("cancel_email", "at_most_once", "code"),
+    [
+        (cancel_as_application, False, "cancelled_by_application"),
+        (cancel_as_application, True, "cancelled_by_application"),
+        (cancel_as_operator, False, "cancelled"),
+        (cancel_as_operator, True, "outcome_unknown"),
+    ],
 )
-def test_expired_lease_ends_as_cancelled_and_keeps_the_key(harness, cancel_email, code, at_most_once):
+def test_expired_lease_is_not_retried_and_keeps_the_key(harness, cancel_email, code, at_most_once):
     id_, other = harness.enqueue(**EMAIL), harness.enqueue()
     for each in (id_, other):
         claim_message(harness.connection, MAIL, each, provider="memory")
@@ -140,7 +208,7 @@ def test_expired_lease_ends_as_cancelled_and_keeps_the_key(harness, cancel_email
     row = harness.fetch_row(id_)
     assert (row["status"], row["error_code"], row["idempotency_key"]) == ("FAILED", code, "news-7")
     assert harness.fetch_row(other)["status"] == "PENDING"
-    assert reaped == Reaped(released=2, given_up=0)
+    assert reaped == (Reaped(released=1, given_up=1) if code == "outcome_unknown" else Reaped(released=2, given_up=0))
 
 
 @pytest.mark.parametrize("is_cancelled", [False, True])
