@@ -8,7 +8,7 @@ import pytest
 from babel import Locale, dates
 
 from outbox_mail.errors import TemplateError
-from outbox_mail.mail.templates.translation.patterns import normalize_date_pattern
+from outbox_mail.mail.templates.translation.patterns import is_ambiguous_date_pattern, normalize_date_pattern
 from outbox_mail.operations.templates.lint import check_templates
 from tests.support.memory_templates import build_templates
 
@@ -36,6 +36,7 @@ def check(body, manifest=""):
         ("EEEE D LLL", "Monday 15 Mar"),
         ("'Day' D 'of' MMMM", "Day 15 of March"),
         ("YYYY年M月D日", "2027年3月15日"),
+        ("DD / MM / YYYY", "15 / 03 / 2027"),
     ],
 )
 def test_day_and_year_beside_a_month_are_calendar_fields(name, pattern, expected):
@@ -62,6 +63,19 @@ def test_day_and_year_beside_a_month_are_calendar_fields(name, pattern, expected
         ("F EEEE 'of' MMMM", "3 Monday of March"),
         ("K:mm a", "2:05 PM"),
         ("N° w", "N° 12"),
+        ("y. M. d, HH:mm", "2027. 3. 15, 14:05"),
+        ("[공지] M월 d일", "[공지] 3월 15일"),
+        ("[Info] d MMM", "[Info] 15 Mar"),
+        ("d E y", "15 Mon 2027"),
+        ("d. M. y n. l.", "15. 3. 2027 n. l."),
+        ("MMMM y, 'day' D", "March 2027, day 74"),
+        ("D'. Tag im Jahr,' MMMM y", "74. Tag im Jahr, March 2027"),
+        ("MMM (D)", "Mar (74)"),
+        ("HH-mm dd", "14-05 15"),
+        ("h b, d", "2 afternoon, 15"),
+        ("y\\MM\\dd\\HH", "2027\\03\\15\\14"),
+        ("MMdduuuu", "03152027"),
+        ("YYYYwwe", "2027121"),
         ("dd\\MM\\yyyy", "15\\03\\2027"),
         ("'%d dddd [at]' d", "%d dddd [at] 15"),
     ],
@@ -70,8 +84,10 @@ def test_unusual_cldr_pattern_keeps_its_result(pattern, expected):
     assert render("at | datetime(pattern)", at=MONDAY, pattern=pattern) == expected
 
 
-@pytest.mark.parametrize("language", ["en", "de", "fr", "es", "pt", "pl", "tr", "ru", "ja", "zh", "ar", "fi", "vi"])
-def test_no_pattern_of_cldr_is_refused_or_changed(language):
+@pytest.mark.parametrize(
+    "language", ["en", "de", "fr", "es", "pt", "pl", "tr", "ru", "ja", "zh", "ar", "fi", "vi", "ko", "az"]
+)
+def test_no_pattern_of_cldr_is_refused_changed_or_reported(language):
     locale = Locale(language)
     formats = [*locale.datetime_skeletons.values(), *locale.date_formats.values(), *locale.time_formats.values()]
 
@@ -79,6 +95,7 @@ def test_no_pattern_of_cldr_is_refused_or_changed(language):
         # Recent versions of CLDR write an ordinal day as ddd, which Babel prints as 015.
         if "ddd" not in pattern:
             assert normalize_date_pattern("datetime", pattern).lower() == pattern.lower()
+            assert not is_ambiguous_date_pattern(pattern), pattern
 
 
 @pytest.mark.parametrize("name", ["date", "time", "datetime"])
@@ -87,10 +104,12 @@ def test_no_pattern_of_cldr_is_refused_or_changed(language):
     [
         ('"dd MMMM y" for "%d %B %Y"', ["%d %B %Y", "%Y-%m-%d", "%-d.%-m.", "%H:%M", "%x"]),
         ('"MMMM d, y" for "F j, Y"', ["F j, Y", "jS F", "N j", "l, F d"]),
-        ('"MMMM d, y" for "F j, Y"', ["d F Y", "F Y", "d b Y", "d E Y", "M d, Y", "D, d M Y", "H:i", "g A", "H\\h"]),
+        ('"MMMM d, y" for "F j, Y"', ["d F Y", "F Y", "d b Y", "d M, Y", "M d, Y", "D, d M Y", "H:i", "g A"]),
         ('"y-MM-dd"', ["Y-m-d", "d/m/Y", "m/d", "Ymd", "dd.mm.yyyy", "yyyy-mm-dd HH:mm", "mm/yy"]),
         ('"HH:mm:ss"', ["HH:MM", "HH:mm:SS"]),
         ("EEEE for Monday", ["dddd, MMMM D", "ddd, MMM d", "dd, MMM D", "YYYY/MM/DD (dd)", "DDD, DD MMM"]),
+        ("EEEE for Monday", ["YYYY年M月D日(dd)", "YYYY년 M월 D일 (dd)"]),
+        ("'at' HH:mm", ["d de MMMM de y", "d. MMMM y um HH:mm", "HH:mm GMT", "YYYY-MM-DD[T]HH:mm:ss[Z]"]),
         ("Write d", ["MMMM Do YYYY", "do MMMM"]),
         ('"h:mm a"', ["h:mm A", "hA", "h:mm tt", "M/d/yyyy h:mmtt"]),
         ('"HH:mm:ss.SSS"', ["HH:mm:ss.fff"]),
@@ -103,7 +122,6 @@ def test_no_pattern_of_cldr_is_refused_or_changed(language):
                 "[Week] w",
                 "D MMM [à] H[h]mm",
                 "[Q]Q",
-                "D [of] MMMM",
                 "d MMMM at HH:mm",
                 "HH:mm Uhr",
             ],
@@ -127,7 +145,7 @@ def test_number_pattern_of_another_dialect_is_an_error(call, pattern):
 
 
 @pytest.mark.parametrize(
-    ("pattern", "expected"), [("%0", "%1200"), ("0,000", "0,012"), ("R0.00", "R12.00"), ("[0]", "[12]")]
+    ("pattern", "expected"), [("%0", "%1200"), ("0,000", "0,012"), ("R0.00", "R12.00"), ("[0]", "[12]"), ("N0", "N12")]
 )
 def test_unusual_number_pattern_keeps_its_result(pattern, expected):
     assert render("12 | decimal(p)", p=pattern) == expected
@@ -167,8 +185,21 @@ def test_check_reports_a_rendered_pattern_once(day):
     [
         ("YYYY", True),
         ("DD", True),
-        ("LL", True),
+        ("LL", False),
         ("d M Y", True),
+        ("d E Y", True),
+        ("d.n.Y", True),
+        ("H\\\\h", True),
+        ("D [of] MMMM", True),
+        ("[Info] d MMM", True),
+        ("MMMM y, 'day' D", True),
+        ("dd MMM D", True),
+        ("HHhmm", True),
+        ("dd MMM yyyy HH.MM", True),
+        ("HH:mm MEZ", True),
+        ("HH:mm UTC", False),
+        ("yyyy-MM-ddTHH:mm:ss", False),
+        ("y. M. d, HH:mm", False),
         ("LLLL", False),
         ("Y-'W'ww", False),
         ("y-DDD", False),
@@ -176,6 +207,12 @@ def test_check_reports_a_rendered_pattern_once(day):
     ],
 )
 def test_check_warns_about_a_valid_pattern_that_other_libraries_read_differently(pattern, is_reported):
-    findings = check(f'{{{{ at | date("{pattern}") }}}}')
+    findings = check(f'{{{{ at | datetime("{pattern}", timezone="UTC") }}}}')
 
     assert [(each.code, each.advisory) for each in findings] == [("pattern_ambiguous", True)] * is_reported
+
+
+def test_check_shows_what_an_ambiguous_number_pattern_prints():
+    [finding] = check("{{ total | decimal('N0') }}")
+
+    assert (finding.code, finding.problem) == ("pattern_ambiguous", "the pattern 'N0' prints 1234 as 'N1234'")
