@@ -60,6 +60,7 @@ class LoadedTemplate:
     manifest_text: str
     catalogs: LocaleCatalogs
     default_locale: str
+    """The default locale with which a snapshot is rendered. It is empty if the manifest's language applies."""
     other_translations: frozenset[str]
     """The locales of the template's translations, if the legacy guess of its language depends on them."""
     versions: dict[object, TemplateSnapshot] = field(default_factory=dict)
@@ -142,6 +143,10 @@ class TemplateLoader:
         default_locale = self._default_locale or manifest.language or DEFAULT_LOCALE
         locale = _choose_locale(name, chain, default_locale)
         lookup_order = build_lookup_order(chain[0]) if chain else ()
+        # The template's language selects locale folders, as a message's locale does. The setting does not.
+        is_language_the_default = manifest.language is not None and not self._default_locale
+        if is_language_the_default and locale not in lookup_order:
+            lookup_order = (*lookup_order, *build_lookup_order(locale))
         loader = LocaleLoader(folders, lookup_order, self._code_cache, self._limits.source_bytes)
         # Also watch the files that are included lazily during rendering.
         loader.watch = watch
@@ -177,7 +182,7 @@ class TemplateLoader:
             image_folders=image_folders,
             manifest_text=manifest_text,
             catalogs=catalogs,
-            default_locale=default_locale,
+            default_locale="" if is_language_the_default else default_locale,
             other_translations=other_translations,
         )
 

@@ -119,6 +119,16 @@ def test_locale_is_the_language_unless_the_email_or_the_settings_give_one(monkey
 
 
 @pytest.mark.parametrize(
+    ("locale", "setting", "expected"),
+    [("de", "", "Gruß"), (None, "", "Gruß"), ("Turkish", "", "Gruß"), ("fr", "", "Regards"), (None, "de", "Regards")],
+)
+def test_language_selects_folders_as_a_locale_does_but_the_setting_does_not(locale, setting, expected):
+    files = {"T/body.txt": LINE, "_shared/line.txt": "Regards", "_shared/de/line.txt": "Gruß"}
+
+    assert render(files, locale, "de", default_locale=setting).text == expected
+
+
+@pytest.mark.parametrize(
     ("locale", "available", "expected"),
     [
         ("zh-TW", ["zh-Hant", "zh-Hans"], "zh-Hant"),
