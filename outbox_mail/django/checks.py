@@ -19,7 +19,9 @@ from outbox_mail.django.options import merge_options
 from outbox_mail.errors import ConfigurationError, InvalidRequestError
 from outbox_mail.mail.attachments.storage_ref import StorageRef
 from outbox_mail.mail.secrets.keys import load_producer_keys
+from outbox_mail.mail.templates.manifest import FILE_NAME, parse_manifest
 from outbox_mail.mail.templates.storage.django_folders import exclude_django_templates
+from outbox_mail.mail.templates.storage.layout import SUBJECT
 from outbox_mail.mail.templates.storage.sources import EMPTY_SOURCE
 
 
@@ -129,14 +131,25 @@ def _check_default_locale() -> Iterator[checks.CheckMessage]:
     # New projects set "en-us", which is formatted like the outbox's default.
     if language.lower() in {"en", "en-us"} or os.environ.get("OUTBOX_MAIL_DEFAULT_LOCALE"):
         return
-    if _has_outbox_templates():
+    if _has_outbox_templates() and not _all_templates_declare_a_language():
         yield checks.Warning(
-            f"LANGUAGE_CODE is {language!r}, but outbox-mail templates default to American English, in which "
-            "1 July 2027 is 7/1/27.",
+            f"LANGUAGE_CODE is {language!r}, but outbox-mail templates without a language in {FILE_NAME} default to "
+            "American English, in which 1 July 2027 is 7/1/27.",
             f"Set the environment variable OUTBOX_MAIL_DEFAULT_LOCALE={language} for this project and its workers. "
             "To keep American English, set it to 'en'.",
             id="outbox_mail.W007",
         )
+
+
+def _all_templates_declare_a_language() -> bool:
+    """Return False also if the templates are not in one folder, because a check must not need the database."""
+    root = Path(clean_environment_value(os.environ.get("OUTBOX_MAIL_TEMPLATES", "")) or "templates")
+    try:
+        subjects = list(root.rglob(SUBJECT))
+        declared = {path.parent for path in root.rglob(FILE_NAME) if parse_manifest(path.read_text("utf-8")).language}
+    except (OSError, ValueError):
+        return False
+    return bool(subjects) and all(declared.intersection(subject.parents) for subject in subjects)
 
 
 def _has_outbox_templates() -> bool:

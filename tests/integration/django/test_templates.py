@@ -196,6 +196,21 @@ def test_check_reports_a_language_that_outbox_templates_do_not_use(
     assert all("OUTBOX_MAIL_DEFAULT_LOCALE=en-gb" in hint for hint in hints)
 
 
+@pytest.mark.parametrize(("manifest", "is_reported"), [('language = "de"', False), ("", True), ("language =", True)])
+def test_check_reports_the_default_locale_only_if_a_template_has_no_language(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, manifest: str, is_reported: bool
+) -> None:
+    for name, text in {"ticket": 'language = "de"', "invoice": manifest}.items():
+        (tmp_path / name / "fr").mkdir(parents=True)
+        (tmp_path / name / "template.toml").write_text(text)
+        (tmp_path / name / "subject.txt").write_text("Hallo")
+        (tmp_path / name / "fr/subject.txt").write_text("Bonjour")
+    monkeypatch.setenv("OUTBOX_MAIL_TEMPLATES", str(tmp_path))
+
+    with override_settings(LANGUAGE_CODE="de"):
+        assert any(each.id == "outbox_mail.W007" for each in check_settings()) is is_reported
+
+
 @pytest.mark.parametrize(("use_tz", "expected"), [(True, "Jan 1, 2027"), (False, "Dec 31, 2026")])
 def test_a_declared_datetime_follows_the_time_zone_setting(
     connection: Connection, tmp_path: Path, use_tz: bool, expected: str
