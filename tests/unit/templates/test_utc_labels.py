@@ -20,6 +20,8 @@ from tests.support.memory_templates import build_templates
         ("(UTC\n  offset -05:00)", "9:00"),
         ("(UTC offset +00:00)", "2:00"),
         ("(UTC)", "2:00"),
+        ("UTC\n\nOffset your emissions", "2:00"),
+        ("UTC\nOffset: 3 t", "2:00"),
         ("UTC offsets may apply", "2:00"),
     ],
 )

@@ -20,7 +20,8 @@ from outbox_mail.mail.templates.jinja.date_attributes import DATE_FILTERS
 from outbox_mail.mail.templates.jinja.gettext_functions import GETTEXT_FUNCTIONS
 
 _GAP: Final = r"(?:[ \xa0]|&nbsp;|</?(?:b|i|em|span|strong)>)*"
-_OFFSET_WORD: Final = rf"{_GAP}\s*(?i:offset)\b(?!:? ?\+?0+(?::00)?(?![\d:.]))"
+# A wrapped line continues in lower case, whereas "Offset" on a new line starts another sentence.
+_OFFSET_WORD: Final = rf"{_GAP}(?:(?i:offset)|\r?\n[ \t]*offset)\b(?!:? ?\+?0+(?::00)?(?![\d:.]))"
 # "UTC+3", "UTC -5" and "UTC offset", unless that is a literal zero, name other zones.
 _LABEL: Final = re.compile(rf"{_GAP}\(?UTC\b(?![-+\u2212]| [-+\u2212] ?\d| \+|{_OFFSET_WORD})")
 # In "UTC{{ offset }}" and "(UTC: {{ other_time }})", the word belongs to the expression that follows it.
