@@ -35,6 +35,7 @@ def command(tmp_path):
         ("<p style='background: url(&quot;cid:a&quot;)'><style>p {background: url(cid:b)}</style>", ["a", "b"]),
         ("<img src='cid:logo@shop'><img src='cid:logo%40shop'>", []),
         ("<img src='cid:logo@shop2'>", ["logo@shop2"]),
+        ("<img src='https://shop.test/cid:12/a.png'>", []),
         ("<p title='cid:a'>[cid:b]</p><!-- <img src='cid:c'> --><img src='https://shop.test/acid:d'>", []),
     ],
 )

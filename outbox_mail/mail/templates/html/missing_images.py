@@ -14,7 +14,7 @@ from outbox_mail.mail.compose.content import RenderedContent
 from outbox_mail.mail.templates.html.html_tokenizer import iter_attributes, tokenize_html
 
 # Starting with a literal makes the search many times faster.
-_CID_URL: Final = re.compile(r""":(?<=\b[Cc][Ii][Dd]:)([^\s"'<>(),;&]+)""")
+_CID_URL: Final = re.compile(r""":(?<=\b[Cc][Ii][Dd]:)(?<!/...:)([^\s"'<>(),;&]+)""")
 _IMAGE_ATTRIBUTES: Final = frozenset({"src", "srcset", "background", "style"})
 
 
