@@ -257,16 +257,8 @@ def _serialize_attachments(value: Any, files: PendingFiles | None) -> list[dict[
         raise InvalidRequestError(
             "attachments", f"expected a list, got {type(value).__name__}", "Pass a list of Attachment objects"
         )
-    items: list[Attachment] = []
-    size_bytes = 0
-    # The limits are checked for each item, because a generator may yield more files than fit in memory.
-    for index, attachment in enumerate(value):
-        if index == MAX_ATTACHMENTS:
-            raise InvalidRequestError(
-                "attachments",
-                f"too many attachments (more than {MAX_ATTACHMENTS})",
-                f"Use at most {MAX_ATTACHMENTS} attachments",
-            )
+    items = _read_attachments(value)
+    for index, attachment in enumerate(items):
         if not isinstance(attachment, Attachment):
             raise InvalidRequestError(
                 f"attachments[{index}]",
@@ -279,14 +271,29 @@ def _serialize_attachments(value: Any, files: PendingFiles | None) -> list[dict[
                 "a file in the database cannot be attached by reference",
                 "Pass its content to Attachment.from_bytes()",
             )
-        size_bytes += attachment.size_bytes or 0
+    if files is not None:
+        items = [files.add(attachment) for attachment in items]
+    return [attachment.as_json() for attachment in items]
+
+
+def _read_attachments(value: Iterable[Any]) -> list[Any]:
+    """Return the items, checking the limits for each, because a generator may yield more files than fit in memory."""
+    items: list[Any] = []
+    size_bytes = 0
+    for item in value:
+        if len(items) == MAX_ATTACHMENTS:
+            raise InvalidRequestError(
+                "attachments",
+                f"too many attachments (more than {MAX_ATTACHMENTS})",
+                f"Use at most {MAX_ATTACHMENTS} attachments",
+            )
+        if isinstance(item, Attachment):
+            size_bytes += item.size_bytes or 0
         if size_bytes > MAX_MAIL_BYTES:
             raise InvalidRequestError(
                 "attachments",
                 f"the attachments are too large (at least {size_bytes} bytes in total)",
                 f"Attach at most {MAX_MAIL_BYTES} bytes, or send links instead",
             )
-        items.append(attachment)
-    if files is not None:
-        items = [files.add(attachment) for attachment in items]
-    return [attachment.as_json() for attachment in items]
+        items.append(item)
+    return items
