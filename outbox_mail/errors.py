@@ -77,7 +77,11 @@ class MigrationError(OutboxMailError):
 WAITING_FOR_TEMPLATE: Final = "waiting_for_template"
 """The error code of an email that waits for a worker that has its template and schema version."""
 
-RUN_MIGRATE: Final = "The outbox tables are missing or do not match this version: run outbox-mail migrate"
+RUN_MIGRATE: Final = (
+    "The outbox tables are missing or do not match this version. If they are in a separate schema, set "
+    "OUTBOX_MAIL_SCHEMA. Otherwise, run outbox-mail migrate"
+)
+"""The advice where the catalog cannot be searched for the tables, as in a transaction that the error has aborted."""
 
 
 def is_missing_migration_error(error: BaseException) -> bool:

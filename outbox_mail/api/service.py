@@ -233,7 +233,8 @@ def _translate_errors() -> Iterator[None]:
     except psycopg.Error as error:
         if is_missing_migration_error(error):
             raise build_service_unavailable_error(
-                "The database tables are missing or do not match this version. Run outbox-mail migrate"
+                "The database tables are missing or do not match this version. Run outbox-mail migrate, or set "
+                "OUTBOX_MAIL_SCHEMA if they are in a separate schema"
             ) from None
         if isinstance(error, psycopg.errors.UniqueViolation):
             raise build_service_unavailable_error("A concurrent request used the same idempotency key") from None

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import sys
+from contextlib import suppress
 from typing import Final
 
 from outbox_mail.cli import stdio
@@ -45,7 +46,7 @@ def report_exception(error: Exception) -> int:
     if driver is not None and isinstance(error, driver.Error):
         message = f"database: {first_line}"
         if is_missing_migration_error(error):
-            message = f"{first_line}. {RUN_MIGRATE}"
+            message = _describe_missing_tables(first_line)
         if isinstance(error, driver.errors.InsufficientPrivilege):
             message += f". {_suggest_database_role(sys.argv[1:])}, or reapply the SQL from outbox-mail migrate --roles"
         return report_error(message, FAILURE)
@@ -59,6 +60,18 @@ def report_exception(error: Exception) -> int:
         "traceback for a bug report",
         FAILURE,
     )
+
+
+def _describe_missing_tables(first_line: str) -> str:
+    import psycopg
+
+    from outbox_mail.cli.environment import connect_database
+    from outbox_mail.outbox.db.schema_location import describe_outbox_elsewhere
+
+    with suppress(psycopg.Error, OutboxMailError), connect_database() as connection:
+        if elsewhere := describe_outbox_elsewhere(lambda query: [row[0] for row in connection.execute(query.encode())]):
+            return f"database: {elsewhere}"
+    return f"{first_line}. {RUN_MIGRATE}"
 
 
 def _suggest_database_role(arguments: list[str]) -> str:

@@ -14,7 +14,7 @@ from outbox_mail.mail.providers.quoted_secrets import build_email_redactor
 from outbox_mail.net.http.refusals import get_retry_seconds
 from outbox_mail.net.http.response import HttpResponse
 from outbox_mail.operations.privacy.address_matcher import AddressMatcher
-from outbox_mail.operations.schema.search_path import QueryRunner
+from outbox_mail.outbox.db.schema_location import QueryRunner
 from outbox_mail.outbox.deliver.redaction import redact_send_result
 
 

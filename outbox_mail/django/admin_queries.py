@@ -6,6 +6,7 @@ import json
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, Final
 from uuid import UUID
 
@@ -13,6 +14,7 @@ from django.db import connections, transaction
 
 from outbox_mail.django.database import get_outbox_alias
 from outbox_mail.django.models import Message
+from outbox_mail.django.separate_schema import fetch_column, locate_outbox
 from outbox_mail.errors import OutboxMailError
 from outbox_mail.mail.feedback.model import FeedbackGroup
 from outbox_mail.mail.outbox import MAIL
@@ -25,6 +27,7 @@ from outbox_mail.operations.messages.search import find_rows, require_feedback_a
 from outbox_mail.operations.messages.state import fetch_current_hold, read_message_states
 from outbox_mail.operations.search_terms import find_entities, may_be_subject
 from outbox_mail.outbox.db.qualified_names import qualify_sql
+from outbox_mail.outbox.db.schema_location import describe_outbox_elsewhere
 from outbox_mail.outbox.message_state import MessageState, derive_state
 from outbox_mail.outbox.status import Status
 from outbox_mail.text import redact_text
@@ -74,9 +77,11 @@ def find_database_problem() -> str | None:
             "messages. Use PostgreSQL for this database, or set OUTBOX_MAIL_DATABASE to a PostgreSQL alias."
         )
     with database.cursor() as cursor:
-        cursor.execute(qualify_sql(_MISSING_TABLES_SQL), [list(_TABLES)])
+        cursor.execute(_qualify_sql(_MISSING_TABLES_SQL, database), [list(_TABLES)])
         missing_tables = [name for (name,) in cursor.fetchall()]
     if missing_tables:
+        if elsewhere := describe_outbox_elsewhere(partial(fetch_column, database)):
+            return f"The outbox was not found: {elsewhere}."
         return f"These tables are missing: {', '.join(missing_tables)}. Run manage.py migrate --database {alias}."
     return None
 
@@ -175,6 +180,10 @@ def _open_cursor() -> Iterator[Any]:
         transaction.set_rollback(True, database.alias)
 
 
+def _qualify_sql(sql: str, database: Any) -> str:
+    return qualify_sql(sql) if locate_outbox(database) else sql
+
+
 def _build_dict_cursor(database: Any) -> Any:
     if database.Database.__name__ == "psycopg":
         from outbox_mail.operations.row_loading import open_dict_cursor  # noqa: PLC0415 - only one driver is installed
@@ -189,7 +198,7 @@ def _build_dict_cursor(database: Any) -> Any:
         """A psycopg2 cursor whose ``execute()`` returns the cursor, as in psycopg 3."""
 
         def execute(self, sql: str, parameters: Any = None) -> Any:
-            super().execute(qualify_sql(sql), parameters)
+            super().execute(_qualify_sql(sql, database), parameters)
             return self
 
     return database.connection.cursor(cursor_factory=ChainingCursor)

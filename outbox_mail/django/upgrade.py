@@ -16,9 +16,10 @@ from django.db import ProgrammingError, connections, transaction
 from django.db.migrations import RunPython
 from django.db.migrations.exceptions import IrreversibleError
 
-from outbox_mail.config.database_schema import quote_schema, read_schema
+from outbox_mail.config.database_schema import quote_schema
 from outbox_mail.constants import VERSION_TABLE
 from outbox_mail.django.database import get_outbox_alias
+from outbox_mail.django.separate_schema import fetch_column
 from outbox_mail.mail.cancel_function import FUNCTION_NAME
 from outbox_mail.operations.schema.missing_tables import (
     RENAME_FILES_TABLE_SQL,
@@ -30,7 +31,7 @@ from outbox_mail.operations.schema.missing_tables import (
 )
 from outbox_mail.operations.schema.name_clashes import find_name_clashes, format_name_clash_notice, report_name_clashes
 from outbox_mail.operations.schema.revisions import LOCK_TIMEOUT_SECONDS, find_migrations_folder
-from outbox_mail.operations.schema.search_path import SET_FUNCTION_PATHS_SQL, QueryRunner, resolve_schema
+from outbox_mail.operations.schema.search_path import SET_FUNCTION_PATHS_SQL, choose_schema, resolve_schema
 from outbox_mail.operations.schema.version import (
     LATEST_VERSION,
     TABLES_VERSION,
@@ -38,6 +39,7 @@ from outbox_mail.operations.schema.version import (
     find_newer_revision,
     read_current_revisions,
 )
+from outbox_mail.outbox.db.schema_location import QueryRunner, describe_outbox_elsewhere
 
 _OWN_TRANSACTION: Final = re.compile(r"^(?:BEGIN|COMMIT);$", re.MULTILINE)
 _HISTORY_TABLE: Final = "django_migrations"
@@ -117,13 +119,13 @@ def recreate_dropped_tables(alias: str, output: TextIO) -> None:
 
 
 def _recreate_dropped_tables(connection: Any, output: TextIO) -> None:
-    run_query = partial(_run_query, connection)
+    run_query = partial(fetch_column, connection)
     applied = read_current_revisions(run_query)
     if max(applied, default="") < TABLES_VERSION:
         return
     with _use_outbox_schema(connection) as cursor:
         cursor.execute(RENAME_FILES_TABLE_SQL)
-        if read_schema():
+        if choose_schema(run_query):
             cursor.execute(SET_FUNCTION_PATHS_SQL)
     missing_tables = list_missing_tables(run_query)
     if find_unseen_schema(run_query, missing_tables, _HISTORY_TABLE):
@@ -145,13 +147,15 @@ def _recreate_dropped_tables(connection: Any, output: TextIO) -> None:
 def describe_unexpected_schema(alias: str) -> str | None:
     """Return a notice if the tables are out of sight, do not exist, are from a newer release, or clash by name."""
     with _use_separate_schema(connections[alias]):
-        return _describe_unexpected_schema(partial(_run_query, connections[alias]))
+        return _describe_unexpected_schema(partial(fetch_column, connections[alias]))
 
 
 def _describe_unexpected_schema(run_query: QueryRunner) -> str | None:
     applied = read_current_revisions(run_query)
     missing_tables = list_missing_tables(run_query)
     if unseen_schema := find_unseen_schema(run_query, missing_tables, _HISTORY_TABLE):
+        if elsewhere := describe_outbox_elsewhere(run_query):
+            return f"The outbox was not found: {elsewhere}."
         return describe_unseen_schema(unseen_schema)
     if not applied and "email_messages" in missing_tables:
         return (
@@ -167,8 +171,8 @@ def _describe_unexpected_schema(run_query: QueryRunner) -> str | None:
 
 def _upgrade(connection: Any, version: str, *, since: str) -> None:
     """Run the revisions after ``since``, which is empty for a new database, in the current schema."""
-    run_query = partial(_run_query, connection)
-    schema = read_schema()
+    run_query = partial(fetch_column, connection)
+    schema = choose_schema(run_query)
     if schema and not any(run_query("SELECT current_schema()")):
         with connection.cursor() as cursor:
             cursor.execute(f"CREATE SCHEMA {quote_schema(schema)}")
@@ -179,8 +183,8 @@ def _upgrade(connection: Any, version: str, *, since: str) -> None:
 
 
 def _use_separate_schema(connection: Any) -> AbstractContextManager[Any]:
-    """Run a ``with`` block in ``OUTBOX_MAIL_SCHEMA``. If that is not set, leave the search path as it is."""
-    return _use_outbox_schema(connection) if read_schema() else nullcontext()
+    """Run a ``with`` block in ``OUTBOX_MAIL_SCHEMA``. If that does not apply, leave the search path as it is."""
+    return _use_outbox_schema(connection) if choose_schema(partial(fetch_column, connection)) else nullcontext()
 
 
 @contextmanager
@@ -189,17 +193,12 @@ def _use_outbox_schema(connection: Any) -> Iterator[Any]:
     with transaction.atomic(connection.alias), connection.cursor() as cursor:
         cursor.execute("SELECT current_setting('search_path'), current_setting('lock_timeout')")
         search_path, lock_timeout = cursor.fetchone()
-        schema = resolve_schema(partial(_run_query, connection), read_schema())
+        run_query = partial(fetch_column, connection)
+        schema = resolve_schema(run_query, choose_schema(run_query))
         cursor.execute(_CONFIGURE_SQL, [schema or search_path, f"{LOCK_TIMEOUT_SECONDS}s"])
         yield cursor
         # The settings would otherwise last until the end of an enclosing transaction.
         cursor.execute(_CONFIGURE_SQL, [search_path, lock_timeout])
-
-
-def _run_query(connection: Any, query: str) -> list[Any]:
-    with connection.cursor() as cursor:
-        cursor.execute(query)
-        return [row[0] for row in cursor.fetchall()]
 
 
 def _refuse_to_reverse(_apps: Any, _schema_editor: Any) -> None:

@@ -19,7 +19,7 @@ from alembic.util import CommandError
 from sqlalchemy import Connection
 from sqlalchemy.exc import DBAPIError, ProgrammingError
 
-from outbox_mail.config.database_schema import quote_schema, read_schema
+from outbox_mail.config.database_schema import SCHEMA_VARIABLE, quote_schema, read_schema
 from outbox_mail.errors import MigrationError
 from outbox_mail.operations.schema.concurrent_indexes import list_indexes_to_prebuild, prebuild_indexes
 from outbox_mail.operations.schema.migration_connection import (
@@ -50,7 +50,7 @@ from outbox_mail.operations.schema.revisions import (
     make_sqlalchemy_query_runner,
     set_schema_and_read_revision,
 )
-from outbox_mail.operations.schema.search_path import SET_FUNCTION_PATHS_SQL, QueryRunner
+from outbox_mail.operations.schema.search_path import SET_FUNCTION_PATHS_SQL, choose_schema
 from outbox_mail.operations.schema.version import (
     LATEST_VERSION,
     describe_newer_revision,
@@ -59,6 +59,7 @@ from outbox_mail.operations.schema.version import (
 )
 from outbox_mail.outbox.db.connections import WAIT_CALLBACK_SECONDS
 from outbox_mail.outbox.db.locks import AdvisoryLock
+from outbox_mail.outbox.db.schema_location import QueryRunner, list_outbox_schemas
 
 WAIT_SECONDS: Final = 120.0
 _POLL_SECONDS: Final = 0.1
@@ -90,6 +91,8 @@ class SchemaState:
     unseen_schema: str | None = None
     """The schema outside the search path that contains tables which would otherwise count as missing."""
     name_clashes: list[NameClash] = field(default_factory=list)
+    other_outboxes: list[str] = field(default_factory=list)
+    """The schemas that already had an outbox, if the migration has created another."""
 
     @property
     def newer_revision(self) -> str | None:
@@ -133,6 +136,8 @@ def migrate(
         _log.warning("tables_not_on_search_path", extra={"schema": before.unseen_schema})
     if before.name_clashes:
         _log.warning("table_names_clash", extra={"tables": [str(clash) for clash in before.name_clashes]})
+    if before.other_outboxes:
+        _log.warning("another_outbox_created", extra={"schemas": before.other_outboxes})
     return before.pending
 
 
@@ -145,15 +150,16 @@ def upgrade_schema(
     on_wait: WaitCallback = ignore_wait_message,
 ) -> SchemaState:
     """Do the work of ``migrate()``, and return the state that the database was in, for the caller to report."""
-    schema = schema or read_schema()
     with open_transaction(database_url, on_wait) as connection:
         set_lock_timeout(connection, wait_seconds)
         _acquire_migration_lock(connection, wait_seconds, on_wait)
         run_query = make_sqlalchemy_query_runner(connection)
+        schema = schema or choose_schema(run_query)
         # Look before the search path is narrowed, so that a table in another of its schemas is not hidden by a new one.
         not_visible = list_missing_tables(run_query)
         clashes = find_name_clashes(run_query, schema)
         applied = set_schema_and_read_revision(connection, schema)
+        other_outboxes = [] if applied else list_outbox_schemas(run_query)
         pending = list_revisions_after(applied)
         set_lock_timeout(connection, lock_timeout_seconds)
         with (
@@ -182,7 +188,7 @@ def upgrade_schema(
                 return SchemaState(applied, pending, [], unseen_schema, clashes)
             for statement in build_recreate_statements(missing_tables, applied):
                 connection.exec_driver_sql(statement, execution_options={"no_parameters": True})
-        return SchemaState(applied, pending, missing_tables, name_clashes=clashes)
+        return SchemaState(applied, pending, missing_tables, name_clashes=clashes, other_outboxes=other_outboxes)
 
 
 def list_upgrade_notices(before: SchemaState) -> list[str]:
@@ -196,6 +202,12 @@ def list_upgrade_notices(before: SchemaState) -> list[str]:
         notices.append(describe_unseen_schema(before.unseen_schema))
     if before.name_clashes:
         notices.append(format_name_clash_notice(before.name_clashes))
+    if before.other_outboxes:
+        notices.append(
+            "Warning: a new outbox was created, but the database already has one in the schema "
+            f"{' and '.join(before.other_outboxes)}. Its workers will not deliver the new outbox's messages. Unless "
+            f"you want both, set {SCHEMA_VARIABLE}={before.other_outboxes[0]} everywhere, and drop the new tables."
+        )
     return notices
 
 
@@ -205,9 +217,9 @@ def read_schema_state(database_url: str, *, schema: str = "") -> SchemaState:
     Missing tables are listed only if no migration is pending. Raises ``MigrationError`` if the database's revision
     belongs to no release, and ``psycopg.OperationalError`` if the database is unreachable.
     """
-    schema = schema or read_schema()
     with open_transaction(database_url) as connection:
         run_query = make_sqlalchemy_query_runner(connection)
+        schema = schema or choose_schema(run_query)
         not_visible = list_missing_tables(run_query)
         clashes = find_name_clashes(run_query, schema)
         applied = set_schema_and_read_revision(connection, schema)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Mapping
-from functools import partial
 from typing import Any
 
 import psycopg
@@ -12,7 +11,7 @@ import psycopg
 from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.storage.database_source import DatabaseSource
 from outbox_mail.mail.templates.storage.sources import open_template_sources
-from outbox_mail.outbox.db.qualifying_cursor import QualifyingCursor
+from outbox_mail.outbox.db.qualifying_cursor import use_qualifying_cursors
 from outbox_mail.settings import Settings, load_settings
 
 
@@ -34,7 +33,12 @@ def load_project_settings(overrides: Mapping[str, Any], database_url: str | None
 
 def open_project_templates(settings: Settings, database_url: str) -> Templates:
     """Open the project's templates. ``database_url`` is empty on SQLite, which cannot store templates."""
-    connect = partial(psycopg.connect, database_url, autocommit=True, cursor_factory=QualifyingCursor)
+
+    def connect() -> psycopg.Connection[Any]:
+        connection = psycopg.connect(database_url, autocommit=True)
+        use_qualifying_cursors(connection)
+        return connection
+
     stored = DatabaseSource(connect) if database_url else None
     sources = open_template_sources(settings.template_sources, stored)
     return Templates(sources, default_locale=settings.default_locale, hook=settings.template_hook)

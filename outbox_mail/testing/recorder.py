@@ -27,7 +27,7 @@ from outbox_mail.mail import cancellation
 from outbox_mail.mail import statuses as email_statuses
 from outbox_mail.mail.attachments.database_refs import parse_database_ref
 from outbox_mail.mail.enqueue import EMAIL_MESSAGES
-from outbox_mail.outbox.db.qualifying_cursor import QualifyingCursor
+from outbox_mail.outbox.db.qualifying_cursor import use_qualifying_cursors
 from outbox_mail.outbox.message_state import MessageState
 from outbox_mail.outbox.write import rows
 from outbox_mail.outbox.write.drivers import (
@@ -384,7 +384,8 @@ def _delete_files(database_url: str, written: list[RecordedRow]) -> None:
 
 
 def _delete_rows(database_url: str, table: str, ids: list[UUID]) -> None:
-    with psycopg.connect(database_url, autocommit=True, cursor_factory=QualifyingCursor) as connection:
+    with psycopg.connect(database_url, autocommit=True) as connection:
+        use_qualifying_cursors(connection)
         # Skip locked rows, so that a transaction left open does not block the next test.
         connection.execute(
             sql.SQL(

@@ -13,6 +13,7 @@ from outbox_mail.cli.environment import connect_database, read_database_url, rea
 from outbox_mail.cli.output import escape_control_characters, print_json
 from outbox_mail.config.database_schema import SCHEMA_VARIABLE
 from outbox_mail.errors import UsageError
+from outbox_mail.outbox.db.schema_location import describe_outbox_elsewhere, format_schema_advice
 
 if TYPE_CHECKING:
     from outbox_mail.operations.schema.revisions import Revision
@@ -94,7 +95,9 @@ def _check_migrations(schema: str, *, json: bool) -> None:
             typer.echo(f"{describe_optional_revisions(pending_ids)}.")
         if state.pending:
             with connect_database() as connection:
-                typer.echo(f"→ {format_upgrade_advice(migrations.make_query_runner(connection), state.pending)}")
+                run_query = migrations.make_query_runner(connection)
+                advice = describe_outbox_elsewhere(run_query) or format_upgrade_advice(run_query, state.pending)
+                typer.echo(escape_control_characters(f"→ {advice}"))
     raise typer.Exit(1 if state.pending or state.missing_tables else 0)
 
 
@@ -119,7 +122,7 @@ def _apply_migrations(schema: str, *, json: bool) -> None:
                 f"{format_upgrade_call(run_query, applied)}"
             )
         if schema and not before.applied:
-            typer.echo(f"→ Set {SCHEMA_VARIABLE}={schema} for your application, and for every service and command")
+            typer.echo(f"→ {format_schema_advice(schema)}")
         granted = run_query("SELECT 1 FROM pg_class WHERE oid = to_regclass('outbox_processes') AND relacl IS NOT NULL")
         if granted and (applied or before.missing_tables):
             typer.echo(

@@ -88,7 +88,8 @@ class PendingFiles:
         [(may_insert,)] = yield Statement(_MAY_INSERT_SQL, {})
         if may_insert is None:
             raise MigrationError(
-                "attachments: the table email_outbox_files does not exist. Run outbox-mail migrate, or pass store"
+                "attachments: the table email_outbox_files does not exist. If the outbox is in a separate schema, set "
+                "OUTBOX_MAIL_SCHEMA. Otherwise, run outbox-mail migrate, or pass store"
             )
         if not may_insert:
             raise MigrationError(

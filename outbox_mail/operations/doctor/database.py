@@ -31,7 +31,6 @@ from outbox_mail.operations.schema.name_clashes import (
     format_name_clash_advice,
 )
 from outbox_mail.operations.schema.revisions import Revision, format_upgrade_advice
-from outbox_mail.operations.schema.search_path import QueryRunner
 from outbox_mail.operations.schema.version import (
     LATEST_VERSION,
     OPTIONAL_FEATURES,
@@ -42,6 +41,14 @@ from outbox_mail.operations.schema.version import (
 )
 from outbox_mail.outbox.columns import STORAGE_PARAMETERS
 from outbox_mail.outbox.db.connections import has_session_options
+from outbox_mail.outbox.db.schema_location import (
+    QueryRunner,
+    describe_unseen_schemas,
+    format_schema_advice,
+    get_schema,
+    list_unseen_schemas,
+    locate_schema,
+)
 from outbox_mail.settings import Settings
 
 MIN_POSTGRESQL_VERSION: Final = 140_000
@@ -85,9 +92,20 @@ def check_server(connection: Connection[Any]) -> CheckResult:
     return report_ok("database", summary)
 
 
+def check_schema_setting(connection: Connection[Any]) -> CheckResult | list[CheckResult]:
+    """Warn if ``OUTBOX_MAIL_SCHEMA`` is ignored, because only the search path has an outbox."""
+    if locate_schema(connection.info.dbname, make_query_runner(connection)) == read_schema():
+        return []
+    return report_warning(
+        "schema setting",
+        f"the schema {read_schema()} has no outbox, so the one on the search path is used",
+        f"Unset {SCHEMA_VARIABLE} for your application, and for every service and command",
+    )
+
+
 def check_table_names(connection: Connection[Any]) -> CheckResult | list[CheckResult]:
     """Warn about an application's tables that have the outbox's names. Features that use other tables still work."""
-    clashes = find_name_clashes(make_query_runner(connection), read_schema())
+    clashes = find_name_clashes(make_query_runner(connection), get_schema(connection.info.dbname))
     if not clashes:
         return []
     return report_warning("table names", describe_name_clashes(clashes), format_name_clash_advice(clashes))
@@ -103,15 +121,10 @@ def check_migrations(connection: Connection[Any]) -> CheckResult:
             str(error),
             "Check the deployed versions, and upgrade any process that is older than the database",
         )
-    if not has_outbox_tables(connection):
-        schemas = _find_outbox_schemas(connection)
-        if schemas:
-            return report_problem(
-                "migrations",
-                f"the tables are in the schema {' and '.join(schemas)}, where this process does not look for them",
-                f"Set {SCHEMA_VARIABLE}={schemas[0]} for your application, and for every service and command",
-            )
-    return _check_revision(make_query_runner(connection), pending)
+    run_query = make_query_runner(connection)
+    if schemas := list_unseen_schemas(run_query):
+        return report_problem("migrations", describe_unseen_schemas(schemas), format_schema_advice(schemas[0]))
+    return _check_revision(run_query, pending)
 
 
 def _check_revision(run_query: QueryRunner, pending: list[Revision]) -> CheckResult:
@@ -294,15 +307,6 @@ def _describe_abandoned_slots(connection: Connection[Any]) -> list[str]:
     return [f"inactive replication slot {name!r} retains WAL" for (name,) in rows]
 
 
-def _find_outbox_schemas(connection: Connection[Any]) -> list[str]:
-    rows = connection.execute(
-        """SELECT nspname FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace
-            WHERE relname = %s AND relkind IN ('r', 'p') ORDER BY 1""",
-        [MAIL.table],
-    )
-    return [row[0] for row in rows]
-
-
 def has_outbox_tables(connection: Connection[Any]) -> bool:
     """Return whether the messages table is in ``OUTBOX_MAIL_SCHEMA``, or else on the search path."""
     return connection.execute("SELECT to_regclass(%s)", [MAIL.table]).fetchone() != (None,)
@@ -326,7 +330,7 @@ def check_listen_notify(connection: Connection[Any], settings: Settings) -> Chec
     )
 
 
-CHECKS: Final = (check_server, check_long_transactions, check_table_names, check_migrations)
+CHECKS: Final = (check_server, check_long_transactions, check_schema_setting, check_table_names, check_migrations)
 TABLE_CHECKS: Final = (
     check_privileges,
     check_row_security,

@@ -17,7 +17,7 @@ from outbox_mail.operations.schema.migration_connection import (
 )
 from outbox_mail.operations.schema.missing_tables import list_missing_tables
 from outbox_mail.operations.schema.revisions import Revision
-from outbox_mail.operations.schema.search_path import QueryRunner
+from outbox_mail.outbox.db.schema_location import QueryRunner
 
 _PREBUILT_INDEXES: Final = {
     "email_messages_held_ahead ON email_messages (hold_id, priority, due_at) WHERE hold_id IS NOT NULL": "0003",

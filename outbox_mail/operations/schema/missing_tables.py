@@ -14,8 +14,8 @@ from outbox_mail.events.tables import metadata as events
 from outbox_mail.mail.cancel_function import CANCEL_FUNCTIONS
 from outbox_mail.mail.tables import email_outbox_files
 from outbox_mail.mail.tables import metadata as mail
-from outbox_mail.operations.schema.search_path import QueryRunner
 from outbox_mail.operations.schema.version import OPTIONAL_TABLES, find_newer_revision, read_current_revisions
+from outbox_mail.outbox.db.schema_location import QueryRunner
 
 _METADATA: Final = (mail, events, inbox_metadata)
 _TABLES: Final = {**mail.tables, **events.tables, **inbox_metadata.tables}

@@ -12,8 +12,8 @@ from outbox_mail.errors import MigrationError
 from outbox_mail.events.tables import inbox_metadata
 from outbox_mail.events.tables import metadata as events
 from outbox_mail.mail.tables import metadata as mail
-from outbox_mail.operations.schema.search_path import QueryRunner
 from outbox_mail.operations.schema.version import OPTIONAL_TABLES
+from outbox_mail.outbox.db.schema_location import QueryRunner
 
 _TABLES: Final = {**mail.tables, **events.tables, **inbox_metadata.tables}
 _ADDED_COLUMNS: Final = {"outbox_holds": {"kind"}, "outbox_event_remote_ids": {"assigned_at", "stale", "revision"}}

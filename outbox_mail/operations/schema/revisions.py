@@ -27,8 +27,9 @@ from outbox_mail.operations.schema.missing_tables import (
     list_missing_tables,
 )
 from outbox_mail.operations.schema.name_clashes import find_name_clashes, report_name_clashes
-from outbox_mail.operations.schema.search_path import SET_FUNCTION_PATHS_SQL, QueryRunner, resolve_schema
+from outbox_mail.operations.schema.search_path import SET_FUNCTION_PATHS_SQL, choose_schema, resolve_schema
 from outbox_mail.operations.schema.version import TABLES_VERSION, find_newer_revision, read_current_revisions
+from outbox_mail.outbox.db.schema_location import QueryRunner
 
 LOCK_TIMEOUT_SECONDS: Final = 5.0
 _APPLICATION_MANAGED_COMMENT: Final = "kept by the revisions of the application"
@@ -109,7 +110,6 @@ def upgrade_from_application_migration(version: str, *, since: str | None, schem
         # The fileConfig() call in a standard env.py disables existing loggers, but not Alembic's.
         logging.getLogger("alembic.outbox_mail").warning("outbox_tables_skipped_on_sqlite", extra={"revision": version})
         return
-    schema = schema or read_schema()
     # Save these settings, so that the rest of the application's revision is unaffected.
     op.execute("SELECT set_config('outbox_mail.search_path', current_setting('search_path'), true)")
     op.execute("SELECT set_config('outbox_mail.lock_timeout', current_setting('lock_timeout'), true)")
@@ -119,6 +119,7 @@ def upgrade_from_application_migration(version: str, *, since: str | None, schem
         "WHERE current_setting('lock_timeout') = '0'"
     )
     if context.as_sql:
+        schema = schema or read_schema()
         if schema:
             op.execute(f"SET LOCAL search_path = {quote_schema(schema)}")
         _run_scripts([since] if since else [], version, schema)
@@ -131,6 +132,7 @@ def upgrade_from_application_migration(version: str, *, since: str | None, schem
 def _upgrade_online(connection: Connection, version: str, schema: str) -> None:
     """Apply the migrations that the database lacks, up to ``version``, and recreate dropped tables."""
     run_query = make_sqlalchemy_query_runner(connection)
+    schema = schema or choose_schema(run_query)
     # Look before the search path is narrowed, so that a table in another of its schemas is not hidden by a new one.
     not_visible = list_missing_tables(run_query)
     clashes = find_name_clashes(run_query, schema)

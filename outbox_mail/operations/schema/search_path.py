@@ -5,16 +5,19 @@ Migrations put it on their transaction's ``search_path``. All other code names i
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from typing import Any, Final
+from typing import Final
 
-from outbox_mail.config.database_schema import quote_schema
+from outbox_mail.config.database_schema import quote_schema, read_schema
 from outbox_mail.constants import VERSION_TABLE
 from outbox_mail.errors import MigrationError
 from outbox_mail.mail.cancel_function import CANCEL_FUNCTIONS
-
-QueryRunner = Callable[[str], Sequence[Any]]
-"""A function that runs a SQL query and returns the first column of every row."""
+from outbox_mail.outbox.db.schema_location import (
+    QueryRunner,
+    build_probe_sql,
+    get_schema,
+    list_outbox_schemas,
+    record_probe,
+)
 
 _TABLE: Final = "outbox_turns"
 
@@ -36,16 +39,28 @@ END $$"""
 """The statement that ends a migration of a separate schema, which must be the current schema."""
 
 
+def choose_schema(run_query: QueryRunner) -> str:
+    """Return ``OUTBOX_MAIL_SCHEMA``, or an empty string if only the search path has an outbox.
+
+    It always probes, because a test suite may have dropped the outbox that the process saw earlier.
+    """
+    if not read_schema():
+        return ""
+    [database] = run_query("SELECT current_database()")
+    record_probe(database, run_query(build_probe_sql()))
+    return get_schema(database)
+
+
 def resolve_schema(run_query: QueryRunner, requested: str) -> str:
     """Return the quoted name of the schema to migrate, or an empty string to use the default schema.
 
     If no schema is requested, the schema that already contains the outbox tables is used. Raises ``MigrationError``
-    if the tables exist in a different schema from the requested one.
+    if the requested schema has no outbox, but the search path has one.
     """
     current = _find_schema_of(run_query, _TABLE)
     if not requested:
         return current or _find_schema_of(run_query, VERSION_TABLE)
-    if current and current.strip('"') != requested:
+    if current and requested not in list_outbox_schemas(run_query):
         raise MigrationError(
             f"database: the tables are already in the schema {current}, not in {requested}. Unset OUTBOX_MAIL_SCHEMA, "
             f"or move each table and function first: ALTER TABLE … SET SCHEMA {requested}, "

@@ -8,7 +8,7 @@ from typing import Final
 
 from outbox_mail.constants import APPLICATION_CANCELLING_CODE, VERSION_TABLE
 from outbox_mail.mail.cancel_function import FUNCTION_SIGNATURE, V2_FUNCTION_SIGNATURE
-from outbox_mail.operations.schema.search_path import QueryRunner
+from outbox_mail.outbox.db.schema_location import QueryRunner
 
 _MARKERS: Final = {
     "0003": ("outbox_turns", "ctid"),

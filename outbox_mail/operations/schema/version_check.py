@@ -12,6 +12,7 @@ import psycopg
 from outbox_mail.errors import MigrationError
 from outbox_mail.operations.schema.version import REQUIRED_VERSION, read_current_revisions
 from outbox_mail.outbox.db.connections import open_session
+from outbox_mail.outbox.db.schema_location import describe_outbox_elsewhere
 from outbox_mail.outbox.signals import DatabaseUnavailable, Signals
 
 if TYPE_CHECKING:
@@ -55,7 +56,11 @@ def find_schema_problem(connection: psycopg.Connection[Any]) -> str | None:
 
     A newer schema is accepted, so that processes of this release can restart during a rolling upgrade.
     """
-    applied = read_current_revisions(lambda query: [row[0] for row in connection.execute(query.encode())])
+
+    def run_query(query: str) -> list[Any]:
+        return [row[0] for row in connection.execute(query.encode())]
+
+    applied = read_current_revisions(run_query)
     version = max(applied, default="")
     if version >= REQUIRED_VERSION:
         if has_outdated_grants(connection):
@@ -64,6 +69,8 @@ def find_schema_problem(connection: psycopg.Connection[Any]) -> str | None:
                 "Run the SQL from outbox-mail migrate --roles as the owner of the tables"
             )
         return None
+    if elsewhere := describe_outbox_elsewhere(run_query):
+        return f"database: {elsewhere}"
     state = f"the schema is at revision {version}" if version else "the outbox tables are missing"
     return (
         f"database: {state}, and this release requires revision {REQUIRED_VERSION}. "

@@ -21,7 +21,8 @@ import re
 from functools import lru_cache
 from typing import Final
 
-from outbox_mail.config.database_schema import quote_schema, read_schema
+from outbox_mail.config.database_schema import quote_schema
+from outbox_mail.outbox.db.schema_location import get_schema
 
 OBJECT_NAMES: Final = frozenset(
     {
@@ -93,12 +94,13 @@ _TOKEN: Final = rf"""(?x)
 """
 
 
-def qualify_sql(sql: str) -> str:
+def qualify_sql(sql: str, database: str | None = None) -> str:
     """Return the statement with the schema before each of our names, or unchanged if no schema is set.
 
-    Raises ``UsageError`` if ``OUTBOX_MAIL_SCHEMA`` is not a valid name.
+    ``database`` is the name under which ``locate_schema()`` has probed the database. Raises ``UsageError`` if
+    ``OUTBOX_MAIL_SCHEMA`` is not a valid name.
     """
-    schema = read_schema()
+    schema = get_schema(database)
     if not schema:
         return sql
     return _add_schema(sql, schema)

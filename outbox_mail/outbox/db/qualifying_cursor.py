@@ -4,14 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from psycopg import Connection, Cursor, ServerCursor
 from psycopg.abc import Params, Query
+from psycopg.rows import tuple_row
 from psycopg.sql import Composable
 
 from outbox_mail.config.database_schema import read_schema
 from outbox_mail.outbox.db.qualified_names import qualify_sql
+from outbox_mail.outbox.db.schema_location import locate_schema
 
 if TYPE_CHECKING:
     from psycopg._queries import PostgresQuery
@@ -36,7 +39,7 @@ class _QualifyingServerCursor(ServerCursor[Any]):
 
 def use_qualifying_cursors(connection: Connection[Any]) -> None:
     """Make one of our own connections name the schema in its statements, if a schema is set."""
-    if read_schema():
+    if read_schema() and locate_schema(connection.info.dbname, partial(_run_probe, connection)):
         connection.cursor_factory = QualifyingCursor
         connection.server_cursor_factory = _QualifyingServerCursor
 
@@ -52,6 +55,12 @@ def qualify_statements(connection: Connection[Any]) -> Iterator[None]:
         connection.cursor_factory, connection.server_cursor_factory = factories
 
 
+def _run_probe(connection: Connection[Any], query: str) -> list[Any]:
+    # A prepared statement would stay behind on a pooler's server connection.
+    with Cursor(connection, row_factory=tuple_row) as cursor:
+        return [row[0] for row in cursor.execute(query.encode(), prepare=False)]
+
+
 def _qualify_query(query: Any, cursor: Cursor[Any]) -> Any:
     if not read_schema():
         return query
@@ -59,4 +68,4 @@ def _qualify_query(query: Any, cursor: Cursor[Any]) -> Any:
         query = query.as_string(cursor)
     elif isinstance(query, bytes):
         query = query.decode(cursor.connection.info.encoding)
-    return qualify_sql(query)
+    return qualify_sql(query, cursor.connection.info.dbname)

@@ -11,8 +11,10 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from outbox_mail.config.database_schema import read_schema
 from outbox_mail.errors import InvalidRequestError
 from outbox_mail.outbox.db.qualified_names import qualify_sql
+from outbox_mail.outbox.db.schema_location import build_probe_sql, locate_schema, needs_probe, record_probe
 from outbox_mail.outbox.write.sessions import get_async_session_connection, get_session_connection
 
 if TYPE_CHECKING:
@@ -49,22 +51,41 @@ def make_statement_runner(handle: Any) -> StatementRunner:
 
     Raises ``InvalidRequestError`` if ``handle`` has an unsupported type or is not connected to PostgreSQL.
     """
+    if _isinstance_if_imported(handle, "sqlalchemy.orm", "Session", "scoped_session"):
+        handle = get_session_connection(handle)
     run = _make_driver_runner(handle)
-    return lambda statement: run(_qualify_statement(statement))
+
+    def run_in_schema(statement: Statement | CopyStatement) -> Rows:
+        if _may_need_schema(statement):
+            database = _get_database_name(handle)
+            locate_schema(database, lambda query: [row[0] for row in run(Statement(query, {}))])
+            statement = statement._replace(sql=qualify_sql(statement.sql, database))
+        return run(statement)
+
+    return run_in_schema
 
 
-def _qualify_statement(statement: Statement | CopyStatement) -> Statement | CopyStatement:
-    if isinstance(statement, Statement) and statement.uses_search_path:
-        return statement
-    sql = qualify_sql(statement.sql)
-    return statement if sql is statement.sql else statement._replace(sql=sql)
+def _may_need_schema(statement: Statement | CopyStatement) -> bool:
+    return bool(read_schema()) and not (isinstance(statement, Statement) and statement.uses_search_path)
+
+
+def _get_database_name(connection: Any) -> str | None:
+    """Return the name of a connection's database without querying it, or None if the connection does not tell."""
+    name: str | None
+    if hasattr(connection, "settings_dict"):  # Django
+        name = connection.settings_dict["NAME"]
+    elif _isinstance_if_imported(connection, "sqlalchemy", "Connection") or hasattr(connection, "sync_connection"):
+        name = connection.engine.url.database
+    elif is_asyncpg_connection(connection):  # It has no public attribute for this.
+        name = getattr(getattr(connection, "_params", None), "database", None)
+    else:
+        name = getattr(getattr(connection, "info", None), "dbname", None)
+    return name
 
 
 def _make_driver_runner(handle: Any) -> StatementRunner:
     if _isinstance_if_imported(handle, "sqlalchemy", "Connection"):
         return _make_sqlalchemy_runner(handle)
-    if _isinstance_if_imported(handle, "sqlalchemy.orm", "Session", "scoped_session"):
-        return _make_sqlalchemy_runner(get_session_connection(handle))
     if _isinstance_if_imported(handle, "psycopg", "Connection"):
         return lambda statement: _run_on_psycopg(handle, statement)
     if _isinstance_if_imported(handle, "psycopg2.extensions", "connection"):
@@ -93,7 +114,20 @@ async def run_statement_async(handle: Any, statement: Statement | CopyStatement)
 
     Raises ``InvalidRequestError`` if ``handle`` has an unsupported type.
     """
-    statement = _qualify_statement(statement)
+    if _isinstance_if_imported(handle, "sqlalchemy.ext.asyncio", "AsyncSession", "async_scoped_session"):
+        connection = await get_async_session_connection(handle)
+        _require_postgresql(handle, connection.dialect.name)
+        handle = connection
+    if _may_need_schema(statement):
+        database = _get_database_name(handle)
+        if needs_probe(database):
+            rows = await _run_on_async_driver(handle, Statement(build_probe_sql(), {}))
+            record_probe(database, [row[0] for row in rows])
+        statement = statement._replace(sql=qualify_sql(statement.sql, database))
+    return await _run_on_async_driver(handle, statement)
+
+
+async def _run_on_async_driver(handle: Any, statement: Statement | CopyStatement) -> Rows:
     if isinstance(statement, CopyStatement):
         async with handle.cursor() as cursor, cursor.copy(statement.sql) as copy:
             for data in statement.data:
@@ -106,17 +140,13 @@ async def run_statement_async(handle: Any, statement: Statement | CopyStatement)
         async with _open_psycopg_cursor(handle, "AsyncCursor") as cursor:
             await cursor.execute(statement.sql, statement.parameters)
             return await cursor.fetchall() if statement.returns_rows else ()
-    if _isinstance_if_imported(handle, "sqlalchemy.ext.asyncio", "AsyncSession", "async_scoped_session"):
-        connection = await get_async_session_connection(handle)
-    elif _isinstance_if_imported(handle, "sqlalchemy.ext.asyncio", "AsyncConnection"):
-        connection = handle
-    else:
+    if not _isinstance_if_imported(handle, "sqlalchemy.ext.asyncio", "AsyncConnection"):
         raise _make_unsupported_connection_error(
             handle,
             "Pass a SQLAlchemy AsyncSession or AsyncConnection, a psycopg AsyncConnection or an asyncpg Connection",
         )
-    _require_postgresql(handle, connection.dialect.name)
-    result = await connection.execute(_make_text_clause(statement.sql), statement.parameters)
+    _require_postgresql(handle, handle.dialect.name)
+    result = await handle.execute(_make_text_clause(statement.sql), statement.parameters)
     return result.all() if statement.returns_rows else ()
 
 

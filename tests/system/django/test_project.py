@@ -382,3 +382,25 @@ execute_from_command_line(["manage.py", "test", "shop.test_admin_support"])"""
     )
 
     assert result.returncode == 0, result.stderr
+
+
+def test_outbox_on_the_search_path_is_used_if_the_named_schema_has_none(manage: ManageCommand) -> None:
+    manage("migrate", "outbox_mail", "0021")
+    manage.environ["OUTBOX_MAIL_SCHEMA"] = "order"
+
+    printed = manage.run_code(USE_SEPARATE_SCHEMA.replace("assert not [name", "assert [name"))
+
+    assert printed.count("schema_setting_ignored") == 1
+
+
+def test_project_without_the_variable_is_told_the_schema(manage: ManageCommand) -> None:
+    manage.environ["OUTBOX_MAIL_SCHEMA"] = "order"
+    manage("migrate")
+    del manage.environ["OUTBOX_MAIL_SCHEMA"]
+
+    printed = manage.run_code("""
+from outbox_mail.django.admin_queries import find_database_problem
+call_command("migrate")
+print(find_database_problem())""")
+
+    assert printed.count("Set OUTBOX_MAIL_SCHEMA=order ") == 2
