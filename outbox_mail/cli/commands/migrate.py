@@ -107,13 +107,16 @@ def _apply_migrations(schema: str, *, json: bool) -> None:
     from outbox_mail.operations.schema.revisions import format_upgrade_call, is_managed_by_application
 
     before = migrations.upgrade_schema(read_database_url(), schema=schema, on_wait=_print_notice)
-    for notice in migrations.list_upgrade_notices(before):
-        _print_notice(notice)
     applied = before.pending
     if json:
         print_json({"applied": applied})
+    else:
+        _print_revisions("applied", applied, "No migrations to apply.")
+    # Above a long list of revisions, a notice would be overlooked.
+    for notice in migrations.list_upgrade_notices(before):
+        _print_notice(notice)
+    if json:
         return
-    _print_revisions("applied", applied, "No migrations to apply.")
     with connect_database() as connection:
         run_query = migrations.make_query_runner(connection)
         if applied and is_managed_by_application(run_query):
