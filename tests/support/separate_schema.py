@@ -2,18 +2,29 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Iterator
 
 import psycopg
 import pytest
+import sqlalchemy as sa
+from alembic.operations import Operations
+from alembic.runtime.migration import MigrationContext
 
+import outbox_mail
+from outbox_mail import Attachment, EventRequest, MessageRequest
+from outbox_mail.alembic import upgrade
 from outbox_mail.events import consumer
 from outbox_mail.operations.migrate import migrate
+from outbox_mail.operations.schema.version import LATEST_VERSION
 from tests.support.databases import copy_database
+from tests.support.handles import driver_url
 
 # A reserved word, which works only if it is quoted.
 SCHEMA = "order"
 APPLICATION_TABLES = ("email_messages", "outbox_events")
+HELLO = {"to": "ada@example.com", "template": "HELLO", "parameters": {"name": "Ada"}}
+ORDER = ("order", 1)
 _TEMPLATE = "separate_schema"
 
 
@@ -36,3 +47,33 @@ def database_url(postgres, server_owner, monkeypatch: pytest.MonkeyPatch) -> Ite
 def record_in_own_table(event, connection) -> None:
     """Write to the application's table, which fails if outbox-mail adds its schema to a consumer's SQL."""
     connection.execute("INSERT INTO outbox_events (note) VALUES (%s)", [event.type])
+
+
+async def use_producer_api(handle, *, is_async: bool) -> None:
+    """Call every producer function, with the arguments that select each of its statements."""
+
+    async def call(name, *arguments, **options):
+        result = getattr(outbox_mail, f"a{name}" if is_async else name)(handle, *arguments, **options)
+        return await result if inspect.isawaitable(result) else result
+
+    plain = await call("enqueue", **HELLO)
+    keyed = await call("enqueue", **HELLO, idempotency_key="key", ordering_key="line", entity=ORDER)
+    assert await call("enqueue", **HELLO, idempotency_key="key") == keyed
+    await call("enqueue", **HELLO, attachments=[Attachment.from_bytes(b"1,2", filename="report.csv")])
+    assert len(await call("enqueue_many", [MessageRequest(**HELLO)] * 200)) == 200
+    assert len(await call("enqueue_many", [MessageRequest(**HELLO, idempotency_key=key) for key in "ab"])) == 2
+    assert (await call("cancel", id=plain)).cancelled == [plain]
+    assert (await call("cancel", entity=ORDER, free_sent_keys=True)).cancelled == [keyed]
+    assert [status.state for status in await call("get_email_statuses", ids=[plain])] == ["cancelled"]
+    assert [status.id for status in await call("get_email_statuses", entities=[ORDER], latest=True)] == [keyed]
+
+    event = await call("emit", "order.placed", {}, entity=ORDER, idempotency_key="key", requires=[("customer", 1)])
+    assert await call("emit", "order.placed", {}, entity=ORDER, idempotency_key="key") == event
+    await call("emit_many", [EventRequest(type="stock.set", data={}, entity=("sku", n)) for n in range(200)])
+    assert [status.event_id for status in await call("get_event_statuses", entities=[ORDER])] == [event]
+
+
+def upgrade_with_alembic(url: str) -> None:
+    engine = sa.create_engine(driver_url(url, "psycopg"), poolclass=sa.NullPool)
+    with engine.begin() as connection, Operations.context(MigrationContext.configure(connection)):
+        upgrade(LATEST_VERSION)

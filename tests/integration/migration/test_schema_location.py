@@ -19,11 +19,10 @@ from outbox_mail.operations.doctor.database import check_migrations, check_schem
 from outbox_mail.operations.migrate import migrate
 from outbox_mail.operations.schema.version_check import find_schema_problem
 from outbox_mail.outbox.db.connections import open_session
-from tests.integration.migration.test_separate_schema import HELLO, upgrade_with_alembic, use_producer_api
 from tests.support import separate_schema
 from tests.support.commands import InProcessRunner
 from tests.support.handles import ASYNC_HANDLES, HANDLES, driver_url
-from tests.support.separate_schema import SCHEMA
+from tests.support.separate_schema import HELLO, SCHEMA, upgrade_with_alembic, use_producer_api
 
 separate_url = separate_schema.database_url
 ADVICE = f"Set OUTBOX_MAIL_SCHEMA={SCHEMA} "

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import inspect
 import re
 from pathlib import Path
 
@@ -11,51 +10,29 @@ import psycopg
 import pytest
 import sqlalchemy as sa
 from alembic.autogenerate import compare_metadata
-from alembic.operations import Operations
 from alembic.runtime.migration import MigrationContext
 
-import outbox_mail
-from outbox_mail import Attachment, EventRequest, MessageRequest, cancel, emit, enqueue, get_email_statuses
-from outbox_mail.alembic import upgrade
+from outbox_mail import Attachment, cancel, emit, enqueue, get_email_statuses
 from outbox_mail.events.inbox_store import build_create_inbox_table_sql, record_event, record_event_async
 from outbox_mail.operations.migrate import build_migration_sql, migrate
 from outbox_mail.operations.schema.role_script import build_roles_sql
-from outbox_mail.operations.schema.version import LATEST_VERSION
 from outbox_mail.outbox.db.qualified_names import OBJECT_NAMES
 from tests.support.commands import InProcessRunner
 from tests.support.handles import ASYNC_HANDLES, HANDLES, driver_url
 from tests.support.logins import build_role_url
-from tests.support.separate_schema import APPLICATION_TABLES, SCHEMA, database_url
+from tests.support.separate_schema import (
+    APPLICATION_TABLES,
+    HELLO,
+    ORDER,
+    SCHEMA,
+    database_url,
+    upgrade_with_alembic,
+    use_producer_api,
+)
 
 __all__ = ["database_url"]
 
-HELLO = {"to": "ada@example.com", "template": "HELLO", "parameters": {"name": "Ada"}}
-ORDER = ("order", 1)
 CANCEL_WITH_SQL = """SELECT cancelled FROM "order".outbox_cancel_emails_v2(id => %s, free_sent_keys => true)"""
-
-
-async def use_producer_api(handle, *, is_async: bool) -> None:
-    """Call every producer function, with the arguments that select each of its statements."""
-
-    async def call(name, *arguments, **options):
-        result = getattr(outbox_mail, f"a{name}" if is_async else name)(handle, *arguments, **options)
-        return await result if inspect.isawaitable(result) else result
-
-    plain = await call("enqueue", **HELLO)
-    keyed = await call("enqueue", **HELLO, idempotency_key="key", ordering_key="line", entity=ORDER)
-    assert await call("enqueue", **HELLO, idempotency_key="key") == keyed
-    await call("enqueue", **HELLO, attachments=[Attachment.from_bytes(b"1,2", filename="report.csv")])
-    assert len(await call("enqueue_many", [MessageRequest(**HELLO)] * 200)) == 200
-    assert len(await call("enqueue_many", [MessageRequest(**HELLO, idempotency_key=key) for key in "ab"])) == 2
-    assert (await call("cancel", id=plain)).cancelled == [plain]
-    assert (await call("cancel", entity=ORDER, free_sent_keys=True)).cancelled == [keyed]
-    assert [status.state for status in await call("get_email_statuses", ids=[plain])] == ["cancelled"]
-    assert [status.id for status in await call("get_email_statuses", entities=[ORDER], latest=True)] == [keyed]
-
-    event = await call("emit", "order.placed", {}, entity=ORDER, idempotency_key="key", requires=[("customer", 1)])
-    assert await call("emit", "order.placed", {}, entity=ORDER, idempotency_key="key") == event
-    await call("emit_many", [EventRequest(type="stock.set", data={}, entity=("sku", n)) for n in range(200)])
-    assert [status.event_id for status in await call("get_event_statuses", entities=[ORDER])] == [event]
 
 
 def assert_only_the_outbox_was_written(connection) -> None:
@@ -137,12 +114,6 @@ def test_migrate_reports_no_clash_and_needs_no_search_path(database_url, connect
     assert (migrated.code, migrated.err) == (0, "")
     assert migrated.out.splitlines()[-1].startswith("→ Set OUTBOX_MAIL_SCHEMA=order ")
     assert (checked.code, checked.err) == (0, "")
-
-
-def upgrade_with_alembic(url: str) -> None:
-    engine = sa.create_engine(driver_url(url, "psycopg"), poolclass=sa.NullPool)
-    with engine.begin() as connection, Operations.context(MigrationContext.configure(connection)):
-        upgrade(LATEST_VERSION)
 
 
 def run_printed_sql(url: str) -> None:
