@@ -31,10 +31,11 @@ def test_the_reminder_is_sent_a_day_before(client, outbox_delivers):
     assert client.get(appointment).json()["reminder"] == "sent"
 
 
-def test_the_reminder_expires_when_the_appointment_starts(client, outbox):
+def test_a_delayed_reminder_is_not_sent_after_the_appointment(client, outbox_delivers):
     book(client)
 
-    assert datetime.fromisoformat(outbox.mail("REMINDER").row["expires_at"]) == MORNING
+    with pytest.raises(AssertionError, match="expired"):
+        outbox_delivers(at=AFTERNOON)
 
 
 def test_a_past_appointment_has_no_reminder(client, outbox):

@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple, cast
 from uuid import UUID
 
 from outbox_mail.constants import APPLICATION_CANCEL_CODE
-from outbox_mail.errors import DeliveryError
+from outbox_mail.errors import DeliveryError, UsageError
 from outbox_mail.mail.channel import MailChannel
 from outbox_mail.mail.message import Message
 from outbox_mail.mail.providers.memory import MemoryProvider
@@ -48,6 +48,13 @@ class _PendingEmail(NamedTuple):
     ordering_key: str | None
 
 
+class _TimeChange(NamedTuple):
+    at: datetime | None
+    """The time that the test moves to, or None for its clock."""
+    is_gradual: bool
+    """Whether each email is delivered when it becomes due, rather than all of them at the end."""
+
+
 class InlineDelivery:
     """A callable that delivers the emails that the current test has committed."""
 
@@ -55,15 +62,20 @@ class InlineDelivery:
         self._record, self._settings = record, settings
         self._provider: Final = MemoryProvider()
 
-    def __call__(self, *, at: datetime | None = None) -> list[ReceivedEmail]:
+    def __call__(self, *, at: datetime | None = None, until: datetime | None = None) -> list[ReceivedEmail]:
         """Deliver the emails that this test has committed and that are due, and return all emails delivered so far.
 
-        Time passes until ``at``, and each email is delivered at the moment when it becomes due. ``at`` defaults to the
-        test's clock, which time-machine or freezegun may have moved.
+        With ``until``, time passes, and each email is delivered at the moment when it becomes due. With ``at``, nothing
+        is delivered before that time, as after an outage, so an email may have expired. ``at`` defaults to the test's
+        clock, which time-machine or freezegun may have moved.
 
         The test fails if an email cannot be sent, or if the transaction that enqueued or cancelled it is still open.
         """
         validate_datetime("at", at)
+        validate_datetime("until", until)
+        if at and until:
+            raise UsageError("until", "cannot be combined with at", "Pass only one of them")
+        change = _TimeChange(until or at, is_gradual=until is not None)
         states = [state for state in self._record.fetch_states(MAILS) if not state.written.repeats]
         waiting = [_describe_email(written) for written, outcome in states if outcome is TransactionOutcome.OPEN]
         cancelled = self._record.list_uncommitted_cancellations()
@@ -77,7 +89,7 @@ class InlineDelivery:
         failures = []
         for url in dict.fromkeys(written.database_url for written in committed):
             deliver = self._deliver_from_postgresql if url else self._deliver_from_memory
-            failures += deliver([written for written in committed if written.database_url == url], at)
+            failures += deliver([written for written in committed if written.database_url == url], change)
         named = {each.id: _describe_email(each) for each in committed}
         lines = [
             f"{named[id_]} is {status}, {code}: {message}"
@@ -91,16 +103,16 @@ class InlineDelivery:
             for number, mail in enumerate(self._provider.sent, start=1)
         ]
 
-    def _deliver_from_postgresql(self, written: list[RecordedRow], at: datetime | None) -> list[_Failure]:
+    def _deliver_from_postgresql(self, written: list[RecordedRow], change: _TimeChange) -> list[_Failure]:
         delivery = build_email_delivery(written[0].build_settings(self._settings), Signals(), process="test")
         dispatch = replace(delivery.dispatch, providers=dict.fromkeys(delivery.dispatch.providers, self._provider))
         delivery = replace(delivery, dispatch=dispatch)
         with closing(delivery.database):
-            if at is None and not is_clock_moved():
+            if change.at is None and not is_clock_moved():
                 for each in written:
                     delivery.deliver(each.id)
             else:
-                for email, due_at in _list_due_emails(_fetch_pending_emails(delivery.database, written), at):
+                for email, due_at in _list_due_emails(_fetch_pending_emails(delivery.database, written), change):
                     with _simulate_time(delivery.database, email, due_at):
                         delivery.deliver(email.id)
             with delivery.database.connection() as connection:
@@ -111,7 +123,7 @@ class InlineDelivery:
                 ).fetchall()
         return [_Failure(*row) for row in failed]
 
-    def _deliver_from_memory(self, written: list[RecordedRow], at: datetime | None) -> list[_Failure]:
+    def _deliver_from_memory(self, written: list[RecordedRow], change: _TimeChange) -> list[_Failure]:
         """Render and compose the due emails as a worker does, but without the parts that need its database."""
         settings = written[0].build_settings(self._settings)
         channel = replace(
@@ -129,7 +141,7 @@ class InlineDelivery:
             for id_, row in rows.items()
             if not row.get("sent_at") and not row.get("failed_at")
         ]
-        for email, due_at in _list_due_emails(pending, at):
+        for email, due_at in _list_due_emails(pending, change):
             try:
                 self._send_row(channel, rows[email.id], due_at)
             except DeliveryError as error:
@@ -166,12 +178,12 @@ def _fetch_pending_emails(database: Database, written: list[RecordedRow]) -> lis
     return [_PendingEmail(each.id, each.written_at, *columns[each.id]) for each in written if each.id in columns]
 
 
-def _list_due_emails(emails: list[_PendingEmail], at: datetime | None) -> list[tuple[_PendingEmail, datetime]]:
-    """Return the emails that are due by ``at``, each with the time when it became due, earliest first.
+def _list_due_emails(emails: list[_PendingEmail], change: _TimeChange) -> list[tuple[_PendingEmail, datetime]]:
+    """Return the emails that are due after the change, each with the time at which to deliver it, earliest first.
 
     ``emails`` must be in the order in which they were enqueued.
     """
-    now = at or datetime.now(UTC)
+    now = change.at or datetime.now(UTC)
     due_at_by_key: dict[str, datetime] = {}
     due = []
     for email in emails:
@@ -183,7 +195,8 @@ def _list_due_emails(emails: list[_PendingEmail], at: datetime | None) -> list[t
             due_at = max(due_at, due_at_by_key.get(email.ordering_key, due_at))
             due_at_by_key[email.ordering_key] = due_at
         if due_at <= now:
-            due.append((email, due_at.astimezone(UTC)))
+            deliver_at = due_at if change.is_gradual else now
+            due.append((email, deliver_at.astimezone(UTC)))
     return sorted(due, key=itemgetter(1))
 
 

@@ -142,7 +142,9 @@ def test_omitting_the_argument_gives_the_results_of_0_5_0(connection: Connection
                 cancel(connection, entity=("order", number), template="HELLO" if number % 2 else None)
                 for number in range(50)
             ]
-            query = "SELECT status, error_code, idempotency_key, parameters FROM email_messages ORDER BY id"
+            # The mark on an email in flight is the only intended difference.
+            query = """SELECT status, nullif(error_code, 'cancelling_by_application'), idempotency_key, parameters
+                FROM email_messages ORDER BY id"""
             return [*results, *connection.execute(query)]
 
     current = cancel_each_order()

@@ -44,6 +44,11 @@ INSERT INTO outbox_oauth_tokens (id, claims, saved_claim) VALUES ('crm', 1, 1);
 INSERT INTO email_search (message_id, created_at, words)
     SELECT id, created_at, 'ada' FROM email_messages LIMIT 1 ON CONFLICT DO NOTHING;
 INSERT INTO outbox_turns DEFAULT VALUES;
+DO $$ BEGIN
+    IF to_regclass('email_outbox_files') IS NOT NULL THEN
+        INSERT INTO email_outbox_files (id, content) VALUES (gen_random_uuid(), 'invoice');
+    END IF;
+END $$;
 INSERT INTO email_search_progress (id) VALUES (1) ON CONFLICT DO NOTHING;
 INSERT INTO email_files_to_remove (storage_ref) VALUES ('file:///nonexistent/receipt.pdf');
 INSERT INTO email_template_retention (template, place, passed_at) VALUES ('HELLO', 'email_messages', now());

@@ -30,7 +30,7 @@ from outbox_mail import (
     get_email_statuses,
     get_event_statuses,
 )
-from outbox_mail.errors import InvalidRequestError
+from outbox_mail.errors import InvalidRequestError, UsageError
 from outbox_mail.testing.deliver_inline import InlineDelivery
 from outbox_mail.testing.outbox import RecordedOutbox
 from tests.support.handles import driver_url
@@ -341,12 +341,11 @@ def test_creation_time_follows_a_moved_clock(session: Session) -> None:
 
 
 def test_email_expires_at_its_own_time(session: Session, outbox_delivers: InlineDelivery) -> None:
-    remind(session, ordering_key="ada", send_at=TOMORROW + DAY)
-    id_ = remind(session, ordering_key="ada", expires_at=TOMORROW)
+    remind(session, expires_at=TOMORROW)
 
     with time_machine.travel(TOMORROW + DAY), pytest.raises(AssertionError, match="is FAILED, expired: "):
         outbox_delivers()
-    [status] = get_email_statuses(session, ids=[id_])
+    [status] = get_email_statuses(session, entities=[ENTITY])
     assert (status.state, status.error_code, status.error) == ("failed", "expired", "not sent before expires_at")
 
 
@@ -355,23 +354,23 @@ def test_template_expiry_counts_from_send_at(session: Session, outbox_delivers: 
     remind(session, send_at=TOMORROW)
     remind(session, send_at=TOMORROW + DAY)
 
-    assert len(outbox_delivers(at=TOMORROW + 2 * DAY)) == 2
+    with pytest.raises(AssertionError, match="is FAILED, expired: "):
+        outbox_delivers(at=TOMORROW + DAY)
+    assert read_states(session) == ["failed", "sent"]
 
 
-@pytest.mark.parametrize("moves_clock", [False, True], ids=["at", "clock"])
-def test_each_email_is_delivered_when_it_became_due(
-    session: Session, outbox_delivers: InlineDelivery, moves_clock: bool
-) -> None:
+def test_time_either_passes_or_jumps(outbox_delivers: InlineDelivery) -> None:
+    with pytest.raises(UsageError, match="until"):
+        outbox_delivers(at=TOMORROW, until=TOMORROW)
+
+
+def test_each_email_is_delivered_when_it_became_due(session: Session, outbox_delivers: InlineDelivery) -> None:
     second = remind(session, parameters={"name": "second"}, send_at=TOMORROW + DAY, expires_at=TOMORROW + 2 * DAY)
     first = remind(session, parameters={"name": "first"}, send_at=TOMORROW, expires_at=TOMORROW + DAY)
     remind(session, parameters={"name": "now"}, expires_at=TOMORROW)
     remind(session, send_at=TOMORROW + 8 * DAY)
 
-    if moves_clock:
-        with time_machine.travel(TOMORROW + 7 * DAY):
-            mails = outbox_delivers()
-    else:
-        mails = outbox_delivers(at=TOMORROW + 7 * DAY)
+    mails = outbox_delivers(until=TOMORROW + 7 * DAY)
 
     assert [mail.header("Subject") for mail in mails] == ["Hello now", "Hello first", "Hello second"]
     sent_at = {status.id: status.sent_at for status in get_email_statuses(session, ids=[first, second])}
@@ -386,7 +385,7 @@ def test_template_expiry_counts_the_wait_for_an_ordering_key(
     remind(session, ordering_key="ada")
 
     with pytest.raises(AssertionError, match="is FAILED, expired: "):
-        outbox_delivers(at=TOMORROW + 7 * DAY)
+        outbox_delivers(until=TOMORROW + 7 * DAY)
     assert read_states(session) == ["sent", "failed"]
 
 
