@@ -71,11 +71,7 @@ class InlineDelivery:
 
         The test fails if an email cannot be sent, or if the transaction that enqueued or cancelled it is still open.
         """
-        validate_datetime("at", at)
-        validate_datetime("until", until)
-        if at and until:
-            raise UsageError("until", "cannot be combined with at", "Pass only one of them")
-        change = _TimeChange(until or at, is_gradual=until is not None)
+        change = _build_time_change(at, until)
         states = [state for state in self._record.fetch_states(MAILS) if not state.written.repeats]
         waiting = [_describe_email(written) for written, outcome in states if outcome is TransactionOutcome.OPEN]
         cancelled = self._record.list_uncommitted_cancellations()
@@ -166,6 +162,14 @@ class InlineDelivery:
         elif expiry_seconds is not None and (now - message.dated_at).total_seconds() > expiry_seconds:
             raise DeliveryError("expired", f"not sent within the template's expiry time of {expiry_seconds:g} s")
         self._provider.send(channel.prepare(message), Deadline(math.inf))
+
+
+def _build_time_change(at: datetime | None, until: datetime | None) -> _TimeChange:
+    validate_datetime("at", at)
+    validate_datetime("until", until)
+    if at and until:
+        raise UsageError("until", "cannot be combined with at", "Pass only one of them")
+    return _TimeChange(until or at, is_gradual=until is not None)
 
 
 def _fetch_pending_emails(database: Database, written: list[RecordedRow]) -> list[_PendingEmail]:

@@ -43,8 +43,10 @@ from outbox_mail.outbox.columns import STORAGE_PARAMETERS
 from outbox_mail.outbox.db.connections import has_session_options
 from outbox_mail.outbox.db.schema_location import (
     QueryRunner,
+    build_probe_sql,
     describe_unseen_schemas,
     format_schema_advice,
+    format_second_outbox_advice,
     get_schema,
     list_unseen_schemas,
     locate_schema,
@@ -93,7 +95,13 @@ def check_server(connection: Connection[Any]) -> CheckResult:
 
 
 def check_schema_setting(connection: Connection[Any]) -> CheckResult | list[CheckResult]:
-    """Warn if ``OUTBOX_MAIL_SCHEMA`` is ignored, because only the search path has an outbox."""
+    """Warn if ``OUTBOX_MAIL_SCHEMA`` is set, and the search path has an outbox in another schema."""
+    if read_schema() and set(make_query_runner(connection)(build_probe_sql())) == {True, False}:
+        return report_warning(
+            "schema setting",
+            f"the outbox in the schema {read_schema()} is used, and a second one on the search path is ignored",
+            format_second_outbox_advice(),
+        )
     if locate_schema(connection.info.dbname, make_query_runner(connection)) == read_schema():
         return []
     return report_warning(

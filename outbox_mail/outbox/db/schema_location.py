@@ -60,11 +60,18 @@ def record_probe(database: str | None, outboxes: Sequence[bool]) -> None:
     if not outboxes:
         _located_schemas.pop((database, named), None)
     elif any(outboxes):
+        if not all(outboxes) and needs_probe(database):
+            _log.warning("second_outbox_ignored", extra={"schema": named, "advice": format_second_outbox_advice()})
         _located_schemas[database, named] = named
     elif get_schema(database):
         _located_schemas[database, named] = ""
         advice = f"Unset {SCHEMA_VARIABLE}: that schema has no outbox, so the one on the search path is used"
         _log.warning("schema_setting_ignored", extra={"schema": named, "advice": advice})
+
+
+def format_second_outbox_advice() -> str:
+    """Return the instruction for a database in which both the named schema and the search path have an outbox."""
+    return f"If your messages are in the outbox on the search path, unset {SCHEMA_VARIABLE}. Otherwise remove it"
 
 
 def describe_outbox_elsewhere(run_query: QueryRunner) -> str | None:

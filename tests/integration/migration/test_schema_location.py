@@ -18,6 +18,7 @@ from outbox_mail.mail.tables import metadata as mail
 from outbox_mail.operations.doctor.database import check_migrations, check_schema_setting
 from outbox_mail.operations.migrate import migrate
 from outbox_mail.operations.schema.version_check import find_schema_problem
+from outbox_mail.outbox.db import schema_location
 from outbox_mail.outbox.db.connections import open_session
 from tests.support import separate_schema
 from tests.support.commands import InProcessRunner
@@ -88,6 +89,20 @@ def test_each_database_is_probed_once(public_url, separate_url) -> None:
     assert ["pg_class" in sql for sql in statements] == [True, False, True, False, False, False]
 
 
+def test_second_outbox_on_the_search_path_is_reported(public_url, connection, caplog) -> None:
+    migrate(f"{public_url}?options=-csearch_path%3D%22{SCHEMA}%22", schema=SCHEMA)
+    schema_location._located_schemas.clear()
+    caplog.clear()
+
+    for _ in range(2):
+        enqueue(connection, **HELLO)
+
+    assert caplog.messages.count("second_outbox_ignored") == 1
+    assert connection.execute("SELECT FROM public.email_messages").rowcount == 0
+    with connect(public_url) as ours:
+        assert "a second one" in check_schema_setting(ours).found
+
+
 def test_nothing_is_remembered_until_there_is_an_outbox(public_url, connection) -> None:
     connection.execute("DROP SCHEMA public CASCADE; CREATE SCHEMA public")
     with pytest.raises(psycopg.errors.UndefinedTable, match=r"order\.email_messages"):
@@ -127,7 +142,7 @@ def test_migrate_reports_a_second_outbox_and_then_follows_the_variable(separate_
     assert created.code == 0
     assert "already has one in the schema order" in created.err
     assert repeated.err == ""
-    assert (named.code, named.err) == (0, "")
+    assert (named.code, named.err) == (0, "second_outbox_ignored\n")
     assert "applied: 0020" in named.out
 
 
