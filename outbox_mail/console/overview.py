@@ -29,6 +29,7 @@ from outbox_mail.operations.status.processes import ProcessRecord
 from outbox_mail.operations.status.providers import ProviderStatus, RouteDescription, describe_providers
 from outbox_mail.operations.status.queue_contents import QueueContents, read_queue_contents
 from outbox_mail.outbox.db.connections import open_session
+from outbox_mail.outbox.holds.kinds import HoldKind
 from outbox_mail.outbox.process_registry import EVENT_MODE, PROVIDERS
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.stats.provider_limits import ProviderLimit, list_limits, measure_backlogs
@@ -224,7 +225,7 @@ def _list_dead_letters(
 
 def redact_provider_responses(holds: Sequence[Hold]) -> list[Hold]:
     """Replace circuit breaker reasons with error codes, because provider responses may contain email addresses."""
-    return [replace(hold, reason=hold.error_code or "") if hold.kind == "breaker" else hold for hold in holds]
+    return [replace(hold, reason=hold.error_code or "") if hold.kind == HoldKind.BREAKER else hold for hold in holds]
 
 
 def _detect_delivery_mode(processes: Sequence[ProcessRecord], settings: Settings, mail_viewer_url: str) -> DeliveryMode:

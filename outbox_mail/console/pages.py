@@ -38,6 +38,7 @@ from outbox_mail.operations.messages.delivery_report import get_state_label
 from outbox_mail.operations.messages.queries import CUT_SHORT_NOTICE
 from outbox_mail.operations.status.processes import merge_run_records
 from outbox_mail.outbox.db.pool import Database
+from outbox_mail.outbox.holds.kinds import HoldKind
 from outbox_mail.outbox.message_state import derive_state
 from outbox_mail.settings import Settings
 from outbox_mail.telemetry.escape import escape_control_characters
@@ -179,6 +180,7 @@ class Console:
         )
         self._pages.globals["cut_short_notice"] = CUT_SHORT_NOTICE
         self._pages.globals["derive_state"] = derive_state
+        self._pages.globals["hold_kinds"] = HoldKind
         self._pages.globals["dismissed_codes"] = DISMISSED_CODES
         self._pages.globals["application_cancel_code"] = APPLICATION_CANCEL_CODE
         self._pages.globals |= {"list_actions": list_actions, "format_rows": format_rows}

@@ -16,8 +16,10 @@ from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.remote_ids import STALE_CODE, URL_CHANGED_CODE
 from outbox_mail.events.stuck_waits import count_stuck_entities
 from outbox_mail.events.upcast import VERSION_ERROR_CODE
-from outbox_mail.outbox.audit_log import IS_PAUSE_END
-from outbox_mail.outbox.claim_conditions import IS_REPORTED, build_hold_is_active_sql, build_is_first_of_key_sql
+from outbox_mail.outbox.claim_conditions import build_is_first_of_key_sql
+from outbox_mail.outbox.holds.audit_entries import IS_PAUSE_END
+from outbox_mail.outbox.holds.conditions import IS_REPORTED, build_hold_is_active_sql
+from outbox_mail.outbox.holds.kinds import IS_BREAKER, IS_DELIBERATE, STOPS_MESSAGES, build_is_maintenance_sql
 from outbox_mail.outbox.status import Status
 
 
@@ -120,7 +122,7 @@ _LAST_HOLD_END: Final = f"""SELECT max(e.ended_at) FROM hold_ends e WHERE CASE e
     ELSE e.value IN ('', n.name) END"""
 # These pauses leave the destination open, so its state cannot explain the wait. A forgotten one still raises an alert.
 _PARTIAL_PAUSES: Final = f"""SELECT h.id FROM {EVENTS.holds} h
-    WHERE h.scope NOT IN ('all', 'provider') AND h.kind IN ('pause', 'maintenance') AND {build_hold_is_active_sql("h")}
+    WHERE h.scope NOT IN ('all', 'provider') AND {IS_DELIBERATE} AND {build_hold_is_active_sql("h")}
         AND (h.until IS NOT NULL OR coalesce(h.starts_at, h.created_at) > now() - interval '1 hour')"""
 _OLDEST_WAITING: Final = f"""SELECT min(greatest(w.created_at, ({_LAST_HOLD_END})))
     FROM (SELECT * FROM (SELECT m.created_at, m.hold_id, m.{EVENTS.kind}, m.tags FROM {EVENTS.table} m
@@ -161,14 +163,13 @@ _IS_REQUESTED: Final = "(h.early_probe_at IS NULL AND coalesce(h.error_code, '')
 
 # Maintenance windows and pauses take precedence over the circuit breaker: failures are expected during maintenance.
 _HOLDS: Final = f"""
-    SELECT * FROM (SELECT h.value, CASE WHEN h.kind = 'breaker' AND NOT {_IS_REQUESTED} THEN '{DestinationState.HELD}'
-            WHEN h.kind = 'maintenance' OR h.kind = 'pause' AND starts_with(lower(h.reason), 'maintenance')
-                THEN '{DestinationState.MAINTENANCE}'
+    SELECT * FROM (SELECT h.value, CASE WHEN {IS_BREAKER} AND NOT {_IS_REQUESTED} THEN '{DestinationState.HELD}'
+            WHEN {build_is_maintenance_sql("h")} THEN '{DestinationState.MAINTENANCE}'
             ELSE '{DestinationState.PAUSED}' END AS state,
         CASE WHEN {_IS_REQUESTED} THEN h.probe_at ELSE h.until END AS until,
         CASE WHEN {_IS_REQUESTED} THEN 'requested by the destination: ' || h.error_code
-            WHEN h.kind = 'breaker' THEN coalesce(h.error_code, '') ELSE h.reason END AS reason
-    FROM {EVENTS.holds} h WHERE h.scope IN ('all', 'provider') AND h.kind <> 'pace'
+            WHEN {IS_BREAKER} THEN coalesce(h.error_code, '') ELSE h.reason END AS reason
+    FROM {EVENTS.holds} h WHERE h.scope IN ('all', 'provider') AND {STOPS_MESSAGES}
         AND {build_hold_is_active_sql("h")} AND {IS_REPORTED}) found
     ORDER BY array_position(
             ARRAY['{DestinationState.MAINTENANCE}', '{DestinationState.PAUSED}', '{DestinationState.HELD}'], state),

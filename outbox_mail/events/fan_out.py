@@ -14,8 +14,9 @@ from outbox_mail.events.destinations.patterns import build_is_subscribed_sql, to
 from outbox_mail.events.recent_columns import RECENT_COLUMN_DEFAULTS_SQL
 from outbox_mail.events.replacement import HAS_REPLACEMENTS_SQL, ReplacementSweep, replace_deliveries
 from outbox_mail.events.routes import GAP_PREFIX, Subscription, list_routes, merge_routes, register_routes
-from outbox_mail.outbox.claim_conditions import build_hold_is_active_sql
 from outbox_mail.outbox.db.locks import AdvisoryLock
+from outbox_mail.outbox.holds.conditions import build_hold_is_active_sql
+from outbox_mail.outbox.holds.kinds import IS_THROTTLE
 from outbox_mail.outbox.status import Status
 
 BATCH_SIZE: Final = 500
@@ -43,10 +44,10 @@ _LOCK: Final = f"""
 # If the destination is stopped or throttled, create the delivery already parked so that the relay need not process it.
 _ACTIVE_HOLD: Final = f"""
     SELECT h.id FROM outbox_event_holds h
-    WHERE h.scope = 'provider' AND h.value = d.name AND CASE WHEN h.kind = 'pace'
+    WHERE h.scope = 'provider' AND h.value = d.name AND CASE WHEN {IS_THROTTLE}
         THEN EXISTS (SELECT FROM outbox_event_deliveries w WHERE w.hold_id = h.id)
         ELSE {build_hold_is_active_sql("h")} AND h.early_probe_at IS NULL END
-    ORDER BY h.kind = 'pace', h.id LIMIT 1"""
+    ORDER BY {IS_THROTTLE}, h.id LIMIT 1"""
 
 # A backfill scans the events in (entity type, entity id, number) order, and its cursor divides the work: new events up
 # to the cursor are routed as usual, and those beyond it are left to the scan. So an entity's deliveries are always

@@ -13,6 +13,7 @@ from psycopg import Connection
 from outbox_mail.config.maintenance_windows import MaintenanceWindow, parse_maintenance_window
 from outbox_mail.constants import HELD_BY_DESTINATIONS_FILE
 from outbox_mail.errors import ConfigurationError
+from outbox_mail.outbox.holds.kinds import IS_MAINTENANCE_WINDOW, HoldKind
 
 _log = logging.getLogger(__name__)
 
@@ -31,13 +32,14 @@ _PLAN: Final = f"""
             AS p (value, starts_at, until, reason)),
     past AS (
         DELETE FROM outbox_event_holds h
-        WHERE h.kind = 'maintenance' AND h.held_by = '{HELD_BY_DESTINATIONS_FILE}'
+        WHERE {IS_MAINTENANCE_WINDOW} AND h.held_by = '{HELD_BY_DESTINATIONS_FILE}'
             AND (h.freed_at IS NOT NULL OR h.until > now())
             AND (h.value, h.starts_at, h.reason) NOT IN (SELECT p.value, p.starts_at, p.reason FROM planned p))
     INSERT INTO outbox_event_holds (scope, value, kind, reason, held_by, starts_at, until)
-    SELECT 'provider', p.value, 'maintenance', p.reason, '{HELD_BY_DESTINATIONS_FILE}', p.starts_at, p.until
+    SELECT 'provider', p.value, '{HoldKind.MAINTENANCE}', p.reason, '{HELD_BY_DESTINATIONS_FILE}', p.starts_at, p.until
     FROM planned p ORDER BY p.value, p.starts_at, p.reason
-    ON CONFLICT (value, starts_at, reason) WHERE kind = 'maintenance' AND held_by = '{HELD_BY_DESTINATIONS_FILE}'
+    ON CONFLICT (value, starts_at, reason)
+        WHERE kind = '{HoldKind.MAINTENANCE}' AND held_by = '{HELD_BY_DESTINATIONS_FILE}'
     DO NOTHING"""
 
 

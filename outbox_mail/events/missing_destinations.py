@@ -9,7 +9,8 @@ from psycopg import Connection
 from outbox_mail.errors import ErrorClass
 from outbox_mail.events.routes import HEARTBEAT_KEY, IS_RUNNING_SQL
 from outbox_mail.outbox.audit_log import SYSTEM
-from outbox_mail.outbox.claim_conditions import ON_HOLD_CONFLICT
+from outbox_mail.outbox.holds.conditions import ON_HOLD_CONFLICT
+from outbox_mail.outbox.holds.kinds import IS_BREAKER, HoldKind
 from outbox_mail.outbox.status import Status
 
 ERROR_CODE: Final = "destination_missing"
@@ -30,19 +31,19 @@ _WITH_MISSING: Final = f"""
             WHERE d.destination = u.destination AND d.status <> '{Status.FAILED}' AND d.sent_at IS NULL LIMIT 1) d)"""
 
 HAS_MISSING_SQL: Final = f"""({_WITH_MISSING} SELECT EXISTS (SELECT FROM missing) OR EXISTS (
-    SELECT FROM outbox_event_holds h WHERE h.kind = 'breaker' AND h.until IS NULL AND h.reason = '{_REASON}'))"""
+    SELECT FROM outbox_event_holds h WHERE {IS_BREAKER} AND h.until IS NULL AND h.reason = '{_REASON}'))"""
 """A condition that is false if ``pause_unconfigured_destinations()`` would change nothing."""
 
 # The hold is an open circuit breaker whose probe is postponed until a worker can send it.
 _UPDATE_HOLDS: Final = f"""{_WITH_MISSING},
     lifted AS (
         UPDATE outbox_event_holds h SET until = now()
-        WHERE h.kind = 'breaker' AND h.until IS NULL AND h.reason = '{_REASON}'
+        WHERE {IS_BREAKER} AND h.until IS NULL AND h.reason = '{_REASON}'
             AND h.value NOT IN (SELECT destination FROM missing))
     INSERT INTO outbox_event_holds AS h
         (scope, value, kind, reason, held_by, error_class, error_code, probe_seconds, probe_at)
-    SELECT 'provider', m.destination, 'breaker', '{_REASON}', '{SYSTEM}', '{ErrorClass.OPERATOR}', '{ERROR_CODE}',
-        {_PROBE_SECONDS}, now() + make_interval(secs => {_PROBE_SECONDS})
+    SELECT 'provider', m.destination, '{HoldKind.BREAKER}', '{_REASON}', '{SYSTEM}', '{ErrorClass.OPERATOR}',
+        '{ERROR_CODE}', {_PROBE_SECONDS}, now() + make_interval(secs => {_PROBE_SECONDS})
     FROM missing m WHERE EXISTS (SELECT FROM workers) ORDER BY m.destination
     {ON_HOLD_CONFLICT} DO UPDATE
     SET until = NULL, created_at = CASE WHEN h.until IS NULL THEN h.created_at ELSE now() END,

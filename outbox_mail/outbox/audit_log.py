@@ -20,12 +20,6 @@ RESUME: Final = "resume"
 """The audit log action that is recorded when an operator ends a pause or another hold."""
 END: Final = "end"
 """The action recorded when a pause or maintenance window expires."""
-IS_PAUSE_END: Final = f"""(j.action = '{END}' OR j.action = '{RESUME}'
-    AND j.about ->> 'kind' IS DISTINCT FROM 'breaker' AND j.about -> 'cancelled' IS NULL)"""
-"""Matches an entry ``j`` that ended a pause or maintenance window.
-
-A resume that only closed a circuit breaker or cancelled a planned window does not match.
-"""
 UNKNOWN_ACTOR: Final = "unknown"
 """The actor recorded when the caller does not name one."""
 MAX_IDS: Final = 100_000

@@ -30,6 +30,7 @@ from sqlalchemy.dialects.postgresql import ARRAY, JSONB
 from sqlalchemy.schema import SchemaItem
 
 from outbox_mail.constants import HELD_BY_DESTINATIONS_FILE, ORDERING_HOLD_ID, Priority
+from outbox_mail.outbox.holds.kinds import HoldKind, format_kinds_sql
 from outbox_mail.outbox.status import STATUS_TIMESTAMPS, Status
 
 # Each row is updated twice. Free space on the page allows HOT updates when no index is affected. The fixed vacuum
@@ -336,14 +337,13 @@ def define_holds_table(
     ``kind`` and ``limit_scopes`` are extra values to allow in the ``scope`` column. Pass ``multiple_windows=True``
     to allow more than one maintenance window per destination.
     """
-    kinds = ("pause", "breaker", "pace", "maintenance")
     planned = Index(
         f"{name}_planned",
         "value",
         "starts_at",
         "reason",
         unique=True,
-        postgresql_where=text(f"kind = 'maintenance' AND held_by = '{HELD_BY_DESTINATIONS_FILE}'"),
+        postgresql_where=text(f"kind = '{HoldKind.MAINTENANCE}' AND held_by = '{HELD_BY_DESTINATIONS_FILE}'"),
     )
     scopes = ", ".join(f"'{scope}'" for scope in ("all", kind, "provider", "tag", "ordering_key", *limit_scopes))
     return Table(
@@ -374,7 +374,7 @@ def define_holds_table(
             "kind",
             Text,
             nullable=False,
-            server_default="pause",
+            server_default=HoldKind.PAUSE.value,
             comment="pause (by an operator), breaker (an open circuit breaker), pace (a throttle) or maintenance",
         ),
         Column("error_class", Text, comment="The class of the provider's last failure"),
@@ -403,14 +403,14 @@ def define_holds_table(
         ),
         CheckConstraint(f"scope IN ({scopes})", name=f"{name}_scope_check"),
         CheckConstraint("(scope = 'all') = (value = '')", name=f"{name}_value_check"),
-        CheckConstraint(f"kind IN ({', '.join(map(repr, kinds))})", name=f"{name}_kind_check"),
+        CheckConstraint(f"kind IN ({format_kinds_sql(HoldKind)})", name=f"{name}_kind_check"),
         Index(
             f"{name}_target",
             "scope",
             "value",
             "kind",
             unique=True,
-            postgresql_where=text("kind <> 'maintenance'") if multiple_windows else None,
+            postgresql_where=text(f"kind <> '{HoldKind.MAINTENANCE}'") if multiple_windows else None,
         ),
         *([planned] if multiple_windows else ()),
         comment="Pauses, maintenance windows, open circuit breakers and throttles that delay messages",

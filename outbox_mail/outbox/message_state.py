@@ -7,7 +7,8 @@ from enum import StrEnum
 from typing import Final, Self
 
 from outbox_mail.constants import APPLICATION_CANCEL_CODE, ORDERING_HOLD_ID, PARTLY_SENT_CODE
-from outbox_mail.outbox.claim_conditions import build_hold_is_active_sql, build_hold_matches_sql
+from outbox_mail.outbox.holds.conditions import build_hold_is_active_sql, build_hold_matches_sql
+from outbox_mail.outbox.holds.kinds import DELIBERATE_KINDS_SQL, IS_THROTTLE, HoldKind
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status
 
@@ -140,14 +141,14 @@ def build_pending_state_sql(outbox: Outbox) -> str:
     """Return a subquery for the state of the PENDING message ``m``. It takes the ``only_provider`` parameter."""
     # A pause applies from its start, but the relay links a message to it only when the message is due.
     return f"""(SELECT CASE
-            WHEN holds.kinds && '{{pause,maintenance}}' THEN '{MessageState.PAUSED}'
-            WHEN 'breaker' = ANY (holds.kinds) THEN '{MessageState.HELD}'
+            WHEN holds.kinds && ARRAY[{DELIBERATE_KINDS_SQL}] THEN '{MessageState.PAUSED}'
+            WHEN '{HoldKind.BREAKER}' = ANY (holds.kinds) THEN '{MessageState.HELD}'
             WHEN m.hold_id = {ORDERING_HOLD_ID} THEN '{MessageState.BLOCKED}'
-            WHEN 'pace' = ANY (holds.kinds) THEN '{MessageState.THROTTLED}'
+            WHEN '{HoldKind.THROTTLE}' = ANY (holds.kinds) THEN '{MessageState.THROTTLED}'
             WHEN m.attempt_count > 0 THEN '{MessageState.RETRYING}'
             WHEN m.due_at > now() AND m.error_code IS NULL THEN '{MessageState.SCHEDULED}'
             ELSE '{MessageState.WAITING}' END
         FROM (
             SELECT array_agg(h.kind) AS kinds FROM {outbox.holds} h
-            WHERE h.id = m.hold_id AND (h.kind = 'pace' OR {build_hold_is_active_sql("h")})
+            WHERE h.id = m.hold_id AND ({IS_THROTTLE} OR {build_hold_is_active_sql("h")})
                 OR {build_hold_matches_sql(outbox)}) holds)"""

@@ -20,12 +20,12 @@ from psycopg.types.json import Jsonb
 
 from outbox_mail.constants import ORDERING_HOLD_ID, Priority
 from outbox_mail.outbox.claim_conditions import (
-    build_active_hold_ids_sql,
-    build_blocking_hold_sql,
     build_match_ids_sql,
     build_predecessors_finished_sql,
     build_relay_can_expire_sql,
 )
+from outbox_mail.outbox.holds.conditions import build_active_hold_ids_sql, build_blocking_hold_sql
+from outbox_mail.outbox.holds.kinds import IS_THROTTLE
 from outbox_mail.outbox.holds.parking import get_or_create_throttle, put_messages_on_hold
 from outbox_mail.outbox.process_registry import FRESH_SECONDS
 from outbox_mail.outbox.records import Outbox, format_uuid_array
@@ -318,7 +318,7 @@ def find_unclaimed(connection: Connection[Any], outbox: Outbox, ids: Iterable[st
     rows = connection.execute(
         f"""SELECT id::text, is_parked FROM (
                 SELECT m.id, {_PUBLISHED} AND m.due_at <= now() AS is_waiting,
-                    m.hold_id = ANY (ARRAY(SELECT h.id FROM {outbox.holds} h WHERE h.kind = 'pace'))
+                    m.hold_id = ANY (ARRAY(SELECT h.id FROM {outbox.holds} h WHERE {IS_THROTTLE}))
                         IS TRUE AS is_parked
                 FROM {outbox.table} m WHERE m.id = ANY (%s::uuid[]) OFFSET 0) m
             WHERE is_waiting OR is_parked""",

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 from psycopg import Connection
 
 from outbox_mail.constants import Priority
+from outbox_mail.outbox.holds.kinds import IS_BREAKER, IS_DELIBERATE
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status
 
@@ -45,8 +46,8 @@ def _build_survey_sql(outbox: Outbox, extra_sql: str | None = None) -> str:
         (SELECT true FROM {outbox.table} m WHERE m.hold_id IS NOT NULL ORDER BY m.hold_id LIMIT 1) IS TRUE,
         ({pending} AND m.expires_at <= now() ORDER BY m.expires_at LIMIT 1) IS TRUE,
         EXISTS (SELECT FROM {outbox.holds} h
-            WHERE h.kind IN ('pause', 'maintenance') AND h.freed_at IS NULL AND h.until <= now()),
-        EXISTS (SELECT FROM {outbox.holds} h WHERE h.kind = 'breaker' AND h.until IS NULL),
+            WHERE {IS_DELIBERATE} AND h.freed_at IS NULL AND h.until <= now()),
+        EXISTS (SELECT FROM {outbox.holds} h WHERE {IS_BREAKER} AND h.until IS NULL),
         (SELECT asleep FROM outbox_relay_state) IS TRUE,
         (SELECT broker_mark FROM outbox_relay_state),
         {extra_sql or "NULL"}"""

@@ -23,16 +23,18 @@ from outbox_mail.outbox.call_history import IS_ERASED, build_failure_assignments
 from outbox_mail.outbox.cancellation_marks import IS_MARKED, CancellationMark
 from outbox_mail.outbox.claim_conditions import (
     IS_SUSPECT,
-    build_blocking_hold_sql,
     build_expired_rows_sql,
-    build_hold_matches_sql,
     build_match_ids_sql,
     build_predecessors_finished_sql,
-    build_provider_holds_sql,
     build_relay_can_expire_sql,
-    build_seconds_until_maintenance_sql,
 )
 from outbox_mail.outbox.failure_events import build_emission_sql, has_failure_subscriber
+from outbox_mail.outbox.holds.conditions import (
+    build_blocking_hold_sql,
+    build_hold_matches_sql,
+    build_provider_holds_sql,
+    build_seconds_until_maintenance_sql,
+)
 from outbox_mail.outbox.records import (
     CLAIMED_COLUMNS,
     HAS_ACCEPTED_RECIPIENT,

@@ -11,8 +11,9 @@ from outbox_mail.constants import DISMISSED_CODES, PRODUCER_ERROR_PATTERN, RECEN
 from outbox_mail.events.destination_status import DestinationState, list_destination_statuses, measure_unrouted_backlog
 from outbox_mail.mail.feedback.counts import count_recent_feedback
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.outbox.claim_conditions import IS_REPORTED, build_hold_is_active_sql
 from outbox_mail.outbox.db.timeouts import begin_read_only_transaction
+from outbox_mail.outbox.holds.conditions import IS_REPORTED, build_hold_is_active_sql
+from outbox_mail.outbox.holds.kinds import IS_BREAKER, IS_PAUSE, build_is_maintenance_sql
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.stats.provider_limits import list_limits, measure_backlogs
 from outbox_mail.outbox.stats.queue_counts import count_by_state, measure_queue_ages
@@ -64,8 +65,7 @@ def read_gauges(
 
 def _build_maintenance_condition_sql(hold: str) -> str:
     """Return the SQL condition for an active maintenance window, or a pause whose reason starts with "maintenance"."""
-    return f"""{build_hold_is_active_sql(hold)} AND ({hold}.kind = 'maintenance'
-        OR {hold}.kind = 'pause' AND starts_with(lower({hold}.reason), 'maintenance'))"""
+    return f"{build_hold_is_active_sql(hold)} AND {build_is_maintenance_sql(hold)}"
 
 
 def _read_limit_gauges(connection: Connection[Any], outbox: Outbox) -> GaugeValues:
@@ -142,8 +142,8 @@ def _count_pauses(connection: Connection[Any], outbox: Outbox) -> dict[tuple[str
     scopes = ("all", outbox.kind, "provider", "tag", "ordering_key")
     found = {(scope, flag): 0.0 for scope in scopes for flag in ("true", "false")}
     rows = connection.execute(
-        f"""SELECT scope, starts_with(lower(reason), 'maintenance'), count(*) FROM {outbox.holds} h
-            WHERE kind = 'pause' AND {build_hold_is_active_sql("h")} GROUP BY 1, 2"""  # noqa: S608 - a constant
+        f"""SELECT scope, {build_is_maintenance_sql("h")}, count(*) FROM {outbox.holds} h
+            WHERE {IS_PAUSE} AND {build_hold_is_active_sql("h")} GROUP BY 1, 2"""  # noqa: S608 - a constant
     ).fetchall()
     return found | {(scope, "true" if maintenance else "false"): float(number) for scope, maintenance, number in rows}
 
@@ -154,7 +154,7 @@ def _read_circuit_breakers(connection: Connection[Any], outbox: Outbox) -> dict[
         f"""SELECT h.value, h.error_class, h.until IS NULL AND {IS_REPORTED} AND NOT EXISTS (
                 SELECT FROM {outbox.holds} p
                 WHERE p.scope = 'provider' AND p.value = h.value AND {_build_maintenance_condition_sql("p")})
-            FROM {outbox.holds} h WHERE h.kind = 'breaker'"""  # noqa: S608 - a constant
+            FROM {outbox.holds} h WHERE {IS_BREAKER}"""  # noqa: S608 - a constant
     ).fetchall()
     return {(provider, error_class): float(held) for provider, error_class, held in rows}
 

@@ -88,7 +88,11 @@ REMOVED_NAMES = {
     "outbox_mail.operations.revisions": "versions",
     "outbox_mail.operations.schema.search_path": "build_set_search_path_sql",
     "outbox_mail.operations.templates.lint": "MAX_SUBJECT_CHARS",
-    "outbox_mail.outbox.claim_conditions": "build_published_per_provider_sql",
+    "outbox_mail.outbox.claim_conditions": (
+        "IS_REPORTED ON_HOLD_CONFLICT build_active_hold_ids_sql build_blocking_hold_sql build_hold_is_active_sql "
+        "build_hold_matches_sql build_provider_holds_sql build_published_per_provider_sql "
+        "build_seconds_until_maintenance_sql"
+    ),
     "outbox_mail.outbox.columns": (
         "define_audit_log_table define_minute_stats_table define_ordering_sequence_table define_processes_table "
         "define_provider_records_table define_relay_state_table"

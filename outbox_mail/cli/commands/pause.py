@@ -23,6 +23,7 @@ from outbox_mail.cli.suggestions import confirm_unknown_name, reject_misspelt_na
 from outbox_mail.errors import UsageError
 from outbox_mail.operations.formatting import format_command
 from outbox_mail.operations.holds.scope import HoldScope
+from outbox_mail.outbox.holds.kinds import HoldKind
 
 if TYPE_CHECKING:
     from outbox_mail.operations.holds.listing import Hold
@@ -39,12 +40,12 @@ Value = Annotated[
 ]
 
 
-class HoldKind(StrEnum):
+class ResumableKind(StrEnum):
     """The values of the ``resume --kind`` option."""
 
-    PAUSE = "pause"
-    MAINTENANCE = "maintenance"
-    BREAKER = "breaker"
+    PAUSE = HoldKind.PAUSE.value
+    MAINTENANCE = HoldKind.MAINTENANCE.value
+    BREAKER = HoldKind.BREAKER.value
 
 
 class EventScope(StrEnum):
@@ -94,7 +95,7 @@ WindowStart = Annotated[
     str | None, typer.Option("--from", help="Cancel only the maintenance window that starts at this time.")
 ]
 Kind = Annotated[
-    HoldKind | None,
+    ResumableKind | None,
     typer.Option(help="End only this kind of hold."),
 ]
 
@@ -353,7 +354,7 @@ def run_resume(
     value: str,
     *,
     starts: str | None,
-    kind: HoldKind | None,
+    kind: ResumableKind | None,
     by: str | None,
     reason: str | None,
     json: bool,

@@ -30,6 +30,7 @@ from outbox_mail.operations.formatting import (
     format_pending_counts,
     format_row_count,
 )
+from outbox_mail.outbox.holds.kinds import HoldKind
 from outbox_mail.outbox.status import Status
 
 if TYPE_CHECKING:
@@ -172,7 +173,7 @@ def _render_sections(snapshot: _StatusSnapshot) -> Iterator[RenderableType]:
         yield _render_limits(limits, outbox)
     yield from _render_event_sections(overview, snapshot.verdict.troubled_destinations)
     yield from _render_failures(overview, outbox, unit)
-    planned = [hold for hold in overview.holds if hold.kind == "maintenance" and not hold.active]
+    planned = [hold for hold in overview.holds if hold.kind == HoldKind.MAINTENANCE and not hold.active]
     held = [hold for hold in overview.holds if hold not in planned]
     if held:
         yield _render_holds(("held", "by", "since", "until", "reason"), held, outbox)
@@ -263,7 +264,7 @@ def _render_holds(headings: Sequence[str], holds: Sequence[Hold], outbox: Outbox
 def _format_hold_end(hold: Hold, outbox: Outbox) -> str:
     if hold.probe_at is not None:
         return f"an {outbox.noun} is delivered; {format_next_probe(hold.probe_at)}"
-    if hold.kind == "pause" and not hold.active:
+    if hold.kind == HoldKind.PAUSE and not hold.active:
         return f"{format_time(hold.until)}: over"
     return format_time(hold.until)
 

@@ -36,6 +36,7 @@ from outbox_mail.operations.doctor.urgent_email import check_urgent_email
 from outbox_mail.operations.formatting import format_backlog_time, format_capped_count
 from outbox_mail.operations.messages.ordering import find_blocking_message
 from outbox_mail.operations.status.processes import read_process_health
+from outbox_mail.outbox.holds.kinds import HoldKind
 from outbox_mail.outbox.holds.parking import find_backlogs
 from outbox_mail.outbox.process_registry import PROVIDERS
 from outbox_mail.outbox.stats.provider_limits import ProviderLimit, list_limits, measure_backlogs, measure_throughputs
@@ -141,7 +142,7 @@ def _is_bulk_email_draining(connection: Connection[Any], limit: ProviderLimit, w
 def _find_rate_limit_bottleneck(connection: Connection[Any], late_rows: int) -> str | None:
     """Return the provider or recipient domain for which most of the late emails are waiting, if any."""
     limits: dict[int, str] = dict(
-        connection.execute(f"SELECT id, value FROM {MAIL.holds} WHERE kind = 'pace'").fetchall()
+        connection.execute(f"SELECT id, value FROM {MAIL.holds} WHERE kind = '{HoldKind.THROTTLE}'").fetchall()
     )
     waiting = count_messages_by_hold(connection, MAIL, list(limits))
     for hold_id, rows in waiting.items():

@@ -30,6 +30,7 @@ from outbox_mail.operations.formatting import format_capped_count
 from outbox_mail.operations.holds.listing import list_holds
 from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.operations.status.processes import read_process_health
+from outbox_mail.outbox.holds.kinds import HoldKind
 from outbox_mail.settings import Settings
 
 _LATE_SECONDS: Final = 900.0
@@ -44,7 +45,7 @@ def assess_destinations(
     connection: Connection[Any], settings: Settings, statuses: Sequence[DestinationStatus]
 ) -> list[CheckResult]:
     """Report the given destinations, preceded by the pauses that are not specific to one of them."""
-    paused = [hold for hold in list_holds(connection, EVENTS) if hold.active and hold.kind != "breaker"]
+    paused = [hold for hold in list_holds(connection, EVENTS) if hold.active and hold.kind != HoldKind.BREAKER]
     listed = {status.destination for status in statuses}
     own = {hold.value for hold in paused if hold.scope == HoldScope.PROVIDER} & listed
     others = [hold for hold in paused if hold.scope != HoldScope.PROVIDER or hold.value not in own]

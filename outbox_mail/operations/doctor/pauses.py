@@ -15,6 +15,7 @@ from outbox_mail.operations.holds.listing import Hold, describe_hold_target, red
 from outbox_mail.operations.holds.other_channel import read_other_channel
 from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.operations.messages.action_registry import get_row_noun
+from outbox_mail.outbox.holds.kinds import is_maintenance
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.stats.queue_counts import count_messages_by_hold
 
@@ -70,13 +71,8 @@ def _format_held_count(number: int, outbox: Outbox) -> str:
 def describe_pause(hold: Hold, outbox: Outbox) -> str:
     """Describe a pause or maintenance window for display, for example "provider ses is paused"."""
     until = f" until {hold.until.astimezone(UTC):%Y-%m-%d %H:%M} UTC" if hold.until else ""
-    state = "in maintenance" if is_maintenance(hold) else "paused"
+    state = "in maintenance" if is_maintenance(hold.kind, hold.reason) else "paused"
     return f"{describe_hold_target(hold.scope, hold.value, outbox, quoted=False)} is {state}{until}"
-
-
-def is_maintenance(hold: Hold) -> bool:
-    """Return whether a hold was scheduled, or its reason begins with "maintenance"."""
-    return hold.kind == "maintenance" or hold.reason.lower().startswith("maintenance")
 
 
 def _format_resume_command(hold: Hold, outbox: Outbox) -> str:
@@ -94,6 +90,6 @@ def is_forgotten(hold: Hold) -> bool:
 
     The limit is one hour for a pause and four hours for maintenance, as in the Prometheus alerts.
     """
-    hours = 4 if is_maintenance(hold) else 1
+    hours = 4 if is_maintenance(hold.kind, hold.reason) else 1
     since = hold.starts_at or hold.created_at
     return hold.until is None and datetime.now(UTC) - since > timedelta(hours=hours)

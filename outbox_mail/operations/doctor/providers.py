@@ -10,11 +10,12 @@ from outbox_mail.constants import RECENT_MINUTES
 from outbox_mail.errors import ErrorClass
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.doctor.finding import CheckResult, Topic, report_ok, report_problem, report_warning
-from outbox_mail.operations.doctor.pauses import format_waiting_count, is_maintenance, report_pauses
+from outbox_mail.operations.doctor.pauses import format_waiting_count, report_pauses
 from outbox_mail.operations.holds.listing import Hold, list_holds
 from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.operations.status.throughput import read_latest_send_seconds, read_recent_stats
-from outbox_mail.outbox.claim_conditions import IS_REPORTED, build_hold_is_active_sql
+from outbox_mail.outbox.holds.conditions import IS_REPORTED, build_hold_is_active_sql
+from outbox_mail.outbox.holds.kinds import STOPS_MESSAGES, HoldKind, is_maintenance
 from outbox_mail.outbox.stats.provider_limits import ProviderLimit
 from outbox_mail.outbox.stats.queue_counts import count_messages_by_hold, measure_queue_ages
 from outbox_mail.outbox.status import Status
@@ -30,8 +31,10 @@ _MIN_FAILED_ATTEMPTS: Final = 3
 def check_holds(connection: Connection[Any], _settings: Settings) -> list[CheckResult]:
     """Report the active pauses, maintenance windows and open circuit breakers of email."""
     active = [hold for hold in list_holds(connection) if hold.active]
-    maintained = {hold.value for hold in active if hold.scope == HoldScope.PROVIDER and is_maintenance(hold)}
-    failing = [hold for hold in active if hold.kind == "breaker" and hold.value not in maintained]
+    maintained = {
+        hold.value for hold in active if hold.scope == HoldScope.PROVIDER and is_maintenance(hold.kind, hold.reason)
+    }
+    failing = [hold for hold in active if hold.kind == HoldKind.BREAKER and hold.value not in maintained]
     results = []
     if failing:
         waiting = count_messages_by_hold(connection, MAIL, [hold.id for hold in failing])
@@ -44,7 +47,7 @@ def check_holds(connection: Connection[Any], _settings: Settings) -> list[CheckR
         )
         retry = f"To retry now: outbox-mail resume provider {failing[0].value}"
         results.append(report_problem("holds", details, advice, brief).about(Topic.HOLDS, commands=retry))
-    results += report_pauses(connection, MAIL, "holds", [hold for hold in active if hold.kind != "breaker"])
+    results += report_pauses(connection, MAIL, "holds", [hold for hold in active if hold.kind != HoldKind.BREAKER])
     return results or [report_ok("holds", "none active for email")]
 
 
@@ -63,7 +66,7 @@ def check_failing_providers(connection: Connection[Any], _settings: Settings) ->
         f"""SELECT m.provider, sum(m.retried) FROM outbox_minutes m
             WHERE m.channel = '{MAIL.name}' AND m.provider <> '' AND m.at > now() - interval '2 min'
                 AND NOT EXISTS (SELECT FROM {MAIL.holds} h WHERE h.scope = 'provider' AND h.value = m.provider
-                    AND h.kind <> 'pace' AND {build_hold_is_active_sql("h")} AND {IS_REPORTED})
+                    AND {STOPS_MESSAGES} AND {build_hold_is_active_sql("h")} AND {IS_REPORTED})
             GROUP BY 1 HAVING sum(m.sent) = 0 AND sum(m.retried) >= {_MIN_FAILED_ATTEMPTS} ORDER BY 1"""
     ).fetchall()
     return [

@@ -19,6 +19,7 @@ from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.routes import describe_ignored_backfills
 from outbox_mail.operations.events.rename_checks import find_possible_renames
 from outbox_mail.operations.holds.listing import list_holds
+from outbox_mail.outbox.holds.kinds import HoldKind
 from outbox_mail.outbox.records import FAILURE_EVENT_TYPES
 
 RECENT_EVENTS: Final = 10_000
@@ -159,6 +160,6 @@ def _list_scheduled_maintenance(connection: Connection[Any]) -> dict[str, list[M
     """
     periods: dict[str, list[MaintenancePeriod]] = {}
     for hold in list_holds(connection, EVENTS):
-        if hold.kind == "maintenance" and hold.held_by != HELD_BY_DESTINATIONS_FILE and hold.starts_at:
+        if hold.kind == HoldKind.MAINTENANCE and hold.held_by != HELD_BY_DESTINATIONS_FILE and hold.starts_at:
             periods.setdefault(hold.value, []).append(MaintenancePeriod(hold.starts_at, hold.until, hold.reason))
     return periods

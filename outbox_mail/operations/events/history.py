@@ -16,7 +16,7 @@ from outbox_mail.operations.messages.missing import build_not_found_error
 from outbox_mail.operations.messages.queries import HIDDEN
 from outbox_mail.operations.messages.related_waits import list_related_waits
 from outbox_mail.operations.row_loading import open_dict_cursor, read_column_privileges
-from outbox_mail.outbox.claim_conditions import build_hold_is_active_sql
+from outbox_mail.outbox.holds.conditions import build_hold_is_active_sql
 
 _EVENT_SQL: Final = """
     SELECT e.id, e.type, e.version, e.entity_type, e.entity_id, e.seq, e.occurred_at, e.created_at, e.routed_at,

@@ -13,7 +13,8 @@ from outbox_mail.events.destinations.config import MAX_NAME_LENGTH, DestinationC
 from outbox_mail.events.destinations.patterns import build_is_subscribed_sql, matches_any_pattern, to_like_pattern
 from outbox_mail.events.outbox import EVENTS, REPLAY_TAG
 from outbox_mail.events.routes import HEARTBEAT_KEY, IS_RUNNING_SQL, list_routes
-from outbox_mail.outbox.claim_conditions import build_hold_is_active_sql
+from outbox_mail.outbox.holds.conditions import build_hold_is_active_sql
+from outbox_mail.outbox.holds.kinds import IS_PAUSE
 from outbox_mail.outbox.status import Status
 
 _EXAMPLES: Final = 5
@@ -26,7 +27,7 @@ _PROCESSES: Final = f"""
     WHERE {IS_RUNNING_SQL} AND coalesce(p.details -> '{HEARTBEAT_KEY}' ? %s, p.kind = 'worker') ORDER BY 1"""
 
 _IS_PAUSED: Final = f"""
-    SELECT FROM {EVENTS.holds} h WHERE h.kind = 'pause' AND {build_hold_is_active_sql("h")}
+    SELECT FROM {EVENTS.holds} h WHERE {IS_PAUSE} AND {build_hold_is_active_sql("h")}
         AND (h.scope = 'all' OR h.scope = 'provider' AND h.value = %s)"""
 
 _HAS_SENT: Final = f"""

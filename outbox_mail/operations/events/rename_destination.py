@@ -23,6 +23,7 @@ from outbox_mail.operations.holds.pause_resume import pause
 from outbox_mail.outbox import audit_log
 from outbox_mail.outbox.db.connections import extend_timeout
 from outbox_mail.outbox.db.timeouts import set_transaction_parameters
+from outbox_mail.outbox.holds.kinds import HoldKind
 from outbox_mail.outbox.status import Status
 
 _BATCH_SIZE: Final = 5000
@@ -95,10 +96,11 @@ _NEW_HOLD_VALUE: Final = "left(%(new)s || substr(o.value, length(%(old)s) + 1), 
 # Circuit breakers and throttles come back if their cause persists. An operator's pause replaces the new name's.
 _MOVE_HOLDS: Final = (
     f"""DELETE FROM {EVENTS.holds} o
-        WHERE {_IS_OLD_HOLD} AND (o.kind IN ('breaker', 'pace') OR o.kind = 'pause' AND o.until <= now())""",
+        WHERE {_IS_OLD_HOLD} AND (o.kind IN ('{HoldKind.BREAKER}', '{HoldKind.THROTTLE}')
+            OR o.kind = '{HoldKind.PAUSE}' AND o.until <= now())""",
     f"""DELETE FROM {EVENTS.holds} n USING {EVENTS.holds} o
         WHERE {_IS_OLD_HOLD} AND (n.scope, n.value, n.kind) = (o.scope, {_NEW_HOLD_VALUE}, o.kind)
-            AND (o.kind = 'pause' OR (n.starts_at, n.reason) = (o.starts_at, o.reason))""",
+            AND (o.kind = '{HoldKind.PAUSE}' OR (n.starts_at, n.reason) = (o.starts_at, o.reason))""",
     f"UPDATE {EVENTS.holds} o SET value = {_NEW_HOLD_VALUE} WHERE {_IS_OLD_HOLD}",
 )
 
@@ -192,7 +194,7 @@ def _is_renamed(connection: Connection[Any], old: str, new: str) -> bool:
     """Return whether only the history may be left to move. Raise ``RefusedError`` if the rename was to another name."""
     # The audit log distinguishes our pause from one that an operator gave the same reason.
     row = connection.execute(
-        f"""SELECT reason FROM {EVENTS.holds} WHERE scope = 'provider' AND value = %s AND kind = 'pause'
+        f"""SELECT reason FROM {EVENTS.holds} WHERE scope = 'provider' AND value = %s AND kind = '{HoldKind.PAUSE}'
             AND until IS NULL AND starts_with(reason, %s) AND EXISTS (SELECT FROM outbox_journal
                 WHERE action = 'rename' AND about ->> 'destination' = value)""",
         [old, _PAUSE_REASON],

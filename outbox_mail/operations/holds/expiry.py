@@ -15,6 +15,7 @@ from outbox_mail.constants import HELD_BY_DESTINATIONS_FILE
 from outbox_mail.operations.holds.listing import redact_hold_target
 from outbox_mail.operations.holds.recurrence import find_next_occurrence
 from outbox_mail.outbox import audit_log
+from outbox_mail.outbox.holds.kinds import IS_DELIBERATE, HoldKind
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.stats.queue_counts import count_messages_by_hold
 
@@ -44,7 +45,7 @@ def process_expired_holds(connection: Connection[Any], outbox: Outbox) -> None:
             f"""SELECT h.id, h.kind, h.scope, h.value, h.reason, h.held_by, coalesce(h.starts_at, h.created_at),
                     h.until, h.repeats, h.noted_id, now()
                 FROM {outbox.holds} h
-                WHERE h.kind IN ('pause', 'maintenance') AND h.freed_at IS NULL AND h.until <= now()
+                WHERE {IS_DELIBERATE} AND h.freed_at IS NULL AND h.until <= now()
                 FOR UPDATE SKIP LOCKED"""
         ).fetchall()
         for hold in map(_ExpiredHold._make, rows):
@@ -76,7 +77,7 @@ def _process_expired_hold(connection: Connection[Any], outbox: Outbox, hold: _Ex
         return
     # Keep a pause listed until it is lifted. Keep windows from the destinations file, which would otherwise be
     # recreated.
-    if hold.kind == "maintenance" and hold.held_by != HELD_BY_DESTINATIONS_FILE:
+    if hold.kind == HoldKind.MAINTENANCE and hold.held_by != HELD_BY_DESTINATIONS_FILE:
         connection.execute(f"DELETE FROM {outbox.holds} WHERE id = %s", [hold.id])
     else:
         connection.execute(f"UPDATE {outbox.holds} SET freed_at = now() WHERE id = %s", [hold.id])

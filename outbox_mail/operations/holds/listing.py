@@ -14,7 +14,8 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.audit_log import REDACTED_VALUE, redact_tag
 from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.operations.row_loading import open_tolerant_cursor
-from outbox_mail.outbox.claim_conditions import IS_REPORTED, build_hold_is_active_sql
+from outbox_mail.outbox.holds.conditions import IS_REPORTED, build_hold_is_active_sql
+from outbox_mail.outbox.holds.kinds import IS_BREAKER, IS_MAINTENANCE_WINDOW, IS_PAUSE
 from outbox_mail.outbox.records import Outbox
 
 _SHARED_SCOPES: Final = (HoldScope.TAG, HoldScope.ORDERING_KEY)
@@ -50,8 +51,8 @@ HOLD_COLUMNS: Final = f"""h.id, h.scope, h.value, h.reason, h.held_by, h.created
     {build_hold_is_active_sql("h")} AS active,
     h.kind, h.error_class, h.error_code, h.probe_at, h.starts_at, h.repeats"""
 IS_EXPIRED: Final = "coalesce(h.until <= greatest(now(), h.starts_at), false)"
-CAN_BE_ENDED: Final = f"""(h.kind = 'pause' OR h.kind = 'breaker' AND h.until IS NULL
-    OR h.kind = 'maintenance' AND NOT {IS_EXPIRED})"""
+CAN_BE_ENDED: Final = f"""({IS_PAUSE} OR {IS_BREAKER} AND h.until IS NULL
+    OR {IS_MAINTENANCE_WINDOW} AND NOT {IS_EXPIRED})"""
 _IS_LISTED: Final = f"({CAN_BE_ENDED} AND {IS_REPORTED})"
 
 

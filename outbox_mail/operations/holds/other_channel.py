@@ -10,7 +10,8 @@ from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.formatting import format_command
 from outbox_mail.operations.holds.scope import HoldScope
-from outbox_mail.outbox.claim_conditions import build_hold_is_active_sql
+from outbox_mail.outbox.holds.conditions import build_hold_is_active_sql
+from outbox_mail.outbox.holds.kinds import STOPS_MESSAGES
 from outbox_mail.outbox.records import Outbox
 
 
@@ -46,6 +47,6 @@ def read_other_channel(connection: Connection[Any], outbox: Outbox) -> OtherChan
     other = EVENTS if outbox is MAIL else MAIL
     [(is_paused,)] = connection.execute(
         f"""SELECT EXISTS (SELECT FROM {other.holds} h
-            WHERE h.scope = '{HoldScope.ALL}' AND h.kind <> 'pace' AND {build_hold_is_active_sql("h")})"""
+            WHERE h.scope = '{HoldScope.ALL}' AND {STOPS_MESSAGES} AND {build_hold_is_active_sql("h")})"""
     ).fetchall()
     return OtherChannel(other, is_paused)

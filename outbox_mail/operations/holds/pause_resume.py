@@ -39,8 +39,9 @@ from outbox_mail.operations.messages.action_registry import format_rows
 from outbox_mail.operations.messages.actions import validate_actor, validate_reason
 from outbox_mail.operations.row_loading import open_tolerant_cursor
 from outbox_mail.outbox import audit_log
-from outbox_mail.outbox.claim_conditions import ON_HOLD_CONFLICT, build_hold_is_active_sql
 from outbox_mail.outbox.holds.circuit_breaker import reroute_waiting_messages
+from outbox_mail.outbox.holds.conditions import ON_HOLD_CONFLICT, build_hold_is_active_sql
+from outbox_mail.outbox.holds.kinds import IS_DELIBERATE, HoldKind
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.text import format_quantity
 
@@ -97,7 +98,7 @@ def pause(
     validate_time_or_duration("from", starts)
     begins = build_timestamp_sql("starts")
     ends = f"coalesce(%(until_at)s::timestamptz, coalesce({begins}, now()) + %(until_by)s::interval)"
-    kind = "pause" if starts is None and repeat is None else "maintenance"
+    kind = HoldKind.PAUSE.value if starts is None and repeat is None else HoldKind.MAINTENANCE.value
     parameters = {
         "scope": scope,
         "value": value,
@@ -205,7 +206,7 @@ def get_scheduled_start(
 def _build_pause_lookup_sql(outbox: Outbox) -> str:
     """Return a query for the id of the active pause, falling back to the next scheduled pause."""
     return f"""SELECT h.id FROM {outbox.holds} h
-        WHERE h.scope = %(scope)s AND h.value = %(value)s AND h.kind IN ('pause', 'maintenance')
+        WHERE h.scope = %(scope)s AND h.value = %(value)s AND {IS_DELIBERATE}
             AND h.held_by <> '{HELD_BY_DESTINATIONS_FILE}' AND NOT {IS_EXPIRED} AND {_STARTS_IN_MINUTE}
         ORDER BY h.starts_at NULLS FIRST, h.id LIMIT 1"""
 
@@ -299,8 +300,8 @@ def lift_hold(
         about: dict[str, Any] = dict(redact_hold_target(outbox, scope, value))
         if cancelled:
             about["cancelled"] = [at.astimezone(UTC).isoformat(timespec="seconds") for at in cancelled]
-        if all(ended_kind == "breaker" for _, _, ended_kind in ended):
-            about["kind"] = "breaker"
+        if all(ended_kind == HoldKind.BREAKER for _, _, ended_kind in ended):
+            about["kind"] = HoldKind.BREAKER.value
         entry = audit_log.add_entry(
             connection,
             outbox,

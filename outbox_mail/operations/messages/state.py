@@ -11,7 +11,8 @@ from uuid import UUID
 
 from outbox_mail.mail.feedback.recipient_states import derive_feedback_state
 from outbox_mail.operations.feedback.delivery_state import read_delivery_states
-from outbox_mail.outbox.claim_conditions import build_hold_is_active_sql, build_hold_matches_sql
+from outbox_mail.outbox.holds.conditions import build_hold_is_active_sql, build_hold_matches_sql
+from outbox_mail.outbox.holds.kinds import IS_DELIBERATE
 from outbox_mail.outbox.message_state import MessageState, build_pending_state_sql, derive_state
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status
@@ -65,6 +66,6 @@ def fetch_current_hold(
             FROM {outbox.holds} h, {outbox.table} m
             WHERE m.id = %(id)s
                 AND (h.id = m.hold_id AND {build_hold_is_active_sql("h")} OR {build_hold_matches_sql(outbox)})
-            ORDER BY h.kind IN ('pause', 'maintenance') DESC, h.id LIMIT 1""",
+            ORDER BY {IS_DELIBERATE} DESC, h.id LIMIT 1""",
         {"id": row["id"], "only_provider": None},
     ).fetchone()

@@ -17,6 +17,7 @@ from outbox_mail.operations.formatting import format_next_probe, format_time
 from outbox_mail.operations.holds.listing import Hold, list_holds
 from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.outbox import process_registry
+from outbox_mail.outbox.holds.kinds import HoldKind
 from outbox_mail.outbox.limits.rate_limits import SendLimit
 from outbox_mail.outbox.stats.provider_limits import format_limit
 from outbox_mail.settings import Settings
@@ -99,9 +100,9 @@ def build_limit_details(settings: Settings) -> dict[str, Any]:
 
 
 def _describe_hold(hold: Hold) -> str:
-    if hold.kind == "breaker":
+    if hold.kind == HoldKind.BREAKER:
         return f"failing since {format_time(hold.created_at)} ({hold.error_code}); {format_next_probe(hold.probe_at)}"
-    state = "paused" if hold.kind == "pause" else "in maintenance"
+    state = "paused" if hold.kind == HoldKind.PAUSE else "in maintenance"
     if hold.scope == HoldScope.ALL:
         state = f"all email {state}"
     return f"{state} by {hold.held_by}: {hold.reason}"

@@ -15,8 +15,11 @@ from psycopg.rows import class_row
 
 from outbox_mail.constants import RECENT_MINUTES, Priority
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.outbox.audit_log import IS_PAUSE_END, REDACTED_VALUE
-from outbox_mail.outbox.claim_conditions import build_blocking_hold_sql, build_predecessors_finished_sql
+from outbox_mail.outbox.audit_log import REDACTED_VALUE
+from outbox_mail.outbox.claim_conditions import build_predecessors_finished_sql
+from outbox_mail.outbox.holds.audit_entries import IS_PAUSE_END
+from outbox_mail.outbox.holds.conditions import build_blocking_hold_sql
+from outbox_mail.outbox.holds.kinds import IS_BREAKER
 from outbox_mail.outbox.holds.parking import build_backlogs_sql
 from outbox_mail.outbox.status import REQUEUE, Status
 from outbox_mail.outbox.transitions import NEVER_EXPIRES
@@ -162,7 +165,7 @@ def find_slow_urgent_emails(connection: Connection[Any], *, slow_seconds: float)
                     m.claims, m.reap_count, m.failure_history,
                     extract(epoch FROM m.sent_at - {_FIRST_FAILED_AT})::float8 AS failing_seconds,
                     (SELECT format('%%s (%%s)', h.value, h.error_code) FROM {MAIL.holds} h
-                        WHERE h.kind = 'breaker' AND h.value = m.provider AND h.created_at < m.sent_at
+                        WHERE {IS_BREAKER} AND h.value = m.provider AND h.created_at < m.sent_at
                             AND coalesce(h.until, now()) > m.ready_at LIMIT 1) AS held_by
                 FROM slowest m""",
             {"channel": MAIL.name, "seconds": RECENT_MINUTES * 60, "slow_seconds": slow_seconds},

@@ -9,19 +9,15 @@ from psycopg import Connection
 
 from outbox_mail.constants import Priority
 from outbox_mail.outbox import audit_log
-from outbox_mail.outbox.claim_conditions import (
-    IS_REPORTED,
-    ON_HOLD_CONFLICT,
-    build_first_unfinished_sql,
-    build_hold_is_active_sql,
-    build_waits_for_related_sql,
-)
+from outbox_mail.outbox.claim_conditions import build_first_unfinished_sql, build_waits_for_related_sql
+from outbox_mail.outbox.holds.conditions import IS_REPORTED, ON_HOLD_CONFLICT, build_hold_is_active_sql
+from outbox_mail.outbox.holds.kinds import IS_BREAKER, STOPS_MESSAGES, HoldKind
 from outbox_mail.outbox.policy.failures import choose_message_to_retry, choose_probe_message
 from outbox_mail.outbox.policy.model import OpenCircuit, ProbeCandidate
 from outbox_mail.outbox.records import AttemptFailure, Outbox
 from outbox_mail.outbox.status import Status
 
-_OPEN: Final = "h.scope = 'provider' AND h.value = %(provider)s AND h.kind = 'breaker' AND h.until IS NULL"
+_OPEN: Final = f"h.scope = 'provider' AND h.value = %(provider)s AND {IS_BREAKER} AND h.until IS NULL"
 _CANDIDATES_PER_PRIORITY: Final = 50
 _PRIORITIES: Final = ", ".join(f"({priority.value})" for priority in Priority)
 
@@ -43,7 +39,7 @@ def open_circuit(
     """Open a provider's circuit breaker, and return the id of its row."""
     connection.execute(
         f"""INSERT INTO {outbox.holds} (scope, value, kind, reason, held_by, created_at)
-            VALUES ('provider', %s, 'breaker', '', 'outbox-mail', to_timestamp(%s))
+            VALUES ('provider', %s, '{HoldKind.BREAKER}', '', 'outbox-mail', to_timestamp(%s))
             {ON_HOLD_CONFLICT} DO UPDATE SET until = NULL, noted_id = NULL, created_at = excluded.created_at""",
         [provider, circuit.opened_at],
     )
@@ -121,7 +117,7 @@ def reroute_waiting_messages(connection: Connection[Any], outbox: Outbox, *, inc
     treats their hold as ended. Pass ``include_paused=False`` if only a circuit breaker has closed: a message waits
     under a pause only if all of its providers are paused.
     """
-    kind = "h.kind <> 'pace'" if include_paused else "h.kind = 'breaker'"
+    kind = STOPS_MESSAGES if include_paused else IS_BREAKER
     connection.execute(
         f"""UPDATE {outbox.holds} h SET id = DEFAULT
             WHERE h.scope = 'provider' AND {kind} AND {build_hold_is_active_sql("h")}"""
@@ -136,7 +132,7 @@ def release_due_probes(connection: Connection[Any], outbox: Outbox) -> int:
     released = 0
     due_providers = connection.execute(
         f"""SELECT h.value FROM {outbox.holds} h
-            WHERE h.kind = 'breaker' AND h.until IS NULL AND least(h.probe_at, h.early_probe_at) <= now()"""
+            WHERE {IS_BREAKER} AND h.until IS NULL AND least(h.probe_at, h.early_probe_at) <= now()"""
     ).fetchall()
     for (provider,) in due_providers:
         # Relays take turns, because one would mistake the other's row locks for a cancellation.

@@ -15,14 +15,13 @@ from psycopg import Connection
 
 from outbox_mail.constants import ORDERING_HOLD_ID, Priority
 from outbox_mail.outbox.claim_conditions import (
-    ON_HOLD_CONFLICT,
-    build_active_hold_ids_sql,
     build_first_unfinished_sql,
-    build_hold_is_active_sql,
     build_is_first_of_key_sql,
     build_match_ids_sql,
     build_waits_for_related_sql,
 )
+from outbox_mail.outbox.holds.conditions import ON_HOLD_CONFLICT, build_active_hold_ids_sql, build_hold_is_active_sql
+from outbox_mail.outbox.holds.kinds import IS_THROTTLE, STOPS_MESSAGES, HoldKind
 from outbox_mail.outbox.records import Outbox, format_uuid_array
 from outbox_mail.outbox.status import Status
 
@@ -47,14 +46,14 @@ def get_or_create_throttle(
 ) -> int:
     """Return the id of the throttle of a recipient domain or, if ``domain`` is None, of a provider."""
     target = ["recipient_domain", domain] if domain else ["provider", provider]
-    select = f"SELECT id FROM {outbox.holds} WHERE scope = %s AND value = %s AND kind = 'pace'"
+    select = f"SELECT id FROM {outbox.holds} WHERE scope = %s AND value = %s AND kind = '{HoldKind.THROTTLE}'"
     while True:
         found = connection.execute(select, target).fetchone()
         if found is not None:
             return int(found[0])
         connection.execute(
             f"""INSERT INTO {outbox.holds} (scope, value, kind, reason, held_by, rows_per_second, freed_at)
-                VALUES (%s, %s, 'pace', 'rate limit reached', 'outbox-mail', {_UNLIMITED_RATE}, now())
+                VALUES (%s, %s, '{HoldKind.THROTTLE}', 'rate limit reached', 'outbox-mail', {_UNLIMITED_RATE}, now())
                 {ON_HOLD_CONFLICT} DO NOTHING""",
             target,
         )
@@ -64,7 +63,7 @@ def list_held_providers(connection: Connection[Any], outbox: Outbox) -> set[str]
     """Return the names of the providers that are paused or have an open circuit breaker."""
     rows = connection.execute(
         f"""SELECT h.value FROM {outbox.holds} h
-            WHERE h.scope = 'provider' AND h.kind <> 'pace' AND {build_hold_is_active_sql("h")}"""
+            WHERE h.scope = 'provider' AND {STOPS_MESSAGES} AND {build_hold_is_active_sql("h")}"""
     )
     return {name for (name,) in rows}
 
@@ -74,7 +73,7 @@ def build_backlogs_sql(outbox: Outbox) -> str:
 
     The columns are ``id``, ``lane``, ``is_throttle`` and ``until``. An ended hold may have been deleted.
     """
-    is_lane = "h.scope = 'provider'" if outbox.has_destinations else "h.kind = 'pace'"
+    is_lane = "h.scope = 'provider'" if outbox.has_destinations else IS_THROTTLE
     return f"""
         WITH RECURSIVE holds(id) AS (
             (SELECT m.hold_id FROM {outbox.table} m WHERE m.hold_id > {ORDERING_HOLD_ID} ORDER BY m.hold_id LIMIT 1)
@@ -82,7 +81,7 @@ def build_backlogs_sql(outbox: Outbox) -> str:
             SELECT (SELECT m.hold_id FROM {outbox.table} m WHERE m.hold_id > holds.id ORDER BY m.hold_id LIMIT 1)
             FROM holds WHERE holds.id IS NOT NULL)
         SELECT holds.id, CASE WHEN {is_lane} THEN h.value END AS lane,
-            h.kind IS NOT DISTINCT FROM 'pace' AS is_throttle, h.until
+            ({IS_THROTTLE}) IS TRUE AS is_throttle, h.until
         FROM holds LEFT JOIN {outbox.holds} h USING (id)
         WHERE holds.id IS NOT NULL AND holds.id <> ALL ({build_active_hold_ids_sql(outbox)})"""
 
@@ -182,7 +181,7 @@ def _build_reserve_next_in_order_sql(outbox: Outbox) -> str:
         UPDATE {outbox.table} m SET hold_id = NULL, published_at = now()
         WHERE m.status = '{Status.PENDING}' AND m.due_at <= now()
             AND coalesce(m.hold_id, {ORDERING_HOLD_ID}) = ANY (
-                ARRAY(SELECT h.id FROM {outbox.holds} h WHERE h.kind = 'pace') || {ORDERING_HOLD_ID}::bigint)
+                ARRAY(SELECT h.id FROM {outbox.holds} h WHERE {IS_THROTTLE}) || {ORDERING_HOLD_ID}::bigint)
           AND m.id = ANY (ARRAY(
             SELECT n.id FROM unnest(%(keys)s::text[]) k(key)
             CROSS JOIN LATERAL ({build_first_unfinished_sql(outbox, "k.key")}) f

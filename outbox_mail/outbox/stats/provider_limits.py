@@ -11,7 +11,8 @@ from psycopg import Connection
 
 from outbox_mail.constants import MAX_COUNTED_ROWS
 from outbox_mail.outbox import process_registry
-from outbox_mail.outbox.claim_conditions import build_hold_is_active_sql
+from outbox_mail.outbox.holds.conditions import build_hold_is_active_sql
+from outbox_mail.outbox.holds.kinds import STOPS_MESSAGES, HoldKind
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.stats.queue_counts import count_messages_by_hold, count_overdue
 from outbox_mail.outbox.status import Status
@@ -114,7 +115,7 @@ def measure_backlogs(
     throughputs = measure_throughputs(connection, outbox)
     holds = connection.execute(
         f"""SELECT h.value FROM {outbox.holds} h
-            WHERE h.scope IN ('all', 'provider') AND h.kind <> 'pace' AND {build_hold_is_active_sql("h")}"""
+            WHERE h.scope IN ('all', 'provider') AND {STOPS_MESSAGES} AND {build_hold_is_active_sql("h")}"""
     )
     held = {name for (name,) in holds}
     measured = []
@@ -162,7 +163,9 @@ def _count_unrouted_messages(connection: Connection[Any], outbox: Outbox) -> tup
     if len(providers) == 1:
         return {providers[0]: due}, False
     # The provider of a message is known only once a worker has parked it. A throttle is named after its providers.
-    rows = connection.execute(f"SELECT id, value FROM {outbox.holds} WHERE kind = 'pace' AND scope = 'provider'")
+    rows = connection.execute(
+        f"SELECT id, value FROM {outbox.holds} WHERE kind = '{HoldKind.THROTTLE}' AND scope = 'provider'"
+    )
     throttles = dict(rows.fetchall())
     backlogs = Counter[str]()
     for id_, messages in count_messages_by_hold(connection, outbox, list(throttles)).items():

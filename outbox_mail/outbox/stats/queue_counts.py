@@ -12,8 +12,9 @@ from uuid import UUID
 from psycopg import Connection
 
 from outbox_mail.constants import APPLICATION_CANCEL_CODE, MAX_COUNTED_ROWS, ORDERING_HOLD_ID, REPLACED_CODE, Priority
-from outbox_mail.outbox.audit_log import IS_PAUSE_END
-from outbox_mail.outbox.claim_conditions import build_active_hold_ids_sql
+from outbox_mail.outbox.holds.audit_entries import IS_PAUSE_END
+from outbox_mail.outbox.holds.conditions import build_active_hold_ids_sql
+from outbox_mail.outbox.holds.kinds import IS_THROTTLE
 from outbox_mail.outbox.holds.parking import build_backlogs_sql
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status
@@ -117,7 +118,7 @@ class _Bucket(NamedTuple):
 
 
 def _build_buckets(outbox: Outbox) -> dict[str, _Bucket]:
-    throttles = f"ARRAY(SELECT h.id FROM {outbox.holds} h WHERE h.kind = 'pace')"
+    throttles = f"ARRAY(SELECT h.id FROM {outbox.holds} h WHERE {IS_THROTTLE})"
     ended = f"ARRAY(SELECT b.id FROM ({build_backlogs_sql(outbox)}) b WHERE NOT b.is_throttle)"
     failed = _Bucket(f"m.status = '{Status.FAILED}'", "failed")
     if outbox.has_destinations:
