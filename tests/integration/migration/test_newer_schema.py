@@ -55,7 +55,7 @@ def test_function_logs_a_notice(database_url: str, caplog: pytest.LogCaptureFixt
 def test_dev_reports_a_notice(database_url: str) -> None:
     notices: list[str] = []
 
-    _migrate(database_url, "", notices.append)
+    _migrate(database_url, notices.append)
 
     assert "9999" in notices[0]
 

@@ -51,7 +51,7 @@ STATEMENTS: dict[str, tuple[str, dict[str, Any], str]] = {
         RETAIN,
         "failed",
     ),
-    "erase": (retention._build_erase_sql(MAIL, RECORD_WITH_ROWS), BY_ID, "pkey"),
+    "erase": (retention._build_erase_sql(MAIL.table, retention._IS_FINISHED_SQL, RECORD_WITH_ROWS), BY_ID, "pkey"),
 }
 
 
