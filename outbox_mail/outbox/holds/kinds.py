@@ -55,8 +55,10 @@ def format_kinds_sql(kinds: Iterable[HoldKind]) -> str:
 
 
 DELIBERATE_KINDS_SQL: Final = format_kinds_sql(kind for kind in HoldKind if kind.is_deliberate)
+_STOPPING_KINDS_SQL: Final = format_kinds_sql(kind for kind in HoldKind if kind.stops_messages)
 
-STOPS_MESSAGES: Final = f"h.kind IN ({format_kinds_sql(kind for kind in HoldKind if kind.stops_messages)})"
+# Most holds match, so IS TRUE keeps the planner from reading the whole index for this condition.
+STOPS_MESSAGES: Final = f"(h.kind IN ({_STOPPING_KINDS_SQL})) IS TRUE"
 IS_DELIBERATE: Final = f"h.kind IN ({DELIBERATE_KINDS_SQL})"
 IS_PAUSE: Final = f"h.kind = '{HoldKind.PAUSE}'"
 IS_BREAKER: Final = f"h.kind = '{HoldKind.BREAKER}'"
