@@ -30,7 +30,7 @@ BEGIN
 
 -- After a rollback, keep the privileges on the newer schema. The statements below would revoke those on new columns.
 IF to_regclass('outbox_alembic_version') IS NOT NULL AND has_table_privilege('outbox_worker', 'email_messages', 'SELECT') THEN
-    IF EXISTS (SELECT FROM outbox_alembic_version WHERE version_num > '0020') THEN
+    IF EXISTS (SELECT FROM outbox_alembic_version WHERE version_num > '0021') THEN
         RAISE NOTICE 'A newer release has migrated the outbox, so the privileges of the roles were left as they are.';
         RETURN;
     END IF;
@@ -285,7 +285,8 @@ GRANT SELECT ON outbox_journal TO outbox_author;
 GRANT INSERT (channel, action, done_by, reason, about, messages, message_ids) ON outbox_journal TO outbox_author;
 
 -- These columns exist from migration 0017, and the services also run without them.
-IF EXISTS (SELECT FROM pg_attribute WHERE attrelid = 'outbox_events'::regclass AND attname = 'replaced_types') THEN
+IF EXISTS (SELECT FROM pg_attribute WHERE attname = 'replaced_types'
+    AND attrelid IN ('outbox_events'::regclass, 'outbox_event_deliveries'::regclass)) THEN
 GRANT INSERT (required_entities, replaced_types) ON outbox_events TO outbox_producer;
 GRANT SELECT (required_entities, replaced_types) ON outbox_events TO outbox_producer;
 GRANT INSERT (required_entities, replaced_types) ON outbox_events TO outbox_api;
@@ -306,7 +307,8 @@ GRANT SELECT (required_entities, replaced_types) ON outbox_events TO outbox_supp
 END IF;
 
 -- These columns exist from migration 0019, and the services also run without them.
-IF EXISTS (SELECT FROM pg_attribute WHERE attrelid = 'outbox_events'::regclass AND attname = 'retried_types') THEN
+IF EXISTS (SELECT FROM pg_attribute WHERE attname = 'retried_types'
+    AND attrelid IN ('outbox_events'::regclass, 'outbox_event_deliveries'::regclass)) THEN
 GRANT INSERT (retried_types) ON outbox_events TO outbox_producer;
 GRANT SELECT (retried_types) ON outbox_events TO outbox_producer;
 GRANT INSERT (retried_types) ON outbox_events TO outbox_api;
@@ -314,6 +316,15 @@ GRANT SELECT (retried_types) ON outbox_events TO outbox_api;
 GRANT SELECT (retried_types) ON outbox_events TO outbox_relay;
 GRANT INSERT (retried_types) ON outbox_events TO outbox_worker;
 GRANT SELECT (retried_types) ON outbox_events TO outbox_support;
+END IF;
+
+-- These columns exist from migration 0021, and the services also run without them.
+IF EXISTS (SELECT FROM pg_attribute WHERE attname = 'waits_for'
+    AND attrelid IN ('outbox_events'::regclass, 'outbox_event_deliveries'::regclass)) THEN
+GRANT SELECT (waits_for) ON outbox_event_deliveries TO outbox_relay;
+GRANT UPDATE (waits_for) ON outbox_event_deliveries TO outbox_relay;
+GRANT SELECT (waits_for) ON outbox_event_deliveries TO outbox_console;
+GRANT UPDATE (waits_for) ON outbox_event_deliveries TO outbox_console;
 END IF;
 
 -- This table exists from migration 0018, and the services also run without it.

@@ -15,8 +15,9 @@ from typing import Final
 COLUMNS_BY_REVISION: Final = {
     "0017": ("replaced_types", "required_entities", "is_replacing"),
     "0019": ("retried_types",),
+    "0021": ("waits_for",),
 }
-"""Maps each optional revision to the columns that it adds. The first of them is in ``outbox_events``."""
+"""Maps each optional revision to the columns that it adds."""
 RECENT_COLUMNS: Final = frozenset(column for columns in COLUMNS_BY_REVISION.values() for column in columns)
 RECENT_COLUMN_DEFAULTS_SQL: Final = """(
     SELECT NULL::text[] AS required_entities, NULL::text[] AS replaced_types, NULL::text[] AS retried_types,

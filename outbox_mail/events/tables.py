@@ -27,13 +27,14 @@ from sqlalchemy import (
 )
 from sqlalchemy.dialects.postgresql import ARRAY, JSON, JSONB
 
-from outbox_mail.constants import Priority
+from outbox_mail.constants import ORDERING_HOLD_ID, Priority
 from outbox_mail.outbox.columns import (
     STORAGE_PARAMETERS,
     build_storage_options,
     define_archive_table,
     define_attempts_table,
     define_holds_table,
+    define_lane_index,
     define_outbox_table,
 )
 from outbox_mail.outbox.status import Status
@@ -232,6 +233,20 @@ outbox_event_deliveries: Final = define_outbox_table(
     Column("has_related_entities", Boolean, comment="True if the event has related entities"),
     Column(
         "is_replacing", Boolean, comment="True until the delivery has replaced all the earlier deliveries that it can"
+    ),
+    Column(
+        "waits_for",
+        BigInteger,
+        comment="A hash of the ordering key that a parked delivery waits for; NULL until the relay has checked it",
+    ),
+    define_lane_index(_DELIVERIES, "destination"),
+    Index(
+        f"{_DELIVERIES}_waits_for",
+        "waits_for",
+        "priority",
+        "due_at",
+        "id",
+        postgresql_where=text(f"hold_id = {ORDERING_HOLD_ID}"),
     ),
     Index(f"{_DELIVERIES}_event", "event_id", "destination", unique=True),
     # Supports the destination status query: backlog size, oldest waiting delivery and latest success.

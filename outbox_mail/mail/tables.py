@@ -36,6 +36,7 @@ from outbox_mail.outbox.columns import (
     define_archive_table,
     define_attempts_table,
     define_holds_table,
+    define_lane_index,
     define_outbox_table,
 )
 from outbox_mail.outbox.shared_tables import (
@@ -110,6 +111,7 @@ email_messages: Final = define_outbox_table(
     CheckConstraint("template <> '' AND char_length(template) <= 200", name=f"{_TABLE}_template_check"),
     CheckConstraint("jsonb_typeof(parameters) = 'object'", name=f"{_TABLE}_parameters_check"),
     CheckConstraint("jsonb_typeof(attachments) = 'array'", name=f"{_TABLE}_attachments_check"),
+    define_lane_index(_TABLE, "template"),
     # Serves newest-first listings, and the indexer's scan for messages missing from ``email_search``.
     Index(f"{_TABLE}_created", "created_at", "id"),
     Index(f"{_TABLE}_errors", "error_code", "created_at", postgresql_where=text("error_code IS NOT NULL")),

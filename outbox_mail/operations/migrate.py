@@ -175,7 +175,14 @@ def upgrade_schema(
                     # A parameterised statement holds its snapshot until the next statement, which would block the index
                     # build.
                     quoted_schema = connection.exec_driver_sql(_TABLE_SCHEMA_SQL).scalar_one()
-                    prebuild_indexes(database_url, indexes, quoted_schema, wait_seconds, on_wait)
+                    prebuild_indexes(
+                        database_url,
+                        indexes,
+                        quoted_schema,
+                        wait_seconds,
+                        on_wait,
+                        lock_timeout_seconds=lock_timeout_seconds,
+                    )
                 if applied:
                     # No revision is recorded if the application's Alembic created the tables from their metadata.
                     command.stamp(_build_alembic_config(connection), applied)

@@ -256,6 +256,12 @@ def _build_constraints(table: str) -> list[SchemaItem]:
     return [CheckConstraint(rule, name=f"{table}_{name}_check") for name, rule in checks.items()]
 
 
+def define_lane_index(table: str, column: str) -> Index:
+    """Define the index with which the relay lets the values of ``column`` take turns within a priority."""
+    is_ready = f"status = '{Status.PENDING}' AND published_at IS NULL AND hold_id IS NULL"
+    return Index(f"{table}_lane", "priority", column, "due_at", postgresql_where=text(is_ready))
+
+
 def _build_indexes(table: str, unfinished: str) -> list[SchemaItem]:
     """Return the indexes of an outbox table. All are partial indexes, so unrelated rows do not slow down a scan.
 

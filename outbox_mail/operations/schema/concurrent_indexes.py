@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final
+from typing import Any, Final
 
 import psycopg
 
@@ -16,9 +16,14 @@ from outbox_mail.operations.schema.migration_connection import (
     report_blocking_processes,
 )
 from outbox_mail.operations.schema.missing_tables import list_missing_tables
-from outbox_mail.operations.schema.revisions import Revision
+from outbox_mail.operations.schema.revisions import LOCK_TIMEOUT_SECONDS, Revision
 from outbox_mail.outbox.db.schema_location import QueryRunner
 
+_IS_READY: Final = "status = 'PENDING' AND published_at IS NULL AND hold_id IS NULL"
+_WAITS_FOR_INDEX: Final = (
+    "outbox_event_deliveries_waits_for_ahead ON outbox_event_deliveries (waits_for, priority, due_at, id) "
+    "WHERE hold_id = 0"
+)
 _PREBUILT_INDEXES: Final = {
     "email_messages_held_ahead ON email_messages (hold_id, priority, due_at) WHERE hold_id IS NOT NULL": "0003",
     "email_messages_created_ahead ON email_messages (created_at, id)": "0005",
@@ -27,6 +32,10 @@ _PREBUILT_INDEXES: Final = {
     "WHERE status = 'FAILED'": "0017",
     "outbox_event_deliveries_unreplaced_ahead ON outbox_event_deliveries (ordering_key) "
     "WHERE status = 'FAILED' AND error_code <> 'replaced'": "0017",
+    f"email_messages_lane_ahead ON email_messages (priority, template, due_at) WHERE {_IS_READY}": "0021",
+    "outbox_event_deliveries_lane_ahead ON outbox_event_deliveries (priority, destination, due_at) "
+    f"WHERE {_IS_READY}": "0021",
+    _WAITS_FOR_INDEX: "0021",
 }
 """The indexes that are built concurrently before migrating, so that building them does not block writes.
 
@@ -43,13 +52,21 @@ def list_indexes_to_prebuild(run_query: QueryRunner, pending: Sequence[Revision]
     if "0001" in ids:
         return []
     # A table that is created or recreated by this run is empty, so its index can be built in the transaction.
-    if list_missing_tables(run_query, ["email_messages", "outbox_event_deliveries"]):
-        ids.discard("0017")
-    return [index for index, version in _PREBUILT_INDEXES.items() if version in ids]
+    missing = list_missing_tables(run_query, ["email_messages", "outbox_event_deliveries"])
+    # The caller finds the schema through the email table.
+    if "email_messages" in missing:
+        return []
+    return [index for index, version in _PREBUILT_INDEXES.items() if version in ids and index.split()[2] not in missing]
 
 
 def prebuild_indexes(
-    database_url: str, indexes: Sequence[str], quoted_schema: str, wait_seconds: float, on_wait: WaitCallback
+    database_url: str,
+    indexes: Sequence[str],
+    quoted_schema: str,
+    wait_seconds: float,
+    on_wait: WaitCallback,
+    *,
+    lock_timeout_seconds: float = LOCK_TIMEOUT_SECONDS,
 ) -> None:
     """Create the given indexes without blocking writes, replacing any left over from an interrupted migration.
 
@@ -77,17 +94,41 @@ def prebuild_indexes(
         )
         try:
             for statement in statements:
+                if statement.startswith(f"CREATE INDEX CONCURRENTLY {_WAITS_FOR_INDEX.split()[0]}"):
+                    _add_waits_for_column(connection, quoted_schema, lock_timeout_seconds)
                 connection.execute(statement.encode())
         except psycopg.errors.LockNotAvailable as error:
             raise MigrationError(
-                f"database: an older transaction blocked an index build for over {wait_seconds:g} s; no table was "
-                "changed. Wait for the transaction or end it (outbox-mail doctor identifies it), then retry"
+                f"database: an older transaction blocked an index build for over {wait_seconds:g} s; no migration "
+                "was applied. Wait for the transaction or end it (outbox-mail doctor identifies it), then retry"
             ) from error
         except psycopg.errors.QueryCanceled as error:
             raise MigrationError(
-                "database: a timeout set for the role or database cancelled an index build; no table was changed. "
-                "Retry without the timeout: PGOPTIONS='-c statement_timeout=0'"
+                "database: a timeout set for the role or database cancelled an index build; no migration was "
+                "applied. Retry without the timeout: PGOPTIONS='-c statement_timeout=0'"
             ) from error
+
+
+def _add_waits_for_column(connection: psycopg.Connection[Any], quoted_schema: str, lock_timeout_seconds: float) -> None:
+    """Add the column of revision 0021, which must be committed before it can be indexed concurrently.
+
+    Nothing uses the column until the revision has run. Retention requires the archive to have it too.
+    """
+    try:
+        with connection.transaction():
+            # Unlike an index build, ALTER TABLE blocks others while it waits, so it gets the shorter timeout.
+            connection.execute(
+                "SELECT set_config('lock_timeout', %s, true)", [format_lock_timeout(lock_timeout_seconds)]
+            )
+            for table in ("outbox_event_deliveries", "outbox_event_deliveries_archive"):
+                connection.execute(
+                    f"ALTER TABLE IF EXISTS {quoted_schema}.{table} ADD IF NOT EXISTS waits_for bigint".encode()
+                )
+    except psycopg.errors.LockNotAvailable as error:
+        raise MigrationError(
+            f"database: another transaction kept the event deliveries locked for over {lock_timeout_seconds:g} s; no "
+            "migration was applied. Wait for the transaction or end it (outbox-mail doctor identifies it), then retry"
+        ) from error
 
 
 def _cancel_blocked_statements(database_url: str, statements: list[str], wait_seconds: float) -> None:

@@ -174,6 +174,8 @@ _TRANSITION_GRANTS: Final = (
     Grant("UPDATE", (MAIL.table,), (*_TRANSITION_COLUMNS, "template_version")),
     Grant("UPDATE", (EVENTS.table,), (*_TRANSITION_COLUMNS, "blocks", "history", "unsent_claims", "lease_seconds")),
 )
+# Needed to record what a parked delivery waits for, and to wake it.
+_WAKE_GRANTS: Final = (Grant(_READ, (EVENTS.table,), ("waits_for",)), Grant("UPDATE", (EVENTS.table,), ("waits_for",)))
 
 _AUDIT_LOG: Final = ("outbox_journal",)
 # Omitting noted_at prevents backdated entries.
@@ -249,6 +251,7 @@ _RELAY: Final = (
     Grant("UPDATE", (EVENTS.table,), ("blocks",)),
     # Needed to put a replacement in the place of the deliveries that it replaces.
     Grant("UPDATE", (EVENTS.table,), ("priority", "ordering_seq", "due_at", "is_replacing")),
+    *_WAKE_GRANTS,
     # Needed to tell whether a destination has a required entity.
     Grant(_READ, _REMOTE_IDS, ("entity_type", "entity_id", "destination", "seq", "stale")),
     Grant("INSERT", (EVENTS.table,), (*_STATE_COLUMNS, *_DELIVERY_COLUMNS)),
@@ -325,6 +328,7 @@ _CONSOLE: Final = (
     Grant(_ALL, _REMOTE_IDS),
     *_TRANSITION_GRANTS,
     Grant("INSERT", (EVENTS.table,), (*_STATE_COLUMNS, *_DELIVERY_COLUMNS, "error_message", "history")),
+    *_WAKE_GRANTS,
     # A replayed event replaces earlier ones again.
     Grant("UPDATE", (EVENTS.table,), ("is_replacing",)),
     Grant("UPDATE", (EVENTS.archive,), ("error_message", "outcomes", "history", "provider_message_id")),

@@ -44,7 +44,8 @@ END IF;"""
 
 _RECENT_GRANTS_SQL: Final = """\
 -- These columns exist from migration {version}, and the services also run without them.
-IF EXISTS (SELECT FROM pg_attribute WHERE attrelid = 'outbox_events'::regclass AND attname = '{column}') THEN
+IF EXISTS (SELECT FROM pg_attribute WHERE attname = '{column}'
+    AND attrelid IN ('outbox_events'::regclass, 'outbox_event_deliveries'::regclass)) THEN
 {grants}
 END IF;"""
 

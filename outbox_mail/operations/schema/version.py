@@ -45,12 +45,15 @@ _RETRIES_VERSION: Final = "0019"
 """The revision that adds the column behind ``retries``. No process requires it."""
 _IN_FLIGHT_CANCEL_VERSION: Final = "0020"
 """The revision from which ``cancel()`` also marks the emails that are being sent. No process requires it."""
+_LANES_VERSION: Final = "0021"
+"""The revision that adds the lane indexes and ``waits_for``. No process requires it."""
 OPTIONAL_FEATURES: Final = {
     _CANCEL_VERSION: "cancel()",
     _REPLACES_VERSION: "emit(requires=..., replaces=...)",
     _ATTACHMENTS_VERSION: "cancel(free_sent_keys=...) or attachments without a store",
     _RETRIES_VERSION: "emit(retries=...)",
     _IN_FLIGHT_CANCEL_VERSION: "cancel() on an email that is being sent",
+    _LANES_VERSION: "fair scheduling of templates and destinations",
 }
 """Maps each revision that no process requires to the feature that does."""
 OPTIONAL_OBJECTS: Final = {
@@ -60,6 +63,7 @@ OPTIONAL_OBJECTS: Final = {
         "outbox_event_deliveries_unsent",
         "outbox_events_required_entities_check",
     ),
+    _LANES_VERSION: ("email_messages_lane", "outbox_event_deliveries_lane", "outbox_event_deliveries_waits_for"),
 }
 """Maps each optional revision to the indexes and CHECK constraints that it creates."""
 OPTIONAL_TABLES: Final = {"email_outbox_files": _ATTACHMENTS_VERSION}
@@ -74,6 +78,10 @@ _HAS_REPLACES_COLUMNS_SQL: Final = """
         ('outbox_event_deliveries_archive', 'is_replacing')) AS m (table_name, column_name)"""
 _HAS_RETRIES_COLUMN_SQL: Final = """
     SELECT true FROM pg_attribute WHERE attrelid = to_regclass('outbox_events') AND attname = 'retried_types'"""
+_HAS_LANES_SQL: Final = """
+    SELECT EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass(relation) AND attname = column_name)
+    FROM (VALUES ('email_messages_lane', 'template'), ('outbox_event_deliveries_waits_for', 'waits_for'),
+        ('outbox_event_deliveries_archive', 'waits_for')) AS m (relation, column_name)"""
 
 
 def find_newer_revision(applied: Sequence[str]) -> str | None:
@@ -135,7 +143,7 @@ def _find_optional_revision(run_query: QueryRunner) -> str:
         return _ATTACHMENTS_VERSION
     if not _cancels_emails_in_flight(run_query):
         return _RETRIES_VERSION
-    return _IN_FLIGHT_CANCEL_VERSION
+    return _LANES_VERSION if all(run_query(_HAS_LANES_SQL)) else _IN_FLIGHT_CANCEL_VERSION
 
 
 def _find_intact_revision(run_query: QueryRunner, recorded: str) -> str:

@@ -1,0 +1,59 @@
+"""Migration 0021 builds its indexes without blocking producers, and needs no further step."""
+
+from __future__ import annotations
+
+import psycopg
+import pytest
+
+from outbox_mail.errors import MigrationError
+from outbox_mail.operations.migrate import migrate
+from outbox_mail.operations.schema.role_script import build_roles_sql
+from tests.integration.tasks.downgrades import downgrade
+from tests.support.emails import insert_email
+from tests.support.event_worker import Connection
+from tests.support.logins import build_role_url
+
+INDEXES = {"email_messages_lane": True, "outbox_event_deliveries_lane": True, "outbox_event_deliveries_waits_for": True}
+
+
+def read_validity(connection: Connection) -> dict[str, bool]:
+    rows = connection.execute(
+        """SELECT relname, indisvalid FROM pg_index JOIN pg_class ON oid = indexrelid
+            WHERE relname ~ '_(lane|waits_for)(_ahead)?$'"""
+    )
+    return dict(rows.fetchall())
+
+
+def test_migration_runs_again_after_an_interrupted_build(connection: Connection, database_url: str) -> None:
+    downgrade(database_url, "0020")
+    with connection.transaction():
+        insert_email(connection)
+        with pytest.raises(MigrationError, match="blocked an index build"):
+            migrate(database_url, wait_seconds=0.1)
+    assert read_validity(connection) == {"email_messages_lane_ahead": False}
+
+    migrate(database_url)
+
+    assert read_validity(connection) == INDEXES
+
+
+def test_column_alone_does_not_count_as_the_migration(connection: Connection, database_url: str) -> None:
+    downgrade(database_url, "0020")
+    connection.execute("DROP TABLE outbox_alembic_version")
+    for table in ("outbox_event_deliveries", "outbox_event_deliveries_archive"):
+        connection.execute(f"ALTER TABLE {table} ADD waits_for bigint".encode())
+
+    assert migrate(database_url)[0].id == "0021"
+    assert read_validity(connection) == INDEXES
+
+
+def test_roles_get_the_column_without_the_role_script(connection: Connection, database_url: str) -> None:
+    urls = [build_role_url(role, database_url) for role in ("relay", "console")]
+    downgrade(database_url, "0020")
+    connection.execute(build_roles_sql().encode())
+
+    migrate(database_url)
+
+    for url in urls:
+        with psycopg.connect(url) as restricted:
+            restricted.execute("UPDATE outbox_event_deliveries SET waits_for = NULL WHERE waits_for = 1")
