@@ -8,6 +8,7 @@ from importlib import import_module
 NAMES = (
     "application",
     "backlog",
+    "backlogs",
     "capacity",
     "ceiling",
     "commits",
@@ -32,7 +33,7 @@ NAMES = (
     "suppression",
     "throttling",
 )
-_COMPARABLE = ("events", "send", "steady")
+_COMPARABLE = ("backlogs", "events", "send", "steady")
 _MODULES = {"people": "operator_queries", "servers": "postgres_builds"}
 
 

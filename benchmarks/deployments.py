@@ -84,6 +84,22 @@ def _start_processes(
 
 
 @contextmanager
+def start_service(
+    testbed: Testbed, commands: Commands, environment: Mapping[str, str]
+) -> Iterator[dict[str, list[int]]]:
+    """Start ``RUN`` or ``CELERY``, wait until all its processes have registered, and yield each component's pids."""
+    processes = 1
+    if commands is CELERY:
+        environment = {**environment, "OUTBOX_MAIL_WORKER_PROCESSES": str(service.PROCESSES)}
+        # The relay, beat, the general workers and the worker for urgent email.
+        processes = service.PROCESSES + 3
+    with _start_processes(testbed, commands, environment) as pids:
+        with psycopg.connect(testbed.postgres.url, autocommit=True) as connection:
+            wait_until(lambda: connection.execute("SELECT FROM outbox_processes").rowcount >= processes, 90, "startup")
+        yield pids
+
+
+@contextmanager
 def start_outbox(name: str, commands: Commands) -> Iterator[Deployment]:
     """Start one of our deployments, and wait until all its processes have registered."""
     with (
@@ -99,14 +115,9 @@ def start_outbox(name: str, commands: Commands) -> Iterator[Deployment]:
 
         environment = service.environment(testbed, sink.port)
         servers = {"postgresql": [testbed.postgres.pid]}
-        processes = 1
         if commands is CELERY:
-            environment["OUTBOX_MAIL_WORKER_PROCESSES"] = str(service.PROCESSES)
             servers["redis"] = [testbed.broker.pid]
-            # The relay, beat, the general workers and the worker for urgent email.
-            processes = service.PROCESSES + 3
-        with _start_processes(testbed, commands, environment) as pids:
-            wait_until(lambda: connection.execute("SELECT FROM outbox_processes").rowcount >= processes, 90, name)
+        with start_service(testbed, commands, environment) as pids:
             yield Deployment(name, testbed, sink.journal, produce, pids | servers, connection)
 
 

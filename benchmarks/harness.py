@@ -64,13 +64,14 @@ def report(
     ratios but always fails.
     """
     ok = full_size
+    width = max([28, *map(len, ratios)])
     for key, ratio in ratios.items():
         target = targets.get(key)
         if target is None:
-            print(f"{key:<28}{ratio:>9.2f}  for information")
+            print(f"{key:<{width}}{ratio:>9.2f}  for information")
             continue
         sign = ">=" if isinstance(target, AtLeast) else "<="
-        print(f"{key:<28}{ratio:>9.2f}  {sign} {target.limit:g}  {'ok' if target.met(ratio) else 'SHORT'}")
+        print(f"{key:<{width}}{ratio:>9.2f}  {sign} {target.limit:g}  {'ok' if target.met(ratio) else 'SHORT'}")
     ok = ok and all(key in ratios and target.met(ratios[key]) for key, target in targets.items())
     if not full_size:
         print("smaller than the target's size: for a quick look only")

@@ -1,4 +1,4 @@
-"""A minimal HTTP server that accepts every event, fast enough not to be the bottleneck.
+"""A minimal HTTP server that accepts events, fast enough not to be the bottleneck.
 
 ``python -m benchmarks.http_sink --journal FILE`` prints its port. The journal records an event's entity and sequence
 number as its recipient: ``order/42 7``.
@@ -11,6 +11,9 @@ from typing import Final
 
 from benchmarks import smtp_sink
 
+REJECTED_DATA: Final = {"reject_this_event": True}
+"""The data of an event that the sink rejects, and does not record."""
+_REJECTION: Final = b"HTTP/1.1 422 Unprocessable Content\r\nContent-Length: 0\r\n\r\n"
 _LENGTH: Final = re.compile(rb"\r\ncontent-length: *([0-9]+)", re.IGNORECASE)
 _SUBJECT: Final = re.compile(rb'"subject":"([^"]+)"')
 _SEQUENCE: Final = re.compile(rb'"subjectsequence":"([0-9]+)"')
@@ -33,8 +36,12 @@ class HttpSink(smtp_sink.Sink):
             assert subject is not None
             assert sequence is not None
             client.recipient = b"%b %b" % (subject[1], sequence[1])
+            is_rejected = b"reject_this_event" in client.received[end:whole]
             del client.received[:whole]
-            self.take(client)
+            if is_rejected:
+                smtp_sink.reply(client.socket, _REJECTION)
+            else:
+                self.take(client)
 
 
 if __name__ == "__main__":

@@ -64,6 +64,11 @@ def pss_bytes(pids: Iterable[int]) -> int:
     return total
 
 
+def count_threads(pid: int) -> int:
+    """Return the number of threads in one process."""
+    return len(list(Path(f"/proc/{pid}/task").glob("*")))
+
+
 def _children(pid: int) -> list[int]:
     try:
         # Each thread has children of its own.

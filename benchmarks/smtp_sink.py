@@ -33,7 +33,8 @@ class Client:
     in_body: bool = False
 
 
-def _reply(client: socket.socket, response: bytes) -> None:
+def reply(client: socket.socket, response: bytes) -> None:
+    """Send a response, unless the client has disconnected."""
     # A client may give up while the sink is suspended. The next read then removes it.
     with suppress(ConnectionError):
         client.sendall(response)
@@ -81,7 +82,7 @@ class Sink:
     def _accept_client(self) -> None:
         client, _ = self._listener.accept()
         client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        _reply(client, self.welcome)
+        reply(client, self.welcome)
         self._clients[client.fileno()] = Client(client)
         self._ready.register(client, select.EPOLLIN)
 
@@ -128,7 +129,7 @@ class Sink:
             client.in_body = verb == b"DATA"
             answers.append(_ANSWERS.get(verb, _OK))
         if answers:
-            _reply(client.socket, b"".join(answers))
+            reply(client.socket, b"".join(answers))
 
     def _read_body(self, client: Client) -> None:
         if not client.received.endswith(_END):
@@ -143,7 +144,7 @@ class Sink:
         self._journal.write(
             b'{"recipients": ["%b"], "accepted_at": %.6f, "under_way": %d}\n' % (recipient, time.time(), under_way)
         )
-        _reply(client.socket, self.accepted)
+        reply(client.socket, self.accepted)
 
 
 def main(kind: type[Sink] = Sink) -> None:

@@ -97,13 +97,14 @@ class Version:
         environment = {**workload.contender.environment, **self.environment}
         return replace(workload.contender, name=self.name, fill=fill, environment=environment, runs_migrations=True)
 
-    def check_imports(self) -> None:
+    def check_imports(self, *, uses_celery: bool = True) -> None:
         """Raise ``ComparisonError`` unless every process imported the service from this version's folder."""
         imports = [line.split(" ", 1) for line in self.import_log.read_text(encoding="utf-8").splitlines()]
         for name, origin in imports:
             if not Path(origin).resolve().is_relative_to(self.folder.resolve()):
                 raise ComparisonError(f"{self.name} imported {name} from {origin}, which is not its own code.")
-        if missing := _PACKAGES - {name for name, _ in imports}:
+        expected = _PACKAGES if uses_celery else _PACKAGES - {"tasks"}
+        if missing := expected - {name for name, _ in imports}:
             raise ComparisonError(f"{self.name} recorded no import of {', '.join(sorted(missing))}.")
 
     def _run(self, action: str, command: Sequence[str], environment: Environment, stdin: bytes = b"") -> bytes:
@@ -128,15 +129,19 @@ def export_commit(commit: str, folder: Path) -> str:
 
 
 @contextmanager
+def prepare_working_tree() -> Iterator[Version]:
+    """Yield the working tree."""
+    with tempfile.TemporaryDirectory(prefix="outbox-bench-") as name:
+        yield Version("working tree", ROOT, Path(name) / "working-tree.log")
+
+
+@contextmanager
 def prepare_versions(commit: str) -> Iterator[tuple[Version, Version]]:
     """Yield the working tree and a temporary copy of the commit."""
-    with tempfile.TemporaryDirectory(prefix="outbox-bench-") as name:
+    with prepare_working_tree() as working_tree, tempfile.TemporaryDirectory(prefix="outbox-bench-") as name:
         folder = Path(name)
         short_hash = export_commit(commit, folder / "source")
-        yield (
-            Version("working tree", ROOT, folder / "working-tree.log"),
-            Version(f"commit {short_hash}", folder / "source", folder / "commit.log"),
-        )
+        yield working_tree, Version(f"commit {short_hash}", folder / "source", folder / "commit.log")
 
 
 def measure(workload: Workload, commit: str, print_result: Callable[[Runner], None]) -> dict[str, float]:
