@@ -100,14 +100,16 @@ def qualify_sql(sql: str, database: str | None = None) -> str:
     ``database`` is the name under which ``locate_schema()`` has probed the database. Raises ``UsageError`` if
     ``OUTBOX_MAIL_SCHEMA`` is not a valid name.
     """
-    schema = get_schema(database)
-    if not schema:
-        return sql
-    return _add_schema(sql, schema)
+    return add_schema(sql, get_schema(database))
+
+
+def add_schema(sql: str, schema: str) -> str:
+    """Return the statement with ``schema`` before each of our names, or unchanged if ``schema`` is empty."""
+    return _rewrite_names(sql, schema) if schema else sql
 
 
 @lru_cache(maxsize=1024)
-def _add_schema(sql: str, schema: str) -> str:
+def _rewrite_names(sql: str, schema: str) -> str:
     prefix = f"{quote_schema(schema)}."
 
     def rewrite(token: re.Match[str]) -> str:

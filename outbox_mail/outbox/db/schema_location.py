@@ -32,6 +32,11 @@ def get_schema(database: str | None) -> str:
     return _located_schemas.get((database, named), named)
 
 
+def get_located_schema(database: str | None, named: str) -> str | None:
+    """Return the schema to name if the variable has the value ``named``, or None if the database needs a probe."""
+    return _located_schemas.get((database, named))
+
+
 def locate_schema(database: str | None, run_query: QueryRunner) -> str:
     """Return the same as ``get_schema()``, after probing the database if its outbox has not been seen yet."""
     if needs_probe(database):

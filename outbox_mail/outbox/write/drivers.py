@@ -13,8 +13,14 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from outbox_mail.config.database_schema import read_schema
 from outbox_mail.errors import InvalidRequestError
-from outbox_mail.outbox.db.qualified_names import qualify_sql
-from outbox_mail.outbox.db.schema_location import build_probe_sql, locate_schema, needs_probe, record_probe
+from outbox_mail.outbox.db.qualified_names import add_schema
+from outbox_mail.outbox.db.schema_location import (
+    build_probe_sql,
+    get_located_schema,
+    get_schema,
+    locate_schema,
+    record_probe,
+)
 from outbox_mail.outbox.write.sessions import get_async_session_connection, get_session_connection
 
 if TYPE_CHECKING:
@@ -54,19 +60,25 @@ def make_statement_runner(handle: Any) -> StatementRunner:
     if _isinstance_if_imported(handle, "sqlalchemy.orm", "Session", "scoped_session"):
         handle = get_session_connection(handle)
     run = _make_driver_runner(handle)
+    # Every enqueue() passes here, and reading the environment is slow, so it is read only once.
+    named = read_schema()
+    if not named:
+        return run
+    database = _get_database_name(handle)
 
     def run_in_schema(statement: Statement | CopyStatement) -> Rows:
-        if _may_need_schema(statement):
-            database = _get_database_name(handle)
-            locate_schema(database, lambda query: [row[0] for row in run(Statement(query, {}))])
-            statement = statement._replace(sql=qualify_sql(statement.sql, database))
-        return run(statement)
+        if _uses_search_path(statement):
+            return run(statement)
+        schema = get_located_schema(database, named)
+        if schema is None:
+            schema = locate_schema(database, lambda query: [row[0] for row in run(Statement(query, {}))])
+        return run(statement._replace(sql=add_schema(statement.sql, schema)))
 
     return run_in_schema
 
 
-def _may_need_schema(statement: Statement | CopyStatement) -> bool:
-    return bool(read_schema()) and not (isinstance(statement, Statement) and statement.uses_search_path)
+def _uses_search_path(statement: Statement | CopyStatement) -> bool:
+    return isinstance(statement, Statement) and statement.uses_search_path
 
 
 def _get_database_name(connection: Any) -> str | None:
@@ -118,12 +130,15 @@ async def run_statement_async(handle: Any, statement: Statement | CopyStatement)
         connection = await get_async_session_connection(handle)
         _require_postgresql(handle, connection.dialect.name)
         handle = connection
-    if _may_need_schema(statement):
+    named = read_schema()
+    if named and not _uses_search_path(statement):
         database = _get_database_name(handle)
-        if needs_probe(database):
+        schema = get_located_schema(database, named)
+        if schema is None:
             rows = await _run_on_async_driver(handle, Statement(build_probe_sql(), {}))
             record_probe(database, [row[0] for row in rows])
-        statement = statement._replace(sql=qualify_sql(statement.sql, database))
+            schema = get_schema(database)
+        statement = statement._replace(sql=add_schema(statement.sql, schema))
     return await _run_on_async_driver(handle, statement)
 
 
@@ -189,7 +204,10 @@ def is_asyncpg_connection(handle: object) -> bool:
 def _isinstance_if_imported(handle: object, module: str, *names: str) -> bool:
     """Return whether ``handle`` is an instance of one of the named classes, without importing ``module``."""
     found = sys.modules.get(module)
-    return found is not None and any(isinstance(handle, getattr(found, name, ())) for name in names)
+    for name in names:  # noqa: SIM110 - a generator would triple the cost, which each enqueue() pays several times
+        if isinstance(handle, getattr(found, name, ())):
+            return True
+    return False
 
 
 def _make_unsupported_connection_error(handle: object, advice: str) -> InvalidRequestError:
