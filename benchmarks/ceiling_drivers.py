@@ -12,6 +12,7 @@ from uuid import UUID, uuid4
 import redis
 from psycopg import Connection
 
+from outbox_mail.constants import Priority
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.outbox import process_registry, transitions
 from outbox_mail.outbox.db.pool import Database
@@ -20,7 +21,7 @@ from outbox_mail.outbox.records import ProviderAcceptance, ProviderCall
 from outbox_mail.outbox.signals import Accepted, Signals
 from outbox_mail.outbox.stats.per_minute import MinuteStats
 from outbox_mail.settings import Settings
-from relay.broker import Broker, DeliveryTask
+from relay.broker import Broker, ChannelConfig, DeliveryTask
 from relay.wiring import build_relay
 
 BATCH_SIZE_KEY: Final = "batch_size"
@@ -45,6 +46,11 @@ class BatchBroker(Broker):
         batches = [" ".join(ids[start : start + size]) for start in range(0, len(ids), size)]
         self._client.rpush(_QUEUE_KEY, *batches)
         return len(ids)
+
+    def count_queued_ids(self, config: ChannelConfig, bound: int) -> dict[Priority, int]:  # noqa: ARG002 - the interface
+        """Return the number of ids in the list, so that the relay keeps it as short as a Celery queue."""
+        batches = self._client.lrange(_QUEUE_KEY, 0, bound - 1)
+        return {Priority.NORMAL: sum(len(batch.split()) for batch in batches)}
 
 
 def run_worker(settings: Settings, client: redis.Redis) -> None:

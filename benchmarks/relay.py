@@ -24,6 +24,7 @@ from benchmarks.harness import AtLeast, build_parser, compute_median_ratio, repo
 from benchmarks.infrastructure import PEERS, Testbed, peers_python, start_testbed
 from outbox_mail import enqueue_many
 from outbox_mail.constants import QUEUES, Priority
+from outbox_mail.outbox.process_registry import THREADS, record_heartbeat
 from outbox_mail.settings import Settings
 from outbox_mail.testing.waiting import wait_until
 
@@ -73,7 +74,8 @@ def measure_our_relay(
     connection.execute("TRUNCATE email_messages CASCADE")
     enqueue_many(connection, [{"to": "a@example.com", "template": "HELLO", "parameters": {"n": 1}}] * rows)
     connection.execute("ANALYZE email_messages")
-    # No worker is running, so the window must hold the whole backlog.
+    # No worker is running, so a heartbeat must report enough threads for the queue to hold the whole backlog.
+    record_heartbeat(connection, "worker", "idle", {THREADS: rows}, started=True)
     environment = testbed.environment(OUTBOX_MAIL_RELAY_WINDOW=str(2 * rows))
     with testbed.running([sys.executable, "-m", "relay"], environment):
         return measure_publish_rate(client, _QUEUE, rows)

@@ -123,6 +123,13 @@ class Admission:
             elif row.hold_id and self.backlogs.get(row.hold_id):
                 self._lanes[row.hold_id, row.priority].published_at[row.id] = now
 
+    def count_unclaimed(self) -> Counter[Priority]:
+        """Return the number of messages at each priority that use an allowance, and may be waiting in workers."""
+        counts: Counter[Priority] = Counter()
+        for (_, priority), lane in self._lanes.items():
+            counts[priority] += len(lane.published_at)
+        return counts
+
     def _check_holds(self, connection: Connection[Any]) -> None:
         active = parking.list_active_holds(connection, self._outbox)
         for hold_id in self._active_holds - active:

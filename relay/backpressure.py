@@ -1,30 +1,33 @@
-"""Limits how many message ids can wait in the broker, and groups the ids into Celery tasks."""
+"""Keeps the broker's queues short, and groups message ids into Celery tasks.
+
+A queue is first in, first out, so a message that is published waits behind every id in it. A backlog therefore stays
+in the database, where lanes can take turns.
+"""
 
 from __future__ import annotations
 
 import math
 import time
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
-from datetime import datetime, timedelta
+from collections.abc import Collection, Mapping, Sequence
 from operator import attrgetter
 from typing import Any, Final
 
-from psycopg import Connection
-
 from outbox_mail.constants import Priority
-from outbox_mail.outbox import relay_queries
 from outbox_mail.outbox.process_registry import CONSUMED_QUEUES, THREADS
 from outbox_mail.outbox.relay_queries import DueRow
 from outbox_mail.settings import Settings
 
-from .batch_size import BatchSize
+from .batch_size import SMALL_BATCH, BatchSize
 from .broker import Broker, ChannelConfig, DeliveryTask
 
+IDS_PER_WORKER: Final = 400
+"""The ids that a queue holds for a worker of the default size. They make eight full tasks."""
+_THREADS_PER_WORKER: Final = 48
 RECOUNT_DELAY_FACTOR: Final = 50
-"""The interval between counts of published messages, as a multiple of the time that the count query took."""
-MAX_RECOUNT_DELAY_SECONDS: Final = 2.0
-"""The longest wait before published rows are recounted, so that an outdated count cannot stall publishing."""
+"""The interval between counts of the queued ids, as a multiple of the time that counting took."""
+MAX_RECOUNT_DELAY_SECONDS: Final = 0.05
+"""The longest such interval. Workers must not empty a queue that the relay believes to be full."""
 MIN_TASKS: Final = 32
 """The minimum number of tasks to split a backlog into, so that all workers get a share.
 
@@ -32,96 +35,94 @@ A higher number would be wasteful, because receiving a Celery task costs as much
 """
 THROTTLED_IDS_PER_TASK: Final = 8
 """The task size while a rate limit holds back a backlog, of which only a few messages are due at a time."""
-MAX_AUTOMATIC_WINDOW: Final = 200_000
-"""The upper limit of an automatically sized window. Counting more published rows would delay publishing."""
 _REFILLS_PER_WINDOW: Final = 10
-_FULL_COUNT_DELAY_FACTOR: Final = 200
-"""The interval between counts that read the whole index, dead rows included, as a multiple of their duration."""
-_COUNT_MARGIN: Final = timedelta(seconds=10)
-"""The overlap between consecutive counts. It covers messages that another relay has not committed yet."""
 
 
 class PublishWindow:
-    """Limits the number of messages that have been published to the broker but not yet claimed by a worker.
+    """Limits the number of message ids in each of a channel's queues.
 
-    The limit applies per priority and is shared by all relays. It is the ``relay_window`` setting if that is set,
-    and otherwise grows with the number of worker threads. A broker that reports its own capacity overrides it.
+    The limit grows with the threads of the workers that consume the queue, up to ``relay_window`` if that is set.
+    A broker that reports its own capacity overrides it.
     """
 
     def __init__(self, config: ChannelConfig, broker: Broker, settings: Settings) -> None:
         self._config, self._broker, self._settings = config, broker, settings
-        self._size, self._batch = settings.relay_window, settings.relay_batch_size
-        self.batch_size = BatchSize(self._batch)
-        self._relays, self._uncounted = 1, 0
-        self._counted_at, self._count_delay_seconds = -math.inf, 0.0
-        self._count_floor: datetime | None = None
-        self._full_count_at = -math.inf
-        self.outstanding: Mapping[Priority, int] = {}
-        """An upper bound on the number of published, unclaimed ids per priority."""
-        self.lost_before: Mapping[Priority, datetime] = {}
-        """The publish times before which ids take no room. A lost id stays published while its row is locked."""
+        self.batch_size = BatchSize(settings.relay_batch_size)
+        self._sizes = dict.fromkeys(Priority, IDS_PER_WORKER)
+        self._is_single_run = False
+        self._relays = 1
+        self._queued: Counter[Priority] = Counter()
+        """The ids in each queue at the latest count, plus those that this relay has published since."""
+        self._recount_at = -math.inf
+        self.backlog_sizes: Counter[Priority] = Counter()
+        """The ids that have entered each queue since it was last found empty, which decide the size of tasks."""
 
-    def resize(self, workers: Iterable[Mapping[str, Any]]) -> None:
-        """Size the window for the live workers, given their heartbeat details, unless ``relay_window`` is set."""
-        if "relay_window" in self._settings.model_fields_set:
-            return
-        # Workers that take only urgent messages do not help with a backlog.
-        queues = {name for priority, name in self._config.queues.items() if priority is not Priority.HIGH}
-        threads = sum(
-            # Workers of earlier releases do not report their threads.
-            details.get(THREADS, self._settings.worker_concurrency)
-            for details in workers
-            if not queues.isdisjoint(details.get(CONSUMED_QUEUES, queues))
-        )
-        needed = 2 * max(threads * self._settings.relay_ids_per_task, self._relays * self._batch)
-        self._size = max(self._settings.relay_window, min(needed, MAX_AUTOMATIC_WINDOW))
+    def allow_maximum(self) -> None:
+        """Fill the whole ``relay_window``, because the relay will exit instead of refilling the queues."""
+        self._is_single_run = True
+        self.batch_size.allow_maximum()
 
-    @property
-    def capacity(self) -> Mapping[Priority, int]:
-        """The number of additional ids that may be published at each priority."""
+    def resize(self, workers: Collection[Mapping[str, Any]], *, relays: int = 1) -> None:
+        """Size each queue for the live workers, given their heartbeat details."""
+        self._relays = relays
+        for priority, queue in self._config.queues.items():
+            threads = sum(
+                # Workers of earlier releases report neither their threads nor their queues.
+                details.get(THREADS, self._settings.worker_concurrency)
+                for details in workers
+                if queue in details.get(CONSUMED_QUEUES, [queue])
+            )
+            self._sizes[priority] = max(IDS_PER_WORKER, IDS_PER_WORKER * threads // _THREADS_PER_WORKER)
+
+    def measure_capacity(self) -> Mapping[Priority, int]:
+        """Return the number of additional ids that may be published at each priority."""
         reported = self._broker.get_capacity(self._config)
         if reported is not None:
             return reported
+        if self._is_count_due():
+            self._count_queued_ids()
+        if self._is_single_run:
+            return self._compute_room_in_window()
+        capacity = {}
+        for priority, size in self._sizes.items():
+            # Refilling by whole batches keeps the tasks large and the polls few.
+            free_batches = max(0, size - self._queued[priority]) // SMALL_BATCH
+            capacity[priority] = free_batches * SMALL_BATCH
+        if "relay_window" not in self._settings.model_fields_set:
+            return capacity
+        return {priority: min(room, capacity[priority]) for priority, room in self._compute_room_in_window().items()}
+
+    def record_published(self, rows: Sequence[DueRow]) -> None:
+        """Add newly published messages to the estimated number of ids in the broker."""
+        published = Counter(row.priority for row in rows)
+        self._queued += published
+        self.backlog_sizes += published
+
+    def _compute_room_in_window(self) -> dict[Priority, int]:
+        settings = self._settings
         # A refill that takes several polls continues until the window is full.
         refill = 1 if self.batch_size.is_behind else self.batch_size.limit
         return compute_publish_capacity(
-            self._size, self.outstanding, batch=self._batch, relays=self._relays, refill=refill
+            settings.relay_window, self._queued, batch=settings.relay_batch_size, relays=self._relays, refill=refill
         )
 
-    def record_published(self, rows: Sequence[DueRow]) -> None:
-        """Add newly published messages to the estimated number of messages waiting in the broker."""
-        self.outstanding = Counter(self.outstanding) + Counter(row.priority for row in rows)
-        self._uncounted += len(rows)
+    def _is_count_due(self) -> bool:
+        # The estimate includes neither what other relays publish, nor what was queued before the first count.
+        if self._relays > 1 or self._recount_at == -math.inf:
+            return True
+        # Light traffic saves the round trip, because a few ids neither fill a queue nor enlarge the tasks.
+        is_light = max(self.backlog_sizes.values(), default=0) < min(MIN_TASKS, self._settings.relay_window / 2)
+        return not is_light and time.monotonic() >= self._recount_at
 
-    def recount_published(self, connection: Connection[Any]) -> None:
-        """Refresh the count of published, unclaimed messages from the database if it is out of date.
-
-        The relay counts rarely while its estimate is too low to affect the size of tasks or to fill the window. If
-        several relays are running, each also counts whenever it has published a thousandth of the window.
-
-        Most counts start near the oldest message of the previous one, to skip dead rows. They miss a retry that was
-        published earlier and has become due since, so the window may briefly be too full by such messages.
-        """
+    def _count_queued_ids(self) -> None:
         started_at = time.monotonic()
-        is_low = max(self.outstanding.values(), default=0) < min(MIN_TASKS, self._size / 2)
-        delay_seconds = MAX_RECOUNT_DELAY_SECONDS if is_low else self._count_delay_seconds
-        may_overfill = self._relays > 1 and self._uncounted >= self._size // 1000
-        is_due = may_overfill or started_at >= self._counted_at + delay_seconds
-        if is_due and self._broker.get_capacity(self._config) is None:
-            self._count_published(connection, started_at)
-
-    def _count_published(self, connection: Connection[Any], started_at: float) -> None:
-        since = self._count_floor if started_at < self._full_count_at else None
-        counted = relay_queries.count_published_since(
-            connection, self._config.outbox, since, bound=self._size, lost_before=self.lost_before
+        bound = self._settings.relay_window if self._is_single_run else max(self._sizes.values())
+        self._queued = Counter(self._broker.count_queued_ids(self._config, bound))
+        self.backlog_sizes = Counter(
+            {priority: max(count, self.backlog_sizes[priority]) for priority, count in self._queued.items() if count}
         )
-        self.outstanding, self._relays = counted.messages, counted.relays
-        self._count_floor = counted.oldest - _COUNT_MARGIN
-        self._counted_at, self._uncounted = time.monotonic(), 0
-        seconds = self._counted_at - started_at
-        self._count_delay_seconds = min(RECOUNT_DELAY_FACTOR * seconds, MAX_RECOUNT_DELAY_SECONDS)
-        if since is None:
-            self._full_count_at = self._counted_at + _FULL_COUNT_DELAY_FACTOR * seconds
+        now = time.monotonic()
+        self._recount_at = now + min(RECOUNT_DELAY_FACTOR * (now - started_at), MAX_RECOUNT_DELAY_SECONDS)
 
 
 def compute_publish_capacity(
@@ -160,7 +161,7 @@ def pack_into_tasks(
 ) -> list[DeliveryTask]:
     """Group due messages into tasks, ordered by priority and then by age. A task never mixes priorities.
 
-    ``outstanding`` holds the number of messages already waiting in the broker at each priority. A larger backlog
+    ``outstanding`` holds the number of messages that were published ahead of these at each priority. A larger backlog
     produces larger tasks, because all workers are then busy anyway. So does a backlog behind a rate limit, except
     for urgent messages.
     """

@@ -83,9 +83,13 @@ class Broker(Protocol):
     def get_capacity(self, config: ChannelConfig) -> Mapping[Priority, int] | None:  # noqa: ARG002 - for subclasses
         """Return how many more message ids the broker can accept at each priority, or None if it has no limit.
 
-        For a broker without a limit, the relay enforces the ``relay_window`` setting instead.
+        For a broker without a limit, the relay keeps the result of ``count_queued_ids()`` small instead.
         """
         return None
+
+    def count_queued_ids(self, config: ChannelConfig, bound: int) -> Mapping[Priority, int]:  # noqa: ARG002 - as above
+        """Return the number of message ids in each queue. A count may stop once it has reached ``bound``."""
+        return {}
 
     def is_intact(self, mark: str | None) -> bool:  # noqa: ARG002 - for subclasses
         """Return whether the broker still contains the given marker, which shows that it has lost no data.

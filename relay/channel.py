@@ -111,16 +111,11 @@ class Channel:
             return False
         if poller.admission.backlogs or poller.is_full or not poller.floors.is_full_scan:
             return False
-        # Polls also count the published messages, and an outdated count would hold back the next ones.
-        if any(poller.window.outstanding.values()) and context.broker.get_capacity(self.config) is None:
-            return False
         return context.idle_rounds >= math.log2(settings.relay_poll_seconds / settings.relay_busy_poll_seconds)
 
     def _requeue_lost_messages(self, connection: Connection[Any]) -> float:
         settings = self._context.settings
         count = self._recovery.unpublish_lost_messages(connection)
-        if self.poller.is_full:
-            self.poller.window.lost_before = self._recovery.find_lost_times(connection)
         if count:
             self._context.lost += count
             self.poll_now()

@@ -8,7 +8,7 @@ from typing import Any, Final
 from psycopg import Connection
 
 from outbox_mail.constants import SEEN_MARK, SHARES_BROKER
-from outbox_mail.outbox import process_registry
+from outbox_mail.outbox import process_registry, relay_queries
 
 from .channel import Channel
 from .polling import RelayContext
@@ -45,12 +45,14 @@ class RelayHeartbeat:
             connection, "relay", context.activity, details, started=not self.is_registered
         )
         self.is_registered = True
-        self._adapt_to_workers(process_registry.read_worker_details(connection))
+        self._adapt_to_processes(
+            process_registry.read_worker_details(connection), relay_queries.count_relays(connection)
+        )
         return min(HEARTBEAT_SECONDS, context.settings.health_stale_seconds / 3)
 
-    def _adapt_to_workers(self, workers: dict[str, dict[str, Any]]) -> None:
+    def _adapt_to_processes(self, workers: dict[str, dict[str, Any]], relays: int) -> None:
         for channel in self._channels:
-            channel.poller.window.resize(workers.values())
+            channel.poller.window.resize(workers.values(), relays=relays)
         names = {name for each in workers.values() for name in each.get(process_registry.PROVIDERS, ())}
         self._context.workers_provider = names.pop() if len(names) == 1 else None
         if workers.keys() - self._worker_names:

@@ -117,12 +117,12 @@ class Relay:
     def run_once(self) -> int:
         """Publish the messages that are currently due, shut down, and return the number published.
 
-        The window limits how many messages are published. Raises ``BrokerError`` or
+        ``relay_window`` limits how many messages are published. Raises ``BrokerError`` or
         ``psycopg.Error`` if the broker or the database is unavailable.
         """
         for channel in self._channels:
             channel.poller.admission.allow_maximum()
-            channel.poller.window.batch_size.allow_maximum()
+            channel.poller.window.allow_maximum()
             channel.poller.floors.disable()
         try:
             while not self._idle.stopping:
@@ -236,10 +236,8 @@ class Relay:
             if not self._heartbeat.is_registered:
                 self._register_channels(self._connection)
             with self._sessions.apply_timeouts(self._connection):
-                # Register before counting, because the window is divided among the registered relays.
+                # This comes before the first poll, because the window depends on the other relays and the workers.
                 self._heartbeat.send(self._connection)
-            for channel in self._channels:
-                channel.poller.is_counted = False
         return self._connection
 
     def _register_channels(self, connection: Connection[Any]) -> None:

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import logging
+from contextlib import suppress
 from typing import Any, Final
 
+import psycopg
 from psycopg import Connection
 
 from outbox_mail.outbox import relay_state
+from outbox_mail.outbox.relay_queries import count_published_messages
 from outbox_mail.outbox.signals import BrokerLost
 
 from .broker import SharedBrokerError
@@ -50,6 +53,15 @@ def _replace_broker_marker(context: RelayContext, connection: Connection[Any]) -
         new_marker = context.broker.write_marker()
         relay_state.save_broker_marker(connection, new_marker)
     if marker is not None:
-        unclaimed = sum(sum(poller.window.outstanding.values()) for poller in context.active_pollers)
-        context.signals.emit(BrokerLost(unclaimed))
+        context.signals.emit(BrokerLost(_count_unclaimed(context, connection)))
     return new_marker
+
+
+def _count_unclaimed(context: RelayContext, connection: Connection[Any]) -> int:
+    total = 0
+    for poller in context.active_pollers:
+        # One channel's locked table must neither hide the loss nor stop the other channel.
+        with suppress(psycopg.Error), connection.transaction():
+            counts, _ = count_published_messages(connection, poller.config.outbox, bound=context.settings.relay_window)
+            total += sum(counts.values())
+    return total

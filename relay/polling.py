@@ -21,6 +21,7 @@ from .broker import Broker, ChannelConfig
 from .floors import PollFloors
 from .housekeeping import Housekeeping
 from .scheduler import ScheduledJob
+from .turns import Turns
 from .wakeup import IdleWaiter
 
 _NOTIFIED_IDLE_ROUNDS: Final = 2
@@ -69,13 +70,12 @@ class ChannelPoller:
     """Publishes the due messages of one channel, within the limits of its window and its lanes."""
 
     def __init__(self, config: ChannelConfig, context: RelayContext, poll_now: Callable[[], None]) -> None:
-        self._config, self._context, self._broker = config, context, context.broker
+        self.config, self._context, self._broker = config, context, context.broker
         self.window = PublishWindow(config, context.broker, context.settings)
         self.admission = Admission(config.outbox)
         self.floors = PollFloors()
         self.housekeeping = Housekeeping(config, context.settings, context.signals, self.admission, poll_now)
-        self.is_counted = False
-        """Whether the published rows have been counted since the relay last connected."""
+        self._turns = Turns(config.outbox)
         self.is_publishing = False
         self.is_full = False
         """Whether the window may have limited the latest poll."""
@@ -83,9 +83,6 @@ class ChannelPoller:
     def poll(self, connection: Connection[Any]) -> float:
         """Publish a batch of due messages and return the number of seconds until the next poll."""
         self.is_publishing = False
-        if not self.is_counted:
-            self.window.recount_published(connection)
-            self.is_counted = True
         before = self._context.published
         more = self._publish_batch(connection)
         self.is_publishing = self._context.published > before
@@ -100,15 +97,16 @@ class ChannelPoller:
         Return True if more messages may be due. If anything fails before the commit, the messages are published
         again later.
         """
-        config, context, window, admission = self._config, self._context, self.window, self.admission
+        config, context, window, admission = self.config, self._context, self.window, self.admission
         more = config.fill is not None and config.fill(connection)
         started = time.monotonic()
         # A broker that accepts ids but times out receives them again, so shrink the batch to limit duplicates.
         limit = max(1, window.batch_size.limit // 4 ** min(context.failures, 15))
         published = 0
         provider = context.workers_provider if config.workers_know_provider else config.provider
-        capacity = admission.apply_head_start(connection, window.capacity)
+        capacity = admission.apply_head_start(connection, window.measure_capacity())
         allowances = admission.compute_allowances(connection, capacity, limit)
+        lanes = self._turns.list_lanes(connection, capacity)
         with connection.transaction():
             polled_at = time.monotonic()
             batch = relay_queries.take_due_rows(
@@ -118,6 +116,7 @@ class ChannelPoller:
                 limit=limit,
                 provider=provider,
                 allowances=allowances,
+                lanes=lanes,
                 max_ages=self.floors.start_poll(polled_at),
             )
             poll_seconds = time.monotonic() - polled_at
@@ -126,23 +125,25 @@ class ChannelPoller:
                 relay_queries.unpublish(connection, config.outbox, [UUID(row.id) for row in batch.rows])
                 return True
             if batch.at:
+                # The union of two counters has the larger count at each priority.
+                backlog_sizes = window.backlog_sizes | admission.count_unclaimed()
                 tasks = pack_into_tasks(
                     config,
                     batch.rows,
                     context.settings.relay_ids_per_task,
-                    window.outstanding,
+                    backlog_sizes,
                     is_throttling=bool(admission.backlogs),
                 )
                 published = self._broker.publish(tasks, batch.at)
         if published:
             self._report_published_batch(published, time.monotonic() - started, batch)
         self.floors.finish_poll(batch, polled_at, poll_seconds)
+        self._turns.record_poll(batch.progress)
         window.record_published(batch.rows)
         admission.record_published(batch)
         self.is_full = batch.total >= min(capacity.values())
         if batch.expired:
             self.housekeeping.fail_expired_messages(connection)
-        window.recount_published(connection)
         is_batch_full = batch.total >= limit
         if allowances.backlogs:
             # Backlogs fill only half of a batch.
@@ -151,7 +152,7 @@ class ChannelPoller:
             # Rows that were parked or expired used no capacity or allowance, so the rows behind them can have it.
             more = more or batch.total > len(batch.rows)
         window.batch_size.record_poll(batch.total, poll_seconds, is_full=is_batch_full)
-        return more or is_batch_full
+        return more or is_batch_full or _has_unused_share(batch)
 
     def _report_published_batch(self, count: int, seconds: float, batch: relay_queries.DueBatch) -> None:
         context = self._context
@@ -159,7 +160,7 @@ class ChannelPoller:
         context.lost -= republished
         context.published += count
         age = max(row.age_seconds for row in batch.rows)
-        context.signals.emit(Published(count, seconds, age, republished, channel=self._config.outbox.name))
+        context.signals.emit(Published(count, seconds, age, republished, channel=self.config.outbox.name))
 
     def _record_activity(self) -> None:
         context = self._context
@@ -183,3 +184,8 @@ class ChannelPoller:
         if self.admission.backlogs:
             return min(seconds, BACKLOG_POLL_SECONDS)
         return seconds
+
+
+def _has_unused_share(batch: relay_queries.DueBatch) -> bool:
+    """Return whether a lane ran out of messages, so that the other lanes can have the rest of its places."""
+    return any(range_.lane is not None and not progress.has_more for range_, progress in batch.progress.items())

@@ -7,6 +7,7 @@ message.
 
 from __future__ import annotations
 
+import base64
 import json
 import time
 from collections.abc import Iterator, Mapping, Sequence
@@ -78,6 +79,16 @@ class Publisher(Broker):
                         **properties,
                     )
         return sum(len(task.ids) for task in tasks)
+
+    def count_queued_ids(self, config: ChannelConfig, bound: int) -> dict[Priority, int]:
+        """Return the number of message ids in each queue, reading at most ``bound`` of its tasks."""
+        with self._translate_errors():
+            # LLEN would count tasks, whose sizes differ, and the relay's Redis user may not call it.
+            pipeline = self._get_redis_client().pipeline(transaction=False)
+            for queue in config.queues.values():
+                pipeline.lrange(self._prefix + queue, 0, bound - 1)
+            queues = zip(config.queues, pipeline.execute(), strict=True)
+        return {priority: sum(map(_count_ids, messages)) for priority, messages in queues}
 
     def is_intact(self, mark: str | None) -> bool:
         """Return whether Redis still has the given marker."""
@@ -178,6 +189,15 @@ def _read_marker(client: redis.Redis, prefix: str) -> Any:
         if str(error).startswith("WRONGTYPE"):
             return None
         raise
+
+
+def _count_ids(message: Any) -> int:
+    """Return the number of ids in a queue entry. An entry that is malformed or is not ours counts as one."""
+    try:
+        (ids,), _, _ = json.loads(base64.b64decode(json.loads(message)["body"]))
+    except (ValueError, TypeError, KeyError, RecursionError):
+        return 1
+    return len(ids) if isinstance(ids, list) else 1
 
 
 def _find_oldest_publish_time(messages: Sequence[Any]) -> datetime:

@@ -35,23 +35,15 @@ class LostMessageRecovery:
         self._config, self._broker = config, broker
         self._seconds, self._batch = settings.republish_seconds, settings.relay_batch_size
         self._observations: deque[_Observation] = deque()
-        self._cutoffs: Mapping[Priority, datetime] = {}
 
     def unpublish_lost_messages(self, connection: Connection[Any]) -> int:
         """Mark a batch of lost messages of each priority as unpublished, and return how many there were."""
         count = 0
-        self._cutoffs = self._find_cutoffs()
-        for priority, before in self._cutoffs.items():
+        for priority, before in self._find_cutoffs().items():
             count += relay_queries.mark_lost_for_republishing(
                 connection, self._config.outbox, priority, before=before, seconds=self._seconds, limit=self._batch
             )
         return count
-
-    def find_lost_times(self, connection: Connection[Any]) -> dict[Priority, datetime]:
-        """Return, for each priority, the publish time before which the latest check considered ids lost."""
-        query = "SELECT now() - make_interval(secs => %s)"
-        [(renewed_before,)] = connection.execute(query, [self._seconds]).fetchall()
-        return {priority: min(before, renewed_before) for priority, before in self._cutoffs.items()}
 
     def _find_cutoffs(self) -> dict[Priority, datetime]:
         """Return, for each priority, the publish time before which all ids left the queue long enough ago."""

@@ -50,12 +50,15 @@ BEGIN
     DROP INDEX IF EXISTS {name}_ahead;
 END $$"""
 
-IS_READY = "status = 'PENDING' AND published_at IS NULL AND hold_id IS NULL"
+LANE_INDEX = (
+    "(COALESCE(hold_id, 0::bigint), priority, {}, due_at) "
+    "WHERE status = 'PENDING' AND published_at IS NULL AND hold_id IS DISTINCT FROM 0"
+)
 # The email table comes last, so that applications can enqueue while the other table is scanned.
 INDEXES = (
     ("outbox_event_deliveries", "waits_for", "(waits_for, priority, due_at, id) WHERE hold_id = 0"),
-    ("outbox_event_deliveries", "lane", f"(priority, destination, due_at) WHERE {IS_READY}"),
-    ("email_messages", "lane", f"(priority, template, due_at) WHERE {IS_READY}"),
+    ("outbox_event_deliveries", "lane", LANE_INDEX.format("destination")),
+    ("email_messages", "lane", LANE_INDEX.format("template")),
 )
 
 

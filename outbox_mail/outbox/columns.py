@@ -257,9 +257,20 @@ def _build_constraints(table: str) -> list[SchemaItem]:
 
 
 def define_lane_index(table: str, column: str) -> Index:
-    """Define the index with which the relay lets the values of ``column`` take turns within a priority."""
-    is_ready = f"status = '{Status.PENDING}' AND published_at IS NULL AND hold_id IS NULL"
-    return Index(f"{table}_lane", "priority", column, "due_at", postgresql_where=text(is_ready))
+    """Define the index with which the relay lets the values of ``column`` take turns within a priority.
+
+    It has the new messages under 0, and the parked ones under their hold, so that those take turns too. No other index
+    has this expression, so the planner cannot read a lane by filtering the rows of all lanes.
+    """
+    is_unpublished = f"status = '{Status.PENDING}' AND published_at IS NULL"
+    return Index(
+        f"{table}_lane",
+        text("COALESCE(hold_id, 0::bigint)"),
+        "priority",
+        column,
+        "due_at",
+        postgresql_where=text(f"{is_unpublished} AND hold_id IS DISTINCT FROM {ORDERING_HOLD_ID}"),
+    )
 
 
 def _build_indexes(table: str, unfinished: str) -> list[SchemaItem]:

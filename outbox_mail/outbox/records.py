@@ -121,6 +121,11 @@ class Outbox:
         """The column that names a row's provider or destination."""
         return self.route or "provider"
 
+    @property
+    def lane_column(self) -> str:
+        """The column whose values take turns within a priority: the destination, or else the kind."""
+        return self.route or self.kind
+
     def list_covering_kinds(self, kind: str) -> list[str]:
         """Return the kinds whose pauses and routes apply to a message of the given kind."""
         return [kind, *(parent for child, parent in self.parent_kinds if child == kind)]

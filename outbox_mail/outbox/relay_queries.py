@@ -27,6 +27,8 @@ from outbox_mail.outbox.claim_conditions import (
 from outbox_mail.outbox.holds.conditions import build_active_hold_ids_sql, build_blocking_hold_sql
 from outbox_mail.outbox.holds.kinds import IS_THROTTLE
 from outbox_mail.outbox.holds.parking import get_or_create_throttle, put_messages_on_hold
+from outbox_mail.outbox.lane_queries import IS_IN_LANE_INDEX
+from outbox_mail.outbox.poll_plan import IndexRange, PollPlan, RangeProgress
 from outbox_mail.outbox.process_registry import FRESH_SECONDS
 from outbox_mail.outbox.records import Outbox, format_uuid_array
 from outbox_mail.outbox.status import Status
@@ -40,9 +42,6 @@ _PRIORITIES: Final = {priority.value: priority for priority in Priority}
 _EARLIEST: Final = "0001-01-01T00:00:00Z"
 _PENDING: Final = f"m.status = '{Status.PENDING}'"
 _PUBLISHED: Final = f"{_PENDING} AND m.published_at IS NOT NULL"
-
-IndexRange = tuple[int | None, Priority]
-"""A hold id and a priority, whose rows a poll reads in order of ``due_at``. The id is None for unparked rows."""
 
 
 class DueRow(NamedTuple):
@@ -85,32 +84,18 @@ class DueBatch(NamedTuple):
     expired: int
     throttles: Mapping[int, str] = {}
     """The id and provider of each throttle under which rows were parked."""
-    reached_ages: Mapping[IndexRange, float] = {}
-    """The age of the last row selected from each range, or 0 if the poll read the range to its end."""
-
-
-class PublishedCount(NamedTuple):
-    """The number of due messages that are published but not claimed, and the number of active relays."""
-
-    messages: dict[Priority, int]
-    relays: int
-    oldest: datetime
-    """The earliest publish time of those messages, or the current time if there are none."""
+    progress: Mapping[IndexRange, RangeProgress] = {}
+    """How far the poll read each range that it reached."""
 
 
 @cache
 def _build_count_published_sql(outbox: Outbox) -> str:
     return f"""
-        SELECT r.priority, c.count, greatest(least(c.oldest, now()), 'epoch'),
-            (SELECT count(*) FROM outbox_processes p
-            WHERE p.kind = 'relay' AND p.progress_at > now() - make_interval(secs => %(fresh_seconds)s))
-        FROM unnest(%(priorities)s::smallint[], %(lost_before)s::timestamptz[]) r(priority, lost_before)
-        CROSS JOIN LATERAL (
-            SELECT count(*), min(published_at) AS oldest FROM (
-                SELECT m.published_at FROM {outbox.table} m
-                WHERE {_PUBLISHED} AND m.priority = r.priority AND m.due_at <= now()
-                    AND m.published_at >= greatest(%(since)s::timestamptz, r.lost_before, '-infinity')
-                ORDER BY m.published_at LIMIT %(bound)s) counted) c"""
+        SELECT r.priority, (
+            SELECT count(*) FROM (
+                SELECT FROM {outbox.table} m WHERE {_PUBLISHED} AND m.priority = r.priority AND m.due_at <= now()
+                ORDER BY m.published_at LIMIT %(bound)s) counted)
+        FROM unnest(%(priorities)s::smallint[]) r(priority)"""
 
 
 def count_published_messages(
@@ -121,57 +106,49 @@ def count_published_messages(
     Returns the counts by priority and the number of active relays. Each count is capped at ``bound``, and excludes
     changes that another relay has not committed yet.
     """
-    counted = count_published_since(connection, outbox, None, bound=bound)
-    return counted.messages, counted.relays
+    rows = connection.execute(_build_count_published_sql(outbox), {"bound": bound, "priorities": list(_PRIORITIES)})
+    return {_PRIORITIES[priority]: count for priority, count in rows}, count_relays(connection)
 
 
-def count_published_since(
-    connection: Connection[Any],
-    outbox: Outbox,
-    since: datetime | None,
-    *,
-    bound: int,
-    lost_before: Mapping[Priority, datetime] = MappingProxyType({}),
-) -> PublishedCount:
-    """Count as ``count_published_messages`` does, but skip the messages that were published before ``since``.
-
-    ``lost_before`` may give a later time for each priority.
-    """
-    rows = connection.execute(
-        _build_count_published_sql(outbox),
-        {
-            "bound": bound,
-            "since": since,
-            "priorities": list(_PRIORITIES),
-            # The array must not contain NULL, because a command's session may have array_nulls off.
-            "lost_before": [lost_before.get(priority, datetime.fromisoformat(_EARLIEST)) for priority in Priority],
-            "fresh_seconds": FRESH_SECONDS,
-        },
+def count_relays(connection: Connection[Any]) -> int:
+    """Return the number of relays with a recent heartbeat, or 1 if there are none."""
+    [(count,)] = connection.execute(
+        """SELECT count(*) FROM outbox_processes
+            WHERE kind = 'relay' AND progress_at > now() - make_interval(secs => %s)""",
+        [FRESH_SECONDS],
     ).fetchall()
-    return PublishedCount(
-        messages={_PRIORITIES[priority]: count for priority, count, _, _ in rows},
-        relays=max(1, *(relays for _, _, _, relays in rows)),
-        oldest=min(oldest for _, _, oldest, _ in rows),
-    )
+    return max(1, int(count))
+
+
+def _build_read_range_sql(outbox: Outbox, is_in_whole_range: str) -> str:
+    """Return a query that locks the oldest rows of the range ``q``. Only one of its two branches runs."""
+    # The relay's role may read only some columns. These are the ones that decide a row's fate.
+    columns = f"""m.id, m.priority, m.trace_context, m.hold_id, m.due_at, m.expires_at, m.error_code, m.tags,
+        m.ordering_key, m.ordering_seq, m.{outbox.kind}, m.{outbox.provider_column}"""
+    if outbox.related:
+        columns += ", m.event_id, m.has_related_entities"
+    floor = "coalesce(now() - make_interval(secs => q.max_age), '-infinity')"
+    return f"""
+        SELECT * FROM (
+            SELECT {columns} FROM {outbox.table} m
+            WHERE q.lane IS NULL AND {is_in_whole_range} AND m.priority = q.priority AND m.due_at >= {floor}
+            ORDER BY m.due_at LIMIT q.share FOR UPDATE OF m SKIP LOCKED) all_lanes
+        UNION ALL
+        SELECT * FROM (
+            SELECT {columns} FROM {outbox.table} m
+            WHERE q.lane IS NOT NULL AND {IS_IN_LANE_INDEX} AND m.{outbox.lane_column} = q.lane
+                AND m.due_at BETWEEN {floor} AND now()
+            ORDER BY m.due_at LIMIT q.share FOR UPDATE OF m SKIP LOCKED) one_lane"""
 
 
 @cache
 def _build_take_due_rows_sql(outbox: Outbox, *, with_backlogs: bool = False) -> str:
     hold = build_blocking_hold_sql(outbox)
     route = f"m.{outbox.route}" if outbox.route else "NULL::text"
-    select = f"""SELECT m.id, m.priority, m.trace_context, {route} AS route, m.hold_id,
-            extract(epoch FROM now() - least(greatest(m.due_at, '{_EARLIEST}'), now()))::float8 AS age,
-            CASE WHEN m.expires_at <= now() AND {build_relay_can_expire_sql(outbox)} THEN 'expired'
-                WHEN m.due_at > now() THEN 'not_due'
-                WHEN EXISTS ({hold}) THEN 'held'
-                WHEN NOT {build_predecessors_finished_sql(outbox)} THEN 'out_of_turn'
-                ELSE 'published' END AS fate
-        FROM {outbox.table} m"""
-    floor = "m.due_at >= coalesce(now() - make_interval(secs => {}.max_age), '-infinity')"
-    candidates = f"""{select}
-        WHERE {_PENDING} AND m.published_at IS NULL AND m.hold_id IS NULL
-            AND m.priority = r.priority AND m.due_at <= now() AND {floor.format("r")}
-        ORDER BY m.due_at LIMIT r.places FOR UPDATE OF m SKIP LOCKED"""
+    is_new = f"{_PENDING} AND m.published_at IS NULL AND m.hold_id IS NULL AND m.due_at <= now()"
+    candidates = f"""
+        SELECT q.position, m.* FROM ranges q CROSS JOIN LATERAL ({_build_read_range_sql(outbox, is_new)}) m
+        WHERE q.priority = r.priority AND q.hold_id IS NULL"""
     fates = {
         "'published'": "published_at = now(), hold_id = NULL",
         "'held'": f"hold_id = ({hold})",
@@ -180,14 +157,12 @@ def _build_take_due_rows_sql(outbox: Outbox, *, with_backlogs: bool = False) -> 
     if with_backlogs:
         # A hold may have become active again since the caller listed it.
         candidates = f"""
-            (SELECT w.* FROM unnest(%(holds)s::bigint[], %(hold_priorities)s::smallint[], %(hold_places)s::int[],
-                %(hold_max_ages)s::float8[]) b (hold_id, priority, places, max_age)
-            CROSS JOIN LATERAL ({select}
-                WHERE m.hold_id = b.hold_id AND m.priority = b.priority AND {floor.format("b")}
-                ORDER BY m.due_at LIMIT b.places FOR UPDATE OF m SKIP LOCKED) w
-            WHERE b.priority = r.priority AND b.hold_id <> ALL ({build_active_hold_ids_sql(outbox)})
-            LIMIT (least(r.places, %(limit)s) + 1) / 2)
-            UNION ALL SELECT * FROM ({candidates}) f LIMIT r.places"""
+            (SELECT q.position, m.* FROM ranges q
+            CROSS JOIN LATERAL ({_build_read_range_sql(outbox, "m.hold_id = q.hold_id")}) m
+            WHERE q.priority = r.priority AND q.hold_id IS NOT NULL
+                AND q.hold_id <> ALL ({build_active_hold_ids_sql(outbox)})
+            LIMIT r.backlog_places)
+            UNION ALL {candidates}"""
         fates["ANY ('{not_due,crowded}') AND l.hold_id IS NOT NULL"] = "hold_id = NULL"
     fate = "l.fate"
     if outbox.has_destinations:
@@ -200,16 +175,29 @@ def _build_take_due_rows_sql(outbox: Outbox, *, with_backlogs: bool = False) -> 
             WHERE m.id = ANY (ARRAY(SELECT l.id FROM decided l WHERE l.fate = {matches})) AND {_PENDING})"""
         for number, (matches, assignments) in enumerate(fates.items())
     )
+    # Nothing here sorts the candidates. They arrive in the order of the plan, so each LIMIT stops the locking too.
     return f"""
         WITH room AS (
-            SELECT set_config('synchronous_commit', 'off', true), r.priority, r.places, r.max_age
-            FROM unnest(%(priorities)s::smallint[], %(places)s::int[], %(max_ages)s::float8[])
-                r(priority, places, max_age)),
+            SELECT set_config('synchronous_commit', 'off', true), r.*
+            FROM jsonb_to_recordset(%(room)s) r (priority smallint, places int, backlog_places int)),
+        ranges AS MATERIALIZED (
+            SELECT * FROM jsonb_to_recordset(%(ranges)s)
+                q (position int, hold_id bigint, priority smallint, lane text, share int, max_age float8)),
+        selected AS MATERIALIZED (
+            SELECT m.position, m.id, m.priority, m.trace_context, {route} AS route, m.hold_id,
+                extract(epoch FROM now() - least(greatest(m.due_at, '{_EARLIEST}'), now()))::float8 AS age,
+                CASE WHEN m.expires_at <= now() AND {build_relay_can_expire_sql(outbox)} THEN 'expired'
+                    WHEN m.due_at > now() THEN 'not_due'
+                    WHEN EXISTS ({hold}) THEN 'held'
+                    WHEN NOT {build_predecessors_finished_sql(outbox)} THEN 'out_of_turn'
+                    ELSE 'published' END AS fate
+            FROM room r CROSS JOIN LATERAL ({candidates} LIMIT r.places) m LIMIT %(limit)s),
         decided AS MATERIALIZED (
-            SELECT {fate} AS fate, l.id, l.priority, l.age, l.trace_context, l.route, l.hold_id
-            FROM (SELECT d.* FROM room r CROSS JOIN LATERAL ({candidates}) d LIMIT %(limit)s) l),
+            SELECT {fate} AS fate, l.id, l.priority, l.age, l.trace_context, l.route, l.hold_id, l.position
+            FROM selected l),
         {updates}
-        SELECT l.fate, l.id::text, l.priority, l.age, l.trace_context, l.route, l.hold_id, now() FROM decided l"""
+        SELECT l.fate, l.id::text, l.priority, l.age, l.trace_context, l.route, l.hold_id, l.position, now()
+        FROM decided l"""
 
 
 def take_due_rows(
@@ -220,23 +208,25 @@ def take_due_rows(
     limit: int,
     provider: str | None,
     allowances: Allowances = Allowances(),  # noqa: B008 - immutable
+    lanes: Mapping[IndexRange, Sequence[str]] = MappingProxyType({}),
     max_ages: Mapping[IndexRange, float] = MappingProxyType({}),
 ) -> DueBatch:
     """Select up to ``limit`` due messages in priority order, mark them as published and return them.
 
     Call this in a transaction, and send the returned rows to the broker before committing. Messages that cannot be
     delivered yet, for example because of a pause, or that exceed their provider's allowance, are parked instead.
+    A range that has an entry in ``lanes`` shares its places among those lanes, and any other is read oldest first.
     The poll skips rows that have been due for more seconds than ``max_ages`` gives for their range.
 
     The transaction turns off ``synchronous_commit`` to reduce latency. At worst, a database crash causes a message
     id to be published twice.
     """
-    available = {priority: count for priority, count in sorted(capacity.items()) if count > 0}
-    if not available:
+    plan = PollPlan(capacity, limit, allowances.backlogs, lanes)
+    if not plan.places:
         return DueBatch(rows=(), at=None, total=0, expired=0)
     found = connection.execute(
         _build_take_due_rows_sql(outbox, with_backlogs=bool(allowances.backlogs)),
-        {"limit": limit, "only_provider": provider, **_build_capacity_parameters(available, allowances, max_ages)},
+        {"only_provider": provider, **_build_capacity_parameters(plan, allowances, max_ages)},
         binary=True,
     ).fetchall()
     fates = Counter(map(itemgetter(0), found))
@@ -246,47 +236,48 @@ def take_due_rows(
     published_at = None
     if fates["published"]:
         *_, published_at = found[0]
+    ages = defaultdict(list)
+    for _, _, _, age, _, _, _, position, _ in found:
+        ages[position].append(age)
     return DueBatch(
         rows=tuple(
             DueRow(id_, _PRIORITIES[priority], age, trace if type(trace) is dict else None, route, hold_id)
-            for fate, id_, priority, age, trace, route, hold_id, _ in found
+            for fate, id_, priority, age, trace, route, hold_id, _, _ in found
             if fate == "published"
         ),
         at=published_at,
         total=len(found),
         expired=fates["expired"],
         throttles=throttles,
-        reached_ages=_find_reached_ages(found, available, limit),
+        progress=plan.measure_progress(ages),
     )
 
 
 def _build_capacity_parameters(
-    capacity: Mapping[Priority, int], allowances: Allowances, max_ages: Mapping[IndexRange, float]
+    plan: PollPlan, allowances: Allowances, max_ages: Mapping[IndexRange, float]
 ) -> dict[str, Any]:
-    """Return the SQL parameters that limit what a poll takes at each priority, from each backlog and for each route."""
-    backlogs = allowances.backlogs
+    """Return the SQL parameters that limit what a poll takes at each priority, from each range and for each route."""
+    room = [
+        {"priority": priority, "places": places, "backlog_places": plan.backlog_places[priority]}
+        for priority, places in plan.places.items()
+    ]
+    ranges = [
+        {"position": position, **range_._asdict(), "share": share, "max_age": max_ages.get(range_)}
+        for position, (range_, share) in enumerate(plan.shares.items())
+    ]
     return {
-        "priorities": [priority.value for priority in capacity],
-        "places": list(capacity.values()),
-        "max_ages": _format_ages(max_ages.get((None, priority)) for priority in capacity),
-        "holds": [hold_id for hold_id, _, _ in backlogs],
-        "hold_priorities": [priority.value for _, priority, _ in backlogs],
-        "hold_places": [places for _, _, places in backlogs],
-        "hold_max_ages": _format_ages(max_ages.get((hold_id, priority)) for hold_id, priority, _ in backlogs),
-        "routes": Jsonb({f"{priority.value} {name}": room for (name, priority), room in allowances.routes.items()}),
+        "limit": plan.limit,
+        "room": Jsonb(room),
+        "ranges": Jsonb(ranges),
+        "routes": Jsonb({f"{priority.value} {name}": count for (name, priority), count in allowances.routes.items()}),
         "other_routes": allowances.other_routes,
     }
-
-
-def _format_ages(ages: Iterable[float | None]) -> str:
-    """Return an array literal. A list's type would depend on its values, and each type needs its own query plan."""
-    return "{" + ",".join("NULL" if age is None else str(age) for age in ages) + "}"
 
 
 def _park_crowded_rows(connection: Connection[Any], outbox: Outbox, found: Sequence[Any]) -> dict[int, str]:
     """Park the rows that exceed their provider's allowance. Return the id and provider of each throttle used."""
     crowded = defaultdict(list)
-    for fate, id_, _, _, _, route, _, _ in found:
+    for fate, id_, _, _, _, route, _, _, _ in found:
         if fate == "crowded":
             crowded[route].append(UUID(id_))
     throttles = {}
@@ -296,20 +287,6 @@ def _park_crowded_rows(connection: Connection[Any], outbox: Outbox, found: Seque
         throttles[hold_id] = route
         put_messages_on_hold(connection, outbox, ids, hold_id)
     return throttles
-
-
-def _find_reached_ages(found: Sequence[Any], capacity: Mapping[Priority, int], limit: int) -> dict[IndexRange, float]:
-    ages: dict[IndexRange, float] = {}
-    for _, _, priority, age, _, _, hold_id, _ in found:
-        key = (hold_id, _PRIORITIES[priority])
-        ages[key] = min(age, ages.get(key, age))
-    counts = Counter(map(itemgetter(2), found))
-    # The priorities are read in order, so those after the one that filled the batch were not read at all.
-    for priority, places in capacity.items():
-        if counts[priority] < min(places, limit):
-            ages[None, priority] = 0.0
-        limit -= counts[priority]
-    return ages
 
 
 def find_unclaimed(connection: Connection[Any], outbox: Outbox, ids: Iterable[str]) -> dict[str, bool]:

@@ -19,7 +19,10 @@ from outbox_mail.operations.schema.missing_tables import list_missing_tables
 from outbox_mail.operations.schema.revisions import LOCK_TIMEOUT_SECONDS, Revision
 from outbox_mail.outbox.db.schema_location import QueryRunner
 
-_IS_READY: Final = "status = 'PENDING' AND published_at IS NULL AND hold_id IS NULL"
+_LANE_INDEX: Final = (
+    "(COALESCE(hold_id, 0::bigint), priority, {}, due_at) "
+    "WHERE status = 'PENDING' AND published_at IS NULL AND hold_id IS DISTINCT FROM 0"
+)
 _WAITS_FOR_INDEX: Final = (
     "outbox_event_deliveries_waits_for_ahead ON outbox_event_deliveries (waits_for, priority, due_at, id) "
     "WHERE hold_id = 0"
@@ -32,9 +35,8 @@ _PREBUILT_INDEXES: Final = {
     "WHERE status = 'FAILED'": "0017",
     "outbox_event_deliveries_unreplaced_ahead ON outbox_event_deliveries (ordering_key) "
     "WHERE status = 'FAILED' AND error_code <> 'replaced'": "0017",
-    f"email_messages_lane_ahead ON email_messages (priority, template, due_at) WHERE {_IS_READY}": "0021",
-    "outbox_event_deliveries_lane_ahead ON outbox_event_deliveries (priority, destination, due_at) "
-    f"WHERE {_IS_READY}": "0021",
+    f"email_messages_lane_ahead ON email_messages {_LANE_INDEX.format('template')}": "0021",
+    f"outbox_event_deliveries_lane_ahead ON outbox_event_deliveries {_LANE_INDEX.format('destination')}": "0021",
     _WAITS_FOR_INDEX: "0021",
 }
 """The indexes that are built concurrently before migrating, so that building them does not block writes.

@@ -19,6 +19,7 @@ from psycopg.sql import SQL
 
 from outbox_mail.constants import DELIVER_TASK, QUEUES, Priority
 from outbox_mail.mail.outbox import MAIL
+from outbox_mail.outbox.process_registry import THREADS
 from outbox_mail.outbox.signals import Signal, Signals
 from outbox_mail.settings import Settings
 from relay.broker import ChannelConfig
@@ -43,6 +44,11 @@ class BrokerInspector:
     def has(self, count: int) -> bool:
         """Return whether the normal-priority queue holds exactly ``count`` ids."""
         return len(self.ids()) == count
+
+    def take(self, priority: Priority = Priority.NORMAL, *, tasks: int = 10_000) -> list[UUID]:
+        """Remove tasks from a queue as a worker would, and return their ids."""
+        messages = self.client.rpop(QUEUES[priority], tasks) or []
+        return [UUID(id_) for raw in messages for id_ in decode_ids(json.loads(raw))]
 
     def all_ids(self) -> list[UUID]:
         return [id_ for priority in Priority for id_ in self.ids(priority)]
@@ -102,6 +108,15 @@ class RelayFactory:
         signals.subscribe(seen.append)
         publisher = Publisher(app, timeout_seconds=settings.broker_timeout_seconds)
         return Relay(settings, self.feeds, publisher, signals), seen
+
+    def register_worker(self, threads: int, *, name: str = "worker", age_seconds: float = -3600) -> None:
+        """Write a worker's heartbeat, which by default stays fresh. The relay sizes its queues for these threads."""
+        with psycopg.connect(self.database_url) as connection:
+            connection.execute(
+                """INSERT INTO outbox_processes (name, kind, host, pid, details, progress_at)
+                    VALUES (%s, 'worker', 'host', 1, %s, now() - make_interval(secs => %s))""",
+                [name, json.dumps({THREADS: threads}), age_seconds],
+            )
 
     def once(self, **changed: Any) -> int:
         relay, _ = self.make(**changed)

@@ -9,21 +9,21 @@ from typing import Any
 
 import psycopg
 import pytest
-from celery import Celery
 
 from outbox_mail.constants import ORDERING_HOLD_ID, Priority
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.outbox import relay_queries
 from outbox_mail.outbox.holds.parking import get_or_create_throttle
+from outbox_mail.outbox.lane_queries import find_due_lanes
+from outbox_mail.outbox.poll_plan import IndexRange
 from outbox_mail.outbox.relay_queries import Allowances, DueBatch
 from outbox_mail.testing.waiting import wait_until
 from relay import floors
-from relay.backpressure import PublishWindow
 from relay.database import build_session_factory
-from relay.publisher import Publisher
 from tests.support.emails import insert_email
 
 Connection = psycopg.Connection[Any]
+NORMAL = IndexRange(None, Priority.NORMAL)
 _COUNT_BUFFERS = "SELECT pg_stat_get_xact_blocks_fetched('email_messages'::regclass)"
 
 
@@ -65,7 +65,7 @@ def test_poll_with_a_floor_reads_no_dead_rows(session: Connection, rows: Any, *,
     rows.connection.execute("UPDATE email_messages SET published_at = now(), hold_id = NULL")
     _, full_buffers = poll(session, allowances=allowances)
     (id_,) = rows.add(hold_id=hold_id)
-    max_ages = {(hold_id, Priority.NORMAL): 30.0}
+    max_ages = {IndexRange(hold_id, Priority.NORMAL): 30.0}
 
     # psycopg prepares a statement on its sixth use, and PostgreSQL then switches to the generic plan.
     polls = [poll(session, allowances=allowances, max_ages=max_ages) for _ in range(7)]
@@ -75,25 +75,21 @@ def test_poll_with_a_floor_reads_no_dead_rows(session: Connection, rows: Any, *,
     assert max(buffers for _, buffers in polls) < 20
 
 
-def test_recount_reads_no_dead_rows(session: Connection, relays: Any, rows: Any, monkeypatch: Any) -> None:
-    monkeypatch.setattr("relay.backpressure.MAX_RECOUNT_DELAY_SECONDS", 0.0)
-    monkeypatch.setattr("relay.backpressure._FULL_COUNT_DELAY_FACTOR", 1e9)
-    rows.add(5000, published_at=timedelta(hours=-1))
-    rows.connection.execute("UPDATE email_messages SET status = 'SENT', sent_at = now()")
-    rows.add(3, published_at=timedelta(minutes=-1))
-    window = PublishWindow(
-        relays.feeds[0], Publisher(Celery(set_as_current=False), timeout_seconds=1), relays.settings()
-    )
-    window.recount_published(session)
-    rows.add(2, published_at=timedelta(0))
+def test_lanes_are_found_and_read_without_their_dead_rows(session: Connection, rows: Any) -> None:
+    rows.add(5000, due_in=-60)
+    rows.connection.execute("UPDATE email_messages SET published_at = now()")
+    (id_,) = rows.add()
 
     with session.transaction():
         [(before,)] = session.execute(_COUNT_BUFFERS).fetchall()
-        window.recount_published(session)
+        lanes = find_due_lanes(session, MAIL, [NORMAL]).names
         [(after,)] = session.execute(_COUNT_BUFFERS).fetchall()
+    batch, buffers = poll(session, lanes=lanes, max_ages={NORMAL._replace(lane="T"): 30.0})
 
-    assert window.outstanding[Priority.NORMAL] == 5
-    assert after - before < 20
+    assert lanes == {NORMAL: ["T"]}
+    assert after - before < 5
+    assert [row.id for row in batch.rows] == [str(id_)]
+    assert buffers < 20
 
 
 @pytest.mark.parametrize(("places", "limit"), [(2, 10), (10, 2)])
@@ -103,8 +99,8 @@ def test_poll_that_is_cut_short_reports_its_last_row(session: Connection, rows: 
 
     batch, _ = poll(session, places=places, limit=limit)
 
-    assert batch.reached_ages[None, Priority.HIGH] == 0
-    assert batch.reached_ages[None, Priority.NORMAL] == pytest.approx(2000, abs=100)
+    assert batch.progress[IndexRange(None, Priority.HIGH)] == (None, False)
+    assert batch.progress[NORMAL] == (pytest.approx(2000, abs=100), True)
 
 
 def test_priority_that_a_full_batch_left_unread_gets_no_floor(session: Connection, rows: Any) -> None:
@@ -112,7 +108,7 @@ def test_priority_that_a_full_batch_left_unread_gets_no_floor(session: Connectio
 
     batch, _ = poll(session)
 
-    assert (None, Priority.BULK) not in batch.reached_ages
+    assert IndexRange(None, Priority.BULK) not in batch.progress
 
 
 @pytest.mark.usefixtures("slow_scans")

@@ -158,15 +158,10 @@ def test_published_rows_stay_within_window_per_priority(relays: Any, broker: Any
     assert relays.once(relay_window=100, relay_batch_size=70) == 0
 
 
-def test_claimed_and_countdown_rows_do_not_occupy_the_window(
-    relays: Any, broker: Any, rows: Any, connection: psycopg.Connection[Any]
-) -> None:
+def test_ids_that_workers_have_received_do_not_occupy_the_window(relays: Any, broker: Any, rows: Any) -> None:
     rows.add(200)
     relays.once(relay_window=100, relay_batch_size=100)
-    connection.execute(
-        """UPDATE email_messages SET due_at = now() + interval '1 hour'
-            WHERE id IN (SELECT id FROM email_messages WHERE published_at IS NOT NULL LIMIT 30)"""
-    )
+    assert len(broker.take(tasks=10)) == 30
 
     assert relays.once(relay_window=100, relay_batch_size=100) == 30
 

@@ -14,6 +14,7 @@ from sqlalchemy import create_engine
 from outbox_mail import enqueue
 from outbox_mail.constants import Priority
 from outbox_mail.mail.outbox import MAIL
+from outbox_mail.outbox.poll_plan import IndexRange
 from outbox_mail.outbox.relay_queries import Allowances, take_due_rows
 from outbox_mail.outbox.signals import Published, Signal
 from outbox_mail.testing.waiting import wait_until
@@ -37,6 +38,7 @@ def list_batch_sizes(signals: list[Signal]) -> list[int]:
 @pytest.mark.quick
 def test_backlog_is_published_in_small_batches(relays: Any, rows: Any) -> None:
     rows.add(1500, priority=Priority.BULK)
+    relays.register_worker(threads=480)
 
     running = relays.start()
 
@@ -46,6 +48,7 @@ def test_backlog_is_published_in_small_batches(relays: Any, rows: Any) -> None:
 
 def test_small_batches_fill_the_whole_window(relays: Any, rows: Any) -> None:
     rows.add(3100, priority=Priority.BULK)
+    relays.register_worker(threads=480)
 
     relays.start(relay_window=3000)
 
@@ -87,7 +90,7 @@ def test_notification_is_read_while_the_other_channel_is_busy(
 def test_polls_with_and_without_floors_share_one_plan(relays: Any) -> None:
     allowances = Allowances([(7, Priority.BULK, 10)])
     with build_session_factory(relays.settings()).open() as session:
-        for max_ages in ({}, {(None, Priority.BULK): 1.5}, {(7, Priority.BULK): 1.5}):
+        for max_ages in ({}, {IndexRange(None, Priority.BULK): 1.5}, {IndexRange(7, Priority.BULK): 1.5}):
             capacity = dict.fromkeys(Priority, 10)
             take_due_rows(session, MAIL, capacity, limit=10, provider=None, allowances=allowances, max_ages=max_ages)
 

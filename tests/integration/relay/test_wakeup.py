@@ -44,7 +44,7 @@ def test_notify_publishes_before_next_poll(relays: Any, broker: Any, rows: Any, 
 
 
 def test_drained_window_refills_despite_constant_notifications(
-    relays: Any, rows: Any, connection: Connection, database_url: str
+    relays: Any, broker: Any, rows: Any, database_url: str
 ) -> None:
     rows.add(200, priority=Priority.BULK)
     relays.start(relay_window=50, relay_poll_seconds=5, relay_busy_poll_seconds=1)
@@ -60,8 +60,8 @@ def test_drained_window_refills_despite_constant_notifications(
     with ThreadPoolExecutor(1) as pool:
         pool.submit(ring)
         try:
-            connection.execute("DELETE FROM email_messages WHERE published_at IS NOT NULL")
-            wait_until(lambda: rows.count_published() == 50, what="the next fifty")
+            broker.take(Priority.BULK)
+            wait_until(lambda: rows.count_published() == 100, what="the next fifty")
         finally:
             stop.set()
 

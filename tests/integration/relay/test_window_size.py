@@ -1,72 +1,92 @@
-"""The relay's window follows the live workers unless ``relay_window`` is set."""
+"""Each Redis queue holds a few tasks for every worker that consumes it, and never more than ``relay_window``."""
 
 from __future__ import annotations
 
+import math
+
 import pytest
 from celery import Celery
-from psycopg.types.json import Jsonb
 
 from outbox_mail.constants import QUEUES, Priority
 from outbox_mail.outbox.process_registry import CONSUMED_QUEUES, THREADS
 from outbox_mail.settings import load_settings
 from outbox_mail.testing.waiting import wait_until
-from relay.backpressure import MAX_AUTOMATIC_WINDOW, PublishWindow
+from relay.backpressure import PublishWindow
 from relay.publisher import Publisher
 
 
-def register_worker(connection, name, details, *, age_seconds=0):
-    connection.execute(
-        """INSERT INTO outbox_processes (name, kind, host, pid, details, progress_at)
-            VALUES (%s, 'worker', 'host', 1, %s, now() - make_interval(secs => %s))""",
-        [name, Jsonb(details), age_seconds],
-    )
-
-
-def test_running_relay_publishes_more_when_workers_join(relays, rows, connection, monkeypatch):
+def test_running_relay_publishes_more_when_workers_join(relays, rows, monkeypatch):
     monkeypatch.setattr("relay.heartbeat.HEARTBEAT_SECONDS", 0.1)
-    rows.add(12_500)
-    register_worker(connection, "first", {THREADS: 48})
-    register_worker(connection, "dead", {THREADS: 1000}, age_seconds=3600)
+    rows.add(1500)
+    relays.register_worker(48, name="first")
+    relays.register_worker(1000, name="dead", age_seconds=3600)
     relays.start()
-    wait_until(lambda: rows.count_published() == 10_000, 60)
+    wait_until(lambda: 300 < rows.count_published() <= 400, 60)
 
-    register_worker(connection, "second", {THREADS: 72})
+    relays.register_worker(72, name="second")
 
-    wait_until(lambda: rows.count_published() == 12_000, 60)
+    wait_until(lambda: rows.count_published() > 900, 60)
+    assert rows.count_published() <= 1000
+
+
+def test_tasks_grow_to_their_full_size_while_the_queue_stays_short(relays, rows, broker, monkeypatch):
+    monkeypatch.setattr("relay.batch_size.HEALTHY_SECONDS_PER_ROW", math.inf)
+    rows.add(3000)
+    relays.start(republish_seconds=3600, relay_busy_poll_seconds=0.01)
+    taken = []
+
+    while len(taken) < 2000:
+        wait_until(lambda: len(broker.ids()) > 300)
+        assert len(broker.ids()) <= 400
+        taken += broker.take(tasks=4)
+
+    assert len(broker.messages()) <= 9
+    assert len(broker.take(tasks=1)) == 50
 
 
 @pytest.mark.parametrize(
-    ("workers", "changed", "expected"),
+    ("workers", "changed", "urgent", "other"),
     [
-        pytest.param([], {}, 10_000, id="no workers"),
-        pytest.param([{THREADS: 48}] * 2, {}, 10_000, id="two workers"),
-        pytest.param([{THREADS: 48}] * 20, {}, 96_000, id="twenty workers"),
-        pytest.param([{}] * 20, {}, 96_000, id="earlier release"),
-        pytest.param([{THREADS: 48, CONSUMED_QUEUES: [QUEUES[Priority.HIGH]]}] * 20, {}, 10_000, id="urgent only"),
-        pytest.param([{THREADS: 48, CONSUMED_QUEUES: ["events.normal"]}] * 20, {}, 10_000, id="other channel"),
-        pytest.param([{THREADS: 1000}] * 20, {}, MAX_AUTOMATIC_WINDOW, id="upper limit"),
-        pytest.param([], {"relay_batch_size": 10_000}, 20_000, id="large batches"),
-        pytest.param([{THREADS: 48}] * 20, {"relay_window": 500}, 500, id="set lower"),
-        pytest.param([{THREADS: 48}] * 20, {"relay_window": 10_000}, 10_000, id="set to the default"),
+        pytest.param([], {}, 400, 400, id="no workers"),
+        pytest.param([{THREADS: 1}], {}, 400, 400, id="small worker"),
+        pytest.param([{THREADS: 48}] * 2, {}, 800, 800, id="two workers"),
+        pytest.param([{THREADS: 48}] * 30, {}, 12_000, 12_000, id="thirty workers"),
+        pytest.param([{}] * 20, {}, 8000, 8000, id="earlier release"),
+        pytest.param([{THREADS: 48, CONSUMED_QUEUES: [QUEUES[Priority.HIGH]]}] * 20, {}, 8000, 400, id="urgent only"),
+        pytest.param([{THREADS: 48, CONSUMED_QUEUES: ["events.normal"]}] * 20, {}, 400, 400, id="other channel"),
+        pytest.param([{THREADS: 48}] * 20, {"relay_window": 500}, 500, 500, id="set lower"),
+        pytest.param([{THREADS: 48}], {"relay_window": 50_000}, 400, 400, id="set higher"),
     ],
 )
-def test_window_size(relays, workers, changed, expected):
-    window = make_window(relays, relays.settings(**changed))
+def test_window_size(relays, make_window, workers, changed, urgent, other):
+    window = make_window(relays.settings(**changed))
     window.resize([{THREADS: 500}])
 
     window.resize(workers)
 
-    assert window.capacity == dict.fromkeys(Priority, expected)
+    assert window.measure_capacity() == {Priority.HIGH: urgent, Priority.NORMAL: other, Priority.BULK: other}
 
 
-def test_environment_variable_fixes_the_size(relays, monkeypatch):
+def test_environment_variable_limits_the_size(relays, make_window, monkeypatch):
     monkeypatch.setenv("OUTBOX_MAIL_RELAY_WINDOW", "10000")
-    window = make_window(relays, load_settings(database_url=relays.database_url))
+    window = make_window(load_settings(database_url=relays.database_url))
 
-    window.resize([{THREADS: 960}])
+    window.resize([{THREADS: 9600}])
 
-    assert window.capacity[Priority.NORMAL] == 10_000
+    assert window.measure_capacity()[Priority.NORMAL] == 10_000
 
 
-def make_window(relays, settings):
-    return PublishWindow(relays.feeds[0], Publisher(Celery(set_as_current=False), timeout_seconds=1), settings)
+def test_foreign_queue_entries_count_as_one_id_each(relays, make_window, broker):
+    entries = [b"\xff", "[]", "{}", '{"body": 1}', '{"body": "e30="}', '{"body": "W1sxXSwge30sIHt9XQ=="}']
+    broker.client.lpush(QUEUES[Priority.NORMAL], *entries)
+
+    capacity = make_window(relays.settings(relay_window=10)).measure_capacity()
+
+    assert capacity[Priority.NORMAL] == 10 - len(entries)
+
+
+@pytest.fixture
+def make_window(relays):
+    publisher = Publisher(Celery(broker=relays.broker_url, set_as_current=False), timeout_seconds=30)
+    yield lambda settings: PublishWindow(relays.feeds[0], publisher, settings)
+    publisher.close()

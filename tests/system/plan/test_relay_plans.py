@@ -9,15 +9,17 @@ from unittest import mock
 import psycopg
 import pytest
 from psycopg.sql import SQL
+from psycopg.types.json import Jsonb
 
 from outbox_mail.constants import Priority
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.router import ROUTING_STATE_SQL
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.outbox import relay_queries, relay_survey
+from outbox_mail.outbox import lane_queries, relay_queries, relay_survey
 from outbox_mail.outbox.db.connections import SessionFactory
 from outbox_mail.outbox.deliver.batch_filler import renew_waiting_messages
 from outbox_mail.outbox.holds import parking
+from outbox_mail.outbox.poll_plan import IndexRange, PollPlan
 from outbox_mail.settings import load_settings
 from relay.broker import EMPTY
 from relay.database import build_session_factory
@@ -80,15 +82,37 @@ def rows_read(plan: list[dict[str, Any]], index: str) -> float:
     return read
 
 
-def take(limit: int = 20, places: int = 20) -> dict[str, Any]:
-    ranges = {"priorities": PRIORITIES, "places": [places] * 3, "max_ages": [None] * 3}
-    return ranges | {"limit": limit, "only_provider": None}
+def take(lanes: dict[IndexRange, list[str]], priorities: Any = Priority) -> dict[str, Any]:
+    plan = PollPlan(dict.fromkeys(priorities, 20), 20, [], lanes)
+    return relay_queries._build_capacity_parameters(plan, relay_queries.Allowances(), {}) | {"only_provider": None}
+
+
+def test_turn_reads_only_the_rows_of_its_lanes(session: Connection) -> None:
+    insert_emails(session, 3, template="RECEIPT")
+    lanes = {IndexRange(None, Priority.NORMAL): ["RECEIPT", "DRAINED"]}
+
+    plan = explain(session, relay_queries._build_take_due_rows_sql(MAIL), take(lanes, [Priority.NORMAL]))
+
+    assert rows_read(plan, "email_messages_due") == 0
+    # Before PostgreSQL 18, EXPLAIN rounds the average number of rows per loop.
+    assert 3 <= rows_read(plan, "email_messages_lane") <= 4
+
+
+def test_lane_search_reads_at_most_two_rows_of_each_lane(session: Connection) -> None:
+    ranges = [{"position": 0, "hold_id": hold_id, "priority": Priority.NORMAL} for hold_id in (None, 1, 2)]
+    [(templates,)] = session.execute("SELECT count(DISTINCT template) FROM email_messages").fetchall()
+
+    plan = explain(session, lane_queries._build_find_due_lanes_sql(MAIL), {"ranges": Jsonb(ranges)})
+
+    assert indexes(plan) == {"email_messages_lane"}
+    assert 0 < rows_read(plan, "email_messages_lane") <= 2 * len(ranges) * templates
 
 
 def test_due_row_query_reads_only_its_batch_in_order(session: Connection) -> None:
-    plan = explain(session, relay_queries._build_take_due_rows_sql(MAIL), take())
+    plan = explain(session, relay_queries._build_take_due_rows_sql(MAIL), take({}))
 
-    assert indexes(plan) <= {"email_messages_due", "email_messages_turn", "email_messages_pkey"}
+    assert indexes(plan) <= {f"email_messages_{name}" for name in ("due", "lane", "turn", "pkey")}
+    assert rows_read(plan, "email_messages_lane") == 0
     assert rows_read(plan, "email_messages_due") <= 20 + len(PRIORITIES)
     assert not [node for node in plan if node["Node Type"] == "Sort" and node["Actual Rows"] > 50]
 
@@ -97,7 +121,7 @@ def test_published_count_uses_index_and_stops_at_limit(session: Connection) -> N
     plan = explain(
         session,
         relay_queries._build_count_published_sql(MAIL),
-        {"bound": 100, "since": None, "lost_before": [], "priorities": PRIORITIES, "fresh_seconds": 60},
+        {"bound": 100, "priorities": PRIORITIES},
     )
 
     assert indexes(plan) == {"email_messages_out"}

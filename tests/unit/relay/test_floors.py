@@ -5,19 +5,22 @@ from __future__ import annotations
 import pytest
 
 from outbox_mail.constants import Priority
+from outbox_mail.outbox.poll_plan import IndexRange, RangeProgress
 from outbox_mail.outbox.relay_queries import DueBatch
 from relay.floors import MAX_SCAN_DELAY_SECONDS, PollFloors
 
-NORMAL = (None, Priority.NORMAL)
+NORMAL = IndexRange(None, Priority.NORMAL)
 
 
 def scan(*durations: float, rows: int = 0) -> PollFloors:
     """Return the floors after full scans of the given durations, the last of which ends at time 0."""
     floors = PollFloors()
     for number, seconds in enumerate(durations, start=1):
-        started_at = 100 * (number - len(durations)) - seconds
+        started_at = 10 * (number - len(durations)) - seconds
         floors.start_poll(started_at)
-        floors.finish_poll(DueBatch((), None, rows, 0, reached_ages={NORMAL: 30.0}), started_at, seconds)
+        floors.finish_poll(
+            DueBatch((), None, rows, 0, progress={NORMAL: RangeProgress(30.0, has_more=True)}), started_at, seconds
+        )
     return floors
 
 
@@ -39,10 +42,22 @@ def test_poll_after_slow_scans_starts_shortly_before_the_point_reached() -> None
 
 def test_urgent_messages_are_never_skipped() -> None:
     floors = scan(0.1, 0.1)
-    floors.start_poll(0.1)
-    floors.finish_poll(DueBatch((), None, 0, 0, reached_ages={(None, Priority.HIGH): 0.0}), 0.1, 0.001)
+    progress = {IndexRange(None, Priority.HIGH): RangeProgress(None, has_more=False)}
+    for started_at in (0.1, 0.2):
+        floors.start_poll(started_at)
+        floors.finish_poll(DueBatch((), None, 0, 0, progress=progress), started_at, 0.1)
 
-    assert list(floors.start_poll(0.2)) == [NORMAL]
+    assert list(floors.start_poll(0.3)) == [NORMAL]
+
+
+def test_quick_poll_that_has_no_places_for_a_range_does_not_count_as_its_full_scan() -> None:
+    floors = scan(0.1)
+    floors.start_poll(0.1)
+    floors.finish_poll(DueBatch((), None, 0, 0), 0.1, 0.001)
+    floors.start_poll(0.2)
+    floors.finish_poll(DueBatch((), None, 0, 0, progress={NORMAL: RangeProgress(30.0, has_more=True)}), 0.2, 0.1)
+
+    assert list(floors.start_poll(0.4)) == [NORMAL]
 
 
 def test_relay_wakes_for_the_full_scan_after_a_poll_that_may_have_skipped_a_row() -> None:

@@ -1,0 +1,60 @@
+"""Lets the lanes of a priority take turns. A lane is an email template or an event destination.
+
+While every due message fits into a poll, the order does not matter, so the poll reads them oldest first. Once a poll
+leaves messages behind in a range, the relay looks up that range's lanes. The following polls share their places among
+those lanes, until none has a due message. New messages form one range, and so does each backlog of parked messages.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Mapping
+from typing import Any
+
+from psycopg import Connection
+
+from outbox_mail.constants import Priority
+from outbox_mail.outbox.lane_queries import find_due_lanes
+from outbox_mail.outbox.poll_plan import IndexRange, RangeProgress
+from outbox_mail.outbox.records import Outbox
+
+from .floors import ScanThrottle
+
+
+class Turns:
+    """The order in which one relay serves the lanes of one channel. Other relays keep their own order."""
+
+    def __init__(self, outbox: Outbox) -> None:
+        self._outbox = outbox
+        self._lanes: dict[IndexRange, dict[str, None]] = {}
+        """An ordered set of lanes for each range in which a poll left messages behind. The first lane is next."""
+        self._search_at = -math.inf
+        self._throttle = ScanThrottle()
+
+    def list_lanes(self, connection: Connection[Any], capacity: Mapping[Priority, int]) -> dict[IndexRange, list[str]]:
+        """Return the lanes that take turns in the next poll, after searching for new ones if that is affordable."""
+        if not any(capacity.get(range_.priority) for range_ in self._lanes):
+            return {}
+        if time.monotonic() >= self._search_at:
+            self._search_for_lanes(connection)
+        return {range_: list(names) for range_, names in self._lanes.items()}
+
+    def record_poll(self, progress: Mapping[IndexRange, RangeProgress]) -> None:
+        """Move each lane that a poll served to the end of the order, or remove it if it has nothing left."""
+        for range_, (_, has_more) in progress.items():
+            whole_range = range_._replace(lane=None)
+            names = self._lanes.setdefault(whole_range, {})
+            if range_.lane is not None:
+                del names[range_.lane]
+                if has_more:
+                    names[range_.lane] = None
+            if not names and not has_more:
+                del self._lanes[whole_range]
+
+    def _search_for_lanes(self, connection: Connection[Any]) -> None:
+        found = find_due_lanes(connection, self._outbox, list(self._lanes))
+        # New lanes join at the end, so that a stream of them cannot starve a backlog.
+        self._lanes = {range_: self._lanes[range_] | dict.fromkeys(names) for range_, names in found.names.items()}
+        # A search reads an entry of every lane, and during a long transaction the dead entries of drained lanes.
+        self._search_at = time.monotonic() + self._throttle.record_scan(found.query_seconds)

@@ -1,0 +1,179 @@
+"""Within a priority, templates take turns, and so do destinations. Each sends its oldest message first."""
+
+from __future__ import annotations
+
+from collections import Counter
+from uuid import UUID
+
+import psycopg
+import pytest
+
+from outbox_mail.constants import DELIVER_TASK, QUEUES, Priority
+from outbox_mail.events.outbox import EVENTS
+from outbox_mail.mail.outbox import MAIL
+from outbox_mail.operations.holds import pause_resume
+from outbox_mail.outbox import transitions
+from outbox_mail.outbox.holds.parking import get_or_create_throttle
+from outbox_mail.outbox.records import ProviderAcceptance
+from outbox_mail.outbox.signals import Signals
+from outbox_mail.testing.waiting import wait_until
+from relay.broker import Broker, ChannelConfig
+from relay.database import build_session_factory
+from relay.polling import ChannelPoller, RelayContext
+from relay.wakeup import IdleWaiter
+
+ENDED_HOLD = 99
+
+
+class SteppedRelay(Broker):
+    """A channel's poller, and a broker that has room for a fixed number of ids in each poll."""
+
+    def __init__(self, session, settings, outbox, places):
+        self._session, self._places, self._ids = session, places, []
+        context = RelayContext(settings=settings, broker=self, signals=Signals(), waiter=IdleWaiter(listens=False))
+        self._poller = ChannelPoller(ChannelConfig(outbox, DELIVER_TASK, QUEUES), context, lambda: None)
+        context.active_pollers.add(self._poller)
+        self.wait_seconds = None
+
+    def get_capacity(self, _config):
+        return dict.fromkeys(Priority, self._places)
+
+    def publish(self, tasks, _published_at):
+        ids = [UUID(id_) for task in tasks for id_ in task.ids]
+        self._ids += ids
+        return len(ids)
+
+    def poll(self, times=1):
+        self._ids = []
+        for _ in range(times):
+            self._poller.admission.find_backlogs(self._session)
+            self.wait_seconds = self._poller.poll(self._session)
+        return self._ids
+
+
+@pytest.fixture
+def make_relay(relays, monkeypatch):
+    # How often the relay searches for lanes would otherwise depend on the machine's speed.
+    monkeypatch.setattr("relay.floors.SCAN_DELAY_FACTOR", 0)
+    with build_session_factory(relays.settings()).open() as session:
+        yield lambda outbox=MAIL, places=10: SteppedRelay(session, relays.settings(), outbox, places)
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("waiting", ["new", "paused", "one ordering key"])
+def test_receipt_is_in_the_next_poll_behind_a_newsletter(make_relay, rows, connection, waiting):
+    if waiting == "paused":
+        pause_resume.pause(connection, "template", "NEWS", by="test", reason="test")
+    columns = {"ordering_key": "k"} if waiting == "one ordering key" else {}
+    rows.add(200, template="NEWS", due_in=-60, **columns)
+    relay = make_relay()
+    relay.poll(2)
+
+    (receipt,) = rows.add(template="RECEIPT")
+
+    assert receipt in relay.poll()
+
+
+@pytest.mark.parametrize("hold", ["throttle", "ended"])
+def test_parked_templates_take_turns(make_relay, rows, connection, hold):
+    hold_id = get_or_create_throttle(connection, MAIL, "ses") if hold == "throttle" else ENDED_HOLD
+    rows.add(200, template="NEWS", due_in=-60, hold_id=hold_id)
+    (receipt,) = rows.add(template="RECEIPT", hold_id=hold_id)
+
+    assert receipt in make_relay().poll(2)
+
+
+@pytest.mark.parametrize("hold_id", [None, ENDED_HOLD])
+def test_destinations_take_turns(make_relay, connection, hold_id):
+    insert = """INSERT INTO outbox_event_deliveries (event_id, destination, type, hold_id, ordering_key, ordering_seq)
+        SELECT gen_random_uuid(), %s, 'T', %s, gen_random_uuid(), 1 FROM generate_series(1, %s) RETURNING id"""
+    connection.execute(insert, ["erp", hold_id, 200])
+    [(other,)] = connection.execute(insert, ["crm", hold_id, 1]).fetchall()
+
+    assert other in make_relay(EVENTS).poll(2)
+
+
+@pytest.mark.parametrize("places", [1, 2, 5, 15])
+def test_templates_get_equal_shares_and_send_their_oldest_first(make_relay, rows, places):
+    names = ["a", "B", "outbox_mail/ready_made", 'it\'s "100%"', "Ärger"]
+    ids = {name: rows.add(40, template=name, due_in=-60 * number) for number, name in enumerate(names)}
+    relay = make_relay(places=places)
+    first = relay.poll()
+
+    published = relay.poll(30 // places)
+
+    assert Counter(rows.column("template", id_) for id_ in published) == dict.fromkeys(names, 6)
+    for own in ids.values():
+        sent = [id_ for id_ in first + published if id_ in own]
+        assert sent == own[: len(sent)]
+
+
+def test_only_templates_with_due_email_get_a_share(make_relay, rows):
+    rows.add(100, template="NEWS", due_in=-60)
+    rows.add(5, template="NEWS", due_in=3600)
+    rows.add(5, template="REMINDER", due_in=3600)
+    relay = make_relay()
+
+    assert len(relay.poll(3)) == 30
+
+
+def test_relay_polls_again_at_once_if_a_template_leaves_places_unused(make_relay, rows):
+    rows.add(100, template="NEWS", due_in=-60)
+    rows.add(template="RECEIPT")
+    relay = make_relay()
+    relay.poll()
+
+    assert len(relay.poll()) == 6
+    assert relay.wait_seconds == 0
+    assert len(relay.poll()) == 10
+
+
+def test_relay_rests_if_only_locked_email_remains(make_relay, rows, database_url):
+    rows.add(15, template="NEWS")
+    rows.add(template="LOCKED")
+    relay = make_relay()
+    with psycopg.connect(database_url) as application:
+        application.execute("SELECT FROM email_messages WHERE template = 'LOCKED' FOR UPDATE")
+
+        assert len(relay.poll(4)) == 15
+        assert relay.wait_seconds > 0
+
+
+def test_relay_publishes_oldest_first_until_the_migration_adds_the_index(make_relay, rows, connection):
+    create_index = rows.value("SELECT pg_get_indexdef('email_messages_lane'::regclass)")
+    connection.execute("DROP INDEX email_messages_lane")
+    newsletter = rows.add(200, template="NEWS", due_in=-60)
+    (receipt,) = rows.add(template="RECEIPT")
+    relay = make_relay()
+    assert relay.poll(8) == newsletter[:80]
+
+    connection.execute(create_index)
+
+    assert receipt in relay.poll()
+
+
+def test_two_relays_keep_the_order_of_keys_that_span_templates(relays, broker, rows, connection):
+    rows.add(300, template="NEWS", due_in=-60)
+    keys = {
+        key: [
+            rows.add(template=template, ordering_key=key, ordering_seq=number)[0]
+            for number, template in enumerate(["NEWS", "RECEIPT", "SHIPPED"], start=1)
+        ]
+        for key in "abcde"
+    }
+    for _ in range(2):
+        relays.start(relay_window=40, republish_seconds=3600)
+    published = []
+
+    def deliver():
+        ids = broker.take()
+        published.extend(ids)
+        for id_ in ids:
+            assert transitions.claim_messages(connection, MAIL, [id_], provider="memory", wait_for_lock=True)
+            transitions.mark_messages_sent(connection, MAIL, [ProviderAcceptance(id_, "memory")], wait_for_lock=True)
+        return len(published) >= 315
+
+    wait_until(deliver, 60)
+    assert len(published) == len(set(published)) == 315
+    for ids in keys.values():
+        assert [id_ for id_ in published if id_ in ids] == ids
