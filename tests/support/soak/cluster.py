@@ -41,6 +41,7 @@ from tests.support.soak.destinations import Destinations
 from tests.support.soak.email_checks import count_deliveries
 from tests.support.soak.email_producer import EmailProducer, write_templates
 from tests.support.soak.event_producer import EmittedEvents, EventProducer
+from tests.support.soak.proxy_process import ProxyProcess
 from tests.support.soak.rate_limits import LimitedApiServer
 from tests.support.soak.recipients import RejectingBehaviour
 from tests.support.soak.urgent_producer import UrgentProducer
@@ -103,7 +104,7 @@ class Cluster:
         """Environment variables for all processes. Change them before entering the context."""
         self.destinations = Destinations(self.postgres)
         self.emitted = EmittedEvents()
-        self.proxies: dict[tuple[str, str], Proxy] = {}
+        self.proxies: dict[tuple[str, str], Proxy | ProxyProcess] = {}
         """Keyed by process kind and server name."""
         self.running: dict[str, list[_Child]] = {kind: [] for kind in PROCESSES}
         self.active_faults = 0
@@ -127,7 +128,7 @@ class Cluster:
             servers = {"postgres": self.postgres.url, "redis": self.redis.url, "smtp": self._enable_smtp_tls()}
             for kind in PROCESSES:
                 for server, url in servers.items():
-                    self.proxies[kind, server] = stack.enter_context(Proxy(url))
+                    self.proxies[kind, server] = stack.enter_context(ProxyProcess(url))
             templates = write_templates(self._folder / "templates")
             self.write_configuration()
             self.deployments = {kind: self._create_deployment(kind, templates) for kind in PROCESSES}
@@ -241,7 +242,7 @@ class Cluster:
         """Return whether all these processes have recorded a heartbeat."""
         return {(child.pid,) for child in children} <= set(self.query("SELECT pid FROM outbox_processes"))
 
-    def get_proxies(self, server: str) -> list[Proxy]:
+    def get_proxies(self, server: str) -> list[Proxy | ProxyProcess]:
         """Return the proxies in front of one server."""
         return [proxy for (_, target), proxy in self.proxies.items() if target == server]
 
