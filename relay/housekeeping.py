@@ -2,22 +2,35 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
+from datetime import datetime
 from typing import Any, Final
+from uuid import UUID
 
+import psycopg
 from psycopg import Connection
 
 from outbox_mail.constants import Priority
-from outbox_mail.events.priority_inheritance import Cursor, find_inheritable_priorities, raise_blocker_priorities
+from outbox_mail.events import waits
+from outbox_mail.events.priority_inheritance import (
+    Cursor,
+    find_inheritable_priorities,
+    pass_on_priorities,
+    raise_blocker_priorities,
+    raise_sampled_blockers,
+)
 from outbox_mail.operations.holds.expiry import process_expired_holds
 from outbox_mail.outbox import transitions
 from outbox_mail.outbox.holds import circuit_breaker, parking
+from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.relay_survey import Survey
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.settings import Settings
 
 from .admission import Admission
 from .broker import ChannelConfig
+from .floors import ScanThrottle
 from .scheduler import Job
 
 EXPIRE_SECONDS: Final = 5.0
@@ -28,8 +41,13 @@ BUSY_SECONDS: Final = 0.04
 NEXT_PAGE_SECONDS: Final = 0.1
 """Seconds between two pages of blocked ordering keys."""
 KEYS_PER_BATCH: Final = 500
-NEWEST_WAITS: Final = 200
-"""The number of waiting messages of each priority that are checked every second, however many older ones wait."""
+WAKE_SECONDS: Final = 0.25
+"""Seconds between searches for finished messages, while any message waits for another."""
+SLOW_SWEEP_KEYS: Final = 50
+"""The number of ordering keys that the sweep checks each second while it expects to find nothing."""
+SLOW_PRIORITY_SWEEP_ROWS: Final = 15
+MAX_FINISHED_ROWS: Final = 2000
+"""The number of finished messages that one search reads. If there are more, the sweep takes over."""
 
 
 class Housekeeping:
@@ -50,18 +68,16 @@ class Housekeeping:
         self._signals = signals.for_channel(config.outbox.name)
         self._batch = settings.relay_batch_size
         self._admission = admission
-        self._key: str | None = None
-        self._has_several_pages = False
-        self._priority_cursors = dict.fromkeys(Priority, Cursor())
+        waker = Waker(config.outbox, publish)
         self.jobs: dict[Job, Callable[[Survey], bool]] = {
             self.fail_expired_messages: lambda survey: survey.has_expired,
-            self._release_unblocked_messages: lambda survey: survey.has_parked,
-            self._release_newest_messages: lambda survey: survey.has_parked,
+            waker.sweep: lambda survey: survey.has_blocked,
+            waker.wake: lambda survey: survey.has_blocked,
             self._find_backlogs: lambda survey: survey.has_parked or bool(admission.backlogs),
             self._release_due_probes: lambda survey: survey.has_open_breakers,
         }
         if self._outbox.related:
-            self.jobs[self._raise_blocker_priorities] = lambda survey: survey.has_parked
+            self.jobs[waker.sweep_priorities] = lambda survey: survey.has_blocked
 
     def find_needed_jobs(self, survey: Survey) -> dict[Job, bool]:
         """Return each job, and whether it may have anything to do."""
@@ -92,40 +108,109 @@ class Housekeeping:
             self._publish()
         return IDLE_SECONDS
 
-    def _release_unblocked_messages(self, connection: Connection[Any]) -> float:
-        after = self._key
-        released, self._key = parking.release_unblocked_messages(
-            connection, self._outbox, keys=KEYS_PER_BATCH, after=after
+
+class Waker:
+    """The jobs that resume messages that waited for other messages.
+
+    ``wake()`` checks only the messages whose wait may just have ended. ``sweep()`` pages through all of them, to find
+    what that missed. The sweep is slow for events, except for one pass after any sign of a missed wake-up.
+
+    It is always fast without ``waits_for``, and so for email: an application can cancel an email in a transaction that
+    commits long after the timestamp by which ``wake()`` would find it.
+    """
+
+    def __init__(self, outbox: Outbox, publish: Callable[[], None]) -> None:
+        self._outbox, self._publish = outbox, publish
+        self._records_waits = False
+        self._woken_until: datetime | None = None
+        self._queue = waits.WakeQueue()
+        self._throttle = ScanThrottle()
+        self._swept_key: str | None = None
+        self._fast_passes = 1  # Waits may have ended while no relay was running.
+        self._interventions: set[str] = set()
+        self._priority_cursors = dict.fromkeys(Priority, Cursor())
+
+    @property
+    def _is_sweep_slow(self) -> bool:
+        return self._records_waits and not self._fast_passes
+
+    def wake(self, connection: Connection[Any]) -> float:
+        """Check the messages that waited for one that has finished, and the deliveries that were just parked."""
+        started_at = time.monotonic()
+        finished = parking.find_finished_keys(
+            connection, self._outbox, since=self._woken_until, limit=MAX_FINISHED_ROWS
         )
-        self._has_several_pages = after is not None or self._key is not None
+        if not finished.is_complete:
+            self._hurry_sweep()
+        ids = set(finished.next_ids)
+        unchecked = []
+        if self._records_waits:
+            self._queue.add_keys(connection, finished.keys)
+            unchecked = waits.find_unchecked_deliveries(connection, limit=KEYS_PER_BATCH)
+            ids.update(unchecked, self._queue.take_page(connection, limit=KEYS_PER_BATCH))
+        self._woken_until = finished.until
+        if not ids:
+            # While a long transaction holds back vacuum, even finding nothing reads dead rows.
+            return max(WAKE_SECONDS, self._throttle.record_scan(time.monotonic() - started_at))
+        if self._recheck(connection, ids):
+            self._publish()
+            return BUSY_SECONDS
+        if len(unchecked) == KEYS_PER_BATCH:
+            return BUSY_SECONDS
+        return NEXT_PAGE_SECONDS if self._queue else WAKE_SECONDS
+
+    def sweep(self, connection: Connection[Any]) -> float:
+        """Check the first parked message of each ordering key in the next page."""
+        self._records_waits = self._outbox.related is not None and waits.can_record_waits(connection)
+        if self._records_waits:
+            interventions = waits.list_interventions(connection)
+            if interventions - self._interventions:
+                self._hurry_sweep()
+            self._interventions = interventions
+        is_slow = self._is_sweep_slow
+        released, self._swept_key = parking.release_unblocked_messages(
+            connection,
+            self._outbox,
+            keys=SLOW_SWEEP_KEYS if is_slow else KEYS_PER_BATCH,
+            after=self._swept_key,
+            release_sql=waits.SWEEP_SQL if self._records_waits else None,
+        )
+        if self._swept_key is None and self._fast_passes:
+            self._fast_passes -= 1
         if released:
+            if is_slow:
+                self._hurry_sweep()
             self._publish()
             return BUSY_SECONDS
-        return IDLE_SECONDS if self._key is None else NEXT_PAGE_SECONDS
+        return IDLE_SECONDS if is_slow or self._swept_key is None else NEXT_PAGE_SECONDS
 
-    def _release_newest_messages(self, connection: Connection[Any]) -> float:
-        if self._has_several_pages and parking.release_newest_messages(connection, self._outbox, limit=NEWEST_WAITS):
-            self._publish()
-            return BUSY_SECONDS
-        return IDLE_SECONDS
-
-    def _raise_blocker_priorities(self, connection: Connection[Any]) -> float:
+    def sweep_priorities(self, connection: Connection[Any]) -> float:
+        """Raise the blockers of the next page of each priority, in case ``wake()`` could not raise them all."""
+        limit = SLOW_PRIORITY_SWEEP_ROWS if self._is_sweep_slow else KEYS_PER_BATCH
+        raise_page = raise_sampled_blockers if self._is_sweep_slow else raise_blocker_priorities
         total = 0
         for priority in find_inheritable_priorities(connection):
-            raised, self._priority_cursors[priority] = raise_blocker_priorities(
-                connection, priority, limit=KEYS_PER_BATCH, after=self._priority_cursors[priority]
+            raised, self._priority_cursors[priority] = raise_page(
+                connection, priority, limit=limit, after=self._priority_cursors[priority]
             )
             total += raised
-            if self._priority_cursors[priority] != Cursor():
-                total += self._raise_newest_blockers(connection, priority)
         if total:
             self._publish()
             return BUSY_SECONDS
         return IDLE_SECONDS
 
-    def _raise_newest_blockers(self, connection: Connection[Any], priority: Priority) -> int:
-        due_at = parking.find_start_of_newest(connection, self._outbox, priority, limit=NEWEST_WAITS)
-        if due_at is None:
-            return 0
-        raised, _ = raise_blocker_priorities(connection, priority, limit=NEWEST_WAITS, after=Cursor(due_at))
-        return raised
+    def _recheck(self, connection: Connection[Any], ids: set[UUID]) -> bool:
+        """Release the messages or raise their blockers, and return whether there is anything new to publish."""
+        release_sql = waits.RECHECK_SQL if self._records_waits else None
+        try:
+            changed = parking.recheck_messages(connection, self._outbox, ids, release_sql=release_sql)
+        except psycopg.Error:
+            self._hurry_sweep()  # These messages will not be woken again.
+            raise
+        if self._records_waits and changed < len(ids):
+            changed += pass_on_priorities(connection, ids)
+        return changed > 0
+
+    def _hurry_sweep(self) -> None:
+        """Sweep fast until every key has been checked, including those that the current pass has left behind."""
+        self._fast_passes = 1 if self._swept_key is None else 2

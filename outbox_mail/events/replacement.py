@@ -18,6 +18,7 @@ from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.recent_columns import RECENT_COLUMN_DEFAULTS_SQL
 from outbox_mail.events.replacement_lines import IN_LINE_SQL, Selection, read_lines, select_lines
 from outbox_mail.events.replacement_plan import Plan, plan_replacements
+from outbox_mail.events.waits import wake_deliveries
 from outbox_mail.outbox.db.timeouts import INDEX_SCAN_SETTINGS, set_transaction_parameters
 from outbox_mail.outbox.records import format_uuid_array
 from outbox_mail.outbox.status import CANCEL, REQUEUE, Status
@@ -122,8 +123,16 @@ def _update_lines(connection: Connection[Any], selections: dict[str, Selection])
     if not draft.changed:
         return False
     locked = {id_ for (id_,) in connection.execute(_LOCK, [format_uuid_array({*draft.changed, *draft.replaced})])}
-    plan = plan_replacements(read_lines(connection, selections), locked)
+    lines = read_lines(connection, selections)
+    dead_letters = {
+        each.id: each.ordering_key for line in lines for each in line.deliveries if each.status == Status.FAILED
+    }
+    plan = plan_replacements(lines, locked)
     _store_plan(connection, plan)
+    # The relay does not see these change, because they get no new failed_at.
+    wake_deliveries(
+        connection, {key for id_, key in dead_letters.items() if id_ in plan.replaced or id_ in plan.retried}
+    )
     return bool(plan.changed)
 
 

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from psycopg import Connection
 
-from outbox_mail.constants import Priority
+from outbox_mail.constants import ORDERING_HOLD_ID, Priority
 from outbox_mail.outbox.holds.kinds import IS_BREAKER, IS_DELIBERATE
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status
@@ -21,6 +21,8 @@ class Survey(NamedTuple):
     has_published: bool
     """Whether a due message is published but not claimed."""
     has_parked: bool
+    has_blocked: bool
+    """Whether a message is parked because it waits for another."""
     has_expired: bool
     has_ended_holds: bool
     has_open_breakers: bool
@@ -43,14 +45,18 @@ def _build_survey_sql(outbox: Outbox, extra_sql: str | None = None) -> str:
         EXISTS (SELECT FROM {priorities} CROSS JOIN LATERAL (
             {pending} AND m.published_at IS NOT NULL AND m.priority = r.priority
                 AND m.due_at <= now() ORDER BY m.published_at DESC LIMIT 1) m),
-        (SELECT true FROM {outbox.table} m WHERE m.hold_id IS NOT NULL ORDER BY m.hold_id LIMIT 1) IS TRUE,
+        lowest.hold_id IS NOT NULL,
+        (lowest.hold_id = {ORDERING_HOLD_ID}) IS TRUE,
         ({pending} AND m.expires_at <= now() ORDER BY m.expires_at LIMIT 1) IS TRUE,
         EXISTS (SELECT FROM {outbox.holds} h
             WHERE {IS_DELIBERATE} AND h.freed_at IS NULL AND h.until <= now()),
         EXISTS (SELECT FROM {outbox.holds} h WHERE {IS_BREAKER} AND h.until IS NULL),
         (SELECT asleep FROM outbox_relay_state) IS TRUE,
         (SELECT broker_mark FROM outbox_relay_state),
-        {extra_sql or "NULL"}"""
+        {extra_sql or "NULL"}
+        FROM (SELECT) one LEFT JOIN (
+            SELECT m.hold_id FROM {outbox.table} m WHERE m.hold_id IS NOT NULL ORDER BY m.hold_id LIMIT 1
+        ) lowest ON true"""
 
 
 def survey_channel(

@@ -19,6 +19,7 @@ from outbox_mail.events.remote_ids import (
     URL_CHANGED_CODE,
     has_other_url,
 )
+from outbox_mail.events.waits import wake_deliveries
 from outbox_mail.operations.actor_validation import validate_actor, validate_reason
 from outbox_mail.operations.audit_log import redact_filter
 from outbox_mail.operations.filters import (
@@ -193,6 +194,8 @@ def _apply(
         ids = [id_ for (id_,) in connection.execute(sql.format(condition=condition), parameters | values)]
         if ids:
             resume_waiting_events(connection, destination, criteria.entity)
+            if criteria.entity:
+                wake_deliveries(connection, [":".join((destination, *criteria.entity))[:255]])
             audit_log.add_entry(
                 connection, EVENTS, action, by=by, reason=reason, about=about, messages=len(ids), message_ids=ids
             )

@@ -141,6 +141,15 @@ _ANNOTATED_ERROR_SQL: Final = f"""left(concat(%(reason)s::text, ' (was ', error_
                     {MAX_ERROR_MESSAGE_CHARS})"""
 
 
+def _wake_waiting_deliveries(connection: Connection[Any], outbox: Outbox, id_: UUID) -> None:
+    """Make the relay check what waits for a dead letter that has changed. No email waits for a FAILED one."""
+    if outbox.related:
+        from outbox_mail.events.waits import wake_deliveries  # noqa: PLC0415
+
+        rows = connection.execute(f"SELECT ordering_key FROM {outbox.table} WHERE id = %s", [id_])
+        wake_deliveries(connection, [key for (key,) in rows if key])
+
+
 def _requeue_message(connection: Connection[Any], outbox: Outbox, id_: UUID, *, reason: str) -> bool:
     from outbox_mail.outbox import transitions  # noqa: PLC0415
 
@@ -160,6 +169,8 @@ def _requeue_message(connection: Connection[Any], outbox: Outbox, id_: UUID, *, 
                 AND NOT EXISTS (SELECT FROM outbox_events e WHERE e.id = m.event_id AND e.data IS NULL)""",
             [id_, blocking],
         )
+        # The deliveries that wait for this one can now pass on their priority.
+        _wake_waiting_deliveries(connection, outbox, id_)
     return requeued
 
 
@@ -175,6 +186,8 @@ def _skip_message(connection: Connection[Any], outbox: Outbox, id_: UUID, *, rea
             WHERE id = %(id)s AND status = '{Status.FAILED}' AND blocks""",
         {"id": id_, "reason": reason},
     ).rowcount
+    if unblocked:
+        _wake_waiting_deliveries(connection, outbox, id_)
     return unblocked == 1 or _cancel_message(connection, outbox, id_, reason=reason)
 
 
@@ -187,6 +200,8 @@ def _discard_message(connection: Connection[Any], outbox: Outbox, id_: UUID, *, 
                     AND error_code NOT IN ('{DISCARDED}', '{APPLICATION_CANCEL_CODE}', '{REPLACED_CODE}')""",
         {"id": id_, "reason": reason},
     )
+    if update.rowcount:
+        _wake_waiting_deliveries(connection, outbox, id_)
     return update.rowcount == 1
 
 

@@ -6,9 +6,10 @@ A throttle is a hold that is never active: it is where messages wait for a rate 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
+from datetime import datetime
 from functools import cache
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from uuid import UUID
 
 from psycopg import Connection
@@ -27,6 +28,9 @@ from outbox_mail.outbox.status import Status
 
 _UNLIMITED_RATE: Final = 100_000
 """The ``rows_per_second`` of a throttle. Only the relay of release 0.2 reads it."""
+
+_LAGS_SECONDS: Final = (0, 0.5, 3)
+"""How long after its timestamp a finished message is looked for. It is stamped before its transaction commits."""
 
 
 def put_messages_on_hold(connection: Connection[Any], outbox: Outbox, ids: Sequence[UUID], hold_id: int) -> list[UUID]:
@@ -105,6 +109,7 @@ def has_urgent_messages(connection: Connection[Any], outbox: Outbox, hold_id: in
     return connection.execute(query, [hold_id, Priority.HIGH.value]).rowcount > 0
 
 
+@cache
 def _build_release_sql(outbox: Outbox) -> str:
     """Return an UPDATE that releases those messages of the query named ``waiting`` whose turn has come."""
     # With "=", the planner might scan all parked rows instead of using the primary key.
@@ -121,7 +126,7 @@ def _build_release_sql(outbox: Outbox) -> str:
 
 
 @cache
-def _build_release_unblocked_sql(outbox: Outbox) -> str:
+def _build_release_unblocked_sql(outbox: Outbox, release_sql: str | None = None) -> str:
     first = f"""SELECT m.id, m.ordering_key, m.ordering_seq FROM {outbox.table} m
         WHERE m.hold_id = {ORDERING_HOLD_ID} AND m.ordering_key > {{after}}
         ORDER BY m.ordering_key, m.ordering_seq LIMIT 1"""
@@ -131,47 +136,84 @@ def _build_release_unblocked_sql(outbox: Outbox) -> str:
             UNION ALL
             SELECT f.*, w.number + 1 FROM waiting w CROSS JOIN LATERAL ({first.format(after="w.ordering_key")}) f
             WHERE w.number < %(keys)s),
-        freed AS ({_build_release_sql(outbox)} RETURNING 1)
-        SELECT (SELECT count(*) FROM freed), count(*), max(w.ordering_key) FROM waiting w"""
+        freed AS ({release_sql or _build_release_sql(outbox)} RETURNING m.hold_id)
+        SELECT (SELECT count(*) FROM freed WHERE hold_id IS NULL), count(*), max(w.ordering_key) FROM waiting w"""
 
 
 def release_unblocked_messages(
-    connection: Connection[Any], outbox: Outbox, *, keys: int, after: str | None = None
+    connection: Connection[Any], outbox: Outbox, *, keys: int, after: str | None = None, release_sql: str | None = None
 ) -> tuple[int, str | None]:
     """Resume the messages that no longer have to wait for an earlier message.
 
     Each call checks one page of ordering keys. ``keys`` is the page size, and ``after`` is the pagination cursor.
+    ``release_sql`` replaces the UPDATE that checks the messages.
+
     Returns the number of resumed messages and the next cursor, which is None after the last page.
     """
     released, checked, last = connection.execute(
-        _build_release_unblocked_sql(outbox), {"keys": keys, "after": after or ""}
+        _build_release_unblocked_sql(outbox, release_sql), {"keys": keys, "after": after or ""}
     ).fetchall()[0]
     if checked < keys:
         return released, None
     return released, last
 
 
-def release_newest_messages(connection: Connection[Any], outbox: Outbox, *, limit: int) -> int:
-    """Check the ``limit`` newest messages of each priority that wait for another, and return how many were resumed."""
-    return connection.execute(
+def recheck_messages(
+    connection: Connection[Any], outbox: Outbox, ids: Collection[UUID], *, release_sql: str | None = None
+) -> int:
+    """Check the given messages as ``release_unblocked_messages()`` does, and return how many were resumed."""
+    rows = connection.execute(
         f"""WITH waiting AS MATERIALIZED (
-            SELECT m.* FROM unnest(ARRAY{[each.value for each in Priority]}::smallint[]) p (priority)
-            CROSS JOIN LATERAL (
-                SELECT m.id, m.ordering_key, m.ordering_seq FROM {outbox.table} m
-                WHERE m.hold_id = {ORDERING_HOLD_ID} AND m.priority = p.priority ORDER BY m.due_at DESC LIMIT %s) m)
-            {_build_release_sql(outbox)}""",
-        [limit],
-    ).rowcount
+                SELECT m.id, m.ordering_key, m.ordering_seq FROM {outbox.table} m WHERE m.id = ANY (%s::uuid[])),
+            freed AS ({release_sql or _build_release_sql(outbox)} RETURNING m.hold_id)
+            SELECT FROM freed WHERE hold_id IS NULL""",
+        [format_uuid_array(ids)],
+    )
+    return rows.rowcount
 
 
-def find_start_of_newest(connection: Connection[Any], outbox: Outbox, priority: Priority, *, limit: int) -> str | None:
-    """Return the due time from which at most ``limit`` messages wait for another, or None if no more wait in all."""
-    row = connection.execute(
-        f"""SELECT (m.due_at + interval '1 microsecond')::text FROM {outbox.table} m
-            WHERE m.hold_id = {ORDERING_HOLD_ID} AND m.priority = %s ORDER BY m.due_at DESC OFFSET %s LIMIT 1""",
-        [priority.value, limit],
-    ).fetchone()
-    return None if row is None else str(row[0])
+class FinishedKeys(NamedTuple):
+    """The ordering keys in which a message has become SENT or FAILED."""
+
+    keys: list[str]
+    next_ids: list[UUID]
+    """The first parked message of each key that has one."""
+    until: datetime
+    is_complete: bool
+    """False if too many messages have finished to read them all."""
+
+
+def find_finished_keys(
+    connection: Connection[Any], outbox: Outbox, *, since: datetime | None, limit: int
+) -> FinishedKeys:
+    """Read up to ``limit`` messages that have finished since the previous call, whose ``until`` is ``since``."""
+    # A dead letter that still blocks its key ends no wait.
+    key = "CASE WHEN NOT m.blocks THEN m.ordering_key END" if outbox.blocks else "m.ordering_key"
+    [row] = connection.execute(
+        f"""WITH periods AS MATERIALIZED (
+                SELECT coalesce(%(since)s, now() - interval '{max(_LAGS_SECONDS)} s') - lag * interval '1 s' AS since,
+                    now() - lag * interval '1 s' AS until
+                FROM unnest(ARRAY{list(_LAGS_SECONDS)}) lag),
+            finished AS MATERIALIZED (
+                SELECT m.ordering_key FROM periods p CROSS JOIN LATERAL (
+                    (SELECT {key} AS ordering_key FROM {outbox.table} m
+                    WHERE m.status = '{Status.FAILED}' AND m.failed_at > p.since AND m.failed_at <= p.until
+                    ORDER BY m.failed_at DESC LIMIT %(limit)s)
+                    UNION ALL
+                    (SELECT m.ordering_key FROM {outbox.table} m
+                    WHERE m.status = '{Status.SENT}' AND m.sent_at > p.since AND m.sent_at <= p.until
+                    ORDER BY m.sent_at DESC LIMIT %(limit)s)) m
+                LIMIT %(limit)s),
+            keys AS MATERIALIZED (SELECT DISTINCT ordering_key FROM finished WHERE ordering_key IS NOT NULL)
+            SELECT ARRAY(SELECT ordering_key FROM keys),
+                ARRAY(SELECT m.id FROM keys k CROSS JOIN LATERAL (
+                    SELECT m.id FROM {outbox.table} m
+                    WHERE m.hold_id = {ORDERING_HOLD_ID} AND m.ordering_key = k.ordering_key
+                    ORDER BY m.ordering_seq LIMIT 1) m),
+                now(), (SELECT count(*) FROM finished) < %(limit)s""",
+        {"since": since, "limit": limit},
+    ).fetchall()
+    return FinishedKeys(*row)
 
 
 # Asynchronous commit is safe: if a crash undoes the update, the relay releases the row.

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import time
+from concurrent.futures import ThreadPoolExecutor
+
 import psycopg
 import pytest
 
+from outbox_mail import emit
 from outbox_mail.errors import MigrationError
 from outbox_mail.operations.migrate import migrate
 from outbox_mail.operations.schema.role_script import build_roles_sql
 from tests.integration.tasks.downgrades import downgrade
-from tests.support.emails import insert_email
+from tests.support.emails import insert_email, insert_emails
 from tests.support.event_worker import Connection
 from tests.support.logins import build_role_url
 
@@ -57,3 +61,35 @@ def test_roles_get_the_column_without_the_role_script(connection: Connection, da
     for url in urls:
         with psycopg.connect(url) as restricted:
             restricted.execute("UPDATE outbox_event_deliveries SET waits_for = NULL WHERE waits_for = 1")
+
+
+@pytest.mark.release
+@pytest.mark.timeout(900)
+def test_migration_blocks_no_producer_at_a_million_rows(connection: Connection, database_url: str) -> None:
+    downgrade(database_url, "0020")
+    for _ in range(10):
+        insert_emails(connection, 100_000)
+    connection.execute(
+        """INSERT INTO outbox_event_deliveries (event_id, destination, type)
+            SELECT gen_random_uuid(), 'erp', 'order.placed' FROM generate_series(1, 1000000)"""
+    )
+    builds = set()
+
+    with ThreadPoolExecutor(1) as pool:
+        migration = pool.submit(migrate, database_url)
+        while not migration.done():
+            with connection.transaction():
+                # This is the lock that a producer needs. NOWAIT turns any wait for it into an error.
+                connection.execute("LOCK email_messages, outbox_events IN ROW EXCLUSIVE MODE NOWAIT")
+                insert_email(connection)
+                emit(connection, "order.placed", {}, entity=("order", 1))
+            builds.update(
+                connection.execute(
+                    "SELECT command FROM pg_stat_progress_create_index WHERE datname = current_database()"
+                )
+            )
+            time.sleep(0.01)
+        migration.result()
+
+    assert builds - {(None,)} == {("CREATE INDEX CONCURRENTLY",)}
+    assert read_validity(connection) == INDEXES
