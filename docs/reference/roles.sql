@@ -321,10 +321,13 @@ END IF;
 -- These columns exist from migration 0021, and the services also run without them.
 IF EXISTS (SELECT FROM pg_attribute WHERE attname = 'waits_for'
     AND attrelid IN ('outbox_events'::regclass, 'outbox_event_deliveries'::regclass)) THEN
+GRANT SELECT (waits_for) ON outbox_event_deliveries TO outbox_api;
+GRANT SELECT (waits_for) ON outbox_event_deliveries_archive TO outbox_api;
 GRANT SELECT (waits_for) ON outbox_event_deliveries TO outbox_relay;
 GRANT UPDATE (waits_for) ON outbox_event_deliveries TO outbox_relay;
-GRANT SELECT (waits_for) ON outbox_event_deliveries TO outbox_console;
 GRANT UPDATE (waits_for) ON outbox_event_deliveries TO outbox_console;
+GRANT SELECT (waits_for) ON outbox_event_deliveries TO outbox_support;
+GRANT SELECT (waits_for) ON outbox_event_deliveries_archive TO outbox_support;
 END IF;
 
 -- This table exists from migration 0018, and the services also run without it.

@@ -11,6 +11,7 @@ branch_labels = None
 depends_on = None
 
 # Any table may be missing, or already have the column and the indexes, for the reasons given in revision 0017.
+# outbox-mail migrate also runs this statement beforehand, so that it can index the column concurrently.
 ADD_COLUMN = """\
 DO $$
 DECLARE
@@ -23,13 +24,14 @@ BEGIN
     END IF;
     ALTER TABLE IF EXISTS outbox_event_deliveries_archive ADD COLUMN IF NOT EXISTS waits_for bigint;
 
-    -- The relay and the console get the column without running the role script again. Only they update is_replacing.
+    -- The roles cannot wait for the role script: those that show a delivery select all its columns, in any release.
+    -- Only the relay and the console update is_replacing.
     FOR command IN
-        SELECT 'GRANT SELECT (waits_for), UPDATE (waits_for) ON outbox_event_deliveries TO '
+        SELECT 'GRANT ' || privilege_type || ' (waits_for) ON ' || attrelid::regclass || ' TO '
             || coalesce(nullif(grantee, 0)::regrole::text, 'PUBLIC')
         FROM pg_attribute, aclexplode(attacl)
-        WHERE attrelid = to_regclass('outbox_event_deliveries') AND attname = 'is_replacing'
-            AND privilege_type = 'UPDATE'
+        WHERE attrelid IN (to_regclass('outbox_event_deliveries'), to_regclass('outbox_event_deliveries_archive'))
+            AND (attname, privilege_type) IN (('claims', 'SELECT'), ('is_replacing', 'UPDATE'))
     LOOP
         EXECUTE command;
     END LOOP;

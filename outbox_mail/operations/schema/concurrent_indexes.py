@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from runpy import run_path
 from typing import Any, Final
 
 import psycopg
@@ -16,7 +17,7 @@ from outbox_mail.operations.schema.migration_connection import (
     report_blocking_processes,
 )
 from outbox_mail.operations.schema.missing_tables import list_missing_tables
-from outbox_mail.operations.schema.revisions import LOCK_TIMEOUT_SECONDS, Revision
+from outbox_mail.operations.schema.revisions import LOCK_TIMEOUT_SECONDS, Revision, find_migrations_folder
 from outbox_mail.outbox.db.schema_location import QueryRunner
 
 _LANE_INDEX: Final = (
@@ -112,20 +113,16 @@ def prebuild_indexes(
 
 
 def _add_waits_for_column(connection: psycopg.Connection[Any], quoted_schema: str, lock_timeout_seconds: float) -> None:
-    """Add the column of revision 0021, which must be committed before it can be indexed concurrently.
-
-    Nothing uses the column until the revision has run. Retention requires the archive to have it too.
-    """
+    """Add the column of revision 0021, which must be committed before it can be indexed concurrently."""
+    revision = run_path(str(find_migrations_folder() / "versions" / "0021_index_lanes_and_waits.py"))
     try:
         with connection.transaction():
             # Unlike an index build, ALTER TABLE blocks others while it waits, so it gets the shorter timeout.
             connection.execute(
                 "SELECT set_config('lock_timeout', %s, true)", [format_lock_timeout(lock_timeout_seconds)]
             )
-            for table in ("outbox_event_deliveries", "outbox_event_deliveries_archive"):
-                connection.execute(
-                    f"ALTER TABLE IF EXISTS {quoted_schema}.{table} ADD IF NOT EXISTS waits_for bigint".encode()
-                )
+            connection.execute("SELECT set_config('search_path', %s, true)", [quoted_schema])
+            connection.execute(revision["ADD_COLUMN"])
     except psycopg.errors.LockNotAvailable as error:
         raise MigrationError(
             f"database: another transaction kept the event deliveries locked for over {lock_timeout_seconds:g} s; no "

@@ -116,7 +116,7 @@ _RECIPIENT_COLUMNS: Final = (
 )
 _RESPONSE_COLUMNS: Final = ("idempotency_key", "error_message", "provider_message_id", "outcomes")
 # Support staff cannot read the history, because a successful response often repeats the event's data.
-_DELIVERY_RESULT_COLUMNS: Final = (*_RESPONSE_COLUMNS, "unsent_claims", "lease_seconds")
+_DELIVERY_RESULT_COLUMNS: Final = (*_RESPONSE_COLUMNS, "unsent_claims", "lease_seconds", "waits_for")
 _EMIT_COLUMNS: Final = (
     "id",
     "type",
@@ -175,7 +175,7 @@ _TRANSITION_GRANTS: Final = (
     Grant("UPDATE", (EVENTS.table,), (*_TRANSITION_COLUMNS, "blocks", "history", "unsent_claims", "lease_seconds")),
 )
 # Needed to record what a parked delivery waits for, and to wake it.
-_WAKE_GRANTS: Final = (Grant(_READ, (EVENTS.table,), ("waits_for",)), Grant("UPDATE", (EVENTS.table,), ("waits_for",)))
+_UPDATE_WAITS: Final = Grant("UPDATE", (EVENTS.table,), ("waits_for",))
 
 _AUDIT_LOG: Final = ("outbox_journal",)
 # Omitting noted_at prevents backdated entries.
@@ -245,13 +245,13 @@ _PRODUCER: Final = (
 
 _RELAY: Final = (
     Grant(_READ, (MAIL.table,), (*_STATE_COLUMNS, *_EMAIL_COLUMNS)),
-    Grant(_READ, (EVENTS.table,), (*_STATE_COLUMNS, *_DELIVERY_COLUMNS)),
+    Grant(_READ, (EVENTS.table,), (*_STATE_COLUMNS, *_DELIVERY_COLUMNS, "waits_for")),
     Grant("UPDATE", _MESSAGES, _RELAY_UPDATE_COLUMNS),
     # Needed to release old dead letters when a destination switches to after_failure = "skip".
     Grant("UPDATE", (EVENTS.table,), ("blocks",)),
     # Needed to put a replacement in the place of the deliveries that it replaces.
     Grant("UPDATE", (EVENTS.table,), ("priority", "ordering_seq", "due_at", "is_replacing")),
-    *_WAKE_GRANTS,
+    _UPDATE_WAITS,
     # Needed to tell whether a destination has a required entity.
     Grant(_READ, _REMOTE_IDS, ("entity_type", "entity_id", "destination", "seq", "stale")),
     Grant("INSERT", (EVENTS.table,), (*_STATE_COLUMNS, *_DELIVERY_COLUMNS)),
@@ -328,7 +328,7 @@ _CONSOLE: Final = (
     Grant(_ALL, _REMOTE_IDS),
     *_TRANSITION_GRANTS,
     Grant("INSERT", (EVENTS.table,), (*_STATE_COLUMNS, *_DELIVERY_COLUMNS, "error_message", "history")),
-    *_WAKE_GRANTS,
+    _UPDATE_WAITS,
     # A replayed event replaces earlier ones again.
     Grant("UPDATE", (EVENTS.table,), ("is_replacing",)),
     Grant("UPDATE", (EVENTS.archive,), ("error_message", "outcomes", "history", "provider_message_id")),

@@ -93,3 +93,19 @@ def test_migration_blocks_no_producer_at_a_million_rows(connection: Connection, 
 
     assert builds - {(None,)} == {("CREATE INDEX CONCURRENTLY",)}
     assert read_validity(connection) == INDEXES
+
+
+@pytest.mark.parametrize("role", ["support", "api"])
+def test_readers_get_the_column_as_soon_as_it_exists(
+    connection: Connection, database_url: str, monkeypatch: pytest.MonkeyPatch, role: str
+) -> None:
+    url = build_role_url(role, database_url)
+    downgrade(database_url, "0020")
+    monkeypatch.setattr("alembic.command.upgrade", lambda *_: None)
+
+    migrate(database_url)
+
+    assert read_validity(connection) == {f"{name}_ahead": True for name in INDEXES}
+    with psycopg.connect(url) as reader:
+        reader.execute("SELECT waits_for FROM outbox_event_deliveries")
+        reader.execute("SELECT waits_for FROM outbox_event_deliveries_archive")
