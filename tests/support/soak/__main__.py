@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import gc
 import json
 import secrets
 import sys
@@ -86,4 +87,6 @@ def _log(line: str) -> None:
 
 
 if __name__ == "__main__":
+    # Scanning the imported modules would stop the fake servers for over 0.1 s at each full collection.
+    gc.freeze()
     sys.exit(main())
