@@ -24,7 +24,9 @@ class Failure(NamedTuple):
 class ChannelQueue:
     """The waiting messages of one channel. Callers must hold the pool's ``lock``."""
 
-    def __init__(self, pipeline: DeliveryPipeline, queue: MessageQueue, lock: threading.Lock) -> None:
+    def __init__(
+        self, pipeline: DeliveryPipeline, queue: MessageQueue, lock: threading.Lock, max_threads: int = 1
+    ) -> None:
         self.pipeline = pipeline
         self.queue = queue
         self.suspects: dict[UUID, QueuedMessage] = {}
@@ -32,12 +34,17 @@ class ChannelQueue:
         self.overfilled: set[Priority] = set()
         """The priorities at which messages were queued although there was no room."""
         self._room_found_at: dict[Priority, float] = {}
-        self.not_empty = threading.Condition(lock)
+        self.max_threads = max_threads
+        self.thread_count = 0
+        self.waking_count = 0
+        """The number of threads that have been started or woken, and have yet to look at the queue."""
+        self.idle_threads: dict[threading.Condition, None] = {}
+        """The condition on which each idle thread waits, in the order in which they became idle."""
         self.not_full = threading.Condition(lock)
         self.wake_at = math.inf
         """The time at which an idle thread will look at the queue again without being notified."""
         self.failure: Failure | None = None
-        """Set if the latest delivery raised an exception."""
+        """Set if the latest delivery raised an exception, or if the channel could not start its first thread."""
 
     def has_room(self, priority: Priority) -> bool:
         """Return whether another message of this priority fits."""
@@ -59,20 +66,31 @@ class ChannelQueue:
             self.not_full.wait(seconds)
         self._room_found_at[priority] = time.monotonic()
 
-    def wake_idle_thread(self) -> None:
-        """Wake one thread if a message could otherwise be overlooked. That thread wakes the next, if necessary."""
-        if self.queue.get_ready_at() < self.wake_at:
-            self.not_empty.notify()
+    def needs_thread(self) -> bool:
+        """Return whether a message is or becomes ready before any idle thread will look at the queue again."""
+        return self.queue.get_ready_at() < self.wake_at
 
-    def wait_while_idle(self) -> None:
-        """Block until a message may be ready."""
-        ready_at = self.queue.get_ready_at()
-        if ready_at >= self.wake_at:
-            self.not_empty.wait()
-            return
-        # One thread is enough to watch the clock.
-        self.wake_at = ready_at
-        self.not_empty.wait(max(0.0, ready_at - time.monotonic()))
+    def wake_idle_thread(self) -> None:
+        """Wake the thread that became idle last. If threads took turns, a trickle of messages would keep all alive."""
+        wakeup, _ = self.idle_threads.popitem()
+        self.waking_count += 1
+        wakeup.notify()
+
+    def wait_while_idle(self, wakeup: threading.Condition, timeout_seconds: float | None) -> None:
+        """Block the calling thread on its own condition, until it is woken or the timeout expires."""
+        self.idle_threads[wakeup] = None
+        wakeup.wait(timeout_seconds)
+        # The result of wait() would miss a notification that arrived just after the timeout.
+        if wakeup in self.idle_threads:
+            del self.idle_threads[wakeup]
+        else:
+            self.waking_count -= 1
+
+    def wait_until_ready(self, wakeup: threading.Condition) -> None:
+        """Block until a queued message may be ready. Meanwhile, no other thread needs to watch the clock."""
+        ready_at = self.wake_at = self.queue.get_ready_at()
+        self.wait_while_idle(wakeup, max(0.0, ready_at - time.monotonic()))
+        # Another thread may have taken over, to wait for an earlier time.
         if self.wake_at == ready_at:
             self.wake_at = math.inf
 

@@ -1,4 +1,26 @@
-"""The worker threads, which take queued messages and run them through their pipeline."""
+"""The worker threads, which take queued messages and run them through their pipeline.
+
+Threads
+    Celery's task threads, or the relay under ``outbox-mail run``, submit message ids. Each channel has its own sender
+    threads, which run ``_run_worker_loop()``. A sender starts when a message needs one and none is idle, and ends after
+    an idle minute. Monitors and health checks call in from their own threads.
+
+Locks
+    One lock guards every ``ChannelQueue``, the set of workers, the isolation schedule and the stopping flag. All
+    conditions share it. It is never held during a call to PostgreSQL, Redis or a provider. Health checks read copies
+    instead of taking it. Only its own thread changes a ``_Worker``.
+
+Invariants
+    - A queued message is unclaimed, so losing the queue loses nothing: the relay publishes its messages again.
+    - A message is in one place: the queue, the suspects or a worker. Whoever removes it for good tells its batch.
+    - A message that waits for a limit occupies no thread. One idle sender watches the clock for all of them.
+    - Senders wake in a chain. A submitter calls ``_wake_thread()`` once, and each sender that takes a message calls it
+      again before it sends. The chain stops at the first message that gets no slot.
+    - The limiter decides how many senders a provider or priority may occupy. The pool only caps their sum.
+    - A channel queues messages only once it has a sender, and keeps its last sender until shutdown. Its queue therefore
+      drains even if the system refuses further threads, and a channel with one thread always uses the same one.
+    - After ``shutdown()``, nothing is queued and no sender starts.
+"""
 
 from __future__ import annotations
 
@@ -9,8 +31,10 @@ import sys
 import threading
 import time
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
+from itertools import count
 from typing import Final
 from uuid import UUID
 
@@ -40,6 +64,10 @@ within a millisecond anyway.
 """
 _OBJECTS_PER_COLLECTION: Final = 10_000
 """The garbage collection threshold. At the default of 700, rescanning the threads' objects uses 3% of the CPU time."""
+_IDLE_SECONDS: Final = 60.0
+"""The time without a message after which a thread ends."""
+_START_ERROR_LOG_SECONDS: Final = 60.0
+"""The minimum interval between log entries about threads that could not be started."""
 _ISOLATION_POLL_SECONDS: Final = 0.25
 """How often idle threads check whether a suspected poison message can be started."""
 _MAX_WAIT_SECONDS: Final = 5.0
@@ -53,6 +81,18 @@ def optimize_python_for_threads() -> None:
     sys.setswitchinterval(_SWITCH_SECONDS)
     gc.set_threshold(_OBJECTS_PER_COLLECTION)
     limit_malloc_retention()
+
+
+def _close_django_connections() -> None:
+    """Close the connections that the application's code, such as a provider or template hook, opened in this thread.
+
+    They would otherwise outlive the thread until a full garbage collection, and never return to Django's pool.
+    """
+    django_db = sys.modules.get("django.db")
+    if django_db:
+        # Django may be imported but not configured.
+        with suppress(Exception):
+            django_db.connections.close_all()
 
 
 def _report_deferred(messages: Iterable[QueuedMessage], code: str) -> None:
@@ -74,11 +114,12 @@ def _make_messages(
     return [QueuedMessage(pipeline, DeliveryJob(id_), priority, batch, lane, now) for id_ in ids]
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class _Worker:
     """The state of one thread of the pool."""
 
     channel: ChannelQueue
+    wakeup: threading.Condition
     message: QueuedMessage | None = None
     next_message: QueuedMessage | None = None
     """The message that was reserved, and possibly claimed, while the current one was being recorded."""
@@ -96,7 +137,7 @@ class DeliveryThreadPool:
     def __init__(
         self, number: int, *, timeout_seconds: float, hangs_after_seconds: float, lease_seconds: float = math.inf
     ) -> None:
-        """Create the pool. A channel without thread limits gets ``number`` threads when it is first used.
+        """Create the pool. A channel without thread limits gets up to ``number`` threads.
 
         ``timeout_seconds`` is how long ``submit()`` waits for a full queue that accepts nothing. A thread is
         considered hung after spending ``hangs_after_seconds`` on one message. ``lease_seconds`` limits how long a
@@ -109,17 +150,18 @@ class DeliveryThreadPool:
         self._schedule = IsolationSchedule(lease_seconds)
         self._channels: Final[dict[int, ChannelQueue]] = {}
         """The channels in use, keyed by the ``id()`` of their ``DeliveryPipeline``."""
-        self._threads: Final[list[threading.Thread]] = []
-        self._workers: Final[list[_Worker]] = []
+        self._workers: Final[dict[_Worker, threading.Thread]] = {}
+        self._thread_numbers = count(1)
+        self._start_error_logged_at = -math.inf
 
     def start_channel(self, delivery: DeliveryPipeline, *, threads: int) -> None:
-        """Give a channel a fixed number of threads, before its first use.
+        """Set a channel's maximum number of threads, before its first use.
 
         Messages that meet a limit are parked in the database immediately, or after a brief wait if it is learned.
         """
         queue = MessageQueue(QUEUED_PER_THREAD * threads, -math.inf)
         with self._lock:
-            self._add_channel(delivery, queue, threads)
+            self._channels[id(delivery)] = ChannelQueue(delivery, queue, self._lock, threads)
 
     def submit(
         self, delivery: DeliveryPipeline, priority: Priority, ids: Sequence[UUID], batch: DeliveryBatch | None = None
@@ -192,7 +234,11 @@ class DeliveryThreadPool:
             thread = threading.Thread(
                 target=self._refuse_messages, args=(delivery, rest), name="unpublish", daemon=True
             )
-            thread.start()
+            try:
+                thread.start()
+            except RuntimeError:
+                self._refuse_messages(delivery, rest)
+                return
             if not delivery.database.is_stalled:
                 thread.join(_RETURN_WAIT_SECONDS)
 
@@ -206,7 +252,7 @@ class DeliveryThreadPool:
 
     def list_claims(self, delivery: DeliveryPipeline) -> list[Claim]:
         """Return the claims of the channel's messages that threads are still sending or recording."""
-        messages = [worker.message for worker in self._workers if worker.channel.pipeline is delivery]
+        messages = [worker.message for worker in self._workers.copy() if worker.channel.pipeline is delivery]
         return [message.job.claim for message in messages if message and isinstance(message.job.claim, Claim)]
 
     def describe_activity(self) -> str | None:
@@ -240,33 +286,55 @@ class DeliveryThreadPool:
             with self._lock:
                 rest = [*channel.queue.remove(lambda _: True), *channel.suspects.values()]
                 channel.suspects.clear()
-                channel.not_empty.notify_all()
+                while channel.idle_threads:
+                    channel.wake_idle_thread()
                 channel.not_full.notify_all()
             self._refuse_messages(channel.pipeline, rest)
 
     def wait_for_deliveries(self) -> None:
-        """Wait until all messages in flight are sent and recorded."""
-        for thread in self._threads:
+        """Wait until all messages in flight are sent and recorded. Call ``shutdown()`` first."""
+        for thread in self._workers.copy().values():
             thread.join()
         for channel in self._channels.copy().values():
             channel.pipeline.writer.wait_for_postponed_writes()
 
     def _get_channel(self, pipeline: DeliveryPipeline) -> ChannelQueue:
-        """Return the pipeline's channel, and start its threads on first use. The caller must hold the lock."""
+        """Return the pipeline's channel, and create it on first use. The caller must hold the lock."""
         channel = self._channels.get(id(pipeline))
         if channel is None:
             queue = MessageQueue(QUEUED_PER_THREAD * self._number, _MAX_WAIT_SECONDS)
-            channel = self._add_channel(pipeline, queue, self._count_threads(pipeline))
+            channel = ChannelQueue(pipeline, queue, self._lock, self._count_threads(pipeline))
+            self._channels[id(pipeline)] = channel
         return channel
 
-    def _add_channel(self, pipeline: DeliveryPipeline, queue: MessageQueue, threads: int) -> ChannelQueue:
-        channel = self._channels[id(pipeline)] = ChannelQueue(pipeline, queue, self._lock)
-        for _ in range(threads):
-            name = f"sender {len(self._threads) + 1}"
-            thread = threading.Thread(target=self._run_worker_loop, args=(channel,), name=name, daemon=True)
+    def _wake_thread(self, channel: ChannelQueue) -> None:
+        """Wake or start one thread if a message could otherwise be overlooked. The caller must hold the lock."""
+        if self._stopping or not channel.needs_thread():
+            return
+        if channel.idle_threads:
+            channel.wake_idle_thread()
+        # A thread that is already on its way continues the chain.
+        elif not channel.waking_count and channel.thread_count < channel.max_threads:
+            self._start_thread(channel)
+
+    def _start_thread(self, channel: ChannelQueue) -> bool:
+        """Start a thread, or return False if the system refuses. The caller must hold the lock."""
+        worker = _Worker(channel, threading.Condition(self._lock))
+        name = f"sender {next(self._thread_numbers)}"
+        thread = threading.Thread(target=self._run_worker_loop, args=(worker,), name=name, daemon=True)
+        try:
             thread.start()
-            self._threads.append(thread)
-        return channel
+        except (RuntimeError, MemoryError):
+            # The running threads carry on, and the next call of _wake_thread() tries again.
+            if time.monotonic() >= self._start_error_logged_at + _START_ERROR_LOG_SECONDS:
+                self._start_error_logged_at = time.monotonic()
+                extra = {"channel": channel.pipeline.channel.outbox.name, "threads": channel.thread_count}
+                _log.error("thread_start_failed", extra=extra)
+            return False
+        self._workers[worker] = thread
+        channel.thread_count += 1
+        channel.waking_count += 1
+        return True
 
     def _count_threads(self, pipeline: DeliveryPipeline) -> int:
         limiter = pipeline.dispatch.limiter
@@ -276,17 +344,19 @@ class DeliveryThreadPool:
         # The spare thread sorts new messages into lanes while every provider is busy.
         return limiter.total_threads + 1
 
-    def _run_worker_loop(self, channel: ChannelQueue) -> None:
-        worker, thread = _Worker(channel), threading.get_ident()
-        self._workers.append(worker)
+    def _run_worker_loop(self, worker: _Worker) -> None:
+        channel = worker.channel
+        with self._lock:
+            channel.waking_count -= 1
         while True:
             message = worker.next_message
             if message is None:
-                message = self._wait_for_message(channel, thread)
+                message = self._wait_for_message(worker)
             if message is None:
+                _close_django_connections()
                 return
             # The thread is already counted as busy. Replacing a dict value needs no lock.
-            self._schedule.started_at[thread] = time.monotonic()
+            self._schedule.started_at[worker] = time.monotonic()
             worker.message, worker.next_message = message, None
             try:
                 if message.lane is UNKNOWN_LANE:
@@ -336,20 +406,31 @@ class DeliveryThreadPool:
         if message.batch:
             message.batch.record(job.id, job.outcome or fallback)
 
-    def _wait_for_message(self, channel: ChannelQueue, thread: int) -> QueuedMessage | None:
+    def _wait_for_message(self, worker: _Worker) -> QueuedMessage | None:
+        """Return the worker's next message, or remove the worker from the pool and return None."""
+        channel, ends_at = worker.channel, time.monotonic() + _IDLE_SECONDS
         with self._lock:
-            self._schedule.finish_delivery(thread)
+            self._schedule.finish_delivery(worker)
             while not self._stopping:
-                message = self._start_next_message(channel, thread)
+                message = self._start_next_message(worker)
                 if message:
                     # Other messages wake the next thread once they have a slot, or all would ask for the same one.
                     if message.lane in {None, UNKNOWN_LANE} or message.job.is_isolated:
-                        channel.wake_idle_thread()
+                        self._wake_thread(channel)
                     return message
                 if self._is_isolating_poison_messages():
-                    channel.not_empty.wait(_ISOLATION_POLL_SECONDS)
+                    channel.wait_while_idle(worker.wakeup, _ISOLATION_POLL_SECONDS)
+                elif channel.needs_thread():
+                    channel.wait_until_ready(worker.wakeup)
+                elif time.monotonic() < ends_at:
+                    channel.wait_while_idle(worker.wakeup, ends_at - time.monotonic())
+                elif channel.thread_count == 1:
+                    channel.wait_while_idle(worker.wakeup, None)
                 else:
-                    channel.wait_while_idle()
+                    break
+            # The lock has been held since the queue was checked, so no submitter is counting on this thread.
+            channel.thread_count -= 1
+            del self._workers[worker]
         return None
 
     def _has_suspects(self) -> bool:
@@ -358,15 +439,15 @@ class DeliveryThreadPool:
     def _is_isolating_poison_messages(self) -> bool:
         return self._schedule.is_isolation_active or self._has_suspects()
 
-    def _start_next_message(self, channel: ChannelQueue, thread: int) -> QueuedMessage | None:
-        now = time.monotonic()
+    def _start_next_message(self, worker: _Worker) -> QueuedMessage | None:
+        channel, now = worker.channel, time.monotonic()
         if self._is_isolating_poison_messages():
             self._schedule.update_isolation_period(now, has_suspects=self._has_suspects())
         head = channel.queue.peek(now)
-        if head and self._schedule.try_start_normal_delivery(thread, now, head.priority):
+        if head and self._schedule.try_start_normal_delivery(worker, now, head.priority):
             channel.pop_message(head, now)
             return head
-        if channel.suspects and self._schedule.try_start_isolated_delivery(thread, now):
+        if channel.suspects and self._schedule.try_start_isolated_delivery(worker, now):
             most_urgent = min(channel.suspects.values(), key=lambda suspect: suspect.priority)
             return channel.suspects.pop(most_urgent.id)
         return None
@@ -415,7 +496,7 @@ class DeliveryThreadPool:
                     if overflow:
                         worker.overflow.append((overflow, message.lane))
                     channel.not_full.notify_all()
-                    channel.wake_idle_thread()
+                    self._wake_thread(channel)
             if is_stopping:
                 self._refuse_messages(pipeline, [message])
             return False
@@ -424,7 +505,7 @@ class DeliveryThreadPool:
             _log.error("worker_thread_failed", extra=describe_exception(error))
         if message is worker.message:
             with self._lock:
-                channel.wake_idle_thread()
+                self._wake_thread(channel)
         return True
 
     def _offer_slot(self, freed: Slot, worker: _Worker) -> None:
@@ -434,7 +515,7 @@ class DeliveryThreadPool:
             with self._lock:
                 worker.channel.queue.retry_now(freed)
                 if worker.next_message:
-                    worker.channel.wake_idle_thread()
+                    self._wake_thread(worker.channel)
         if not taken or taken.provider != freed.provider:
             worker.channel.pipeline.dispatch.hand_over_connection(freed)
 
@@ -478,14 +559,17 @@ class DeliveryThreadPool:
     def _queue_messages(
         self, channel: ChannelQueue, messages: Sequence[QueuedMessage], *, wakes_thread: bool = True
     ) -> bool:
-        """Queue the messages. Return False if the pool is shutting down. The caller must hold the lock."""
+        """Queue the messages. Return False if no thread would deliver them. The caller must hold the lock."""
         if self._stopping:
+            return False
+        if not channel.thread_count and not self._start_thread(channel):
+            channel.failure = Failure(time.monotonic(), is_outage=False)
             return False
         channel.queue.add(messages)
         # Messages take no room in a line that is at a limit.
         channel.not_full.notify_all()
         if wakes_thread:
-            channel.wake_idle_thread()
+            self._wake_thread(channel)
         return True
 
     def _refuse_messages(self, pipeline: DeliveryPipeline, messages: Sequence[QueuedMessage]) -> None:

@@ -127,7 +127,7 @@ def test_urgent_email_gets_the_next_free_slot(harness: DeliveryHarness, start: A
     batch = submit_batch(pool, harness.delivery, *enqueue_published(harness, 3))
     wait_until(lambda: gate.asked)
     submit_batch(pool, harness.delivery, urgent := harness.enqueue(), priority=Priority.HIGH)
-    wait_until(lambda: len(pool._channels[id(harness.delivery)].not_empty._waiters) == 1)
+    wait_until(lambda: len(pool._channels[id(harness.delivery)].idle_threads) == 1)
 
     gate.places.release(4)
 

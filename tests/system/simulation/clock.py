@@ -99,7 +99,7 @@ class VirtualClock:
         for module in ("thread_pool", "channel_queue"):
             patch.setattr(
                 f"outbox_mail.outbox.deliver.{module}.threading",
-                SimpleNamespace(**locks, Thread=self._make_thread, get_ident=threading.get_ident),
+                SimpleNamespace(**locks, Thread=self._make_thread),
             )
 
     def _make_thread(self, target, args=(), **_):
@@ -175,7 +175,8 @@ class _Condition(nullcontext):
         while self._waiters:
             self.notify()
 
-    def wait(self, timeout=math.inf):
+    def wait(self, timeout=None):
+        timeout = math.inf if timeout is None else timeout
         self._waiters.append(sleeper := _Sleeper(self._clock.now + max(timeout, _SHORTEST_SLEEP_SECONDS)))
         try:
             self._clock.suspend(sleeper)
