@@ -34,6 +34,7 @@ from typing import Any, Final
 
 from celery.concurrency.thread import TaskPool as Threads
 from celery.exceptions import CPendingDeprecationWarning
+from celery.worker import state
 from celery.worker.consumer import Consumer as CeleryConsumer
 from kombu.exceptions import KombuError
 
@@ -51,12 +52,25 @@ _PREFETCH_COUNT: Final = 4
 """The number of tasks that a worker prefetches. The rest stay in the broker, available to other workers."""
 _MAX_RUNNING_TASKS: Final = 20_000
 """The limit on running tasks, which only wait for their outcomes. The worker's queues fill up long before."""
+_IDLE_CHECK_SECONDS: Final = 60.0
+"""The interval at which an idle worker ends its task threads."""
 _OPTIONAL_TEXT_HEADERS: Final = ("shadow", "root_id", "parent_id", "group", "argsrepr", "kwargsrepr", "eta", "expires")
 
 # Operators may filter by this released logger name.
 _log = logging.getLogger(f"{__package__}.celery_compat")
 event_buffer_lock: Final = threading.Lock()
 """Before version 5.7, Celery drops the monitoring events that a thread adds to the buffer during a flush."""
+
+
+def end_idle_task_threads(pool: Threads) -> None:
+    """Replace the pool's executor if no task is running, because it would keep the threads of a burst forever.
+
+    Call this from the event loop, which is the only thread that submits tasks.
+    """
+    # At shutdown, Celery waits only for the tasks of the current executor.
+    if not state.reserved_requests:
+        previous, pool.executor = pool.executor, ThreadPoolExecutor(_MAX_RUNNING_TASKS, "task")
+        previous.shutdown(wait=False)
 
 
 class Consumer(CeleryConsumer):
@@ -69,6 +83,7 @@ class Consumer(CeleryConsumer):
 
     receive_failed = False
     """Whether receiving the latest valid task raised an internal error."""
+    _idle_timer: Any = None
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         problem = find_broker_version_problem()
@@ -87,9 +102,14 @@ class Consumer(CeleryConsumer):
         self.connection_errors = (*known, *MALFORMED_MESSAGE_ERRORS)
 
     def register_with_event_loop(self, hub: Any) -> None:
-        """Let ``call_soon()`` wake the event loop."""
+        """Let ``call_soon()`` wake the event loop, and schedule the end of idle task threads."""
         super().register_with_event_loop(hub)
         hub.add_reader(self._wakeup_reader, self._wakeup_reader.recv, 4096)
+        if isinstance(self.pool, Threads):
+            # This method runs again after each reconnection to the broker.
+            if self._idle_timer:
+                self._idle_timer.cancel()
+            self._idle_timer = hub.call_repeatedly(_IDLE_CHECK_SECONDS, end_idle_task_threads, self.pool)
 
     def call_soon(self, *args: Any, **kwargs: Any) -> Any:
         """Schedule a callback, such as an acknowledgement, and wake the event loop.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from pkgutil import resolve_name
 from types import SimpleNamespace
 from typing import Any
@@ -9,6 +10,7 @@ from typing import Any
 import pytest
 from celery import Celery
 from celery.bootsteps import CLOSE
+from celery.concurrency.thread import TaskPool
 from kombu.asynchronous import Hub
 
 
@@ -102,3 +104,22 @@ def test_scheduled_callback_wakes_the_event_loop(consumer: Any) -> None:
     read(*arguments)
     assert not hub.poller.poll(0)
     hub.close()
+
+
+@pytest.mark.usefixtures("consumer")
+def test_task_threads_end_only_while_no_task_is_running(monkeypatch: pytest.MonkeyPatch) -> None:
+    from tasks._consumer import end_idle_task_threads
+
+    pool, running = TaskPool(1), {"task"}
+    monkeypatch.setattr("celery.worker.state.reserved_requests", running)
+    thread = pool.executor.submit(threading.current_thread).result()
+
+    end_idle_task_threads(pool)
+    assert pool.executor.submit(threading.current_thread).result() is thread
+    running.clear()
+    end_idle_task_threads(pool)
+
+    thread.join(60)
+    assert not thread.is_alive()
+    assert pool.executor.submit(threading.current_thread).result() is not thread
+    pool.executor.shutdown()
