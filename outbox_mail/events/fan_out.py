@@ -13,7 +13,14 @@ from outbox_mail.events.destinations.config import DestinationConfig
 from outbox_mail.events.destinations.patterns import build_is_subscribed_sql, to_like_pattern
 from outbox_mail.events.recent_columns import RECENT_COLUMN_DEFAULTS_SQL
 from outbox_mail.events.replacement import HAS_REPLACEMENTS_SQL, ReplacementSweep, replace_deliveries
-from outbox_mail.events.routes import GAP_PREFIX, Subscription, list_routes, merge_routes, register_routes
+from outbox_mail.events.routes import (
+    GAP_PREFIX,
+    ROUTES_CHECKSUM_SQL,
+    RoutingTable,
+    Subscription,
+    list_routes,
+    merge_routes,
+)
 from outbox_mail.outbox.db.locks import AdvisoryLock
 from outbox_mail.outbox.holds.conditions import build_hold_is_active_sql
 from outbox_mail.outbox.holds.kinds import IS_THROTTLE
@@ -42,9 +49,13 @@ _LOCK: Final = f"""
     SELECT pg_try_advisory_xact_lock({AdvisoryLock.ROUTING}), set_config('synchronous_commit', 'off', true)"""
 
 # If the destination is stopped or throttled, create the delivery already parked so that the relay need not process it.
+# No index covers maintenance windows, so the holds are read once for all subscribers.
 _ACTIVE_HOLD: Final = f"""
-    SELECT h.id FROM outbox_event_holds h
-    WHERE h.scope = 'provider' AND h.value = d.name AND CASE WHEN {IS_THROTTLE}
+    WITH holds AS MATERIALIZED (
+        SELECT h.id, h.value, h.kind, h.starts_at, h.until, h.early_probe_at FROM outbox_event_holds h
+        WHERE h.scope = 'provider' AND h.value = ANY (%(names)s::text[]))
+    SELECT h.id FROM holds h
+    WHERE h.value = d.name AND CASE WHEN {IS_THROTTLE}
         THEN EXISTS (SELECT FROM outbox_event_deliveries w WHERE w.hold_id = h.id)
         ELSE {build_hold_is_active_sql("h")} AND h.early_probe_at IS NULL END
     ORDER BY {IS_THROTTLE}, h.id LIMIT 1"""
@@ -66,25 +77,27 @@ _SUBSCRIPTIONS: Final = f"""
 
 _IS_SUBSCRIBED: Final = build_is_subscribed_sql("b", "string_to_array(d.patterns, ' ')")
 
-# A route registered after the caller read the table must not miss events that were emitted after its registration.
-_ROUTES_UNCHANGED: Final = """
-    SELECT bool_and(r.destination || ' ' || r.fingerprint = ANY (%(versions)s))
-    FROM outbox_event_routes r WHERE r.retired_at IS NULL"""
-
-_FIND_WORK: Final = f"SELECT EXISTS (SELECT FROM outbox_events WHERE routed_at IS NULL), {HAS_REPLACEMENTS_SQL}"
+# The types select the subscriptions that are passed to _ROUTE, so it must take no event that committed in between.
+_FIND_WORK: Final = f"""
+    SELECT array_agg(e.position)::text, array_agg(DISTINCT e.type), {HAS_REPLACEMENTS_SQL}
+    FROM (SELECT position, type FROM outbox_events WHERE routed_at IS NULL ORDER BY position LIMIT %s) e"""
 
 _REPLACEMENT_IDS: Final = """ARRAY(
     SELECT i.id FROM inserted i WHERE i.event_id IN (
         SELECT b.id FROM batch b WHERE b.replaced_types <> '{}' OR b.retried_types <> '{}'))"""
 
 # This statement must not fail on any event's content, because that would block all later events.
+# It routes nothing if the routes have changed, because a new one must not miss events that were emitted after it.
 _ROUTE: Final = f"""
     WITH wanted AS MATERIALIZED ({_SUBSCRIPTIONS}),
+    routes AS MATERIALIZED (SELECT {ROUTES_CHECKSUM_SQL} = %(checksum)s AS are_current),
     batch AS MATERIALIZED (
         SELECT e.* FROM {RECENT_COLUMN_DEFAULTS_SQL} defaults CROSS JOIN LATERAL (
             SELECT e.id, e.position, e.type, e.priority, e.entity_type, e.entity_id, e.seq, e.trace_context,
                 e.created_at, e.related_entities IS NOT NULL AS has_related_entities, replaced_types, retried_types
-            FROM outbox_events e WHERE e.routed_at IS NULL AND ({_ROUTES_UNCHANGED})
+            FROM outbox_events e
+            WHERE e.routed_at IS NULL AND e.position = ANY (%(positions)s::bigint[])
+                AND (SELECT are_current FROM routes)
             ORDER BY e.position LIMIT %(limit)s) e),
     inserted AS (
         INSERT INTO outbox_event_deliveries (id, event_id, destination, type, priority, entity_type, entity_id,
@@ -100,7 +113,7 @@ _ROUTE: Final = f"""
     routed AS (
         UPDATE outbox_events e SET routed_at = statement_timestamp()
         WHERE e.id = ANY (ARRAY(SELECT b.id FROM batch b)) RETURNING 1)
-    SELECT count(*), {_REPLACEMENT_IDS} FROM routed"""
+    SELECT count(*), {_REPLACEMENT_IDS}, (SELECT are_current FROM routes) FROM routed"""
 
 # The relay's role cannot read event data, so it finds erased events in the audit log. Events from before a gap are
 # excluded by time, because retention may have removed their deliveries. Deliveries that were cancelled during the gap
@@ -155,32 +168,41 @@ def route_events(
     *,
     limit: int = BATCH_SIZE,
     sweep: ReplacementSweep | None = None,
+    table: RoutingTable | None = None,
 ) -> int:
     """Create a delivery row for each subscriber of each new event, and return the number of events processed.
 
     Registers the given destinations, then processes up to ``limit`` events, oldest first. Returns 0 if there are no
     active routes or another relay holds the routing lock. Superseded deliveries are replaced in the same transaction,
     so no worker sees a replacement before it has taken its place. ``sweep`` revisits earlier replacements if it is due.
+    ``table`` keeps the routes between calls, so that they are registered and read only after a change.
     """
-    [(has_events, has_replacements)] = connection.execute(_FIND_WORK).fetchall()
+    [(positions, types, has_replacements)] = connection.execute(_FIND_WORK, [limit]).fetchall()
     sweep = sweep or ReplacementSweep()
     needs_sweep = has_replacements and sweep.is_due
-    if not (has_events or needs_sweep):
+    if not (types or needs_sweep):
         return 0
-    register_routes(connection, destinations)
+    table = table or RoutingTable()
+    was_cached = table.checksum is not None and bool(table.subscriptions)
+    if not was_cached:
+        table.load(connection, destinations)
     with connection.transaction():
         if not _try_acquire_routing_lock(connection):
             return 0
         routed, replacement_ids = 0, []
-        routes = list_routes(connection)
-        if routes and has_events:
-            parameters = _build_routing_parameters(merge_routes(routes), limit)
-            parameters["versions"] = [f"{each.destination} {each.fingerprint}" for each in routes]
-            [(routed, replacement_ids)] = connection.execute(_ROUTE, parameters).fetchall()
+        if table.subscriptions and types:
+            parameters = _build_routing_parameters(table.find_candidates(types), limit)
+            parameters |= {"checksum": table.checksum, "positions": positions}
+            [(routed, replacement_ids, is_current)] = connection.execute(_ROUTE, parameters).fetchall()
+            if not is_current:
+                table.checksum = None
         if replacement_ids:
             replace_deliveries(connection, replacement_ids)
         if needs_sweep:
             sweep.advance(connection)
+    if was_cached and table.checksum is None:
+        # Try once more with the changed routes.
+        return route_events(connection, destinations, limit=limit, sweep=sweep, table=table)
     return routed
 
 
@@ -193,7 +215,7 @@ def create_backfill_deliveries(connection: Connection[Any], *, limit: int = BATC
     with connection.transaction():
         if not _try_acquire_routing_lock(connection):
             return False
-        for name, subscription in merge_routes(each for each in list_routes(connection) if each.backfilling).items():
+        for name, subscription in merge_routes(list_routes(connection, only_backfilling=True)).items():
             # The statement returns the last event of a full batch, and NULL at the end of the table.
             parameters = _build_routing_parameters({name: subscription}, limit)
             [(cursor, replacement_ids)] = connection.execute(_BACKFILL, parameters).fetchall()

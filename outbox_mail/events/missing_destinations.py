@@ -18,13 +18,15 @@ _REASON: Final = "No running worker has this destination in its destinations fil
 _PROBE_SECONDS: Final = 60
 
 # Workers of earlier releases do not report their destinations, so assume that they have all of them.
+# Usually a worker has every destination, which one comparison shows much sooner than a lookup for each.
 _WITH_MISSING: Final = f"""
     WITH workers AS MATERIALIZED (
         SELECT p.details -> '{HEARTBEAT_KEY}' AS routes FROM outbox_processes p
         WHERE p.kind = 'worker' AND {IS_RUNNING_SQL} AND p.details -> '{HEARTBEAT_KEY}' IS DISTINCT FROM '{{}}'),
     unserved AS MATERIALIZED (
         SELECT DISTINCT r.destination FROM outbox_event_routes r
-        WHERE NOT EXISTS (SELECT FROM workers w WHERE w.routes IS NULL OR w.routes ? r.destination)),
+        WHERE NOT EXISTS (SELECT FROM workers w WHERE w.routes ?& ARRAY(SELECT destination FROM outbox_event_routes))
+            AND NOT EXISTS (SELECT FROM workers w WHERE w.routes IS NULL OR w.routes ? r.destination)),
     missing AS MATERIALIZED (
         SELECT u.destination FROM unserved u CROSS JOIN LATERAL (
             SELECT FROM outbox_event_deliveries d

@@ -15,11 +15,10 @@ from outbox_mail.events.maintenance_holds import MaintenancePlanner
 from outbox_mail.events.missing_destinations import HAS_MISSING_SQL, pause_unconfigured_destinations
 from outbox_mail.events.replacement import HAS_REPLACEMENTS_SQL, ReplacementSweep
 from outbox_mail.events.routes import (
-    compute_route_fingerprints,
+    HAS_BACKFILLS_SQL,
+    ROUTES_CHECKSUM_SQL,
+    RoutingTable,
     describe_ignored_backfills,
-    list_routes,
-    merge_routes,
-    register_routes,
     retire_superseded_routes,
 )
 from outbox_mail.outbox.status import Status
@@ -39,21 +38,29 @@ _UNBLOCK: Final = f"""
     UPDATE outbox_event_deliveries SET blocks = false
     WHERE id = ANY (ARRAY({_FIND_BLOCKING} LIMIT {_UNBLOCK_BATCH_SIZE} FOR NO KEY UPDATE SKIP LOCKED))"""
 
-# Each ORDER BY selects a partial index, whatever the statistics say.
+# Visits each destination that has blocking dead letters once, and no other destination.
+# Here and below, each ORDER BY selects a partial index, whatever the statistics say.
+_HAS_DEAD_LETTERS_TO_UNBLOCK: Final = f"""EXISTS (
+    WITH RECURSIVE blocked (destination) AS (
+        SELECT ''::text
+        UNION ALL
+        SELECT n.destination FROM blocked b CROSS JOIN LATERAL (
+            SELECT d.destination FROM outbox_event_deliveries d
+            WHERE d.status = '{Status.FAILED}' AND d.blocks AND d.destination > b.destination
+            ORDER BY d.destination, d.ordering_key LIMIT 1) n)
+    SELECT FROM blocked b CROSS JOIN LATERAL (
+        SELECT FROM outbox_event_routes r
+        WHERE r.destination = b.destination AND r.retired_at IS NULL AND r.after_failure <> 'wait' LIMIT 1) r)"""
+
 ROUTING_STATE_SQL: Final = f"""CASE
     WHEN (SELECT true FROM outbox_events e WHERE e.routed_at IS NULL ORDER BY e.position LIMIT 1) THEN NULL
-    WHEN EXISTS (SELECT FROM outbox_event_routes r JOIN outbox_event_routes b USING (destination)
-        WHERE r.retired_at IS NULL AND b.backfill_cursor IS NOT NULL) THEN NULL
-    WHEN EXISTS (SELECT FROM outbox_event_routes r CROSS JOIN LATERAL (
-            SELECT FROM outbox_event_deliveries d
-            WHERE d.status = '{Status.FAILED}' AND d.blocks AND d.destination = r.destination
-            ORDER BY d.ordering_key LIMIT 1) d
-        WHERE r.retired_at IS NULL AND r.after_failure <> 'wait') THEN NULL
+    WHEN {HAS_BACKFILLS_SQL} THEN NULL
+    WHEN {_HAS_DEAD_LETTERS_TO_UNBLOCK} THEN NULL
     WHEN {HAS_MISSING_SQL} THEN NULL
     WHEN {HAS_REPLACEMENTS_SQL} THEN NULL
-    ELSE ARRAY(SELECT r.destination || ' ' || r.fingerprint FROM outbox_event_routes r WHERE r.retired_at IS NULL)
+    ELSE {ROUTES_CHECKSUM_SQL}
     END"""
-"""An expression that lists the active routes.
+"""An expression for the checksum of the active routes.
 
 It is NULL if there is an event to route, a backfill or replacement to continue, a dead letter to unblock, or a missing
 destination.
@@ -73,12 +80,14 @@ class EventRouter:
         self._refresh_at = self._refreshed_at = 0.0
         self._backfilling = False
         self._has_checked_backfills = False
-        self._settled_routes: set[str] | None = None
-        """The routes at the latest refresh, or None if their effect depends on which processes are running."""
+        self._table = RoutingTable()
+        self._windows: dict[str, Sequence[str]] = {}
+        self._settled_checksum: str | None = None
+        """The routes' checksum at the latest refresh, or None if their effect depends on the running processes."""
 
-    def check_for_work(self, state: Sequence[str] | None) -> bool:
+    def check_for_work(self, state: str | None) -> bool:
         """Return whether ``create_deliveries()`` may have anything to do, given the value of ``ROUTING_STATE_SQL``."""
-        if state is None or set(state) != self._settled_routes:
+        if state is None or state != self._settled_checksum:
             self._refresh_at = 0.0
             return True
         # A refresh would change nothing, so the next event need not wait for one.
@@ -95,31 +104,32 @@ class EventRouter:
             self._refreshed_at = time.monotonic()
             self._refresh_at = self._refreshed_at + _REFRESH_SECONDS
             self._sweep.is_due = True
-        routed = route_events(connection, self._destinations, sweep=self._sweep)
+        routed = route_events(connection, self._destinations, sweep=self._sweep, table=self._table)
         self._backfilling = self._backfilling and create_backfill_deliveries(connection)
         return routed == BATCH_SIZE or self._backfilling
 
     def _refresh_routes(self, connection: Connection[Any]) -> None:
-        routes = list_routes(connection)
-        active = {(each.destination, each.fingerprint) for each in routes}
-        has_several_versions = len(dict(active)) < len(active)
-        if has_several_versions or not active.issuperset(compute_route_fingerprints(self._destinations).items()):
-            register_routes(connection, self._destinations)
-            retire_superseded_routes(connection)
-            routes = list_routes(connection)
+        table = self._table
+        [(checksum,)] = connection.execute(f"SELECT {ROUTES_CHECKSUM_SQL}").fetchall()
+        if checksum != self._settled_checksum or checksum != table.checksum:
+            self._settled_checksum = None
+            table.load(connection, self._destinations)
+            if not table.is_settled and retire_superseded_routes(connection):
+                table.load(connection, self._destinations)
+            self._windows = {name: each.maintenance for name, each in table.subscriptions.items() if each.maintenance}
         if not self._has_checked_backfills:
             # Set first, so that a failure of this check cannot keep events from being routed.
             self._has_checked_backfills = True
             for advice in describe_ignored_backfills(connection, self._destinations):
                 _log.warning("backfill_ignored", extra={"advice": advice})
         pause_unconfigured_destinations(connection)
-        self._backfilling = any(each.backfilling for each in routes)
-        subscriptions = merge_routes(routes)
-        self._planner.sync_holds(connection, {name: each.maintenance for name, each in subscriptions.items()})
-        unblock_dead_letters(connection, [name for name, each in subscriptions.items() if not each.blocks])
-        self._settled_routes = None
-        if len(routes) == len(subscriptions):
-            self._settled_routes = {f"{each.destination} {each.fingerprint}" for each in routes}
+        [(self._backfilling, has_dead_letters)] = connection.execute(
+            f"SELECT {HAS_BACKFILLS_SQL}, {_HAS_DEAD_LETTERS_TO_UNBLOCK}"
+        ).fetchall()
+        self._planner.sync_holds(connection, self._windows)
+        if has_dead_letters:
+            unblock_dead_letters(connection, [name for name, each in table.subscriptions.items() if not each.blocks])
+        self._settled_checksum = table.checksum if table.is_settled else None
 
 
 def unblock_dead_letters(connection: Connection[Any], destinations: Sequence[str]) -> None:

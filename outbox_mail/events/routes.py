@@ -12,10 +12,12 @@ import logging
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
+from functools import cache
 from typing import Any, Final
 
 from psycopg import Connection
 from psycopg.rows import class_row
+from psycopg.types.json import Jsonb
 
 from outbox_mail.events.destinations.config import DestinationConfig
 from outbox_mail.events.destinations.patterns import build_is_subscribed_sql, to_like_pattern
@@ -38,26 +40,52 @@ GAP_PREFIX: Final = "gap "
 Such a row is never active. The period lasts from its ``retired_at`` to its ``registered_at``.
 """
 
+_CHECKSUM: Final = "coalesce(sum(hashtextextended(r.destination, hashtextextended(r.fingerprint, 0))), 0)::text"
+
+ROUTES_CHECKSUM_SQL: Final = f"(SELECT {_CHECKSUM} FROM outbox_event_routes r WHERE r.retired_at IS NULL)"
+"""An expression whose value changes when a route is registered, retired or renamed."""
+
+_IS_BACKFILLING: Final = """r.destination = ANY (ARRAY(
+    SELECT b.destination FROM outbox_event_routes b WHERE b.backfill_cursor IS NOT NULL))"""
+
+HAS_BACKFILLS_SQL: Final = (
+    f"EXISTS (SELECT FROM outbox_event_routes r WHERE r.retired_at IS NULL AND {_IS_BACKFILLING})"
+)
+"""A condition that is true while an active destination is catching up on past events."""
+
+# Reading a key of a large heartbeat decompresses all of it, so each is read once instead of once per route.
+_HEARTBEATS: Final = f"""
+    SELECT p.name, p.details -> '{HEARTBEAT_KEY}' AS routes FROM outbox_processes p WHERE {IS_RUNNING_SQL}"""
+
 _FIRST_CURSOR: Final = """'["", "", 0]'::jsonb"""
 
+_NEW_ROUTES: Final = """jsonb_to_recordset(%s) n (
+    destination text, fingerprint text, events text[], after_failure text, maintenance text[], backfill boolean)"""
+
 # The fingerprint is derived from the start of the gap, so processes that register concurrently record it only once.
-_RECORD_GAP: Final = f"""
+# This statement and the next insert in a fixed order, so that such processes do not deadlock.
+_RECORD_GAPS: Final = f"""
     INSERT INTO outbox_event_routes
         (destination, fingerprint, events, after_failure, maintenance, backfill_cursor, retired_at)
-    SELECT %(destination)s, '{GAP_PREFIX}' || extract(epoch FROM max(retired_at)), '{{}}', %(after_failure)s, '{{}}',
-        CASE WHEN %(backfill)s THEN {_FIRST_CURSOR} END, max(retired_at)
-    FROM outbox_event_routes WHERE destination = %(destination)s HAVING bool_and(retired_at IS NOT NULL)
-    ON CONFLICT DO NOTHING RETURNING retired_at"""
+    SELECT n.destination, '{GAP_PREFIX}' || extract(epoch FROM g.retired_at), '{{}}', n.after_failure, '{{}}',
+        CASE WHEN n.backfill THEN {_FIRST_CURSOR} END, g.retired_at
+    FROM {_NEW_ROUTES} CROSS JOIN LATERAL (
+        SELECT max(r.retired_at) AS retired_at FROM outbox_event_routes r
+        WHERE r.destination = n.destination HAVING bool_and(r.retired_at IS NOT NULL)) g
+    ORDER BY n.destination COLLATE "C"
+    ON CONFLICT DO NOTHING RETURNING destination, retired_at"""
 
 # Existing deliveries identify a destination that predates the routes table, which must not be backfilled.
+# OFFSET 0 keeps the planner from hashing all deliveries.
 _REGISTER: Final = f"""
-    INSERT INTO outbox_event_routes AS r (destination, fingerprint, events, after_failure, maintenance, backfill_cursor)
-    VALUES (%(destination)s, %(fingerprint)s, %(events)s, %(after_failure)s, %(maintenance)s,
-        CASE WHEN %(backfill)s
-            AND NOT EXISTS (SELECT FROM outbox_event_routes WHERE destination = %(destination)s)
-            AND NOT EXISTS (SELECT FROM outbox_event_deliveries
-                WHERE destination = %(destination)s AND status <> '{Status.FAILED}')
-        THEN {_FIRST_CURSOR} END)
+    INSERT INTO outbox_event_routes (destination, fingerprint, events, after_failure, maintenance, backfill_cursor)
+    SELECT n.destination, n.fingerprint, n.events, n.after_failure, n.maintenance,
+        CASE WHEN n.backfill
+            AND NOT EXISTS (SELECT FROM outbox_event_routes r WHERE r.destination = n.destination)
+            AND NOT EXISTS (SELECT FROM outbox_event_deliveries d
+                WHERE d.destination = n.destination AND d.status <> '{Status.FAILED}' OFFSET 0)
+        THEN {_FIRST_CURSOR} END
+    FROM {_NEW_ROUTES} ORDER BY n.destination COLLATE "C"
     ON CONFLICT (destination, fingerprint) DO UPDATE SET retired_at = NULL"""
 
 # A finished backfill leaves no record, so look for an event that it would have delivered, among the last 1,000 before
@@ -108,26 +136,29 @@ def build_route_processes_query(route: str) -> str:
 
     ``route`` is the alias of the routes table in the enclosing query.
     """
-    return f"""SELECT p.name FROM outbox_processes p
-        WHERE {IS_RUNNING_SQL} AND p.details -> '{HEARTBEAT_KEY}' ->> {route}.destination = {route}.fingerprint"""
+    return f"""WITH heartbeats AS MATERIALIZED ({_HEARTBEATS})
+        SELECT p.name FROM heartbeats p WHERE p.routes ->> {route}.destination = {route}.fingerprint"""
 
 
 def compute_route_fingerprints(destinations: Mapping[str, DestinationConfig]) -> dict[str, str]:
     """Return a hash of each destination's routing settings, excluding URLs, secrets and limits."""
     return {
-        name: hashlib.sha256(json.dumps(_extract_routing_settings(destination), sort_keys=True).encode()).hexdigest()[
-            :12
-        ]
-        for name, destination in destinations.items()
+        name: _compute_fingerprint(
+            tuple(each.events), each.after_failure, tuple(window.text for window in each.maintenance)
+        )
+        for name, each in destinations.items()
     }
 
 
-def _extract_routing_settings(destination: DestinationConfig) -> dict[str, Any]:
-    return {
-        "events": sorted(set(destination.events)),
-        "after_failure": destination.after_failure,
-        "maintenance": sorted({window.text for window in destination.maintenance}),
-    }
+# Every heartbeat needs the fingerprint of every destination.
+@cache
+def _compute_fingerprint(events: tuple[str, ...], after_failure: str, maintenance: tuple[str, ...]) -> str:
+    settings = _normalize_settings(events, after_failure, maintenance)
+    return hashlib.sha256(json.dumps(settings, sort_keys=True).encode()).hexdigest()[:12]
+
+
+def _normalize_settings(events: Iterable[str], after_failure: str, maintenance: Iterable[str]) -> dict[str, Any]:
+    return {"events": sorted(set(events)), "after_failure": after_failure, "maintenance": sorted(set(maintenance))}
 
 
 def register_routes(connection: Connection[Any], destinations: Mapping[str, DestinationConfig]) -> None:
@@ -138,15 +169,19 @@ def register_routes(connection: Connection[Any], destinations: Mapping[str, Dest
     if not destinations:
         return
     active = connection.execute("SELECT destination, fingerprint FROM outbox_event_routes WHERE retired_at IS NULL")
-    if missing := compute_route_fingerprints(destinations).items() - set(active):
-        # Use one transaction, so that a relay never sees only some of the routes. Sort to avoid deadlocks.
-        with connection.transaction():
-            for name, fingerprint in sorted(missing):
-                row = {"destination": name, "fingerprint": fingerprint, "backfill": destinations[name].backfill}
-                row |= _extract_routing_settings(destinations[name])
-                if (gap := connection.execute(_RECORD_GAP, row).fetchone()) and not destinations[name].backfill:
-                    _log.warning("route_gap_skipped", extra={"destination": name, "retired_at": gap[0].isoformat()})
-                connection.execute(_REGISTER, row)
+    missing = []
+    for name, fingerprint in compute_route_fingerprints(destinations).items() - set(active.fetchall()):
+        config = destinations[name]
+        settings = _normalize_settings(config.events, config.after_failure, (each.text for each in config.maintenance))
+        missing.append({"destination": name, "fingerprint": fingerprint, "backfill": config.backfill, **settings})
+    if not missing:
+        return
+    # Use one transaction, so that a relay never sees a gap without the route that ends it.
+    with connection.transaction():
+        for name, retired_at in connection.execute(_RECORD_GAPS, [Jsonb(missing)]).fetchall():
+            if not destinations[name].backfill:
+                _log.warning("route_gap_skipped", extra={"destination": name, "retired_at": retired_at.isoformat()})
+        connection.execute(_REGISTER, [Jsonb(missing)])
 
 
 def describe_ignored_backfills(connection: Connection[Any], destinations: Mapping[str, DestinationConfig]) -> list[str]:
@@ -187,18 +222,18 @@ def register_worker_routes(
     return details
 
 
-def retire_superseded_routes(connection: Connection[Any]) -> None:
-    """Deactivate routes that have been replaced by newer settings for the same destination.
+def retire_superseded_routes(connection: Connection[Any]) -> int:
+    """Deactivate routes that have been replaced by newer settings for the same destination, and count them.
 
     A route is deactivated only if no running process uses it and at least one running process uses a newer route.
     """
-    connection.execute(
+    return connection.execute(
         f"""UPDATE outbox_event_routes r SET retired_at = now()
             WHERE r.retired_at IS NULL AND NOT EXISTS ({build_route_processes_query("r")}) AND EXISTS (
                 SELECT FROM outbox_event_routes n
                 WHERE n.destination = r.destination AND n.id > r.id AND n.retired_at IS NULL
                     AND EXISTS ({build_route_processes_query("n")}))"""
-    )
+    ).rowcount
 
 
 def has_routes(connection: Connection[Any]) -> bool:
@@ -209,15 +244,15 @@ def has_routes(connection: Connection[Any]) -> bool:
     return bool(connection.execute("SELECT FROM outbox_event_routes LIMIT 1").rowcount)
 
 
-def list_routes(connection: Connection[Any]) -> list[Route]:
+def list_routes(connection: Connection[Any], *, only_backfilling: bool = False) -> list[Route]:
     """Return the active routes, sorted by destination name and then from oldest to newest."""
+    condition = f"AND {_IS_BACKFILLING}" if only_backfilling else ""
     with connection.cursor(row_factory=class_row(Route)) as cursor:
         return cursor.execute(
             f"""SELECT r.destination, r.fingerprint, r.events, r.after_failure, r.maintenance, r.registered_at,
-                    EXISTS (SELECT FROM outbox_event_routes b
-                        WHERE b.destination = r.destination AND b.backfill_cursor IS NOT NULL) AS backfilling,
+                    {_IS_BACKFILLING} AS backfilling,
                     ARRAY({build_route_processes_query("r")} ORDER BY p.name) AS processes
-                FROM outbox_event_routes r WHERE r.retired_at IS NULL ORDER BY r.destination, r.id"""
+                FROM outbox_event_routes r WHERE r.retired_at IS NULL {condition} ORDER BY r.destination, r.id"""
         ).fetchall()
 
 
@@ -249,3 +284,46 @@ def merge_routes(routes: Iterable[Route]) -> dict[str, Subscription]:
             maintenance=sorted({window for route in current for window in route.maintenance}),
         )
     return merged
+
+
+class RoutingTable:
+    """A relay's copy of the active routes, indexed so that an event costs nothing for a destination that ignores it.
+
+    The copy is current as long as ``checksum`` equals ``ROUTES_CHECKSUM_SQL``. Statements that rely on it check this.
+    """
+
+    def __init__(self) -> None:
+        self.checksum: str | None = None
+        self.subscriptions: dict[str, Subscription] = {}
+        self.is_settled = False
+        """False if the routes must be read again even though their checksum is unchanged."""
+        self._names_by_prefix: dict[str, list[str]] = {}
+        """The destinations, keyed by the text before the first wildcard of each of their patterns."""
+        self._prefix_lengths: set[int] = set()
+
+    def load(self, connection: Connection[Any], destinations: Mapping[str, DestinationConfig]) -> None:
+        """Register the relay's own destinations, and read the active routes."""
+        register_routes(connection, destinations)
+        routes = list_routes(connection)
+        # The checksum must describe these rows, and the table may have changed since they were read.
+        [(self.checksum,)] = connection.execute(
+            f"SELECT {_CHECKSUM} FROM unnest(%s::text[], %s::text[]) r (destination, fingerprint)",
+            [[each.destination for each in routes], [each.fingerprint for each in routes]],
+        ).fetchall()
+        self.subscriptions = merge_routes(routes)
+        # With several routes for a destination, its settings depend on which processes are running. And another process
+        # may have retired a route just after this one registered it.
+        active = {each.destination: each.fingerprint for each in routes}
+        has_own_routes = compute_route_fingerprints(destinations).items() <= active.items()
+        self.is_settled = len(active) == len(routes) and has_own_routes
+        self._names_by_prefix = {}
+        for name, subscription in self.subscriptions.items():
+            for pattern in subscription.events:
+                self._names_by_prefix.setdefault(pattern.partition("*")[0], []).append(name)
+        self._prefix_lengths = set(map(len, self._names_by_prefix))
+
+    def find_candidates(self, types: Iterable[str]) -> dict[str, Subscription]:
+        """Return the subscriptions that may match one of the event types. The caller must check their patterns."""
+        prefixes = {type_[:length] for type_ in types for length in self._prefix_lengths}
+        names = {name for prefix in prefixes for name in self._names_by_prefix.get(prefix, ())}
+        return {name: self.subscriptions[name] for name in sorted(names)}

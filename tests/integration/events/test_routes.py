@@ -13,7 +13,6 @@ import pytest
 from outbox_mail import emit
 from outbox_mail.config.maintenance_windows import parse_maintenance_window
 from outbox_mail.constants import Priority
-from outbox_mail.events import fan_out
 from outbox_mail.events.destinations.config import read_destinations
 from outbox_mail.events.fan_out import create_backfill_deliveries, route_events
 from outbox_mail.events.outbox import EVENTS
@@ -84,14 +83,14 @@ def test_a_route_registered_during_a_round_misses_nothing(
 ) -> None:
     def list_then_register(connection: Connection) -> list[Route]:
         routes = list_routes(connection)
-        monkeypatch.setattr(fan_out, "list_routes", list_routes)
+        monkeypatch.setattr("outbox_mail.events.routes.list_routes", list_routes)
         with psycopg.connect(database_url, autocommit=True) as other:
             register_routes(other, configure("crm", "stock.*"))
             emit(other, "stock.moved", {}, entity=("stock", 1))
         return routes
 
     emit(connection, "order.placed", {}, entity=("order", 1))
-    monkeypatch.setattr(fan_out, "list_routes", list_then_register)
+    monkeypatch.setattr("outbox_mail.events.routes.list_routes", list_then_register)
 
     assert route_events(connection, ERP) + route_events(connection, ERP) == 2
     assert connection.execute("SELECT FROM outbox_event_deliveries WHERE destination = 'crm'").rowcount == 1

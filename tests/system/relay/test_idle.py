@@ -14,7 +14,7 @@ import pytest
 from outbox_mail import emit
 from outbox_mail.config.maintenance_windows import parse_maintenance_window
 from outbox_mail.events.destinations.config import load_destinations
-from outbox_mail.events.routes import register_routes
+from outbox_mail.events.routes import ROUTES_CHECKSUM_SQL, register_routes
 from outbox_mail.outbox import relay_queries
 from outbox_mail.outbox.heartbeat import Heartbeat
 from outbox_mail.outbox.process_registry import record_heartbeat
@@ -147,10 +147,11 @@ def test_idle_destination_costs_one_statement_per_survey() -> None:
 
 def test_announced_event_after_a_pause_does_not_wait_for_a_refresh(events_broker, connection, monkeypatch):
     survey_channel = channel.survey_channel
-    list_routes_sql = "ARRAY(SELECT destination || ' ' || fingerprint FROM outbox_event_routes)"
 
     def survey_without_seeing_events(connection, outbox, *, finds_due, extra_sql):
-        return survey_channel(connection, outbox, finds_due=finds_due, extra_sql=list_routes_sql if extra_sql else None)
+        return survey_channel(
+            connection, outbox, finds_due=finds_due, extra_sql=ROUTES_CHECKSUM_SQL if extra_sql else None
+        )
 
     # These surveys take longer than the interval between refreshes.
     wait_for_surveys(44)
