@@ -322,7 +322,9 @@ class MailChannel:
             messages = cursor.execute(_SUMMARY_SQL, [format_uuid_array(ids)]).fetchall()
         for message in messages:
             domains = [parse_address_domain(text) for text in (*message.to, *message.cc, *message.bcc)]
-            if message.bound_to in routes.providers:
-                yield MessageRoute(message.id, (str(message.bound_to),), domains)
+            if message.bound_to is not None and message.bound_to in routes.providers:
+                yield MessageRoute(message.id, (message.bound_to,), domains, may_change=True)
             else:
-                yield MessageRoute(message.id, routes.select_providers(message, domains), domains)
+                # Suppression and the staging rules change the recipients, on which a route may depend.
+                may_change = (self.staging is not None or len(set(domains)) > 1) and routes.depends_on_recipients
+                yield MessageRoute(message.id, routes.select_providers(message, domains), domains, may_change)

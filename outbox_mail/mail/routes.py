@@ -136,6 +136,11 @@ class ProviderRoutes:
         """Whether an email can miss every rule, and so reach a provider that a rule selects for other email."""
         return len(self.providers) > 1 and bool(self.rules) and not any(rule.is_catch_all for rule in self.rules)
 
+    @property
+    def depends_on_recipients(self) -> bool:
+        """Whether any rule tests the domains of the recipients."""
+        return any("recipient_domains" in rule.conditions for rule in self.rules)
+
     def with_default_senders(self, find_default_sender: Callable[[str], str]) -> ProviderRoutes:
         """Return routes in which ``sender_domains`` also matches the From address of a template, or the default one."""
         if not any("sender_domains" in rule.conditions for rule in self.rules):

@@ -30,8 +30,11 @@ from outbox_mail.outbox.claim_conditions import (
 )
 from outbox_mail.outbox.failure_events import build_emission_sql, has_failure_subscriber
 from outbox_mail.outbox.holds.conditions import (
+    IS_DUE_FOR_PROBE,
+    build_batch_holds_sql,
     build_blocking_hold_sql,
     build_hold_matches_sql,
+    build_provider_failures_sql,
     build_provider_holds_sql,
     build_seconds_until_maintenance_sql,
 )
@@ -53,12 +56,12 @@ from outbox_mail.outbox.transition_sql import build_guard_sql, build_set_clause
 _DUE_AT_IGNORES_SEND_AT: Final = "coalesce(m.send_at > now() AND m.due_at <= m.created_at, false)"
 
 
-def _build_claimable_sql(outbox: Outbox) -> str:
+def _build_claimable_sql(outbox: Outbox, holds: str = "batch_holds") -> str:
     return f"""m.hold_id IS NULL AND {build_guard_sql(status.CLAIM)} AND m.due_at <= now()
           AND NOT {_DUE_AT_IGNORES_SEND_AT}
           AND (m.expires_at IS NULL OR m.expires_at > now())
           AND {build_predecessors_finished_sql(outbox)}
-          AND NOT EXISTS (SELECT FROM {outbox.holds} h WHERE {build_hold_matches_sql(outbox)})"""
+          AND NOT EXISTS (SELECT FROM {holds} h WHERE {build_hold_matches_sql(outbox)})"""
 
 
 @cache
@@ -73,7 +76,13 @@ def _build_claim_sql(outbox: Outbox, *, wait_for_lock: bool, isolated: bool = Fa
     if outbox.tracks_calls:
         lease = f", lease_seconds = (%(leases)s::jsonb ->> m.{outbox.route})::float8"
     not_suspect = "" if isolated else f"AND NOT {IS_SUSPECT}"
+    if outbox.route:
+        claimable += f" AND (m.{outbox.route} = ANY (%(providers)s::text[])) IS NOT FALSE"
+        has_due_probes = "false"
+    else:
+        has_due_probes = f"EXISTS (SELECT FROM {outbox.holds} h WHERE {IS_DUE_FOR_PROBE})"
     return f"""
+        WITH batch_holds AS MATERIALIZED ({build_batch_holds_sql(outbox)})
         UPDATE {outbox.table} m
         SET {build_set_clause(status.CLAIM)}, claims = m.claims + 1,
             at_most_once = m.{outbox.route or outbox.kind} = ANY (%(at_most_once)s), staging = %(staging)s{lease}
@@ -85,8 +94,8 @@ def _build_claim_sql(outbox: Outbox, *, wait_for_lock: bool, isolated: bool = Fa
           m.expires_at IS NOT NULL AS expires,
           CASE WHEN m.bound_until > now() THEN m.provider END AS bound_to,
           {build_seconds_until_maintenance_sql(outbox)} AS held_in_seconds,
-          (SELECT jsonb_object_agg(r.provider, r.failed_at) FROM outbox_provider_records r
-            WHERE r.channel = '{outbox.name}' AND r.failed_at IS NOT NULL) AS provider_failures,
+          {has_due_probes} AS has_due_probes,
+          {build_provider_failures_sql(outbox)} AS provider_failures,
           {build_provider_holds_sql(outbox)} AS provider_holds"""
 
 
@@ -96,6 +105,7 @@ def claim_messages(
     ids: Sequence[UUID],
     *,
     provider: str | None,
+    providers: Sequence[str] | None = None,
     at_most_once: Sequence[str] = (),
     staging: str | None = None,
     wait_for_lock: bool = False,
@@ -107,10 +117,17 @@ def claim_messages(
     Messages that are not ready for delivery are skipped. Locked messages are skipped unless ``wait_for_lock`` is
     true, and suspected poison messages are skipped unless ``isolated`` is true. The ``claims`` column is incremented
     as a fencing token. ``at_most_once`` lists kinds of message, or providers if each row names its provider.
+
+    ``provider`` is the name of the only provider, if there is just one. Otherwise, ``providers`` lists those that the
+    messages may use. The rows carry the holds and failures of these providers only. If each row names its provider, it
+    carries that provider's, and is skipped if ``providers`` is given and does not list it.
     """
+    if provider and not outbox.route:
+        providers = [provider]
     parameters = {
         "ids": format_uuid_array(ids),
         "only_provider": provider,
+        "providers": None if providers is None else list(providers),
         "at_most_once": list(at_most_once),
         "staging": staging,
         "leases": Jsonb(lease_seconds_by_provider or {}),
@@ -129,7 +146,7 @@ def claim_messages(
 def _build_failed_claim_sql(outbox: Outbox) -> str:
     return f"""
         WITH looked AS (
-            SELECT m.status, {IS_SUSPECT} AND {_build_claimable_sql(outbox)} AS suspect
+            SELECT m.status, {IS_SUSPECT} AND {_build_claimable_sql(outbox, outbox.holds)} AS suspect
             FROM {outbox.table} m WHERE m.id = %(id)s),
         unpublished AS (
             UPDATE {outbox.table} m

@@ -1,4 +1,4 @@
-"""Helpers for tests that end a hold and have no relay to publish its messages."""
+"""Helpers for tests that create holds, or that end one and have no relay to publish its messages."""
 
 from __future__ import annotations
 
@@ -18,3 +18,16 @@ def release_ended_holds(connection: Connection[Any], outbox: Outbox) -> int:
                 AND NOT EXISTS (SELECT FROM {outbox.holds} h WHERE h.id = m.hold_id AND h.kind = 'pace')""",
         [list(parking.find_backlogs(connection, outbox))],
     ).rowcount
+
+
+def open_breakers(connection: Connection[Any], outbox: Outbox, providers: list[str]) -> None:
+    """Give each provider a recent failure and an open circuit breaker, whose probe is due in an hour."""
+    connection.execute(
+        f"""INSERT INTO {outbox.holds} (scope, value, kind, reason, held_by, probe_seconds, probe_at)
+            SELECT 'provider', unnest(%s::text[]), 'breaker', 'down', 'test', 3600, now() + interval '1 hour'""",
+        [providers],
+    )
+    connection.execute(
+        "INSERT INTO outbox_provider_records (channel, provider, failed_at) SELECT %s, unnest(%s::text[]), now()",
+        [outbox.name, providers],
+    )

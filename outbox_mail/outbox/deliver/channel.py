@@ -42,6 +42,8 @@ class MessageRoute(NamedTuple):
     id: UUID
     providers: Sequence[str]
     domains: Sequence[str] = ()
+    may_change: bool = False
+    """Whether the message may have other providers once it has been prepared, or after some time."""
 
 
 @runtime_checkable

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import math
 import re
-from collections.abc import Callable, Sequence
+import time
+from collections.abc import Callable, Container, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final, TypeVar
@@ -16,6 +18,12 @@ from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.deliver.claimed_row import ClaimedMessage
 from outbox_mail.outbox.deliver.group_commit import GroupCommit
 from outbox_mail.outbox.holds import circuit_breaker, provider_records
+from outbox_mail.outbox.holds.conditions import (
+    IS_DUE_FOR_PROBE,
+    build_batch_holds_sql,
+    build_provider_failures_sql,
+    build_provider_holds_sql,
+)
 from outbox_mail.outbox.holds.provider_records import LockedProviderRecord
 from outbox_mail.outbox.policy.failures import FailurePolicy, record_reply, record_success
 from outbox_mail.outbox.policy.model import (
@@ -25,20 +33,22 @@ from outbox_mail.outbox.policy.model import (
     PolicyUpdate,
     ProbePolicy,
 )
-from outbox_mail.outbox.records import AttemptFailure, Outbox
+from outbox_mail.outbox.records import AttemptFailure, Outbox, format_uuid_array
 from outbox_mail.outbox.signals import Signals
 
 T = TypeVar("T")
 _Change = Callable[[LockedProviderRecord], Any]
 _Result = tuple[Any, int | None]
 
+_REMOVED_CHECK_SECONDS: Final = 10.0
+"""The minimum interval between searches for the circuit breakers of providers that are no longer configured."""
 _LOCAL_PART: Final = re.compile(r"(?:\"[^\"]*\"|[^\s<>\"'(),:;@]+)@")
 
 
 class CircuitBreakers:
     """Manages the circuit breakers of a channel's providers.
 
-    The class is thread-safe. It runs no database queries as long as every send succeeds.
+    The class is thread-safe. It runs no database queries while every send succeeds and every breaker is closed.
     """
 
     def __init__(
@@ -51,6 +61,33 @@ class CircuitBreakers:
         self._groups: dict[str, GroupCommit[_Change, _Result]] = {}
         self._reported: dict[str, str | None] = {}
         """Maps each provider to the time of the last failure that this process has seen it recover from."""
+        self._removed_check_at = -math.inf
+
+    def load_holds(self, message: ClaimedMessage, providers: Sequence[str]) -> ClaimedMessage:
+        """Return the message with the holds and failures of these providers, instead of those that its claim read."""
+        sql = f"""WITH batch_holds AS ({build_batch_holds_sql(self._outbox)})
+            SELECT {build_provider_holds_sql(self._outbox)}, {build_provider_failures_sql(self._outbox)}
+            FROM unnest(%(ids)s::uuid[]) m (id)"""
+        parameters = {"ids": format_uuid_array([message.id]), "providers": list(providers)}
+        try:
+            [(holds, failures)] = self._database.write_with_retries(
+                lambda connection: connection.execute(sql, parameters).fetchall()
+            )
+        except Exception as error:
+            # The message is not at fault, so this must not count as an attempt.
+            text = f"could not check whether the providers are on hold ({type(error).__name__}). Run outbox-mail doctor"
+            raise DeliveryError("internal_error", text, error_class=ErrorClass.UNAVAILABLE) from error
+        return replace(message, provider_holds=holds, provider_failures=failures)
+
+    def find_removed_providers(self, configured: Container[str]) -> list[str]:
+        """Return the providers that are due for a probe but not configured, or none if it has searched recently."""
+        # Two threads may both pass this check, which only repeats the query.
+        if time.monotonic() < self._removed_check_at:
+            return []
+        self._removed_check_at = time.monotonic() + _REMOVED_CHECK_SECONDS
+        sql = f"SELECT h.value FROM {self._outbox.holds} h WHERE {IS_DUE_FOR_PROBE}"
+        rows = self._database.write_with_retries(lambda connection: connection.execute(sql).fetchall())
+        return [name for (name,) in rows if name not in configured]
 
     def admit_probe_message(self, provider: str, attempt: DeliveryAttempt) -> bool:
         """Return whether the message may be sent to test a provider whose circuit breaker is open."""

@@ -50,9 +50,9 @@ class ClaimedMessage:
     bound_to: str | None = None
     """The provider that the next attempt must use, because it may already have accepted the message."""
     provider_holds: Sequence[Sequence[Any]] | None = None
-    """The active provider holds, as raw values for ``ProviderHold``."""
+    """The active holds on the providers that the message may use, as raw values for ``ProviderHold``."""
     provider_failures: Mapping[str, str] | None = None
-    """Maps each provider to the time of its latest failure, unless a send has succeeded since."""
+    """Maps each of those providers to the time of its latest failure, unless a send has succeeded since."""
     failure_history: object = None
     """The raw JSON of the ``failure_history`` column. Parse it with ``provider_records.parse_failure_history``."""
 

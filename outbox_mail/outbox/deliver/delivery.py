@@ -178,6 +178,8 @@ class DeliveryPipeline:
         started_at = None
         try:
             message, prepared, suppressed = self._prepare(claim, message)
+            if len(self.dispatch.providers) > 1 and not self.channel.outbox.route:
+                message = self.dispatch.load_missing_holds(job, message, prepared)
             request = SendRequest(job, message, prepared, partial(self._build_delivery_attempt, message, prepared))
             started_at = time.monotonic()
             if suppressed and not prepared.recipients:
@@ -196,7 +198,7 @@ class DeliveryPipeline:
             self._recorder.record_final_failure(job, message, failure)
             return
         self._record(request, sent, suppressed, time.monotonic() - started_at)
-        self.dispatch.update_circuit_breakers(request, sent)
+        self.dispatch.update_circuit_breakers(request, sent, has_due_probes=claim.row["has_due_probes"])
 
     def _prepare(
         self, claim: Claim, message: ClaimedMessage

@@ -114,6 +114,20 @@ class Dispatcher:
         """The name of the only provider, or None if there are several."""
         return self.routes.providers[0] if len(self.providers) == 1 else None
 
+    def load_missing_holds(
+        self, job: DeliveryJob, message: ClaimedMessage, prepared: PreparedMessage
+    ) -> ClaimedMessage:
+        """Return the message with the holds on all providers that it may use.
+
+        The claim reads those of the expected providers. A suppressed or redirected recipient can change the route.
+        """
+        providers = self.routes.select_providers(message, prepared.recipients)
+        if message.bound_to is not None and message.bound_to in self.providers:
+            providers = (message.bound_to,)
+        if providers == job.providers:
+            return message
+        return self.breakers.load_holds(message, providers)
+
     def send(
         self, request: SendRequest, deadline: Deadline, is_cancelled: Callable[[], bool] = lambda: False
     ) -> DispatchResult:
@@ -170,8 +184,11 @@ class Dispatcher:
             return None
         return seconds
 
-    def update_circuit_breakers(self, request: SendRequest, sent: DispatchResult) -> None:
-        """Update the providers' circuit breakers after the outcome of a message has been stored."""
+    def update_circuit_breakers(self, request: SendRequest, sent: DispatchResult, *, has_due_probes: bool) -> None:
+        """Update the providers' circuit breakers after the outcome of a message has been stored.
+
+        ``has_due_probes`` says whether the claim saw a circuit breaker, of any provider, that is due for a test.
+        """
         message, build_attempt = request.message, request.build_attempt
         if sent.result is None or not was_any_recipient_accepted(sent.result):
             return
@@ -179,14 +196,19 @@ class Dispatcher:
         is_recorded = isinstance(sent.error, ProviderError) and not is_message_specific(classify_error(sent.error))
         if not is_recorded and self.breakers.should_report_success(sent.provider, message):
             self.breakers.record_success(sent.provider, build_attempt(sent.provider))
+        removed = self.breakers.find_removed_providers(self.providers) if has_due_probes else []
         for name, hold in message.get_holds().items():
-            if name not in self.providers:
-                # The provider was removed from the settings, so no probe would ever close its circuit.
-                if hold.may_probe and self.breakers.admit_probe_message(name, build_attempt(name)):
-                    self.breakers.record_success(name, build_attempt(name))
-            elif name != sent.provider and hold.state == "probe":
+            if hold.state != "probe" or name == sent.provider:
+                continue
+            if name in self.providers:
                 # This message was parked, so the provider that accepted it is new or has recovered.
                 self.breakers.reroute_waiting_messages()
+            else:
+                removed.append(name)
+        # No probe would ever close the circuit of a provider that was removed from the settings.
+        for name in removed:
+            if self.breakers.admit_probe_message(name, build_attempt(name)):
+                self.breakers.record_success(name, build_attempt(name))
 
     def note_call(self, job: DeliveryJob, outcome: SendResult | Exception, started_at: float) -> None:
         """Note on the job that a provider was called, and describe the call if the channel keeps a history."""

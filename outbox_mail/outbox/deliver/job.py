@@ -34,6 +34,8 @@ class DeliveryJob:
     id: UUID
     is_isolated: bool = False
     """Whether no other delivery is running in the process, which allows claiming a suspected poison message."""
+    providers: Sequence[str] = ()
+    """The providers that the message is expected to use, or none if they were not looked up before the claim."""
     slot: Slot | None = None
     """The permission of the rate limiter, obtained before the claim."""
     claim: Claim | NotClaimed | None = None

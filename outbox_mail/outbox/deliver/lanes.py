@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import logging
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from uuid import UUID
 
 import psycopg
@@ -12,17 +13,36 @@ from psycopg import Connection
 
 from outbox_mail.errors import DatabaseUnavailableError, get_error_class_name
 from outbox_mail.outbox import relay_queries
+from outbox_mail.outbox.deliver.channel import MessageRoute
 from outbox_mail.outbox.deliver.delivery import DeliveryPipeline
 from outbox_mail.outbox.deliver.message_queue import UNKNOWN_LANE
 from outbox_mail.outbox.deliver.row_locks import RowLockedError
 from outbox_mail.outbox.holds import parking
+from outbox_mail.outbox.holds.conditions import build_hold_is_active_sql
+from outbox_mail.outbox.holds.kinds import IS_DELIBERATE, STOPS_MESSAGES
 from outbox_mail.outbox.limits.rate_limiter import Lane
+from outbox_mail.outbox.records import Outbox
 
 _TIMEOUT_SECONDS: Final = 60.0
 """The timeout for retrying a query while the database is unavailable."""
 _MAX_NAME_CHARS: Final = 1000
 
 _log = logging.getLogger(__name__)
+
+
+class Placement(NamedTuple):
+    """Where an unclaimed message waits."""
+
+    lane: Lane | None = None
+    providers: Sequence[str] = ()
+    """All providers of the message. Its lane leaves out those that are on hold."""
+    is_parked: bool = False
+    """Whether the message was parked in the database, so that the worker has nothing more to do with it."""
+
+
+class _Pause(NamedTuple):
+    ends_at: float
+    id: int
 
 
 def get_common_lane(pipeline: DeliveryPipeline) -> Lane | None:
@@ -35,22 +55,26 @@ def get_common_lane(pipeline: DeliveryPipeline) -> Lane | None:
     return None
 
 
-def find_lanes(pipeline: DeliveryPipeline, ids: Sequence[UUID]) -> Mapping[UUID, Lane]:
-    """Return the lane of each message. A message without one is claimed at once, and meets its limits afterwards."""
-    dispatch, outbox = pipeline.dispatch, pipeline.channel.outbox
+def find_lanes(pipeline: DeliveryPipeline, ids: Sequence[UUID]) -> Mapping[UUID, Placement]:
+    """Find the lane of each message, and park those whose providers are all paused.
 
-    def read_lanes(connection: Connection[Any]) -> dict[UUID, Lane]:
-        # A provider on hold has free slots, which would let its messages bypass the limits of their fallback.
-        can_fail_over = not outbox.has_destinations and dispatch.only_provider_name is None
-        held = parking.list_held_providers(connection, outbox) if can_fail_over else ()
+    A message without a lane is claimed at once, and meets its limits afterwards.
+    """
+    dispatch, outbox = pipeline.dispatch, pipeline.channel.outbox
+    # Otherwise the relay knows each message's provider, and parks the message itself.
+    can_fail_over = not outbox.has_destinations and dispatch.only_provider_name is None
+
+    def read_lanes(connection: Connection[Any]) -> dict[UUID, Placement]:
+        routes = [each for each in pipeline.channel.find_routes(connection, dispatch.routes, ids) if each.providers]
+        held = _find_held_providers(connection, outbox, routes) if can_fail_over else {}
+        parked = _park_paused_messages(connection, outbox, routes, held) if held else ()
         found = {}
-        for id_, providers, domains in pipeline.channel.find_routes(connection, dispatch.routes, ids):
-            available = [name for name in providers if name not in held]
-            if available:
-                found[id_] = dispatch.limiter.make_lane(available, domains)
-            elif providers:
-                # All are on hold, but the message may still be sent as a probe, or if its provider is only slowed.
-                found[id_] = dispatch.limiter.make_lane(providers, domains)
+        for route in routes:
+            # A provider on hold has free slots, which would let its messages bypass the limits of their fallback.
+            available = [name for name in route.providers if name not in held]
+            # If all are on hold, the message may still be sent as a probe, or if its provider is only slowed.
+            lane = dispatch.limiter.make_lane(available or route.providers, route.domains)
+            found[route.id] = Placement(lane, route.providers, route.id in parked)
         return found
 
     try:
@@ -59,6 +83,39 @@ def find_lanes(pipeline: DeliveryPipeline, ids: Sequence[UUID]) -> Mapping[UUID,
         _log.warning("limit_lookup_failed", extra={"channel": outbox.name, "exception": type(error).__name__})
         return {}
     return lanes
+
+
+def _find_held_providers(
+    connection: Connection[Any], outbox: Outbox, routes: Sequence[MessageRoute]
+) -> dict[str, _Pause | None]:
+    """Map each of the routes' providers that is on hold to its pause, or to None if only its breaker is open."""
+    rows = connection.execute(
+        f"""SELECT h.value, {IS_DELIBERATE}, date_part('epoch', coalesce(h.until, 'infinity')), h.id
+            FROM {outbox.holds} h WHERE h.scope = 'provider' AND h.value = ANY (%s::text[])
+                AND {STOPS_MESSAGES} AND {build_hold_is_active_sql("h")}
+            ORDER BY 2, 3""",
+        [list({name for route in routes for name in route.providers})],
+    )
+    # If a provider has several holds, the order leaves the pause that ends last.
+    return {name: _Pause(ends_at, id_) if is_pause else None for name, is_pause, ends_at, id_ in rows}
+
+
+def _park_paused_messages(
+    connection: Connection[Any], outbox: Outbox, routes: Sequence[MessageRoute], held: Mapping[str, _Pause | None]
+) -> set[UUID]:
+    """Park each message whose providers are all paused under the pause that ends first. Return the parked ids.
+
+    Resuming a provider gives the other pauses new ids, so it also releases a message that is being parked meanwhile.
+    """
+    ids_by_hold = defaultdict(list)
+    for route in routes:
+        pauses = [pause for pause in map(held.get, route.providers) if pause]
+        if len(pauses) == len(route.providers) and not route.may_change:
+            ids_by_hold[min(pauses, key=lambda pause: pause.ends_at).id].append(route.id)
+    parked: set[UUID] = set()
+    for hold_id, ids in ids_by_hold.items():
+        parked.update(parking.put_messages_on_hold(connection, outbox, ids, hold_id))
+    return parked
 
 
 def park_behind_limit(pipeline: DeliveryPipeline, ids: Sequence[UUID], lane: Lane) -> None:

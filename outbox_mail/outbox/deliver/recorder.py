@@ -167,7 +167,7 @@ class DeliveryStateWriter:
         self._staging = staging
         self._countdowns = countdowns
         self._remove_secrets = remove_secrets
-        self._lease_seconds_by_provider = lease_seconds_by_provider
+        self._lease_seconds_by_provider = lease_seconds_by_provider or {}
         self._add_jitter = add_jitter
         self._group_commit: GroupCommit[_WriteRequest, _WriteResult] = GroupCommit(self._write_batch)
 
@@ -447,18 +447,30 @@ class DeliveryStateWriter:
     def _claim_messages(
         self, connection: Connection[Any], jobs: Sequence[DeliveryJob], *, wait_for_lock: bool = False
     ) -> dict[UUID, Claim]:
+        providers: list[str] | None = list({name for job in jobs for name in job.providers})
+        leases = self._lease_seconds_by_provider
+        if self._outbox.route and providers and not wait_for_lock and all(job.providers for job in jobs):
+            # Send the settings of these destinations only. If one was renamed since the lookup, the claim skips its
+            # messages, and each is then claimed alone with the settings of all destinations.
+            at_most_once = {name for job in jobs for name in job.providers if name in job.at_most_once_kinds}
+            leases = {name: leases[name] for name in providers if name in leases}
+        else:
+            # If the threads disagree, the union is the safe choice.
+            at_most_once = {kind for job in jobs for kind in job.at_most_once_kinds}
+            if self._outbox.route:
+                providers = None
         claimed_at = time.monotonic()
         rows = transitions.claim_messages(
             connection,
             self._outbox,
             [job.id for job in jobs],
             provider=self._only_provider,
-            # If the threads disagree, the union is the safe choice.
-            at_most_once=sorted({kind for job in jobs for kind in job.at_most_once_kinds}),
+            providers=providers,
+            at_most_once=sorted(at_most_once),
             staging=self._staging,
             wait_for_lock=wait_for_lock,
             isolated=all(job.is_isolated for job in jobs),
-            lease_seconds_by_provider=self._lease_seconds_by_provider,
+            lease_seconds_by_provider=leases,
         )
         return {id_: Claim(row, claimed_at) for id_, row in rows.items()}
 

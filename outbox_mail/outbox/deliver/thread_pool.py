@@ -111,7 +111,8 @@ def _make_messages(
     if lane is None:
         lane = lanes.get_common_lane(pipeline)
     now = time.monotonic()
-    return [QueuedMessage(pipeline, DeliveryJob(id_), priority, batch, lane, now) for id_ in ids]
+    providers = lane.providers if lane else ()
+    return [QueuedMessage(pipeline, DeliveryJob(id_, providers=providers), priority, batch, lane, now) for id_ in ids]
 
 
 @dataclass(slots=True, eq=False)
@@ -472,9 +473,14 @@ class DeliveryThreadPool:
         with self._lock:
             messages = [message, *channel.queue.remove_line(message)]
         found = lanes.find_lanes(message.pipeline, [each.id for each in messages])
+        waiting = []
         for each in messages:
-            each.lane = found.get(each.id)
-        self._queue_or_refuse(message.pipeline, messages, wakes_thread=False)
+            each.lane, each.job.providers, is_parked = found.get(each.id) or lanes.Placement()
+            if is_parked:
+                _report_deferred([each], "provider_held")
+            else:
+                waiting.append(each)
+        self._queue_or_refuse(message.pipeline, waiting, wakes_thread=False)
 
     def _reserve_slot(self, message: QueuedMessage, worker: _Worker) -> bool:
         """Give a message a slot if its lane needs one. Return False if it has to wait, and is back in the queue."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from outbox_mail.outbox.holds.kinds import STOPS_MESSAGES, HoldKind
+from outbox_mail.outbox.holds.kinds import IS_BREAKER, STOPS_MESSAGES, HoldKind
 from outbox_mail.outbox.records import Outbox
 
 ON_HOLD_CONFLICT: Final = f"ON CONFLICT (scope, value, kind) WHERE kind <> '{HoldKind.MAINTENANCE}'"
@@ -19,6 +19,12 @@ IS_REPORTED: Final = "(h.early_probe_at IS NULL OR h.noted_id IS NOT NULL)"
 
 It excludes a circuit breaker that only slows down a provider that has recently accepted a message.
 """
+
+IS_DUE_FOR_PROBE: Final = f"""((h.probe_id IS NULL AND h.probe_at <= now() OR h.early_probe_at IS NOT NULL)
+    AND h.until IS NULL AND {IS_BREAKER}) IS TRUE"""
+"""The SQL condition that matches the open circuit breakers, aliased as ``h``, that any message may test."""
+
+_COLUMNS: Final = "h.id, h.scope, h.value, h.kind, h.starts_at, h.until, h.probe_id, h.probe_at, h.early_probe_at"
 
 
 def build_hold_is_active_sql(hold: str) -> str:
@@ -57,8 +63,37 @@ def build_hold_matches_sql(outbox: Outbox) -> str:
 
 
 def build_blocking_hold_sql(outbox: Outbox) -> str:
-    """Return a subquery for the id of the first hold, such as a pause, that blocks the message aliased as ``m``."""
-    return f"SELECT h.id FROM {outbox.holds} h WHERE {build_hold_matches_sql(outbox)} ORDER BY h.id LIMIT 1"
+    """Return a subquery for the id of the first hold, such as a pause, that blocks the message aliased as ``m``.
+
+    The holds table is read once per statement, because ``active`` does not depend on the message. A message is compared
+    with each active hold only if one of its values is the value of some hold, which a binary search decides.
+    """
+    provider = f"m.{outbox.route}" if outbox.route else "%(only_provider)s"
+    provider_filter = "" if outbox.route else f"AND (h.scope <> 'provider' OR h.value = {provider})"
+    parents = "".join(f", '{parent}'" for _, parent in outbox.parent_kinds)
+    return f"""WITH active AS MATERIALIZED (
+            SELECT {_COLUMNS} FROM {outbox.holds} h
+            WHERE {STOPS_MESSAGES} AND {build_hold_is_active_sql("h")} {provider_filter})
+        SELECT min(h.id) AS id FROM active h
+        WHERE (SELECT jsonb_object(array_agg(a.value), array_agg(''::text)) FROM active a)
+                ?| (ARRAY['', m.{outbox.kind}, m.ordering_key, {provider}{parents}]::text[] || m.tags)
+            AND {build_hold_matches_sql(outbox)}
+        HAVING count(*) > 0"""
+
+
+def build_batch_holds_sql(outbox: Outbox) -> str:
+    """Return a query for the holds that can matter to the messages in the ``ids`` parameter.
+
+    It leaves out the holds on other providers. If messages have no provider column, the ``providers`` parameter lists
+    those that they may use. The functions below expect this query under the name ``batch_holds``.
+    """
+    providers = "%(providers)s::text[]"
+    if outbox.route:
+        providers = f"ARRAY(SELECT n.{outbox.route} FROM {outbox.table} n WHERE n.id = ANY (%(ids)s::uuid[]))"
+    # A probe may have been parked under a provider that its route no longer has.
+    return f"""SELECT {_COLUMNS} FROM {outbox.holds} h
+        WHERE CASE WHEN h.scope <> 'provider' OR h.value = ANY ({providers}) OR h.probe_id = ANY (%(ids)s::uuid[])
+            THEN {STOPS_MESSAGES} END"""
 
 
 def build_seconds_until_maintenance_sql(outbox: Outbox) -> str:
@@ -69,17 +104,24 @@ def build_seconds_until_maintenance_sql(outbox: Outbox) -> str:
     """
     if outbox.route is None:
         return "NULL::float8"
-    return f"""(SELECT extract(epoch FROM min(h.starts_at) - now())::float8 FROM {outbox.holds} h
+    return f"""(SELECT extract(epoch FROM min(h.starts_at) - now())::float8 FROM batch_holds h
         WHERE h.scope = 'provider' AND h.value = m.{outbox.route} AND h.starts_at > now()
           AND (h.until IS NULL OR h.until > h.starts_at))"""
 
 
-# Reading this mostly empty table during the claim saves a statement when choosing between providers.
+# Reading the holds during the claim saves a statement when choosing between providers.
 def build_provider_holds_sql(outbox: Outbox) -> str:
     """Return a subquery for a JSON array of the active provider holds that may affect the message aliased as ``m``."""
     route_filter = f" AND h.value = m.{outbox.route}" if outbox.route else ""
     return f"""(SELECT jsonb_agg(jsonb_build_array(h.value, h.id, CASE WHEN h.probe_id = m.id THEN 'probe'
-            WHEN h.probe_id IS NULL AND h.probe_at <= now() OR h.early_probe_at IS NOT NULL THEN 'due' ELSE 'held' END,
+            WHEN {IS_DUE_FOR_PROBE} THEN 'due' ELSE 'held' END,
             extract(epoch FROM h.probe_at - now())))
-          FROM {outbox.holds} h
-          WHERE h.scope = 'provider' AND {STOPS_MESSAGES} AND {build_hold_is_active_sql("h")}{route_filter})"""
+          FROM batch_holds h
+          WHERE h.scope = 'provider' AND {build_hold_is_active_sql("h")}{route_filter})"""
+
+
+def build_provider_failures_sql(outbox: Outbox) -> str:
+    """Return a subquery for a JSON object with the time of the latest failure of each provider that ``m`` may use."""
+    provider = f"m.{outbox.route}" if outbox.route else "ANY (%(providers)s::text[])"
+    return f"""(SELECT jsonb_object_agg(r.provider, r.failed_at) FROM outbox_provider_records r
+        WHERE r.channel = '{outbox.name}' AND r.provider = {provider} AND r.failed_at IS NOT NULL)"""

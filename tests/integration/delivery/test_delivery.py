@@ -71,7 +71,7 @@ def test_delivery_takes_two_statements(harness: DeliveryHarness, monkeypatch: py
     monkeypatch.setattr(psycopg.Cursor, "execute", counting)
     harness.deliver(id_)
 
-    assert [sql.split(" SET ")[0] for sql in statements] == ["UPDATE email_messages m"] * 2
+    assert [sql[sql.index("UPDATE") : sql.index(" SET ")] for sql in statements] == ["UPDATE email_messages m"] * 2
     assert "status = 'SENDING'" in statements[0]
     assert "status = 'SENT'" in statements[1]
 

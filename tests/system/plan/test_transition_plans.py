@@ -39,6 +39,7 @@ BY_ID = {
     "claims": 1,
     "provider": "memory",
     "only_provider": "memory",
+    "providers": ["memory"],
     "at_most_once": [],
     "staging": None,
     "delay_seconds": 1.0,
