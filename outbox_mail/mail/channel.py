@@ -323,8 +323,9 @@ class MailChannel:
         for message in messages:
             domains = [parse_address_domain(text) for text in (*message.to, *message.cc, *message.bcc)]
             if message.bound_to is not None and message.bound_to in routes.providers:
-                yield MessageRoute(message.id, (message.bound_to,), domains, may_change=True)
+                yield MessageRoute(message.id, (message.bound_to,), domains, may_change=True, kind=message.template)
             else:
                 # Suppression and the staging rules change the recipients, on which a route may depend.
                 may_change = (self.staging is not None or len(set(domains)) > 1) and routes.depends_on_recipients
-                yield MessageRoute(message.id, routes.select_providers(message, domains), domains, may_change)
+                providers = routes.select_providers(message, domains)
+                yield MessageRoute(message.id, providers, domains, may_change, message.template)

@@ -44,6 +44,8 @@ class MessageRoute(NamedTuple):
     domains: Sequence[str] = ()
     may_change: bool = False
     """Whether the message may have other providers once it has been prepared, or after some time."""
+    kind: str | None = None
+    """The template, by which the emails that wait for the same limit take turns."""
 
 
 @runtime_checkable

@@ -36,6 +36,7 @@ class Placement(NamedTuple):
     lane: Lane | None = None
     providers: Sequence[str] = ()
     """All providers of the message. Its lane leaves out those that are on hold."""
+    kind: str | None = None
     is_parked: bool = False
     """Whether the message was parked in the database, so that the worker has nothing more to do with it."""
 
@@ -74,7 +75,7 @@ def find_lanes(pipeline: DeliveryPipeline, ids: Sequence[UUID]) -> Mapping[UUID,
             available = [name for name in route.providers if name not in held]
             # If all are on hold, the message may still be sent as a probe, or if its provider is only slowed.
             lane = dispatch.limiter.make_lane(available or route.providers, route.domains)
-            found[route.id] = Placement(lane, route.providers, route.id in parked)
+            found[route.id] = Placement(lane, route.providers, route.kind, route.id in parked)
         return found
 
     try:

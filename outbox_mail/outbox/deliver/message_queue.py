@@ -2,15 +2,18 @@
 
 A line that has reached a limit is passed over until it is worth asking again, so it delays no other line. The caller
 supplies the current time and handles locking.
+
+Such a line fills up with a backlog, and parks its overflow. Templates therefore take turns within a line, as they do in
+the relay. Otherwise a receipt would join the end of a newsletter's line, and be parked every time that it arrived.
 """
 
 from __future__ import annotations
 
 import math
-from collections import defaultdict, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
-from itertools import count
+from itertools import chain, count
 from typing import Final, NamedTuple
 from uuid import UUID
 
@@ -48,6 +51,8 @@ class QueuedMessage:
     lane: Lane | None
     queued_at: float
     arrival: int = field(default_factory=_ARRIVALS.__next__)
+    kind: str | None = None
+    """The template of an email whose lane has been looked up."""
 
     @property
     def id(self) -> UUID:
@@ -76,6 +81,16 @@ def _get_key(message: QueuedMessage) -> _LineKey:
     return _LineKey(message.priority, message.lane)
 
 
+def _interleave_kinds(messages: Iterable[QueuedMessage]) -> deque[QueuedMessage]:
+    """Return the first message of each kind, then the second of each, and so on."""
+    counts: Counter[str | None] = Counter()
+    rounds = defaultdict(list)
+    for message in messages:
+        rounds[counts[message.kind]].append(message)
+        counts[message.kind] += 1
+    return deque(chain.from_iterable(rounds.values()))
+
+
 class MessageQueue:
     """Orders queued messages by priority and then by arrival, skipping the lanes that are at a limit."""
 
@@ -92,9 +107,20 @@ class MessageQueue:
             yield from line.messages
 
     def add(self, messages: Iterable[QueuedMessage]) -> None:
-        """Put each message at the end of its line."""
+        """Put each message in its line, behind the others of its kind."""
+        mixed = set()
         for message in messages:
-            self._lines[_get_key(message)].messages.append(message)
+            key = _get_key(message)
+            waiting = self._lines[key].messages
+            if waiting and waiting[-1].kind != message.kind:
+                mixed.add(key)
+            waiting.append(message)
+        for key in mixed:
+            self._lines[key].messages = _interleave_kinds(self._lines[key].messages)
+
+    def is_at_limit(self, now: float) -> bool:
+        """Return whether any line has recently found no free slot, and lets its messages wait here."""
+        return self._max_wait_seconds > 0 and now - self._denied_at <= _LIMITED_SECONDS
 
     def get_room(self, priority: Priority, now: float) -> int:
         """Return how many more messages fit. Less urgent messages, and lines at a limit, take no room."""

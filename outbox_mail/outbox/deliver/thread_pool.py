@@ -101,6 +101,14 @@ def _report_deferred(messages: Iterable[QueuedMessage], code: str) -> None:
             message.batch.defer([message.id], code)
 
 
+def _choose_first_lane(channel: ChannelQueue) -> Lane | None:
+    """Return the lane in which submitted messages start. The caller must hold the pool's lock."""
+    # At a limit, even messages that share one lane are looked up, because their templates decide their turns.
+    if channel.queue.is_at_limit(time.monotonic()):
+        return UNKNOWN_LANE
+    return lanes.get_common_lane(channel.pipeline)
+
+
 def _make_messages(
     pipeline: DeliveryPipeline,
     priority: Priority,
@@ -175,7 +183,7 @@ class DeliveryThreadPool:
         with self._lock:
             channel = self._get_channel(delivery)
             channel.wait_for_room(priority, self._timeout_seconds, lambda: self._stopping)
-            messages = _make_messages(delivery, priority, ids, batch)
+            messages = _make_messages(delivery, priority, ids, batch, _choose_first_lane(channel))
             is_queued = self._queue_messages(channel, messages)
         if not is_queued:
             self._refuse_messages(delivery, messages)
@@ -187,7 +195,9 @@ class DeliveryThreadPool:
 
         To keep the queue bounded, call this only after checking ``get_capacity()``.
         """
-        self._queue_or_refuse(delivery, _make_messages(delivery, priority, ids, batch))
+        with self._lock:
+            lane = _choose_first_lane(self._get_channel(delivery))
+        self._queue_or_refuse(delivery, _make_messages(delivery, priority, ids, batch, lane))
 
     def get_capacity(self, delivery: DeliveryPipeline) -> dict[Priority, int]:
         """Return the number of additional ids that the channel can queue at each priority."""
@@ -475,7 +485,7 @@ class DeliveryThreadPool:
         found = lanes.find_lanes(message.pipeline, [each.id for each in messages])
         waiting = []
         for each in messages:
-            each.lane, each.job.providers, is_parked = found.get(each.id) or lanes.Placement()
+            each.lane, each.job.providers, each.kind, is_parked = found.get(each.id) or lanes.Placement()
             if is_parked:
                 _report_deferred([each], "provider_held")
             else:

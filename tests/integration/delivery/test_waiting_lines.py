@@ -321,3 +321,26 @@ def test_concurrency_limit_costs_fewer_than_two_redis_commands_for_each_event(
 
     assert list(summary) == ["sent"]
     assert 0 < commands < 2 * count
+
+
+@pytest.mark.parametrize("routes", [None, ProviderRoutes(("memory", "fallback"))], ids=["one provider", "two"])
+def test_templates_take_turns_at_a_limit(harness: DeliveryHarness, start: Any, monkeypatch: Any, routes: Any) -> None:
+    monkeypatch.setattr("outbox_mail.outbox.deliver.message_queue._LIMITED_SECONDS", 3600)
+    if routes:
+        pause_resume.pause(harness.connection, HoldScope.PROVIDER, "fallback", reason="migration", by="test")
+    harness.use_limits(RateLimits({"memory": ONE_AT_A_TIME}), routes)
+    gate, pool = BlockingProvider(harness.delivery.dispatch.providers["memory"]), start(2)
+    newsletter = submit_batch(pool, harness.delivery, *enqueue_published(harness, 12))
+    receipt = harness.enqueue(template=None, subject="Receipt", text="Thank you")
+
+    # The queue is full, so this returns only once the newsletter has met the limit.
+    batch = submit_batch(pool, harness.delivery, receipt)
+
+    def is_at_the_limit() -> bool:
+        with pool._lock:
+            return receipt in {each.id for each in pool._get_channel(harness.delivery).queue.list_limited(0)}
+
+    wait_until(is_at_the_limit)
+    gate.places.release(13)
+    assert [list(wait_for_summary(each)) for each in (newsletter, batch)] == [["sent"], ["sent"]]
+    assert gate.asked.index(receipt) <= 4

@@ -15,9 +15,11 @@ PIPELINE: Any = object()
 BUSY = BusyError("slow", None, retry_after_seconds=0.25)
 
 
-def add(queue: MessageQueue, count: int, provider: str = "slow") -> list[QueuedMessage]:
+def add(queue: MessageQueue, count: int, provider: str = "slow", kind: str | None = None) -> list[QueuedMessage]:
     lane = Lane((provider,))
-    messages = [QueuedMessage(PIPELINE, DeliveryJob(uuid4()), Priority.NORMAL, None, lane, 0.0) for _ in range(count)]
+    messages = [
+        QueuedMessage(PIPELINE, DeliveryJob(uuid4()), Priority.NORMAL, None, lane, 0.0, kind=kind) for _ in range(count)
+    ]
     queue.add(messages)
     return messages
 
@@ -88,3 +90,11 @@ def test_denied_requests_do_not_count_as_throughput() -> None:
     add(queue, 9)
 
     assert len(deny(queue, 2.5)) == 6
+
+
+def test_templates_take_turns_in_a_line_and_the_longest_overflows() -> None:
+    queue = MessageQueue(5, 5)
+    newsletter, receipts = add(queue, 6, kind="NEWS"), add(queue, 2, kind="RECEIPT")
+
+    assert deny(queue, 0) == newsletter[3:][::-1]
+    assert list(queue) == [newsletter[0], receipts[0], newsletter[1], receipts[1], newsletter[2]]
