@@ -50,6 +50,8 @@ settings_loader: Callable[[], Settings] = load_settings
 worker_number = 1
 """This worker's one-based index among the workers started together."""
 worker_group = WorkerGroup()
+has_urgent_sibling = False
+"""Whether another worker of the group is reserved for high-priority messages."""
 health_checks: Final[list[HealthCheck]] = []
 """The checks behind the HTTP probes. The worker counts as starting until there is one."""
 thread_count = 1
@@ -148,7 +150,11 @@ def can_take_tasks(queue_name: str) -> bool:
     for delivery, queues in ((components.mail, QUEUES), (components.events, EVENT_QUEUES)):
         for priority, name in queues.items():
             if delivery and name == queue_name:
-                return not (delivery.database.is_stalled or components.thread_pool.is_overfilled(delivery, priority))
+                # Redis serves waiting clients in turn. A worker that is too busy for its backlog would wait on the
+                # urgent queue, and take as many of its tasks as the idle worker that is reserved for them.
+                priorities = list(Priority) if priority is Priority.HIGH and has_urgent_sibling else [priority]
+                is_busy = any(components.thread_pool.is_overfilled(delivery, each) for each in priorities)
+                return not (delivery.database.is_stalled or is_busy)
     return True
 
 

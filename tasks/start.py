@@ -98,6 +98,7 @@ def _run_worker_group(context: click.Context, internal: argparse.Namespace, opti
             urgent = (QUEUES[Priority.HIGH], EVENT_QUEUES[Priority.HIGH])
             context.params["queues"] = [queue for queue in urgent if queue in app.amqp.queues]
         elif has_urgent_worker:
+            process.has_urgent_sibling = True
             os.nice(_NICENESS)
         if settings.worker_cpu_affinity and number <= settings.worker_processes:
             _pin_to_cpu(number, settings.worker_processes)
