@@ -96,12 +96,12 @@ def measure_email_backlog(
     *,
     pause: tuple[str, str] | None = None,
     tags: Sequence[str] = (),
-    broken_provider: bool = False,
     domain: str = "example.com",
     ordering_key: str | None = None,
+    **configuration: int,
 ) -> Figures:
-    """Time another template's email behind a newsletter of the same priority."""
-    with start(broken_provider=broken_provider, limited_domain=domain == LIMITED_DOMAIN) as deployment:
+    """Time another template's email behind a newsletter of the same priority. ``configuration`` is for ``start``."""
+    with start(limited_domain=domain == LIMITED_DOMAIN, **configuration) as deployment:
         if pause:
             deployment.pause(*pause)
         deployment.add_emails(size.rows, domain=domain, tags=tags, ordering_key=ordering_key)
@@ -223,7 +223,9 @@ def measure_idle_threads(start: Start, size: Size) -> Figures:
 
 
 SCENARIOS: Final[Mapping[str, Callable[[Start, Size], Figures]]] = {
-    "newsletter": measure_email_backlog,
+    "newsletter": partial(measure_email_backlog, providers=1),
+    "two_providers": measure_email_backlog,
+    "limited_provider": partial(measure_email_backlog, providers=1, limited_provider=True),
     "paused_template": partial(measure_email_backlog, pause=("template", NEWSLETTER)),
     "paused_provider": partial(measure_email_backlog, tags=[BULK_PROVIDER], pause=("provider", BULK_PROVIDER)),
     "broken_provider": partial(measure_email_backlog, tags=[BULK_PROVIDER], broken_provider=True),

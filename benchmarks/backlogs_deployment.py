@@ -131,15 +131,19 @@ class Deployment:
         return max(count_threads(each) for pid in self.pids for each in list_process_tree(pid))
 
 
-def _format_providers(port: int, bulk_port: int, count: int, *, limited: bool) -> str:
-    ports = {"main": port, BULK_PROVIDER: bulk_port}
+def _format_providers(port: int, bulk_port: int, count: int, *, limited_domain: bool, limited_provider: bool) -> str:
+    ports = {"main": port}
+    if count > 1:
+        ports[BULK_PROVIDER] = bulk_port
     ports |= {f"unused{number}": port for number in range(count - len(ports))}
     tables = []
     for name, each in ports.items():
         tables.append(f'[providers.{name}]\nurl = "smtp://127.0.0.1:{each}?tls=none"')
+        if limited_provider:
+            tables.append("rate_per_second = 14")
         tables.append(f'[[routes]]\ntags = ["{name}"]\nproviders = ["{name}"]')
     tables.append('[[routes]]\nproviders = ["main"]')
-    if limited:
+    if limited_domain:
         tables.append(f'[recipient_domains."{LIMITED_DOMAIN}"]\nrate_per_second = 5')
     return "\n".join(tables)
 
@@ -179,6 +183,7 @@ def start_deployment(
     destinations: int = 2,
     broken_provider: bool = False,
     limited_domain: bool = False,
+    limited_provider: bool = False,
 ) -> Iterator[Deployment]:
     """Start one of ``DEPLOYMENTS`` on its own servers, and deliver one email and one event."""
     with (
@@ -196,7 +201,9 @@ def start_deployment(
         del environment["OUTBOX_MAIL_PROVIDER_URL"]
         environment |= _write_configuration(
             testbed.folder,
-            _format_providers(emails.port, bulk_port, providers, limited=limited_domain),
+            _format_providers(
+                emails.port, bulk_port, providers, limited_domain=limited_domain, limited_provider=limited_provider
+            ),
             _format_destinations(events.port, offline_port, destinations),
         )
         version.migrate(environment)
