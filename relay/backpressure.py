@@ -21,8 +21,10 @@ from outbox_mail.settings import Settings
 from .batch_size import SMALL_BATCH, BatchSize
 from .broker import Broker, ChannelConfig, DeliveryTask
 
-IDS_PER_WORKER: Final = 400
-"""The ids that a queue holds for a worker of the default size. They make eight full tasks."""
+MIN_QUEUE_IDS: Final = 400
+"""The size of a queue with few workers, which is eight full tasks."""
+_IDS_PER_WORKER: Final = 200
+"""The ids that a queue holds for each worker of the default size, which prefetches as many again."""
 _THREADS_PER_WORKER: Final = 48
 RECOUNT_DELAY_FACTOR: Final = 50
 """The interval between counts of the queued ids, as a multiple of the time that counting took."""
@@ -48,7 +50,7 @@ class PublishWindow:
     def __init__(self, config: ChannelConfig, broker: Broker, settings: Settings) -> None:
         self._config, self._broker, self._settings = config, broker, settings
         self.batch_size = BatchSize(settings.relay_batch_size)
-        self._sizes = dict.fromkeys(Priority, IDS_PER_WORKER)
+        self._sizes = dict.fromkeys(Priority, MIN_QUEUE_IDS)
         self._is_single_run = False
         self._relays = 1
         self._queued: Counter[Priority] = Counter()
@@ -72,7 +74,7 @@ class PublishWindow:
                 for details in workers
                 if queue in details.get(CONSUMED_QUEUES, [queue])
             )
-            self._sizes[priority] = max(IDS_PER_WORKER, IDS_PER_WORKER * threads // _THREADS_PER_WORKER)
+            self._sizes[priority] = max(MIN_QUEUE_IDS, _IDS_PER_WORKER * threads // _THREADS_PER_WORKER)
 
     def measure_capacity(self) -> Mapping[Priority, int]:
         """Return the number of additional ids that may be published at each priority."""

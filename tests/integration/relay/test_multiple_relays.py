@@ -26,7 +26,7 @@ from tests.support.leases import claim_message
 @pytest.mark.quick
 def test_two_relays_publish_every_row_once(relays: Any, broker: Any, rows: Any) -> None:
     expected = rows.add(1000)
-    relays.register_worker(threads=480)
+    relays.register_worker(threads=960)
     both = [relays.start(relay_window=10_000, relay_batch_size=50) for _ in range(2)]
 
     wait_until(lambda: rows.count_published() == 1000, seconds=30)

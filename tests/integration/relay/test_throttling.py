@@ -56,7 +56,7 @@ def test_relays_drain_backlogs_and_publish_each_message_once(
     relays: Any, broker: Any, rows: Any, connection: Connection, throttle: int, count: int
 ) -> None:
     ids = rows.add(300, hold_id=throttle) + rows.add(300, hold_id=ENDED_HOLD)
-    relays.register_worker(threads=480)
+    relays.register_worker(threads=960)
     for _ in range(count):
         relays.start()
 

@@ -38,7 +38,7 @@ def list_batch_sizes(signals: list[Signal]) -> list[int]:
 @pytest.mark.quick
 def test_backlog_is_published_in_small_batches(relays: Any, rows: Any) -> None:
     rows.add(1500, priority=Priority.BULK)
-    relays.register_worker(threads=480)
+    relays.register_worker(threads=960)
 
     running = relays.start()
 
@@ -48,7 +48,7 @@ def test_backlog_is_published_in_small_batches(relays: Any, rows: Any) -> None:
 
 def test_small_batches_fill_the_whole_window(relays: Any, rows: Any) -> None:
     rows.add(3100, priority=Priority.BULK)
-    relays.register_worker(threads=480)
+    relays.register_worker(threads=960)
 
     relays.start(relay_window=3000)
 

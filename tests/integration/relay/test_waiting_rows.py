@@ -109,7 +109,7 @@ def test_keys_beyond_one_batch_are_released(relays: Any, broker: Any, rows: Any,
     assert len(transitions.claim_messages(connection, MAIL, broker.ids(), provider="memory")) == 700
     acceptances = [ProviderAcceptance(id_, "memory") for id_ in broker.ids()]
     assert len(transitions.mark_messages_sent(connection, MAIL, acceptances)) == 700
-    relays.register_worker(threads=480)
+    relays.register_worker(threads=960)
 
     relays.start(relay_busy_poll_seconds=0.01)
 

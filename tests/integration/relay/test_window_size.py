@@ -23,7 +23,7 @@ def test_running_relay_publishes_more_when_workers_join(relays, rows, monkeypatc
     relays.start()
     wait_until(lambda: 300 < rows.count_published() <= 400, 60)
 
-    relays.register_worker(72, name="second")
+    relays.register_worker(192, name="second")
 
     wait_until(lambda: rows.count_published() > 900, 60)
     assert rows.count_published() <= 1000
@@ -49,10 +49,10 @@ def test_tasks_grow_to_their_full_size_while_the_queue_stays_short(relays, rows,
     [
         pytest.param([], {}, 400, 400, id="no workers"),
         pytest.param([{THREADS: 1}], {}, 400, 400, id="small worker"),
-        pytest.param([{THREADS: 48}] * 2, {}, 800, 800, id="two workers"),
-        pytest.param([{THREADS: 48}] * 30, {}, 12_000, 12_000, id="thirty workers"),
-        pytest.param([{}] * 20, {}, 8000, 8000, id="earlier release"),
-        pytest.param([{THREADS: 48, CONSUMED_QUEUES: [QUEUES[Priority.HIGH]]}] * 20, {}, 8000, 400, id="urgent only"),
+        pytest.param([{THREADS: 48}] * 2, {}, 400, 400, id="two workers"),
+        pytest.param([{THREADS: 48}] * 60, {}, 12_000, 12_000, id="sixty workers"),
+        pytest.param([{}] * 20, {}, 4000, 4000, id="earlier release"),
+        pytest.param([{THREADS: 48, CONSUMED_QUEUES: [QUEUES[Priority.HIGH]]}] * 20, {}, 4000, 400, id="urgent only"),
         pytest.param([{THREADS: 48, CONSUMED_QUEUES: ["events.normal"]}] * 20, {}, 400, 400, id="other channel"),
         pytest.param([{THREADS: 48}] * 20, {"relay_window": 500}, 500, 500, id="set lower"),
         pytest.param([{THREADS: 48}], {"relay_window": 50_000}, 400, 400, id="set higher"),
