@@ -135,6 +135,7 @@ REMOVED_NAMES = {
     "outbox_mail.outbox.write.sessions": "get_write_bind_arguments",
     "outbox_mail.outbox.write.statements": "redact_error",
     "outbox_mail.testing.sqlite_outbox": "is_sqlite",
+    "relay.backpressure": "MAX_AUTOMATIC_WINDOW",
     "relay.housekeeping": (
         "FIRST_FLOW FLOW_GROWTH INITIAL_RELEASE_RATE MAX_RELEASE_BATCH RELEASE_RATE_GROWTH THROTTLE_LINGER_SECONDS "
         "THROTTLE_SECONDS"

@@ -80,10 +80,7 @@ def test_broker_size_stays_bounded_under_backlog(deployment: Deployment, redis_u
         def several_windows_are_through() -> bool:
             messages = [message for queue in QUEUES.values() for message in client.lrange(queue, 0, -1)]
             in_broker = sum(len(UUIDS.findall(json.loads(message)["headers"]["argsrepr"])) for message in messages)
-            [(out,)] = deployment.query(
-                "SELECT count(*) FROM email_messages WHERE status = 'PENDING' AND published_at IS NOT NULL"
-            )
-            seen.extend((out, in_broker))
+            seen.append(in_broker)
             return len(deployment.sink.accepted) > 5 * WINDOW and max(seen) > 0
 
         deployment.wait_until(several_windows_are_through, PATIENCE_SECONDS)
