@@ -105,7 +105,7 @@ REMOVED_NAMES = {
     "outbox_mail.outbox.deliver.job": "JobSource",
     "outbox_mail.outbox.deliver.slots": "share_of",
     "outbox_mail.outbox.due": "BROKER_LOST free_out",
-    "outbox_mail.outbox.holds.parking": "release_held_messages",
+    "outbox_mail.outbox.holds.parking": "list_held_providers release_held_messages",
     "outbox_mail.outbox.holds.provider_records": "refund_failed_attempts schedule_immediate_retries",
     "outbox_mail.outbox.holds.throttle": (
         "CATCH_UP_SECONDS MAX_PUBLISHED_PER_ROUTE MAX_RATE RATE_GROWTH RELEASE_RATE_FACTOR ROUTE_RATE_GROWTH "

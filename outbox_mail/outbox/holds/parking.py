@@ -21,8 +21,8 @@ from outbox_mail.outbox.claim_conditions import (
     build_match_ids_sql,
     build_waits_for_related_sql,
 )
-from outbox_mail.outbox.holds.conditions import ON_HOLD_CONFLICT, build_active_hold_ids_sql, build_hold_is_active_sql
-from outbox_mail.outbox.holds.kinds import IS_THROTTLE, STOPS_MESSAGES, HoldKind
+from outbox_mail.outbox.holds.conditions import ON_HOLD_CONFLICT, build_active_hold_ids_sql
+from outbox_mail.outbox.holds.kinds import IS_THROTTLE, HoldKind
 from outbox_mail.outbox.records import Outbox, format_uuid_array
 from outbox_mail.outbox.status import Status
 
@@ -61,15 +61,6 @@ def get_or_create_throttle(
                 {ON_HOLD_CONFLICT} DO NOTHING""",
             target,
         )
-
-
-def list_held_providers(connection: Connection[Any], outbox: Outbox) -> set[str]:
-    """Return the names of the providers that are paused or have an open circuit breaker."""
-    rows = connection.execute(
-        f"""SELECT h.value FROM {outbox.holds} h
-            WHERE h.scope = 'provider' AND {STOPS_MESSAGES} AND {build_hold_is_active_sql("h")}"""
-    )
-    return {name for (name,) in rows}
 
 
 def build_backlogs_sql(outbox: Outbox) -> str:
