@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import math
 import time
-from collections import Counter
+from collections import Counter, defaultdict, deque
 from collections.abc import Collection, Mapping, Sequence
+from itertools import zip_longest
 from operator import attrgetter
 from typing import Any, Final
 
@@ -160,16 +161,17 @@ def pack_into_tasks(
     outstanding: Mapping[Priority, int],
     *,
     is_throttling: bool = False,
+    turn: int = 0,
 ) -> list[DeliveryTask]:
-    """Group due messages into tasks, ordered by priority and then by age. A task never mixes priorities.
+    """Group due messages into tasks, in order of priority. A task never mixes priorities.
 
     ``outstanding`` holds the number of messages that were published ahead of these at each priority. A larger backlog
     produces larger tasks, because all workers are then busy anyway. So does a backlog behind a rate limit, except
-    for urgent messages.
+    for urgent messages. ``turn`` is the number of earlier batches.
     """
     tasks = []
     for priority in Priority:
-        same = sorted((row for row in rows if row.priority is priority), key=attrgetter("age_seconds"), reverse=True)
+        same = _interleave_lanes([row for row in rows if row.priority is priority], turn)
         size = compute_ids_per_task(len(same) + outstanding.get(priority, 0), max_ids)
         if is_throttling and priority is not Priority.HIGH:
             size = max(size, min(max_ids, THROTTLED_IDS_PER_TASK))
@@ -178,3 +180,17 @@ def pack_into_tasks(
             trace_context = chunk[0].trace_context if len(chunk) == 1 else None
             tasks.append(DeliveryTask(config, priority, tuple(row.id for row in chunk), trace_context))
     return tasks
+
+
+def _interleave_lanes(rows: Sequence[DueRow], turn: int) -> list[DueRow]:
+    """Return the oldest row of each lane, then the second oldest of each, and so on.
+
+    At a rate limit, a prefork process may send only the first message of a task, and parks the others. The shortest
+    lane therefore comes first, and lanes of the same length come first in turn.
+    """
+    by_lane = defaultdict(list)
+    for row in sorted(rows, key=attrgetter("age_seconds"), reverse=True):
+        by_lane[row.lane].append(row)
+    lanes = deque(by_lane.values())
+    lanes.rotate(turn)
+    return [row for round_ in zip_longest(*sorted(lanes, key=len)) for row in round_ if row is not None]

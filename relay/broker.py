@@ -57,7 +57,7 @@ class ChannelConfig:
 
 @dataclass(frozen=True, slots=True)
 class DeliveryTask:
-    """A batch of message ids with the same priority, ordered by due time."""
+    """A batch of message ids with the same priority, in the order in which they should be sent."""
 
     config: ChannelConfig
     priority: Priority

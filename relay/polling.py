@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -76,6 +77,7 @@ class ChannelPoller:
         self.floors = PollFloors()
         self.housekeeping = Housekeeping(config, context.settings, context.signals, self.admission, poll_now)
         self._turns = Turns(config.outbox)
+        self._batch_numbers = itertools.count()
         self.is_publishing = False
         self.is_full = False
         """Whether the window may have limited the latest poll."""
@@ -133,6 +135,7 @@ class ChannelPoller:
                     context.settings.relay_ids_per_task,
                     backlog_sizes,
                     is_throttling=bool(admission.backlogs),
+                    turn=next(self._batch_numbers),
                 )
                 published = self._broker.publish(tasks, batch.at)
         if published:

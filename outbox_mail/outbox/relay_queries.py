@@ -57,6 +57,8 @@ class DueRow(NamedTuple):
     """The provider that the row names, if the channel's rows name one."""
     hold_id: int | None = None
     """The throttle or ended hold under which the row was parked, if any."""
+    lane: str | None = None
+    """The row's template or destination, if the poll let the lanes take turns."""
 
 
 class Allowances(NamedTuple):
@@ -236,15 +238,14 @@ def take_due_rows(
     published_at = None
     if fates["published"]:
         *_, published_at = found[0]
-    ages = defaultdict(list)
-    for _, _, _, age, _, _, _, position, _ in found:
+    ranges, rows, ages = list(plan.shares), [], defaultdict(list)
+    for fate, id_, priority, age, trace, route, hold_id, position, _ in found:
         ages[position].append(age)
+        if fate == "published":
+            trace_context = trace if type(trace) is dict else None
+            rows.append(DueRow(id_, _PRIORITIES[priority], age, trace_context, route, hold_id, ranges[position].lane))
     return DueBatch(
-        rows=tuple(
-            DueRow(id_, _PRIORITIES[priority], age, trace if type(trace) is dict else None, route, hold_id)
-            for fate, id_, priority, age, trace, route, hold_id, _, _ in found
-            if fate == "published"
-        ),
+        rows=tuple(rows),
         at=published_at,
         total=len(found),
         expired=fates["expired"],

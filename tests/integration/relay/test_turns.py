@@ -108,6 +108,18 @@ def test_templates_get_equal_shares_and_send_their_oldest_first(make_relay, rows
         assert sent == own[: len(sent)]
 
 
+def test_no_template_is_always_last_in_its_batch(make_relay, rows):
+    """At a rate limit, a prefork worker sends only the first emails of a task."""
+    rows.add(100, template="NEWS", due_in=-60)
+    rows.add(100, template="DIGEST", due_in=-30)
+    relay = make_relay()
+    relay.poll()
+
+    assert {rows.column("template", relay.poll()[0]) for _ in range(2)} == {"NEWS", "DIGEST"}
+    (receipt,) = rows.add(template="RECEIPT")
+    assert relay.poll()[0] == receipt
+
+
 def test_only_templates_with_due_email_get_a_share(make_relay, rows):
     rows.add(100, template="NEWS", due_in=-60)
     rows.add(5, template="NEWS", due_in=3600)

@@ -10,7 +10,9 @@ import psycopg
 from outbox_mail.testing.waiting import wait_until
 
 
-def test_window_refills_after_database_stall(relays: Any, broker: Any, rows: Any, connection: psycopg.Connection[Any]) -> None:
+def test_window_refills_after_database_stall(
+    relays: Any, broker: Any, rows: Any, connection: psycopg.Connection[Any]
+) -> None:
     rows.add(20)
     relays.start(relay_window=10)
     asked = "SELECT doing FROM outbox_processes"

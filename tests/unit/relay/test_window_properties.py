@@ -23,6 +23,7 @@ ROWS = st.lists(
         PRIORITIES,
         st.floats(0, 1e6),
         st.none() | st.just({"traceparent": "00-x"}),
+        lane=st.sampled_from([None, "NEWS", "RECEIPT"]),
     ),
     max_size=600,
     unique_by=lambda row: row.id,
@@ -86,11 +87,14 @@ def test_packing_keeps_every_id_once_and_never_mixes_priorities(rows: list[DueRo
 
 @pytest.mark.slow
 @given(ROWS, st.integers(1, 100))
-def test_packing_puts_the_urgent_and_then_the_oldest_first(rows: list[DueRow], most: int) -> None:
-    age = {row.id: row.age_seconds for row in rows}
-    order = [(task.priority, -age[id_]) for task in pack_into_tasks(FEED, rows, most, {}) for id_ in task.ids]
+def test_packing_puts_the_urgent_and_then_the_oldest_of_each_lane_first(rows: list[DueRow], most: int) -> None:
+    by_id = {row.id: row for row in rows}
+    packed = [by_id[id_] for task in pack_into_tasks(FEED, rows, most, {}) for id_ in task.ids]
 
-    assert order == sorted(order)
+    assert [row.priority for row in packed] == sorted(row.priority for row in rows)
+    for lane in {row.lane for row in rows}:
+        order = [(row.priority, -row.age_seconds) for row in packed if row.lane == lane]
+        assert order == sorted(order)
 
 
 @pytest.mark.slow
