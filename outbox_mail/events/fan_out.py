@@ -82,9 +82,10 @@ _FIND_WORK: Final = f"""
     SELECT array_agg(e.position)::text, array_agg(DISTINCT e.type), {HAS_REPLACEMENTS_SQL}
     FROM (SELECT position, type FROM outbox_events WHERE routed_at IS NULL ORDER BY position LIMIT %s) e"""
 
+# With IN, the planner may expect a small batch, and read all of it again for each inserted row.
 _REPLACEMENT_IDS: Final = """ARRAY(
-    SELECT i.id FROM inserted i WHERE i.event_id IN (
-        SELECT b.id FROM batch b WHERE b.replaced_types <> '{}' OR b.retried_types <> '{}'))"""
+    SELECT i.id FROM inserted i WHERE i.event_id = ANY (ARRAY(
+        SELECT b.id FROM batch b WHERE b.replaced_types <> '{}' OR b.retried_types <> '{}')))"""
 
 # This statement must not fail on any event's content, because that would block all later events.
 # It routes nothing if the routes have changed, because a new one must not miss events that were emitted after it.

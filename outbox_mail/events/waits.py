@@ -51,10 +51,12 @@ _LOCK_CHECKED: Final = f"""
         SELECT FROM {EVENTS.table} m WHERE m.id = c.id AND m.hold_id IS NOT DISTINCT FROM {ORDERING_HOLD_ID}
         FOR UPDATE SKIP LOCKED) locked"""
 
+# The object is built once. A correlated subquery would read every checked row for each updated one.
+_NEW_WAITS_FOR: Final = "((SELECT jsonb_object_agg(c.id, c.waits_for) FROM checked c) ->> m.id::text)::bigint"
+
 RECHECK_SQL: Final = f"""{_CHECK}
-    UPDATE {EVENTS.table} m SET (hold_id, waits_for) = (
-        SELECT CASE WHEN c.waits_for IS NOT NULL THEN m.hold_id END, c.waits_for
-        FROM checked c WHERE c.id = m.id LIMIT 1)
+    UPDATE {EVENTS.table} m SET waits_for = {_NEW_WAITS_FOR},
+        hold_id = CASE WHEN {_NEW_WAITS_FOR} IS NOT NULL THEN m.hold_id END
     WHERE m.id = ANY (ARRAY({_LOCK_CHECKED} WHERE c.waits_for IS NULL OR c.waits_for IS DISTINCT FROM c.recorded))"""
 """An UPDATE that releases each delivery of the query named ``waiting``, or records what it waits for."""
 

@@ -168,7 +168,7 @@ class FinishedKeys(NamedTuple):
 
     keys: list[str]
     next_ids: list[UUID]
-    """The first parked message of each key that has one."""
+    """The next message of each key, if it is still parked. Usually the worker has already taken it."""
     until: datetime
     is_complete: bool
     """False if too many messages have finished to read them all."""
@@ -180,6 +180,7 @@ def find_finished_keys(
     """Read up to ``limit`` messages that have finished since the previous call, whose ``until`` is ``since``."""
     # A dead letter that still blocks its key ends no wait.
     key = "CASE WHEN NOT m.blocks THEN m.ordering_key END" if outbox.blocks else "m.ordering_key"
+    first = build_first_unfinished_sql(outbox, "k.ordering_key", "e.id, e.hold_id")
     [row] = connection.execute(
         f"""WITH periods AS MATERIALIZED (
                 SELECT coalesce(%(since)s, now() - interval '{max(_LAGS_SECONDS)} s') - lag * interval '1 s' AS since,
@@ -197,10 +198,7 @@ def find_finished_keys(
                 LIMIT %(limit)s),
             keys AS MATERIALIZED (SELECT DISTINCT ordering_key FROM finished WHERE ordering_key IS NOT NULL)
             SELECT ARRAY(SELECT ordering_key FROM keys),
-                ARRAY(SELECT m.id FROM keys k CROSS JOIN LATERAL (
-                    SELECT m.id FROM {outbox.table} m
-                    WHERE m.hold_id = {ORDERING_HOLD_ID} AND m.ordering_key = k.ordering_key
-                    ORDER BY m.ordering_seq LIMIT 1) m),
+                ARRAY(SELECT m.id FROM keys k CROSS JOIN LATERAL ({first}) m WHERE m.hold_id = {ORDERING_HOLD_ID}),
                 now(), (SELECT count(*) FROM finished) < %(limit)s""",
         {"since": since, "limit": limit},
     ).fetchall()
