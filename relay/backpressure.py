@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from outbox_mail.constants import Priority
 from outbox_mail.outbox.process_registry import CONSUMED_QUEUES, THREADS
-from outbox_mail.outbox.relay_queries import DueRow
+from outbox_mail.outbox.relay_queries import DueBatch, DueRow
 from outbox_mail.settings import Settings
 
 from .batch_size import SMALL_BATCH, BatchSize
@@ -58,7 +58,9 @@ class PublishWindow:
         """The ids in each queue at the latest count, plus those that this relay has published since."""
         self._recount_at = -math.inf
         self.backlog_sizes: Counter[Priority] = Counter()
-        """The ids that have entered each queue since it was last found empty, which decide the size of tasks."""
+        """The ids that have entered each queue since the workers last caught up, which decide the size of tasks."""
+        self._has_more: dict[Priority, bool] = {}
+        """Whether the latest poll of each priority left new messages in the database."""
 
     def allow_maximum(self) -> None:
         """Fill the whole ``relay_window``, because the relay will exit instead of refilling the queues."""
@@ -95,11 +97,17 @@ class PublishWindow:
             return capacity
         return {priority: min(room, capacity[priority]) for priority, room in self._compute_room_in_window().items()}
 
-    def record_published(self, rows: Sequence[DueRow]) -> None:
+    def record_published(self, batch: DueBatch) -> None:
         """Add newly published messages to the estimated number of ids in the broker."""
-        published = Counter(row.priority for row in rows)
+        published = Counter(row.priority for row in batch.rows)
         self._queued += published
         self.backlog_sizes += published
+        for priority in {range_.priority for range_ in batch.progress}:
+            self._has_more[priority] = any(
+                progress.has_more
+                for range_, progress in batch.progress.items()
+                if range_.priority is priority and range_.hold_id is None
+            )
 
     def _compute_room_in_window(self) -> dict[Priority, int]:
         settings = self._settings
@@ -121,9 +129,10 @@ class PublishWindow:
         started_at = time.monotonic()
         bound = self._settings.relay_window if self._is_single_run else max(self._sizes.values())
         self._queued = Counter(self._broker.count_queued_ids(self._config, bound))
-        self.backlog_sizes = Counter(
-            {priority: max(count, self.backlog_sizes[priority]) for priority, count in self._queued.items() if count}
-        )
+        for priority in Priority:
+            if not self._queued[priority] and not self._has_more.get(priority):
+                self.backlog_sizes[priority] = 0
+        self.backlog_sizes |= self._queued
         now = time.monotonic()
         self._recount_at = now + min(RECOUNT_DELAY_FACTOR * (now - started_at), MAX_RECOUNT_DELAY_SECONDS)
 

@@ -142,7 +142,7 @@ class ChannelPoller:
             self._report_published_batch(published, time.monotonic() - started, batch)
         self.floors.finish_poll(batch, polled_at, poll_seconds)
         self._turns.record_poll(batch.progress)
-        window.record_published(batch.rows)
+        window.record_published(batch)
         admission.record_published(batch)
         self.is_full = batch.total >= min(capacity.values())
         if batch.expired:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, Final
 
 from psycopg import Connection
 
@@ -20,6 +20,9 @@ from outbox_mail.outbox.poll_plan import IndexRange, RangeProgress
 from outbox_mail.outbox.records import Outbox
 
 from .floors import ScanThrottle
+
+_MIN_SEARCH_DELAY_SECONDS: Final = 0.1
+"""The shortest interval between searches for lanes, which keeps them rarer than the polls of a fast backlog."""
 
 
 class Turns:
@@ -57,4 +60,5 @@ class Turns:
         # New lanes join at the end, so that a stream of them cannot starve a backlog.
         self._lanes = {range_: self._lanes[range_] | dict.fromkeys(names) for range_, names in found.names.items()}
         # A search reads an entry of every lane, and during a long transaction the dead entries of drained lanes.
-        self._search_at = time.monotonic() + self._throttle.record_scan(found.query_seconds)
+        delay_seconds = max(_MIN_SEARCH_DELAY_SECONDS, self._throttle.record_scan(found.query_seconds))
+        self._search_at = time.monotonic() + delay_seconds

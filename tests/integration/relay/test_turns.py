@@ -55,6 +55,7 @@ class SteppedRelay(Broker):
 def make_relay(relays, monkeypatch):
     # How often the relay searches for lanes would otherwise depend on the machine's speed.
     monkeypatch.setattr("relay.floors.SCAN_DELAY_FACTOR", 0)
+    monkeypatch.setattr("relay.turns._MIN_SEARCH_DELAY_SECONDS", 0)
     with build_session_factory(relays.settings()).open() as session:
         yield lambda outbox=MAIL, places=10: SteppedRelay(session, relays.settings(), outbox, places)
 
