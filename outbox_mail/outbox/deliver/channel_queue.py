@@ -34,6 +34,8 @@ class ChannelQueue:
         self.overfilled: set[Priority] = set()
         """The priorities at which messages were queued although there was no room."""
         self._room_found_at: dict[Priority, float] = {}
+        self._submitters: dict[Priority, list[object]] = {priority: [] for priority in Priority}
+        """A token for each caller that waits for room, in order of arrival."""
         self.max_threads = max_threads
         self.thread_count = 0
         self.waking_count = 0
@@ -56,15 +58,21 @@ class ChannelQueue:
         A worker with an overfilled priority listens to its other Celery queues. If that happened whenever a backlog
         made tasks wait, the busiest workers would take urgent tasks from idle ones.
         """
-        started_at = time.monotonic()
-        while not self.has_room(priority):
-            waiting_since = max(started_at, self._room_found_at.get(priority, started_at))
-            seconds = waiting_since + timeout_seconds - time.monotonic()
-            if seconds <= 0 or is_stopping():
-                self.overfilled.add(priority)
-                return
-            self.not_full.wait(seconds)
-        self._room_found_at[priority] = time.monotonic()
+        started_at, submitters, own = time.monotonic(), self._submitters[priority], object()
+        submitters.append(own)
+        try:
+            # Woken threads get the lock in any order, so a backlog's later tasks could otherwise keep passing this one.
+            while submitters[0] is not own or not self.has_room(priority):
+                waiting_since = max(started_at, self._room_found_at.get(priority, started_at))
+                seconds = waiting_since + timeout_seconds - time.monotonic()
+                if seconds <= 0 or is_stopping():
+                    self.overfilled.add(priority)
+                    return
+                self.not_full.wait(seconds)
+            self._room_found_at[priority] = time.monotonic()
+        finally:
+            submitters.remove(own)
+            self.not_full.notify_all()
 
     def needs_thread(self) -> bool:
         """Return whether a message is or becomes ready before any idle thread will look at the queue again."""

@@ -344,3 +344,21 @@ def test_templates_take_turns_at_a_limit(harness: DeliveryHarness, start: Any, m
     gate.places.release(13)
     assert [list(wait_for_summary(each)) for each in (newsletter, batch)] == [["sent"], ["sent"]]
     assert gate.asked.index(receipt) <= 4
+
+
+def test_tasks_that_wait_for_room_enter_in_order(harness: DeliveryHarness, start: Any) -> None:
+    gate, pool = BlockingProvider(harness.provider), start(1)
+    ids = enqueue_published(harness, 1 + QUEUED_PER_THREAD)
+    submit_batch(pool, harness.delivery, *ids)
+    wait_until(lambda: gate.asked)
+    waiters = pool._channels[id(harness.delivery)].not_full._waiters
+
+    with ThreadPoolExecutor(8) as executor:
+        for count in range(1, 9):
+            ids.append(harness.enqueue())
+            executor.submit(submit_batch, pool, harness.delivery, ids[-1])
+            wait_until(lambda count=count: len(waiters) == count)
+        gate.places.release(len(ids))
+
+    wait_until(lambda: len(gate.asked) == len(ids))
+    assert gate.asked == ids
