@@ -122,19 +122,23 @@ def count_relays(connection: Connection[Any]) -> int:
     return max(1, int(count))
 
 
-def _build_read_range_sql(outbox: Outbox, is_in_whole_range: str) -> str:
-    """Return a query that locks the oldest rows of the range ``q``. Only one of its two branches runs."""
+def _build_read_range_sql(outbox: Outbox, is_in_whole_range: str, *, with_lanes: bool) -> str:
+    """Return a query that locks the oldest rows of the range ``q``, which is either one lane or all of them."""
     # The relay's role may read only some columns. These are the ones that decide a row's fate.
     columns = f"""m.id, m.priority, m.trace_context, m.hold_id, m.due_at, m.expires_at, m.error_code, m.tags,
         m.ordering_key, m.ordering_seq, m.{outbox.kind}, m.{outbox.provider_column}"""
     if outbox.related:
         columns += ", m.event_id, m.has_related_entities"
     floor = "coalesce(now() - make_interval(secs => q.max_age), '-infinity')"
+    all_lanes = f"""
+        SELECT {columns} FROM {outbox.table} m
+        WHERE q.lane IS NULL AND {is_in_whole_range} AND m.priority = q.priority AND m.due_at >= {floor}
+        ORDER BY m.due_at LIMIT q.share FOR UPDATE OF m SKIP LOCKED"""
+    # Even a branch that does not run costs time to start, which light traffic would pay for each message.
+    if not with_lanes:
+        return all_lanes
     return f"""
-        SELECT * FROM (
-            SELECT {columns} FROM {outbox.table} m
-            WHERE q.lane IS NULL AND {is_in_whole_range} AND m.priority = q.priority AND m.due_at >= {floor}
-            ORDER BY m.due_at LIMIT q.share FOR UPDATE OF m SKIP LOCKED) all_lanes
+        SELECT * FROM ({all_lanes}) all_lanes
         UNION ALL
         SELECT * FROM (
             SELECT {columns} FROM {outbox.table} m
@@ -144,12 +148,13 @@ def _build_read_range_sql(outbox: Outbox, is_in_whole_range: str) -> str:
 
 
 @cache
-def _build_take_due_rows_sql(outbox: Outbox, *, with_backlogs: bool = False) -> str:
+def _build_take_due_rows_sql(outbox: Outbox, *, with_backlogs: bool = False, with_lanes: bool = False) -> str:
     hold = build_blocking_hold_sql(outbox)
     route = f"m.{outbox.route}" if outbox.route else "NULL::text"
     is_new = f"{_PENDING} AND m.published_at IS NULL AND m.hold_id IS NULL AND m.due_at <= now()"
+    new_rows = _build_read_range_sql(outbox, is_new, with_lanes=with_lanes)
     candidates = f"""
-        SELECT q.position, m.* FROM ranges q CROSS JOIN LATERAL ({_build_read_range_sql(outbox, is_new)}) m
+        SELECT q.position, m.* FROM ranges q CROSS JOIN LATERAL ({new_rows}) m
         WHERE q.priority = r.priority AND q.hold_id IS NULL"""
     fates = {
         "'published'": "published_at = now(), hold_id = NULL",
@@ -157,10 +162,10 @@ def _build_take_due_rows_sql(outbox: Outbox, *, with_backlogs: bool = False) -> 
         "'out_of_turn'": f"hold_id = {ORDERING_HOLD_ID}",
     }
     if with_backlogs:
+        parked_rows = _build_read_range_sql(outbox, "m.hold_id = q.hold_id", with_lanes=with_lanes)
         # A hold may have become active again since the caller listed it.
         candidates = f"""
-            (SELECT q.position, m.* FROM ranges q
-            CROSS JOIN LATERAL ({_build_read_range_sql(outbox, "m.hold_id = q.hold_id")}) m
+            (SELECT q.position, m.* FROM ranges q CROSS JOIN LATERAL ({parked_rows}) m
             WHERE q.priority = r.priority AND q.hold_id IS NOT NULL
                 AND q.hold_id <> ALL ({build_active_hold_ids_sql(outbox)})
             LIMIT r.backlog_places)
@@ -227,7 +232,7 @@ def take_due_rows(
     if not plan.places:
         return DueBatch(rows=(), at=None, total=0, expired=0)
     found = connection.execute(
-        _build_take_due_rows_sql(outbox, with_backlogs=bool(allowances.backlogs)),
+        _build_take_due_rows_sql(outbox, with_backlogs=bool(allowances.backlogs), with_lanes=bool(lanes)),
         {"only_provider": provider, **_build_capacity_parameters(plan, allowances, max_ages)},
         binary=True,
     ).fetchall()

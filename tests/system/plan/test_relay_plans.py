@@ -91,7 +91,9 @@ def test_turn_reads_only_the_rows_of_its_lanes(session: Connection) -> None:
     insert_emails(session, 3, template="RECEIPT")
     lanes = {IndexRange(None, Priority.NORMAL): ["RECEIPT", "DRAINED"]}
 
-    plan = explain(session, relay_queries._build_take_due_rows_sql(MAIL), take(lanes, [Priority.NORMAL]))
+    plan = explain(
+        session, relay_queries._build_take_due_rows_sql(MAIL, with_lanes=True), take(lanes, [Priority.NORMAL])
+    )
 
     assert rows_read(plan, "email_messages_due") == 0
     # Before PostgreSQL 18, EXPLAIN rounds the average number of rows per loop.
@@ -111,8 +113,7 @@ def test_lane_search_reads_at_most_two_rows_of_each_lane(session: Connection) ->
 def test_due_row_query_reads_only_its_batch_in_order(session: Connection) -> None:
     plan = explain(session, relay_queries._build_take_due_rows_sql(MAIL), take({}))
 
-    assert indexes(plan) <= {f"email_messages_{name}" for name in ("due", "lane", "turn", "pkey")}
-    assert rows_read(plan, "email_messages_lane") == 0
+    assert indexes(plan) <= {"email_messages_due", "email_messages_turn", "email_messages_pkey"}
     assert rows_read(plan, "email_messages_due") <= 20 + len(PRIORITIES)
     assert not [node for node in plan if node["Node Type"] == "Sort" and node["Actual Rows"] > 50]
 
