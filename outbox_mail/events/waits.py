@@ -30,7 +30,9 @@ _MAX_MARKED_PER_KEY: Final = 100
 _CAN_RECORD: Final = f"""
     SELECT FROM pg_attribute WHERE attrelid = '{EVENTS.table}'::regclass AND attname = 'waits_for'
         AND has_column_privilege(attrelid, attnum, 'SELECT') AND has_column_privilege(attrelid, attnum, 'UPDATE')
-        AND to_regclass('{EVENTS.table}_waits_for') IS NOT NULL"""
+        AND EXISTS (
+            SELECT FROM pg_index i JOIN pg_class c ON c.oid = i.indexrelid
+            WHERE i.indrelid = attrelid AND c.relname = '{EVENTS.table}_waits_for')"""
 
 # The related entity is recorded even if an earlier event of the same entity blocks the delivery too. The worker that
 # delivers that event unparks the delivery, and the poll parks it again without clearing the column.
