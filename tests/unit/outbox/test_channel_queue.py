@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
@@ -16,21 +17,23 @@ STEP_SECONDS = 0.25
 
 
 class BusyChannel:
-    """A full queue on a simulated clock. At each step, another task takes the room that has become free."""
+    """A full queue on a simulated clock. At each step, an earlier task takes the room that has become free."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, other_priority: Priority, *, other_tasks: int) -> None:
         self.now, self._room = 0.0, 0
         self._other_priority, self._other_tasks = other_priority, other_tasks
         monkeypatch.setattr(channel_queue, "time", SimpleNamespace(monotonic=lambda: self.now))
         self.channel = ChannelQueue(None, SimpleNamespace(get_room=lambda *_: self._room), threading.Lock())
-        self.channel.not_full = SimpleNamespace(wait=self._advance)
+        self.channel.not_full = SimpleNamespace(wait=self._advance, notify_all=lambda: None)
 
     def _advance(self, _seconds: float) -> None:
         self.now += STEP_SECONDS
         self._room = 1
         if self._other_tasks:
             self._other_tasks -= 1
-            self.wait_for_room(self._other_priority)
+            # That task is first in line, although this single thread calls it later.
+            with mock.patch.dict(self.channel._submitters, {self._other_priority: []}):
+                self.wait_for_room(self._other_priority)
             self._room = 0
 
     def wait_for_room(self, priority: Priority) -> None:
