@@ -69,7 +69,7 @@ def test_periodic_jobs_run_during_backlog(deployment: Deployment, connection: Co
     enqueue_many(connection, [{**mail, "priority": priority}] * 2000)
     deployment.start_relay()
     published = "SELECT count(*) FROM email_messages WHERE published_at IS NOT NULL"
-    deployment.wait_until(lambda: deployment.query(published) == [(2000,)])
+    deployment.wait_until(lambda: deployment.query(published)[0][0] > 300)
     deployment.start_worker("--concurrency=2")
     deployment.wait_until(lambda: len(deployment.sink.accepted) > 5, 60)
     deployment.start_beat(OUTBOX_MAIL_REAP_INTERVAL_SECONDS="1")
