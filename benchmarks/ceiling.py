@@ -31,6 +31,7 @@ from benchmarks.contenders import build_message_requests
 from benchmarks.harness import AtMost, build_parser, compute_median_ratio, report
 from benchmarks.infrastructure import Testbed, start_testbed
 from benchmarks.process_stats import cpu_seconds
+from benchmarks.version_comparison import Version, prepare_versions, report_comparison
 from outbox_mail import enqueue, enqueue_many
 from outbox_mail.mail.attachments.stores import AttachmentStores
 from outbox_mail.outbox.db.pool import Database
@@ -118,6 +119,11 @@ class Installation:
                 enqueue_many(connection, build_message_requests(workload.mails))
         wait_until(lambda: int(self.client.get(SENT_KEY) or 0) == workload.mails, 120, "all SENT", every_seconds=0.01)
 
+    def warm_up(self, workload: Workload) -> None:
+        """Give the planner the statistics of a table in use."""
+        self.deliver(workload)
+        self.connection.execute("ANALYZE")
+
     def _enqueue_one_by_one(self, mails: int) -> None:
         with psycopg.connect(self.testbed.postgres.url) as connection:
             for request in build_message_requests(mails):
@@ -133,18 +139,22 @@ class Installation:
 
 
 @contextmanager
-def start_installation(*, relays: int, workers: int) -> Iterator[Installation]:
+def start_installation(*, relays: int, workers: int, version: Version | None = None) -> Iterator[Installation]:
     """Start the servers and drivers, and wait until every driver has sent a heartbeat."""
     with (
-        start_testbed() as testbed,
+        start_testbed(migrated=version is None) as testbed,
         psycopg.connect(testbed.postgres.url, autocommit=True) as connection,
         redis.Redis.from_url(testbed.broker.url) as client,
         ExitStack() as running,
     ):
+        environment = testbed.environment()
+        if version is not None:
+            environment |= version.environment
+            version.migrate(environment)
         roles = ["relay"] * relays + ["worker"] * workers
         for role in roles:
             command = [sys.executable, "-m", "benchmarks.ceiling_drivers", role]
-            running.enter_context(testbed.running(command, testbed.environment()))
+            running.enter_context(testbed.running(command, environment))
         count_sql = "SELECT count(*) FROM outbox_processes"
         wait_until(lambda: connection.execute(count_sql).fetchone() == (len(roles),), 60, "the drivers")
         yield Installation(testbed, connection, client)
@@ -197,13 +207,41 @@ def summarize_rounds(name: str, rounds: list[Cost], periodic_cpu_ms: float) -> d
     }
 
 
+def compare_with_commit(commit: str, batched: Workload, single: Workload, rounds: int) -> dict[str, float]:
+    """Alternate between two versions, and return the working tree's rates and CPU times relative to the commit's."""
+    figures = {}
+    for size, relays, workers in (("one", 1, 1), ("many", MANY_RELAYS, MANY_WORKERS)):
+        with prepare_versions(commit) as versions, ExitStack() as running:
+            installations = [
+                running.enter_context(start_installation(relays=relays, workers=workers, version=version))
+                for version in versions
+            ]
+            for version, installation in zip(versions, installations, strict=True):
+                version.check_imports(uses_celery=False)
+                installation.warm_up(batched)
+            for workload in (batched, single):
+                pairs = [
+                    [each.measure(partial(each.deliver, workload), workload.mails) for each in installations]
+                    for _ in range(rounds)
+                ]
+                name = f"{workload.name}_{size}"
+                figures[f"{name}_vs_commit"] = compute_median_ratio([(a.rate, b.rate) for a, b in pairs])
+                figures[f"{name}_cpu_vs_commit"] = compute_median_ratio([(a.cpu_ms, b.cpu_ms) for a, b in pairs])
+    return figures
+
+
 def main(arguments: list[str] | None = None) -> int:
     """Run the benchmark. Return 0 if every target is met."""
     options = build_parser("ceiling", "Measure PostgreSQL's throughput and lock contention.")
     options.add_argument("--scale", type=float, default=1.0, help="size factor of a round; below 1 for a quick run")
     options.add_argument("--rounds", type=int, default=ROUNDS)
+    options.add_argument("--against", metavar="COMMIT", help="only compare the working tree with this commit")
     args = options.parse_args(arguments)
     batched, single = (each._replace(mails=max(1, round(each.mails * args.scale))) for each in (BATCHED, SINGLE))
+    full_size = args.scale >= 1 and args.rounds >= ROUNDS
+    if args.against is not None:
+        compare = partial(compare_with_commit, args.against, batched, single, args.rounds)
+        return report_comparison("ceiling", compare, as_json=args.json, full_size=full_size)
 
     periodic = measure_periodic_jobs(batched)
     rounds: defaultdict[str, list[Cost]] = defaultdict(list)
@@ -213,9 +251,7 @@ def main(arguments: list[str] | None = None) -> int:
     ):
         installations = {"one": one, "many": many}
         for installation in installations.values():
-            # Give the planner the statistics of a table in use.
-            installation.deliver(batched)
-            installation.connection.execute("ANALYZE")
+            installation.warm_up(batched)
         for _ in range(args.rounds):
             for workload in (batched, single):
                 for name, installation in installations.items():
@@ -231,7 +267,7 @@ def main(arguments: list[str] | None = None) -> int:
     for workload in (batched, single):
         pairs = zip(rounds[f"{workload.name}_many"], rounds[f"{workload.name}_one"], strict=True)
         figures[f"{workload.name}_many_vs_one"] = compute_median_ratio([(a.rate, b.rate) for a, b in pairs])
-    return report("ceiling", figures, TARGETS, as_json=args.json, full_size=args.scale >= 1 and args.rounds >= ROUNDS)
+    return report("ceiling", figures, TARGETS, as_json=args.json, full_size=full_size)
 
 
 if __name__ == "__main__":

@@ -11,6 +11,7 @@ import sys
 from collections.abc import Sequence
 from contextlib import ExitStack
 from dataclasses import replace
+from functools import partial
 from typing import Final
 
 import psycopg
@@ -19,16 +20,16 @@ from benchmarks import contenders
 from benchmarks.contenders import Contender, Environment
 from benchmarks.harness import AtLeast, Target, build_parser, report
 from benchmarks.infrastructure import Testbed
-from benchmarks.interleaved_runner import TURN_SECONDS, Runner, runner
+from benchmarks.interleaved_runner import TURN_SECONDS, Runner, prepare_runner
+from benchmarks.version_comparison import Workload, prepare_versions, report_comparison
 
 TARGETS: Final[dict[str, Target]] = {"last_tenth_with_snapshot": AtLeast(0.9)}
 MAILS: Final = 100_000
 _BACKLOG_FACTOR: Final = 1.2
 
 
-def _describe_service_with_snapshot(connections: ExitStack) -> Contender:
+def _add_snapshot(service: Contender, connections: ExitStack) -> Contender:
     """Describe the service with a snapshot that stays open until ``connections`` is closed."""
-    service = contenders.service("with a snapshot")
 
     def fill(testbed: Testbed, environment: Environment, mails: int) -> float:
         seconds = service.fill(testbed, environment, mails)
@@ -47,12 +48,13 @@ def _advance(runners: Sequence[Runner], progress: float) -> None:
         min(behind, key=lambda each: each.progress).work(TURN_SECONDS)
 
 
-def measure(mails: int) -> dict[str, float]:
-    """Run both systems and return the ratio of their rates over the last tenth."""
+def _measure_last_tenth(systems: Sequence[Contender], mails: int) -> list[float]:
+    """Run the systems and return their rates over the last tenth."""
     backlog = round(mails * _BACKLOG_FACTOR)
     with ExitStack() as running:
-        systems = [contenders.service("without a snapshot"), _describe_service_with_snapshot(running)]
-        runners = [running.enter_context(runner(each, backlog)) for each in systems]
+        # Fill both backlogs first, because a relay that is suspended for that long publishes its ids again.
+        starters = [running.enter_context(prepare_runner(each, backlog)) for each in systems]
+        runners = [start() for start in starters]
         _advance(runners, 0.9 * mails / backlog)
         starts = [(each.progress, each.seconds) for each in runners]
         _advance(runners, mails / backlog)
@@ -62,16 +64,44 @@ def measure(mails: int) -> dict[str, float]:
                 raise SystemExit("The last tenth is shorter than one time slice. Use a larger --scale.")
             rates.append((each.progress - progress) * backlog / (each.seconds - seconds))
             print(f"{each.name:<24}{rates[-1]:6.0f}/s in the last tenth", flush=True)
-    without_snapshot, with_snapshot = rates
+    return rates
+
+
+def measure(mails: int) -> dict[str, float]:
+    """Return the rate with a snapshot, relative to the rate without one."""
+    with ExitStack() as connections:
+        systems = [
+            contenders.service("without a snapshot"),
+            _add_snapshot(contenders.service("with a snapshot"), connections),
+        ]
+        without_snapshot, with_snapshot = _measure_last_tenth(systems, mails)
     return {"last_tenth_with_snapshot": with_snapshot / without_snapshot}
+
+
+def compare_with_commit(commit: str, mails: int) -> dict[str, float]:
+    """Return the working tree's rate relative to the commit's, while both have a snapshot open."""
+    workload = Workload(
+        contenders.service(), "enqueue_many", "email_messages", contenders.build_message_requests, mails
+    )
+    with prepare_versions(commit) as versions, ExitStack() as connections:
+        systems = [_add_snapshot(version.build_contender(workload), connections) for version in versions]
+        current, other = _measure_last_tenth(systems, mails)
+        for version in versions:
+            version.check_imports()
+    return {"last_tenth_vs_commit": current / other}
 
 
 def main(arguments: list[str] | None = None) -> int:
     """Run the benchmark. Return 0 if the target is met."""
     options = build_parser("snapshot", "Compare email throughput with and without a long transaction.")
     options.add_argument("--scale", type=float, default=1.0, help="backlog size factor; below 1 for a quick run")
+    options.add_argument("--against", metavar="COMMIT", help="only compare the working tree with this commit")
     args = options.parse_args(arguments)
-    return report("snapshot", measure(round(MAILS * args.scale)), TARGETS, as_json=args.json, full_size=args.scale >= 1)
+    mails = round(MAILS * args.scale)
+    if args.against is not None:
+        compare = partial(compare_with_commit, args.against, mails)
+        return report_comparison("snapshot", compare, as_json=args.json, full_size=args.scale >= 1)
+    return report("snapshot", measure(mails), TARGETS, as_json=args.json, full_size=args.scale >= 1)
 
 
 if __name__ == "__main__":

@@ -166,10 +166,16 @@ def measure(workload: Workload, commit: str, print_result: Callable[[Runner], No
 def compare_versions(
     name: str, workload: Workload, commit: str, print_result: Callable[[Runner], None], *, as_json: bool, scale: float
 ) -> int:
+    """Compare the versions' throughput, and return the exit code of ``report_comparison()``."""
+    compare = partial(measure, workload, commit, print_result)
+    return report_comparison(name, compare, as_json=as_json, full_size=scale >= 1)
+
+
+def report_comparison(name: str, compare: Callable[[], dict[str, float]], *, as_json: bool, full_size: bool) -> int:
     """Print the comparison. Return 2 if it is not possible, 1 if the run was shortened, and otherwise 0."""
     try:
-        ratios = measure(workload, commit, print_result)
+        ratios = compare()
     except ComparisonError as error:
         print(f"--against: {error}", file=sys.stderr)
         return 2
-    return report(name, ratios, {}, as_json=as_json, full_size=scale >= 1)
+    return report(name, ratios, {}, as_json=as_json, full_size=full_size)

@@ -6,13 +6,13 @@ from contextlib import ExitStack
 
 import psycopg
 
-from benchmarks import snapshot
+from benchmarks import contenders, snapshot
 from benchmarks.infrastructure import start_testbed
 
 
 def test_dead_rows_outlive_vacuum() -> None:
     with start_testbed() as testbed, ExitStack() as connections:
-        snapshot._describe_service_with_snapshot(connections).fill(testbed, {}, 10)
+        snapshot._add_snapshot(contenders.service(), connections).fill(testbed, {}, 10)
         notices: list[str] = []
         with psycopg.connect(testbed.postgres.url, autocommit=True) as connection:
             connection.add_notice_handler(lambda notice: notices.append(notice.message_primary or ""))
