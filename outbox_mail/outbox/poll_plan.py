@@ -19,7 +19,7 @@ class IndexRange(NamedTuple):
 
 
 class RangeProgress(NamedTuple):
-    """How far a poll read a range."""
+    """The position at which a poll stopped reading a range."""
 
     last_age_seconds: float | None
     """The age of the last row that the poll selected, or None if it found none."""

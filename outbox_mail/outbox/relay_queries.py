@@ -87,7 +87,7 @@ class DueBatch(NamedTuple):
     throttles: Mapping[int, str] = {}
     """The id and provider of each throttle under which rows were parked."""
     progress: Mapping[IndexRange, RangeProgress] = {}
-    """How far the poll read each range that it reached."""
+    """The poll's progress in each range that it reached."""
 
 
 @cache

@@ -12,7 +12,8 @@ Locks
 
 Invariants
     - A queued message is unclaimed, so losing the queue loses nothing: the relay publishes its messages again.
-    - A message is in one place: the queue, the suspects or a worker. Whoever removes it for good tells its batch.
+    - A message is in one place: the queue, the suspects or a worker. The thread that removes it from the pool
+      reports the outcome to its batch.
     - A message that waits for a limit occupies no thread. One idle sender watches the clock for all of them.
     - Senders wake in a chain. A submitter calls ``_wake_thread()`` once, and each sender that takes a message calls it
       again before it sends. The chain stops at the first message that gets no slot.

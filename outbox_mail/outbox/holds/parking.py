@@ -30,7 +30,7 @@ _UNLIMITED_RATE: Final = 100_000
 """The ``rows_per_second`` of a throttle. Only the relay of release 0.2 reads it."""
 
 _LAGS_SECONDS: Final = (0, 0.5, 3)
-"""How long after its timestamp a finished message is looked for. It is stamped before its transaction commits."""
+"""The delays of the searches for a finished message, whose timestamp is set before its transaction commits."""
 
 
 def put_messages_on_hold(connection: Connection[Any], outbox: Outbox, ids: Sequence[UUID], hold_id: int) -> list[UUID]:
