@@ -19,14 +19,10 @@ from outbox_mail.outbox.process_registry import CONSUMED_QUEUES, THREADS
 from outbox_mail.outbox.relay_queries import DueBatch, DueRow
 from outbox_mail.settings import Settings
 
-from .batch_size import SMALL_BATCH, BatchSize
+from .batch_size import BatchSize
 from .broker import Broker, ChannelConfig, DeliveryTask
+from .queue_size import QueueSize
 
-MIN_QUEUE_IDS: Final = 400
-"""The size of a queue with few workers, which is eight full tasks."""
-_IDS_PER_WORKER: Final = 200
-"""The ids that a queue holds for each worker of the default size, which prefetches as many again."""
-_THREADS_PER_WORKER: Final = 48
 RECOUNT_DELAY_FACTOR: Final = 50
 """The interval between counts of the queued ids, as a multiple of the time that counting took."""
 MAX_RECOUNT_DELAY_SECONDS: Final = 0.05
@@ -44,14 +40,14 @@ _REFILLS_PER_WINDOW: Final = 10
 class PublishWindow:
     """Limits the number of message ids in each of a channel's queues.
 
-    The limit grows with the threads of the workers that consume the queue, up to ``relay_window`` if that is set.
+    The limit follows the workers that consume the queue (``QueueSize``), up to ``relay_window`` if that is set.
     A broker that reports its own capacity overrides it.
     """
 
     def __init__(self, config: ChannelConfig, broker: Broker, settings: Settings) -> None:
         self._config, self._broker, self._settings = config, broker, settings
         self.batch_size = BatchSize(settings.relay_batch_size)
-        self._sizes = dict.fromkeys(Priority, MIN_QUEUE_IDS)
+        self._sizes = {priority: QueueSize() for priority in Priority}
         self._is_single_run = False
         self._relays = 1
         self._queued: Counter[Priority] = Counter()
@@ -71,13 +67,19 @@ class PublishWindow:
         """Size each queue for the live workers, given their heartbeat details."""
         self._relays = relays
         for priority, queue in self._config.queues.items():
-            threads = sum(
-                # Workers of earlier releases report neither their threads nor their queues.
-                details.get(THREADS, self._settings.worker_concurrency)
-                for details in workers
-                if queue in details.get(CONSUMED_QUEUES, [queue])
+            # Workers of earlier releases report neither their threads nor their queues.
+            consumers = [details for details in workers if queue in details.get(CONSUMED_QUEUES, [queue])]
+            self._sizes[priority].set_workers(
+                processes=sum(details.get("processes", 1) for details in consumers),
+                threads=sum(details.get(THREADS, self._settings.worker_concurrency) for details in consumers),
             )
-            self._sizes[priority] = max(MIN_QUEUE_IDS, _IDS_PER_WORKER * threads // _THREADS_PER_WORKER)
+
+    def compute_task_limits(self) -> dict[Priority, int]:
+        """Return the most ids that one task may have at each priority."""
+        maximum = self._settings.relay_ids_per_task
+        if self._is_single_run:
+            return dict.fromkeys(Priority, maximum)
+        return {priority: min(maximum, size.ids_per_task) for priority, size in self._sizes.items()}
 
     def measure_capacity(self) -> Mapping[Priority, int]:
         """Return the number of additional ids that may be published at each priority."""
@@ -88,11 +90,7 @@ class PublishWindow:
             self._count_queued_ids()
         if self._is_single_run:
             return self._compute_room_in_window()
-        capacity = {}
-        for priority, size in self._sizes.items():
-            # Refilling by whole batches keeps the tasks large and the polls few.
-            free_batches = max(0, size - self._queued[priority]) // SMALL_BATCH
-            capacity[priority] = free_batches * SMALL_BATCH
+        capacity = {priority: size.compute_room(self._queued[priority]) for priority, size in self._sizes.items()}
         if "relay_window" not in self._settings.model_fields_set:
             return capacity
         return {priority: min(room, capacity[priority]) for priority, room in self._compute_room_in_window().items()}
@@ -122,14 +120,21 @@ class PublishWindow:
         if self._relays > 1 or self._recount_at == -math.inf:
             return True
         # Light traffic saves the round trip, because a few ids neither fill a queue nor enlarge the tasks.
-        is_light = max(self.backlog_sizes.values(), default=0) < min(MIN_TASKS, self._settings.relay_window / 2)
+        is_light = all(
+            count < min(MIN_TASKS, self._sizes[priority].ids / 2, self._settings.relay_window / 2)
+            for priority, count in self.backlog_sizes.items()
+        )
         return not is_light and time.monotonic() >= self._recount_at
 
     def _count_queued_ids(self) -> None:
         started_at = time.monotonic()
-        bound = self._settings.relay_window if self._is_single_run else max(self._sizes.values())
-        self._queued = Counter(self._broker.count_queued_ids(self._config, bound))
-        for priority in Priority:
+        bound = self._settings.relay_window if self._is_single_run else max(size.ids for size in self._sizes.values())
+        queued = Counter(self._broker.count_queued_ids(self._config, bound))
+        # What other relays have published hides part of what the workers took, which errs towards a shorter queue.
+        taken = self._queued - queued
+        self._queued = queued
+        for priority, size in self._sizes.items():
+            size.record_taken(taken[priority], started_at)
             if not self._queued[priority] and not self._has_more.get(priority):
                 self.backlog_sizes[priority] = 0
         self.backlog_sizes |= self._queued
@@ -166,7 +171,7 @@ def compute_ids_per_task(waiting: int, max_ids: int) -> int:
 def pack_into_tasks(
     config: ChannelConfig,
     rows: Sequence[DueRow],
-    max_ids: int,
+    max_ids: Mapping[Priority, int],
     outstanding: Mapping[Priority, int],
     *,
     is_throttling: bool = False,
@@ -181,9 +186,9 @@ def pack_into_tasks(
     tasks = []
     for priority in Priority:
         same = _interleave_lanes([row for row in rows if row.priority is priority], turn)
-        size = compute_ids_per_task(len(same) + outstanding.get(priority, 0), max_ids)
+        size = compute_ids_per_task(len(same) + outstanding.get(priority, 0), max_ids[priority])
         if is_throttling and priority is not Priority.HIGH:
-            size = max(size, min(max_ids, THROTTLED_IDS_PER_TASK))
+            size = max(size, min(max_ids[priority], THROTTLED_IDS_PER_TASK))
         for start in range(0, len(same), size):
             chunk = same[start : start + size]
             trace_context = chunk[0].trace_context if len(chunk) == 1 else None

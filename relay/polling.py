@@ -132,7 +132,7 @@ class ChannelPoller:
                 tasks = pack_into_tasks(
                     config,
                     batch.rows,
-                    context.settings.relay_ids_per_task,
+                    window.compute_task_limits(),
                     backlog_sizes,
                     is_throttling=bool(admission.backlogs),
                     turn=next(self._batch_numbers),

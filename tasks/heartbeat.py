@@ -121,7 +121,7 @@ class HeartbeatStep(bootsteps.StartStopStep):
                 "processes": processes,
                 CONSUMED_QUEUES: list_queues(),
                 DEDICATED_WORKER: process.get_celery_app().main == "outbox_mail",
-                THREADS: processes * process.thread_count,
+                THREADS: processes * max(process.thread_count, process.child_email_threads),
             }
             if parts:
                 current |= build_failure_details(settings, parts.thread_pool, parts.deliveries)

@@ -13,6 +13,19 @@ from outbox_mail.settings import load_settings
 from outbox_mail.testing.waiting import wait_until
 from relay.backpressure import PublishWindow
 from relay.publisher import Publisher
+from relay.queue_size import QueueSize
+
+
+class Total:
+    """Replaces ``RecentCount`` with a count that never decays."""
+
+    count = 0
+
+    def add(self, count, _now):
+        self.count += count
+
+    def read(self, _now):
+        return self.count
 
 
 def test_running_relay_publishes_more_when_workers_join(relays, rows, monkeypatch):
@@ -21,7 +34,7 @@ def test_running_relay_publishes_more_when_workers_join(relays, rows, monkeypatc
     relays.register_worker(48, name="first")
     relays.register_worker(1000, name="dead", age_seconds=3600)
     relays.start()
-    wait_until(lambda: 300 < rows.count_published() <= 400, 60)
+    wait_until(lambda: 100 < rows.count_published() <= 200, 60)
 
     relays.register_worker(192, name="second")
 
@@ -44,23 +57,64 @@ def test_tasks_grow_to_their_full_size_while_the_queue_stays_short(relays, rows,
     assert len(broker.take(tasks=1)) == 50
 
 
+def test_small_worker_gets_a_short_queue_that_grows_with_its_speed(relays, rows, broker, monkeypatch):
+    # Without decay, the measured speed does not depend on the speed of this machine.
+    monkeypatch.setattr("relay.queue_size.RecentCount", Total)
+    rows.add(1000)
+    relays.register_worker(2)
+    relays.start(republish_seconds=3600, relay_busy_poll_seconds=0.01)
+    wait_until(rows.count_published)
+    assert rows.count_published() == 8
+
+    taken = []
+    while len(taken) < 300:
+        wait_until(broker.ids)
+        taken += broker.take(tasks=1)
+
+    wait_until(lambda: len(broker.ids()) > 100)
+    assert len(broker.ids()) <= 200
+
+
+def test_light_traffic_never_fills_a_short_queue(relays, rows, broker):
+    relays.register_worker(1)
+    relays.start(republish_seconds=3600, relay_busy_poll_seconds=0.01)
+
+    for _ in range(10):
+        rows.add(1)
+        wait_until(broker.ids)
+        assert len(broker.take(tasks=1)) == 1
+
+
+def test_tasks_shrink_when_workers_slow_down():
+    size = QueueSize()
+    size.set_workers(processes=2, threads=2)
+    size.record_taken(1000, now=100)
+    assert (size.ids, size.ids_per_task) == (400, 50)
+
+    for now in range(101, 111):
+        size.record_taken(6, now)
+
+    assert (size.ids, size.ids_per_task) == (8, 1)
+
+
 @pytest.mark.parametrize(
     ("workers", "changed", "urgent", "other"),
     [
-        pytest.param([], {}, 400, 400, id="no workers"),
-        pytest.param([{THREADS: 1}], {}, 400, 400, id="small worker"),
+        pytest.param([], {}, 100, 100, id="workers stopped"),
+        pytest.param([{THREADS: 1}], {}, 4, 4, id="small worker"),
+        pytest.param([{THREADS: 32, "processes": 2}], {}, 128, 128, id="prefork worker"),
         pytest.param([{THREADS: 48}] * 2, {}, 400, 400, id="two workers"),
         pytest.param([{THREADS: 48}] * 60, {}, 12_000, 12_000, id="sixty workers"),
         pytest.param([{}] * 20, {}, 4000, 4000, id="earlier release"),
-        pytest.param([{THREADS: 48, CONSUMED_QUEUES: [QUEUES[Priority.HIGH]]}] * 20, {}, 4000, 400, id="urgent only"),
-        pytest.param([{THREADS: 48, CONSUMED_QUEUES: ["events.normal"]}] * 20, {}, 400, 400, id="other channel"),
+        pytest.param([{THREADS: 48, CONSUMED_QUEUES: [QUEUES[Priority.HIGH]]}] * 20, {}, 4000, 100, id="urgent only"),
+        pytest.param([{THREADS: 48, CONSUMED_QUEUES: ["events.normal"]}] * 20, {}, 100, 100, id="other channel"),
         pytest.param([{THREADS: 48}] * 20, {"relay_window": 500}, 500, 500, id="set lower"),
-        pytest.param([{THREADS: 48}], {"relay_window": 50_000}, 400, 400, id="set higher"),
+        pytest.param([{THREADS: 48}], {"relay_window": 50_000}, 200, 200, id="set higher"),
     ],
 )
 def test_window_size(relays, make_window, workers, changed, urgent, other):
     window = make_window(relays.settings(**changed))
-    window.resize([{THREADS: 500}])
+    window.resize([{THREADS: 24}])
 
     window.resize(workers)
 

@@ -78,7 +78,7 @@ def test_large_window_is_refilled_when_a_batch_is_free(outstanding: int, expecte
 @pytest.mark.slow
 @given(ROWS, st.integers(1, 100))
 def test_packing_keeps_every_id_once_and_never_mixes_priorities(rows: list[DueRow], most: int) -> None:
-    tasks = pack_into_tasks(FEED, rows, most, {})
+    tasks = pack_into_tasks(FEED, rows, at_each_priority(most), {})
 
     packed = [(task.priority, id_) for task in tasks for id_ in task.ids]
     assert sorted(packed) == sorted((row.priority, row.id) for row in rows)
@@ -89,7 +89,7 @@ def test_packing_keeps_every_id_once_and_never_mixes_priorities(rows: list[DueRo
 @given(ROWS, st.integers(1, 100))
 def test_packing_puts_the_urgent_and_then_the_oldest_of_each_lane_first(rows: list[DueRow], most: int) -> None:
     by_id = {row.id: row for row in rows}
-    packed = [by_id[id_] for task in pack_into_tasks(FEED, rows, most, {}) for id_ in task.ids]
+    packed = [by_id[id_] for task in pack_into_tasks(FEED, rows, at_each_priority(most), {}) for id_ in task.ids]
 
     assert [row.priority for row in packed] == sorted(row.priority for row in rows)
     for lane in {row.lane for row in rows}:
@@ -101,7 +101,7 @@ def test_packing_puts_the_urgent_and_then_the_oldest_of_each_lane_first(rows: li
 @given(ROWS, st.integers(1, 100))
 def test_only_single_row_tasks_have_trace_context(rows: list[DueRow], most: int) -> None:
     context: dict[str, object] = {row.id: row.trace_context for row in rows}
-    for task in pack_into_tasks(FEED, rows, most, {}):
+    for task in pack_into_tasks(FEED, rows, at_each_priority(most), {}):
         assert task.trace_context == (context[task.ids[0]] if len(task.ids) == 1 else None)
 
 
@@ -117,10 +117,10 @@ def test_batch_size_grows_with_row_count(count: int, most: int) -> None:
 @pytest.mark.slow
 @given(ROWS, st.integers(1, 100), st.dictionaries(PRIORITIES, st.integers(0, 10_000)))
 def test_worker_backlog_only_increases_batch_size(rows: list[DueRow], most: int, out: dict[Priority, int]) -> None:
-    tasks = pack_into_tasks(FEED, rows, most, out)
+    tasks = pack_into_tasks(FEED, rows, at_each_priority(most), out)
 
     assert [id_ for task in tasks for id_ in task.ids] == [
-        id_ for task in pack_into_tasks(FEED, rows, most, {}) for id_ in task.ids
+        id_ for task in pack_into_tasks(FEED, rows, at_each_priority(most), {}) for id_ in task.ids
     ]
     for priority in Priority:
         mine = [task for task in tasks if task.priority is priority]
@@ -152,4 +152,10 @@ def test_relays_that_fail_together_back_off_differently() -> None:
 def test_throttled_messages_share_tasks_unless_urgent(priority, sizes):
     rows = [DueRow(str(number), priority, 0.0, None) for number in range(10)]
 
-    assert [len(task.ids) for task in pack_into_tasks(FEED, rows, 50, {}, is_throttling=True)] == sizes
+    tasks = pack_into_tasks(FEED, rows, at_each_priority(50), {}, is_throttling=True)
+
+    assert [len(task.ids) for task in tasks] == sizes
+
+
+def at_each_priority(value):
+    return dict.fromkeys(Priority, value)

@@ -1,0 +1,56 @@
+"""Decides how many message ids one broker queue holds, and how many go into each of its tasks.
+
+A queue holds four tasks for each worker process, which prefetches as many again. A new message waits for all of them,
+so a task has only about one id for each of the process's threads. Fast workers get larger tasks, until the queue holds
+a second of their work, because receiving a task costs as much as sending two emails.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from outbox_mail.outbox.recent_count import RecentCount
+
+_TASKS_PER_PROCESS: Final = 4
+_FULL_TASK_IDS: Final = 50
+_DEFAULT_PROCESSES: Final = 2
+_DEFAULT_THREADS_PER_PROCESS: Final = 48
+_TASKS_PER_REFILL: Final = 2
+
+
+class QueueSize:
+    """The limits of one queue, which follow the number and the speed of its workers."""
+
+    def __init__(self) -> None:
+        self._taken = RecentCount()
+        self._taken_per_second = 0
+        self._processes = _DEFAULT_PROCESSES
+        self._threads = _DEFAULT_PROCESSES * _DEFAULT_THREADS_PER_PROCESS
+
+    def set_workers(self, *, processes: int, threads: int) -> None:
+        """Record the totals of the workers that consume the queue."""
+        # Workers that have all stopped, as in a deploy, will probably return at the same size.
+        if processes:
+            self._processes, self._threads = processes, threads
+
+    def record_taken(self, ids: int, now: float) -> None:
+        """Record that workers have taken this many ids since the previous call."""
+        self._taken.add(ids, now)
+        self._taken_per_second = round(self._taken.read(now))
+
+    @property
+    def ids_per_task(self) -> int:
+        """The most ids that one task may have."""
+        for_threads = _FULL_TASK_IDS * self._threads // (_DEFAULT_THREADS_PER_PROCESS * self._processes)
+        for_speed = min(_FULL_TASK_IDS, self._taken_per_second // (_TASKS_PER_PROCESS * self._processes))
+        return max(1, for_threads, for_speed)
+
+    @property
+    def ids(self) -> int:
+        """The most ids that the queue may hold."""
+        return _TASKS_PER_PROCESS * self._processes * self.ids_per_task
+
+    def compute_room(self, queued: int) -> int:
+        """Return how many ids may join the ``queued`` ones. Whole refills keep the tasks full and the polls few."""
+        refill = _TASKS_PER_REFILL * min(_FULL_TASK_IDS, self.ids_per_task)
+        return max(0, self.ids - queued) // refill * refill
