@@ -33,7 +33,7 @@ NAMES = (
     "suppression",
     "throttling",
 )
-_COMPARABLE = ("backlogs", "events", "send", "steady")
+_COMPARABLE = ("backlogs", "ceiling", "events", "send", "snapshot", "steady")
 _MODULES = {"people": "operator_queries", "servers": "postgres_builds"}
 
 
