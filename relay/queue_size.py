@@ -1,6 +1,6 @@
 """Decides how many message ids one broker queue holds, and how many go into each of its tasks.
 
-A queue holds four tasks for each worker process, which prefetches as many again. A new message waits for all of them,
+A queue holds four tasks for each worker process, which prefetches a few more. A new message waits for all of them,
 so a task has only about one id for each of the process's threads. Fast workers get larger tasks, until the queue holds
 a second of their work, because receiving a task costs as much as sending two emails.
 """

@@ -48,8 +48,8 @@ _RECONNECT_DELAY_SECONDS: Final = 2.0
 _RECEIVE_PAUSE_SECONDS: Final = 1.0
 _HEARTBEAT_EVENT_SECONDS: Final = 10.0
 """The interval between the events that show a worker as online in Flower. Each is a Redis command."""
-_PREFETCH_COUNT: Final = 4
-"""The number of tasks that a worker prefetches. The rest stay in the broker, available to other workers."""
+_PREFETCH_COUNT: Final = 2
+"""The number of tasks that a worker prefetches. A new message waits behind them, and no other worker can take them."""
 _MAX_RUNNING_TASKS: Final = 20_000
 """The limit on running tasks, which only wait for their outcomes. The worker's queues fill up long before."""
 _IDLE_CHECK_SECONDS: Final = 60.0

@@ -101,7 +101,7 @@ def test_worker_prefetch_is_bounded(deployment: Deployment, redis_url: str) -> N
     deployment.wait_until(lambda: deployment.sink.accepted, PATIENCE_SECONDS)
     with redis.Redis.from_url(redis_url) as client:
         left = client.llen(QUEUES[Priority.NORMAL])
-    # Four ids are in flight, eight wait for a thread, their task held ten, and four more tasks are prefetched.
+    # Four ids are in flight, eight wait for a thread, their task held ten, and two more tasks are prefetched.
     assert left >= tasks - len(deployment.sink.accepted) / ids_in_a_task - 7
     deployment.sink.behaviour.latency_seconds = 0.0
     deployment.wait_until(deployment.all_sent(tasks * ids_in_a_task), PATIENCE_SECONDS)

@@ -108,7 +108,7 @@ def test_result_gives_every_outcome_with_failures_first(
 
 
 def test_slow_batches_stay_active_without_delaying_others(deployment: Deployment, monitor: TaskMonitor) -> None:
-    # Celery alone would run eight tasks and prefetch four.
+    # Celery alone would run eight tasks and prefetch two.
     deployment.start_worker("-E", "--concurrency=8")
     slow = [monitor.publish(monitor.enqueue("slow"), monitor.enqueue()) for _ in range(7)]
     assert monitor.wait(monitor.publish(monitor.enqueue()))[0] == "SUCCESS"
