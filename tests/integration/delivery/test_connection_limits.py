@@ -18,7 +18,8 @@ from outbox_mail.testing.waiting import wait_until
 @pytest.mark.parametrize("step", [SmtpStep.CONNECT, SmtpStep.DATA])
 def test_urgent_email_gets_the_next_free_connection(harness, smtp_server, start, step):
     smtp_server.behaviour.connections, smtp_server.behaviour.place_taken_at = 3, step
-    smtp_server.behaviour.latency_seconds = 0.05
+    # Most of the newsletter must still be waiting when a busy machine has finished the setup.
+    smtp_server.behaviour.latency_seconds = 0.15
     harness.use_limits(RateLimits())
     addresses = [f"reader{number}@example.com" for number in range(90)]
     newsletter = [harness.enqueue(to=address, priority=Priority.BULK) for address in addresses]
