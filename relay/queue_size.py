@@ -1,6 +1,6 @@
 """Decides how many message ids one broker queue holds, and how many go into each of its tasks.
 
-A queue holds four tasks for each worker process, which prefetches a few more. A new message waits for all of them,
+A queue holds four full tasks for each worker process, which prefetches a few more. A new message waits for them all,
 so a task has only about one id for each of the process's threads. Fast workers get larger tasks, until the queue holds
 a second of their work, because receiving a task costs as much as sending two emails.
 """
@@ -13,9 +13,12 @@ from outbox_mail.outbox.recent_count import RecentCount
 
 _TASKS_PER_PROCESS: Final = 4
 _FULL_TASK_IDS: Final = 50
+"""The size of a task for a process with the default number of threads. Speed alone makes no task larger."""
 _DEFAULT_PROCESSES: Final = 2
+"""The number of processes to assume until the first worker sends a heartbeat."""
 _DEFAULT_THREADS_PER_PROCESS: Final = 48
 _TASKS_PER_REFILL: Final = 2
+"""This must not exceed half of a queue, because the relay may not count the ids of a queue that is under half full."""
 
 
 class QueueSize:
