@@ -226,8 +226,8 @@ class Settings(BaseSettings):
     relay_window: int = Field(
         10_000,
         ge=1,
-        description="upper limit on the messages of each priority that wait in Redis, where the relay keeps four "
-        "tasks for each worker process. The default applies only to `relay --once`",
+        description="upper limit on the messages of each priority that wait in Redis, where the relay keeps about "
+        "four messages for each worker thread. The default applies only to `relay --once`",
     )
     relay_ids_per_task: int = Field(
         50,

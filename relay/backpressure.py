@@ -47,7 +47,7 @@ class PublishWindow:
     def __init__(self, config: ChannelConfig, broker: Broker, settings: Settings) -> None:
         self._config, self._broker, self._settings = config, broker, settings
         self.batch_size = BatchSize(settings.relay_batch_size)
-        self._sizes = {priority: QueueSize() for priority in Priority}
+        self._sizes = {priority: QueueSize(settings.relay_ids_per_task) for priority in Priority}
         self._is_single_run = False
         self._relays = 1
         self._queued: Counter[Priority] = Counter()

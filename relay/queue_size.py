@@ -13,7 +13,7 @@ from outbox_mail.outbox.recent_count import RecentCount
 
 _TASKS_PER_PROCESS: Final = 4
 _FULL_TASK_IDS: Final = 50
-"""The size of a task for a process with the default number of threads. Speed alone makes no task larger."""
+"""The size of a task for a process with the default number of threads."""
 _DEFAULT_PROCESSES: Final = 2
 """The number of processes to assume until the first worker sends a heartbeat."""
 _DEFAULT_THREADS_PER_PROCESS: Final = 48
@@ -24,7 +24,9 @@ _TASKS_PER_REFILL: Final = 2
 class QueueSize:
     """The limits of one queue, which follow the number and the speed of its workers."""
 
-    def __init__(self) -> None:
+    def __init__(self, max_ids_per_task: int) -> None:
+        # Smaller tasks must not shorten the queue, which has to supply the same threads.
+        self._fast_task_ids = max(_FULL_TASK_IDS, max_ids_per_task)
         self._taken = RecentCount()
         self._taken_per_second = 0
         self._processes = _DEFAULT_PROCESSES
@@ -45,7 +47,7 @@ class QueueSize:
     def ids_per_task(self) -> int:
         """The most ids that one task may have."""
         for_threads = _FULL_TASK_IDS * self._threads // (_DEFAULT_THREADS_PER_PROCESS * self._processes)
-        for_speed = min(_FULL_TASK_IDS, self._taken_per_second // (_TASKS_PER_PROCESS * self._processes))
+        for_speed = min(self._fast_task_ids, self._taken_per_second // (_TASKS_PER_PROCESS * self._processes))
         return max(1, for_threads, for_speed)
 
     @property
@@ -55,5 +57,5 @@ class QueueSize:
 
     def compute_room(self, queued: int) -> int:
         """Return how many ids may join the ``queued`` ones. Whole refills keep the tasks full and the polls few."""
-        refill = _TASKS_PER_REFILL * min(_FULL_TASK_IDS, self.ids_per_task)
+        refill = _TASKS_PER_REFILL * min(self._fast_task_ids, self.ids_per_task)
         return max(0, self.ids - queued) // refill * refill

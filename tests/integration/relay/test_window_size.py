@@ -86,7 +86,7 @@ def test_light_traffic_never_fills_a_short_queue(relays, rows, broker):
 
 
 def test_tasks_shrink_when_workers_slow_down():
-    size = QueueSize()
+    size = QueueSize(50)
     size.set_workers(processes=2, threads=2)
     size.record_taken(1000, now=100)
     assert (size.ids, size.ids_per_task) == (400, 50)
@@ -95,6 +95,20 @@ def test_tasks_shrink_when_workers_slow_down():
         size.record_taken(6, now)
 
     assert (size.ids, size.ids_per_task) == (8, 1)
+
+
+@pytest.mark.parametrize(
+    ("setting", "per_second", "ids", "ids_per_task"),
+    [(100, 10, 200, 50), (100, 1000, 400, 100), (50, 1000, 200, 50)],
+)
+def test_tasks_of_a_fast_worker_grow_to_the_setting(monkeypatch, setting, per_second, ids, ids_per_task):
+    monkeypatch.setattr("relay.queue_size.RecentCount", Total)
+    size = QueueSize(setting)
+    size.set_workers(processes=1, threads=48)
+
+    size.record_taken(per_second, now=100)
+
+    assert (size.ids, size.ids_per_task) == (ids, ids_per_task)
 
 
 @pytest.mark.parametrize(
