@@ -68,16 +68,16 @@ class Housekeeping:
         self._signals = signals.for_channel(config.outbox.name)
         self._batch = settings.relay_batch_size
         self._admission = admission
-        waker = Waker(config.outbox, publish)
+        self.waker = Waker(config.outbox, publish)
         self.jobs: dict[Job, Callable[[Survey], bool]] = {
             self.fail_expired_messages: lambda survey: survey.has_expired,
-            waker.sweep: lambda survey: survey.has_blocked,
-            waker.wake: lambda survey: survey.has_blocked,
+            self.waker.sweep: lambda survey: survey.has_blocked,
+            self.waker.wake: lambda survey: survey.has_blocked,
             self._find_backlogs: lambda survey: survey.has_parked or bool(admission.backlogs),
             self._release_due_probes: lambda survey: survey.has_open_breakers,
         }
         if self._outbox.related:
-            self.jobs[waker.sweep_priorities] = lambda survey: survey.has_blocked
+            self.jobs[self.waker.sweep_priorities] = lambda survey: survey.has_blocked
 
     def find_needed_jobs(self, survey: Survey) -> dict[Job, bool]:
         """Return each job, and whether it may have anything to do."""
@@ -121,7 +121,7 @@ class Waker:
 
     def __init__(self, outbox: Outbox, publish: Callable[[], None]) -> None:
         self._outbox, self._publish = outbox, publish
-        self._records_waits = False
+        self.records_waits = False
         self._woken_until: datetime | None = None
         self._queue = waits.WakeQueue()
         self._throttle = ScanThrottle()
@@ -132,7 +132,7 @@ class Waker:
 
     @property
     def _is_sweep_slow(self) -> bool:
-        return self._records_waits and not self._fast_passes
+        return self.records_waits and not self._fast_passes
 
     def wake(self, connection: Connection[Any]) -> float:
         """Check the messages that waited for one that has finished, and the deliveries that were just parked."""
@@ -144,7 +144,7 @@ class Waker:
             self._hurry_sweep()
         ids = set(finished.next_ids)
         unchecked = []
-        if self._records_waits:
+        if self.records_waits:
             self._queue.add_keys(connection, finished.keys)
             unchecked = waits.find_unchecked_deliveries(connection, limit=KEYS_PER_BATCH)
             ids.update(unchecked, self._queue.take_page(connection, limit=KEYS_PER_BATCH))
@@ -161,8 +161,8 @@ class Waker:
 
     def sweep(self, connection: Connection[Any]) -> float:
         """Check the first parked message of each ordering key in the next page."""
-        self._records_waits = self._outbox.related is not None and waits.can_record_waits(connection)
-        if self._records_waits:
+        self.records_waits = self._outbox.related is not None and waits.can_record_waits(connection)
+        if self.records_waits:
             interventions = waits.list_interventions(connection)
             if interventions - self._interventions:
                 self._hurry_sweep()
@@ -173,7 +173,7 @@ class Waker:
             self._outbox,
             keys=SLOW_SWEEP_KEYS if is_slow else KEYS_PER_BATCH,
             after=self._swept_key,
-            release_sql=waits.SWEEP_SQL if self._records_waits else None,
+            release_sql=waits.SWEEP_SQL if self.records_waits else None,
         )
         if self._swept_key is None and self._fast_passes:
             self._fast_passes -= 1
@@ -201,13 +201,13 @@ class Waker:
 
     def _recheck(self, connection: Connection[Any], ids: set[UUID]) -> bool:
         """Release the messages or raise their blockers, and return whether there is anything new to publish."""
-        release_sql = waits.RECHECK_SQL if self._records_waits else None
+        release_sql = waits.RECHECK_SQL if self.records_waits else None
         try:
             changed = parking.recheck_messages(connection, self._outbox, ids, release_sql=release_sql)
         except psycopg.Error:
             self._hurry_sweep()  # These messages will not be woken again.
             raise
-        if self._records_waits and changed < len(ids):
+        if self.records_waits and changed < len(ids):
             changed += pass_on_priorities(connection, ids)
         return changed > 0
 

@@ -20,6 +20,7 @@ from psycopg.types.json import Jsonb
 
 from outbox_mail.constants import ORDERING_HOLD_ID, Priority
 from outbox_mail.outbox.claim_conditions import (
+    build_first_unfinished_sql,
     build_match_ids_sql,
     build_predecessors_finished_sql,
     build_relay_can_expire_sql,
@@ -147,8 +148,21 @@ def _build_read_range_sql(outbox: Outbox, is_in_whole_range: str, *, with_lanes:
             ORDER BY m.due_at LIMIT q.share FOR UPDATE OF m SKIP LOCKED) one_lane"""
 
 
+def _build_record_wait_sql(outbox: Outbox) -> str:
+    """Return the assignment of ``waits_for`` for a delivery that the poll parks behind another.
+
+    The relay checks and rewrites each parked delivery without a value. That has no effect if the delivery can wait only
+    for its own entity, whose first delivery is already as urgent.
+    """
+    first_priority = build_first_unfinished_sql(outbox, "m.ordering_key", "e.priority")
+    return f"""waits_for = CASE WHEN NOT m.has_related_entities AND ({first_priority}) <= m.priority THEN 0
+        ELSE m.waits_for END"""
+
+
 @cache
-def _build_take_due_rows_sql(outbox: Outbox, *, with_backlogs: bool = False, with_lanes: bool = False) -> str:
+def _build_take_due_rows_sql(
+    outbox: Outbox, *, with_backlogs: bool = False, with_lanes: bool = False, records_waits: bool = False
+) -> str:
     hold = build_blocking_hold_sql(outbox)
     route = f"m.{outbox.route}" if outbox.route else "NULL::text"
     is_new = f"{_PENDING} AND m.published_at IS NULL AND m.hold_id IS NULL AND m.due_at <= now()"
@@ -161,6 +175,8 @@ def _build_take_due_rows_sql(outbox: Outbox, *, with_backlogs: bool = False, wit
         "'held'": f"hold_id = ({hold})",
         "'out_of_turn'": f"hold_id = {ORDERING_HOLD_ID}",
     }
+    if records_waits:
+        fates["'out_of_turn'"] += f", {_build_record_wait_sql(outbox)}"
     if with_backlogs:
         parked_rows = _build_read_range_sql(outbox, "m.hold_id = q.hold_id", with_lanes=with_lanes)
         # A hold may have become active again since the caller listed it.
@@ -217,6 +233,7 @@ def take_due_rows(
     allowances: Allowances = Allowances(),  # noqa: B008 - immutable
     lanes: Mapping[IndexRange, Sequence[str]] = MappingProxyType({}),
     max_ages: Mapping[IndexRange, float] = MappingProxyType({}),
+    records_waits: bool = False,
 ) -> DueBatch:
     """Select up to ``limit`` due messages in priority order, mark them as published and return them.
 
@@ -224,6 +241,7 @@ def take_due_rows(
     delivered yet, for example because of a pause, or that exceed their provider's allowance, are parked instead.
     A range that has an entry in ``lanes`` shares its places among those lanes, and any other is read oldest first.
     The poll skips rows that have been due for more seconds than ``max_ages`` gives for their range.
+    ``records_waits`` says whether the poll may write the ``waits_for`` column.
 
     The transaction turns off ``synchronous_commit`` to reduce latency. At worst, a database crash causes a message
     id to be published twice.
@@ -232,7 +250,9 @@ def take_due_rows(
     if not plan.places:
         return DueBatch(rows=(), at=None, total=0, expired=0)
     found = connection.execute(
-        _build_take_due_rows_sql(outbox, with_backlogs=bool(allowances.backlogs), with_lanes=bool(lanes)),
+        _build_take_due_rows_sql(
+            outbox, with_backlogs=bool(allowances.backlogs), with_lanes=bool(lanes), records_waits=records_waits
+        ),
         {"only_provider": provider, **_build_capacity_parameters(plan, allowances, max_ages)},
         binary=True,
     ).fetchall()

@@ -11,6 +11,7 @@ import pytest
 from psycopg.sql import SQL
 
 from outbox_mail import Priority, emit_many
+from outbox_mail.events import waits
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.migrate import migrate
@@ -31,7 +32,8 @@ PRODUCT = ("product", "8")
 
 def poll(shop: Shop) -> None:
     with shop.relay.transaction():
-        take_due_rows(shop.relay, EVENTS, dict.fromkeys(Priority, 100), limit=100, provider=None)
+        capacity, records_waits = dict.fromkeys(Priority, 100), waits.can_record_waits(shop.relay)
+        take_due_rows(shop.relay, EVENTS, capacity, limit=100, provider=None, records_waits=records_waits)
 
 
 def park(shop: Shop) -> Waker:
@@ -106,6 +108,18 @@ def test_dismissed_dead_letter_wakes_its_own_and_related_entities(shop: Shop, ac
     waker.wake(shop.relay)
 
     assert count_parked(shop.relay) == 0
+
+
+def test_only_deliveries_with_related_entities_or_a_higher_priority_need_a_check(shop: Shop) -> None:
+    shop.emit("customer.saved", CUSTOMER)
+    shop.emit("customer.moved", CUSTOMER)
+    urgent = shop.emit("customer.blocked", CUSTOMER, priority=Priority.HIGH)
+    order = shop.emit("order.placed", after=[CUSTOMER])
+
+    poll(shop)
+
+    assert count_parked(shop.relay) == 3
+    assert waits.find_unchecked_deliveries(shop.relay, limit=10) == [shop.read(urgent, "id"), shop.read(order, "id")]
 
 
 def test_setting_a_remote_id_wakes_what_requires_the_entity(shop: Shop) -> None:
