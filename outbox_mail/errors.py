@@ -247,6 +247,8 @@ class DeliveryError(OutboxMailError):
     """Whether the text may repeat part of the message. If so, confidential content is masked before it is stored."""
     may_still_be_running = False
     """Whether the provider may still be processing a request that it would not deduplicate. If so, the retry waits."""
+    next_idempotency_key: str | None = None
+    """The key for later attempts, if an API may have stored this rejection as its answer to the current key."""
     pause_implies_overload = True
     """Whether a short pause is a sign of a rate limit, even without ``overload``. A 503's ``Retry-After`` is not."""
     overload: Overload | None = None
@@ -323,6 +325,7 @@ _COPIED_FIELDS: Final = (
     "may_blame_message",
     "may_quote_message",
     "may_still_be_running",
+    "next_idempotency_key",
     "overload",
     "pause_implies_overload",
     "pause_seconds",

@@ -134,6 +134,7 @@ class EventChannel:
                 ),
                 at_most_once=message.at_most_once,
                 related_remote_ids=_choose_related_remote_ids(message),
+                renewed_idempotency_key=event.get("renewed_idempotency_key"),
             )
         except (TypeError, KeyError, ValueError) as error:
             raise DeliveryError(

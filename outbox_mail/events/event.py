@@ -52,6 +52,8 @@ class OutgoingEvent:
     """Whether the event must fail instead of being sent again when the outcome of an attempt is unknown."""
     related_remote_ids: Mapping[tuple[str, str], str] = field(default_factory=dict, hash=False)
     """The destination's ids for those of the entities in ``emit(after=...)`` that have one."""
+    renewed_idempotency_key: str | None = None
+    """The key that an API function receives instead of the id, once the API has rejected the event."""
 
     @property
     def follows_failure(self) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from outbox_mail.events import related_entities, remote_ids
+from outbox_mail.outbox.call_history import build_idempotency_key_sql
 from outbox_mail.outbox.limits.byte_budget import SMALL_MESSAGE_BYTES
 from outbox_mail.outbox.records import EVENT_FAILED, FAILURE_ENTITY_TYPE, FailureEventSql, Outbox, RelatedSql
 from outbox_mail.outbox.status import Status
@@ -60,6 +61,7 @@ EVENTS: Final = Outbox(
         f"""(SELECT json_build_object('version', e.version, 'entity_type', e.entity_type, 'entity_id', e.entity_id,
             'seq', e.seq, 'occurred_at', e.occurred_at, 'data_bytes', octet_length(e.data::text),
             'passed_failed_call', {_PASSED_FAILED_CALL},
+            'renewed_idempotency_key', {build_idempotency_key_sql("m.history")},
             'data', CASE WHEN octet_length(e.data::text) <= {SMALL_MESSAGE_BYTES} THEN e.data::text END)
           FROM outbox_events e WHERE e.id = m.event_id) AS event""",
         _MAY_BE_DUPLICATE,

@@ -24,6 +24,11 @@ IS_ERASED: Final = f"(m.status = '{Status.FAILED}' AND m.history IS NULL AND m.e
 """A SQL condition that matches a failed message, aliased as ``m``, whose stored responses have been erased."""
 
 
+def build_idempotency_key_sql(history: str) -> str:
+    """Return a SQL expression for the latest idempotency key in ``history``, which is NULL until it first changes."""
+    return f"(jsonb_path_query_array({history}, '$[*].next_idempotency_key') ->> -1)"
+
+
 def build_append_entry_sql(history: str, entry: str) -> str:
     """Return a SQL expression for the JSON array ``history`` with the JSON object ``entry`` appended.
 
@@ -32,7 +37,9 @@ def build_append_entry_sql(history: str, entry: str) -> str:
     stamps = f"jsonb_build_object('at', now(), 'number', coalesce(({history} -> -1 ->> 'number')::int, 0) + 1)"
     kept = f"""CASE WHEN jsonb_array_length({history}) >= {MAX_ENTRIES} THEN {history} - {FIRST_ENTRIES_KEPT}
         ELSE coalesce({history}, '[]') END"""
-    return f"coalesce({kept} || (({entry}) || {stamps}), {history})"
+    # Each entry repeats the key, because a full history may drop the entry that changed it.
+    key = f"jsonb_strip_nulls(jsonb_build_object('next_idempotency_key', {build_idempotency_key_sql(history)}))"
+    return f"coalesce({kept} || ({key} || ({entry}) || {stamps}), {history})"
 
 
 def build_history_assignment_sql(outbox: Outbox, entry: str = "%(call)s::jsonb") -> str:
@@ -54,7 +61,8 @@ def record_late_call(connection: Connection[Any], outbox: Outbox, id_: UUID, cal
 
     Nothing is stored if the history has been erased in the meantime.
     """
-    entry = call._replace(text="The call ended after its lease had expired").to_json()
+    # The key must stay, because a later call with it may have an unknown outcome.
+    entry = call._replace(text="The call ended after its lease had expired", next_idempotency_key=None).to_json()
     connection.execute(
         f"UPDATE {outbox.table} m SET history = {build_append_entry_sql('m.history', '%(call)s::jsonb')} "
         "WHERE m.id = %(id)s AND m.history IS NOT NULL",

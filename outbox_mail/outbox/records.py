@@ -165,6 +165,8 @@ class ProviderCall(NamedTuple):
     text: str | None = None
     """The response or error text, with secrets redacted."""
     remote_id: str | None = None
+    next_idempotency_key: str | None = None
+    """The key for later attempts, if this call has changed it."""
 
     def to_json(self) -> dict[str, Any]:
         """Return the history entry. Empty values are omitted, and texts are sanitized and truncated."""

@@ -10,7 +10,9 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any, Final, Self
-from uuid import UUID
+from uuid import UUID, uuid4
+
+import httpx
 
 from outbox_mail.config.toml_table import TomlKeys
 from outbox_mail.errors import (
@@ -35,7 +37,7 @@ from outbox_mail.events.destinations.api_event import ApiEvent
 from outbox_mail.events.destinations.api_functions import UserFunction, call_function, load_function
 from outbox_mail.events.destinations.api_secrets import find_environment_secrets, mask_credentials
 from outbox_mail.events.destinations.api_session import ApiSession, read_login
-from outbox_mail.events.destinations.api_transport import ApiTransport
+from outbox_mail.events.destinations.api_transport import ApiTransport, is_write_request
 from outbox_mail.events.destinations.application_database import release_application_connections
 from outbox_mail.events.destinations.base import DestinationCapabilities
 from outbox_mail.events.destinations.http_config import read_http_config
@@ -95,6 +97,8 @@ class ApiDestination:
                 if _may_still_be_running(error, failure, transport):
                     failure.may_still_be_running = True
                     failure.add_note(_STILL_RUNNING_NOTE)
+                elif _is_definite_rejection(error, failure, transport):
+                    failure.next_idempotency_key = str(uuid4())
                 raise failure from error
         result = replace(SendResult.all_accepted(event.recipients), remote_id=self._parse_remote_id(returned))
         if event.remote_id and result.remote_id not in {None, DELETED, event.remote_id}:
@@ -204,6 +208,15 @@ class ApiDestination:
         if self.session and transport:
             return self.session.redact(text, transport.secrets)
         return mask_credentials(text, self._environment_secrets)
+
+
+def _is_definite_rejection(error: BaseException, failure: ProviderError, transport: ApiTransport | None) -> bool:
+    """Return whether the API has rejected a write. A failed lookup says nothing about an earlier attempt's write."""
+    if failure.error_class is not ErrorClass.PERMANENT:
+        return False
+    if isinstance(error, httpx.HTTPStatusError):
+        return is_write_request(error.request)
+    return transport is None or transport.has_attempted_write
 
 
 def _may_still_be_running(error: BaseException, failure: ProviderError, transport: ApiTransport | None) -> bool:

@@ -24,6 +24,12 @@ class ApiEvent(Event):
     """The remote ids of the entities in ``emit(after=...)``, keyed by type and id as strings."""
     deadline_at: float = field(default=math.inf, repr=False, compare=False)
     """The time by which the function must return, as a ``time.monotonic()`` value."""
+    idempotency_key: str = ""
+    """The key to send to the API. It is ``id`` at first, and changes only after a definite rejection."""
+
+    def __post_init__(self) -> None:
+        if not self.idempotency_key:
+            object.__setattr__(self, "idempotency_key", self.id)
 
     @classmethod
     def from_outgoing_event(cls, event: OutgoingEvent, deadline_at: float) -> Self:
@@ -35,6 +41,7 @@ class ApiEvent(Event):
             remote_id=event.remote_id,
             related_remote_ids=dict(event.related_remote_ids),
             deadline_at=deadline_at,
+            idempotency_key=event.renewed_idempotency_key or received.id,
         )
 
     def get_related_remote_id(self, entity_type: str, entity_id: str | int | UUID) -> str | None:
