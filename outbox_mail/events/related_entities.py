@@ -76,10 +76,9 @@ _WAS_ROUTED_HERE: Final = f"""EXISTS (
     OFFSET 0)"""
 
 # If an event was routed here and has no delivery, retention has deleted or archived that delivery.
-_HAS_ACCEPTED_AN_EVENT: Final = f"""(
-    SELECT true FROM {_HISTORY} AND (d.status = '{Status.SENT}'
-        OR d.status IS NULL AND (e.seq >= {_FIRST_UNFINISHED_PLACE}) IS NOT TRUE AND {_WAS_ROUTED_HERE})
-    ORDER BY e.seq LIMIT 1) IS TRUE"""
+_IS_ACCEPTED: Final = f"""(d.status = '{Status.SENT}'
+    OR d.status IS NULL AND (e.seq >= {_FIRST_UNFINISHED_PLACE}) IS NOT TRUE AND {_WAS_ROUTED_HERE})"""
+_HAS_ACCEPTED_AN_EVENT: Final = f"(SELECT true FROM {_HISTORY} AND {_IS_ACCEPTED} ORDER BY e.seq LIMIT 1) IS TRUE"
 
 # Deleted events leave no date, but they are older than the oldest SENT delivery that retention has kept.
 _HAD_DELETED_EVENTS: Final = f"""
@@ -91,12 +90,14 @@ _HAD_DELETED_EVENTS: Final = f"""
 
 _BLOCKER: Final = f"({_FIRST_UNFINISHED}) UNION ALL ({_LAST_REJECTED}) LIMIT 1"
 
-# After a deletion, older rejections no longer count, and a later creation counts only if it waits for nothing.
-# An unfinished delivery up to r.seq is part of a replay.
-_MAY_RENEW_ID: Final = f"""CASE WHEN blocker.ordering_seq <= r.seq
-    THEN blocker.ordering_seq = r.seq OR blocker.status <> '{Status.FAILED}' OR blocker.blocks
-    ELSE {_POSITION_IN_LINE} < own.position
-        OR (SELECT e.related_entities IS NULL FROM outbox_events e WHERE e.id = blocker.event_id) END"""
+# A later event counts only if it waits for nothing, and may create the entity. An unfinished delivery up to r.seq is
+# part of a replay, and any of those but the entity's first may be a deletion.
+_IS_LATER_CREATION: Final = """(blocker.ordering_seq = 1 OR blocker.ordering_seq > r.seq)
+    AND (SELECT e.related_entities IS NULL FROM outbox_events e WHERE e.id = blocker.event_id)"""
+
+# A rejection that was skipped before the id was last stored or deleted no longer counts.
+_MAY_RENEW_ID: Final = f"""(blocker.ordering_seq >= r.seq OR blocker.status <> '{Status.FAILED}' OR blocker.blocks)
+    AND ({_POSITION_IN_LINE} < own.position OR {_IS_LATER_CREATION})"""
 
 # A remote id decides the question. It is stale after a deletion, or if a replay has put the accepted events in doubt.
 _NEEDS_NO_CREATION: Final = f"""coalesce(
@@ -123,6 +124,17 @@ BLOCKERS_SQL: Final = f"""
 
 That is the entity's first unfinished delivery or, if a required entity has none, its last rejected one.
 """
+
+# The history is read only up to m, because an outage may have left thousands of replaced events behind it.
+HAS_OWN_ENTITY_SQL: Final = f"""(
+    SELECT coalesce(
+        (SELECT NOT r.stale FROM outbox_event_remote_ids r
+        WHERE (r.entity_type, r.entity_id) = {_ENTITY} AND r.destination = m.destination),
+        (SELECT true FROM {_HISTORY} AND e.seq < m.ordering_seq AND {_IS_ACCEPTED} ORDER BY e.seq LIMIT 1),
+        {_HAD_DELETED_EVENTS},
+        false)
+    FROM (SELECT m.entity_type || ':' || m.entity_id AS entity OFFSET 0) related)"""
+"""The condition that the destination already has the entity of ``m``, which is first in its line."""
 
 AWAITING_BACKFILL_SQL: Final = f"""
     SELECT related.entity FROM outbox_events own CROSS JOIN unnest(own.related_entities) AS related (entity)

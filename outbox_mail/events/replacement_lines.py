@@ -16,7 +16,7 @@ from outbox_mail.constants import REPLACED_CODE
 from outbox_mail.events.outbox import EVENTS, REPLAY_TAG
 from outbox_mail.events.recent_columns import RECENT_COLUMN_DEFAULTS_SQL
 from outbox_mail.events.rejections import find_rejected
-from outbox_mail.events.related_entities import IS_WAITING_SQL
+from outbox_mail.events.related_entities import HAS_OWN_ENTITY_SQL, IS_WAITING_SQL
 from outbox_mail.events.replacement_plan import Delivery, Line
 from outbox_mail.outbox.claim_conditions import build_is_unfinished_sql
 from outbox_mail.outbox.records import format_uuid_array
@@ -38,6 +38,9 @@ _OPTIONS: Final = f"""
 
 # This statement is slow to plan, so it runs only for deliveries that have related entities.
 _FIND_WAITING: Final = f"SELECT m.id FROM {EVENTS.table} m WHERE m.id = ANY (%s::uuid[]) AND {IS_WAITING_SQL}"
+
+_FIND_NEW_ENTITIES: Final = f"""
+    SELECT m.ordering_key FROM {EVENTS.table} m WHERE m.id = ANY (%s::uuid[]) AND NOT {HAS_OWN_ENTITY_SQL}"""
 
 _SURVEY: Final = f"""
     SELECT m.id, m.ordering_key, m.ordering_seq AS place, own.replaced_types, own.retried_types,
@@ -172,6 +175,9 @@ def read_lines(connection: Connection[Any], selections: dict[str, Selection]) ->
         for delivery in cursor.execute(_READ, [ids]):
             found[delivery.ordering_key].append(delivery)
     waiting_ids = _find_waiting(connection, [each for line in found.values() for each in line if each.is_unfinished])
+    new_keys = _find_new_entities(
+        connection, [found[key] for key, each in selections.items() if not each.complete_after]
+    )
     return [
         Line(
             deliveries=found[key],
@@ -179,10 +185,20 @@ def read_lines(connection: Connection[Any], selections: dict[str, Selection]) ->
             complete_after=each.complete_after,
             rejected_id=each.rejected_id,
             waiting_ids=waiting_ids,
+            starts_with_creation=key in new_keys,
             last_sent_place=_find_last_sent_place(connection, found[key]),
         )
         for key, each in selections.items()
     ]
+
+
+def _find_new_entities(connection: Connection[Any], lines: Sequence[Sequence[Delivery]]) -> set[str]:
+    """Return the keys of the lines that have something to merge, and whose entity the destination does not have."""
+    unfinished_ids = ([each.id for each in line if each.is_unfinished] for line in lines)
+    first_ids = [ids[0] for ids in unfinished_ids if len(ids) > 1]
+    if not first_ids:
+        return set()
+    return {key for (key,) in connection.execute(_FIND_NEW_ENTITIES, [format_uuid_array(first_ids)])}
 
 
 def _find_last_sent_place(connection: Connection[Any], line: Sequence[Delivery]) -> int:

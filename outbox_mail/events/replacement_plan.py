@@ -7,6 +7,7 @@ A delivery with either option:
 3. Goes to the front if the first delivery is rejected, and it replaces or retries that one. It passes the
    correction whose turn comes first only by replacing that too.
 4. Otherwise replaces only the deliveries directly ahead of it that wait for no entity, which keeps the order.
+   While the destination does not have the entity, the first delivery stays: the newer data might be rejected.
 """
 
 from __future__ import annotations
@@ -98,6 +99,8 @@ class Line:
     """The first unfinished delivery, if it is rejected."""
     waiting_ids: Collection[UUID]
     """The deliveries that wait for a related entity."""
+    starts_with_creation: bool
+    """Whether ``deliveries`` includes the front of the line, and the destination does not have the entity."""
     last_sent_place: int
 
 
@@ -201,7 +204,8 @@ class _LinePlanner:
         self._plan.retried[rejected.id] = after.event_id
 
     def _merge(self, delivery: Delivery) -> None:
-        while len(self._ahead) > 1 and self._can_merge(self._ahead[-2], into=delivery):
+        kept = 1 if self._line.starts_with_creation else 0
+        while len(self._ahead) > kept + 1 and self._can_merge(self._ahead[-2], into=delivery):
             self._replace(self._ahead.pop(-2), by=delivery)
 
     def _can_merge(self, previous: Delivery, *, into: Delivery) -> bool:

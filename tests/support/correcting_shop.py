@@ -49,6 +49,10 @@ class Shop:
         self.route()
         return id_
 
+    def create(self, entity: Any = ORDER) -> None:
+        """Give the destination the entity, so that any of its further events can be merged."""
+        assert self.worker.deliver(self.emit(f"{entity[0]}.drafted", entity))
+
     def correct(self, **options: Any) -> UUID:
         return self.emit("order.changed", replaces=WHOLE_ORDER, **options)
 

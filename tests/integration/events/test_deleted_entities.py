@@ -160,6 +160,33 @@ def test_replay_creates_and_deletes_the_entity_again(worker: Worker, created: UU
     assert worker.deliver(emit_routed(worker, "created")).remote_id is None
 
 
+@pytest.mark.parametrize("after", [[ORDER], []])
+def test_replayed_order_does_not_wait_for_a_later_deletion(worker: Worker, created: UUID, after: list[Any]) -> None:
+    order = place_order(worker)
+    worker.deliver(order, "SO-1")
+    deletion = emit_routed(worker, "deleted", after=after)
+    worker.deliver(deletion, DELETED)
+
+    # The backup from which the ERP was restored has the product.
+    worker.replay("--type", "order.product_deleted")
+    worker.replay("--type", "order.order_placed")
+
+    assert worker.deliver(order, "SO-2")
+    assert worker.deliver(deletion, DELETED)
+
+
+def test_replayed_order_waits_for_a_creation_that_was_emitted_after_it(worker: Worker) -> None:
+    order, creation = place_order(worker), emit_routed(worker, "created")
+    worker.deliver(creation, "P-1")
+    worker.deliver(order, "SO-1")
+
+    worker.replay()
+
+    assert worker.deliver(order) is None
+    assert worker.deliver(creation, "P-2")
+    assert worker.deliver(order).related_remote_ids == {PRODUCT: "P-2"}
+
+
 def test_replay_ends_with_the_id_of_the_last_creation(worker: Worker, created: UUID, deleted: UUID) -> None:
     creation = emit_routed(worker, "created")
     worker.deliver(creation, "P-2")

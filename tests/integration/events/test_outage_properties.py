@@ -10,13 +10,13 @@ from typing import Any
 
 import pytest
 
-from outbox_mail import emit_many
+from outbox_mail import emit, emit_many
 from outbox_mail.errors import ErrorClass, FailureScope, ProviderError
 from outbox_mail.events import DELETED
 from outbox_mail.events.event import OutgoingEvent
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.outbox.holds.parking import release_unblocked_messages
-from tests.support.correcting_shop import WHOLE_ORDER, Shop, shop, start
+from tests.support.correcting_shop import REJECTION, WHOLE_ORDER, Shop, shop, start
 
 __all__ = ["shop", "start"]
 
@@ -89,10 +89,65 @@ class Erp:
         return record["id"]
 
 
-def attempt_first_deliveries(shop: Shop, erp: Erp, random: Random, *, failure_rate: float = 0) -> bool:
+@dataclass
+class StrictErp:
+    """Rejects a record that is invalid, or that refers to a record that the ERP lacks."""
+
+    rows: dict[str, Any] = field(default_factory=dict)
+    """The shop's current rows, which the function reads if an event has no data."""
+    records: dict[str, Any] = field(default_factory=dict)
+    rejections: int = 0
+
+    def receive(self, event: OutgoingEvent) -> None:
+        name = event.entity[1]
+        row = json.loads(event.data) or self.rows[name]
+        if not row["is_valid"] or not self.records.keys() >= set(row["refers_to"]):
+            self.rejections += 1
+            raise REJECTION
+        self.records[name] = row
+
+
+def generate_edits(seed: int, *, are_new_rows_valid: bool) -> list[tuple[str, dict[str, Any]]]:
+    """Return the successive states of a shop's rows. Orders, which have numbers, refer to customers and products."""
+    random = Random(seed)
+    edits: list[tuple[str, dict[str, Any]]] = []
+    for version in range(EVENT_COUNT):
+        name, rows = random.choice("ABCDE12345"), dict(edits)
+        refers_to = [other for other in rows if name.isdigit() and other.isalpha() and random.random() < 0.4]
+        is_valid = random.random() < 0.65 or (are_new_rows_valid and name not in rows)
+        edits.append((name, {"version": version, "is_valid": is_valid, "refers_to": refers_to}))
+    return edits
+
+
+def apply_edits(shop: Shop, erp: StrictErp, edits: list[Any], random: Random, *, with_data: bool) -> None:
+    """Save each row and emit its event, amid outages. Then deliver whatever can be delivered."""
+    for name, row in edits:
+        erp.rows[name] = row
+        emit(
+            shop.connection,
+            "record.sync",
+            row if with_data else {},
+            entity=("record", name),
+            replaces=["record.sync"],
+            requires=[("record", other) for other in row["refers_to"]],
+        )
+        if random.random() < 0.3:
+            attempt_first_deliveries(shop, erp, random, failure_rate=random.choice([0.2, 1]))
+    while attempt_first_deliveries(shop, erp, random):
+        pass
+
+
+def list_undelivered(shop: Shop) -> list[Any]:
+    return shop.connection.execute(
+        f"""SELECT ordering_key, ordering_seq, type FROM {EVENTS.table}
+            WHERE status <> 'SENT' AND error_code IS DISTINCT FROM 'replaced' OR is_replacing"""
+    ).fetchall()
+
+
+def attempt_first_deliveries(shop: Shop, erp: Erp | StrictErp, random: Random, *, failure_rate: float = 0) -> bool:
     """Offer the worker each entity's first delivery, in any order. Return whether the ERP was called."""
 
-    def respond() -> str:
+    def respond() -> str | None:
         if random.random() < failure_rate:
             raise random.choice(OUTAGES)
         return erp.receive(shop.worker.received[-1])
@@ -124,9 +179,29 @@ def test_outages_do_not_change_the_result(shop: Shop, seed: int) -> None:
     while attempt_first_deliveries(shop, interrupted, random):
         pass
 
-    waiting = shop.connection.execute(
-        f"""SELECT ordering_key, ordering_seq, type FROM {EVENTS.table}
-            WHERE status <> 'SENT' AND error_code IS DISTINCT FROM 'replaced' OR is_replacing"""
-    )
-    assert waiting.fetchall() == []
+    assert list_undelivered(shop) == []
     assert interrupted == healthy
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_synced_erp_equals_the_shop_once_the_rows_are_corrected(shop: Shop, seed: int) -> None:
+    random, erp = Random(seed), StrictErp()
+    apply_edits(shop, erp, generate_edits(seed, are_new_rows_valid=False), random, with_data=False)
+    assert erp.rejections
+
+    corrections = [(name, row | {"is_valid": True}) for name, row in erp.rows.items() if not row["is_valid"]]
+    random.shuffle(corrections)
+    apply_edits(shop, erp, corrections, random, with_data=False)
+
+    assert list_undelivered(shop) == []
+    assert erp.records == erp.rows
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_outage_and_invalid_changes_leave_no_valid_new_record_out(shop: Shop, seed: int) -> None:
+    erp = StrictErp()
+
+    apply_edits(shop, erp, generate_edits(seed, are_new_rows_valid=True), Random(seed), with_data=True)
+
+    assert erp.rejections
+    assert erp.records.keys() == erp.rows.keys()

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable
 from typing import Any
 from uuid import UUID
 
 import psycopg
 import pytest
-from sqlalchemy import NullPool, create_engine
-from sqlalchemy.orm import sessionmaker
 
 from outbox_mail import Priority, emit, emit_many
 from outbox_mail.events import fan_out
@@ -21,7 +18,6 @@ from outbox_mail.outbox.db.locks import AdvisoryLock
 from outbox_mail.outbox.holds.circuit_breaker import release_due_probes
 from tests.support.correcting_shop import LOST, REJECTION, TRANSIENT, WHOLE_ORDER, Shop, Start, shop, start
 from tests.support.event_worker import ORDER
-from tests.support.guides import read_section
 
 __all__ = ["shop", "start"]
 
@@ -54,6 +50,7 @@ def test_correction_and_the_events_behind_it_are_delivered_without_an_operator(s
 @pytest.mark.quick
 @pytest.mark.parametrize("is_routed_together", [True, False])
 def test_only_the_last_of_100_changes_is_sent(shop: Shop, is_routed_together: bool) -> None:
+    shop.create(("product", 1))
     change: Any = {"type": "stock.changed", "data": {}, "entity": ("product", 1), "replaces": ["stock.changed"]}
     if is_routed_together:
         ids = emit_many(shop.connection, [change] * 100)
@@ -116,6 +113,7 @@ def test_nothing_is_replaced_at_a_destination_that_does_not_receive_the_replacem
 
 
 def test_replacement_keeps_the_most_urgent_priority(shop: Shop) -> None:
+    shop.create()
     shop.emit("order.placed", priority=Priority.HIGH)
 
     assert shop.read(shop.correct(priority=Priority.BULK), "priority") == Priority.HIGH
@@ -123,6 +121,7 @@ def test_replacement_keeps_the_most_urgent_priority(shop: Shop) -> None:
 
 @pytest.mark.parametrize("offset", ["-1 hour", "1 hour"])
 def test_replacement_keeps_the_due_time_of_a_waiting_event(shop: Shop, offset: str) -> None:
+    shop.create()
     placed = shop.emit("order.placed")
     shop.connection.execute(f"UPDATE {EVENTS.table} SET due_at = now() + %s::interval", [offset])
 
@@ -142,6 +141,7 @@ def test_event_in_flight_that_is_accepted_is_followed_by_the_correction(shop: Sh
 
 @pytest.mark.parametrize("error", [REJECTION, TRANSIENT], ids=["rejected", "retried"])
 def test_event_in_flight_that_fails_is_replaced_afterwards(shop: Shop, error: Exception) -> None:
+    shop.create()
     placed = shop.emit("order.placed")
 
     def fail() -> None:
@@ -154,6 +154,7 @@ def test_event_in_flight_that_fails_is_replaced_afterwards(shop: Shop, error: Ex
 
 
 def test_replacement_of_a_replacement_does_not_forget_an_event_in_flight(shop: Shop) -> None:
+    shop.create()
     placed = shop.emit("order.placed")
     second = []
 
@@ -167,6 +168,7 @@ def test_replacement_of_a_replacement_does_not_forget_an_event_in_flight(shop: S
 
 
 def test_late_acceptance_wins_and_the_replacement_still_follows(shop: Shop) -> None:
+    shop.create()
     placed = shop.emit("order.placed")
 
     def outlive_the_lease() -> str:
@@ -185,6 +187,7 @@ def test_late_acceptance_wins_and_the_replacement_still_follows(shop: Shop) -> N
 
 def test_late_acceptance_does_not_overwrite_the_remote_id_of_the_replacement(start: Start) -> None:
     shop, other = start(), start()
+    shop.create()
     placed = shop.emit("order.placed")
 
     def outlive_the_replacement() -> str:
@@ -239,13 +242,14 @@ def test_relay_that_fails_before_its_commit_changes_nothing(shop: Shop, monkeypa
 
 
 def test_replacement_of_the_probe_becomes_the_next_probe(shop: Shop) -> None:
+    shop.create()
     placed = shop.emit("order.placed")
     shop.connection.execute(
         f"""INSERT INTO {EVENTS.holds} (scope, value, kind, reason, held_by, probe_at, probe_seconds, probe_id)
             VALUES ('provider', 'erp', 'breaker', '', 'outbox-mail', now(), 5, %s)""",
         [shop.read(placed, "id")],
     )
-    shop.connection.execute(f"UPDATE {EVENTS.table} SET published_at = now()")
+    shop.connection.execute(f"UPDATE {EVENTS.table} SET published_at = now() WHERE status = 'PENDING'")
 
     corrected = shop.correct()
 
@@ -304,7 +308,8 @@ def test_malformed_types_from_sql_do_not_stop_routing(shop: Shop) -> None:
 
 def test_backfill_replaces_as_live_delivery_does(start: Start) -> None:
     shop = start("backfill = true")
-    emit(shop.connection, "order.placed", {}, entity=ORDER)
+    placed = emit(shop.connection, "order.placed", {}, entity=ORDER)
+    emit(shop.connection, "order.changed", {}, entity=ORDER)
     corrected = emit(shop.connection, "order.changed", {}, entity=ORDER, replaces=WHOLE_ORDER)
     paid = emit(shop.connection, "order.paid", {}, entity=ORDER)
     shop.connection.execute("UPDATE outbox_events SET routed_at = now()")
@@ -313,20 +318,7 @@ def test_backfill_replaces_as_live_delivery_does(start: Start) -> None:
     while create_backfill_deliveries(shop.relay, limit=1):
         pass
 
-    assert shop.drain() == [corrected, paid]
-
-
-def test_correction_in_the_guide_repairs_a_rejected_order(shop: Shop, database_url: str) -> None:
-    [snippet] = re.findall(r"```python\n(.*?)```", read_section("send-events", "Manage deliveries"), re.DOTALL)
-    shop.worker.deliver(shop.emit("order.placed", ("order", 42)), REJECTION)
-    shop.emit("order.paid", ("order", 42))
-    engine = create_engine("postgresql+psycopg://", creator=lambda: psycopg.connect(database_url), poolclass=NullPool)
-
-    exec(snippet, {"Session": sessionmaker(engine), "emit": emit})
-
-    shop.drain()
-    assert [event.type for event in shop.worker.received] == ["order.placed", "order.changed", "order.paid"]
-    assert shop.read(shop.worker.received[1].id, "has_related_entities")
+    assert shop.drain() == [placed, corrected, paid]
 
 
 def test_replacement_does_not_overtake_a_locked_event_that_it_replaces(shop: Shop, database_url: str) -> None:

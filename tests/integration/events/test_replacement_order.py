@@ -60,6 +60,7 @@ def test_stock_level_after_an_order_does_not_replace_the_one_that_it_requires(sh
 
 @pytest.mark.parametrize("option", ["after", "requires"])
 def test_merging_does_not_drop_a_wait_for_a_related_entity(shop: Shop, option: str) -> None:
+    shop.create()
     customer = shop.emit("customer.created", CUSTOMER)
     shop.emit("order.placed", **{option: [CUSTOMER]})
     changed = shop.correct()

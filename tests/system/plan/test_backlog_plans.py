@@ -17,6 +17,7 @@ from outbox_mail.events.channel import EventChannel
 from outbox_mail.events.destinations.config import DestinationConfig
 from outbox_mail.events.fan_out import route_events
 from outbox_mail.events.outbox import EVENTS
+from outbox_mail.events.replacement import ReplacementSweep
 from outbox_mail.mail.channel import MailChannel
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.outbox import relay_queries
@@ -125,6 +126,9 @@ def test_replacement_reads_a_few_rows_for_each_new_event(
     populated_db.execute(f"VACUUM ANALYZE {EVENTS.table}")
     emit_many(populated_db, [change] * new)
     sessions = build_session_factory(load_settings(database_url=database_url))
+    # The last event stays flagged behind the first. The relay revisits it once a second, not for each new event.
+    sweep = ReplacementSweep()
+    sweep.is_due = False
 
     with sessions.open() as relay, assert_reads_at_most(relay, EVENTS, 30 + 15 * new):
-        assert route_events(relay, destinations) == new
+        assert route_events(relay, destinations, sweep=sweep) == new
