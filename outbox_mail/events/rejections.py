@@ -21,16 +21,15 @@ _MAX_DELIVERIES_FOLLOWED: Final = 5000
 # The fields of the stored FailureHistory and of its signature. An explicit rejection does not update them.
 _HISTORY: Final = "m.failure_history -> m.destination"
 _CLASS: Final = f"split_part({_HISTORY} ->> 0, ' ', 1)"
-_CODE: Final = f"split_part({_HISTORY} ->> 0, ' ', 2)"
 _STRIKES: Final = f"{_HISTORY} ->> 3"
 
-# No status is a rejection if the receiver asked us to come back later. A 403 or 404 may concern the whole destination,
-# so it counts only if it is permanent, or if the event got a strike because others were accepted meanwhile.
+# A 403 or 404 may concern the whole destination, so it counts only if it is permanent, or if the event got a strike
+# because others were accepted meanwhile. A 403 of the class "unavailable" is a rate limit.
 _IS_ABOUT_OWN_DATA: Final = f"""
-    ({_CLASS} = '{ErrorClass.UNAVAILABLE}' AND {_CODE} = m.error_code) IS NOT TRUE AND (
-        m.error_code IN ('http_400', 'http_409', 'http_412', 'http_422', 'http_423')
-        OR m.error_code IS NOT NULL AND {_CLASS} = '{ErrorClass.PERMANENT}'
-        OR m.error_code IN ('http_403', 'http_404') AND {_STRIKES} <> '0')"""
+    m.error_code IN ('http_400', 'http_409', 'http_412', 'http_422', 'http_423')
+    OR m.error_code IS NOT NULL AND {_CLASS} = '{ErrorClass.PERMANENT}'
+    OR m.error_code IN ('http_403', 'http_404') AND {_STRIKES} <> '0' AND {_CLASS} <> '{ErrorClass.UNAVAILABLE}'
+"""
 
 _DESCRIBE: Final = f"""
     SELECT m.id, m.status = '{Status.FAILED}' OR m.status = '{Status.PENDING}' AND ({_IS_ABOUT_OWN_DATA}) IS TRUE,

@@ -28,7 +28,7 @@ from outbox_mail.errors import (
     copy_error,
 )
 from outbox_mail.net.http.client import HttpClient
-from outbox_mail.net.http.refusals import get_pause_seconds, get_retry_seconds
+from outbox_mail.net.http.refusals import get_pause_seconds, get_retry_seconds, is_access_denied, is_throttled
 from outbox_mail.net.http.response import HttpResponse
 from outbox_mail.net.oauth_store import AccessToken, StoredGrant, TokenStore, derive_key
 from outbox_mail.outbox.deliver.provider import Deadline
@@ -185,7 +185,7 @@ class OAuthClient:
         return self._refresh_access_token(refused, deadline).text
 
     def send_with_token(self, send: Callable[[str], HttpResponse], deadline: Deadline) -> HttpResponse:
-        """Call ``send`` with an access token. After a 401 or 403 response, try again with a new token.
+        """Call ``send`` with an access token. After a 401, or a 403 that is not throttling, try again with a new token.
 
         Raises ``ProviderError`` if no valid token can be obtained.
         """
@@ -195,7 +195,7 @@ class OAuthClient:
             return send(self.replace_rejected_token(token, deadline))
         # The token may have been issued before a permission was granted, and so may a replacement from the store.
         for _ in range(2):
-            if response.status != 403:
+            if response.status != 403 or not is_access_denied(response):
                 break
             # A new token does not fix most 403 responses, so requests are spaced out and a failure keeps the old token.
             if time.monotonic() >= self._renew_forbidden_at:
@@ -372,7 +372,7 @@ class OAuthClient:
         if response.accepted and not error:
             return self._build_unavailable_error(f"the token endpoint returned {response.status} without a token")
         code = error if isinstance(error, str) else ""
-        is_transient = response.status in {408, 425, 429} or not 300 <= response.status < 500
+        is_transient = response.status in {408, 425} or is_throttled(response) or not 300 <= response.status < 500
         if code in _TRANSIENT_ERRORS or (is_transient and not response.accepted) or get_pause_seconds(response):
             return self._build_unavailable_error(
                 f"the token endpoint returned {response.status}", get_retry_seconds(response)

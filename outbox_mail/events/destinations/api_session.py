@@ -25,16 +25,17 @@ from outbox_mail.events.destinations.api_functions import UserFunction, call_fun
 from outbox_mail.events.destinations.api_secrets import find_environment_secrets, mask_credentials
 from outbox_mail.events.destinations.api_transport import (
     ALLOW_INCOMPLETE,
+    RAW_RESPONSE,
     ApiTransport,
     RequestSender,
     is_write_request,
 )
 from outbox_mail.events.destinations.http_config import HttpConfig
 from outbox_mail.net.http.client import get_user_agent
+from outbox_mail.net.http.refusals import is_access_denied
 from outbox_mail.net.http.response import HttpResponse
 from outbox_mail.outbox.deliver.provider import Deadline
 
-_EXPIRED_STATUSES: Final = frozenset({401, 403})
 _MOVED_STATUSES: Final = frozenset({301, 307, 308})
 """The redirects that show that a write was not processed."""
 _DEFAULT_HEADERS: Final = {"Accept": "*/*", "Accept-Encoding": "gzip, deflate", "Connection": "keep-alive"}
@@ -258,30 +259,41 @@ class SessionClient(httpx.Client):
         if not isinstance(accepted, list | tuple | set | frozenset | range):
             raise TypeError("accept_statuses: must be a list of statuses, such as [404]")
         request.read()
+        throttled: list[httpx.Response] = []
         token = _is_sending.set(True)
         try:
-            response = self._send_within_limit(request, accepted, options)
+            response = self._send_within_limit(request, accepted, options, throttled)
             if response.status_code not in accepted and self._requires_slash(request, response):
                 response.read()
                 request.url = _replace_query(self.base_url, request.url.query.decode())
-                response = self._send_within_limit(request, accepted, options)
-            if self._renewal and response.status_code in _EXPIRED_STATUSES.difference(accepted):
+                response = self._send_within_limit(request, accepted, options, throttled)
+            if self._renewal and response.status_code not in accepted and _is_denied(response):
                 response.read()
                 session, deadline = self._renewal
                 self._switch_state(session.renew(self.login_state, deadline), request)
                 if _is_repeatable(request, response):
-                    response = self._send_within_limit(request, accepted, options)
+                    response = self._send_within_limit(request, accepted, options, throttled)
         finally:
             _is_sending.reset(token)
+        if throttled and _is_denied(response):
+            # A signature in the request's headers may be valid only once, so our repetition may have caused the denial.
+            response = throttled[0]
         if response.status_code not in accepted and not response.is_success:
             response.read()
             response.raise_for_status()
         return response
 
     def _send_within_limit(
-        self, request: httpx.Request, accepted: Container[int], options: Mapping[str, Any]
+        self,
+        request: httpx.Request,
+        accepted: Container[int],
+        options: Mapping[str, Any],
+        throttled: list[httpx.Response],
     ) -> httpx.Response:
-        """Send the request, and repeat it while it is throttled and may wait. ``auth`` signs each repetition anew."""
+        """Send the request, and repeat it while it is throttled and may wait. ``auth`` signs each repetition anew.
+
+        Each response that leads to a repetition is appended to ``throttled``.
+        """
         is_first = self._api_transport.last_response is None
         repeats = 0
         while True:
@@ -291,6 +303,7 @@ class SessionClient(httpx.Client):
                 return response
             if not self._api_transport.wait_to_repeat(response, started_at, repeats, is_first=is_first):
                 return response
+            throttled.append(response)
             repeats += 1
 
     def _requires_slash(self, request: httpx.Request, response: httpx.Response) -> bool:
@@ -323,6 +336,10 @@ class SessionClient(httpx.Client):
         if "cookie" not in new.headers:
             request.headers.pop("cookie", None)
             self.cookies.set_cookie_header(request)
+
+
+def _is_denied(response: httpx.Response) -> bool:
+    return is_access_denied(response.extensions[RAW_RESPONSE])
 
 
 def _is_repeatable(request: httpx.Request, refusal: httpx.Response) -> bool:

@@ -13,8 +13,10 @@ from typing import Final, NamedTuple
 from outbox_mail.errors import ErrorClass, FailureScope, Overload, ProviderError
 from outbox_mail.net.http.response import MAX_WAIT_SECONDS, HttpResponse, StatusRule, find_status_rule, parse_date
 
-_UNAMBIGUOUS_STATUSES: Final = frozenset(HTTPStatus) - {HTTPStatus.FORBIDDEN, HTTPStatus.IM_A_TEAPOT}
-"""Any other status may stand for a limit or an outage, like GitHub's 403, Mailgun's 420 and HubSpot's 477."""
+_AMBIGUOUS_STATUSES: Final = frozenset(range(400, 500)).difference(HTTPStatus) | {403, 418}
+"""The statuses that may stand for a limit or an outage, like GitHub's 403, Mailgun's 420 and HubSpot's 477."""
+_PAUSING_STATUSES: Final = _AMBIGUOUS_STATUSES | {429, 503}
+"""The statuses whose ``Retry-After`` applies to all messages. CDNs and rate limiters also add it to other responses."""
 _MIN_UNIX_TIMESTAMP: Final = 1_000_000_000
 _MAX_UNITLESS_RESET: Final = 60
 """The largest duration in an unknown API's ``X-`` header that is read as seconds. MuleSoft's is in milliseconds."""
@@ -33,14 +35,10 @@ class _Window(NamedTuple):
 def find_refusal_rule(
     rules: Iterable[StatusRule], response: HttpResponse, rate_headers: str | None = None
 ) -> StatusRule:
-    """Return the rule for an error status, except that a response that says when to retry is never a rejection."""
+    """Return the rule for an error status, except that a rate limit or a requested pause is never a rejection."""
     rule = find_status_rule(rules, response.status)
-    if response.status >= HTTPStatus.INTERNAL_SERVER_ERROR:
-        return rule
-    if is_throttled(response, rate_headers) or get_pause_seconds(response, rate_headers):
+    if response.status < HTTPStatus.INTERNAL_SERVER_ERROR and _asks_to_wait(response, rate_headers):
         return rule._replace(error_class=ErrorClass.UNAVAILABLE, reach=FailureScope.ALL)
-    if rule.error_class is ErrorClass.PERMANENT and get_retry_seconds(response, rate_headers):
-        return rule._replace(error_class=ErrorClass.UNAVAILABLE, reach=FailureScope.PERHAPS_ALL)
     return rule
 
 
@@ -59,7 +57,7 @@ def apply_requested_delay(
     if is_limited and not quota_seconds:
         error.overload = error.overload or Overload.RATE
     seconds = max(error.retry_after_seconds or 0.0, quota_seconds) or None
-    if is_limited or get_pause_seconds(response, rate_headers):
+    if _asks_to_wait(response, rate_headers):
         error.pause_seconds = seconds
     else:
         error.retry_after_seconds = seconds
@@ -70,15 +68,23 @@ def is_throttled(response: HttpResponse, rate_headers: str | None = None) -> boo
 
     The headers alone do not show that, because a real 404 or 422 can use up the last request of a window.
     """
-    if response.status in _UNAMBIGUOUS_STATUSES:
-        return response.status == HTTPStatus.TOO_MANY_REQUESTS
-    return 400 <= response.status < 500 and _read_window(response, rate_headers).remaining == 0
+    if response.status in _AMBIGUOUS_STATUSES:
+        return _read_window(response, rate_headers).remaining == 0
+    return response.status == HTTPStatus.TOO_MANY_REQUESTS
+
+
+def is_access_denied(response: HttpResponse) -> bool:
+    """Return whether new credentials might help, which they do not if a 403 reports a rate limit or a pause."""
+    return response.status in {401, 403} and not _asks_to_wait(response, None)
 
 
 def get_retry_seconds(response: HttpResponse, rate_headers: str | None = None) -> float | None:
     """Return the delay that an error response requests, between one second and one day, or None."""
     window = _read_window(response, rate_headers)
     seconds = _parse_delay(response, response.headers.get("retry-after", ""))
+    if seconds == 0 and response.status == HTTPStatus.FORBIDDEN:
+        # No wait is requested. Reading it as a pause would keep an expired session from ever being renewed.
+        seconds = None
     if seconds is not None and response.status not in {429, 503} and _is_end_of_open_window(seconds, window):
         return None
     if seconds is None and response.status in {420, 429}:
@@ -95,8 +101,7 @@ def get_pause_seconds(response: HttpResponse, rate_headers: str | None = None) -
         seconds = _read_window(response, rate_headers).reset_seconds or 0.0
         # The header is rounded up, so a window of one second may be about to end.
         return min(seconds, MAX_WAIT_SECONDS) if seconds > 1 else None
-    is_about_server = response.status in {408, 425, 429, 502, 503, 504} or response.status not in _UNAMBIGUOUS_STATUSES
-    return get_retry_seconds(response, rate_headers) if is_about_server and not response.accepted else None
+    return get_retry_seconds(response, rate_headers) if response.status in _PAUSING_STATUSES else None
 
 
 def is_rate_limit_exhausted(response: HttpResponse, rate_headers: str | None) -> bool:
@@ -104,6 +109,11 @@ def is_rate_limit_exhausted(response: HttpResponse, rate_headers: str | None) ->
     if not response.accepted or rate_headers is None:
         return False
     return response.headers.get(f"{rate_headers}-remaining", "").strip() == "0"
+
+
+def _asks_to_wait(response: HttpResponse, rate_headers: str | None) -> bool:
+    """Return whether an error response asks for all requests to slow down or pause."""
+    return is_throttled(response, rate_headers) or get_pause_seconds(response, rate_headers) is not None
 
 
 def _is_end_of_open_window(seconds: float, window: _Window) -> bool:

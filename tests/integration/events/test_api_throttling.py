@@ -14,6 +14,7 @@ from outbox_mail import Priority, emit
 from outbox_mail.errors import BusyError
 from outbox_mail.events.destinations.config import read_destinations
 from outbox_mail.events.fan_out import route_events
+from outbox_mail.events.outbox import EVENTS
 from outbox_mail.outbox.limits.rate_limiter import Lane
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.runtime.wiring import build_database, build_event_delivery, build_thread_pool
@@ -29,9 +30,8 @@ FILE = """
 events = ["*"]
 url = "{url}"
 allow = ["127.0.0.1"]
-call = "shop_api:send"
-deadline_seconds = 600
 """
+FUNCTION_KEYS = 'call = "shop_api:send"\ndeadline_seconds = 600\n'
 OK = Reply(200)
 
 
@@ -83,7 +83,7 @@ def start(connection, database_url, server, tmp_path, monkeypatch):
         server.api.respond = lambda _: next(script, OK)
         monkeypatch.setitem(sys.modules, "shop_api", SimpleNamespace(send=function, log_in=log_in))
         path = tmp_path / "destinations.toml"
-        path.write_text(FILE.format(url=server.url) + keys)
+        path.write_text(FILE.format(url=server.url) + (FUNCTION_KEYS if function else "secrets = []\n") + keys)
         settings = Settings(database_url=database_url, destinations=str(path), **options)
         database = stack.enter_context(closing(build_database(settings, Signals(), process="worker")))
         return stack.enter_context(closing(Worker(connection, settings, database, path)))
@@ -137,9 +137,16 @@ def test_event_returns_to_the_queue(start, server, replies, keys):
     assert len(server.received) == len(replies)
 
 
-@pytest.mark.parametrize("headers", [{"Retry-After": "0"}, {"X-RateLimit-Remaining": "0"}])
-def test_expired_session_is_renewed_whatever_the_headers(start, headers):
-    worker = start([OK, OK, Reply(403, headers=headers)], keys='login = "shop_api:log_in"')
+@pytest.mark.parametrize(
+    ("status", "headers"),
+    [
+        (403, {"Retry-After": "0"}),
+        (403, {"Retry-After": "60", "RateLimit": "remaining=9, reset=60"}),
+        (401, {"Retry-After": "60", "X-RateLimit-Remaining": "0"}),
+    ],
+)
+def test_expired_session_is_renewed_despite_rate_limit_headers(start, status, headers):
+    worker = start([OK, OK, Reply(status, headers=headers)], keys='login = "shop_api:log_in"')
 
     assert worker.wait_for_outcome(worker.submit()) == ("SENT", 1)
 
@@ -214,3 +221,70 @@ def test_urgent_event_overtakes_waiting_calls(start, server):
     positions = [position for position, request in enumerate(server.received) if "urgent" in request.path]
     # One bulk request may have started before the urgent one was refused.
     assert positions[-1] - positions[0] <= 3
+
+
+def post_order(event, client):
+    client.post("orders")
+
+
+def list_delayed(connection):
+    query = f"SELECT id FROM {EVENTS.table} WHERE due_at >= created_at + interval '1 hour' ORDER BY created_at"
+    return [id_ for (id_,) in connection.execute(query)]
+
+
+@pytest.mark.parametrize("function", [post_order, None], ids=["function", "webhook"])
+@pytest.mark.parametrize(("status", "outcome"), [(502, "PENDING"), (422, "FAILED")])
+def test_retry_after_on_other_statuses_delays_no_other_event(start, connection, function, status, outcome):
+    worker = start([Reply(each, headers={"Retry-After": "3600"}) for each in (200, status, 200, 200)], function)
+    worker.wait_for_outcome(worker.submit("earlier"))
+    refused = worker.submit("refused")
+
+    assert worker.wait_for_outcome(refused) == (outcome, 1)
+    assert list_delayed(connection) == ([refused] if outcome == "PENDING" else [])
+    assert worker.wait_for_outcome(worker.submit("urgent", Priority.HIGH)) == ("SENT", 1)
+    assert worker.wait_for_outcome(worker.submit("later")) == ("SENT", 1)
+
+
+def test_retry_after_on_gateway_errors_does_not_postpone_the_probe(start, connection):
+    worker = start([Reply(502, headers={"Retry-After": "3600"})] * 5, None)
+    for number in range(5):
+        worker.wait_for_outcome(worker.submit(f"order{number}"))
+
+    probes = f"SELECT probe_at < now() + interval '5 minutes' FROM {EVENTS.holds} WHERE kind = 'breaker'"
+    assert connection.execute(probes).fetchall() == [(True,)]
+    assert len(list_delayed(connection)) == 5
+    assert worker.wait_for_outcome(worker.submit("later")) == ("SENT", 1)
+
+
+@pytest.mark.parametrize(
+    ("replies", "keys"),
+    [
+        pytest.param([OK, Reply(429), Reply(401)], "", id="401"),
+        pytest.param([OK, Reply(429), Reply(403)], "", id="accepted 403"),
+        pytest.param([OK, OK, OK, Reply(429), Reply(401), OK, OK, Reply(401)], 'login = "shop_api:log_in"', id="login"),
+    ],
+)
+def test_function_sees_the_throttling_if_a_nonce_cannot_be_repeated(start, connection, replies, keys):
+    def send(event, client):
+        for nonce in "12":
+            client.post("orders", headers={"Nonce": nonce}, extensions={"accept_statuses": [403]})
+
+    worker = start(replies, send, keys)
+    worker.wait_for_outcome(worker.submit())
+
+    assert connection.execute(f"SELECT history -> 0 ->> 'code' FROM {EVENTS.table}").fetchall() == [("http_429",)]
+
+
+def test_session_that_expires_during_the_wait_is_renewed(start):
+    worker = start([OK, OK, OK, Reply(429), Reply(401)], keys='login = "shop_api:log_in"')
+
+    assert worker.wait_for_outcome(worker.submit()) == ("SENT", 1)
+
+
+@pytest.mark.parametrize("function", [post_order, None], ids=["function", "webhook"])
+@pytest.mark.parametrize("headers", [{"Retry-After": "900"}, {"RateLimit": "remaining=0, reset=900"}])
+def test_throttling_is_not_an_expired_session(start, server, function, headers):
+    worker = start([OK, OK, Reply(403, headers=headers)], function, 'login = "shop_api:log_in"')
+
+    assert worker.wait_for_outcome(worker.submit()) == ("PENDING", 1)
+    assert len(server.received) == 3

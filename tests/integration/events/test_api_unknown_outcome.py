@@ -78,8 +78,7 @@ def test_event_waits_for_the_deadline_and_delays_no_other(answer, start, server)
     assert delivery.status == "PENDING"
     assert delivery.wait_seconds >= DEFAULT_DEADLINE_SECONDS
     assert "may still be running" in delivery.history[-1]["text"]
-    if answer != Reply(502, headers={"Retry-After": "1"}):  # That response pauses the destination.
-        assert attempt(order=2).status == "SENT"
+    assert attempt(order=2).status == "SENT"
 
 
 def test_refused_request_is_retried_sooner(start, server) -> None:

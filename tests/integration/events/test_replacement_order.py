@@ -24,7 +24,7 @@ CONFLICT = ProviderError("http_409", "locked", error_class=ErrorClass.TRANSIENT,
 NO_DOCUMENT = ProviderError("http_404", "no SKU", error_class=ErrorClass.PERMANENT, reach=FailureScope.PERHAPS_ALL)
 WRONG_URL = ProviderError("http_404", "no page", error_class=ErrorClass.OPERATOR, reach=FailureScope.ALL)
 THROTTLED = ProviderError("http_429", "slow down", error_class=ErrorClass.UNAVAILABLE)
-TRY_LATER = ProviderError("http_423", "later", error_class=ErrorClass.UNAVAILABLE, retry_after_seconds=5)
+TRY_LATER = ProviderError("http_403", "later", error_class=ErrorClass.UNAVAILABLE, retry_after_seconds=5)
 LOGIN_FAILED = ProviderError("http_401", "log in", error_class=ErrorClass.OPERATOR, reach=FailureScope.ALL)
 
 

@@ -133,3 +133,16 @@ def test_refused_renewal_reports_the_403_and_is_not_repeated(api: PermissionApi,
             assert_forbidden(send)
 
     assert len(api.tokens.forms) == 2
+
+
+def test_throttling_does_not_renew_the_token(api: PermissionApi, start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+    send = start()
+    assert_forbidden(send)
+    issued_count = len(api.tokens.given)
+    monkeypatch.setattr(api, "answer", lambda _: Reply(403, headers={"Retry-After": "600"}))
+
+    with freeze_clock(lambda: 61), pytest.raises(ProviderError) as caught:
+        send()
+
+    assert caught.value.pause_seconds == 600
+    assert len(api.tokens.given) == issued_count

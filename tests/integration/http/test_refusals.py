@@ -84,11 +84,12 @@ def test_headers_that_come_with_every_response_do_not_hide_a_rejection(refuse, s
     assert (error.retry_after_seconds, error.pause_seconds, error.overload) == (None, None, None)
 
 
-def test_rejection_with_retry_after_delays_only_that_message(refuse):
-    error = refuse(413, {"Retry-After": "600"})
+def test_retry_after_on_other_statuses_only_delays_that_message(refuse):
+    for status in (302, 400, 401, 404, 408, 409, 413, 422, 425, 500, 502, 504, 520, 521):
+        error, plain = refuse(status, {"Retry-After": "600"}), refuse(status, {})
 
-    assert error.error_class is ErrorClass.UNAVAILABLE
-    assert (error.retry_after_seconds, error.pause_seconds) == (600, None)
+        assert (error.error_class, error.reach) == (plain.error_class, plain.reach), status
+        assert (error.retry_after_seconds, error.pause_seconds, error.overload) == (600, None, None), status
 
 
 @pytest.mark.parametrize(("status", "reach"), [(477, FailureScope.PERHAPS_ALL), (422, FailureScope.ONE)])
