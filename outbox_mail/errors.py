@@ -249,6 +249,8 @@ class DeliveryError(OutboxMailError):
     """Whether the provider may still be processing a request that it would not deduplicate. If so, the retry waits."""
     next_idempotency_key: str | None = None
     """The key for later attempts, if an API may have stored this rejection as its answer to the current key."""
+    used_client = False
+    """Whether an API function made a request through its client. Only a successful response then shows a recovery."""
     pause_implies_overload = True
     """Whether a short pause is a sign of a rate limit, even without ``overload``. A 503's ``Retry-After`` is not."""
     overload: Overload | None = None
@@ -332,6 +334,7 @@ _COPIED_FIELDS: Final = (
     "provider",
     "quotes_smtp_reply",
     "retry_after_seconds",
+    "used_client",
 )
 _E = TypeVar("_E", bound=DeliveryError)
 

@@ -8,6 +8,8 @@ from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import EXPIRE, Status
 from outbox_mail.outbox.transition_sql import build_guard_sql
 
+UNCONFIRMED_CODE: Final = "returned"
+"""The code in the history of a message that became SENT without ``SendResult.is_confirmed``."""
 _MAX_ACCEPTED_ROWS: Final = 200
 
 
@@ -83,7 +85,7 @@ def build_first_unfinished_sql(outbox: Outbox, ordering_key: str, columns: str =
           AND {build_is_unfinished_sql(outbox, "e")} ORDER BY e.ordering_seq LIMIT 1"""
 
 
-def build_last_acceptance_time_sql(outbox: Outbox) -> str:
+def build_last_acceptance_time_sql(outbox: Outbox, *, only_confirmed: bool = False) -> str:
     """Return a query for the time at which a provider last accepted a message.
 
     The query takes a ``provider`` parameter. It reads only the most recently sent messages, so it may find nothing
@@ -94,10 +96,12 @@ def build_last_acceptance_time_sql(outbox: Outbox) -> str:
     if outbox.route:
         # Matches the predicate of the per-provider index.
         accepted = f"m.{outbox.route} = %(provider)s AND m.status <> '{Status.FAILED}' AND m.sent_at IS NOT NULL"
+    call_code = "m.history -> -1 ->> 'code'" if only_confirmed else "NULL"
     return f"""SELECT s.sent_at FROM (
-            SELECT m.sent_at, m.provider, m.error_code FROM {outbox.table} m
+            SELECT m.sent_at, m.provider, m.error_code, {call_code} AS call_code FROM {outbox.table} m
             WHERE {accepted} ORDER BY m.sent_at DESC LIMIT {_MAX_ACCEPTED_ROWS}) s
         WHERE s.provider = %(provider)s AND s.error_code IS DISTINCT FROM 'some_recipients_refused'
+            AND s.call_code IS DISTINCT FROM '{UNCONFIRMED_CODE}'
         ORDER BY s.sent_at DESC LIMIT 1"""
 
 

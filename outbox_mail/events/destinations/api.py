@@ -99,8 +99,13 @@ class ApiDestination:
                     failure.add_note(_STILL_RUNNING_NOTE)
                 elif _is_definite_rejection(error, failure, transport):
                     failure.next_idempotency_key = str(uuid4())
+                failure.used_client = transport is not None and transport.has_attempted_request
                 raise failure from error
-        result = replace(SendResult.all_accepted(event.recipients), remote_id=self._parse_remote_id(returned))
+        result = replace(
+            SendResult.all_accepted(event.recipients),
+            remote_id=self._parse_remote_id(returned),
+            is_confirmed=transport is None or transport.has_successful_response,
+        )
         if event.remote_id and result.remote_id not in {None, DELETED, event.remote_id}:
             _log.warning(
                 "remote_id_replaced",

@@ -49,6 +49,8 @@ class ApiTransport(httpx.BaseTransport):
         """Whether the client was used for a write, whatever its outcome."""
         self.has_unanswered_write = False
         """Whether the API may still be processing a write, because its own response never arrived in full."""
+        self.has_attempted_request = False
+        self.has_successful_response = False
         self.last_response: HttpResponse | None = None
         self.secrets: set[str] = set()
         """The credentials that were seen in requests and in response headers."""
@@ -68,8 +70,10 @@ class ApiTransport(httpx.BaseTransport):
             iter_header_secrets(headers), iter_field_secrets(request.url.query), iter_field_secrets(request.read())
         )
         _validate_request(request.method, headers)
+        self.has_attempted_request = True
         response = self._send_with_token(request, _limit_codings(headers))
         self.last_response = response
+        self.has_successful_response |= response.accepted
         self.secrets.update(iter_header_secrets(response.header_pairs))
         if response.accepted and not response.whole and not request.extensions.get(ALLOW_INCOMPLETE):
             text = "the response was cut off or cannot be decompressed"

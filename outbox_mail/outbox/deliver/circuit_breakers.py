@@ -25,7 +25,7 @@ from outbox_mail.outbox.holds.conditions import (
     build_provider_holds_sql,
 )
 from outbox_mail.outbox.holds.provider_records import LockedProviderRecord
-from outbox_mail.outbox.policy.failures import FailurePolicy, record_reply, record_success
+from outbox_mail.outbox.policy.failures import FailurePolicy, record_reply, record_success, record_unconfirmed_reply
 from outbox_mail.outbox.policy.model import (
     ClassifiedFailure,
     DeliveryAttempt,
@@ -59,8 +59,8 @@ class CircuitBreakers:
         self._signals = signals.for_channel(outbox.name)
         self._policy = FailurePolicy(policy, failures)
         self._groups: dict[str, GroupCommit[_Change, _Result]] = {}
-        self._reported: dict[str, str | None] = {}
-        """Maps each provider to the time of the last failure that this process has seen it recover from."""
+        self._reported: dict[tuple[str, bool], str | None] = {}
+        """The last failure after which this process reported a success, by provider and ``is_confirmed``."""
         self._removed_check_at = -math.inf
 
     def load_holds(self, message: ClaimedMessage, providers: Sequence[str]) -> ClaimedMessage:
@@ -138,31 +138,33 @@ class CircuitBreakers:
 
         return self._update_provider_record(provider, apply_failure)
 
-    def should_report_success(self, provider: str, message: ClaimedMessage) -> bool:
+    def should_report_success(self, provider: str, message: ClaimedMessage, *, is_confirmed: bool = True) -> bool:
         """Return whether a successful send must be reported to the circuit breaker.
 
         To save queries, a success is reported only after the provider or the message has failed, or while the
         provider is on hold.
         """
         failed_at = (message.provider_failures or {}).get(provider)
-        if failed_at is not None and failed_at != self._reported.get(provider):
-            self._reported[provider] = failed_at
+        if failed_at is not None and failed_at != self._reported.get((provider, is_confirmed)):
+            self._reported[provider, is_confirmed] = failed_at
             return True
         return bool(message.failure_history) or provider in message.get_holds()
 
-    def record_success(self, provider: str, attempt: DeliveryAttempt) -> None:
+    def record_success(self, provider: str, attempt: DeliveryAttempt, *, is_confirmed: bool = True) -> None:
         """Record that the provider accepted a message. Call it after the message's outcome is stored."""
+        evaluate = record_success if is_confirmed else self._policy.evaluate_unconfirmed_success
 
         def apply_success(locked: LockedProviderRecord) -> None:
-            locked.apply_update(attempt.message_id, record_success(attempt, locked.record, locked.now))
+            locked.apply_update(attempt.message_id, evaluate(attempt, locked.record, locked.now))
 
         self._update_provider_record(provider, apply_success)
 
-    def record_explicit_rejection(self, provider: str, attempt: DeliveryAttempt) -> None:
+    def record_explicit_rejection(self, provider: str, attempt: DeliveryAttempt, *, used_client: bool = False) -> None:
         """Record that a provider with an open circuit breaker works well enough to reject this message."""
+        evaluate = record_reply if used_client else record_unconfirmed_reply
 
         def apply_reply(locked: LockedProviderRecord) -> None:
-            locked.apply_update(attempt.message_id, record_reply(attempt, locked.record, locked.now))
+            locked.apply_update(attempt.message_id, evaluate(attempt, locked.record, locked.now))
 
         self._update_provider_record(provider, apply_reply)
 

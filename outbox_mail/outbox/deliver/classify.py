@@ -49,6 +49,7 @@ def classify_error(error: DeliveryError) -> ClassifiedFailure:
         may_blame_message=_may_blame_message(error, overload),
         is_partly_delivered=error.is_partly_delivered,
         overload=overload,
+        used_client=error.used_client,
     )
 
 

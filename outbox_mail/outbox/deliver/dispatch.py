@@ -194,8 +194,9 @@ class Dispatcher:
             return
         # If the other recipients' failure went through the policy, the breaker has already weighed this result.
         is_recorded = isinstance(sent.error, ProviderError) and not is_message_specific(classify_error(sent.error))
-        if not is_recorded and self.breakers.should_report_success(sent.provider, message):
-            self.breakers.record_success(sent.provider, build_attempt(sent.provider))
+        is_confirmed = sent.result.is_confirmed
+        if not is_recorded and self.breakers.should_report_success(sent.provider, message, is_confirmed=is_confirmed):
+            self.breakers.record_success(sent.provider, build_attempt(sent.provider), is_confirmed=is_confirmed)
         removed = self.breakers.find_removed_providers(self.providers) if has_due_probes else []
         for name, hold in message.get_holds().items():
             if hold.state != "probe" or name == sent.provider:
@@ -342,7 +343,7 @@ class Dispatcher:
         if is_message_specific(failure) or (stalled and error.error_class is ErrorClass.UNKNOWN):
             decision = decide_message_specific_failure(failure, build_attempt(name))
             if name in message.get_holds() and not stalled and decision.action is not FailureAction.SKIP:
-                self.breakers.record_explicit_rejection(name, build_attempt(name))
+                self.breakers.record_explicit_rejection(name, build_attempt(name), used_client=failure.used_client)
             return decision, None
         if stalled and error.error_class is not ErrorClass.PERMANENT:
             return FailureDecision(FailureAction.THROTTLE, fail_over=True), None

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from outbox_mail.errors import BusyError, DeliveryError, ErrorClass, HeldError
+from outbox_mail.outbox.claim_conditions import UNCONFIRMED_CODE
 from outbox_mail.outbox.deliver.claimed_row import ClaimedMessage
 from outbox_mail.outbox.deliver.classify import extract_send_error
 from outbox_mail.outbox.deliver.provider import RecipientOutcome, RecipientState, SendResult
@@ -64,11 +65,12 @@ def describe_call(outcome: SendResult | Exception, duration_seconds: float) -> P
     if isinstance(outcome, SendResult):
         error = extract_send_error(outcome)
         if error is None:
+            code = outcome.remark_code if outcome.remark else None
             return ProviderCall(
                 "accepted",
                 duration_seconds,
                 status=outcome.response_status,
-                code=outcome.remark_code if outcome.remark else None,
+                code=code if outcome.is_confirmed else UNCONFIRMED_CODE,
                 text=outcome.response_text or outcome.remark,
                 remote_id=outcome.remote_id,
             )

@@ -66,6 +66,8 @@ class SendResult:
     """The beginning of the destination's response, with secrets redacted, for the delivery's history."""
     overload: Overload | None = None
     """Set if the provider accepted the message, but said that its limit has been reached."""
+    is_confirmed: bool = True
+    """False if an API function's client got no successful response. It may have done nothing, or used an SDK."""
 
     @classmethod
     def all_accepted(cls, recipients: Iterable[str], provider_message_id: str | None = None) -> SendResult:

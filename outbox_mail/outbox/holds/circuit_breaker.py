@@ -20,6 +20,9 @@ from outbox_mail.outbox.status import Status
 _OPEN: Final = f"h.scope = 'provider' AND h.value = %(provider)s AND {IS_BREAKER} AND h.until IS NULL"
 _CANDIDATES_PER_PRIORITY: Final = 50
 _PRIORITIES: Final = ", ".join(f"({priority.value})" for priority in Priority)
+_IS_UNTRIED: Final = "m.failure_history -> %(provider)s::text IS NULL"
+# A connection failure leaves no history, only an error code.
+_HAS_FAILED: Final = f"(NOT {_IS_UNTRIED} OR m.error_code NOT IN ('provider_held', 'limit_reached'))"
 
 
 def lock_circuit(connection: Connection[Any], outbox: Outbox, provider: str) -> OpenCircuit | None:
@@ -151,7 +154,12 @@ def _release_probes(connection: Connection[Any], outbox: Outbox, provider: str, 
     ).fetchall()
     target = {"hold_id": hold_id, "provider": provider}
     if is_probe_due:
-        probe = _choose_probe(_find_probe_candidates(connection, outbox, target), circuit)
+        candidates = []
+        if circuit.probe_id and outbox.has_destinations:
+            # The last probe ended without a verdict, as when an API function makes no request. Thousands of untried
+            # events may do the same, whereas one that has failed is likely to make its request again.
+            candidates = _find_probe_candidates(connection, outbox, target, _HAS_FAILED)
+        probe = _choose_probe(candidates or _find_probe_candidates(connection, outbox, target), circuit)
         connection.execute(
             f"UPDATE {outbox.holds} SET probe_id = %(probe)s WHERE id = %(id)s AND probe_id IS DISTINCT FROM %(probe)s",
             {"id": hold_id, "probe": probe.message_id if probe else None},
@@ -160,7 +168,7 @@ def _release_probes(connection: Connection[Any], outbox: Outbox, provider: str, 
             released += _release_probe_message(connection, outbox, hold_id, probe)
     if is_early_probe_due:
         # Workers limit the rate of these early probes in ``FailurePolicy.try_admit_message``.
-        probe = choose_probe_message(_find_probe_candidates(connection, outbox, target, untried=True))
+        probe = choose_probe_message(_find_probe_candidates(connection, outbox, target, _IS_UNTRIED))
         if probe is None:
             probe = choose_message_to_retry(_find_probe_candidates(connection, outbox, target), now)
         if probe is not None:
@@ -199,18 +207,14 @@ def _build_due_probes_sql(outbox: Outbox) -> str:
 
 
 def _find_probe_candidates(
-    connection: Connection[Any], outbox: Outbox, target: dict[str, Any], *, untried: bool = False
+    connection: Connection[Any], outbox: Outbox, target: dict[str, Any], condition: str = "true"
 ) -> list[ProbeCandidate]:
-    return [
-        ProbeCandidate(*row) for row in connection.execute(_build_probe_candidates_sql(outbox, untried=untried), target)
-    ]
+    return [ProbeCandidate(*row) for row in connection.execute(_build_probe_candidates_sql(outbox, condition), target)]
 
 
-def _build_probe_candidates_sql(outbox: Outbox, *, untried: bool) -> str:
-    only_untried = "AND m.failure_history -> %(provider)s::text IS NULL" if untried else ""
+def _build_probe_candidates_sql(outbox: Outbox, condition: str) -> str:
     parked = f"""SELECT * FROM (SELECT m.id, m.ordering_key FROM {outbox.table} m
-        WHERE m.hold_id = %(hold_id)s AND m.priority = each.priority
-          {only_untried}
+        WHERE m.hold_id = %(hold_id)s AND m.priority = each.priority AND {condition}
         ORDER BY m.due_at {{}} LIMIT {_CANDIDATES_PER_PRIORITY} FOR UPDATE SKIP LOCKED) unlocked"""
     failed_at = "f.failure_history -> %(provider)s::text -> 1"
     first_failed_at = "f.failure_history -> %(provider)s::text -> 2"

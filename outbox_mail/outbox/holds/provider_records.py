@@ -25,19 +25,25 @@ _TICK_SECONDS: Final = 1e-6
 
 def lock_provider_record(connection: Connection[Any], outbox: Outbox, provider: str) -> tuple[ProviderRecord, float]:
     """Lock a provider's failure record until the transaction ends. Return the record and the database's time."""
-    [(stored, now, sent_at, *_)] = connection.execute(
+    last_confirmed = build_last_acceptance_time_sql(outbox, only_confirmed=True) if outbox.tracks_calls else "NULL"
+    [(stored, now, sent_at, confirmed_at, *_)] = connection.execute(
         # Other workers wait for this lock, so commit asynchronously, and time out if this process freezes.
         f"""INSERT INTO outbox_provider_records AS r (channel, provider) VALUES (%(channel)s, %(provider)s)
             ON CONFLICT (channel, provider) DO UPDATE SET failed_at = r.failed_at
             RETURNING r.state, extract(epoch FROM clock_timestamp())::float8,
                 extract(epoch FROM least(clock_timestamp(),
                     coalesce(({build_last_acceptance_time_sql(outbox)}), 'epoch')))::float8,
+                extract(epoch FROM least(clock_timestamp(),
+                    coalesce(({last_confirmed}), 'epoch'::timestamptz)))::float8,
                 set_config('synchronous_commit', 'off', true),
                 set_config('idle_in_transaction_session_timeout', '3s', true)""",
         {"channel": outbox.name, "provider": provider},
     ).fetchall()
     state = {name: stored[name] for name in _STORED_FIELDS if name in stored}
     # Workers do not report successes while nothing fails.
+    state["confirmed_at"] = max(state.get("confirmed_at", 0.0), confirmed_at)
+    if state.get("needs_confirmation"):
+        sent_at = confirmed_at
     state["accepted_at"] = max(state.get("accepted_at", 0.0), sent_at)
     return ProviderRecord(circuit=circuit_breaker.lock_circuit(connection, outbox, provider), **state), now
 

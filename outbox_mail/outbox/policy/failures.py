@@ -61,6 +61,9 @@ class FailurePolicy:
         self, failure: ClassifiedFailure, attempt: DeliveryAttempt, record: ProviderRecord, now: float
     ) -> tuple[FailureDecision, PolicyUpdate]:
         """Return the decision for a message that a provider did not accept, and the state changes to store."""
+        if failure.used_client:
+            # A function that returned early, for example for a draft, says nothing about this failure.
+            record = replace(record, accepted_at=record.confirmed_at)
         record = _end_streak_after_success(record)
 
         # A message is suspect if it keeps failing while the provider accepts other messages.
@@ -80,7 +83,13 @@ class FailurePolicy:
         if not is_suspect and not is_rate_limit:
             record = self._extend_streak(failure, attempt, record)
             circuit = self._update_circuit(failure, attempt, circuit, record, now)
-        record = replace(record, circuit=circuit, failed_at=now)
+        record = replace(
+            record,
+            circuit=circuit,
+            failed_at=now,
+            needs_confirmation=failure.used_client,
+            is_pause_requested=_requests_long_pause(failure),
+        )
 
         may_park = self._may_park(attempt, record)
         if is_rate_limit and not may_park and failure.error_class is not ErrorClass.UNKNOWN:
@@ -117,6 +126,19 @@ class FailurePolicy:
             return None
         seconds = min(max(1.0, (now - circuit.opened_at) / 30), self.probes.first_seconds)
         return replace(record, circuit=circuit._replace(early_probe_at=now + seconds))
+
+    def evaluate_unconfirmed_success(
+        self, attempt: DeliveryAttempt, record: ProviderRecord, now: float
+    ) -> PolicyUpdate:
+        """Return the state changes to store after an API function has returned without a successful response."""
+        if not record.needs_confirmation:
+            accepted = record_success(attempt, record, now).record
+            return PolicyUpdate(replace(accepted, confirmed_at=record.confirmed_at))
+        circuit = record.circuit
+        if circuit and circuit.is_slowed and not attempt.urgent and self._resembles_streak(attempt, record):
+            # The message took a turn without testing the provider, so the next one need not wait.
+            record = replace(record, circuit=circuit._replace(early_probe_at=now))
+        return record_unconfirmed_reply(attempt, record, now)
 
     def _extend_streak(
         self, failure: ClassifiedFailure, attempt: DeliveryAttempt, record: ProviderRecord
@@ -206,7 +228,7 @@ def record_success(attempt: DeliveryAttempt, record: ProviderRecord, now: float)
     if attempt.history:
         record = replace(record, recovered_at=_remember(record.recovered_at, attempt.history.signature, now))
     record = record_reply(attempt, record, now).record
-    return PolicyUpdate(_end_streak_after_success(replace(record, accepted_at=now)))
+    return PolicyUpdate(_end_streak_after_success(replace(record, accepted_at=now, confirmed_at=now)))
 
 
 def record_reply(attempt: DeliveryAttempt, record: ProviderRecord, now: float) -> PolicyUpdate:
@@ -215,6 +237,14 @@ def record_reply(attempt: DeliveryAttempt, record: ProviderRecord, now: float) -
     if record.circuit and record.circuit.probe_id == attempt.message_id and record.circuit.probe_at <= now:
         record = replace(record, circuit=None, streak={}, shared_traits={})
     return PolicyUpdate(record)
+
+
+def record_unconfirmed_reply(attempt: DeliveryAttempt, record: ProviderRecord, now: float) -> PolicyUpdate:
+    """Apply ``record_reply()`` to an outcome that an API function may have reached without asking its API."""
+    # A requested pause needs no evidence to end. Any other breaker stays due, so the relay chooses another probe.
+    if record.needs_confirmation and not record.is_pause_requested:
+        return PolicyUpdate(record)
+    return record_reply(attempt, record, now)
 
 
 def is_message_specific(failure: ClassifiedFailure) -> bool:

@@ -62,6 +62,8 @@ class ClassifiedFailure(NamedTuple):
     """Whether some of a broker's queues may have stored the message, so that each retry adds a duplicate to them."""
     overload: Overload | None = None
     """The limit that the provider says was exceeded, if any."""
+    used_client: bool = False
+    """Whether an API function made a request through its client."""
 
     @property
     def needs_operator(self) -> bool:
@@ -199,6 +201,16 @@ class ProviderRecord:
     """Maps each key of ``streak`` to the traits that all of its failed messages have in common."""
     failed_at: float = 0.0
     accepted_at: float = 0.0
+    """The time of the latest acceptance that counts as evidence that the provider works."""
+    confirmed_at: float = 0.0
+    """The time of the latest acceptance other than an API function's return without a successful response."""
+    needs_confirmation: bool = False
+    """Whether the latest failure was a call that used an API function's client, so that such a return does not count.
+
+    Otherwise it must count, because it is the only sign of success that a function with an SDK ever gives.
+    """
+    is_pause_requested: bool = False
+    """Whether the latest failure requested a long pause."""
     throttled_at: float = 0.0
     """The time of the first overload in the provider's latest run of overloads without a success."""
     throttled_messages: int = 0

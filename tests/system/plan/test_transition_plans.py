@@ -147,7 +147,8 @@ def test_probes_are_chosen_from_the_index_of_parked_rows(populated_db: Connectio
     recorder = IndexRecorder(populated_db)
     recorder.execute(circuit_breaker._build_due_probes_sql(MAIL), {"provider": "memory"})
     recorder.execute(
-        circuit_breaker._build_probe_candidates_sql(MAIL, untried=untried), {"hold_id": 1, "provider": "memory"}
+        circuit_breaker._build_probe_candidates_sql(MAIL, circuit_breaker._IS_UNTRIED if untried else "true"),
+        {"hold_id": 1, "provider": "memory"},
     )
 
     indexes = {name for name in recorder.indexes if name.startswith(MAIL.table)}
