@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from enum import StrEnum
 from typing import TYPE_CHECKING, Final, TypeVar, cast
 
@@ -245,6 +246,8 @@ class DeliveryError(OutboxMailError):
     """Whether the text contains SMTP status codes, which tell one reason for a rejection from another."""
     may_quote_message = True
     """Whether the text may repeat part of the message. If so, confidential content is masked before it is stored."""
+    mask_sent_values: Callable[[str], str] | None = None
+    """Masks what an API function has sent. It is applied wherever the message's own content is masked."""
     may_still_be_running = False
     """Whether the provider may still be processing a request that it would not deduplicate. If so, the retry waits."""
     next_idempotency_key: str | None = None
@@ -324,6 +327,7 @@ def build_setup_error(code: str, message: str) -> ProviderError:
 _COPIED_FIELDS: Final = (
     "is_connection_failure",
     "is_partly_delivered",
+    "mask_sent_values",
     "may_blame_message",
     "may_quote_message",
     "may_still_be_running",

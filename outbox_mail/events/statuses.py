@@ -81,7 +81,7 @@ class EventStatus:
     error_code: str | None
     """The code of the error that explains the state, or None."""
     error: str | None
-    """The text of that error, or None. Values that it quotes from the event's data are masked."""
+    """The text of that error, or None. Values from the event's data or the function's requests are masked."""
     waiting_for: tuple[EventWait, ...] = ()
     """The events that hold this one up, starting with those that have failed."""
     error_detail: str | None = field(default=None, repr=False, compare=False)

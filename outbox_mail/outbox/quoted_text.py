@@ -51,14 +51,14 @@ def mask_links(text: str) -> str:
     return _LINK.sub(HIDDEN, text[:_MAX_RESPONSE_CHARS])
 
 
-def mask_unfamiliar_words(text: str) -> str:
-    """Mask everything except status codes, diagnostic and very short words, addresses and hosts.
+def mask_unfamiliar_words(text: str, public: Collection[str] = ()) -> str:
+    """Mask everything except status codes, diagnostic and very short words, addresses, hosts and ``public``.
 
     Use this when the content that the text may quote is not available for comparison.
     """
 
     def mask(token: re.Match[str]) -> str:
-        if _ADDRESS_OR_HOST.fullmatch(token[0]) or _SHORT_WORD.fullmatch(token[0]):
+        if token[0] in public or _ADDRESS_OR_HOST.fullmatch(token[0]) or _SHORT_WORD.fullmatch(token[0]):
             return token[0]
         if all(map(_is_familiar, _WORD.findall(token[0]))):
             return token[0]

@@ -9,6 +9,7 @@ import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 from typing import Any, Final, Self
 from uuid import UUID, uuid4
 
@@ -99,7 +100,8 @@ class ApiDestination:
                     failure.add_note(_STILL_RUNNING_NOTE)
                 elif _is_definite_rejection(error, failure, transport):
                     failure.next_idempotency_key = str(uuid4())
-                failure.used_client = transport is not None and transport.has_attempted_request
+                if transport:
+                    self._attach_requests(failure, event, error, transport)
                 raise failure from error
         result = replace(
             SendResult.all_accepted(event.recipients),
@@ -193,6 +195,15 @@ class ApiDestination:
             timeout.add_note(describe_error(failure))
             return timeout
         return failure
+
+    def _attach_requests(
+        self, failure: ProviderError, event: OutgoingEvent, error: BaseException, transport: ApiTransport
+    ) -> None:
+        """Add to the failure what the failure policy and masking need to know about the call's requests."""
+        failure.used_client = transport.has_attempted_request
+        # The text of any other exception becomes a note, which only the history stores.
+        if isinstance(error, httpx.HTTPStatusError | EventRefusedError | ProviderError):
+            failure.mask_sent_values = partial(transport.sent.mask, public=(*event.entity, event.type, self.name))
 
     def _parse_remote_id(self, returned: object) -> str | None:
         if returned is None:

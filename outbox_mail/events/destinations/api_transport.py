@@ -12,6 +12,7 @@ import httpx
 
 from outbox_mail.errors import ErrorClass, FailureScope, ProviderError
 from outbox_mail.events.destinations.api_secrets import iter_field_secrets, iter_header_secrets
+from outbox_mail.events.destinations.api_sent_values import SentRequests
 from outbox_mail.events.destinations.http_config import HttpConfig
 from outbox_mail.events.destinations.http_statuses import GATEWAY_FAILURE
 from outbox_mail.net.http.compression import CODINGS
@@ -42,7 +43,9 @@ class ApiTransport(httpx.BaseTransport):
 
     def __init__(self, config: HttpConfig, deadline: Deadline, sender: RequestSender | None = None) -> None:
         self._config, self._deadline, self._sender = config, deadline, sender
-        self._origin = _get_origin(httpx.URL(config.url))
+        url = httpx.URL(config.url)
+        self._origin = _get_origin(url)
+        self.sent = SentRequests(url)
         self.write_count = 0
         """The number of write requests that may have taken effect."""
         self.has_attempted_write = False
@@ -71,6 +74,7 @@ class ApiTransport(httpx.BaseTransport):
         )
         _validate_request(request.method, headers)
         self.has_attempted_request = True
+        self.sent.add(request)
         response = self._send_with_token(request, _limit_codings(headers))
         self.last_response = response
         self.has_successful_response |= response.accepted

@@ -23,6 +23,8 @@ def redact_send_error(error: E, redact: Redactor) -> E:
     if error.is_connection_failure or not error.may_quote_message:
         return error
     text = redact(str(error))
+    if error.mask_sent_values:
+        text = error.mask_sent_values(text)
     if text == str(error):
         return error
     copy = copy_error(error, message=text)
