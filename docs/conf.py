@@ -19,7 +19,7 @@ _SECTIONS = {
         "how-to/deploy",
         "how-to/check-delivery-status",
     ],
-    "Events": ["tutorial/first-event", "how-to/emit-events", "how-to/send-events", "how-to/call-an-api"],
+    "Events": ["tutorial/first-event", "how-to/emit-events", "how-to/send-events", "how-to/keep-an-erp-in-step"],
     "More guides": ["how-to/install", "how-to/*"],
     "Concepts": ["explanation/*"],
     "Operations": ["operations/*"],

@@ -50,6 +50,7 @@ def load_function(*snippets: str) -> Any:
 OPEN_ORDER = {"id": "SO-1", "status": "open", "invoices": []}
 CANCELLED_ORDER = OPEN_ORDER | {"status": "cancelled"}
 ORDERS = read_snippet("Handle several event types", "python")
+CORRECTIONS = read_section("../reference/event-ordering", "Corrections with several event types")
 MERCHANTS = read_snippet("Handle a limit for each merchant", "python")
 SQS = read_snippet("Use an SDK", "python", "publish-to-a-broker")
 # The guide shows only the lookup, and leaves it to the reader to call it.
@@ -438,7 +439,7 @@ def list_error_codes(deployment: Deployment) -> list[str]:
 
 def cancel_as_advised(connection) -> None:
     pattern = r"`order.cancelled`\s+with\s+`replaces=(\[.*?\])`\s+and\s+`retries=(\[.*?\])`"
-    [lists] = re.findall(pattern, read_section("send-events", "Manage deliveries"))
+    [lists] = re.findall(pattern, CORRECTIONS)
     replaces, retries = map(json.loads, lists)
     emit(connection, "order.cancelled", {}, entity=("order", 42), replaces=replaces, retries=retries)
 
