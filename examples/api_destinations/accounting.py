@@ -7,8 +7,8 @@ from outbox_mail.events import ApiEvent, EventRefusedError
 
 def send(event: ApiEvent, client: httpx.Client) -> str | None:
     """Deliver the event. Only ``invoice.issued`` returns an id, so no other event can replace the invoice's id."""
-    # Every attempt sends the same key and body, so the API repeats its first response.
-    headers = {"Idempotency-Key": event.id}
+    # A retry after a lost response sends the same key and body, so the API repeats its first response.
+    headers = {"Idempotency-Key": event.idempotency_key}
     if event.type == "invoice.issued":
         if event.remote_id is not None:
             return None  # A replay with --keep-ids may come after the key has expired.

@@ -1,4 +1,7 @@
-"""Create and update sales orders in an OData ERP that requires a CSRF token and ETags."""
+"""Create and update sales orders in an OData ERP that requires a CSRF token and ETags.
+
+These events carry data, which suits orders that are never edited. ``tryton`` shows how to sync records that change.
+"""
 
 import httpx
 
@@ -38,6 +41,7 @@ def update_status(event: ApiEvent, client: httpx.Client) -> None:
     """Release or cancel the sales order."""
     path, status = f"SalesOrders('{event.remote_id}')", STATUSES[event.type]
     order = client.get(path)
-    if order.json()["Status"] != status:
+    # A late or replayed payment must not reopen a cancelled order.
+    if order.json()["Status"] not in {status, "Cancelled"}:
         # If another user changes the order first, the ERP returns 412 and the event is retried.
         client.patch(path, json={"Status": status}, headers={"If-Match": order.headers["ETag"]})

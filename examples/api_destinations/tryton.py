@@ -1,24 +1,30 @@
 """Keep customers, products, draft sales and invoices, and stock levels up to date in the Tryton ERP, over JSON-RPC.
 
-Emit an order's events with their customer and products in ``requires``, so that they wait until Tryton has them, and
-get their ids. These events carry the whole record, so emit them with ``replaces`` to correct rejected data:
+Whenever a row changes, emit ``customer.sync``, ``product.sync`` or ``order.sync`` without data, and with the same type
+in ``replaces``. Name an order's customer and products in ``requires``. The entity's id is the row's primary key, which
+becomes the record's code or reference in Tryton, and must never be reused.
 
-- ``customer.changed`` with ``replaces=["customer.registered", "customer.changed"]``
-- ``order.changed`` with ``replaces=["order.placed", "order.changed"]``, and with ``retries=["order.paid"]``, because
-  Tryton rejects the invoice of an order that has no ``billing_address``
-- ``stock.counted``, whose entity is ``("product", code)``, with ``replaces=["stock.counted"]``
-
-Name a product in ``after`` instead if it may be deleted and created again. Emit ``product.deleted`` with
-``replaces=["product.created"]``, and with the product's open orders in ``after``.
+A stock count is a fact, so ``stock.counted`` carries its quantity. Emit it for the entity ``("stock", code)``, with
+``replaces=["stock.counted"]`` and the product in ``requires``.
 """
 
 import os
+from decimal import Decimal
 from typing import Any
 
 import httpx
+import psycopg
+from psycopg.rows import dict_row
 
-from outbox_mail.events import DELETED, ApiEvent, EventRefusedError
+from outbox_mail.events import ApiEvent, EventRefusedError, PostponeEvent
 
+Record = dict[str, Any]
+
+QUERIES = {
+    "customer": "SELECT name, is_archived FROM customers WHERE code = %s",
+    "product": "SELECT name, is_archived FROM products WHERE code = %s",
+    "order": "SELECT customer, lines, billing_address, paid_amount, is_cancelled FROM orders WHERE reference = %s",
+}
 STORAGE_LOCATION = "STO"
 """The code of the location whose stock the shop counts."""
 RECEIVABLE_ACCOUNT, REVENUE_ACCOUNT = "1200", "4000"
@@ -31,162 +37,132 @@ def login(client: httpx.Client) -> None:
     client.post("session/login", json={"params": credentials})
 
 
-def send(event: ApiEvent, client: httpx.Client) -> str | None:
-    """Apply the event, and return the id of the entity's record."""
-    if event.entity[0] == "customer":
-        return str(save_customer(event, client))
-    if event.type == "product.created":
-        return str(create_product(event, client))
-    if event.type == "product.deleted":
-        deactivate_product(event, client)
-        return DELETED
-    if event.type == "stock.counted":
-        return str(count_stock(event, client))
-    return send_order_event(event, client)
+def send(event: ApiEvent, client: httpx.Client) -> None:
+    """Make Tryton match the entity's current row. No id is returned, because a restore would make it wrong."""
+    kind, key = event.entity
+    if kind == "stock":
+        count_stock(client, key, event.data["quantity"])
+    else:
+        sync = {"customer": sync_customer, "product": sync_product, "order": sync_order}[kind]
+        sync(client, key, read_row(kind, key))
 
 
-def send_order_event(event: ApiEvent, client: httpx.Client) -> str | None:
-    """Create, update or invoice the sale, and return its id."""
-    sale_id = find_record_id(event, client, "sale.sale", "reference")
-    if sale_id is None:
-        if event.type == "order.cancelled":
-            return None  # The order was cancelled before Tryton accepted it.
-        if event.type == "order.paid":
-            raise EventRefusedError("The paid order is not in Tryton.")
-        return str(create_sale(event, client))
-    if event.type == "order.paid":
-        create_invoice(event, client, sale_id)
-    elif event.type != "order.placed":
-        update_sale(event, client, sale_id)
-    return str(sale_id)
+def read_row(kind: str, key: str) -> Record:
+    """Return the row from the shop's primary database, and release the connection before any request."""
+    with psycopg.connect(os.environ["SHOP_DATABASE_URL"], row_factory=dict_row) as connection:
+        row = connection.execute(QUERIES[kind], [key]).fetchone()
+    if row is None:
+        raise EventRefusedError(f"The {kind} is not in the shop's database.")
+    return row
 
 
-def find_record_id(event: ApiEvent, client: httpx.Client, model: str, field: str) -> int | None:
-    """Return the id of the entity's record, or None if Tryton does not have it."""
-    if event.remote_id is not None:
-        return int(event.remote_id)
-    if event.type in {"customer.registered", "product.created", "order.placed"} and not event.may_be_duplicate:
-        return None
-    # An earlier attempt or a replaced event may have created the record, or someone may have entered it by hand.
-    found = call(client, f"{model}.search", [[field, "=", event.entity[1]]])
-    return int(found[0]) if found else None
+def sync_customer(client: httpx.Client, code: str, customer: Record) -> None:
+    """Create or rename the party. Archiving comes last, because Tryton makes an archived record read-only."""
+    name = customer["name"]
+    if found := search(client, "party.party", ["code", "=", code], "name", "active"):
+        party = found[0]
+        if party["name"] != name:
+            set_active(client, "party.party", party, active=True)
+            call(client, "party.party.write", [party["id"]], {"name": name})
+    else:
+        party = {"id": create(client, "party.party", {"code": code, "name": name}), "active": True}
+    set_active(client, "party.party", party, active=not customer["is_archived"])
 
 
-def save_customer(event: ApiEvent, client: httpx.Client) -> int:
-    """Create or rename the party, and return its id."""
-    party_id = find_record_id(event, client, "party.party", "code")
-    if party_id is None:
-        return int(call(client, "party.party.create", [{"code": event.entity[1], "name": event.data["name"]}])[0])
-    if event.type == "customer.changed":
-        call(client, "party.party.write", [party_id], {"name": event.data["name"]})
-    return party_id
+def sync_product(client: httpx.Client, code: str, product: Record) -> None:
+    """Create or update the product, and the template that holds its name."""
+    template = {"name": product["name"]}
+    if found := search(client, "product.product", ["code", "=", code], "template", "active"):
+        call(client, "product.template.write", [found[0]["template"]], template)
+    else:
+        [unit] = call(client, "product.uom.search", [["name", "=", "Unit"]])
+        template |= {"type": "goods", "salable": True, "default_uom": unit, "sale_uom": unit}
+        create(client, "product.template", template | {"products": [["create", [{"suffix_code": code}]]]})
+        found = require(client, "product.product", [code], "active")
+    set_active(client, "product.product", found[0], active=not product["is_archived"])
 
 
-def create_product(event: ApiEvent, client: httpx.Client) -> int:
-    """Create the product unless it exists, and return its id."""
-    if (product_id := find_record_id(event, client, "product.product", "code")) is not None:
-        return product_id
-    [unit] = call(client, "product.uom.search", [["name", "=", "Unit"]])
-    template = {"name": event.data["name"], "type": "goods", "salable": True, "default_uom": unit, "sale_uom": unit}
-    variants = [["create", [{"suffix_code": event.entity[1]}]]]
-    [template_id] = call(client, "product.template.create", [template | {"products": variants}])
-    return int(call(client, "product.product.search", [["template", "=", template_id]])[0])
+def set_active(client: httpx.Client, model: str, record: Record, *, active: bool) -> None:
+    """Archive or restore the record, unless it is already in that state."""
+    if record["active"] != active:
+        call(client, f"{model}.write", [record["id"]], {"active": active})
+        record["active"] = active
 
 
-def deactivate_product(event: ApiEvent, client: httpx.Client) -> None:
-    """Hide the product and free its code. Tryton cannot delete a product that has been sold."""
-    if (product_id := find_record_id(event, client, "product.product", "code")) is not None:
-        call(client, "product.product.write", [product_id], {"active": False})
+def sync_order(client: httpx.Client, reference: str, order: Record) -> None:
+    """Create or update the sale, and then apply its status and payment. One event may have to do all of that."""
+    [party] = require(client, "party.party", [order["customer"]])
+    lines = build_lines(client, order["lines"])
+    header = {"party": party["id"], "invoice_address": save_address(client, party["id"], order["billing_address"])}
+    fields = ["state", *header, "lines.product", "lines.quantity", "lines.unit_price"]
+    if found := search(client, "sale.sale", ["reference", "=", reference], *fields):
+        sale = found[0]
+        update_sale(client, sale, header, lines)
+    else:
+        sale_id = create(client, "sale.sale", header | {"reference": reference, "lines": [["create", lines]]})
+        sale = {"id": sale_id, "state": "draft"}
+
+    if order["is_cancelled"] != (sale["state"] == "cancelled"):
+        make_draft(client, sale)
+        if order["is_cancelled"]:
+            call(client, "sale.sale.cancel", [sale["id"]])
+    if order["paid_amount"] and not search(client, "account.invoice", ["description", "=", reference]):
+        create_invoice(client, header | {"description": reference}, order["paid_amount"])
 
 
-def count_stock(event: ApiEvent, client: httpx.Client) -> int:
-    """Set the product's stock level with an inventory, and return the product's id."""
-    [product] = find_by_code(client, "product.product", [event.entity[1]], [])
-    [location] = find_by_code(client, "stock.location", [STORAGE_LOCATION], [])
-    context = call(client, "res.user.get_preferences", True)
-    # An absolute quantity is safe to send twice, and an inventory that was left unconfirmed moves no stock.
-    line = {"product": product["id"], "quantity": event.data["quantity"]}
-    inventory = {"location": location["id"], "lines": [["create", [line]]]}
-    inventory_ids = call(client, "stock.inventory.create", [inventory], context=context)
-    call(client, "stock.inventory.confirm", inventory_ids, context=context)
-    return int(product["id"])
-
-
-def update_sale(event: ApiEvent, client: httpx.Client, sale_id: int) -> None:
-    """Cancel the sale, or replace its lines and billing address."""
-    [sale] = call(client, "sale.sale.read", [sale_id], ["state", "party", "lines"])
-    if sale["state"] == "cancelled":
-        # A retry or a replay finds its work done. The shop never reopens an order.
+def update_sale(client: httpx.Client, sale: Record, header: Record, lines: list[Record]) -> None:
+    """Write the header and lines only if they differ, so that a sale that a clerk has confirmed can still be paid."""
+    if header.items() <= sale.items() and summarise_lines(sale["lines."]) == summarise_lines(lines):
         return
-    if sale["state"] != "draft":
+    make_draft(client, sale)
+    # Replacing all lines in one transaction is safe to repeat.
+    actions = [["delete", [line["id"] for line in sale["lines."]]], ["create", lines]]
+    call(client, "sale.sale.write", [sale["id"]], header | {"lines": actions})
+
+
+def make_draft(client: httpx.Client, sale: Record) -> None:
+    """Reopen a cancelled sale so that it can be changed, or refuse to change one that a clerk has taken further."""
+    if sale["state"] == "cancelled":
+        call(client, "sale.sale.draft", [sale["id"]])
+        sale["state"] = "draft"
+    elif sale["state"] != "draft":
         # Tryton would ignore the cancellation of a confirmed sale without reporting an error.
         raise EventRefusedError(f"The sale is no longer a draft in Tryton: its state is {sale['state']}.")
 
-    if event.type == "order.cancelled":
-        call(client, "sale.sale.cancel", [sale_id])
-    else:
-        # Replacing all lines in one transaction is safe to repeat.
-        lines = [["delete", sale["lines"]], ["create", build_lines(event, client)]]
-        call(client, "sale.sale.write", [sale_id], {"lines": lines} | save_address(event, client, sale["party"]))
+
+def save_address(client: httpx.Client, party_id: int, billing_address: Record | None) -> int | None:
+    """Give the party the order's billing address, if there is one, and return the address's id."""
+    if billing_address is None:
+        return None
+    address = {"party": party_id, **billing_address}
+    found = search(client, "party.address", [[field, "=", value] for field, value in address.items()])
+    return int(found[0]["id"]) if found else create(client, "party.address", address)
 
 
-def create_sale(event: ApiEvent, client: httpx.Client) -> int:
-    """Create the sale, and return its id."""
-    party_id = find_party_id(event, client)
-    sale = {"reference": event.entity[1], "party": party_id, "lines": [["create", build_lines(event, client)]]}
-    sale |= save_address(event, client, party_id)
-    # The user's preferences select the company, and with it the currency.
-    return int(call(client, "sale.sale.create", [sale], context=call(client, "res.user.get_preferences", True))[0])
+def create_invoice(client: httpx.Client, header: Record, amount: Decimal) -> None:
+    """Create a draft invoice for the amount that was paid. Tryton rejects one without an address."""
+    receivable, revenue = require(client, "account.account", [RECEIVABLE_ACCOUNT, REVENUE_ACCOUNT])
+    line = {"account": revenue["id"], "quantity": 1, "unit_price": {"__class__": "Decimal", "decimal": str(amount)}}
+    invoice = {"type": "out", "account": receivable["id"], "lines": [["create", [line]]]}
+    create(client, "account.invoice", header | invoice)
 
 
-def save_address(event: ApiEvent, client: httpx.Client, party_id: int) -> dict[str, int]:
-    """Give the party the order's billing address, if there is one, and return the sale's field for it."""
-    if "billing_address" not in event.data:
-        return {}
-    address = {"party": party_id, **event.data["billing_address"]}
-    found = call(client, "party.address.search", [[field, "=", value] for field, value in address.items()])
-    return {"invoice_address": (found or call(client, "party.address.create", [address]))[0]}
+def count_stock(client: httpx.Client, code: str, quantity: int) -> None:
+    """Set the product's stock level with an inventory."""
+    [product] = require(client, "product.product", [code])
+    [location] = require(client, "stock.location", [STORAGE_LOCATION])
+    # An absolute quantity is safe to send twice, and an inventory that was left unconfirmed moves no stock.
+    line = {"product": product["id"], "quantity": quantity}
+    inventory_id = create(client, "stock.inventory", {"location": location["id"], "lines": [["create", [line]]]})
+    call(client, "stock.inventory.confirm", [inventory_id], context=call(client, "res.user.get_preferences", True))
 
 
-def create_invoice(event: ApiEvent, client: httpx.Client, sale_id: int) -> None:
-    """Create a draft invoice for the amount that was paid, or refuse the payment of a cancelled sale."""
-    if event.may_be_duplicate and call(client, "account.invoice.search", [["reference", "=", event.id]]):
-        return
-    [sale] = call(client, "sale.sale.read", [sale_id], ["state", "party", "invoice_address"])
-    if sale["state"] == "cancelled":
-        raise EventRefusedError("The paid order is cancelled in Tryton.")
-    receivable, revenue = find_by_code(client, "account.account", [RECEIVABLE_ACCOUNT, REVENUE_ACCOUNT], [])
-    amount = {"__class__": "Decimal", "decimal": event.data["amount"]}
-    invoice = {
-        "type": "out",
-        "reference": event.id,
-        "description": event.entity[1],
-        "party": sale["party"],
-        "invoice_address": sale["invoice_address"],
-        "account": receivable["id"],
-        "lines": [["create", [{"account": revenue["id"], "quantity": 1, "unit_price": amount}]]],
-    }
-    call(client, "account.invoice.create", [invoice], context=call(client, "res.user.get_preferences", True))
-
-
-def find_party_id(event: ApiEvent, client: httpx.Client) -> int:
-    """Return the id of the order's customer in Tryton."""
-    code = event.data["customer"]
-    remote_id = event.get_related_remote_id("customer", code)
-    if remote_id is not None:
-        return int(remote_id)
-    # This destination did not create the customer, who may have been in Tryton before the shop was connected.
-    [party] = find_by_code(client, "party.party", [code], [])
-    return int(party["id"])
-
-
-def build_lines(event: ApiEvent, client: httpx.Client) -> list[dict[str, Any]]:
+def build_lines(client: httpx.Client, lines: list[Record]) -> list[Record]:
     """Convert the order's lines to Tryton's."""
-    lines = event.data["lines"]
-    products = find_by_code(client, "product.product", [line["sku"] for line in lines], ["sale_uom"])
+    products = require(client, "product.product", [line["sku"] for line in lines], "sale_uom")
     return [
         {
-            "product": int(event.get_related_remote_id("product", line["sku"]) or product["id"]),
+            "product": product["id"],
             "unit": product["sale_uom"],
             "quantity": line["quantity"],
             "unit_price": {"__class__": "Decimal", "decimal": line["price"]},
@@ -195,13 +171,32 @@ def build_lines(event: ApiEvent, client: httpx.Client) -> list[dict[str, Any]]:
     ]
 
 
-def find_by_code(client: httpx.Client, model: str, codes: list[str], fields: list[str]) -> list[dict[str, Any]]:
-    """Return the record for each code, or refuse the event if one is missing."""
-    found = call(client, f"{model}.search_read", [["code", "in", codes]], 0, None, None, ["code", *fields])
-    records = {record["code"]: record for record in found}
+def summarise_lines(lines: list[Record]) -> list[tuple[int, float, Decimal | None]]:
+    """Return the values to compare. Tryton may format a price differently, and a clerk's comment line has none."""
+    return [
+        (line["product"], line["quantity"], line["unit_price"] and Decimal(line["unit_price"]["decimal"]))
+        for line in lines
+    ]
+
+
+def require(client: httpx.Client, model: str, codes: list[str], *fields: str) -> list[Record]:
+    """Return the record for each code, or postpone the event if one is missing."""
+    records = {record["code"]: record for record in search(client, model, ["code", "in", codes], "code", *fields)}
     if missing := sorted(set(codes) - records.keys()):
-        raise EventRefusedError(f"Tryton has no {model} with the code {missing[0]}.")
+        # The row can be newer than the event, and name a record that is still on its way.
+        raise PostponeEvent(30, f"Tryton has no {model} with the code {missing[0]}.")
     return [records[code] for code in codes]
+
+
+def search(client: httpx.Client, model: str, condition: list[Any], *fields: str) -> list[Record]:
+    """Return the matching records, including archived ones."""
+    arguments = [condition], 0, None, None, ["id", *fields]
+    return list(call(client, f"{model}.search_read", *arguments, context={"active_test": False}))
+
+
+def create(client: httpx.Client, model: str, record: Record) -> int:
+    """Create a record, and return its id. The user's preferences select the company, and with it the currency."""
+    return int(call(client, f"{model}.create", [record], context=call(client, "res.user.get_preferences", True))[0])
 
 
 def call(client: httpx.Client, method: str, *arguments: Any, context: dict[str, Any] | None = None) -> Any:

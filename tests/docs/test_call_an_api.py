@@ -16,7 +16,6 @@ import httpx
 import pytest
 from moto.server import ThreadedMotoServer
 
-from examples.api_destinations import tryton
 from outbox_mail import emit
 from outbox_mail.embedded import ports
 from outbox_mail.errors import ErrorClass
@@ -332,21 +331,6 @@ def test_replayed_payment_of_an_order_that_was_invoiced_and_cancelled_is_harmles
     assert [request.method for request in result.requests] == ["GET", "GET"]
 
 
-@pytest.mark.parametrize("results", [[[]], [[7], [], [{"state": "cancelled"}]]], ids=["missing", "cancelled"])
-def test_tryton_example_refuses_an_unbookable_payment(results: list[Any]) -> None:
-    result = run_payment(tryton.send, [{"result": each} for each in results])
-
-    assert result.outcome == "failed"
-    assert result.error.code == "event_refused"
-
-
-def test_tryton_example_accepts_a_replayed_payment() -> None:
-    result = run_payment(tryton.send, [{"result": [7]}, {"result": [3]}])
-
-    assert result.outcome == "sent"
-    assert json.loads(result.requests[-1].content)["method"] == "model.account.invoice.search"
-
-
 def test_invoice_does_not_replace_the_id_of_its_order() -> None:
     send, order = load_function(ORDERS), ("order", 42)
 
@@ -489,6 +473,34 @@ def test_payment_is_refused_after_the_cancellation_of_a_rejected_order(
 
     assert list_error_codes(deployment) == ["event_refused", "replaced"]
     assert [request.method for request in server.seen] == ["GET", "POST", "GET", "GET"]
+
+
+@pytest.mark.parametrize("is_rejected", [False, True])
+def test_order_that_is_placed_cancelled_and_edited_in_an_outage_is_cancelled(
+    deployment: Deployment, project: Path, connection, server, is_rejected: bool
+) -> None:
+    order: dict[str, Any] = {}
+
+    def respond(request) -> Reply:
+        if request.method == "GET":
+            return Reply(200, [order] if order else [])
+        fields = {"status": "cancelled"} if request.path.endswith("/cancel") else request.json()
+        if is_rejected and fields.get("sku") == "A-0":
+            return Reply(422, {"message": "Unknown SKU"})
+        order.update(fields, id="SO-1")
+        return Reply(200, order)
+
+    server.api.respond = respond
+    emit(connection, "order.placed", {"status": "open", "sku": "A-0"}, entity=("order", 42))
+    cancel_as_advised(connection)
+    options = {"replaces": ["order.placed", "order.changed"], "retries": ["order.paid"]}
+    emit(connection, "order.changed", {"status": "cancelled", "sku": "A-1"}, entity=("order", 42), **options)
+
+    start_erp_destination(deployment, project, server, ORDERS)
+    expected = {"SENT": 2, "FAILED": 1} if is_rejected else {"SENT": 3}
+    deployment.wait_until(lambda: count_deliveries(deployment) == expected)
+
+    assert order == {"id": "SO-1", "status": "cancelled", "sku": "A-1"}
 
 
 def test_order_with_a_remote_id_is_not_created_again() -> None:

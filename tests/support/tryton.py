@@ -109,6 +109,15 @@ class Tryton:
         sales = self.query("SELECT id, reference, state FROM sale_sale ORDER BY reference")
         return [(reference, state, self._read_lines(id_)) for id_, reference, state in sales]
 
+    def read_invoices(self) -> list[tuple[str, str, Decimal]]:
+        """Return the order's reference, the city and the amount of every invoice line, ordered by reference."""
+        rows = self.query(
+            "SELECT invoice.description, address.city, CAST(line.unit_price AS TEXT) FROM account_invoice AS invoice"
+            " JOIN party_address AS address ON address.id = invoice.invoice_address"
+            " JOIN account_invoice_line AS line ON line.invoice = invoice.id ORDER BY 1"
+        )
+        return [(reference, city, Decimal(amount)) for reference, city, amount in rows]
+
     def read_inventories(self) -> list[tuple[str, float, str]]:
         """Return the SKU, counted quantity and state of every inventory line, oldest first."""
         return self.query(

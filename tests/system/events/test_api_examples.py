@@ -5,6 +5,7 @@ from __future__ import annotations
 from decimal import Decimal
 from uuid import uuid4
 
+from outbox_mail import emit
 from outbox_mail.testing.deployment import Deployment
 from tests.support.mock_apis.accounting import UNKNOWN_CUSTOMER, MockAccounting
 from tests.support.mock_apis.erp import UNKNOWN_PRODUCT, MockErp
@@ -98,6 +99,27 @@ def test_erp_example_renews_its_session_and_updates_orders_by_etag(deployment: D
     assert erp.counts["stale etag"] > 0
     assert f"Product {UNKNOWN_PRODUCT} does not exist" in list_errors(deployment)
     assert "never created" in list_errors(deployment)
+
+
+def test_erp_example_gives_orders_their_status_after_an_outage(deployment: Deployment, connection) -> None:
+    cancelled, paid, product = ("order", 1), ("order", 2), ("product", "A-1")
+    emit(connection, "order.placed", ORDER, entity=cancelled)
+    emit(connection, "order.cancelled", {}, entity=cancelled, replaces=["order.placed", "order.changed"])
+    emit(connection, "order.changed", ORDER, entity=cancelled, replaces=["order.placed", "order.changed"])
+    emit(connection, "order.paid", {}, entity=cancelled)
+    emit(connection, "product.created", {}, entity=product)
+    emit(connection, "order.placed", ORDER, entity=paid, requires=[product])
+    emit(connection, "order.paid", {}, entity=paid)
+    emit(connection, "product.deleted", {}, entity=product, replaces=["product.created"], after=[paid])
+
+    with MockErp() as erp:
+        configure_example(deployment, "erp", erp)
+        start_services(deployment)
+        # The example subscribes to neither edits nor products.
+        wait_for_deliveries(deployment, SENT=5)
+
+    statuses = {each.reference: each.statuses for each in erp.orders.values()}
+    assert statuses == {"1": ["Open", "Cancelled"], "2": ["Open", "Released"]}
 
 
 def test_shop_example_waits_when_throttled_and_detects_errors_in_a_200(deployment: Deployment) -> None:

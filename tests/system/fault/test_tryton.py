@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import json
-import re
-import shlex
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from decimal import Decimal
@@ -24,26 +21,59 @@ from tests.support.tryton import CUSTOMER, PASSWORD, SKUS, TEMPLATE, UNSALABLE_S
 pytestmark = pytest.mark.skipif(not TEMPLATE.exists(), reason="Tryton is not installed: run .ci/tryton")
 
 WRITES = {"sale.sale.create", "sale.sale.write", "sale.sale.cancel"}
+ADDRESS, AMOUNT = Jsonb({"city": "Izmir"}), Decimal("19.90")
+SCHEMA = """
+    CREATE TABLE customers (code text PRIMARY KEY, name text, is_archived boolean);
+    CREATE TABLE products (LIKE customers INCLUDING ALL);
+    CREATE TABLE orders (
+        reference text PRIMARY KEY, customer text, lines jsonb, billing_address jsonb, paid_amount numeric,
+        is_cancelled boolean DEFAULT false)"""
 
 
 class Shop:
-    """An application that changes an order and emits its event in one transaction."""
+    """An application that changes a row and emits its event in one transaction."""
 
     def __init__(self, connection: psycopg.Connection[Any]) -> None:
         self._connection = connection
         self.event_count = 0
-        connection.execute("CREATE TABLE orders (reference text PRIMARY KEY, is_cancelled boolean, lines jsonb)")
 
-    def place(self, reference: str, skus: list[str] = SKUS[:2]) -> None:
-        self._save("order.placed", reference, "INSERT INTO orders VALUES (%(reference)s, false, %(lines)s)", skus)
+    def save(self, kind: str, code: str, name: str, *, is_archived: bool = False) -> None:
+        """Create or change a customer or a product."""
+        with self._connection.transaction():
+            self._connection.execute(
+                f"INSERT INTO {kind}s VALUES (%s, %s, %s)"
+                " ON CONFLICT (code) DO UPDATE SET name = excluded.name, is_archived = excluded.is_archived",
+                [code, name, is_archived],
+            )
+            self._emit(f"{kind}.sync", code, {})
 
-    def change(self, reference: str) -> None:
-        sql = "UPDATE orders SET lines = %(lines)s WHERE reference = %(reference)s"
-        self._save("order.changed", reference, sql, SKUS[1:4])
+    def place(self, reference: str, skus: list[str] = SKUS[:2], customer: str = CUSTOMER) -> None:
+        with self._connection.transaction():
+            self._connection.execute("INSERT INTO orders VALUES (%s, %s)", [reference, customer])
+            self.change(reference, skus)
+
+    def change(self, reference: str, skus: list[str] = SKUS[1:4]) -> None:
+        # Each change has its own quantity, so that one that is lost or applied to the wrong sale shows.
+        lines = [{"sku": sku, "quantity": self.event_count + 1, "price": "19.90"} for sku in skus]
+        self.update(reference, "lines", Jsonb(lines))
 
     def cancel(self, reference: str) -> None:
-        sql = "UPDATE orders SET is_cancelled = true WHERE reference = %(reference)s"
-        self._save("order.cancelled", reference, sql, [])
+        self.update(reference, "is_cancelled", True)
+
+    def pay(self, reference: str) -> None:
+        self.update(reference, "billing_address", ADDRESS)
+        self.update(reference, "paid_amount", AMOUNT)
+
+    def update(self, reference: str, column: str, value: object) -> None:
+        with self._connection.transaction():
+            [(customer, lines)] = self._connection.execute(
+                f"UPDATE orders SET {column} = %s WHERE reference = %s RETURNING customer, lines", [value, reference]
+            )
+            products = [("product", line["sku"]) for line in lines]
+            self._emit("order.sync", reference, {}, requires=[("customer", customer), *products])
+
+    def count_stock(self, sku: str, quantity: int) -> None:
+        self._emit("stock.counted", sku, {"quantity": quantity}, requires=[("product", sku)])
 
     def list_expected_sales(self) -> list[Sale]:
         orders = self._connection.execute("SELECT reference, is_cancelled, lines FROM orders")
@@ -56,43 +86,13 @@ class Shop:
             for reference, is_cancelled, lines in orders
         )
 
-    def _save(self, event_type: str, reference: str, sql: str, skus: list[str]) -> None:
+    def list_expected_invoices(self) -> list[tuple[str, str, Decimal]]:
+        sql = "SELECT reference, billing_address ->> 'city', paid_amount FROM orders WHERE paid_amount > 0"
+        return sorted(self._connection.execute(sql))
+
+    def _emit(self, type_: str, key: str, data: dict[str, Any], **options: Any) -> None:
         self.event_count += 1
-        # Each event has its own quantity, so that an event applied to the wrong sale or out of order shows.
-        lines = [{"sku": sku, "quantity": self.event_count, "price": "19.90"} for sku in skus]
-        with self._connection.transaction():
-            self._connection.execute(sql, {"reference": reference, "lines": Jsonb(lines)})
-            data = {"customer": CUSTOMER, "lines": lines}
-            emit(
-                self._connection,
-                type=event_type,
-                entity=("order", reference),
-                data=data,
-                requires=[("customer", CUSTOMER)],
-            )
-
-
-class Runbook:
-    """Runs the commands of the runbook for a restored ERP, as the manual gives them."""
-
-    def __init__(self, deployment: Deployment) -> None:
-        page = (deployment.root / "docs/operations/runbooks.md").read_text()
-        section = page.partition("\n## The ERP was restored from a backup\n")[2].partition("\n## ")[0]
-        self._commands = re.findall(r"`outbox-mail events ([^`]*)`", section)
-        self._deployment = deployment
-        self._values = {"erp": "tryton"}
-
-    def note_time(self, placeholder: str) -> None:
-        [(now,)] = self._deployment.query("SELECT clock_timestamp()")
-        self._values[placeholder] = now.isoformat()
-
-    def run(self, beginning: str) -> str:
-        """Run the command with the given beginning, and return its output."""
-        [command] = [each for each in self._commands if each.startswith(beginning)]
-        arguments = [self._values.get(word, word) for word in shlex.split(command)]
-        if arguments[0] in {"replay", "requeue"}:
-            arguments.append("--yes")
-        return run_events_command(self._deployment, *arguments)
+        emit(self._connection, type_, data, entity=(type_.partition(".")[0], key), replaces=[type_], **options)
 
 
 def run_events_command(deployment: Deployment, *arguments: str) -> str:
@@ -124,20 +124,22 @@ def proxy(tryton: Tryton) -> Iterator[LossyProxy]:
 @pytest.fixture
 def shop(deployment: Deployment, connection: psycopg.Connection[Any], tryton: Tryton, proxy: LossyProxy) -> Shop:
     """A shop whose relay is running, and whose ERP has no sales. Each test starts its own workers."""
-    tryton.query("DELETE FROM sale_line")
-    tryton.query("DELETE FROM sale_sale")
+    for table in ("sale_line", "sale_sale", "account_invoice_line", "account_invoice"):
+        tryton.query(f"DELETE FROM {table}")
+    connection.execute(SCHEMA)
     configure_example(deployment, "tryton", proxy)
     deployment.environment |= {"TRYTON_USER": USER, "TRYTON_PASSWORD": PASSWORD}
+    deployment.environment["SHOP_DATABASE_URL"] = deployment.database_url
     deployment.start_relay()
     return Shop(connection)
 
 
 def place_first_order(database_url: str, customer: str, reference: str) -> None:
     """Emit a new customer and their first order in one transaction."""
-    order = {"customer": customer, "lines": [{"sku": SKUS[0], "quantity": 1, "price": "19.90"}]}
-    with psycopg.connect(database_url) as connection:
-        emit(connection, type="customer.registered", entity=("customer", customer), data={"name": customer})
-        emit(connection, "order.placed", order, entity=("order", reference), requires=[("customer", customer)])
+    with psycopg.connect(database_url) as connection, connection.transaction():
+        shop = Shop(connection)
+        shop.save("customer", customer, customer)
+        shop.place(reference, SKUS[:1], customer)
 
 
 def wait_for_deliveries(deployment: Deployment, count: int) -> None:
@@ -148,7 +150,10 @@ def wait_for_deliveries(deployment: Deployment, count: int) -> None:
 
 
 def list_errors(deployment: Deployment) -> list[str]:
-    rows = deployment.query("SELECT history -> -1 ->> 'text' FROM outbox_event_deliveries WHERE status = 'FAILED'")
+    rows = deployment.query(
+        "SELECT history -> -1 ->> 'text' FROM outbox_event_deliveries WHERE status = 'FAILED'"
+        " AND error_code <> 'replaced'"
+    )
     return sorted(message for (message,) in rows)
 
 
@@ -156,6 +161,7 @@ def assert_tryton_matches_shop(deployment: Deployment, tryton: Tryton, shop: Sho
     wait_for_deliveries(deployment, shop.event_count)
     assert list_errors(deployment) == []
     assert tryton.read_sales() == shop.list_expected_sales()
+    assert tryton.read_invoices() == shop.list_expected_invoices()
 
 
 def test_sales_follow_orders_across_an_expired_session(
@@ -180,17 +186,21 @@ def test_sales_follow_orders_across_an_expired_session(
 def test_lost_responses_create_no_duplicates(
     deployment: Deployment, tryton: Tryton, proxy: LossyProxy, shop: Shop
 ) -> None:
-    proxy.lossy_methods = WRITES
     # After each lost response, the retry waits for the deadline.
     deployment.start_worker(OUTBOX_MAIL_SEND_DEADLINE_SECONDS="6")
-    for reference in "ABCD":
-        shop.place(reference)
-        shop.change(reference)
+    shop.place("A")
+    shop.place("B")
+    assert_tryton_matches_shop(deployment, tryton, shop)
+
+    proxy.lossy_methods = WRITES | {"account.invoice.create"}
+    shop.change("A")
     shop.cancel("A")
-    shop.cancel("C")
+    shop.pay("B")
+    shop.place("C")
+    shop.change("C")
 
     assert_tryton_matches_shop(deployment, tryton, shop)
-    assert len(proxy.lost) == shop.event_count
+    assert {method for method, _ in proxy.lost} == proxy.lossy_methods
 
 
 def test_killed_worker_creates_no_duplicates(
@@ -243,13 +253,13 @@ def test_first_orders_follow_their_customers_despite_timeouts_and_a_killed_worke
         "SELECT party.code, sale.reference FROM sale_sale AS sale JOIN party_party AS party ON party.id = sale.party"
     )
     assert sorted(sales) == orders
-    # No order had to look up its customer.
-    assert "party.party.search_read" not in proxy.methods
+    # No order was tried before Tryton had its customer.
+    assert not deployment.query("SELECT FROM outbox_event_deliveries WHERE history::text LIKE '%event_postponed%'")
 
     timed_out = deployment.query(
         "SELECT event.entity_id FROM outbox_event_deliveries AS delivery"
         " JOIN outbox_events AS event ON event.id = delivery.event_id"
-        " WHERE event.type = 'customer.registered' AND delivery.history::text LIKE '%http_504%'"
+        " WHERE event.type = 'customer.sync' AND delivery.history::text LIKE '%http_504%'"
     )
     assert sorted(timed_out) == customers
     assert set(proxy.late_commits) == proxy.slow_methods
@@ -261,236 +271,158 @@ def test_first_orders_follow_their_customers_despite_timeouts_and_a_killed_worke
     assert (proxy.hanging_record["reference"],) in interrupted
 
 
-def test_events_that_tryton_cannot_apply_become_dead_letters(
-    deployment: Deployment, tryton: Tryton, shop: Shop
-) -> None:
+def test_events_that_tryton_cannot_apply_fail_or_wait(deployment: Deployment, tryton: Tryton, shop: Shop) -> None:
     deployment.start_worker()
     shop.place("A")
+    shop.update("A", "billing_address", ADDRESS)
     assert_tryton_matches_shop(deployment, tryton, shop)
     tryton.query("UPDATE sale_sale SET state = 'confirmed'")
+    shop.pay("A")
+    wait_for_deliveries(deployment, shop.event_count)
+    assert tryton.read_invoices() == shop.list_expected_invoices()
 
     shop.cancel("A")
-    shop.place("B", ["unknown"])
-    shop.place("C", [UNSALABLE_SKU])
+    shop.place("B", [UNSALABLE_SKU])
     wait_for_deliveries(deployment, shop.event_count)
+    shop.place("C", ["unknown"])
+    postponed = "SELECT history -> -1 ->> 'text' FROM outbox_event_deliveries WHERE error_code = 'event_postponed'"
+    deployment.wait_until(lambda: deployment.query(postponed))
 
-    confirmed, not_salable, unknown = list_errors(deployment)
+    confirmed, not_salable = list_errors(deployment)
     assert "its state is confirmed" in confirmed
     assert UNSALABLE_SKU in not_salable
-    assert "no product.product with the code unknown" in unknown
+    assert "no product.product with the code unknown" in deployment.query(postponed)[0][0]
     assert [sale[:2] for sale in tryton.read_sales()] == [("A", "confirmed")]
 
 
-def skip_as_advised(deployment: Deployment) -> None:
-    """Run the command that ``events show`` gives for the one blocking dead letter, if its data is wrong."""
-    [(event_id,)] = deployment.query(
-        "SELECT event_id::text FROM outbox_event_deliveries WHERE blocks AND status = 'FAILED'"
-    )
-    advice = run_events_command(deployment, "show", event_id)
-    [command] = re.findall(r"outbox-mail events (skip .*)", advice)
-    run_events_command(deployment, *shlex.split(command))
-
-
-@pytest.mark.parametrize("correction", ["change", "cancel"])
-def test_order_that_was_rejected_for_its_data_is_repaired(
-    correction: str, deployment: Deployment, tryton: Tryton, shop: Shop
-) -> None:
-    deployment.start_worker()
-    shop.place("A", ["mistyped"])
-    wait_for_deliveries(deployment, 1)
-
-    getattr(shop, correction)("A")
-    skip_as_advised(deployment)
-    wait_for_deliveries(deployment, 2)
-
-    assert count_deliveries(deployment) == {"FAILED": 1, "SENT": 1}
-    if correction == "cancel":
-        assert tryton.read_sales() == []
-        return
-    assert tryton.read_sales() == shop.list_expected_sales()
-
-    # Neither the skipped event nor a replay creates a second sale, and later events reach the first.
-    run_events_command(deployment, "replay", "tryton", "--reason", "test", "--yes")
-    wait_for_deliveries(deployment, 2)
-    run_events_command(deployment, "requeue", "--error-code", "skipped", "--reason", "test", "--yes")
-    shop.cancel("A")
-    assert_tryton_matches_shop(deployment, tryton, shop)
-
-
-def test_customer_who_was_rejected_for_their_data_is_repaired(
-    deployment: Deployment, connection: psycopg.Connection[Any], tryton: Tryton, shop: Shop
-) -> None:
-    deployment.start_worker()
-    emit(connection, "customer.registered", {"name": "Ada\nLovelace"}, entity=("customer", "ada"))
-    wait_for_deliveries(deployment, 1)
-
-    emit(connection, "customer.changed", {"name": "Ada Lovelace"}, entity=("customer", "ada"))
-    emit(connection, "customer.changed", {"name": "Ada King"}, entity=("customer", "ada"))
-    skip_as_advised(deployment)
-    wait_for_deliveries(deployment, 3)
-
-    assert tryton.query("SELECT name FROM party_party WHERE code = 'ada'") == [("Ada King",)]
-
-
-def emit_order(connection: psycopg.Connection[Any], type_: str, reference: str, customer: str, sku: str) -> None:
-    emit(
-        connection,
-        type_,
-        {"customer": customer, "lines": [{"sku": sku, "quantity": 1, "price": "19.90"}]},
-        entity=("order", reference),
-        requires=[("customer", customer), ("product", sku)],
-        replaces=["order.placed", "order.changed"] if type_ == "order.changed" else None,
-    )
-
-
-def emit_stock_level(connection: psycopg.Connection[Any], sku: str, quantity: int) -> None:
-    emit(connection, "stock.counted", {"quantity": quantity}, entity=("product", sku), replaces=["stock.counted"])
-
-
 def test_application_alone_corrects_a_rejected_customer_order_and_stock_level(
-    deployment: Deployment, connection: psycopg.Connection[Any], tryton: Tryton, shop: Shop
+    deployment: Deployment, tryton: Tryton, shop: Shop
 ) -> None:
     mug, plate = SKUS[-2:]
     deployment.start_worker()
-    emit_stock_level(connection, mug, 5)
+    shop.count_stock(mug, 5)
     wait_for_deliveries(deployment, 1)
 
-    emit(connection, "customer.registered", {"name": "Grace\nHopper"}, entity=("customer", "grace"))
-    emit_order(connection, "order.placed", "first", "grace", mug)
-    emit_order(connection, "order.placed", "mistyped", CUSTOMER, UNSALABLE_SKU)
-    emit(connection, "order.cancelled", {}, entity=("order", "mistyped"))
-    emit_stock_level(connection, mug, -1)
+    shop.save("customer", "grace", "Grace\nHopper")
+    shop.place("first", [mug], "grace")
+    shop.place("mistyped", [UNSALABLE_SKU])
+    shop.count_stock(mug, -1)
     deployment.wait_until(lambda: len(list_errors(deployment)) == 3)
 
     # While all three are rejected, other orders arrive, even for the product whose stock level was rejected.
-    emit_order(connection, "order.placed", "other-mug", CUSTOMER, mug)
-    emit_order(connection, "order.placed", "other-plate", CUSTOMER, plate)
-    deployment.wait_until(lambda: count_deliveries(deployment) == {"SENT": 3, "FAILED": 3, "PENDING": 2})
+    shop.place("other-mug", [mug])
+    shop.place("other-plate", [plate])
+    deployment.wait_until(lambda: count_deliveries(deployment) == {"SENT": 3, "FAILED": 3, "PENDING": 1})
     assert [reference for reference, _, _ in tryton.read_sales()] == ["other-mug", "other-plate"]
 
-    replaces = ["customer.registered", "customer.changed"]
-    emit(connection, "customer.changed", {"name": "Grace Hopper"}, entity=("customer", "grace"), replaces=replaces)
-    emit_order(connection, "order.changed", "mistyped", CUSTOMER, plate)
-    emit_stock_level(connection, mug, 4)
-    wait_for_deliveries(deployment, 11)
+    shop.save("customer", "grace", "Grace Hopper")
+    shop.cancel("mistyped")
+    shop.change("mistyped", [plate])
+    shop.count_stock(mug, 4)
 
-    price = Decimal("19.90")
-    assert tryton.read_sales() == [
-        ("first", "draft", [(mug, 1, price)]),
-        ("mistyped", "cancelled", [(plate, 1, price)]),
-        ("other-mug", "draft", [(mug, 1, price)]),
-        ("other-plate", "draft", [(plate, 1, price)]),
-    ]
+    assert_tryton_matches_shop(deployment, tryton, shop)
     assert tryton.query(
         "SELECT party.name, sale.reference FROM party_party AS party"
         " LEFT JOIN sale_sale AS sale ON sale.party = party.id WHERE party.code = 'grace'"
     ) == [("Grace Hopper", "first")]
     assert tryton.read_inventories() == [(mug, 5, "done"), (mug, 4, "done")]
-    failures = deployment.query("SELECT error_code FROM outbox_event_deliveries WHERE status = 'FAILED'")
-    assert failures == [("replaced",)] * 3
     # Every operator action is recorded in the audit log.
     assert deployment.query("SELECT action FROM outbox_journal") == []
 
 
-def test_application_alone_corrects_a_rejected_invoice(
-    deployment: Deployment, connection: psycopg.Connection[Any], tryton: Tryton, shop: Shop
-) -> None:
-    entity = ("order", "paid")
-    order = {"customer": CUSTOMER, "lines": [{"sku": SKUS[0], "quantity": 1, "price": "19.90"}]}
+def test_application_alone_corrects_a_rejected_invoice(deployment: Deployment, tryton: Tryton, shop: Shop) -> None:
     deployment.start_worker()
-    emit(connection, "order.placed", order, entity=entity)
-    emit(connection, "order.paid", {"amount": "19.90"}, entity=entity)
+    shop.place("A")
+    shop.update("A", "paid_amount", AMOUNT)
     wait_for_deliveries(deployment, 2)
     [error] = list_errors(deployment)
     assert "Invoice Address" in error
 
-    order["billing_address"] = {"city": "Izmir"}
-    replaces = ["order.placed", "order.changed"]
-    emit(connection, "order.changed", order, entity=entity, replaces=replaces, retries=["order.paid"])
-    deployment.wait_until(lambda: count_deliveries(deployment) == {"SENT": 3})
+    shop.update("A", "billing_address", ADDRESS)
 
-    [(reference, city, amount)] = tryton.query(
-        "SELECT invoice.description, address.city, CAST(line.unit_price AS TEXT) FROM account_invoice AS invoice"
-        " JOIN party_address AS address ON address.id = invoice.invoice_address"
-        " JOIN account_invoice_line AS line ON line.invoice = invoice.id"
-    )
-    assert (reference, city, Decimal(amount)) == ("paid", "Izmir", Decimal("19.90"))
+    assert_tryton_matches_shop(deployment, tryton, shop)
     assert deployment.query("SELECT action FROM outbox_journal") == []
 
 
-def test_order_gets_the_product_that_was_deleted_and_created_again(
-    deployment: Deployment, connection: psycopg.Connection[Any], tryton: Tryton, shop: Shop
-) -> None:
-    product = ("product", "TEA-7")
-    order = {"customer": CUSTOMER, "lines": [{"sku": "TEA-7", "quantity": 1, "price": "19.90"}]}
-    replaces = ["product.created", "product.changed"]
+def test_cancelled_order_stays_cancelled_when_it_is_edited(deployment: Deployment, tryton: Tryton, shop: Shop) -> None:
+    # Without a worker, events queue up as they do in an outage.
+    shop.place("A")
+    shop.cancel("A")
+    shop.change("A")
     deployment.start_worker()
-    emit(connection, "product.created", {"name": "Black tea"}, entity=product)
-    wait_for_deliveries(deployment, 1)
+    assert_tryton_matches_shop(deployment, tryton, shop)
 
-    # One transaction queues them all at once, as an outage does.
-    with connection.transaction():
-        emit(connection, "order.placed", order, entity=("order", "first"), after=[product])
-        emit(connection, "product.deleted", {}, entity=product, replaces=replaces, after=[("order", "first")])
-        emit(connection, "product.created", {"name": "Green tea"}, entity=product)
-        emit(connection, "order.placed", order, entity=("order", "second"), after=[product])
-    wait_for_deliveries(deployment, 5)
-
-    assert list_errors(deployment) == []
-    assert tryton.query(
-        "SELECT sale.reference, template.name, product.active FROM sale_sale AS sale"
-        " JOIN sale_line AS line ON line.sale = sale.id JOIN product_product AS product ON product.id = line.product"
-        " JOIN product_template AS template ON template.id = product.template ORDER BY sale.reference"
-    ) == [("first", "Black tea", False), ("second", "Green tea", True)]
-    assert deployment.query("SELECT action FROM outbox_journal") == []
+    shop.change("A")
+    shop.pay("A")
+    assert_tryton_matches_shop(deployment, tryton, shop)
 
 
-@pytest.mark.parametrize("damaged", [False, True], ids=["paused in time", "paused after damage"])
-def test_runbook_recovers_from_a_restore_that_reuses_ids(
-    damaged: bool, deployment: Deployment, tryton: Tryton, shop: Shop, tmp_path: Path
+def test_paid_order_arrives_although_its_product_and_customer_were_archived_in_an_outage(
+    deployment: Deployment, tryton: Tryton, shop: Shop
 ) -> None:
-    runbook = Runbook(deployment)
+    records = """SELECT template.name, product.active FROM product_product AS product
+        JOIN product_template AS template ON template.id = product.template WHERE product.code = 'TEA-7'
+        UNION ALL SELECT name, active FROM party_party WHERE code = 'ada'"""
+    shop.save("product", "TEA-7", "Black tea")
+    shop.save("customer", "ada", "Ada Byron")
+    shop.place("A", ["TEA-7"], "ada")
+    shop.pay("A")
+    shop.save("product", "TEA-7", "Black tea", is_archived=True)
+    shop.save("customer", "ada", "Ada Byron", is_archived=True)
+    deployment.start_worker()
+    assert_tryton_matches_shop(deployment, tryton, shop)
+    assert tryton.query(records) == [("Black tea", False), ("Ada Byron", False)]
+
+    shop.save("product", "TEA-7", "Green tea")
+    shop.save("customer", "ada", "Ada King")
+    assert_tryton_matches_shop(deployment, tryton, shop)
+    assert tryton.query(records) == [("Green tea", True), ("Ada King", True)]
+
+
+def test_sale_that_a_clerk_deleted_is_created_again(deployment: Deployment, tryton: Tryton, shop: Shop) -> None:
+    deployment.start_worker()
+    shop.place("A")
+    assert_tryton_matches_shop(deployment, tryton, shop)
+    tryton.call("sale.sale.delete", [tryton.find_sale_id("A")])
+
+    shop.pay("A")
+
+    assert_tryton_matches_shop(deployment, tryton, shop)
+
+
+def test_replay_alone_recovers_from_a_restore_that_reuses_ids(
+    deployment: Deployment, tryton: Tryton, proxy: LossyProxy, shop: Shop, tmp_path: Path
+) -> None:
     deployment.start_worker()
     shop.place("old")
     assert_tryton_matches_shop(deployment, tryton, shop)
-    runbook.note_time("BACKUP")
+    [(backed_up_at,)] = deployment.query("SELECT clock_timestamp()")
     tryton.back_up(backup := tmp_path / "backup.sqlite")
     shop.change("old")
-    for reference in ("A", "open"):
-        shop.place(reference)
-        assert_tryton_matches_shop(deployment, tryton, shop)
-    if not damaged:
-        shop.cancel("A")
-        assert_tryton_matches_shop(deployment, tryton, shop)
+    shop.place("A")
+    assert_tryton_matches_shop(deployment, tryton, shop)
     reused_id = tryton.find_sale_id("A")
+    shop.save("customer", "lost", "Lost customer")
+    shop.save("product", "LOST-1", "Lost product")
+    shop.place("paid", ["LOST-1"], "lost")
+    shop.pay("paid")
+    assert_tryton_matches_shop(deployment, tryton, shop)
 
-    runbook.note_time("RESTORE")
     tryton.restore(backup)
     shop.place("B")
     wait_for_deliveries(deployment, shop.event_count)
     assert tryton.find_sale_id("B") == reused_id
-    if damaged:
-        # Nothing reveals the restore, so one event reaches B's sale and another finds no sale.
-        shop.cancel("A")
-        shop.change("open")
-        wait_for_deliveries(deployment, shop.event_count)
-        assert tryton.query("SELECT reference FROM sale_sale WHERE state = 'cancelled'") == [("B",)]
-        assert len(list_errors(deployment)) == 1
+    # Nothing reveals the restore, but this must not reach the sale that now has A's id.
+    shop.cancel("A")
+    wait_for_deliveries(deployment, shop.event_count)
+    assert tryton.query("SELECT reference FROM sale_sale WHERE state = 'cancelled'") == [("A",)]
 
-    runbook.run("pause")
-    shop.change("B")
-    shop.cancel("open")
-    shop.place("C")
-    sent = json.loads(runbook.run("list --destination"))["messages"]
-    ids = json.loads(runbook.run("ids list erp --since"))["ids"]
-    assert sorted(each["entity"][1] for each in ids if each["remote_id"] == str(reused_id)) == ["A", "B"]
-    assert [each["type"] for each in sent if each["type"] != "order.placed"] == ["order.cancelled"] * damaged
-    if damaged:
-        # The two lists lead the operator to the sale that was cancelled by mistake.
-        tryton.call("sale.sale.draft", [reused_id])
-    runbook.run("replay erp --since")
-    runbook.run("requeue")
-    runbook.run("resume")
-
+    replay = ("replay", "tryton", "--reason", "restored", "--yes")
+    run_events_command(deployment, *replay, "--since", backed_up_at.isoformat())
     assert_tryton_matches_shop(deployment, tryton, shop)
-    assert "order:" not in runbook.run("ids list erp --stale")
+
+    proxy.methods.clear()
+    run_events_command(deployment, *replay)
+    assert_tryton_matches_shop(deployment, tryton, shop)
+    assert "sale.sale.search_read" in proxy.methods
+    assert WRITES.isdisjoint(proxy.methods)
