@@ -172,9 +172,9 @@ def shop(deployment: Deployment, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
         (file := tmp_path / "destinations.toml").write_text(redirect_to_mock(DESTINATIONS, "erp", erp))
         deployment.environment |= SECRETS | {
             "OUTBOX_MAIL_DESTINATIONS": str(file),
-            "PYTHONPATH": str(package.parent),
             "SHOP_DATABASE_URL": deployment.database_url,
         }
+        deployment.root = package.parent
         shop = Shop(deployment, erp, package)
         yield shop
     shop.models.engine.dispose()
@@ -223,6 +223,9 @@ def test_order_that_is_placed_cancelled_and_edited_in_an_outage_is_cancelled(sho
 
     assert shop.read_erp_order() == ("cancelled", [(1, 3)], [])
     assert shop.erp.counts["PATCH"] == 1
+    assert shop.deployment.query(
+        "SELECT e.seq FROM outbox_events e JOIN outbox_event_deliveries d ON d.event_id = e.id WHERE d.status <> 'SENT'"
+    ) == [(2,)]
 
 
 def test_paid_order_arrives_although_its_product_and_customer_were_archived_in_an_outage(shop: Shop) -> None:
@@ -331,7 +334,9 @@ def test_django_application_syncs_an_order(shop: Shop) -> None:
     shop.deployment.environment["DJANGO_SETTINGS_MODULE"] = "synced_shop.settings"
 
     shop.start()
-    subprocess.run([sys.executable, "-c", DJANGO_CHECKOUT], env=shop.deployment.environment, check=True)
+    subprocess.run(
+        [sys.executable, "-c", DJANGO_CHECKOUT], env=shop.deployment.environment, cwd=shop.package.parent, check=True
+    )
     shop.wait_for()
 
     assert shop.read_erp_order() == ("cancelled", [(1, 2)], [500])

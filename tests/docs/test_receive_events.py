@@ -157,10 +157,12 @@ def test_cloudevent_receiver_answers_400_to_another_format(fastapi, body: str) -
 
 
 def test_sequence_check_keeps_the_correction_and_the_payment_behind_it(root: Path, connection: Connection) -> None:
-    connection.execute("CREATE TABLE orders (id text PRIMARY KEY, total int, sequence bigint, paid boolean)")
+    connection.execute(
+        "CREATE TABLE orders (id text PRIMARY KEY, total int, status text, sequence bigint, paid boolean)"
+    )
     apply = run_snippets(root, "sequence")["apply"]
 
-    for type_, sequence, total in [("order.changed", 3, 12), ("order.paid", 2, None), ("order.placed", 1, -1)]:
+    for type_, sequence, total in [("order.saved", 3, 12), ("order.paid", 2, None), ("order.saved", 1, -1)]:
         event = Event(
             id=str(sequence),
             source="/shop",
@@ -169,11 +171,11 @@ def test_sequence_check_keeps_the_correction_and_the_payment_behind_it(root: Pat
             entity=("order", "7"),
             sequence=sequence,
             occurred_at=datetime.now(UTC),
-            data={"total": total},
+            data={"total": total, "status": "cancelled" if sequence == 3 else "open"},
         )
         apply(event, connection)
 
-    assert connection.execute("SELECT total, paid FROM orders").fetchall() == [(12, True)]
+    assert connection.execute("SELECT total, status, paid FROM orders").fetchall() == [(12, "cancelled", True)]
 
 
 def test_payment_of_an_unknown_order_is_refused(root: Path, connection: Connection) -> None:
