@@ -16,6 +16,7 @@ from outbox_mail.operations.messages.actions import (
     describe_possible_arrivals,
 )
 from outbox_mail.operations.messages.related_waits import describe_remaining_waits
+from outbox_mail.operations.messages.retry_deliveries import RETRY_NAME, build_retry_action
 from outbox_mail.operations.messages.selection import apply_to_selection, reject_newly_dismissed
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status
@@ -26,7 +27,7 @@ _MAX_TICKED_ROWS: Final = 50
 
 def apply_submitted_action(request: PageRequest, outbox: Outbox, id_: UUID | None = None) -> Notice:
     """Apply the form's action to one message, by default the one in its ``id`` field. Return a notice for the user."""
-    action = get_action(request.form.get("action", ""), outbox.name)
+    action = _read_action(request, outbox)
     id_ = id_ or parse_message_id(request.form.get("id", ""))
     with request.console.database.connection() as connection:
         reject_newly_dismissed(connection, action, outbox, [id_], request.form.get("undismissed", ""))
@@ -52,7 +53,7 @@ def apply_submitted_selection(request: PageRequest, outbox: Outbox) -> Notice:
 
     Raises ``RefusedError`` if no row was changed or marked.
     """
-    action = get_action(request.form.get("action", ""), outbox.name)
+    action = _read_action(request, outbox)
     ids = {parse_message_id(name.removeprefix(_ROW_PREFIX)) for name in request.form if name.startswith(_ROW_PREFIX)}
     if not 1 <= len(ids) <= _MAX_TICKED_ROWS:
         raise UsageError("selection", f"{len(ids)} rows are selected", f"Select 1 to {_MAX_TICKED_ROWS} rows")
@@ -70,6 +71,13 @@ def apply_submitted_selection(request: PageRequest, outbox: Outbox) -> Notice:
     if not result.done and Status.SENDING not in result.unstopped.values():
         raise RefusedError(result.describe().removesuffix("."))
     return Notice(result.describe(), is_warning=not result.is_complete)
+
+
+def _read_action(request: PageRequest, outbox: Outbox) -> MessageAction:
+    name = request.form.get("action", "")
+    if name == RETRY_NAME and outbox.has_destinations:
+        return build_retry_action(request.console.settings.send_deadline_seconds)
+    return get_action(name, outbox.name)
 
 
 def _build_status_guard(action: MessageAction, outbox: Outbox) -> MessageFilter | None:

@@ -84,7 +84,7 @@ def run_action(
     operator = get_operator_name(by)
     with connect_database() as connection:
         if narrows_ids:
-            parsed_ids = resolve_delivery_ids(connection, action.name, parsed_ids, filter_options.provider)
+            parsed_ids = resolve_delivery_ids(connection, action, parsed_ids, filter_options.provider)
         if ids and bulk_options.limit is not None and bulk_options.limit < len(set(parsed_ids)):
             raise UsageError("--limit", "applies only to filters", "Remove --limit, or pass fewer ids")
         misses_subjects = False
@@ -161,6 +161,10 @@ def _select_and_confirm(
     selected_ids = find_eligible_messages(connection, action, criteria, limit=bulk_options.limit)
     if not selected_ids:
         explain_empty_filter(connection, action, criteria, force=bulk_options.force)
+        if action is REQUEUE and criteria.outbox.has_destinations and not bulk_options.yes:
+            sys.stderr.write(
+                "outbox-mail: to retry deliveries that wait for their next attempt, use --status pending\n"
+            )
     beyond_limit: int | None = 0
     if len(selected_ids) == bulk_options.limit:
         beyond_limit = _count_beyond_limit(connection, action, criteria, len(selected_ids))

@@ -5,6 +5,7 @@ The help text comes from the ``MessageAction``, and the filter options are those
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Annotated, Any
 
 import typer
@@ -12,7 +13,8 @@ import typer
 from outbox_mail.cli import options
 from outbox_mail.cli.commands.actions import BulkOptions, Ids, Limit, run_action
 from outbox_mail.cli.filter_options import Command, add_filter_options, build_filter
-from outbox_mail.operations.messages.action_registry import MessageAction, list_actions
+from outbox_mail.operations.messages.action_registry import REQUEUE, MessageAction, list_actions
+from outbox_mail.outbox.status import Status
 
 EventIds = Annotated[
     list[str] | None,
@@ -39,7 +41,17 @@ def _build_sending_command(action: MessageAction, channel: str) -> Command:
         **filters: Any,
     ) -> None:
         bulk_options = BulkOptions(limit, rate, first=first, dry_run=dry_run, force=force, yes=yes, json=json)
-        run_action(action, ids or [], build_filter(channel, filters), bulk_options, by=by, reason=reason)
+        criteria = build_filter(channel, filters)
+        chosen = action
+        if action is REQUEUE and channel == "events" and criteria.status is Status.PENDING:
+            from outbox_mail.operations.messages.retry_deliveries import build_retry_action
+            from outbox_mail.settings import load_settings
+
+            chosen = build_retry_action(load_settings().send_deadline_seconds)
+            if ids:
+                # The status has chosen the action, and is not a filter that conflicts with the ids.
+                criteria = replace(criteria, status=None)
+        run_action(chosen, ids or [], criteria, bulk_options, by=by, reason=reason)
 
     return command
 

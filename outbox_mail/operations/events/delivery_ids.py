@@ -11,7 +11,7 @@ from psycopg.rows import args_row
 
 from outbox_mail.errors import RefusedError, UsageError
 from outbox_mail.events.outbox import EVENTS
-from outbox_mail.operations.messages.action_registry import DISMISSED_CODES, MessageAction, get_action
+from outbox_mail.operations.messages.action_registry import DISMISSED_CODES, MessageAction
 from outbox_mail.outbox.status import Status
 
 
@@ -24,7 +24,7 @@ class _Delivery(NamedTuple):
 
 
 def resolve_delivery_ids(
-    connection: Connection[Any], action_name: str, ids: Sequence[UUID], destination: str | None = None
+    connection: Connection[Any], action: MessageAction, ids: Sequence[UUID], destination: str | None = None
 ) -> list[UUID]:
     """Replace each event id with the ids of the deliveries that the action applies to. Other ids are unchanged.
 
@@ -32,7 +32,6 @@ def resolve_delivery_ids(
     why. ``destination`` limits the result to one destination. Raises ``RefusedError`` if an event has no delivery, and
     ``UsageError`` if skipping it would cancel several pending deliveries.
     """
-    action = get_action(action_name, EVENTS.name)
     resolved = []
     with connection.cursor(row_factory=args_row(_Delivery)) as cursor:
         for id_ in ids:

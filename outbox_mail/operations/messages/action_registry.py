@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import KW_ONLY, dataclass
 from inspect import cleandoc
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from outbox_mail.constants import (
     APPLICATION_CANCEL_CODE,
@@ -40,6 +40,13 @@ class ActionHandler(Protocol):
     def __call__(self, connection: Connection[Any], outbox: Outbox, id_: UUID, /, *, reason: str) -> bool: ...
 
 
+class ActionCondition(NamedTuple):
+    """A condition on the message aliased as ``m``, and the clause that describes the messages that meet it."""
+
+    sql: str
+    description: str
+
+
 @dataclass(frozen=True, slots=True)
 class MessageAction:
     """An operator action on a message, such as requeue or cancel.
@@ -69,6 +76,8 @@ class MessageAction:
     """Whether the action also selects SENDING messages, and applies to them if their attempt fails."""
     requires_blocking: bool = False
     """Whether a message in ``status`` is eligible only while it blocks later messages."""
+    condition: ActionCondition | None = None
+    """A further condition that a message must meet to be eligible."""
     excluded_codes: tuple[str, ...] = ()
     """The error codes that make a FAILED message ineligible."""
     codes_excluded_from_filters: tuple[str, ...] = ()
@@ -106,6 +115,8 @@ class MessageAction:
         eligible = f"{self.status} {get_row_noun(outbox, 2)}"
         if self.requires_blocking:
             eligible += " that block others"
+        if self.condition:
+            eligible += f" {self.condition.description}"
         if self.excluded_codes:
             eligible += f" that are not already {' or '.join(self.excluded_codes)}"
         return f"only {eligible} can be {self.done}"
@@ -231,6 +242,9 @@ REQUEUE: Final = MessageAction(
 
     Filters do not match cancelled, discarded or skipped deliveries. Pass their ids or use --error-code. A delivery
     that a later event has replaced cannot be requeued.
+
+    With --status pending, deliveries that are waiting for their next attempt are retried now instead, and keep their
+    attempt count. Pauses, rate limits, ordering and the wait for a request that may still be running continue to apply.
     """,
 )
 """The action that moves a FAILED message back to PENDING and resets its attempt count."""

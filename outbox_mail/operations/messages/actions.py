@@ -137,6 +137,8 @@ def build_action_error(
     advice = ""
     if action is CANCEL and status == Status.FAILED and error_code not in DISMISSED_CODES:
         advice = " It can still be requeued. Use discard to prevent that."
+    if action is REQUEUE and status == Status.PENDING and outbox.has_destinations:
+        advice = " To retry it now, run events requeue with --status pending."
     return RefusedError(
         f"status: {subject} is {state}, but {action.describe_eligibility(outbox)}.{advice}"
         f" For details, run: {format_command(outbox, 'show')} {id_}"

@@ -38,11 +38,19 @@ def apply_with_canary(
     time.
     """
 
+    attempts: dict[UUID, int] = {}
+    if action.status is Status.PENDING:
+        # Unlike a requeue, a retry keeps the attempt count.
+        query = f"SELECT id, attempt_count FROM {outbox.table} WHERE id = ANY (%s)"
+        attempts = dict(connection.execute(query, [list(ids)]).fetchall())
+
     def should_continue() -> bool:
         return on_progress is None or on_progress(1, len(ids)) is not False
 
     def wait(id_: UUID) -> None:
-        wait_until_canary_is_sent(connection, id_, outbox, should_continue=should_continue)
+        wait_until_canary_is_sent(
+            connection, id_, outbox, should_continue=should_continue, earlier_attempts=attempts.get(id_, 0)
+        )
 
     return apply_bulk_action(
         connection,
@@ -64,6 +72,7 @@ def wait_until_canary_is_sent(
     *,
     timeout_seconds: float = CANARY_TIMEOUT_SECONDS,
     should_continue: Callable[[], bool] = lambda: True,
+    earlier_attempts: int = 0,
 ) -> None:
     """Wait until a requeued message is SENT.
 
@@ -81,7 +90,7 @@ def wait_until_canary_is_sent(
             return
         if code == APPLICATION_CANCEL_CODE:
             outcome = "was cancelled by the application before it could be sent"
-        elif status == Status.FAILED or attempts:
+        elif status == Status.FAILED or attempts > earlier_attempts:
             outcome = f"failed again ({code})"
         elif is_scheduled:
             outcome = "was requeued but is not due before its send_at time"

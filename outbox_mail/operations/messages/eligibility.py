@@ -58,6 +58,8 @@ def build_eligibility_sql(action: MessageAction, criteria: MessageFilter | None)
         conditions.append(f"m.error_code <> '{REPLACED_CODE}'")
     if action.requires_blocking:
         conditions.append("m.blocks")
+    if action.condition:
+        conditions.append(action.condition.sql)
     alternatives = [" AND ".join(conditions)]
     if criteria is None:
         alternatives += [f"m.status = '{status}'" for status in action.statuses_by_id]

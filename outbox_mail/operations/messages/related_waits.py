@@ -16,6 +16,7 @@ from outbox_mail.events.related_entities import AWAITING_BACKFILL_SQL, BLOCKERS_
 from outbox_mail.events.stuck_waits import RelatedWait, describe_cycle, find_cycle_from, find_stuck_waits
 from outbox_mail.operations.messages.action_registry import SKIPPED, MessageAction, format_rows
 from outbox_mail.operations.messages.queries import TIMEOUT_SECONDS
+from outbox_mail.operations.messages.retry_deliveries import RETRY_NAME, describe_kept_waits
 from outbox_mail.operations.row_loading import open_tolerant_cursor
 from outbox_mail.outbox.db.timeouts import begin_read_only_transaction
 from outbox_mail.outbox.records import Outbox
@@ -76,7 +77,12 @@ def list_awaited_skipped_deliveries(connection: Connection[Any], destination: st
 def describe_remaining_waits(
     connection: Connection[Any], action: MessageAction, outbox: Outbox, ids: Sequence[UUID]
 ) -> str:
-    """Return a warning if events still wait for the entities of deliveries that were given up, or an empty string."""
+    """Return a warning about the waits that an action has not ended, or an empty string.
+
+    Events may still wait for the entities of deliveries that were given up, and a retry for an earlier request.
+    """
+    if action.name == RETRY_NAME:
+        return describe_kept_waits(connection, ids)
     if not outbox.related or action.resumes_delivery or not ids:
         return ""
     try:

@@ -197,7 +197,7 @@ def test_event_id_includes_the_deliveries_in_flight(connection: Connection) -> N
     ]
     insert(connection, EVENTS, Status.SENT, event_id=event_id, destination="shop")
 
-    assert resolve_delivery_ids(connection, "cancel", [event_id]) == unfinished
+    assert resolve_delivery_ids(connection, CANCEL, [event_id]) == unfinished
 
 
 @each_channel
