@@ -32,10 +32,12 @@ from outbox_mail.events.destinations.api_transport import (
 )
 from outbox_mail.events.destinations.http_config import HttpConfig
 from outbox_mail.net.http.client import get_user_agent
-from outbox_mail.net.http.refusals import is_access_denied
+from outbox_mail.net.http.refusals import get_pause_seconds, is_access_denied
 from outbox_mail.net.http.response import HttpResponse
 from outbox_mail.outbox.deliver.provider import Deadline
 
+_UNSTATED_PAUSE_SECONDS: Final = 5.0
+"""How long a 403 that reports a rate limit, but no delay, may last before the session is suspected."""
 _MOVED_STATUSES: Final = frozenset({301, 307, 308})
 """The redirects that show that a write was not processed."""
 _DEFAULT_HEADERS: Final = {"Accept": "*/*", "Accept-Encoding": "gzip, deflate", "Connection": "keep-alive"}
@@ -132,6 +134,8 @@ class ApiSession:
         self._login_secrets: deque[set[str]] = deque(maxlen=_REMEMBERED_LOGINS)
         self._state: LoginState | None = None
         self._failure: ProviderError | None = None
+        self._pause_ends_at: float | None = None
+        """The end of the pause that the first of the current run of 403 responses requested."""
         self._lock, self._pid = threading.Lock(), os.getpid()
 
     def create_transport(self, deadline: Deadline) -> ApiTransport:
@@ -157,15 +161,32 @@ class ApiSession:
             text = f"{self._name}: the login did not finish before the deadline"
             raise ProviderError("login_failed", text, error_class=ErrorClass.UNAVAILABLE, is_connection_failure=True)
         try:
-            if self._state is not None and self._state is not expired:
-                return self._state
+            state = self._state
+            if state is not None and state is not expired:
+                return state
             if self._failure is not None and self._failure is not earlier_failure:
                 raise copy_error(self._failure)
             self._state = None
-            self._state = self._log_in(deadline)
-            return self._state
+            self._state = state = self._log_in(deadline)
+            return state
         finally:
             lock.release()
+
+    def record_response(self, response: HttpResponse, *, is_write: bool) -> None:
+        """Make the next attempt log in if a 403 outlasts the pause that it requested.
+
+        Some rate limiters add their headers to every response, so an expired session would look throttled forever.
+        """
+        # This takes no lock, which a login may hold for long. A race can only add or postpone one login.
+        now = time.monotonic()
+        if response.status != httpx.codes.FORBIDDEN or is_access_denied(response):
+            # An expired CSRF token stops only writes, so a lookup does not show that the session is valid.
+            if is_write:
+                self._pause_ends_at = None
+        elif (ends_at := self._pause_ends_at) is None:
+            self._pause_ends_at = now + (get_pause_seconds(response) or _UNSTATED_PAUSE_SECONDS)
+        elif now >= ends_at:
+            self._state = self._pause_ends_at = None
 
     def post(self, url: str, headers: Mapping[str, str], body: bytes, deadline: Deadline) -> HttpResponse:
         """Post a webhook within the session and return the response, whatever its status.
@@ -278,6 +299,9 @@ class SessionClient(httpx.Client):
         if throttled and _is_denied(response):
             # A signature in the request's headers may be valid only once, so our repetition may have caused the denial.
             response = throttled[0]
+        if self._renewal:
+            session, _ = self._renewal
+            session.record_response(response.extensions[RAW_RESPONSE], is_write=is_write_request(request))
         if response.status_code not in accepted and not response.is_success:
             response.read()
             response.raise_for_status()

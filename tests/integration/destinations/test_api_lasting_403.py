@@ -1,0 +1,49 @@
+"""A session is renewed even if a rate limiter makes the 403 that reports its expiry look like throttling."""
+
+from __future__ import annotations
+
+import itertools
+import time
+from contextlib import suppress
+from types import SimpleNamespace
+
+import httpx
+import pytest
+
+from outbox_mail.config.toml_table import TomlKeys
+from outbox_mail.events.destinations import api_session
+from outbox_mail.events.destinations.api_script import ResponseScript
+from outbox_mail.events.destinations.http_config import read_http_config
+from outbox_mail.outbox.deliver.provider import Deadline
+
+
+@pytest.mark.parametrize("headers", [{"Retry-After": "60"}, {"X-RateLimit-Remaining": "0"}])
+@pytest.mark.parametrize(
+    ("statuses_by_second", "logins"),
+    [
+        pytest.param({0: 403, 61: 403, 122: 200}, "112", id="outlasts its pause"),
+        pytest.param({0: 403, 1: 403, 62: 200}, "111", id="concurrent requests"),
+        pytest.param({0: 403, 61: 200, 62: 403, 123: 200}, "1111", id="throttled again"),
+    ],
+)
+def test_only_a_403_that_outlasts_its_pause_ends_the_session(monkeypatch, headers, statuses_by_second, logins):
+    numbers = itertools.count(1)
+
+    def log_in(client):
+        client.headers["Session"] = str(next(numbers))
+
+    table = {"url": "https://erp.example/"}
+    script = ResponseScript(httpx.Response(status, headers=headers) for status in statuses_by_second.values())
+    config = read_http_config(TomlKeys(table, {}), table, {})
+    session = api_session.ApiSession("erp", config, log_in, sender=script.answer)
+    deadline, started_at = Deadline.after(600), time.monotonic()
+
+    for second in statuses_by_second:
+        monkeypatch.setattr(api_session, "time", SimpleNamespace(monotonic=lambda at=started_at + second: at))
+        with (
+            session.open_client(session.create_transport(deadline), deadline) as client,
+            suppress(httpx.HTTPStatusError),
+        ):
+            client.post("orders")
+
+    assert "".join(request.headers["Session"] for request in script.requests) == logins
