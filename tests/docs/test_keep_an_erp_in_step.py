@@ -9,6 +9,7 @@ import sys
 from collections.abc import Iterator
 from importlib import import_module
 from pathlib import Path
+from random import Random
 from typing import Any
 
 import pytest
@@ -22,6 +23,7 @@ from tests.support.guides import GUIDES
 from tests.support.mock_apis.example_deployment import SECRETS, count_deliveries, redirect_to_mock
 from tests.support.mock_apis.rest_erp import MockRestErp
 from tests.support.mock_apis.server import Request, Response
+from tests.support.tiers import defer_further_cases
 
 # Other tests import packages named "shop".
 PAGE = re.sub(r"\bshop(?=\.\w)", "synced_shop", (GUIDES / "keep-an-erp-in-step.md").read_text())
@@ -312,6 +314,39 @@ def test_replay_restores_records_whose_first_events_were_removed(shop: Shop, con
     shop.wait_for()
 
     assert shop.read_erp_order() == ("cancelled", [(1, 2)], [500])
+
+
+@pytest.mark.parametrize("seed", defer_further_cases(range(6), keep=1))
+def test_erp_equals_the_shop_after_random_edits_and_their_corrections(shop: Shop, seed: int) -> None:
+    random = Random(seed)
+    names, lines = {("customer", 7): "A name", ("product", 1): "A name"}, [(1, 2)]
+    shop.place_first_order()
+    for step in range(40):
+        if step == 20:
+            shop.start()
+            shop.deployment.wait_until(lambda: shop.erp.counts["POST"])
+        if random.random() < 0.5:
+            entity = random.choice([("customer", 7), *(("product", id_) for id_ in range(1, 6))])
+            names[entity] = random.choice(["", f"Name {step}"])
+            shop.save(*entity, name=names[entity])
+        else:
+            lines = [(id_, random.randrange(4)) for kind, id_ in names if kind == "product" and random.random() < 0.6]
+            shop.save("order", 42, lines=lines)
+
+    if not all(quantity for _, quantity in lines):
+        lines = [(id_, quantity or 1) for id_, quantity in lines]
+        shop.save("order", 42, lines=lines)
+    for entity in [entity for entity, name in names.items() if not name]:
+        names[entity] = "Corrected"
+        shop.save(*entity, name="Corrected")
+    shop.wait_for()
+
+    assert shop.read_erp_order() == ("open", sorted(lines), [])
+    assert sorted(names.items()) == sorted(
+        ((kind, int(record["reference"])), record["name"])
+        for kind in ("customer", "product")
+        for record in shop.erp.tables[f"{kind}s"].values()
+    )
 
 
 def test_missing_row_is_refused_without_a_request(shop: Shop) -> None:
