@@ -63,7 +63,7 @@ def emit(  # type: ignore[empty-body]
         replaces: Exact event types, such as ``["order.placed", "order.changed"]``, for an event that carries the
             entity's whole state. At each destination that receives it, the event replaces the entity's waiting and
             rejected events of those types, but goes ahead of other events only after a rejection. While a
-            destination does not have the entity, its first event is replaced only if it is rejected.
+            destination does not have the entity, its first event is replaced only if it is rejected or postponed.
         retries: Exact event types, such as ``["order.paid"]``. If a rejected event of such a type blocks the entity,
             this event goes first, and the rejected one is tried again. A type that is also in ``replaces`` is replaced.
         occurred_at: An aware datetime, for an event that occurred before this transaction.

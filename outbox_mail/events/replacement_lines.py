@@ -39,8 +39,10 @@ _OPTIONS: Final = f"""
 # This statement is slow to plan, so it runs only for deliveries that have related entities.
 _FIND_WAITING: Final = f"SELECT m.id FROM {EVENTS.table} m WHERE m.id = ANY (%s::uuid[]) AND {IS_WAITING_SQL}"
 
-_FIND_NEW_ENTITIES: Final = f"""
-    SELECT m.ordering_key FROM {EVENTS.table} m WHERE m.id = ANY (%s::uuid[]) AND NOT {HAS_OWN_ENTITY_SQL}"""
+# A postponed event counts no attempts, so it would never become a dead letter that its correction can replace.
+_FIND_CREATIONS: Final = f"""
+    SELECT m.ordering_key FROM {EVENTS.table} m
+    WHERE m.id = ANY (%s::uuid[]) AND m.error_code IS DISTINCT FROM 'event_postponed' AND NOT {HAS_OWN_ENTITY_SQL}"""
 
 _SURVEY: Final = f"""
     SELECT m.id, m.ordering_key, m.ordering_seq AS place, own.replaced_types, own.retried_types,
@@ -175,7 +177,7 @@ def read_lines(connection: Connection[Any], selections: dict[str, Selection]) ->
         for delivery in cursor.execute(_READ, [ids]):
             found[delivery.ordering_key].append(delivery)
     waiting_ids = _find_waiting(connection, [each for line in found.values() for each in line if each.is_unfinished])
-    new_keys = _find_new_entities(
+    creation_keys = _find_creations(
         connection, [found[key] for key, each in selections.items() if not each.complete_after]
     )
     return [
@@ -185,20 +187,20 @@ def read_lines(connection: Connection[Any], selections: dict[str, Selection]) ->
             complete_after=each.complete_after,
             rejected_id=each.rejected_id,
             waiting_ids=waiting_ids,
-            starts_with_creation=key in new_keys,
+            starts_with_creation=key in creation_keys,
             last_sent_place=_find_last_sent_place(connection, found[key]),
         )
         for key, each in selections.items()
     ]
 
 
-def _find_new_entities(connection: Connection[Any], lines: Sequence[Sequence[Delivery]]) -> set[str]:
-    """Return the keys of the lines that have something to merge, and whose entity the destination does not have."""
+def _find_creations(connection: Connection[Any], lines: Sequence[Sequence[Delivery]]) -> set[str]:
+    """Return the keys of the lines that have something to merge, but whose first delivery must create the entity."""
     unfinished_ids = ([each.id for each in line if each.is_unfinished] for line in lines)
     first_ids = [ids[0] for ids in unfinished_ids if len(ids) > 1]
     if not first_ids:
         return set()
-    return {key for (key,) in connection.execute(_FIND_NEW_ENTITIES, [format_uuid_array(first_ids)])}
+    return {key for (key,) in connection.execute(_FIND_CREATIONS, [format_uuid_array(first_ids)])}
 
 
 def _find_last_sent_place(connection: Connection[Any], line: Sequence[Delivery]) -> int:

@@ -100,7 +100,7 @@ class Line:
     waiting_ids: Collection[UUID]
     """The deliveries that wait for a related entity."""
     starts_with_creation: bool
-    """Whether ``deliveries`` includes the front of the line, and the destination does not have the entity."""
+    """Whether ``deliveries`` includes the front of the line, which must be sent to create the entity."""
     last_sent_place: int
 
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from outbox_mail import emit_many
-from outbox_mail.events import DELETED
+from outbox_mail.events import DELETED, PostponeEvent
+from outbox_mail.events.destinations.api_errors import classify_exception
 from tests.support.correcting_shop import REJECTION, TRANSIENT, WHOLE_ORDER, shop, start
 from tests.support.event_worker import ORDER
 
@@ -56,6 +57,12 @@ def test_correction_of_a_rejected_creation_is_the_new_first_event(shop):
     first, _, last = emit_many(shop.connection, [CHANGE] * 3)
 
     assert shop.drain() == [first, last]
+
+
+def test_postponed_first_event_does_not_block_its_correction(shop):
+    shop.reject(error=classify_exception("erp", PostponeEvent(30, "no such SKU yet"), str))
+
+    assert [shop.correct()] == shop.drain()
 
 
 def test_first_event_that_is_retried_is_replaced_only_after_a_rejection(shop):
