@@ -197,6 +197,10 @@ def test_rejected_order_arrives_with_its_payment_once_corrected(shop: Shop) -> N
 
     assert shop.read_erp_order() == ("open", [(1, 2)], [500])
 
+    shop.save("order", 42, paid_cents=0)
+    shop.wait_for()
+    assert shop.read_erp_order() == ("open", [(1, 2)], [0])
+
 
 def test_order_waits_for_a_rejected_customer_only_if_the_customer_is_new(shop: Shop) -> None:
     shop.start()
