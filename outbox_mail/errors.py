@@ -250,8 +250,8 @@ class DeliveryError(OutboxMailError):
     """Masks what an API function has sent. It is applied wherever the message's own content is masked."""
     may_still_be_running = False
     """Whether the provider may still be processing a request that it would not deduplicate. If so, the retry waits."""
-    next_idempotency_key: str | None = None
-    """The key for later attempts, if an API may have stored this rejection as its answer to the current key."""
+    is_refused_write = False
+    """Whether an API refused a write, and so may have stored that as its answer to the idempotency key."""
     used_client = False
     """Whether an API function made a request through its client. Only a successful response then shows a recovery."""
     pause_implies_overload = True
@@ -327,11 +327,11 @@ def build_setup_error(code: str, message: str) -> ProviderError:
 _COPIED_FIELDS: Final = (
     "is_connection_failure",
     "is_partly_delivered",
+    "is_refused_write",
     "mask_sent_values",
     "may_blame_message",
     "may_quote_message",
     "may_still_be_running",
-    "next_idempotency_key",
     "overload",
     "pause_implies_overload",
     "pause_seconds",

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final, Self
-from uuid import UUID, uuid4
+from uuid import UUID
 
 import httpx
 
@@ -99,8 +99,8 @@ class ApiDestination:
                 if _may_still_be_running(error, failure, transport):
                     failure.may_still_be_running = True
                     failure.add_note(_STILL_RUNNING_NOTE)
-                elif _is_definite_rejection(error, failure, transport):
-                    failure.next_idempotency_key = str(uuid4())
+                else:
+                    failure.is_refused_write = _is_refused_write(error, failure, transport)
                 if transport:
                     self._attach_requests(failure, event, error, transport)
                 raise failure from error
@@ -227,13 +227,13 @@ class ApiDestination:
         return mask_credentials(text, self._environment_secrets)
 
 
-def _is_definite_rejection(error: BaseException, failure: ProviderError, transport: ApiTransport | None) -> bool:
-    """Return whether the API has rejected a write. A failed lookup says nothing about an earlier attempt's write."""
-    if failure.error_class is not ErrorClass.PERMANENT:
+def _is_refused_write(error: BaseException, failure: ProviderError, transport: ApiTransport | None) -> bool:
+    """Return whether the API has refused a write. A failed lookup says nothing about an earlier attempt's write."""
+    if failure.error_class in {ErrorClass.UNAVAILABLE, ErrorClass.UNKNOWN}:
         return False
     if isinstance(error, httpx.HTTPStatusError):
-        return is_write_request(error.request)
-    return transport is None or transport.has_attempted_write
+        return error.response.is_client_error and is_write_request(error.request)
+    return failure.error_class is ErrorClass.PERMANENT and (transport is None or transport.has_attempted_write)
 
 
 def _may_still_be_running(error: BaseException, failure: ProviderError, transport: ApiTransport | None) -> bool:

@@ -197,6 +197,9 @@ class Dispatcher:
         is_confirmed = sent.result.is_confirmed
         if not is_recorded and self.breakers.should_report_success(sent.provider, message, is_confirmed=is_confirmed):
             self.breakers.record_success(sent.provider, build_attempt(sent.provider), is_confirmed=is_confirmed)
+        if not is_confirmed and sent.result.response_status and sent.provider in message.get_holds():
+            # The function expected this error status. Like a rejection, it ends an outage but blames no other event.
+            self.breakers.record_explicit_rejection(sent.provider, build_attempt(sent.provider), used_client=True)
         removed = self.breakers.find_removed_providers(self.providers) if has_due_probes else []
         for name, hold in message.get_holds().items():
             if hold.state != "probe" or name == sent.provider:
@@ -215,6 +218,7 @@ class Dispatcher:
         """Note on the job that a provider was called, and describe the call if the channel keeps a history."""
         job.provider_called = True
         job.may_still_be_running = isinstance(outcome, DeliveryError) and outcome.may_still_be_running
+        job.is_refused_write = isinstance(outcome, DeliveryError) and outcome.is_refused_write
         if self.tracks_calls:
             job.call = describe_call(outcome, time.monotonic() - started_at)
 

@@ -46,6 +46,8 @@ class DeliveryJob:
     provider_called: bool = False
     may_still_be_running: bool = False
     """Whether the provider may still be processing a request of the failed call."""
+    is_refused_write: bool = False
+    """Whether an API refused a write of the failed call."""
     call: ProviderCall | None = None
     """The history entry for the call to the provider, if the channel keeps a history."""
     outcome: Signal | None = None

@@ -79,14 +79,7 @@ def describe_call(outcome: SendResult | Exception, duration_seconds: float) -> P
         match = _HTTP_STATUS_CODE.fullmatch(outcome.code)
         status = int(match[1]) if match else None
         text = ". ".join([str(outcome), *getattr(outcome, "__notes__", ())])
-        return ProviderCall(
-            outcome.error_class,
-            duration_seconds,
-            status=status,
-            code=outcome.code,
-            text=text,
-            next_idempotency_key=outcome.next_idempotency_key,
-        )
+        return ProviderCall(outcome.error_class, duration_seconds, status=status, code=outcome.code, text=text)
     if isinstance(outcome, BusyError | HeldError):
         return ProviderCall(ErrorClass.UNAVAILABLE, duration_seconds, text=str(outcome))
     # The text of an unexpected exception may contain the provider's credentials.

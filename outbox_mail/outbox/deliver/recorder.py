@@ -13,7 +13,7 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
-from uuid import UUID
+from uuid import UUID, uuid4
 
 import psycopg
 from psycopg import Connection
@@ -283,6 +283,9 @@ class DeliveryStateWriter:
         """Mark a message FAILED, or SENT if the provider accepted at least one of its recipients."""
         failed = Failed(message.id, message.kind, failure.code, message.attempt_count + 1, failure.provider)
         signal: Accepted | Failed = failed
+        if job.call and job.is_refused_write:
+            # Only now is the rejection definite. A 404 that is retried may come from a proxy, after a lost response.
+            job.call = job.call._replace(next_idempotency_key=str(uuid4()))
 
         def fail_or_mark_partly_sent(connection: Connection[Any], *arguments: Any, **options: Any) -> bool:
             nonlocal signal

@@ -111,6 +111,20 @@ def test_probe_without_a_request_is_followed_by_an_event_that_failed(kind, start
     assert not is_breaker_open(worker)
 
 
+def test_expected_status_closes_the_breaker(start, server) -> None:
+    """A function that only looks records up through the client, and creates them through an SDK, never gets a 2xx."""
+    worker = start(send)
+    server.api.respond = lambda _: Reply(401)
+    sync(worker, "deleted")
+    assert is_breaker_open(worker)
+
+    server.api.respond = lambda _: Reply(404)
+    make_probe_due(worker)
+    send_probe(worker)
+
+    assert not is_breaker_open(worker)
+
+
 def test_requested_pause_ends_without_evidence(start, server) -> None:
     worker = start(send)
     server.next(Reply(503, headers={"Retry-After": "600"}))

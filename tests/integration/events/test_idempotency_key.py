@@ -73,7 +73,8 @@ def test_invoice_is_retried_with_a_new_key_after_its_correction(shop):
 @pytest.mark.parametrize(
     ("function", "response", "changes"),
     [
-        (post, 400, True),
+        (post, 400, False),
+        (post, 404, False),
         (post, 422, True),
         (post_and_refuse, 200, True),
         (post, 401, False),
@@ -88,6 +89,19 @@ def test_only_a_rejected_write_changes_the_key(shop, function, response, changes
     paid = shop.emit("order.paid")
 
     assert (attempt(shop, paid, function, response) != attempt(shop, paid)) is changes
+
+
+@pytest.mark.parametrize(("status", "changes"), [(400, True), (403, True), (409, True), (500, False)])
+def test_status_that_is_retried_changes_the_key_only_in_a_dead_letter(shop, status, changes):
+    paid = shop.emit("order.paid")
+    for number in range(20):
+        attempt(shop, shop.emit("order.paid", ("order", f"good-{number}")))
+        assert attempt(shop, paid, response=status) == str(paid)
+        if shop.read(paid, "status") == "FAILED":
+            break
+    assert shop.read(paid, "status") == "FAILED"
+
+    assert (attempt(shop, paid) != str(paid)) is changes
 
 
 def test_each_refusal_through_an_sdk_changes_the_key(shop):
