@@ -134,8 +134,9 @@ class ApiSession:
         self._login_secrets: deque[set[str]] = deque(maxlen=_REMEMBERED_LOGINS)
         self._state: LoginState | None = None
         self._failure: ProviderError | None = None
-        self._pause_ends_at: float | None = None
-        """The end of the pause that the first of the current run of 403 responses requested."""
+        self._forbidden_request: tuple[str, str] | None = None
+        """The method and path of the request that began the current run of throttling 403 responses."""
+        self._pause_ends_at = 0.0
         self._lock, self._pid = threading.Lock(), os.getpid()
 
     def create_transport(self, deadline: Deadline) -> ApiTransport:
@@ -172,21 +173,22 @@ class ApiSession:
         finally:
             lock.release()
 
-    def record_response(self, response: HttpResponse, *, is_write: bool) -> None:
+    def record_response(self, request: httpx.Request, response: HttpResponse) -> None:
         """Make the next attempt log in if a 403 outlasts the pause that it requested.
 
         Some rate limiters add their headers to every response, so an expired session would look throttled forever.
         """
         # This takes no lock, which a login may hold for long. A race can only add or postpone one login.
-        now = time.monotonic()
+        now, target = time.monotonic(), (request.method, request.url.path)
         if response.status != httpx.codes.FORBIDDEN or is_access_denied(response):
-            # An expired CSRF token stops only writes, so a lookup does not show that the session is valid.
-            if is_write:
-                self._pause_ends_at = None
-        elif (ends_at := self._pause_ends_at) is None:
+            # An expired CSRF token stops only some requests, so the others do not show that the session is valid.
+            if target == self._forbidden_request:
+                self._forbidden_request = None
+        elif self._forbidden_request is None:
             self._pause_ends_at = now + (get_pause_seconds(response) or _UNSTATED_PAUSE_SECONDS)
-        elif now >= ends_at:
-            self._state = self._pause_ends_at = None
+            self._forbidden_request = target
+        elif now >= self._pause_ends_at:
+            self._state = self._forbidden_request = None
 
     def post(self, url: str, headers: Mapping[str, str], body: bytes, deadline: Deadline) -> HttpResponse:
         """Post a webhook within the session and return the response, whatever its status.
@@ -301,7 +303,7 @@ class SessionClient(httpx.Client):
             response = throttled[0]
         if self._renewal:
             session, _ = self._renewal
-            session.record_response(response.extensions[RAW_RESPONSE], is_write=is_write_request(request))
+            session.record_response(request, response.extensions[RAW_RESPONSE])
         if response.status_code not in accepted and not response.is_success:
             response.read()
             response.raise_for_status()

@@ -33,7 +33,8 @@ def test_only_a_403_that_outlasts_its_pause_ends_the_session(monkeypatch, header
         client.headers["Session"] = str(next(numbers))
 
     table = {"url": "https://erp.example/"}
-    script = ResponseScript(httpx.Response(status, headers=headers) for status in statuses_by_second.values())
+    statuses = [each for status in statuses_by_second.values() for each in (200, status)]
+    script = ResponseScript(httpx.Response(status, headers=headers) for status in statuses)
     config = read_http_config(TomlKeys(table, {}), table, {})
     session = api_session.ApiSession("erp", config, log_in, sender=script.answer)
     deadline, started_at = Deadline.after(600), time.monotonic()
@@ -44,6 +45,7 @@ def test_only_a_403_that_outlasts_its_pause_ends_the_session(monkeypatch, header
             session.open_client(session.create_transport(deadline), deadline) as client,
             suppress(httpx.HTTPStatusError),
         ):
+            client.post("search")
             client.post("orders")
 
-    assert "".join(request.headers["Session"] for request in script.requests) == logins
+    assert "".join(request.headers["Session"] for request in script.requests[::2]) == logins
