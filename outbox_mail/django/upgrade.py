@@ -22,7 +22,6 @@ from outbox_mail.django.database import get_outbox_alias
 from outbox_mail.django.separate_schema import fetch_column
 from outbox_mail.mail.cancel_function import FUNCTION_NAME
 from outbox_mail.operations.schema.missing_tables import (
-    RENAME_FILES_TABLE_SQL,
     build_recreate_statements,
     describe_recreated_tables,
     describe_unseen_schema,
@@ -124,7 +123,6 @@ def _recreate_dropped_tables(connection: Any, output: TextIO) -> None:
     if max(applied, default="") < TABLES_VERSION:
         return
     with _use_outbox_schema(connection) as cursor:
-        cursor.execute(RENAME_FILES_TABLE_SQL)
         if choose_schema(run_query):
             cursor.execute(SET_FUNCTION_PATHS_SQL)
     missing_tables = list_missing_tables(run_query)

@@ -29,7 +29,6 @@ from outbox_mail.operations.schema.migration_connection import (
     set_lock_timeout,
 )
 from outbox_mail.operations.schema.missing_tables import (
-    RENAME_FILES_TABLE_SQL,
     build_recreate_statements,
     describe_recreated_tables,
     describe_unseen_schema,
@@ -166,7 +165,6 @@ def upgrade_schema(
             _translate_errors(lock_timeout_seconds),
             report_name_clashes(run_query, ProgrammingError, since=max(applied, default=""), version=LATEST_VERSION),
         ):
-            connection.exec_driver_sql(RENAME_FILES_TABLE_SQL)
             if pending:
                 if schema and not connection.exec_driver_sql("SELECT current_schema()").scalar():
                     connection.exec_driver_sql(f"CREATE SCHEMA {quote_schema(schema)}")

@@ -11,14 +11,10 @@ from typing import Any
 import asyncpg
 import psycopg
 import pytest
-from alembic.operations import Operations
-from alembic.runtime.migration import MigrationContext
 from psycopg.types.json import Jsonb
 
 from outbox_mail import Attachment, cancel, enqueue
-from outbox_mail.alembic import upgrade
 from outbox_mail.operations.migrate import migrate
-from outbox_mail.operations.schema.migration_connection import open_transaction
 from outbox_mail.operations.schema.role_script import build_roles_sql
 from outbox_mail.operations.schema.version import LATEST_VERSION
 from outbox_mail.testing.deployment import Deployment
@@ -202,29 +198,6 @@ def test_dependent_function_keeps_working(connection: Connection, database_url: 
     migrate(database_url)
 
     assert connection.execute("SELECT stop(%s)", [enqueue(connection, **EMAIL)]).fetchone() == (True,)
-
-
-def migrate_with_alembic(database_url: str) -> None:
-    with open_transaction(database_url) as connection, Operations.context(MigrationContext.configure(connection)):
-        upgrade(LATEST_VERSION)
-
-
-@pytest.mark.parametrize("run_migrations", [migrate, migrate_with_alembic])
-@pytest.mark.parametrize("is_ours", [True, False])
-def test_only_our_own_email_attachments_table_is_adopted(
-    connection: Connection, database_url: str, is_ours: bool, run_migrations: Any, caplog: pytest.LogCaptureFixture
-) -> None:
-    enqueue(connection, **EMAIL, attachments=[Attachment.from_bytes(b"Mug,2", filename="a.csv")])
-    connection.execute("ALTER TABLE email_outbox_files RENAME TO email_attachments")
-    connection.execute("ALTER INDEX email_outbox_files_pkey RENAME TO email_attachments_pkey")
-    if not is_ours:
-        connection.execute("COMMENT ON TABLE email_attachments IS NULL")
-
-    run_migrations(database_url)
-
-    assert ("tables_recreated" not in caplog.messages) == is_ours
-    assert connection.execute("SELECT FROM email_outbox_files").rowcount == is_ours
-    assert connection.execute("SELECT to_regclass('email_attachments') IS NULL").fetchone() == (is_ours,)
 
 
 def test_free_sent_keys_asks_for_the_migration(connection: Connection, database_url: str) -> None:

@@ -12,23 +12,12 @@ from outbox_mail.errors import MigrationError
 from outbox_mail.events.tables import inbox_metadata
 from outbox_mail.events.tables import metadata as events
 from outbox_mail.mail.cancel_function import CANCEL_FUNCTIONS
-from outbox_mail.mail.tables import email_outbox_files
 from outbox_mail.mail.tables import metadata as mail
 from outbox_mail.operations.schema.version import OPTIONAL_TABLES, find_newer_revision, read_current_revisions
 from outbox_mail.outbox.db.schema_location import QueryRunner
 
 _METADATA: Final = (mail, events, inbox_metadata)
 _TABLES: Final = {**mail.tables, **events.tables, **inbox_metadata.tables}
-# Formats 16 and 17 may have this table under a name that applications also use. Only its comment shows whose it is.
-RENAME_FILES_TABLE_SQL: Final = f"""\
-DO $$ BEGIN
-    IF obj_description(to_regclass('email_attachments'), 'pg_class') = '{email_outbox_files.comment}'
-        AND to_regclass('email_outbox_files') IS NULL
-    THEN
-        ALTER TABLE email_attachments RENAME TO email_outbox_files;
-        ALTER INDEX email_attachments_pkey RENAME TO email_outbox_files_pkey;
-    END IF;
-END $$"""
 
 
 def list_missing_tables(run_query: QueryRunner, names: Collection[str] = _TABLES.keys()) -> list[str]:

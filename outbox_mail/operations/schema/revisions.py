@@ -21,7 +21,6 @@ from outbox_mail.config.database_schema import quote_schema, read_schema
 from outbox_mail.constants import VERSION_TABLE
 from outbox_mail.errors import MigrationError
 from outbox_mail.operations.schema.missing_tables import (
-    RENAME_FILES_TABLE_SQL,
     build_recreate_statements,
     find_unseen_schema,
     list_missing_tables,
@@ -137,7 +136,6 @@ def _upgrade_online(connection: Connection, version: str, schema: str) -> None:
     not_visible = list_missing_tables(run_query)
     clashes = find_name_clashes(run_query, schema)
     applied = set_schema_and_read_revision(connection, schema)
-    connection.exec_driver_sql(RENAME_FILES_TABLE_SQL)
     newer_revision = find_newer_revision(applied)
     if newer_revision:
         _log.warning("schema_newer", extra={"revision": newer_revision})

@@ -133,14 +133,6 @@ class MissingTableTests(TestCase):
 
         assert "email_suppressions" in migrate(verbosity=0)
 
-    def test_files_table_is_renamed_without_a_notice(self) -> None:
-        execute("INSERT INTO email_outbox_files VALUES (gen_random_uuid(), 'a')")
-        execute("ALTER TABLE email_outbox_files RENAME TO email_attachments")
-        execute("ALTER INDEX email_outbox_files_pkey RENAME TO email_attachments_pkey")
-
-        assert migrate(verbosity=0) == ""
-        assert execute("SELECT count(*) FROM email_outbox_files") == [(1,)]
-
     def test_name_clash_stops_the_installation(self) -> None:
         execute("CREATE SCHEMA tenant; SET LOCAL search_path = tenant; CREATE TABLE outbox_events (id int)")
 
