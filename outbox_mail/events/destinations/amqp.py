@@ -18,7 +18,7 @@ from outbox_mail.events.destinations.base import DestinationCapabilities
 from outbox_mail.events.destinations.connections import (
     BrokerAddress,
     BrokerSessionPool,
-    DeadlineSocket,
+    BrokerSocket,
     build_trace_headers,
     make_connect_error,
     make_connection_lost_error,
@@ -110,7 +110,7 @@ class _AmqpSession:
     """An AMQP connection that publishes one message at a time and waits for the broker to confirm it."""
 
     def __init__(self, name: str, address: BrokerAddress, deadline: Deadline) -> None:
-        self.socket = DeadlineSocket(address, deadline)
+        self.socket = BrokerSocket(address, deadline)
         self.is_idle = False
         self._confirmed: bool | None = None
         """True after an ack, False after a nack, and None until the broker responds."""
@@ -230,7 +230,7 @@ class _AmqpSession:
 class _AmqpSocketConnection(amqp.Connection):  # type: ignore[misc]
     """An AMQP connection over an already connected socket."""
 
-    def __init__(self, wire: DeadlineSocket, **options: Any) -> None:
+    def __init__(self, wire: BrokerSocket, **options: Any) -> None:
         self._wire = wire
         super().__init__(**options)
 
@@ -240,7 +240,7 @@ class _AmqpSocketConnection(amqp.Connection):  # type: ignore[misc]
 
 
 class _AmqpSocketTransport(TCPTransport):  # type: ignore[misc]
-    def __init__(self, wire: DeadlineSocket) -> None:
+    def __init__(self, wire: BrokerSocket) -> None:
         super().__init__("")
         self._wire = wire
 

@@ -92,7 +92,7 @@ def _create_tls_context(ca_file: str) -> ssl.SSLContext:
         ) from None
 
 
-class DeadlineSocket:
+class BrokerSocket:
     """A connected socket whose operations time out at ``deadline``, even if the peer keeps sending data slowly."""
 
     def __init__(self, address: BrokerAddress, deadline: Deadline) -> None:
@@ -208,7 +208,7 @@ def build_trace_headers(event: OutgoingEvent) -> dict[str, str]:
 class BrokerSession(Protocol):
     """An established broker connection, used by one thread at a time."""
 
-    socket: DeadlineSocket
+    socket: BrokerSocket
     is_idle: bool
     """True if no request is in flight."""
 

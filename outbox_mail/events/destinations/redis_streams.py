@@ -16,7 +16,7 @@ from outbox_mail.events.destinations.base import DestinationCapabilities
 from outbox_mail.events.destinations.connections import (
     BrokerAddress,
     BrokerSessionPool,
-    DeadlineSocket,
+    BrokerSocket,
     build_trace_headers,
     make_connect_error,
     make_connection_lost_error,
@@ -90,7 +90,7 @@ class _RedisSession:
     """An authenticated Redis connection."""
 
     def __init__(self, address: BrokerAddress, deadline: Deadline) -> None:
-        self.socket = DeadlineSocket(address, deadline)
+        self.socket = BrokerSocket(address, deadline)
         self.is_idle = False
         self._connection: Any = _RedisSocketConnection(
             self.socket,
@@ -161,13 +161,13 @@ class _RedisSession:
 class _RedisSocketConnection(redis.Connection):
     """A Redis connection over an already connected socket."""
 
-    def __init__(self, wire: DeadlineSocket, **options: Any) -> None:
+    def __init__(self, wire: BrokerSocket, **options: Any) -> None:
         self._wire = wire
         super().__init__(**options)  # type: ignore[no-untyped-call]
         # Skip CLIENT SETINFO, which may not be permitted. The arguments for this differ between versions of redis-py.
         self.driver_info = self.lib_name = self.lib_version = None
 
-    def _connect(self) -> DeadlineSocket:
+    def _connect(self) -> BrokerSocket:
         return self._wire
 
 

@@ -18,7 +18,7 @@ from outbox_mail.net.http.compression import CODINGS, decompress_body
 from outbox_mail.net.http.options import HttpOptions
 from outbox_mail.net.http.parser import IncomingResponse, InvalidResponseError, NoResponseError, read_response_head
 from outbox_mail.net.http.request import (
-    InvalidRequestError,
+    MalformedHttpRequestError,
     Origin,
     Proxy,
     Request,
@@ -160,7 +160,7 @@ class HttpClient:
         try:
             pairs = headers.items() if isinstance(headers, Mapping) else headers
             return parsed.origin, encode_request(method, parsed, pairs, body, self._user_agent, self._proxy)
-        except InvalidRequestError:
+        except MalformedHttpRequestError:
             raise ProviderError(
                 "http_request_invalid",
                 f"the request to {self._target} was not sent, because its method, URL or a header has an invalid "

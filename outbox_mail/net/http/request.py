@@ -19,7 +19,7 @@ _TARGET: Final = re.compile(r"[!-~]+")
 _HEADER_VALUE: Final = re.compile(r"(?![ \t])[^\x00\n-\r]*(?<![ \t])")
 
 
-class InvalidRequestError(Exception):
+class MalformedHttpRequestError(Exception):
     """Raised when the method, URL or a header cannot be sent. It has no text, because headers contain secrets."""
 
 
@@ -98,7 +98,7 @@ def parse_proxy(url: str) -> Proxy:
 def encode_request(
     method: str, url: Url, headers: Iterable[tuple[str, str]], body: bytes, user_agent: str, proxy: Proxy | None
 ) -> Request:
-    """Encode a request and add the client's own headers. Raises ``InvalidRequestError`` if it is malformed."""
+    """Encode a request and add the client's own headers. Raises ``MalformedHttpRequestError`` if it is malformed."""
     hosts: list[str] = []
     lines: list[str] = []
     names: set[str] = set()
@@ -109,7 +109,7 @@ def encode_request(
         if lowered in _MANAGED_HEADERS:
             continue
         if not (HTTP_TOKEN.fullmatch(name) and _HEADER_VALUE.fullmatch(value)):
-            raise InvalidRequestError
+            raise MalformedHttpRequestError
         if lowered == "host":
             hosts.append(f"{name}: {value}")
         else:
@@ -122,7 +122,7 @@ def encode_request(
         target = url.absolute_target
         lines[:0] = [f"{name}: {value}" for name, value in proxy.headers if name.lower() not in names]
     if len(hosts) > 1 or not (HTTP_TOKEN.fullmatch(method) and _TARGET.fullmatch(url.absolute_target)):
-        raise InvalidRequestError
+        raise MalformedHttpRequestError
     lines += _build_client_headers(method, body, user_agent, names)
     host = hosts[0] if hosts else f"Host: {url.host_header}"
     return Request(method, _encode_head(method, target, [host, *lines]), body, keep_alive)

@@ -112,19 +112,6 @@ def find_messages_for_person(
     return sorted({id_ for each in filters for id_ in erasure.find_messages_to_erase(connection, each)})
 
 
-def find_events_for_person(
-    connection: Connection[Any], mentions: Sequence[Mention], entity: tuple[str, str] | None
-) -> list[UUID]:
-    """Return the ids of the events of ``entity``, and of entities whose id contains the address.
-
-    This function exists for compatibility with 0.3. ``find_ownership()`` also finds linked entities.
-    """
-    entities = [entity] if entity else []
-    of_entity = find_entity_events(connection, entities)
-    named = [mention for mention in mentions if "entity_id" in mention.columns]
-    return sorted({*of_entity, *_select_ids(named, ["outbox_events"])})
-
-
 def plan_erasure(
     connection: Connection[Any],
     address: str,

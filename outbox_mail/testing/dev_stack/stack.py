@@ -86,12 +86,6 @@ def run_stack(options: StackOptions) -> int:
     return 128 + signal.SIGINT if options.exit_with_command else 0
 
 
-def select_port(option: str, requested: int | None, default: int) -> int:
-    """Return the port that ``listen_on_port()`` would use now. This function exists for compatibility with 0.3."""
-    with listen_on_port(option, requested, default, open_listener) as listener:
-        return int(listener.getsockname()[1])
-
-
 def listen_on_port(option: str, requested: int | None, default: int, listen: Callable[[int], T]) -> T:
     """Call ``listen`` with the requested or default port, or with 0, for any free port, if the default is in use.
 

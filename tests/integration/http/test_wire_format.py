@@ -18,7 +18,7 @@ from outbox_mail.errors import ErrorClass, ProviderError
 from outbox_mail.net.http.client import HttpClient
 from outbox_mail.net.http.options import HttpOptions
 from outbox_mail.net.http.parser import InvalidResponseError, read_response_head
-from outbox_mail.net.http.request import InvalidRequestError, encode_request, parse_proxy, parse_url
+from outbox_mail.net.http.request import MalformedHttpRequestError, encode_request, parse_proxy, parse_url
 from outbox_mail.outbox.deliver.provider import Deadline
 from tests.support.raw_http_server import OK, SIZED, reply_and_close, serve
 
@@ -59,7 +59,7 @@ def test_caller_may_set_host_and_user_agent() -> None:
     ],
 )
 def test_malformed_request_is_rejected(method: str, path: str, headers: list[tuple[str, str]]) -> None:
-    with pytest.raises(InvalidRequestError):
+    with pytest.raises(MalformedHttpRequestError):
         encode_request(method, parse_url(f"http://api.test{path}"), headers, b"", "agent", None)
 
 
