@@ -58,78 +58,112 @@ _MALFORMED_RESPONSE_ERRORS: Final = (IndexError, TypeError, ValueError)
 
 _log = logging.getLogger(__name__)
 
-# The script uses the Redis clock, because worker clocks may differ. The arithmetic matches ``compute_next_slot``.
-# KEYS: the provider's pause (its TTL is the duration), then each limit's rate key and set of sends in flight, and
-# last each limit's send rate key.
-# ARGV: timeout, burst, lease, maximum pause, token, then each limit's interval and concurrency (0 means unlimited),
-# then the number of slots that the process has (-1 if they are not reusable), the message's priority, and last the
-# tokens whose release may not have reached Redis yet.
-# While a message keeps asking for a concurrency slot, less urgent messages leave one slot free until it has one.
-# Equally urgent messages also leave one free if their process holds over FAIR_MARGIN more slots than the waiting one.
-# Expired leases are dropped. Values that no worker could have written are ignored, or they could block sends for years.
+# Takes a slot under all of a message's limits, or under none. The arithmetic matches ``compute_next_slot``.
+# Returns 1 or 0 for success, the number of the limit that causes the wait, and the wait in seconds.
+# Workers of other releases run their own script on the same keys, so the names and values of the keys must not change.
+# Values that no worker could have written are ignored, or they could block sends for years.
 _ACQUIRE_SCRIPT: Final = f"""
 local MOST_RECIPIENTS, MAX_SEND_LAG, FAIR_MARGIN = {MAX_RECIPIENTS}, {MAX_SEND_LAG_SECONDS}, {_FAIR_MARGIN}
+local REQUEST_MS = 200  -- how long a denied request is remembered
+
+local function make_reader(list)
+    local position = 0
+    return function()
+        position = position + 1
+        return list[position]
+    end
+end
+local next_key, next_argument = make_reader(KEYS), make_reader(ARGV)
+
+local pause_key = next_key()  -- its TTL is the rest of the provider's pause
+local timeout = tonumber(next_argument())
+local burst = tonumber(next_argument())
+local lease = tonumber(next_argument())
+local longest_pause = tonumber(next_argument())
+local token = next_argument()
+local held = tonumber(next_argument())  -- the slots that this process has, or -1 if they are not reusable
+local priority = tonumber(next_argument())  -- a lower number is more urgent
+local released_tokens = next_argument()  -- their release may not have reached Redis yet
+local limit_count = tonumber(next_argument())
+local limits = {{}}
+for number = 1, limit_count do
+    local limit = {{}}
+    limit.rate_key = next_key()  -- the time at which all earlier reservations end
+    limit.send_rate_key = next_key()  -- the same, for the check just before the send
+    limit.sends_key = next_key()  -- the tokens that hold a slot, scored by the end of their lease
+    limit.wanted_key = limit.sends_key .. ':wanted'  -- the priority of the most urgent denied request
+    limit.interval = tonumber(next_argument())  -- 0 if the rate is unlimited
+    limit.concurrency = tonumber(next_argument())  -- 0 if unlimited
+    limits[number] = limit
+end
+local fewest_key = limits[1].sends_key .. ':fewest'  -- the fewest slots that a denied process has
+
+-- The workers' clocks may differ, so all times are from the Redis clock.
 local time = redis.call('TIME')
 local now = time[1] + time[2] / 1000000
-local timeout, burst, lease, longest = tonumber(ARGV[1]), tonumber(ARGV[2]), tonumber(ARGV[3]), tonumber(ARGV[4])
-local token, gates = ARGV[5], (#ARGV - 8) / 2
-local held, priority = tonumber(ARGV[#ARGV - 2]), tonumber(ARGV[#ARGV - 1])
 local function read_request(key)
     local ms = redis.call('PTTL', key)
-    return ms > 0 and ms <= 200 and tonumber(redis.call('GET', key))
-end
-local fewest_key = KEYS[3] .. ':fewest'
-local fewest = held >= 0 and read_request(fewest_key)
-for gate = 1, gates do
-    local slots, busy = tonumber(ARGV[5 + 2 * gate]), KEYS[1 + 2 * gate]
-    if slots > 0 then
-        redis.call('ZREMRANGEBYSCORE', busy, '-inf', now)
-        redis.call('ZREMRANGEBYSCORE', busy, now + longest + lease, '+inf')
-        for released in string.gmatch(ARGV[#ARGV], '%S+') do redis.call('ZREM', busy, released) end
-        local wanted = busy .. ':wanted'
-        local wanted_by = read_request(wanted) or priority
-        local has_too_many = fewest and wanted_by == priority and held > fewest + FAIR_MARGIN
-        if redis.call('ZCARD', busy) + ((wanted_by < priority or has_too_many) and 1 or 0) >= slots then
-            if priority <= wanted_by then
-                redis.call('SET', wanted, priority, 'PX', 200)
-                if held >= 0 and held <= (fewest or held) then redis.call('SET', fewest_key, held, 'PX', 200) end
-            end
-            return {{0, gate, '0'}}
-        end
-    end
+    return ms > 0 and ms <= REQUEST_MS and tonumber(redis.call('GET', key))
 end
 local function read_time(key, interval)
     local stored = tonumber(redis.call('GET', key) or 0) or 0
-    return stored <= now + longest + lease + MOST_RECIPIENTS * interval and stored or 0
+    return stored <= now + longest_pause + lease + MOST_RECIPIENTS * interval and stored or 0
 end
-local pause = math.max(0, redis.call('PTTL', KEYS[1])) / 1000
-local start = pause <= longest and now + pause or now
-local at, last, free = start, 0, {{}}
-for gate = 1, gates do
-    local interval = tonumber(ARGV[4 + 2 * gate])
-    if interval > 0 then
-        local sendable_at = read_time(KEYS[1 + 2 * gates + gate], interval) - MAX_SEND_LAG
-        local free_at = math.max(read_time(KEYS[2 * gate], interval), sendable_at)
-        local slot = math.max(start, free_at - burst)
-        free[gate] = math.max(slot, free_at) + interval
-        if slot > at then at, last = slot, gate end
+
+-- 1. Check the concurrency limits, after dropping the expired, implausible and released leases.
+local fewest = held >= 0 and read_request(fewest_key)
+for number, limit in ipairs(limits) do
+    if limit.concurrency > 0 then
+        redis.call('ZREMRANGEBYSCORE', limit.sends_key, '-inf', now)
+        redis.call('ZREMRANGEBYSCORE', limit.sends_key, now + longest_pause + lease, '+inf')
+        for released in string.gmatch(released_tokens, '%S+') do redis.call('ZREM', limit.sends_key, released) end
+        -- A busy process would retake each slot before a waiting one polls. It therefore leaves one free for a
+        -- more urgent message, or for an equally urgent one whose process has far fewer slots.
+        local wanted_by = read_request(limit.wanted_key) or priority
+        local has_too_many = fewest and wanted_by == priority and held > fewest + FAIR_MARGIN
+        local left_free = (wanted_by < priority or has_too_many) and 1 or 0
+        if redis.call('ZCARD', limit.sends_key) + left_free >= limit.concurrency then
+            if priority <= wanted_by then
+                redis.call('SET', limit.wanted_key, priority, 'PX', REQUEST_MS)
+                if held >= 0 and held <= (fewest or held) then redis.call('SET', fewest_key, held, 'PX', REQUEST_MS) end
+            end
+            return {{0, number, '0'}}
+        end
     end
 end
-local wait = string.format('%.6f', at - now)
-if at - now > timeout then return {{0, last, wait}} end
-for gate = 1, gates do
-    if free[gate] then
-        redis.call('SET', KEYS[2 * gate], string.format('%.6f', free[gate]), 'EX', math.ceil(free[gate] - now) + 1)
+
+-- 2. Find the earliest send time that the pause and all rates allow.
+local pause = math.max(0, redis.call('PTTL', pause_key)) / 1000
+local start = pause <= longest_pause and now + pause or now
+local send_at, slowest = start, 0
+for number, limit in ipairs(limits) do
+    if limit.interval > 0 then
+        local sendable_at = read_time(limit.send_rate_key, limit.interval) - MAX_SEND_LAG
+        local free_at = math.max(read_time(limit.rate_key, limit.interval), sendable_at)
+        local slot_at = math.max(start, free_at - burst)
+        limit.new_free_at = math.max(slot_at, free_at) + limit.interval
+        if slot_at > send_at then send_at, slowest = slot_at, number end
     end
-    if tonumber(ARGV[5 + 2 * gate]) > 0 then
-        redis.call('ZADD', KEYS[1 + 2 * gate], now + lease, token)
-        redis.call('EXPIRE', KEYS[1 + 2 * gate], math.ceil(lease) + 1)
-        local wanted = KEYS[1 + 2 * gate] .. ':wanted'
-        if redis.pcall('GET', wanted) == tostring(priority) then redis.call('DEL', wanted) end
+end
+-- Redis would truncate a Lua number to an integer.
+local wait = string.format('%.6f', send_at - now)
+if send_at - now > timeout then return {{0, slowest, wait}} end
+
+-- 3. Take the slot. This comes last, so that a request that one limit denies uses up no other.
+for _, limit in ipairs(limits) do
+    if limit.new_free_at then
+        local ttl = math.ceil(limit.new_free_at - now) + 1
+        redis.call('SET', limit.rate_key, string.format('%.6f', limit.new_free_at), 'EX', ttl)
+    end
+    if limit.concurrency > 0 then
+        redis.call('ZADD', limit.sends_key, now + lease, token)
+        redis.call('EXPIRE', limit.sends_key, math.ceil(lease) + 1)
+        -- Otherwise a slot would stay free until the request expires.
+        if redis.pcall('GET', limit.wanted_key) == tostring(priority) then redis.call('DEL', limit.wanted_key) end
     end
 end
 if fewest and held <= fewest then redis.call('DEL', fewest_key) end
-return {{1, last, wait}}
+return {{1, slowest, wait}}
 """
 # KEYS: the set of each slot. ARGV: the lease, then the token of each slot.
 _RENEW_SCRIPT: Final = """
@@ -323,16 +357,28 @@ class RedisRateLimitStore(LocalRateLimitStore):
     def _run_acquire_script(
         self, client: redis.Redis, provider: str, limits: Sequence[AppliedLimit], token: str, timeout_seconds: float
     ) -> SlotRequestResult:
-        keys = [self._make_key(provider, "pause")]
-        seconds = timeout_seconds, BURST_SECONDS, self._lease_seconds, self._longest_seconds
-        arguments: list[float | str] = [*seconds, token]
-        for limit in limits:
-            keys += [f"{self._prefix}:{limit.rate_key}", self._make_key(limit.key, "sends")]
-            arguments += [limit.interval_seconds, limit.concurrency or 0]
-        keys += [f"{self._prefix}:{limit.send_rate_key}" for limit in limits]
         held = self._in_flight[limits[0].key] if _is_reusable(limits) else -1
         released_tokens = [lease.token for lease in self._give_up_spare_slots()]
-        arguments += [held, int(limits[0].priority), " ".join(released_tokens)]
+        # The script reads both lists in this order.
+        keys = [self._make_key(provider, "pause")]
+        arguments: list[float | str] = [
+            timeout_seconds,
+            BURST_SECONDS,
+            self._lease_seconds,
+            self._longest_seconds,
+            token,
+            held,
+            int(limits[0].priority),
+            " ".join(released_tokens),
+            len(limits),
+        ]
+        for limit in limits:
+            keys += [
+                f"{self._prefix}:{limit.rate_key}",
+                f"{self._prefix}:{limit.send_rate_key}",
+                self._make_key(limit.key, "sends"),
+            ]
+            arguments += [limit.interval_seconds, limit.concurrency or 0]
         taken, number, wait_seconds = client.register_script(_ACQUIRE_SCRIPT)(keys, arguments)
         longest_seconds = timeout_seconds if taken else self._longest_seconds
         wait_seconds = _clamp_wait_seconds(float(wait_seconds), longest_seconds)
