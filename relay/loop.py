@@ -1,4 +1,25 @@
-"""The relay's main loop, which runs the jobs that are due and recovers from database and broker errors."""
+"""The relay's main loop, which runs the jobs that are due and recovers from database and broker errors.
+
+Start at ``Relay.run()``. ``channel.py`` lists each channel's jobs, ``scheduler.py`` decides when they run, and
+``polling.py`` publishes. ``docs/reference/glossary.md`` defines *lane* and *park*, which those jobs use.
+
+Threads
+    One thread runs the jobs of all channels in turn and passes them its connection, so a slow job delays all others.
+    Other threads may call ``check_health()``, which only reads, and ``stop()``, which only sets a flag.
+
+Locks
+    The loop takes no Python lock. Several relays can run at once without a leader, because a poll locks its rows with
+    ``FOR UPDATE SKIP LOCKED``, and event routing takes an advisory lock. The timeouts in ``database.py`` limit how long
+    a relay waits for a lock, and how long a frozen relay keeps one.
+
+Invariants
+    - A poll commits only after the broker has taken its ids. A crash in between publishes them twice, which is harmless
+      because a worker must claim a message before sending it.
+    - No transaction stays open between jobs, so a sleeping relay locks no row.
+    - A notification only brings a poll forward. If it is lost, a later survey or poll finds the message.
+    - A broker error postpones only the jobs that need the broker. A database error in a channel's job postpones only
+      that channel, unless the connection is lost. After any other database error, the whole loop backs off.
+"""
 
 from __future__ import annotations
 
@@ -104,6 +125,7 @@ class Relay:
         try:
             while not self._idle.stopping:
                 try:
+                    # The wait also follows a broker error. It uses the connection, so the outer handler covers it.
                     try:
                         self._run_iteration()
                     except BrokerError as error:
@@ -141,15 +163,18 @@ class Relay:
         return [job for job in self._poll_jobs if job.is_enabled and not job.due_at and not job.is_failing]
 
     def _run_iteration(self) -> None:
+        # The surveys come first, because they decide which of the other jobs are skipped.
         self._run_due_jobs(each.survey_job for each in self._channels)
         # After downtime, a recurring window holds nothing until it has been moved to its current occurrence.
         self._run_due_jobs(each.hold_job for each in self._channels)
         try:
             published = self._run_due_jobs(self._broker_jobs)
         finally:
+            # The heartbeat and housekeeping must continue while the broker is down.
             # A lost connection is reopened only after the backoff.
             if self._connection is not None and not self._connection.closed:
                 self._run_due_jobs(self._table_jobs)
+        # Only a job that uses the broker shows a recovery. The others also succeed while it is down.
         if published:
             if self._context.failures:
                 _log.info("relay_recovered", extra={"failures": self._context.failures})
@@ -201,12 +226,14 @@ class Relay:
         for table in self._idle.wait_for_messages(connection, seconds):
             channels = [each for each in self._channels if table.startswith(each.config.outbox.table_prefixes)]
             if not channels:
+                # An empty name stands for all tables. An unknown name is treated alike, since a poll does no harm.
                 channels = self._channels
             for channel in channels:
                 channel.poll_now()
 
     def _handle_broker_error(self, error: BrokerError) -> None:
         seconds = self._compute_backoff_seconds()
+        # Channel.poll_now() respects this time, so that new messages cannot cut the backoff short.
         self._context.broker_retry_at = time.monotonic() + seconds
         for job in self._broker_jobs:
             job.due_at = self._context.broker_retry_at

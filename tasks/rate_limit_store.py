@@ -1,7 +1,20 @@
 """Stores rate limits in Redis so that all workers share them.
 
 Checking the limits for a message takes at most one round trip to Redis. Under a concurrency limit alone, a busy process
-passes most slots from one message to the next without asking Redis.
+passes most slots from one message to the next without asking Redis. ``docs/reference/glossary.md`` defines *slot*.
+
+Threads
+    Sender threads call Redis to take slots, refund rates and update learned limits. One background thread removes
+    released slots, another writes pauses, and a timer renews the leases of the slots in use.
+
+Locks
+    ``_lock`` guards the local store and this process's leases, and is never held during a call to Redis. A semaphore
+    caps the number of concurrent calls. Processes need no lock between them, because Redis runs a script atomically.
+
+Invariants
+    - A lease is in one of ``_held``, ``_spare`` and ``_released``. A spare lease can be held again, but a released one
+      cannot, so any thread may remove it from Redis.
+    - Only held leases are renewed. A slot whose removal fails, or whose process dies, therefore expires.
 """
 
 from __future__ import annotations
@@ -266,6 +279,7 @@ class RedisRateLimitStore(LocalRateLimitStore):
         if result is None:
             result = super().acquire(provider, applied_limits, token, timeout_seconds=timeout_seconds)
         elif result.taken:
+            # The local store counts these sends too, so that it knows of them if Redis becomes unavailable.
             with self._lock:
                 self._in_flight.update(limit.key for limit in applied_limits if limit.concurrency)
         if result.wait_seconds and _is_reusable(applied_limits):
@@ -294,6 +308,7 @@ class RedisRateLimitStore(LocalRateLimitStore):
                     self._return_at[limit.key] = now + _RETURN_INTERVAL_SECONDS
             was_removing = self._is_removing
             is_removing = self._is_removing = was_removing or self._has_slots_to_remove()
+        # A running removal clears the flag under the lock, and only when nothing is left, so it misses no slot.
         if is_removing and not was_removing:
             self._executor.submit(self._remove_released_slots)
         if not refund:
@@ -426,6 +441,7 @@ class RedisRateLimitStore(LocalRateLimitStore):
             leases = self._give_up_spare_slots()
             self._remove_from_redis(leases)
             with self._lock:
+                # Other threads only append, so the first entries are still the ones that were just handled.
                 del self._released[: len(leases)]
                 has_more = self._is_removing = self._has_slots_to_remove()
 

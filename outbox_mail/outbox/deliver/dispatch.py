@@ -1,4 +1,28 @@
-"""Sends a prepared message, failing over between providers according to the failure policy."""
+"""Sends a prepared message, failing over between providers according to the failure policy.
+
+Start at ``Dispatcher.send()``. ``docs/reference/glossary.md`` defines *slot*, *park* and *strike*.
+
+Threads
+    A channel's sender threads share one dispatcher, which starts no thread of its own. The state of a send is in its
+    ``SendRequest``. The monitor in ``monitors.py`` reads ``calls_in_flight`` from another thread, and removes the calls
+    that hang.
+
+Locks
+    The dispatcher has none. ``calls_in_flight`` is changed by single dict operations, and read through a copy. The
+    limiter has its own locks, and the circuit breakers lock a provider's record in PostgreSQL. A thread holds none
+    of these while it calls a provider.
+
+Invariants
+    - The message is already claimed. The dispatcher returns a decision, and ``delivery.py`` changes the status.
+    - ``send()`` tries one provider at a time, and each at most once. They share one deadline, and no call starts after
+      it has passed.
+    - Every call runs inside ``RateLimiter.acquire_slot()``. The wait for a slot is short, because it occupies a thread
+      and uses up the lease.
+    - Once a provider has accepted any recipient, ``send()`` tries no other, which would send that recipient a
+      duplicate.
+    - A message that is bound to a provider after an unknown outcome goes only to that provider, as long as it is
+      configured. See ``get_failover_delay_seconds()``.
+"""
 
 from __future__ import annotations
 
@@ -138,6 +162,7 @@ class Dispatcher:
         job, message, prepared, build_attempt = request
         order = self._select_providers(message, prepared)
         if job.slot and job.slot.busy_providers:
+            # Providers that had no slot go last, because trying one gives up the reserved slot. The sort is stable.
             order = sorted(order, key=job.slot.busy_providers.__contains__)
         if not prepared.recipients:
             # Every recipient got a final response in an earlier attempt, but the message's status was not updated.
@@ -147,9 +172,11 @@ class Dispatcher:
         decisions: list[FailureDecision] = []
         for index, name in enumerate(order):
             hold = holds.get(name)
+            # Several workers may have seen that a probe is due. The breaker decides between them under its lock.
             if hold and not (hold.may_probe and self.breakers.admit_probe_message(name, build_attempt(name))):
                 result = _build_provider_held_result(hold)
             else:
+                # A provider that cannot be reached must leave time for its fallbacks.
                 providers_left = len(order) - index
                 share = deadline.limit_transmission(providers_left) if providers_left > 1 else deadline
                 result = self._try_provider(name, request, share)
@@ -249,6 +276,7 @@ class Dispatcher:
         started_at = time.monotonic()
         try:
             with self._wait_for_slot(name, request):
+                # This follows the wait for the slot, which may have used up the time.
                 _check_time_to_send(name, request.message, deadline)
                 started_at = time.monotonic()
                 result = self._call_provider(name, request, deadline)
@@ -298,6 +326,7 @@ class Dispatcher:
             try:
                 result = self._send_message(name, request, deadline)
             finally:
+                # The monitor has already removed a call that it considered hung.
                 self.calls_in_flight.pop(id(request), None)
         except Exception as error:
             # The placeholder for a provider that this worker lacks always raises, and sends nothing.
@@ -343,6 +372,7 @@ class Dispatcher:
                 return FailureDecision(FailureAction.THROTTLE, delay_seconds), None
             error.overload = None
         failure = classify_error(error)
+        # A call that fails this late suggests that the process was frozen, rather than that the provider is down.
         stalled = result is None and time.monotonic() > deadline.at + _STALL_SECONDS
         if is_message_specific(failure) or (stalled and error.error_class is ErrorClass.UNKNOWN):
             decision = decide_message_specific_failure(failure, build_attempt(name))

@@ -5,6 +5,8 @@ supplies the current time and handles locking.
 
 Such a line fills up with a backlog, and parks its overflow. Templates therefore take turns within a line, as they do in
 the relay. Otherwise a receipt would join the end of a newsletter's line, and be parked every time that it arrived.
+
+``docs/reference/glossary.md`` defines *lane*, *line*, *slot* and *park*.
 """
 
 from __future__ import annotations
@@ -98,6 +100,7 @@ class MessageQueue:
         """Create a queue that holds ``capacity`` messages, and lets them wait ``max_wait_seconds`` for a limit."""
         self._capacity, self._max_wait_seconds = capacity, max_wait_seconds
         self._lines: defaultdict[_LineKey, _Line] = defaultdict(_Line)
+        """A line is deleted with its last message, because ``peek()`` and ``get_ready_at()`` assume that it has one."""
         self._started: defaultdict[_LineKey, RecentCount] = defaultdict(lambda: RecentCount(_LIMITED_SECONDS))
         self._denied_at = self._limited_since = -math.inf
 
@@ -146,6 +149,7 @@ class MessageQueue:
             freed = after.job.slot
             own_line = self._lines.get(_get_key(after))
         for line in self._lines.values():
+            # A thread that has just sent need not wait for retry_at, because it may have freed what the line needs.
             if line.retry_at <= now or line is own_line or (freed and freed.covers(line.waits_for)):
                 head = line.messages[0]
                 if best is None or (head.priority, head.arrival) < (best.priority, best.arrival):
@@ -171,12 +175,14 @@ class MessageQueue:
         key = _get_key(message)
         line = self._lines[key]
         line.messages.appendleft(message)
+        # pop() counted the message as started.
         self._started[key].add(-1, now)
         line.denied_at = now
         line.retry_at = now + min(busy.retry_after_seconds, _LONGEST_RETRY_SECONDS)
         line.waits_for = None
         line.interval_seconds = 0.0
         if busy.guessed:
+            # Nobody knows when a running send will end, so retry_now() ends the wait if one does in this process.
             line.waits_for = busy.domain or busy.provider
         elif busy.pace_per_second and message.lane is not None and len(message.lane.providers) == 1:
             # Trying faster than the limit allows keeps the line marked as limited.

@@ -1,5 +1,15 @@
 """The worker threads, which take queued messages and run them through their pipeline.
 
+Start at ``_run_worker_loop()``. ``docs/reference/glossary.md`` defines *lane*, *line*, *slot* and *park*. A message
+takes these steps:
+
+1. ``submit()`` queues its id. If its lane is unknown, ``_assign_lanes()`` looks it up and queues the message again.
+2. ``_reserve_slot()`` asks the limiter for a slot. Without one, the message returns to its line or is parked.
+3. ``_deliver_message()`` has the pipeline claim, send and record it. If the claim finds a suspected poison message, it
+   joins the *suspects* instead, and waits for the schedule in ``poison_isolation.py``.
+4. Before the pipeline records an acceptance, it calls ``_reserve_next_job()``, so that the same write can claim the
+   thread's next message.
+
 Threads
     Celery's task threads, or the relay under ``outbox-mail run``, submit message ids. Each channel has its own sender
     threads, which run ``_run_worker_loop()``. A sender starts when a message needs one and none is idle, and ends after
@@ -8,15 +18,17 @@ Threads
 Locks
     One lock guards every ``ChannelQueue``, the set of workers, the isolation schedule and the stopping flag. All
     conditions share it. It is never held during a call to PostgreSQL, Redis or a provider. Health checks read copies
-    instead of taking it. Only its own thread changes a ``_Worker``.
+    instead of taking it, and a sender replaces two values without it: its start time and its channel's ``failure``.
+    Only its own thread changes a ``_Worker``.
 
 Invariants
     - A queued message is unclaimed, so losing the queue loses nothing: the relay publishes its messages again.
-    - A message is in one place: the queue, the suspects or a worker. The thread that removes it from the pool
-      reports the outcome to its batch.
-    - A message that waits for a limit occupies no thread. One idle sender watches the clock for all of them.
-    - Senders wake in a chain. A submitter calls ``_wake_thread()`` once, and each sender that takes a message calls it
-      again before it sends. The chain stops at the first message that gets no slot.
+    - A ``QueuedMessage`` is in one place: the queue, the suspects or a worker. The thread that removes it from the
+      pool, or detaches it from its batch, reports its outcome. An id may be queued twice, in which case the claim
+      decides which copy is sent.
+    - A message that waits in its line occupies no thread. One idle sender watches the clock for a channel's lines.
+    - Senders wake in a chain. A submitter calls ``_wake_thread()`` once, and a woken sender that takes a message calls
+      it again before it sends. The chain stops once every line is empty or waits for a limit.
     - The limiter decides how many senders a provider or priority may occupy. The pool only caps their sum.
     - A channel queues messages only once it has a sender, and keeps its last sender until shutdown. Its queue therefore
       drains even if the system refuses further threads, and a channel with one thread always uses the same one.
@@ -211,6 +223,7 @@ class DeliveryThreadPool:
     def is_overfilled(self, delivery: DeliveryPipeline, priority: Priority) -> bool:
         """Return whether ``submit()`` has stopped waiting for room at this priority, and there still is none."""
         channel = self._channels.get(id(delivery))
+        # The usual answer needs no lock. A positive one is checked again under it.
         if channel is None or priority not in channel.overfilled:
             return False
         with self._lock:
@@ -249,6 +262,7 @@ class DeliveryThreadPool:
             try:
                 thread.start()
             except RuntimeError:
+                # The system refused a thread, and the batch cannot finish without these outcomes.
                 self._refuse_messages(delivery, rest)
                 return
             if not delivery.database.is_stalled:
@@ -260,6 +274,7 @@ class DeliveryThreadPool:
             for message in self._get_channel(delivery).queue.list_limited(time.monotonic()):
                 if message.batch is batch:
                     _report_deferred([message], "limit_reached")
+                    # The batch counts outcomes, so a second one could finish it while other messages are running.
                     message.batch = None
 
     def list_claims(self, delivery: DeliveryPipeline) -> list[Claim]:
@@ -291,6 +306,7 @@ class DeliveryThreadPool:
         with self._lock:
             self._stopping = True
             channels = list(self._channels.values())
+        # End these waits first, because returning the queued messages can block on the database.
         for channel in channels:
             if throttled_calls := channel.pipeline.dispatch.throttled_calls:
                 throttled_calls.shutdown()
@@ -343,6 +359,7 @@ class DeliveryThreadPool:
                 extra = {"channel": channel.pipeline.channel.outbox.name, "threads": channel.thread_count}
                 _log.error("thread_start_failed", extra=extra)
             return False
+        # The new thread begins by taking the lock, so it cannot act before it is counted.
         self._workers[worker] = thread
         channel.thread_count += 1
         channel.waking_count += 1
@@ -361,6 +378,7 @@ class DeliveryThreadPool:
         with self._lock:
             channel.waking_count -= 1
         while True:
+            # A reserved message may already be claimed, so it is delivered even during a shutdown.
             message = worker.next_message
             if message is None:
                 message = self._wait_for_message(worker)
@@ -387,11 +405,13 @@ class DeliveryThreadPool:
         pipeline, job = message.pipeline, message.job
         fallback = Outcome("unknown", "not_recorded")
         failure = None
+        # An isolated delivery ends in _wait_for_message(), which a thread with a next message would skip.
         if not job.is_isolated:
             job.reserve_next_job = partial(self._reserve_next_job, worker)
         try:
             pipeline.run_job(job)
             if job.needs_isolation and self._queue_for_isolation(worker.channel, message):
+                # The batch gets its outcome from the isolated delivery.
                 return
             if job.is_postponed:
                 fallback = Outcome("deferred", "locked")
@@ -415,6 +435,7 @@ class DeliveryThreadPool:
             if job.slot:
                 self._offer_slot(job.slot, worker)
         worker.channel.failure = failure
+        # This comes after the successors have joined the batch, or it could finish without them.
         if message.batch:
             message.batch.record(job.id, job.outcome or fallback)
 
@@ -431,12 +452,15 @@ class DeliveryThreadPool:
                         self._wake_thread(channel)
                     return message
                 if self._is_isolating_poison_messages():
+                    # The schedule depends on the time and on other channels' threads, and notifies nobody.
                     channel.wait_while_idle(worker.wakeup, _ISOLATION_POLL_SECONDS)
                 elif channel.needs_thread():
+                    # A line waits for a limit, and no other thread will wake in time to try it again.
                     channel.wait_until_ready(worker.wakeup)
                 elif time.monotonic() < ends_at:
                     channel.wait_while_idle(worker.wakeup, ends_at - time.monotonic())
                 elif channel.thread_count == 1:
+                    # The last thread stays, because the system may refuse to start another.
                     channel.wait_while_idle(worker.wakeup, None)
                 else:
                     break
@@ -467,10 +491,12 @@ class DeliveryThreadPool:
     def _reserve_next_job(self, worker: _Worker) -> DeliveryJob | None:
         """Give a worker its next message and return that message's job, if it can start now."""
         with self._lock:
+            # Isolation waits for the busy threads to become idle, so they must stop taking messages this way.
             if self._stopping or self._is_isolating_poison_messages():
                 return None
             now = time.monotonic()
             head = worker.channel.queue.peek(now, after=worker.message)
+            # Looking up a lane takes a query, which would delay recording the acceptance.
             if head is None or head.lane is UNKNOWN_LANE:
                 return None
             worker.channel.pop_message(head, now)
@@ -491,27 +517,34 @@ class DeliveryThreadPool:
                 _report_deferred([each], "provider_held")
             else:
                 waiting.append(each)
+        # This thread looks at the queue next, and continues the chain itself.
         self._queue_or_refuse(message.pipeline, waiting, wakes_thread=False)
 
     def _reserve_slot(self, message: QueuedMessage, worker: _Worker) -> bool:
         """Give a message a slot if its lane needs one. Return False if it has to wait, and is back in the queue."""
         pipeline, job, channel = message.pipeline, message.job, worker.channel
         limiter = pipeline.dispatch.limiter
+        # A message from _reserve_next_job() passes here a second time, and must not take a second slot.
         if job.slot or job.claim or message.lane is None:
             return True
         try:
             if job.is_isolated:
+                # Other deliveries were drained for this one, so a brief wait is better than losing its turn.
                 job.slot = limiter.wait_for_reservation(message.lane)
             else:
                 job.slot = limiter.reserve_slot(message.lane, message.priority)
         except BusyError as busy:
+            # A message that is taken from a line runs beside others, so a suspect must be isolated anew.
             job.is_isolated = False
             with self._lock:
+                # shutdown() empties the queue only once, and may have done so while the limiter was being asked.
                 is_stopping = self._stopping
                 if not is_stopping:
                     overflow = channel.queue.put_back(message, busy, time.monotonic())
                     if overflow:
+                        # Parking is a database write. It must not hold the lock, or delay recording an acceptance.
                         worker.overflow.append((overflow, message.lane))
+                    # The line now takes no room in the queue, and needs a thread to watch for its next try.
                     channel.not_full.notify_all()
                     self._wake_thread(channel)
             if is_stopping:
@@ -520,6 +553,7 @@ class DeliveryThreadPool:
         except Exception as error:  # noqa: BLE001 - the previous message may still have to be recorded
             # The message meets its limits after the claim instead.
             _log.error("worker_thread_failed", extra=describe_exception(error))
+        # Continue the chain. A thread that is reserving its next message was not woken, and is no part of it.
         if message is worker.message:
             with self._lock:
                 self._wake_thread(channel)
@@ -531,6 +565,7 @@ class DeliveryThreadPool:
         if not taken or taken.provider != freed.provider or taken.limits != freed.limits:
             with self._lock:
                 worker.channel.queue.retry_now(freed)
+                # A thread without a next message is about to look at the queue itself.
                 if worker.next_message:
                     self._wake_thread(worker.channel)
         if not taken or taken.provider != freed.provider:

@@ -1,4 +1,10 @@
-"""Collects a process's observations of a provider, and merges them into the learned limit that all workers share."""
+"""Collects a process's observations of a provider, and merges them into the learned limit that all workers share.
+
+The sender threads do the reporting. ``_report_lock`` allows one report at a time, and is held during the call to the
+store. ``_feedback_lock`` guards the unreported observations and is never held during I/O, so other threads can add to
+them meanwhile. A thread that needs both takes ``_report_lock`` first. The estimate is immutable, and is read without a
+lock.
+"""
 
 from __future__ import annotations
 
@@ -68,6 +74,7 @@ class LimitLearner:
 
     def record_acceptance(self, started_at: float) -> None:
         """Note that the provider accepted a send that began at the monotonic time ``started_at``."""
+        # The first refusal may be being reported, and the sends that succeed meanwhile count towards its limit.
         if self._estimate is None and not self._report_lock.locked():
             return
         with self._feedback_lock:
@@ -84,6 +91,7 @@ class LimitLearner:
 
     def record_refusal(self, started_at: float, pause_seconds: float, recently_accepted: float) -> None:
         """Lower the limit for all workers. If there is none yet, it starts at ``recently_accepted``."""
+        # Unlike an acceptance, a refusal waits for the lock, so that it is applied before this thread sends again.
         with self._report_lock:
             with self._feedback_lock:
                 feedback = self._feedback._replace(refused=1, pause_seconds=pause_seconds)
@@ -97,6 +105,7 @@ class LimitLearner:
             self._report()
 
     def _report_if_due(self) -> None:
+        # If another thread is reporting, the observations can wait for the next report.
         if time.monotonic() - self._reported_at >= _REPORT_SECONDS and self._report_lock.acquire(blocking=False):
             try:
                 self._report()

@@ -37,6 +37,7 @@ class LimitShareCalculator:
                 with suppress(DatabaseUnavailableError), self._database.connection() as connection:
                     self._workers = read_worker_details(connection, fresh_seconds=HEARTBEAT_TIMEOUT_SECONDS)
                     self._shares = {}
+                # This also follows a failure, or each waiting thread would try the database in turn.
                 self._refresh_at = time.monotonic() + _REFRESH_SECONDS
             if self._workers is None:
                 return _MINIMAL_SHARE

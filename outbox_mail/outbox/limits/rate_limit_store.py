@@ -140,6 +140,7 @@ class LocalRateLimitStore:
         """
         if not applied_limits and provider not in self._paused_until:
             return SlotRequestResult(True, 0.0)
+        # Looking up a share may query PostgreSQL, so it happens outside the lock.
         shares = {limit.key: self._get_share(limit) for limit in applied_limits}
         with self._lock:
             now = time.monotonic()
@@ -162,6 +163,7 @@ class LocalRateLimitStore:
                         send_at, slowest = slot_at, limit
             if send_at - now > timeout_seconds:
                 return SlotRequestResult(False, send_at - now, slowest)
+            # Nothing is stored until here, so a request that one limit denies uses up no other.
             self._free_at.update(new_free_at)
             self._in_flight.update(limit.key for limit in applied_limits if limit.concurrency)
             return SlotRequestResult(True, send_at - now, slowest)

@@ -1,7 +1,30 @@
 """Enforces the configured rate and concurrency limits, and those that it learns from the providers' refusals.
 
-A worker reserves a slot before it claims a message, so a message that must wait stays PENDING and occupies no thread.
-Claiming and rendering take a varying time, so the rate is checked once more just before the send.
+``docs/reference/glossary.md`` defines *lane*, *line* and *slot*. A message normally meets the limiter twice:
+
+1. ``reserve_slot()`` runs before the claim and does not wait, so a message without a slot stays PENDING and occupies no
+   thread.
+2. ``acquire_slot()`` surrounds the send. Claiming and rendering take a varying time, so it checks the rate again, under
+   a separate key. It applies all limits to a message that reserved nothing, or that has failed over.
+
+Threads
+    A channel's sender threads share one limiter, which starts no thread of its own. Thread and connection limits belong
+    to the process. Rates, concurrency and pauses are kept by the store: ``rate_limit_store.py`` in memory, or
+    ``tasks/rate_limit_store.py`` in Redis.
+
+Locks
+    ``_lock`` guards changes to the thread counts, connection limits, acceptance counts and ``_learners``. It is never
+    held while sleeping, or while calling the store, which may do I/O. Providers are never removed from the limiter's
+    dicts, so a thread can test for one and then read it without the lock. A ``Slot`` needs no lock, because only the
+    thread that reserved it changes it.
+
+Invariants
+    - The store grants all limits of a request or none, so a denied request uses up nothing.
+    - A ``Slot`` counts as one of its provider's threads until it is released. Releasing it again does nothing, so the
+      pipeline can release it however the job ended.
+    - A message counts once against each concurrency limit, although it is checked twice.
+    - A slot that is released unused, for example after a failed claim, gives its rate back.
+    - A learned limit applies in addition to the configured ones, so it can never raise them.
 """
 
 from __future__ import annotations
@@ -159,8 +182,10 @@ class RateLimiter:
         """
         limits = self._find_limits(provider, domains, priority)
         if reserved and reserved.provider != provider:
+            # The message is going to another provider, so other messages can have this slot meanwhile.
             self.release_slot(reserved)
         elif reserved and limits and not reserved.is_released:
+            # Under a concurrency of 1, the message would otherwise wait for its own slot.
             limits = _remove_reserved_concurrency(limits, reserved)
         token = self._make_token() if limits else ""
         # A thread that has given up its slot counts against the fallback, or a hung fallback could take all threads.
@@ -275,6 +300,7 @@ class RateLimiter:
         self, provider: str, limits: Sequence[AppliedLimit], token: str, timeout_seconds: float
     ) -> SlotRequestResult:
         result = self._store.acquire(provider, limits, token, timeout_seconds=timeout_seconds)
+        # A wait that no limit causes is a pause, which another worker may have stored.
         if result.wait_seconds and result.gate is None:
             self._pause_ends_at[provider] = time.monotonic() + result.wait_seconds
         if result.gate and result.gate.is_learned:
@@ -300,6 +326,7 @@ class RateLimiter:
         try:
             result = self._request_slot(provider, limits, token, lead_seconds)
         finally:
+            # reserve_slot() has counted the thread, and without a slot nothing else would undo that.
             if not (result and result.taken):
                 self._remove_thread(provider)
         if not result.taken:
@@ -328,9 +355,11 @@ class RateLimiter:
             left = max(0.0, until - time.monotonic())
             result = self._request_slot(provider, limits, token, left)
             if result.taken:
+                # The store has booked a send time for this message, so there is no need to ask again.
                 if result.wait_seconds > 0:
                     time.sleep(result.wait_seconds)
                 return
+            # A denial with a known wait exceeds the timeout. Only a concurrency slot is worth polling for.
             if result.wait_seconds or not left:
                 raise _make_busy_error(provider, result)
             time.sleep(min(left, POLL_SECONDS))
@@ -343,6 +372,7 @@ class RateLimiter:
             time.sleep(seconds)
 
     def _make_token(self) -> str:
+        # A forked process inherits the prefix and the counter, so the pid keeps its tokens distinct.
         return f"{self._token_prefix}:{os.getpid()}:{next(self._token_numbers)}"
 
 

@@ -70,6 +70,7 @@ class ThrottledCalls:
         latest_at = call.started_at + allowed_seconds * share
         # Such a call cannot start again, so ending it would fail its message with an unknown outcome.
         must_finish = call.at_most_once and request.follows_write
+        # Checking and joining are one step, or two calls could both take the last thread that may wait.
         with self._lock:
             if repeat_at > latest_at or not (must_finish or self._may_keep_thread(call, request)):
                 return False
