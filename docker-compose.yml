@@ -15,15 +15,103 @@ x-environment: &environment
   OUTBOX_MAIL_SENTRY_DSN:
   OUTBOX_MAIL_SENTRY_DSN_FILE:
 
-# Each service below takes the first URL that is set: its own (RELAY_DATABASE_URL), the shared one from a file or from
-# .env, or the bundled server's. Compose cannot unset a variable conditionally, so a URL that is in a file is set to
-# the path of that file, which outbox-mail treats as unset.
 x-database: &database
   OUTBOX_MAIL_DATABASE_URL_FILE:
 x-broker: &broker
   OUTBOX_MAIL_BROKER_URL_FILE:
   OUTBOX_MAIL_BROKER_SENTINEL_PASSWORD:
   OUTBOX_MAIL_BROKER_SENTINEL_PASSWORD_FILE:
+
+# The database and broker URLs of each service. A value lists its sources from top to bottom, and the first one that
+# is not empty is used:
+#
+# 1. The service's own URL, such as RELAY_DATABASE_URL.
+# 2. The file that holds the shared URL. Compose cannot unset a variable conditionally, so the URL is set to the path
+#    of that file, which outbox-mail treats as unset.
+# 3. The shared URL.
+# 4. The bundled server. The service logs in as its own user if .env has a password for it, and otherwise as the owner
+#    of the tables or the default Redis user.
+#
+# ${A:-b} is A, or b if A is empty. ${A:+b} is b, or nothing if A is empty. A backslash joins two lines without a space.
+#
+# An entry point cannot make this choice. The container would receive the passwords of the sources that it does not
+# use, and neither health checks nor `docker compose exec` run the entry point.
+x-urls:
+  migrate: &migrate-urls
+    OUTBOX_MAIL_DATABASE_URL:
+      "${OUTBOX_MAIL_DATABASE_URL_FILE:-\
+       ${OUTBOX_MAIL_DATABASE_URL:-\
+       postgresql://outbox:$POSTGRES_PASSWORD@postgres:5432/outbox}}"
+    # For outbox-mail doctor.
+    OUTBOX_MAIL_BROKER_URL:
+      "${DOCTOR_BROKER_URL:-\
+       ${OUTBOX_MAIL_BROKER_URL_FILE:-\
+       ${OUTBOX_MAIL_BROKER_URL:-\
+       redis://${DOCTOR_REDIS_PASSWORD:+doctor}:${DOCTOR_REDIS_PASSWORD:-$REDIS_PASSWORD}@redis:6379/0}}}"
+
+  relay: &relay-urls
+    OUTBOX_MAIL_DATABASE_URL:
+      "${RELAY_DATABASE_URL:-\
+       ${OUTBOX_MAIL_DATABASE_URL_FILE:-\
+       ${OUTBOX_MAIL_DATABASE_URL:-\
+       postgresql://outbox${RELAY_DATABASE_PASSWORD:+_relay}:${RELAY_DATABASE_PASSWORD:-$POSTGRES_PASSWORD}\
+         @postgres:5432/outbox}}}"
+    OUTBOX_MAIL_BROKER_URL:
+      "${RELAY_BROKER_URL:-\
+       ${OUTBOX_MAIL_BROKER_URL_FILE:-\
+       ${OUTBOX_MAIL_BROKER_URL:-\
+       redis://${RELAY_REDIS_PASSWORD:+relay}:${RELAY_REDIS_PASSWORD:-$REDIS_PASSWORD}@redis:6379/0}}}"
+
+  worker: &worker-urls
+    OUTBOX_MAIL_DATABASE_URL:
+      "${WORKER_DATABASE_URL:-\
+       ${OUTBOX_MAIL_DATABASE_URL_FILE:-\
+       ${OUTBOX_MAIL_DATABASE_URL:-\
+       postgresql://outbox${WORKER_DATABASE_PASSWORD:+_worker}:${WORKER_DATABASE_PASSWORD:-$POSTGRES_PASSWORD}\
+         @postgres:5432/outbox}}}"
+    OUTBOX_MAIL_BROKER_URL:
+      "${WORKER_BROKER_URL:-\
+       ${OUTBOX_MAIL_BROKER_URL_FILE:-\
+       ${OUTBOX_MAIL_BROKER_URL:-\
+       redis://${WORKER_REDIS_PASSWORD:+worker}:${WORKER_REDIS_PASSWORD:-$REDIS_PASSWORD}@redis:6379/0}}}"
+
+  beat: &beat-urls
+    OUTBOX_MAIL_DATABASE_URL:
+      "${BEAT_DATABASE_URL:-\
+       ${OUTBOX_MAIL_DATABASE_URL_FILE:-\
+       ${OUTBOX_MAIL_DATABASE_URL:-\
+       postgresql://outbox${BEAT_DATABASE_PASSWORD:+_beat}:${BEAT_DATABASE_PASSWORD:-$POSTGRES_PASSWORD}\
+         @postgres:5432/outbox}}}"
+    OUTBOX_MAIL_BROKER_URL:
+      "${BEAT_BROKER_URL:-\
+       ${OUTBOX_MAIL_BROKER_URL_FILE:-\
+       ${OUTBOX_MAIL_BROKER_URL:-\
+       redis://${BEAT_REDIS_PASSWORD:+beat}:${BEAT_REDIS_PASSWORD:-$REDIS_PASSWORD}@redis:6379/0}}}"
+
+  flower: &flower-urls
+    # The setting is required, but Flower never connects to the database.
+    OUTBOX_MAIL_DATABASE_URL: postgresql:///unused
+    OUTBOX_MAIL_BROKER_URL:
+      "${FLOWER_BROKER_URL:-\
+       ${OUTBOX_MAIL_BROKER_URL_FILE:-\
+       ${OUTBOX_MAIL_BROKER_URL:-\
+       redis://${FLOWER_REDIS_PASSWORD:+flower}:${FLOWER_REDIS_PASSWORD:-$REDIS_PASSWORD}@redis:6379/0}}}"
+
+  api: &api-urls
+    OUTBOX_MAIL_DATABASE_URL:
+      "${API_DATABASE_URL:-\
+       ${OUTBOX_MAIL_DATABASE_URL_FILE:-\
+       ${OUTBOX_MAIL_DATABASE_URL:-\
+       postgresql://outbox${API_DATABASE_PASSWORD:+_api}:${API_DATABASE_PASSWORD:-$POSTGRES_PASSWORD}\
+         @postgres:5432/outbox}}}"
+
+  console: &console-urls
+    OUTBOX_MAIL_DATABASE_URL:
+      "${CONSOLE_DATABASE_URL:-\
+       ${OUTBOX_MAIL_DATABASE_URL_FILE:-\
+       ${OUTBOX_MAIL_DATABASE_URL:-\
+       postgresql://outbox${CONSOLE_DATABASE_PASSWORD:+_console}:${CONSOLE_DATABASE_PASSWORD:-$POSTGRES_PASSWORD}\
+         @postgres:5432/outbox}}}"
 
 # Fail if the file is missing. By default, Docker would create a directory in its place.
 x-file: &file {type: bind, read_only: true, bind: {create_host_path: false}}
@@ -33,33 +121,41 @@ x-mounts:
   - &attachments ${ATTACHMENTS_FOLDER:-./attachments}:/attachments:ro
   - &settings ${SETTINGS_FOLDER:-./settings}:/settings:ro
   # Only workers mount all of /secrets. Other services get single files, or /dev/null if the variable is unset.
+  # Compose cannot remove a prefix, so the source of /secrets/key is written as ./secrets/../secrets/key.
   - &database-file
     <<: *file
-    source: ${OUTBOX_MAIL_DATABASE_URL_FILE:+${SECRETS_FOLDER:-./secrets}/..}${OUTBOX_MAIL_DATABASE_URL_FILE:-/dev/null}
+    source: "${OUTBOX_MAIL_DATABASE_URL_FILE:+${SECRETS_FOLDER:-./secrets}/..}\
+      ${OUTBOX_MAIL_DATABASE_URL_FILE:-/dev/null}"
     target: ${OUTBOX_MAIL_DATABASE_URL_FILE:-/run/unset/database}
   - &broker-file
     <<: *file
-    source: ${OUTBOX_MAIL_BROKER_URL_FILE:+${SECRETS_FOLDER:-./secrets}/..}${OUTBOX_MAIL_BROKER_URL_FILE:-/dev/null}
+    source: "${OUTBOX_MAIL_BROKER_URL_FILE:+${SECRETS_FOLDER:-./secrets}/..}\
+      ${OUTBOX_MAIL_BROKER_URL_FILE:-/dev/null}"
     target: ${OUTBOX_MAIL_BROKER_URL_FILE:-/run/unset/broker}
   - &sentinel-file
     <<: *file
-    source: ${OUTBOX_MAIL_BROKER_SENTINEL_PASSWORD_FILE:+${SECRETS_FOLDER:-./secrets}/..}${OUTBOX_MAIL_BROKER_SENTINEL_PASSWORD_FILE:-/dev/null}
+    source: "${OUTBOX_MAIL_BROKER_SENTINEL_PASSWORD_FILE:+${SECRETS_FOLDER:-./secrets}/..}\
+      ${OUTBOX_MAIL_BROKER_SENTINEL_PASSWORD_FILE:-/dev/null}"
     target: ${OUTBOX_MAIL_BROKER_SENTINEL_PASSWORD_FILE:-/run/unset/sentinel}
   - &sentry-file
     <<: *file
-    source: ${OUTBOX_MAIL_SENTRY_DSN_FILE:+${SECRETS_FOLDER:-./secrets}/..}${OUTBOX_MAIL_SENTRY_DSN_FILE:-/dev/null}
+    source: "${OUTBOX_MAIL_SENTRY_DSN_FILE:+${SECRETS_FOLDER:-./secrets}/..}\
+      ${OUTBOX_MAIL_SENTRY_DSN_FILE:-/dev/null}"
     target: ${OUTBOX_MAIL_SENTRY_DSN_FILE:-/run/unset/sentry}
   - &keys-file
     <<: *file
-    source: ${OUTBOX_MAIL_PARAMETER_KEYS_FILE:+${SECRETS_FOLDER:-./secrets}/..}${OUTBOX_MAIL_PARAMETER_KEYS_FILE:-/dev/null}
+    source: "${OUTBOX_MAIL_PARAMETER_KEYS_FILE:+${SECRETS_FOLDER:-./secrets}/..}\
+      ${OUTBOX_MAIL_PARAMETER_KEYS_FILE:-/dev/null}"
     target: ${OUTBOX_MAIL_PARAMETER_KEYS_FILE:-/run/unset/keys}
   - &feedback-file
     <<: *file
-    source: ${OUTBOX_MAIL_FEEDBACK_SECRETS_FILE:+${SECRETS_FOLDER:-./secrets}/..}${OUTBOX_MAIL_FEEDBACK_SECRETS_FILE:-/dev/null}
+    source: "${OUTBOX_MAIL_FEEDBACK_SECRETS_FILE:+${SECRETS_FOLDER:-./secrets}/..}\
+      ${OUTBOX_MAIL_FEEDBACK_SECRETS_FILE:-/dev/null}"
     target: ${OUTBOX_MAIL_FEEDBACK_SECRETS_FILE:-/run/unset/feedback}
   - &password-file
     <<: *file
-    source: ${OUTBOX_MAIL_CONSOLE_PASSWORD_FILE:+${SECRETS_FOLDER:-./secrets}/..}${OUTBOX_MAIL_CONSOLE_PASSWORD_FILE:-/dev/null}
+    source: "${OUTBOX_MAIL_CONSOLE_PASSWORD_FILE:+${SECRETS_FOLDER:-./secrets}/..}\
+      ${OUTBOX_MAIL_CONSOLE_PASSWORD_FILE:-/dev/null}"
     target: ${OUTBOX_MAIL_CONSOLE_PASSWORD_FILE:-/run/unset/password}
 
 # The files in docker/ list the variables to copy from .env. Store credentials are copied only if a store is configured.
@@ -160,10 +256,7 @@ services:
     command: [outbox-mail, migrate]
     env_file: *env-files-with-stores
     environment:
-      <<: [*environment, *database, *broker]
-      OUTBOX_MAIL_DATABASE_URL: ${OUTBOX_MAIL_DATABASE_URL_FILE:-${OUTBOX_MAIL_DATABASE_URL:-postgresql://outbox:$POSTGRES_PASSWORD@postgres:5432/outbox}}
-      # For outbox-mail doctor.
-      OUTBOX_MAIL_BROKER_URL: ${DOCTOR_BROKER_URL:-${OUTBOX_MAIL_BROKER_URL_FILE:-${OUTBOX_MAIL_BROKER_URL:-redis://${DOCTOR_REDIS_PASSWORD:+doctor}:${DOCTOR_REDIS_PASSWORD:-$REDIS_PASSWORD}@redis:6379/0}}}
+      <<: [*environment, *database, *broker, *migrate-urls]
     restart: "no"
     healthcheck: {disable: true}
     depends_on:
@@ -212,9 +305,7 @@ services:
     command: [python, -m, outbox_mail.service.relay]
     deploy: {replicas: 2}
     environment:
-      <<: [*environment, *database, *broker]
-      OUTBOX_MAIL_DATABASE_URL: ${RELAY_DATABASE_URL:-${OUTBOX_MAIL_DATABASE_URL_FILE:-${OUTBOX_MAIL_DATABASE_URL:-postgresql://outbox${RELAY_DATABASE_PASSWORD:+_relay}:${RELAY_DATABASE_PASSWORD:-$POSTGRES_PASSWORD}@postgres:5432/outbox}}}
-      OUTBOX_MAIL_BROKER_URL: ${RELAY_BROKER_URL:-${OUTBOX_MAIL_BROKER_URL_FILE:-${OUTBOX_MAIL_BROKER_URL:-redis://${RELAY_REDIS_PASSWORD:+relay}:${RELAY_REDIS_PASSWORD:-$REDIS_PASSWORD}@redis:6379/0}}}
+      <<: [*environment, *database, *broker, *relay-urls]
       OUTBOX_MAIL_RELAY_METRICS_PORT: ${OUTBOX_MAIL_RELAY_METRICS_PORT:-9101}
     expose: ["9101"]
     stop_grace_period: 30s
@@ -227,9 +318,7 @@ services:
     # All of .env, because providers and destinations can use any variable. A misspelt setting stops the worker.
     env_file: [{path: .env, required: false}, docker/settings.env, docker/runtime.env, *shared, docker/worker.env]
     environment:
-      <<: [*environment, *database, *broker]
-      OUTBOX_MAIL_DATABASE_URL: ${WORKER_DATABASE_URL:-${OUTBOX_MAIL_DATABASE_URL_FILE:-${OUTBOX_MAIL_DATABASE_URL:-postgresql://outbox${WORKER_DATABASE_PASSWORD:+_worker}:${WORKER_DATABASE_PASSWORD:-$POSTGRES_PASSWORD}@postgres:5432/outbox}}}
-      OUTBOX_MAIL_BROKER_URL: ${WORKER_BROKER_URL:-${OUTBOX_MAIL_BROKER_URL_FILE:-${OUTBOX_MAIL_BROKER_URL:-redis://${WORKER_REDIS_PASSWORD:+worker}:${WORKER_REDIS_PASSWORD:-$REDIS_PASSWORD}@redis:6379/0}}}
+      <<: [*environment, *database, *broker, *worker-urls]
       OUTBOX_MAIL_PROVIDER_URL:
       OUTBOX_MAIL_PROVIDER_URL_FILE:
       OUTBOX_MAIL_PROVIDERS:
@@ -255,9 +344,7 @@ services:
     <<: *service
     command: [celery, -A, outbox_mail.service.tasks, beat, --loglevel=INFO]
     environment:
-      <<: [*environment, *database, *broker]
-      OUTBOX_MAIL_DATABASE_URL: ${BEAT_DATABASE_URL:-${OUTBOX_MAIL_DATABASE_URL_FILE:-${OUTBOX_MAIL_DATABASE_URL:-postgresql://outbox${BEAT_DATABASE_PASSWORD:+_beat}:${BEAT_DATABASE_PASSWORD:-$POSTGRES_PASSWORD}@postgres:5432/outbox}}}
-      OUTBOX_MAIL_BROKER_URL: ${BEAT_BROKER_URL:-${OUTBOX_MAIL_BROKER_URL_FILE:-${OUTBOX_MAIL_BROKER_URL:-redis://${BEAT_REDIS_PASSWORD:+beat}:${BEAT_REDIS_PASSWORD:-$REDIS_PASSWORD}@redis:6379/0}}}
+      <<: [*environment, *database, *broker, *beat-urls]
       OUTBOX_MAIL_BEAT_METRICS_PORT: ${OUTBOX_MAIL_BEAT_METRICS_PORT:-9104}
     healthcheck: {<<: *health, test: [CMD, healthcheck, beat]}
     depends_on: *after-migration
@@ -267,10 +354,7 @@ services:
     command: [celery, -A, outbox_mail.service.tasks, flower]
     env_file: [docker/settings.env, docker/runtime.env, *shared, docker/flower.env]
     environment:
-      <<: [*environment, *broker]
-      # The setting is required, but Flower never connects to the database.
-      OUTBOX_MAIL_DATABASE_URL: postgresql:///unused
-      OUTBOX_MAIL_BROKER_URL: ${FLOWER_BROKER_URL:-${OUTBOX_MAIL_BROKER_URL_FILE:-${OUTBOX_MAIL_BROKER_URL:-redis://${FLOWER_REDIS_PASSWORD:+flower}:${FLOWER_REDIS_PASSWORD:-$REDIS_PASSWORD}@redis:6379/0}}}
+      <<: [*environment, *broker, *flower-urls]
       FLOWER_ADDRESS: 0.0.0.0
       FLOWER_PORT: "5555"
       FLOWER_BASIC_AUTH: ${FLOWER_BASIC_AUTH:-outbox:${FLOWER_PASSWORD:?run docker/init, or set it in .env}}
@@ -286,8 +370,7 @@ services:
     command: [outbox-mail, api, --host=0.0.0.0]
     env_file: *env-files-with-stores
     environment:
-      <<: [*environment, *database]
-      OUTBOX_MAIL_DATABASE_URL: ${API_DATABASE_URL:-${OUTBOX_MAIL_DATABASE_URL_FILE:-${OUTBOX_MAIL_DATABASE_URL:-postgresql://outbox${API_DATABASE_PASSWORD:+_api}:${API_DATABASE_PASSWORD:-$POSTGRES_PASSWORD}@postgres:5432/outbox}}}
+      <<: [*environment, *database, *api-urls]
       OUTBOX_MAIL_PARAMETER_KEYS:
       OUTBOX_MAIL_PARAMETER_KEYS_FILE:
       OUTBOX_MAIL_FEEDBACK_SECRETS:
@@ -318,8 +401,7 @@ services:
     command: [outbox-mail, console, --host=0.0.0.0]
     env_file: *env-files-with-stores
     environment:
-      <<: [*environment, *database]
-      OUTBOX_MAIL_DATABASE_URL: ${CONSOLE_DATABASE_URL:-${OUTBOX_MAIL_DATABASE_URL_FILE:-${OUTBOX_MAIL_DATABASE_URL:-postgresql://outbox${CONSOLE_DATABASE_PASSWORD:+_console}:${CONSOLE_DATABASE_PASSWORD:-$POSTGRES_PASSWORD}@postgres:5432/outbox}}}
+      <<: [*environment, *database, *console-urls]
       OUTBOX_MAIL_CONSOLE_USERS: ${OUTBOX_MAIL_CONSOLE_USERS-/users.toml}
       OUTBOX_MAIL_CONSOLE_PASSWORD:
       OUTBOX_MAIL_CONSOLE_PASSWORD_FILE:

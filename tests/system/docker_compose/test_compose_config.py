@@ -143,6 +143,48 @@ def test_each_service_can_have_its_own_urls(project: ComposeProject) -> None:
 
 
 @pytest.mark.parametrize(
+    ("setting", "password", "owner_password", "bundled_url"),
+    [
+        ("DATABASE_URL", "DATABASE_PASSWORD", "POSTGRES_PASSWORD", "postgresql://outbox_{}:{}@postgres:5432/outbox"),
+        ("BROKER_URL", "REDIS_PASSWORD", "REDIS_PASSWORD", "redis://{}:{}@redis:6379/0"),
+    ],
+    ids=["database", "broker"],
+)
+def test_first_url_source_is_used_and_hides_the_other_passwords(
+    project: ComposeProject, setting: str, password: str, owner_password: str, bundled_url: str
+) -> None:
+    names, shared = RECIPIENTS[setting.lower()] - {"migrate"}, ENV_PREFIX + setting
+    passwords = {f"{name.upper()}_{password}": "own-password" for name in names}
+    own_urls = {f"{name.upper()}_{setting}": "own-url" for name in names}
+    # Each step adds to the same .env.
+    steps = [
+        (passwords | {owner_password: "owner-password"}, bundled_url, "owner-password"),
+        ({shared: "shared-url"}, "shared-url", "own-password"),
+        ({f"{shared}_FILE": "/secrets/url"}, "/secrets/url", "shared-url"),
+        (own_urls | dict.fromkeys(passwords, ""), "own-url", "owner-password"),
+    ]
+    for variables, url, hidden in steps:
+        services = project.resolve(**variables)
+        for name in names:
+            assert services[name]["environment"][shared] == url.format(name, "own-password")
+        assert not find_recipients(services, hidden) & names
+
+
+def test_override_file_replaces_a_url_only_through_environment(project: ComposeProject) -> None:
+    name = "OUTBOX_MAIL_DATABASE_URL"
+    (project.folder / "extra.env").write_text(f"{name}=overridden\n")
+    (project.folder / "docker-compose.override.yml").write_text(
+        "services:\n"
+        f"  relay:\n    environment:\n      {name}: overridden\n"
+        f"  api:\n    environment:\n      {name}: !reset null\n"
+        "  beat:\n    env_file: [extra.env]\n"
+    )
+    services = project.resolve()
+    assert find_recipients(services, "overridden") == {"relay"}
+    assert name not in services["api"]["environment"]
+
+
+@pytest.mark.parametrize(
     ("names", "stopped"),
     [
         ([], set()),
