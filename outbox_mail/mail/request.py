@@ -17,13 +17,13 @@ from outbox_mail.mail.attachments.pending_files import PendingFiles
 from outbox_mail.mail.attachments.reference import Attachment
 from outbox_mail.mail.headers.fields import validate_headers
 from outbox_mail.mail.message import ESSENTIAL_TAG
-from outbox_mail.mail.parameter_types.describe import describe_parameters
+from outbox_mail.mail.parameter_types.describe import describe_parameters, try_describe_plain_parameters
 from outbox_mail.mail.secrets.keys import SETTING, load_producer_keys
 from outbox_mail.mail.secrets.stored_parameters import encrypt_parameter_types, encrypt_parameters
 from outbox_mail.mail.sender_domains import get_producer_sender_domains
 from outbox_mail.mail.templates.names import PLAIN, build_locale_chain, is_template_name
 from outbox_mail.outbox.write.containers import Dataclass
-from outbox_mail.outbox.write.json_object import encode_json_object, make_strings_storable
+from outbox_mail.outbox.write.json_object import encode_json_object, make_strings_storable, try_encode_plain_data
 from outbox_mail.outbox.write.lazy_strings import convert_to_string, is_string_like
 from outbox_mail.outbox.write.options import DeliveryOptions, build_option_columns, validate_arguments
 from outbox_mail.outbox.write.pydantic_values import PydanticModel
@@ -73,11 +73,12 @@ def build_message_row(request: Mapping[str, Any], files: PendingFiles | None = N
     given = validate_arguments(request, _ARGUMENTS, ())
     row = build_email_option_columns(given)
     payload_field = "parameters"
+    types = None
     if given.keys().isdisjoint(_CONTENT):
         row["template"] = _validate_template(given.get("template"))
         row["parameters"] = "{}"
         if "parameters" in given:
-            row["parameters"] = _encode_parameters(given["parameters"])
+            row["parameters"], types = _encode_parameters(given["parameters"])
     else:
         content = _validate_plain_content(given)
         payload_field = max(content, key=lambda name: len(content[name]))
@@ -90,10 +91,10 @@ def build_message_row(request: Mapping[str, Any], files: PendingFiles | None = N
     _add_optional_columns(row, given, files)
     check_row_size(row, payload_field)
     # The limit applies to what the caller passed, so the types and the larger ciphertexts do not count.
-    if given.get("parameters"):
+    if types is None and given.get("parameters"):
         types = describe_parameters(given["parameters"])
-        if types:
-            row["parameter_types"] = encode_json(types)
+    if types:
+        row["parameter_types"] = encode_json(types)
     if "sensitive" in given:
         _encrypt_sensitive_parameters(row, given["sensitive"])
     return row
@@ -126,11 +127,15 @@ def build_email_option_columns(options: Mapping[str, Any]) -> Row:
     return build_option_columns(options, [ESSENTIAL_TAG] if essential else ())
 
 
-def _encode_parameters(parameters: object) -> str:
+def _encode_parameters(parameters: Any) -> tuple[str, dict[str, Any] | None]:
+    """Return the parameters as JSON, and their types unless those need a separate walk."""
     with suppress(InvalidRequestError):
-        return encode_json_object("parameters", parameters)
+        types = try_describe_plain_parameters(parameters)
+        if types is not None and (encoded := try_encode_plain_data("parameters", parameters)):
+            return encoded, types
+        return encode_json_object("parameters", parameters), None
     # Searching every string is slow, so customers' text is repaired only after a failure. Other errors recur here.
-    return encode_json_object("parameters", make_strings_storable("parameters", parameters))
+    return encode_json_object("parameters", make_strings_storable("parameters", parameters)), None
 
 
 def _encrypt_sensitive_parameters(row: Row, names: object) -> None:

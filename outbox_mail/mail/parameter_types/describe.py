@@ -6,9 +6,11 @@ import json
 from collections import deque
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from datetime import datetime, time
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
 from enum import Enum
 from typing import Any, Final
+from uuid import UUID
 
 from outbox_mail.errors import InvalidRequestError
 from outbox_mail.mail.parameter_types.scalars import describe_display_zone, describe_zone, get_type_name
@@ -16,15 +18,16 @@ from outbox_mail.mail.templates.data.traits import apply_traits, read_traits
 from outbox_mail.mail.templates.data.typed_values import VALUE_TYPES, unwrap_value, wrap_value
 from outbox_mail.outbox.write.caller_warnings import warn_caller
 from outbox_mail.outbox.write.containers import convert_key, unpack_value
-from outbox_mail.outbox.write.json_object import encode_json_object
+from outbox_mail.outbox.write.json_object import MAX_DEPTH, encode_json_object
 from outbox_mail.outbox.write.json_scalars import to_json_scalar
 from outbox_mail.outbox.write.pydantic_values import is_pydantic_model
-from outbox_mail.outbox.write.text_encoding import replace_unstorable_characters
+from outbox_mail.outbox.write.text_encoding import MAX_ROW_BYTES, replace_unstorable_characters
 
 _Shape = dict[str, Any]
 
 _JSON_SCALARS: Final = frozenset({str, int, float, bool, type(None)})
 _PLAIN_KEYS: Final = frozenset({str})
+_TEXT_SCALARS: Final = frozenset({Decimal, date, datetime, time, timedelta, UUID})
 
 
 def describe_parameters(parameters: Any) -> dict[str, Any]:
@@ -50,6 +53,20 @@ def describe_parameters(parameters: Any) -> dict[str, Any]:
         if entry:
             entries[name] = entry
     return entries
+
+
+def try_describe_plain_parameters(parameters: Any) -> dict[str, Any] | None:
+    """Check the size and depth of unvalidated parameters and describe them, in one walk.
+
+    The result is that of ``describe_parameters()``. It is None if the parameters are near a limit, need a warning, or
+    contain anything but dicts with string keys, lists, tuples and scalars.
+    """
+    if type(parameters) is not dict:
+        return None
+    try:
+        return _PlainDataDescriber().build_entries(parameters)
+    except Exception:  # noqa: BLE001 - an unvalidated value, such as a datetime with a custom tzinfo, can raise anything
+        return None  # encode_json_object() converts the parameters, or reports the first invalid value.
 
 
 def attach_values(converted: Any, original: Any, *, is_in_model: bool = False) -> Any:
@@ -137,15 +154,16 @@ def _dump_with_values(model: Any) -> Any:
 
 
 class _ShapeDescriber:
-    """Describes one parameter, and collects the microseconds that its stored text omits."""
+    """Describes one parameter at a time, and collects the microseconds that its stored text omits."""
 
     def __init__(self) -> None:
-        self.microseconds: Final[list[int]] = []
+        self.microseconds: list[int] = []
         self.has_safe_html = False
         self._is_reordered: Final[dict[tuple[str, ...], bool]] = {}
 
     def build_entry(self, value: Any) -> dict[str, Any]:
         """Return the shape and the microseconds of a value. The result is empty if JSONB keeps the value as it is."""
+        self.microseconds = []
         shape = self.describe(value)
         if shape is None:
             return {}
@@ -241,6 +259,82 @@ class _ShapeDescriber:
         if len(shapes) == 1:
             return {"items": shapes}
         return {"items": shapes, "indexes": indexes}
+
+
+class _NotPlainError(Exception):
+    """The parameters must be validated before they can be described."""
+
+
+class _PlainDataDescriber(_ShapeDescriber):
+    """Measures plain data while describing it, and gives up at the limits, so the data may be circular or huge."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._depth = 1
+        # Two for each value and one for each character, so that it covers the limits on both.
+        self._size = 0
+        # The length of a dict's keys and whether JSONB reorders them. The dicts in a list usually have the same keys.
+        self._key_details: Final[dict[tuple[str, ...], tuple[int, bool]]] = {}
+
+    def build_entries(self, parameters: dict[Any, Any]) -> dict[str, Any]:
+        """Return an entry for each parameter that JSONB would change."""
+        entries = {}
+        for name, value in parameters.items():
+            if type(name) is not str:
+                raise _NotPlainError
+            self._size += 2 + len(name)
+            if type(value) is str:
+                self._size += len(value)
+            elif type(value) not in _JSON_SCALARS and (entry := self.build_entry(value)):
+                entries[name] = entry
+        if self._size > MAX_ROW_BYTES or self.has_safe_html:
+            raise _NotPlainError
+        return entries
+
+    def describe(self, value: Any) -> _Shape | None:
+        """Return the shape of a value, and count its size."""
+        kind = type(value)
+        if kind is dict or kind is list or kind is tuple:
+            self._size += 2 * len(value)
+            if self._size > MAX_ROW_BYTES or self._depth >= MAX_DEPTH:
+                raise _NotPlainError
+            self._depth += 1
+            shape = self._describe_dictionary(value) if kind is dict else self._describe_list(value)
+            self._depth -= 1
+            return shape
+        if isinstance(value, str):
+            self._size += len(value)
+        elif kind not in _TEXT_SCALARS and kind not in _JSON_SCALARS:
+            raise _NotPlainError
+        if self._size > MAX_ROW_BYTES:
+            raise _NotPlainError
+        return super().describe(value)
+
+    def _describe_dictionary(self, value: dict[Any, Any]) -> _Shape | None:
+        shape: _Shape = {}
+        characters = 0
+        for key, member in value.items():
+            if type(key) is not str:
+                raise _NotPlainError
+            if type(member) is str:
+                characters += len(member)
+            elif type(member) not in _JSON_SCALARS and (member_shape := self.describe(member)):
+                shape.setdefault("members", {})[key] = member_shape
+        keys = tuple(value)
+        details = self._key_details.get(keys)
+        if details is None:
+            details = self._key_details[keys] = (sum(map(len, keys)), keys != _sort_as_jsonb(keys))
+        key_characters, is_reordered = details
+        self._size += characters + key_characters
+        if is_reordered:
+            shape["order"] = keys
+        return shape or None
+
+    def _describe_list(self, value: Sequence[Any]) -> _Shape | None:
+        if _JSON_SCALARS.issuperset(map(type, value)):
+            self._size += sum([len(item) for item in value if type(item) is str])
+            return None
+        return super()._describe_list(value)
 
 
 def _describe_keys(mapping: dict[Any, Any]) -> dict[str, Any]:

@@ -61,18 +61,29 @@ def encode_json_object(field: str, value: object, max_bytes: int = MAX_ROW_BYTES
         )
     # Check first: serializing a circular structure or a heavily repeated string could exhaust memory.
     if _is_within_max_depth(field, members, max_bytes):
-        try:
-            encoded = _strict_json(members)
-        except (TypeError, ValueError, OverflowError):
-            pass  # The slow path converts other containers, and reports the location of an unsupported value.
-        else:
-            # PostgreSQL cannot store NUL characters. Searching for a single character first is much faster.
-            if encoded and ("\\" not in encoded or "\\u0000" not in encoded):
-                # The encoder has rejected lone surrogates, and a character takes at most four bytes.
-                if 4 * len(encoded) <= max_bytes:
-                    return encoded
-                return _validate_encoded_size(field, encoded, max_bytes)
+        encoded = try_encode_plain_data(field, members, max_bytes)
+        if encoded is not None:
+            return encoded
+    # The slow path converts other containers, and reports the location of an unsupported value.
     return _validate_and_encode(field, convert_to_plain_data(field, members, max_bytes), max_bytes)
+
+
+def try_encode_plain_data(field: str, members: dict[str, Any], max_bytes: int = MAX_ROW_BYTES) -> str | None:
+    """Serialize a dict whose size and depth have been checked. Return None if it needs converting or is invalid.
+
+    Raises ``InvalidRequestError`` if the result exceeds ``max_bytes``.
+    """
+    try:
+        encoded = _strict_json(members)
+    except (TypeError, ValueError, OverflowError):
+        return None
+    # PostgreSQL cannot store NUL characters. Searching for a single character first is much faster.
+    if not encoded or ("\\" in encoded and "\\u0000" in encoded):
+        return None
+    # The encoder has rejected lone surrogates, and a character takes at most four bytes.
+    if 4 * len(encoded) <= max_bytes:
+        return encoded
+    return _validate_encoded_size(field, encoded, max_bytes)
 
 
 def _read_members(field: str, value: Any) -> Any:
