@@ -29,7 +29,7 @@ ifneq ($(shell cat .venv/.checkout 2>/dev/null),$(CURDIR))
 $(shell rm -f .venv/.installed-*)
 endif
 
-.PHONY: help demo check test slow alone nightly test-all coverage matrix release-check simulate soak bench lint platforms docs format lock clean
+.PHONY: help demo check test slow alone nightly test-all coverage matrix release-check simulate soak bench lint platforms docs sql format lock clean
 .DELETE_ON_ERROR:
 
 help:
@@ -49,6 +49,7 @@ help:
 	@echo 'make lint    run ruff, radon, mypy and the import contracts'
 	@echo 'make platforms  run mypy for macOS and Windows'
 	@echo 'make docs    build the manual in .state/docs and check its links'
+	@echo 'make sql     regenerate the schema and statements in docs/sql'
 	@echo 'make format  format the code and apply automatic ruff fixes'
 	@echo 'make lock    pin the packages for development and the image   ARGS="--upgrade" for the newest'
 	@echo 'make clean   remove .venv, .state and the caches'
@@ -140,6 +141,9 @@ platforms: .venv/.installed-dev
 docs: .venv/.installed-docs
 	@$(RUN) -m sphinx --quiet --fail-on-warning --fresh-env --conf-dir docs $(ARGS) . .state/docs
 	@echo 'Open .state/docs/index.html'
+
+sql: .venv/.installed-dev
+	@$(RUN) -m docs.generate_sql
 
 format: .venv/.installed-dev
 	@$(RUN) -m ruff check --fix-only --quiet .

@@ -2,6 +2,8 @@
 
 The queries never change a message's status, only ``published_at``, ``due_at`` and ``hold_id``. Every message that a
 poll selects is published, put on hold or expired, so the next poll does not scan it again.
+
+``docs/sql/`` has the poll of each channel in full, with comments. Run ``make sql`` after a change.
 """
 
 from __future__ import annotations

@@ -4,6 +4,8 @@ Apart from ``mail/cancel_function.py`` and ``events/replacement.py``, nothing el
 
 Each change, with its failure event, is a single statement, which commits unless the caller has opened a transaction.
 Timestamps come from the database's clock. If no row matches, the return value says so and no error is raised.
+
+``docs/sql/`` has the main statements in full, with the reason for each condition. Run ``make sql`` after a change.
 """
 
 from __future__ import annotations
@@ -480,6 +482,13 @@ def fail_expired_messages(
     return [Failed(*row) for row in connection.execute(_build_expire_sql(outbox, condition, emits=emits), parameters)]
 
 
+def _build_cancel_sql(outbox: Outbox) -> str:
+    unblock = ", blocks = false" if outbox.blocks else ""
+    return f"""UPDATE {outbox.table} m
+        SET {build_set_clause(status.CANCEL)}, error_code = 'cancelled', error_message = %(reason)s{unblock}
+        WHERE m.id = ANY (%(ids)s::uuid[]) AND {build_guard_sql(status.CANCEL)}"""
+
+
 def cancel(connection: Connection[Any], outbox: Outbox, id_: UUID, *, reason: str) -> bool:
     """Cancel a PENDING message by marking it FAILED with the code ``cancelled``. Return False if it is not PENDING."""
     return cancel_messages(connection, outbox, [id_], reason=reason) == 1
@@ -487,10 +496,7 @@ def cancel(connection: Connection[Any], outbox: Outbox, id_: UUID, *, reason: st
 
 def cancel_messages(connection: Connection[Any], outbox: Outbox, ids: Sequence[UUID], *, reason: str) -> int:
     """Cancel the messages that are PENDING, and return their number. They no longer block their ordering keys."""
-    unblock = ", blocks = false" if outbox.blocks else ""
-    sql = f"""UPDATE {outbox.table} m
-        SET {build_set_clause(status.CANCEL)}, error_code = 'cancelled', error_message = %(reason)s{unblock}
-        WHERE m.id = ANY (%(ids)s::uuid[]) AND {build_guard_sql(status.CANCEL)}"""
+    sql = _build_cancel_sql(outbox)
     return connection.execute(sql, {"ids": format_uuid_array(ids), "reason": sanitize_error_text(reason)}).rowcount
 
 

@@ -1,0 +1,132 @@
+-- Cancels emails in the application's transaction. A change to the function, even to its comments, needs a migration.
+--
+-- The function may run as its owner, and other roles may be able to create objects in its schema. So every call whose
+-- arguments do not match a built-in signature exactly names pg_catalog, and a closer match cannot replace it.
+--
+-- A session keeps its plans while the table grows, so sequential scans are off. IS TRUE hides a condition from indexes.
+-- An empty array would let the planner read the whole of any partial index, so each array is tested first.
+--
+-- An email may have arrived if a recipient was accepted, or if the outcome of an attempt is unknown. Each OFFSET 0 makes
+-- the planner look up the attempts of that one email, instead of hashing the attempts of all emails.
+--
+-- Only a template knows which parameters are secret, so all are removed. Workers of every release fail an email whose
+-- secret is null, instead of sending it.
+CREATE OR REPLACE FUNCTION outbox_cancel_emails(
+    id uuid DEFAULT NULL, idempotency_key text DEFAULT NULL, entity_type text DEFAULT NULL,
+    entity_id text DEFAULT NULL, template text DEFAULT NULL, tag text DEFAULT NULL)
+RETURNS TABLE (message_id uuid, cancelled boolean) LANGUAGE plpgsql
+SET enable_seqscan = off SET jit = off AS $function$
+#variable_conflict use_variable
+DECLARE
+    free_sent_keys boolean := nullif(current_setting('outbox_mail.cancel_free_sent_keys', true), '');
+    lock_count int := coalesce(nullif(current_setting('outbox_mail.cancel_locks', true), ''), '0');
+    selected uuid[];
+    stoppable uuid[];
+    sent uuid[];
+    mailings text[];
+    is_guessed boolean := false;
+BEGIN
+    IF NOT has_column_privilege('email_messages', 'status', 'UPDATE') THEN
+        RAISE insufficient_privilege USING MESSAGE = 'permission denied to cancel emails. As the owner of the tables, '
+            'run the SQL from outbox-mail migrate --roles, and grant outbox_producer to this role';
+    END IF;
+    IF id IS NULL AND idempotency_key IS NULL AND entity_id IS NULL OR (entity_type IS NULL) <> (entity_id IS NULL) THEN
+        RAISE invalid_parameter_value USING MESSAGE = 'Pass id, idempotency_key, or entity_type and entity_id';
+    END IF;
+
+    -- Concurrent moves take turns, so that each one cancels the replacement that the previous one enqueued.
+    -- A transaction takes only its share of the lock table, which would otherwise overflow in a long loop.
+    IF id IS NULL AND lock_count < current_setting('max_locks_per_transaction')::int THEN
+        PERFORM pg_advisory_xact_lock(pg_catalog.hashtextextended(
+            pg_catalog.concat(tag, ' ', coalesce(entity_type || ' ' || entity_id, idempotency_key)),
+            7035617));
+        PERFORM set_config('outbox_mail.cancel_locks', (lock_count + 1)::text, true);
+    END IF;
+
+    IF id IS NOT NULL THEN
+        selected := ARRAY[id];
+    ELSIF idempotency_key IS NOT NULL THEN
+        selected := ARRAY(SELECT m.id FROM email_messages m WHERE m.idempotency_key = idempotency_key);
+    ELSE
+        selected := ARRAY(
+            SELECT m.id FROM email_messages m WHERE m.entity_type = entity_type AND m.entity_id = entity_id);
+    END IF;
+    -- An email that an earlier call stopped is skipped, unless it has kept its key.
+    selected := ARRAY(
+        SELECT m.id FROM email_messages m
+        WHERE selected[1] IS NOT NULL AND m.id = ANY (selected)
+            AND (m.error_code IS DISTINCT FROM 'cancelled_by_application'
+                OR free_sent_keys IS NOT NULL AND m.idempotency_key IS NOT NULL) IS TRUE
+            AND (idempotency_key IS NULL OR m.idempotency_key = idempotency_key) IS TRUE
+            AND (entity_id IS NULL OR m.entity_type = entity_type AND m.entity_id = entity_id) IS TRUE
+            AND (template IS NULL OR m.template = template
+                OR (template, m.template) = ('outbox_mail/ready_made', 'outbox_mail/ready_made_readable'))
+            AND (tag IS NULL OR tag = ANY (m.tags)));
+    IF selected[1] IS NULL THEN
+        RETURN;
+    END IF;
+
+    -- Locking comes first, so that no status changes and the statements below see every attempt.
+    PERFORM FROM email_messages m WHERE m.id = ANY (selected) AND (m.status <> 'SENT') IS TRUE
+    FOR NO KEY UPDATE;
+    -- FAILED emails are included, so that no operator can requeue them.
+    stoppable := ARRAY(
+        SELECT m.id FROM email_messages m
+        WHERE m.id = ANY (selected) AND (m.status IN ('PENDING') OR m.status = 'FAILED') IS TRUE);
+    sent := ARRAY(SELECT pg_catalog.unnest(selected) EXCEPT SELECT pg_catalog.unnest(stoppable));
+
+    -- An attempt cannot be interrupted. If it fails, the worker or the reaper finds this code and cancels the email.
+    UPDATE email_messages m SET error_code = 'cancelling_by_application', error_message = 'cancelled by the application'
+    WHERE sent[1] IS NOT NULL AND m.id = ANY (sent) AND (m.status = 'SENDING') IS TRUE;
+
+    IF free_sent_keys THEN
+        UPDATE email_messages m SET idempotency_key = NULL
+        WHERE sent[1] IS NOT NULL AND m.id = ANY (sent) AND (m.idempotency_key IS NOT NULL) IS TRUE;
+    ELSIF free_sent_keys IS NULL THEN
+        -- Legacy: this guess is frozen, so add no cases. Sent emails keep their keys in a mailing, where no single
+        -- email reaches all the recipients, and if they are unscheduled and an entity alone selects them.
+        SELECT pg_catalog.count(*) > 0 INTO is_guessed FROM email_messages m
+        WHERE m.id = ANY (selected) AND (m.idempotency_key IS NOT NULL) IS TRUE
+            AND (m.status NOT IN ('PENDING', 'FAILED') OR (
+            (m.outcomes @? 'lax $.* ? (@.state == "accepted")'::jsonpath) IS TRUE
+            OR EXISTS (SELECT FROM email_attempts a WHERE a.message_id = m.id AND a.error_class = 'unknown' OFFSET 0)));
+        mailings := ARRAY(
+            SELECT m.template
+            FROM email_messages m, pg_catalog.array_cat(m."to", pg_catalog.array_cat(m.cc, m.bcc)) recipients,
+                pg_catalog.unnest(recipients) recipient
+            WHERE m.id = ANY (selected) AND (m.idempotency_key IS NOT NULL) IS TRUE
+            GROUP BY m.template
+            HAVING pg_catalog.count(DISTINCT recipient) > pg_catalog.max(pg_catalog.cardinality(recipients)));
+        UPDATE email_messages m SET idempotency_key = NULL
+        WHERE sent[1] IS NOT NULL AND m.id = ANY (sent)
+            AND (m.idempotency_key IS NOT NULL AND m.template <> ALL (mailings)
+                AND (pg_catalog.num_nonnulls(id, idempotency_key, template) > 0 OR m.send_at IS NOT NULL)) IS TRUE;
+        IF is_guessed THEN
+            RAISE WARNING 'An email with an idempotency key was too late to cancel. '
+                'Call outbox_cancel_emails_v2 with free_sent_keys => true to free such keys, or false to keep them';
+        END IF;
+    END IF;
+    PERFORM set_config('outbox_mail.cancel_guessed', is_guessed::text, true);
+
+    -- The content is removed. An email that had already failed keeps its error after the new reason.
+    UPDATE email_messages m
+    SET status = 'FAILED', locked_at = NULL, sent_at = NULL, failed_at = coalesce(m.failed_at, now()), hold_id = NULL,
+        error_code = 'cancelled_by_application',
+        error_message = CASE WHEN m.status = 'PENDING' THEN 'cancelled by the application'
+            WHEN m.error_code = 'cancelled_by_application' THEN m.error_message
+            ELSE pg_catalog.left(pg_catalog.concat(
+                'cancelled by the application (was ', m.error_code, ': ', m.error_message, ')'), 1000) END,
+        parameters = '{"$secrets": {"content": null}}', parameter_types = NULL,
+        idempotency_key = CASE WHEN free_sent_keys IS FALSE AND (
+            (m.outcomes @? 'lax $.* ? (@.state == "accepted")'::jsonpath) IS TRUE
+            OR EXISTS (SELECT FROM email_attempts a WHERE a.message_id = m.id AND a.error_class = 'unknown' OFFSET 0))
+            THEN m.idempotency_key END
+    WHERE stoppable[1] IS NOT NULL AND m.id = ANY (stoppable);
+
+    -- Adding zero keeps the planner from reading the whole index on created_at to avoid a sort.
+    RETURN QUERY
+        SELECT m.id, m.error_code IS NOT DISTINCT FROM 'cancelled_by_application' AND NOT (
+            (m.outcomes @? 'lax $.* ? (@.state == "accepted")'::jsonpath) IS TRUE
+            OR EXISTS (SELECT FROM email_attempts a WHERE a.message_id = m.id AND a.error_class = 'unknown' OFFSET 0))
+        FROM email_messages m WHERE m.id = ANY (selected) ORDER BY m.created_at + interval '0', m.id;
+END $function$;
