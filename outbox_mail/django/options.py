@@ -11,7 +11,7 @@ from uuid import UUID
 from outbox_mail.constants import Priority
 from outbox_mail.errors import InvalidRequestError
 from outbox_mail.mail.request import build_email_option_columns
-from outbox_mail.outbox.write.options import implemented_by, validate_arguments
+from outbox_mail.outbox.write.options import validate_arguments, with_signature
 
 
 class EmailOptions(TypedDict, total=False):
@@ -56,19 +56,18 @@ class OptionsBlock:
         return cast("_Function", wraps(function)(acall if iscoroutinefunction(function) else call))
 
 
-def _email_options(**options: Unpack[EmailOptions]) -> OptionsBlock:
-    return OptionsBlock(options)
-
-
-@implemented_by(_email_options)
-def email_options(  # type: ignore[empty-body]
+def _email_options_signature(  # type: ignore[empty-body]
     *,
     sensitive: bool | None = None,
     essential: bool | None = None,
     entity: tuple[str, str | int | UUID] | None = None,
     priority: Priority | str | None = None,
     tags: Collection[str] | None = None,
-) -> OptionsBlock:
+) -> OptionsBlock: ...
+
+
+@with_signature(_email_options_signature)
+def email_options(**options: Unpack[EmailOptions]) -> OptionsBlock:
     """Apply options to all Django email that a ``with`` block or a decorated function sends.
 
     An option that is None keeps its value from an enclosing block, the mailer or the settings.
@@ -80,6 +79,7 @@ def email_options(  # type: ignore[empty-body]
         priority: As in ``enqueue()``.
         tags: Labels to add to the email's other tags.
     """
+    return OptionsBlock(options)
 
 
 def get_block_options() -> EmailOptions:

@@ -12,21 +12,15 @@ from outbox_mail.events.insert import write_events
 from outbox_mail.events.request import Data, EmitOptions, Entity, EventRequest, build_event_row
 from outbox_mail.outbox.write.caller_warnings import warn_if_unflushed
 from outbox_mail.outbox.write.drivers import can_copy, is_autocommit_pipeline
-from outbox_mail.outbox.write.options import build_rows, implemented_by
+from outbox_mail.outbox.write.options import build_rows, with_signature
 from outbox_mail.outbox.write.rows import MIN_COPY_ROWS
 from outbox_mail.outbox.write.statements import Statements, run_statements, run_statements_async
 from outbox_mail.outbox.write.table_spec import Row
 
 
-def _emit(handle: Any, type: str, data: Data, *, entity: Entity, **details: Unpack[EmitOptions]) -> UUID:  # noqa: A002
-    row = build_event_row({"type": type, "data": data, "entity": entity, **details})
-    return run_statements(handle, _prepare_statements(handle, [row]))[0]
-
-
-@implemented_by(_emit)
-def emit(  # type: ignore[empty-body]
+def _emit_signature(  # type: ignore[empty-body]
     handle: Any,
-    type: str,  # noqa: A002 - the CloudEvents attribute name
+    type: str,  # noqa: A002
     data: Data,
     *,
     entity: Entity,
@@ -38,7 +32,11 @@ def emit(  # type: ignore[empty-body]
     occurred_at: datetime | None = None,
     idempotency_key: str | None = None,
     priority: Priority | str = Priority.NORMAL,
-) -> UUID:
+) -> UUID: ...
+
+
+@with_signature(_emit_signature)
+def emit(handle: Any, type: str, data: Data, *, entity: Entity, **details: Unpack[EmitOptions]) -> UUID:  # noqa: A002 - the CloudEvents attribute name
     """Emit an event in the current transaction of ``handle`` and return its id.
 
     Destinations receive the event only if the transaction commits. Database driver errors propagate.
@@ -77,17 +75,13 @@ def emit(  # type: ignore[empty-body]
         InvalidRequestError: An argument is unknown or invalid. Nothing is written.
         IdempotencyKeyError: The key's first event has a different type or entity.
     """
-
-
-async def _aemit(handle: Any, type: str, data: Data, *, entity: Entity, **details: Unpack[EmitOptions]) -> UUID:  # noqa: A002
     row = build_event_row({"type": type, "data": data, "entity": entity, **details})
-    return (await run_statements_async(handle, _prepare_statements(handle, [row])))[0]
+    return run_statements(handle, _prepare_statements(handle, [row]))[0]
 
 
-@implemented_by(_aemit)
-async def aemit(  # type: ignore[empty-body]
+async def _aemit_signature(  # type: ignore[empty-body]
     handle: Any,
-    type: str,  # noqa: A002 - the CloudEvents attribute name
+    type: str,  # noqa: A002
     data: Data,
     *,
     entity: Entity,
@@ -99,8 +93,14 @@ async def aemit(  # type: ignore[empty-body]
     occurred_at: datetime | None = None,
     idempotency_key: str | None = None,
     priority: Priority | str = Priority.NORMAL,
-) -> UUID:
+) -> UUID: ...
+
+
+@with_signature(_aemit_signature)
+async def aemit(handle: Any, type: str, data: Data, *, entity: Entity, **details: Unpack[EmitOptions]) -> UUID:  # noqa: A002 - the CloudEvents attribute name
     """Emit an event and return its id. This is the async version of ``emit()``, which describes the arguments."""
+    row = build_event_row({"type": type, "data": data, "entity": entity, **details})
+    return (await run_statements_async(handle, _prepare_statements(handle, [row])))[0]
 
 
 def emit_many(handle: Any, events: Iterable[EventRequest]) -> list[UUID]:

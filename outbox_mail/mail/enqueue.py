@@ -18,7 +18,7 @@ from outbox_mail.mail.idempotency import MAIL_IDENTITY
 from outbox_mail.mail.request import MessageRequest, build_message_row
 from outbox_mail.outbox.write.containers import Dataclass
 from outbox_mail.outbox.write.idempotency import Conflicts
-from outbox_mail.outbox.write.options import build_rows, implemented_by
+from outbox_mail.outbox.write.options import build_rows, with_signature
 from outbox_mail.outbox.write.pydantic_values import PydanticModel
 from outbox_mail.outbox.write.rows import write_rows, write_rows_async
 from outbox_mail.outbox.write.table_spec import Row, TableSpec
@@ -55,13 +55,7 @@ class ManifestSource(Protocol):
         """Return the message with its template's defaults applied, or raise ``InvalidRequestError``."""
 
 
-def _enqueue(handle: Any, *, manifests: ManifestSource | None = None, **message: Unpack[MessageRequest]) -> UUID:
-    files = PendingFiles()
-    return write_rows(handle, EMAIL_MESSAGES, [_build_row(message, manifests, files)], related=files)[0]
-
-
-@implemented_by(_enqueue)
-def enqueue(  # type: ignore[empty-body]
+def _enqueue_signature(  # type: ignore[empty-body]
     handle: Any,
     *,
     to: Address | Iterable[Address] = (),
@@ -88,7 +82,11 @@ def enqueue(  # type: ignore[empty-body]
     tags: Iterable[str] = (),
     entity: tuple[str, str | int | UUID] | None = None,
     manifests: ManifestSource | None = None,
-) -> UUID:
+) -> UUID: ...
+
+
+@with_signature(_enqueue_signature)
+def enqueue(handle: Any, *, manifests: ManifestSource | None = None, **message: Unpack[MessageRequest]) -> UUID:
     """Add one email to the outbox within the caller's database transaction, and return the message id.
 
     It never commits, flushes or connects. A rollback discards the email. In autocommit mode it is committed when the
@@ -140,6 +138,9 @@ def enqueue(  # type: ignore[empty-body]
         InvalidRequestError: An argument is unknown or invalid. Nothing is written.
         IdempotencyKeyError: The key's original email has a different template or lacks one of the recipients.
     """
+    files = PendingFiles()
+    row = _build_row(message, manifests, files)
+    return write_rows(handle, EMAIL_MESSAGES, [row], related=files)[0]
 
 
 @overload
@@ -266,13 +267,7 @@ def enqueue_message(
     return id_
 
 
-async def _aenqueue(handle: Any, *, manifests: ManifestSource | None = None, **message: Unpack[MessageRequest]) -> UUID:
-    files = PendingFiles()
-    return (await write_rows_async(handle, EMAIL_MESSAGES, [_build_row(message, manifests, files)], related=files))[0]
-
-
-@implemented_by(_aenqueue)
-async def aenqueue(  # type: ignore[empty-body]
+async def _aenqueue_signature(  # type: ignore[empty-body]
     handle: Any,
     *,
     to: Address | Iterable[Address] = (),
@@ -299,12 +294,19 @@ async def aenqueue(  # type: ignore[empty-body]
     tags: Iterable[str] = (),
     entity: tuple[str, str | int | UUID] | None = None,
     manifests: ManifestSource | None = None,
-) -> UUID:
+) -> UUID: ...
+
+
+@with_signature(_aenqueue_signature)
+async def aenqueue(handle: Any, *, manifests: ManifestSource | None = None, **message: Unpack[MessageRequest]) -> UUID:
     """Enqueue one email and return its id. This is the async version of ``enqueue()``, which describes the arguments.
 
     Its ``handle`` is a SQLAlchemy ``AsyncSession`` or ``AsyncConnection``, a psycopg ``AsyncConnection``, or an asyncpg
     connection. With an asyncpg pool, pass the connection from ``pool.acquire()``.
     """
+    files = PendingFiles()
+    row = _build_row(message, manifests, files)
+    return (await write_rows_async(handle, EMAIL_MESSAGES, [row], related=files))[0]
 
 
 @overload

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+import inspect
 import reprlib
 import sys
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from datetime import UTC, datetime
-from functools import update_wrapper
 from typing import Any, Final, TypedDict, TypeVar
 from uuid import UUID
 
@@ -49,17 +49,19 @@ class DeliveryOptions(TypedDict, total=False):
     ordering_key: str | None
 
 
-def implemented_by(implementation: Callable[..., Any]) -> Callable[[_Function], _Function]:
-    """Replace a function that has no body with ``implementation``, keeping its name, signature and docstring.
+def with_signature(declaration: _Function) -> Callable[[Callable[..., Any]], _Function]:
+    """Show the arguments of ``declaration`` to editors, type checkers and ``help()``. Calls are not affected.
 
-    Editors and ``help()`` need each argument to be declared. The implementation needs ``**kwargs``: it reports an
-    unknown argument as an ``InvalidRequestError``, and must know which arguments the caller left out.
+    A function such as ``enqueue()`` takes ``**kwargs``, because it reports an unknown argument as an
+    ``InvalidRequestError``, and must know which arguments the caller left out.
     """
 
-    def replace(declaration: _Function) -> Any:
-        return update_wrapper(implementation, declaration)
+    def annotate(function: Any) -> Any:
+        function.__signature__ = inspect.signature(declaration)
+        function.__annotations__ = declaration.__annotations__
+        return function
 
-    return replace
+    return annotate
 
 
 def build_rows(
