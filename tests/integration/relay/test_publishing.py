@@ -110,6 +110,8 @@ def test_ids_are_batched_only_under_backlog(relays: Any, broker: Any, rows: Any)
 def test_round_of_2000_rows_is_one_statement_and_one_pipeline(
     relays: Any, broker: Any, rows: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # Otherwise, timing decides whether a search or a poll finds that the lane is empty.
+    monkeypatch.setattr("relay.turns._MIN_SEARCH_DELAY_SECONDS", 3600)
     rows.add(6000)
     relay, signals = relays.make(relay_window=10_000)
     statements: list[str] = []
@@ -128,10 +130,10 @@ def test_round_of_2000_rows_is_one_statement_and_one_pipeline(
     monkeypatch.setattr(redis.client.Pipeline, "execute", pushing)
     relay.run_once()
 
-    # Three full rounds and a final empty one.
+    # Three full rounds, an empty one for the lane, and a final empty one for all lanes.
     assert [signal.count for signal in signals if isinstance(signal, Published)] == [2000, 2000, 2000]
     assert (
-        len([sql for sql in statements if "email_messages" in sql and "SKIP LOCKED" in sql and "WITH room" in sql]) == 4
+        len([sql for sql in statements if "email_messages" in sql and "SKIP LOCKED" in sql and "WITH room" in sql]) == 5
     )
     assert [count for count in pipelines if count] == [40, 40, 40]
     assert len(set(broker.ids())) == 6000
