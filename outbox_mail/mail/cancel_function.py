@@ -7,6 +7,7 @@ The statements are in ``sql/``.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import cache
 from importlib.resources import files
 from typing import Final
 
@@ -14,23 +15,22 @@ FUNCTION_NAME: Final = "outbox_cancel_emails"
 FUNCTION_SIGNATURE: Final = f"{FUNCTION_NAME}(uuid, text, text, text, text, text)"
 V2_FUNCTION_NAME: Final = "outbox_cancel_emails_v2"
 V2_FUNCTION_SIGNATURE: Final = f"{V2_FUNCTION_NAME}(uuid, text, text, text, text, text, boolean)"
+CANCEL_FUNCTIONS: Final = (FUNCTION_NAME, V2_FUNCTION_NAME)
 GUESSED_SETTING: Final = "outbox_mail.cancel_guessed"
 """A setting that is ``true`` if the last call that returned rows needed ``free_sent_keys``, but lacked it."""
 
 CANCEL_REASON: Final = "cancelled by the application"
 
 
-def _read_statement(name: str) -> str:
-    """Return the statement in a file of ``sql/``, without the unindented comments, which the server does not need."""
+@cache
+def read_statement(name: str) -> str:
+    """Return the statement in a file of ``sql/``, without the unindented comments, which the server does not need.
+
+    Do not call this on import, because a frozen application that only enqueues may not bundle the files.
+    """
     lines = files("outbox_mail.mail").joinpath(f"sql/{name}.sql").read_text(encoding="utf-8").splitlines()
     return "\n".join(line for line in lines if not line.startswith("--")).removesuffix(";")
 
-
-COMPLETE_CANCELLATION_SQL: Final = _read_statement("complete_cancellation")
-CREATE_FUNCTION_SQL: Final = _read_statement(FUNCTION_NAME)
-
-CANCEL_FUNCTIONS: Final = {FUNCTION_NAME: CREATE_FUNCTION_SQL, V2_FUNCTION_NAME: _read_statement(V2_FUNCTION_NAME)}
-"""Maps the name of each function to the statement that creates it."""
 
 # Default privileges may have granted the function to any role, which is harmless only while it runs as its caller. So
 # the first run revokes every grant. Later runs keep those of other role prefixes, and those made by hand.

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Final
 
 from outbox_mail.constants import APPLICATION_CANCELLING_CODE, PRERENDERED_NAMES
-from outbox_mail.mail.cancel_function import COMPLETE_CANCELLATION_SQL
+from outbox_mail.mail.cancel_function import read_statement
 from outbox_mail.outbox.limits.byte_budget import SMALL_MESSAGE_BYTES
 from outbox_mail.outbox.records import HAS_ACCEPTED_RECIPIENT, MAIL_FAILED, FailureEventSql, Outbox
 
@@ -50,7 +51,7 @@ MAIL: Final = Outbox(
     template_snapshot_column="template_version",
     content="parameters",
     redaction_assignment=_REDACT_TYPES,
-    complete_cancellation_sql=COMPLETE_CANCELLATION_SQL,
+    read_complete_cancellation_sql=partial(read_statement, "complete_cancellation"),
     has_multiple_recipients=True,
     table_prefixes=("email_", "outbox_holds"),
     parent_kinds=((PRERENDERED_NAMES[1], PRERENDERED_NAMES[0]),),

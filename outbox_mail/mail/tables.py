@@ -30,7 +30,7 @@ from sqlalchemy import (
 )
 from sqlalchemy.dialects.postgresql import ARRAY, JSONB, TSVECTOR
 
-from outbox_mail.mail.cancel_function import CANCEL_FUNCTIONS
+from outbox_mail.mail.cancel_function import CANCEL_FUNCTIONS, read_statement
 from outbox_mail.outbox.columns import (
     build_storage_options,
     define_archive_table,
@@ -137,7 +137,8 @@ def _qualify_function_name(name: str, table: Table, connection: Connection) -> s
 
 @event.listens_for(email_messages, "after_create")
 def _create_cancel_functions(table: Table, connection: Connection, **_: Any) -> None:
-    for name, definition in CANCEL_FUNCTIONS.items():
+    for name in CANCEL_FUNCTIONS:
+        definition = read_statement(name)
         sql = definition.replace(name, _qualify_function_name(name, table, connection), 1)
         connection.execute(DDL(sql))  # type: ignore[no-untyped-call]
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 from uuid import UUID
@@ -94,8 +94,8 @@ class Outbox:
     """Whether providers report deliveries, bounces and complaints after they accept a message."""
     redaction_assignment: str | None = None
     """A SQL assignment that clears what another column says about the secrets that are removed from ``content``."""
-    complete_cancellation_sql: str | None = None
-    """The statement that completes the application's cancellation of the message ``id``, if it can cancel any."""
+    read_complete_cancellation_sql: Callable[[], str] | None = None
+    """Returns the statement that completes the application's cancellation of the message ``id``."""
     related: RelatedSql | None = None
     """The SQL for messages that wait for those of other ordering keys, if the channel has any."""
     failure_event: FailureEventSql | None = None

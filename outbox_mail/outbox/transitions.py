@@ -505,8 +505,8 @@ def complete_cancellation(connection: Connection[Any], outbox: Outbox, id_: UUID
 
     Returns False if the attempt has left the message in a status to which this cancellation does not apply.
     """
-    if mark.is_by_application and outbox.complete_cancellation_sql:
-        return connection.execute(outbox.complete_cancellation_sql, {"id": id_}).rowcount == 1
+    if mark.is_by_application and outbox.read_complete_cancellation_sql:
+        return connection.execute(outbox.read_complete_cancellation_sql(), {"id": id_}).rowcount == 1
     return cancel(connection, outbox, id_, reason=mark.reason)
 
 

@@ -91,6 +91,6 @@ def test_source_files_agree_with_the_python_definitions() -> None:
     ]
 
     for fragment in [*shared, build_set_clause(CANCEL)]:
-        assert fragment in cancel_function.COMPLETE_CANCELLATION_SQL
+        assert fragment in cancel_function.read_statement("complete_cancellation")
     for fragment in shared + of_function:
-        assert fragment in cancel_function.CREATE_FUNCTION_SQL
+        assert fragment in cancel_function.read_statement(cancel_function.FUNCTION_NAME)

@@ -11,7 +11,7 @@ from outbox_mail.constants import VERSION_TABLE
 from outbox_mail.errors import MigrationError
 from outbox_mail.events.tables import inbox_metadata
 from outbox_mail.events.tables import metadata as events
-from outbox_mail.mail.cancel_function import CANCEL_FUNCTIONS
+from outbox_mail.mail.cancel_function import CANCEL_FUNCTIONS, read_statement
 from outbox_mail.mail.tables import metadata as mail
 from outbox_mail.operations.schema.version import OPTIONAL_TABLES, find_newer_revision, read_current_revisions
 from outbox_mail.outbox.db.schema_location import QueryRunner
@@ -71,7 +71,7 @@ def build_recreate_statements(names: Collection[str], applied: Sequence[str]) ->
 
     def collect(statement: Any, *_: Any, **__: Any) -> None:
         # The cancel functions must match the database's revision, so only migrations restore them.
-        if not (isinstance(statement, DDL) and statement.statement in CANCEL_FUNCTIONS.values()):
+        if not (isinstance(statement, DDL) and statement.statement in map(read_statement, CANCEL_FUNCTIONS)):
             statements.append(str(statement.compile(dialect=engine.dialect)))
 
     # With the default parameter style, every % in the SQL would be doubled.

@@ -14,7 +14,7 @@ import pytest
 
 from outbox_mail import cancel, enqueue
 from outbox_mail.api.openapi import MAX_WARNINGS
-from outbox_mail.mail.cancel_function import CREATE_FUNCTION_SQL
+from outbox_mail.mail.cancel_function import FUNCTION_NAME, read_statement
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.outbox.transitions import reap_expired_leases
 from outbox_mail.outbox.write.caller_warnings import collect_warnings, warn_caller
@@ -242,7 +242,7 @@ def test_only_cancelling_needs_the_migration_and_its_grant(
         id_ = api.post_email(entity=["order", 1]).json["id"]
         before_migration = post_cancel(api, id=id_)
         reads = [api("GET", path) for path in ("/messages?entity=order:1", "/events?entity=order:1", "/health")]
-        connection.execute(CREATE_FUNCTION_SQL)
+        connection.execute(read_statement(FUNCTION_NAME))
         before_grant = post_cancel(api, id=id_)
 
     assert [response.status for response in reads] == [200, 200, 200]

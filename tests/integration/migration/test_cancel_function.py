@@ -14,7 +14,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from outbox_mail import cancel, enqueue
 from outbox_mail.alembic import upgrade
-from outbox_mail.mail.cancel_function import CANCEL_FUNCTIONS
+from outbox_mail.mail.cancel_function import CANCEL_FUNCTIONS, read_statement
 from outbox_mail.operations.doctor.database import check_migrations
 from outbox_mail.operations.doctor.finding import Severity
 from outbox_mail.operations.migrate import migrate
@@ -29,7 +29,8 @@ Connection = psycopg.Connection[Any]
 
 
 def assert_function_is_current(connection: Connection) -> None:
-    for name, definition in CANCEL_FUNCTIONS.items():
+    for name in CANCEL_FUNCTIONS:
+        definition = read_statement(name)
         query = f"SELECT pg_get_functiondef('{name}'::regproc)".encode()
         migrated = connection.execute(query).fetchall()
         connection.execute(definition.encode())
@@ -59,7 +60,7 @@ def test_function_of_the_previous_release_is_detected_without_a_version_table(
     assert migrate(database_url)[0].id == "0020"
     query = "SELECT prosrc, prosecdef FROM pg_proc WHERE proname = 'outbox_cancel_emails'"
     [(source, runs_as_owner)] = connection.execute(query)
-    assert source in CANCEL_FUNCTIONS["outbox_cancel_emails"]
+    assert source in read_statement("outbox_cancel_emails")
     assert runs_as_owner
 
 

@@ -10,7 +10,7 @@ import pytest
 from psycopg.errors import InsufficientPrivilege
 
 from outbox_mail import cancel, enqueue
-from outbox_mail.mail.cancel_function import CANCEL_FUNCTIONS
+from outbox_mail.mail.cancel_function import CANCEL_FUNCTIONS, read_statement
 from outbox_mail.operations.migrate import migrate
 from outbox_mail.operations.schema.grants import DATABASE_ROLES
 from outbox_mail.operations.schema.public_access import find_public_access
@@ -39,7 +39,8 @@ def apply_roles(owner: Connection, prefix: str | None = None) -> None:
 
 def recreate_function(owner: Connection) -> None:
     """Return the functions to the state that the migration leaves."""
-    for name, definition in CANCEL_FUNCTIONS.items():
+    for name in CANCEL_FUNCTIONS:
+        definition = read_statement(name)
         owner.execute(f"DROP FUNCTION {name}; {definition}".encode())
 
 

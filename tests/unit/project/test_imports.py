@@ -65,3 +65,14 @@ def test_plugin_api_imports_without_the_http_extra_and_has_all_its_names(module:
     program = f"import sys, {module}; assert 'httptools' not in sys.modules; from {module} import *"
 
     subprocess.run([sys.executable, "-c", program], check=True)
+
+
+def test_producer_reads_no_sql_file() -> None:
+    """A frozen application bundles the package's modules, but not its data files."""
+    program = """
+import sys
+sys.addaudithook(lambda event, values: event == "open" and str(values[0]).endswith(".sql") and print(values[0]))
+from outbox_mail import cancel, emit, enqueue
+import outbox_mail.mail.tables
+"""
+    assert subprocess.check_output([sys.executable, "-c", program], text=True) == ""
