@@ -333,14 +333,16 @@ def test_templates_take_turns_at_a_limit(harness: DeliveryHarness, start: Any, m
     newsletter = submit_batch(pool, harness.delivery, *enqueue_published(harness, 12))
     receipt = harness.enqueue(template=None, subject="Receipt", text="Thank you")
 
-    # The queue is full, so this returns only once the newsletter has met the limit.
+    def list_ids_at_the_limit() -> list[UUID]:
+        with pool._lock:
+            return [each.id for each in pool._get_channel(harness.delivery).queue.list_limited(0)]
+
+    # The receipt could otherwise take the only slot while the newsletter's lanes are being looked up.
+    wait_until(list_ids_at_the_limit)
+
     batch = submit_batch(pool, harness.delivery, receipt)
 
-    def is_at_the_limit() -> bool:
-        with pool._lock:
-            return receipt in {each.id for each in pool._get_channel(harness.delivery).queue.list_limited(0)}
-
-    wait_until(is_at_the_limit)
+    wait_until(lambda: receipt in list_ids_at_the_limit())
     gate.places.release(13)
     assert [list(wait_for_summary(each)) for each in (newsletter, batch)] == [["sent"], ["sent"]]
     assert gate.asked.index(receipt) <= 4
