@@ -12,6 +12,9 @@ Queue consumption order:
 
 - ``kombu.utils.scheduling:priority_cycle.consume``
 - ``kombu.utils.scheduling:priority_cycle.rotate``
+- ``kombu.transport.redis:Channel._brpop_start``
+- ``kombu.transport.redis:Channel.active_queues``
+- ``kombu.transport.redis:Channel.client``
 
 Inspecting a worker's pool and queues:
 
@@ -44,6 +47,7 @@ import re
 import threading
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import lru_cache
 from typing import Any, ClassVar, Final
 
 import click
@@ -80,7 +84,12 @@ _QUEUE_PRIORITIES: Final[dict[str, int]] = {
 _MONITORING_COMMANDS: Final = ("enable_events", "disable_events", "heartbeat")
 """Control commands that only affect monitoring in Flower."""
 
+_RECHECK_QUEUES_SECONDS: Final = 0.05
+"""How long a worker waits for a task while it skips a queue. Redis rounds this up to its next timer tick."""
+_FRACTIONAL_TIMEOUT_REDIS_VERSION: Final = 6
+
 _task_thread: Final = threading.local()
+_start_kombu_fetch: Final = Channel._brpop_start  # noqa: SLF001 - listed above
 
 
 class PriorityRoundRobin(priority_cycle):
@@ -107,6 +116,31 @@ class PriorityRoundRobin(priority_cycle):
         names = [self.items[index] for index in same_priority if self.items[index] != last_used]
         for index, name in zip(same_priority, [*names, last_used], strict=False):
             self.items[index] = name
+
+
+def skip_busy_queues(can_take_tasks: Callable[[str], bool]) -> None:
+    """Make the worker fetch tasks from a queue only while ``can_take_tasks()`` returns True for the queue's name."""
+    PriorityRoundRobin.can_take_tasks = can_take_tasks
+    Channel._brpop_start = _start_fetch  # noqa: SLF001 - listed above
+
+
+def _start_fetch(channel: Channel) -> None:
+    # A queue cannot join a BRPOP that is already waiting. In kombu's usual wait of a second, a worker that has
+    # recovered from a brief stall would run out of messages.
+    skips_queue = not all(map(PriorityRoundRobin.can_take_tasks, channel.active_queues))
+    if skips_queue and _supports_fractional_timeouts(channel):
+        _start_kombu_fetch(channel, _RECHECK_QUEUES_SECONDS)
+    else:
+        _start_kombu_fetch(channel)
+
+
+@lru_cache(maxsize=1)
+def _supports_fractional_timeouts(channel: Channel) -> bool:
+    try:
+        major_version = int(str(channel.client.info("server")["redis_version"]).partition(".")[0])
+    except (redis.ResponseError, KeyError, ValueError):
+        return False
+    return major_version >= _FRACTIONAL_TIMEOUT_REDIS_VERSION
 
 
 class ReportingRequest(Request):

@@ -23,7 +23,7 @@ from outbox_mail.telemetry.probes import get_worst_state
 from outbox_mail.telemetry.setup import configure_telemetry
 
 from . import process
-from .celery_compat import PriorityRoundRobin, find_pool_problem, node_format, restrict_broker_input
+from .celery_compat import find_pool_problem, node_format, restrict_broker_input, skip_busy_queues
 from .heartbeat import HeartbeatStep, StartHeartbeatStep
 
 
@@ -70,7 +70,7 @@ def _initialize_worker(sender: Any, **_: Any) -> None:
                 file.write(f"{error}\n")
         raise
     process.celery_app = sender.app
-    PriorityRoundRobin.can_take_tasks = process.can_take_tasks
+    skip_busy_queues(process.can_take_tasks)
     _restore_application_app()
     sender.app.steps["worker"].update((process.WaitForMigrationsStep, StartHeartbeatStep))
     sender.app.steps["consumer"].add(HeartbeatStep)
