@@ -12,8 +12,8 @@ import psycopg
 from psycopg import Connection
 
 from outbox_mail.constants import Priority
-from outbox_mail.events import waits
-from outbox_mail.events.priority_inheritance import (
+from outbox_mail.events.ordering import waits
+from outbox_mail.events.ordering.priority_inheritance import (
     Cursor,
     find_inheritable_priorities,
     pass_on_priorities,

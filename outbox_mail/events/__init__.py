@@ -2,7 +2,7 @@
 
 from outbox_mail.errors import EventRefusedError, PostponeEvent, RetryLater, SessionExpiredError
 from outbox_mail.events.consumers import consumer
-from outbox_mail.events.destinations.api_event import ApiEvent
+from outbox_mail.events.destinations.api.event import ApiEvent
 from outbox_mail.events.emission import aemit, aemit_many, emit, emit_many
 from outbox_mail.events.event import Event
 from outbox_mail.events.inbox import Inbox

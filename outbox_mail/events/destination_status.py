@@ -12,9 +12,9 @@ from psycopg import Connection
 from psycopg.rows import namedtuple_row
 
 from outbox_mail.constants import MAX_COUNTED_ROWS, ORDERING_HOLD_ID, REPLACED_CODE
+from outbox_mail.events.ordering.stuck_waits import count_stuck_entities
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.remote_ids import STALE_CODE, URL_CHANGED_CODE
-from outbox_mail.events.stuck_waits import count_stuck_entities
 from outbox_mail.events.upcast import VERSION_ERROR_CODE
 from outbox_mail.outbox.claim_conditions import build_is_first_of_key_sql
 from outbox_mail.outbox.holds.audit_entries import IS_PAUSE_END

@@ -11,8 +11,8 @@ from psycopg.types.json import Jsonb
 from outbox_mail.constants import Priority
 from outbox_mail.events.destinations.config import DestinationConfig
 from outbox_mail.events.destinations.patterns import build_is_subscribed_sql, to_like_pattern
+from outbox_mail.events.ordering.replacement import HAS_REPLACEMENTS_SQL, ReplacementSweep, replace_deliveries
 from outbox_mail.events.recent_columns import RECENT_COLUMN_DEFAULTS_SQL
-from outbox_mail.events.replacement import HAS_REPLACEMENTS_SQL, ReplacementSweep, replace_deliveries
 from outbox_mail.events.routes import (
     GAP_PREFIX,
     ROUTES_CHECKSUM_SQL,

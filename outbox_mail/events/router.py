@@ -13,7 +13,7 @@ from outbox_mail.events.destinations.config import DestinationConfig
 from outbox_mail.events.fan_out import BATCH_SIZE, create_backfill_deliveries, route_events
 from outbox_mail.events.maintenance_holds import MaintenancePlanner
 from outbox_mail.events.missing_destinations import HAS_MISSING_SQL, pause_unconfigured_destinations
-from outbox_mail.events.replacement import HAS_REPLACEMENTS_SQL, ReplacementSweep
+from outbox_mail.events.ordering.replacement import HAS_REPLACEMENTS_SQL, ReplacementSweep
 from outbox_mail.events.routes import (
     HAS_BACKFILLS_SQL,
     ROUTES_CHECKSUM_SQL,

@@ -1,6 +1,6 @@
 """Runs the SQL for the status transitions defined in ``status.py``.
 
-Apart from ``mail/cancel_function.py`` and ``events/replacement.py``, nothing else changes a message's status.
+Apart from ``mail/cancel_function.py`` and ``events/ordering/replacement.py``, nothing else changes a message's status.
 
 Each change, with its failure event, is a single statement, which commits unless the caller has opened a transaction.
 Timestamps come from the database's clock. If no row matches, the return value says so and no error is raised.

@@ -33,6 +33,7 @@ from outbox_mail.mail.providers.config import load_provider_config
 from outbox_mail.mail.routes import CATCH_ALL_ADVICE, ProviderRoutes
 from outbox_mail.mail.secrets.keys import parse_encryption_keys
 from outbox_mail.mail.staging_safeguards import GuardedProvider, load_staging_restrictions
+from outbox_mail.mail.suppression_screen import SCREENED_MAIL, SuppressionScreen
 from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.inventory import TemplateInventory
 from outbox_mail.mail.templates.jinja.hook import load_template_hook
@@ -40,7 +41,7 @@ from outbox_mail.mail.templates.storage.database_source import DatabaseSource
 from outbox_mail.mail.templates.storage.snapshots import SnapshotWriter
 from outbox_mail.mail.templates.storage.sources import open_template_sources
 from outbox_mail.net.oauth_store import share_tokens
-from outbox_mail.operations.feedback.suppression_screen import SCREENED_MAIL, SuppressionScreen
+from outbox_mail.operations.feedback.recording import record_feedback
 from outbox_mail.outbox.db.connections import open_session
 from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.deliver.circuit_breakers import CircuitBreakers
@@ -138,7 +139,8 @@ def build_email_delivery(
         template_grace_seconds=settings.template_grace_seconds,
         outbox=SCREENED_MAIL if settings.suppression else MAIL,
     )
-    screen = SuppressionScreen(database, mail.get_manifest, settings.suppression, settings.feedback_events)
+    record_bounces = partial(record_feedback, suppress=settings.suppression, emit_events=settings.feedback_events)
+    screen = SuppressionScreen(database, mail.get_manifest, settings.suppression, record_bounces)
     return DeliveryPipeline(
         channel=mail,
         budget=mail.budget,

@@ -12,10 +12,10 @@ import httpx
 
 from outbox_mail.config.module_loader import load_module
 from outbox_mail.config.toml_table import TomlKeys
-from outbox_mail.events.destinations.api import ApiDestination
-from outbox_mail.events.destinations.api_functions import UserFunction, validate_function
-from outbox_mail.events.destinations.api_script import ApiFunctionResult, ResponseScript
-from outbox_mail.events.destinations.api_session import ApiSession
+from outbox_mail.events.destinations.api.destination import ApiDestination
+from outbox_mail.events.destinations.api.functions import UserFunction, validate_function
+from outbox_mail.events.destinations.api.script import ApiFunctionResult, ResponseScript
+from outbox_mail.events.destinations.api.session import ApiSession
 from outbox_mail.events.destinations.http_config import read_http_config
 from outbox_mail.events.destinations.upcasting import UpcastingDestination
 from outbox_mail.events.event import OutgoingEvent

@@ -10,10 +10,10 @@ from pathlib import Path
 from outbox_mail.config.extras import describe_missing_module
 
 try:
+    from outbox_mail.dev.environment import build_libpq_environment
+    from outbox_mail.dev.stack import StackOptions, run_stack
     from outbox_mail.errors import OutboxMailError
     from outbox_mail.mail.templates.storage.sources import EMPTY_SOURCE
-    from outbox_mail.testing.dev_stack.environment import build_libpq_environment
-    from outbox_mail.testing.dev_stack.stack import StackOptions, run_stack
 except ModuleNotFoundError as error:
     sys.exit(describe_missing_module("this command", error))
 

@@ -61,7 +61,7 @@ _PRELOADED_MODULES: Final = (
     "outbox_mail.mail.providers.console",
     "outbox_mail.mail.providers.smtp.provider",
     "outbox_mail.events.destinations.http",
-    "outbox_mail.events.destinations.api",
+    "outbox_mail.events.destinations.api.destination",
     "outbox_mail.telemetry.setup",
     "outbox_mail.operations.messages.sent_content",
     "outbox_mail.operations.doctor.runner",

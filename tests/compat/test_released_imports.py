@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -47,6 +48,14 @@ REMOVED_MODULES += (
     "outbox_mail.outbox.holds.provider_state_lock",
     "outbox_mail.outbox.policy.connections",
 )
+# Internal modules that moved without an alias, as patterns. Their names are looked up at the current path.
+MOVED_MODULES = {
+    r"destinations\.api$": "destinations.api.destination",
+    r"destinations\.api_secrets": "destinations.http_secrets",
+    r"destinations\.api_": "destinations.api.",
+    r"operations\.feedback\.suppression_screen": "mail.suppression_screen",
+    r"testing\.dev_stack": "dev",
+}
 # Internals without a successor or an alias, by their released module.
 REMOVED_NAMES = {
     "outbox_mail.cli.acting": "cancel discard erase requeue",
@@ -80,6 +89,7 @@ REMOVED_NAMES = {
     "outbox_mail.mail.providers.smtp.refusals": "TooManyConnectionsError",
     "outbox_mail.mail.providers.smtp.tokens": "TokenSource",
     "outbox_mail.mail.templates.render_errors": "convert_html_error",
+    "outbox_mail.dev.stack": "select_port",
     "outbox_mail.events.destinations.connections": "DeadlineSocket",
     "outbox_mail.net.http.request": "InvalidRequestError",
     "outbox_mail.net.http.sockets": "DeadlineBackend current_deadline",
@@ -137,7 +147,6 @@ REMOVED_NAMES = {
     "outbox_mail.outbox.write.redact": "redact_error",
     "outbox_mail.outbox.write.sessions": "get_write_bind_arguments",
     "outbox_mail.outbox.write.statements": "redact_error",
-    "outbox_mail.testing.dev_stack.stack": "select_port",
     "outbox_mail.testing.sqlite_outbox": "is_sqlite",
     "relay.backpressure": "MAX_AUTOMATIC_WINDOW",
     "relay.housekeeping": (
@@ -192,6 +201,8 @@ def list_import_paths(release: Path) -> Iterator[str]:
     for package in ("outbox_mail", "relay", "tasks"):
         for file in sorted((release / package).rglob("*.py")):
             module = ".".join(file.relative_to(release).with_suffix("").parts).removesuffix(".__init__")
+            for old, new in MOVED_MODULES.items():
+                module = re.sub(old, new, module)
             if not module.startswith(REMOVED_MODULES):
                 yield module
                 yield from (f"{module}:{name}" for name in find_defined_names(file) if name[0] != "_")
@@ -256,7 +267,7 @@ def extended_copy(root: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     [
         ("import outbox_mail.misspelt", "outbox_mail.text", 1),
         ("from outbox_mail import misspelt", "outbox_mail.text", 1),
-        ("from outbox_mail.legacy import redact_error", "outbox_mail.compat.legacy:redact_error", 1),
+        ("from outbox_mail.compat.legacy import redact_error", "outbox_mail.legacy:redact_error", 1),
         ("from outbox_mail.http import answers", "outbox_mail.net.http.response", 0),
         ("from outbox_mail.operations.holds import pause", "outbox_mail.operations.holds.pause_resume:pause", 0),
         (

@@ -20,7 +20,7 @@ from outbox_mail import emit
 from outbox_mail.embedded import ports
 from outbox_mail.errors import ErrorClass
 from outbox_mail.events import PostponeEvent
-from outbox_mail.events.destinations.api_errors import describe_error
+from outbox_mail.events.destinations.api.errors import describe_error
 from outbox_mail.testing.api_functions import run_api_function
 from outbox_mail.testing.apis.server import Fault, Reply
 from outbox_mail.testing.command import CommandRunner

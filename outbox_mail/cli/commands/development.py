@@ -84,7 +84,7 @@ def dev(
         raise UsageError(
             "--exit", "COMMAND is missing", "Add the command after --, as in outbox-mail dev --exit -- pytest"
         )
-    from outbox_mail.testing.dev_stack.stack import StackOptions, run_stack
+    from outbox_mail.dev.stack import StackOptions, run_stack
 
     options = StackOptions(
         command or (),

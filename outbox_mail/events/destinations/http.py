@@ -29,7 +29,7 @@ from outbox_mail.outbox.deliver.pre_send_errors import translate_pre_send_errors
 from outbox_mail.outbox.deliver.provider import Deadline, SendResult
 
 if TYPE_CHECKING:
-    from outbox_mail.events.destinations.api_session import ApiSession
+    from outbox_mail.events.destinations.api.session import ApiSession
 
 __all__ = ["STATUSES", "HttpDestination"]
 
@@ -74,7 +74,7 @@ class HttpDestination:
         session = None
         if keys.text("login", "") or config.tokens:
             # Imported lazily, because other webhooks do not need httpx.
-            from outbox_mail.events.destinations.api_session import ApiSession, read_login  # noqa: PLC0415
+            from outbox_mail.events.destinations.api.session import ApiSession, read_login  # noqa: PLC0415
 
             session = ApiSession(name, config, read_login(TomlKeys(table, environment)))
         keys.reject_unknown()

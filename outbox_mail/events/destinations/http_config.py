@@ -16,7 +16,7 @@ from outbox_mail.config.environment import clean_environment_value
 from outbox_mail.config.secret_files import SUFFIX, Secret
 from outbox_mail.config.toml_table import VARIABLE_PREFIX, TomlKeys, prefix_errors
 from outbox_mail.errors import ConfigurationError
-from outbox_mail.events.destinations.api_secrets import iter_url_secrets, mask_encoded_secrets
+from outbox_mail.events.destinations.http_secrets import iter_url_secrets, mask_encoded_secrets
 from outbox_mail.events.destinations.ssrf import parse_allowlist
 from outbox_mail.net.http.client import HttpClient
 from outbox_mail.net.http.options import HttpOptions

@@ -23,7 +23,7 @@ ENTRY_POINTS: Final = "outbox_mail.destinations"
 
 _PYTHON: Final = "python"
 _CALL: Final = "call"
-_API_CLASS: Final = "outbox_mail.events.destinations.api:ApiDestination"
+_API_CLASS: Final = "outbox_mail.events.destinations.api.destination:ApiDestination"
 _UPCASTS: Final = "upcasts"
 _BUILTIN_CLASSES: Final = {
     "https": "outbox_mail.events.destinations.http:HttpDestination",

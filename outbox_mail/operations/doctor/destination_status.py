@@ -12,9 +12,14 @@ from outbox_mail.errors import ConfigurationError
 from outbox_mail.events.destination_status import DestinationState, DestinationStatus, list_destination_statuses
 from outbox_mail.events.destinations.config import load_destinations
 from outbox_mail.events.missing_destinations import ERROR_CODE as DESTINATION_MISSING
+from outbox_mail.events.ordering.stuck_waits import (
+    CYCLE_ADVICE,
+    MISSING_ENTITY_ADVICE,
+    describe_cycle,
+    find_stuck_waits,
+)
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.routes import HEARTBEAT_KEY
-from outbox_mail.events.stuck_waits import CYCLE_ADVICE, MISSING_ENTITY_ADVICE, describe_cycle, find_stuck_waits
 from outbox_mail.operations.doctor.finding import (
     CheckResult,
     Severity,

@@ -13,12 +13,12 @@ import httpx
 from psycopg import Connection
 
 from outbox_mail.errors import RefusedError, UsageError
-from outbox_mail.events.destinations.api import ApiDestination
-from outbox_mail.events.destinations.api_errors import describe_error
-from outbox_mail.events.destinations.api_script import Outcome, ResponseScript
-from outbox_mail.events.destinations.api_secrets import MASK, is_secret_name, iter_field_secrets, iter_header_secrets
-from outbox_mail.events.destinations.api_session import ApiSession
+from outbox_mail.events.destinations.api.destination import ApiDestination
+from outbox_mail.events.destinations.api.errors import describe_error
+from outbox_mail.events.destinations.api.script import Outcome, ResponseScript
+from outbox_mail.events.destinations.api.session import ApiSession
 from outbox_mail.events.destinations.base import Destination
+from outbox_mail.events.destinations.http_secrets import MASK, is_secret_name, iter_field_secrets, iter_header_secrets
 from outbox_mail.events.destinations.upcasting import UpcastingDestination
 from outbox_mail.events.event import OutgoingEvent
 from outbox_mail.events.related_entities import ENTITY_ID_SQL, ENTITY_TYPE_SQL

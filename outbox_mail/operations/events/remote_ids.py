@@ -10,6 +10,7 @@ from uuid import UUID
 from psycopg import Connection
 
 from outbox_mail.errors import NotFoundError, UsageError
+from outbox_mail.events.ordering.waits import wake_deliveries
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.remote_ids import (
     DELETED,
@@ -19,7 +20,6 @@ from outbox_mail.events.remote_ids import (
     URL_CHANGED_CODE,
     has_other_url,
 )
-from outbox_mail.events.waits import wake_deliveries
 from outbox_mail.operations.actor_validation import validate_actor, validate_reason
 from outbox_mail.operations.audit_log import redact_filter
 from outbox_mail.operations.filters import (

@@ -16,9 +16,9 @@ from outbox_mail.errors import RefusedError, UsageError
 from outbox_mail.events.destinations.config import DestinationConfig
 from outbox_mail.events.destinations.patterns import build_is_subscribed_sql, to_like_pattern
 from outbox_mail.events.fan_out import build_delivery_id_sql, build_ordering_key_sql
+from outbox_mail.events.ordering.replacement import flag_replacements
 from outbox_mail.events.outbox import EVENTS, REPLAY_TAG
 from outbox_mail.events.recent_columns import RECENT_COLUMN_DEFAULTS_SQL
-from outbox_mail.events.replacement import flag_replacements
 from outbox_mail.events.routes import list_routes, merge_routes
 from outbox_mail.operations.actor_validation import validate_actor, validate_reason
 from outbox_mail.operations.audit_log import redact_filter

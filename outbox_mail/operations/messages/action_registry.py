@@ -155,7 +155,7 @@ _ANNOTATED_ERROR_SQL: Final = f"""left(concat(%(reason)s::text, ' (was ', error_
 def _wake_waiting_deliveries(connection: Connection[Any], outbox: Outbox, id_: UUID) -> None:
     """Make the relay check what waits for a dead letter that has changed. No email waits for a FAILED one."""
     if outbox.related:
-        from outbox_mail.events.waits import wake_deliveries  # noqa: PLC0415
+        from outbox_mail.events.ordering.waits import wake_deliveries  # noqa: PLC0415
 
         rows = connection.execute(f"SELECT ordering_key FROM {outbox.table} WHERE id = %s", [id_])
         wake_deliveries(connection, [key for (key,) in rows if key])

@@ -11,9 +11,9 @@ from psycopg import Connection
 from psycopg.rows import dict_row
 
 from outbox_mail.errors import OutboxMailError
+from outbox_mail.events.ordering.stuck_waits import RelatedWait, describe_cycle, find_cycle_from, find_stuck_waits
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.related_entities import AWAITING_BACKFILL_SQL, BLOCKERS_SQL
-from outbox_mail.events.stuck_waits import RelatedWait, describe_cycle, find_cycle_from, find_stuck_waits
 from outbox_mail.operations.messages.action_registry import SKIPPED, MessageAction, format_rows
 from outbox_mail.operations.messages.queries import TIMEOUT_SECONDS
 from outbox_mail.operations.messages.retry_deliveries import RETRY_NAME, describe_kept_waits

@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 
 from outbox_mail.cli.commands import development
+from outbox_mail.dev.database import is_local_database
+from outbox_mail.dev.environment import provide_development_key
+from outbox_mail.dev.supervisor import handle_stop_signals
 from outbox_mail.errors import ConfigurationError
 from outbox_mail.events.destinations.registry import is_local_destination
 from outbox_mail.mail.secrets.keys import SETTING, parse_encryption_keys
-from outbox_mail.testing.dev_stack.database import is_local_database
-from outbox_mail.testing.dev_stack.environment import provide_development_key
-from outbox_mail.testing.dev_stack.supervisor import handle_stop_signals
 from tests.support.commands import InProcessRunner
 
 pytestmark = [pytest.mark.quick, pytest.mark.usefixtures("empty_project")]

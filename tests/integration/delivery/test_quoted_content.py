@@ -11,6 +11,7 @@ import string
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from email.message import EmailMessage
+from functools import partial
 from typing import Any
 from urllib.parse import quote
 
@@ -23,9 +24,9 @@ from outbox_mail.mail.providers.memory import MemoryProvider
 from outbox_mail.mail.providers.registry import provider_from_url
 from outbox_mail.mail.routes import ProviderRoutes
 from outbox_mail.mail.secrets.keys import SETTING, parse_encryption_keys
+from outbox_mail.mail.suppression_screen import SuppressionScreen
 from outbox_mail.mail.templates.names import PRERENDERED
 from outbox_mail.operations.feedback.recording import record_feedback
-from outbox_mail.operations.feedback.suppression_screen import SuppressionScreen
 from outbox_mail.outbox.quoted_text import MAX_COMPARED_CHARS
 from outbox_mail.testing.sink import Fault, FaultAction, Sink, SmtpStep
 from tests.support.table_dump import dump_readable_columns
@@ -188,7 +189,8 @@ def test_hold_of_an_earlier_provider_has_no_secret(harness: Any) -> None:
 
 
 def test_bounce_is_classified_from_the_original_reply(harness: Any) -> None:
-    screen = SuppressionScreen(harness.delivery.database, harness.delivery.channel.get_manifest, True, False)
+    record_bounces = partial(record_feedback, suppress=True, emit_events=False)
+    screen = SuppressionScreen(harness.delivery.database, harness.delivery.channel.get_manifest, True, record_bounces)
     harness.delivery = replace(harness.delivery, screen=screen)
     about_sender = "sender address rejected"
     harness.provider.answer(ADA, RecipientOutcome(RecipientState.REFUSED, "550", f"5.1.1 {about_sender}"))

@@ -14,8 +14,9 @@ import pytest
 from psycopg.conninfo import make_conninfo
 
 from outbox_mail import enqueue
+from outbox_mail.dev.sink.server import Sink
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.operations.feedback.suppression_screen import SuppressionScreen
+from outbox_mail.mail.suppression_screen import SuppressionScreen
 from outbox_mail.operations.feedback.suppressions import (
     SuppressionKind,
     add_suppressions,
@@ -35,7 +36,6 @@ from outbox_mail.testing.apis.resend import ResendApi
 from outbox_mail.testing.apis.server import ApiServer, Fault
 from outbox_mail.testing.apis.sparkpost import SparkPostApi
 from outbox_mail.testing.apis.webhook import WebhookApi
-from outbox_mail.testing.sink.server import Sink
 from tests.support.logins import build_role_url
 
 Connection = psycopg.Connection[Any]

@@ -18,7 +18,7 @@ import httpx
 import pytest
 
 from outbox_mail.errors import ProviderError
-from outbox_mail.events.destinations.api_transport import MAX_RESPONSE_BYTES
+from outbox_mail.events.destinations.api.transport import MAX_RESPONSE_BYTES
 from outbox_mail.net.http.client import get_user_agent
 from tests.support.api_destinations import build, deliver
 from tests.support.guides import read_section

@@ -14,7 +14,7 @@ import pytest
 
 from outbox_mail.errors import ConfigurationError, ErrorClass, FailureScope, HeldError
 from outbox_mail.events import EventRefusedError, PostponeEvent, RetryLater, upcast
-from outbox_mail.events.destinations.api_errors import describe_error
+from outbox_mail.events.destinations.api.errors import describe_error
 from outbox_mail.events.destinations.registry import is_local_destination
 from outbox_mail.testing.apis.server import ApiServer, Fault, Reply
 from outbox_mail.testing.waiting import wait_until

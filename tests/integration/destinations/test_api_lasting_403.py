@@ -11,8 +11,8 @@ import httpx
 import pytest
 
 from outbox_mail.config.toml_table import TomlKeys
-from outbox_mail.events.destinations import api_session
-from outbox_mail.events.destinations.api_script import ResponseScript
+from outbox_mail.events.destinations.api import session as api_session
+from outbox_mail.events.destinations.api.script import ResponseScript
 from outbox_mail.events.destinations.http_config import read_http_config
 from outbox_mail.outbox.deliver.provider import Deadline
 

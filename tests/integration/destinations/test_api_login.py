@@ -10,7 +10,7 @@ import pytest
 
 from outbox_mail.errors import ErrorClass, FailureScope
 from outbox_mail.events import SessionExpiredError
-from outbox_mail.events.destinations.api_errors import describe_error
+from outbox_mail.events.destinations.api.errors import describe_error
 from outbox_mail.testing.apis.server import Fault, ReceivedRequest, Reply
 from tests.support.api_destinations import build, catch_failure, deliver, server
 

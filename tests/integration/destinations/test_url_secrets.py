@@ -10,7 +10,7 @@ import httpx
 import pytest
 
 from outbox_mail.events import EventRefusedError
-from outbox_mail.events.destinations.api_errors import describe_error
+from outbox_mail.events.destinations.api.errors import describe_error
 from outbox_mail.operations.events.preview_requests import preview_requests
 from outbox_mail.testing.apis.server import Reply
 from outbox_mail.testing.destinations import build_sample_event

@@ -23,8 +23,8 @@ def test_missing_template_folder_is_reported_without_django(tmp_path: Path, monk
 @pytest.mark.parametrize("program", ["dev", "inbox.__main__"])
 def test_missing_extra_is_reported(program: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "jinja2", None)
-    for name in ("dev", "dev_stack.stack", "inbox.__main__", "inbox.page"):
-        monkeypatch.delitem(sys.modules, f"outbox_mail.testing.{name}", raising=False)
+    for name in ("testing.dev", "dev.stack", "testing.inbox.__main__", "dev.inbox.page"):
+        monkeypatch.delitem(sys.modules, f"outbox_mail.{name}", raising=False)
 
     with pytest.raises(SystemExit, match=r"Install outbox-mail\[cli"):
         import_module(f"outbox_mail.testing.{program}")

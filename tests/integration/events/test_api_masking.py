@@ -11,7 +11,7 @@ import pytest
 
 from outbox_mail import get_event_statuses
 from outbox_mail.errors import EventRefusedError
-from outbox_mail.events.destinations.api_sent_values import SentRequests
+from outbox_mail.events.destinations.api.sent_values import SentRequests
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.testing.apis.server import Reply
 from tests.integration.events.api_worker import start, sync

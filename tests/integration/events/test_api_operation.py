@@ -15,7 +15,7 @@ from psycopg.rows import namedtuple_row
 
 from outbox_mail import emit
 from outbox_mail.errors import ErrorClass
-from outbox_mail.events.destinations.api import ApiDestination
+from outbox_mail.events.destinations.api.destination import ApiDestination
 from outbox_mail.events.destinations.config import read_destinations
 from outbox_mail.events.fan_out import route_events
 from outbox_mail.events.outbox import EVENTS

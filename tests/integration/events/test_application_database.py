@@ -3,7 +3,7 @@
 import pytest
 from psycopg import errors
 
-from outbox_mail.events.destinations.api_errors import classify_exception
+from outbox_mail.events.destinations.api.errors import classify_exception
 
 
 @pytest.mark.parametrize(

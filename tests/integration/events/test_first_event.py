@@ -6,7 +6,7 @@ import pytest
 
 from outbox_mail import emit_many
 from outbox_mail.events import DELETED, PostponeEvent
-from outbox_mail.events.destinations.api_errors import classify_exception
+from outbox_mail.events.destinations.api.errors import classify_exception
 from tests.support.correcting_shop import REJECTION, TRANSIENT, WHOLE_ORDER, shop, start
 from tests.support.event_worker import ORDER
 

@@ -7,9 +7,9 @@ import pytest
 
 from outbox_mail.config.toml_table import TomlKeys
 from outbox_mail.events import EventRefusedError
-from outbox_mail.events.destinations.api import ApiDestination
-from outbox_mail.events.destinations.api_script import ResponseScript
-from outbox_mail.events.destinations.api_session import ApiSession
+from outbox_mail.events.destinations.api.destination import ApiDestination
+from outbox_mail.events.destinations.api.script import ResponseScript
+from outbox_mail.events.destinations.api.session import ApiSession
 from outbox_mail.events.destinations.http_config import read_http_config
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.outbox.call_history import MAX_ENTRIES, record_late_call

@@ -13,7 +13,7 @@ import pytest
 
 from outbox_mail import InvalidRequestError, aemit, emit, emit_many
 from outbox_mail.errors import ErrorClass, FailureScope, ProviderError
-from outbox_mail.events.destinations.api_event import ApiEvent
+from outbox_mail.events.destinations.api.event import ApiEvent
 from outbox_mail.events.destinations.config import read_destinations
 from outbox_mail.events.fan_out import create_backfill_deliveries, route_events
 from outbox_mail.events.routes import register_routes

@@ -15,8 +15,12 @@ from outbox_mail import Priority, emit, get_event_statuses
 from outbox_mail.errors import ErrorClass, FailureScope, ProviderError
 from outbox_mail.events.destinations.config import read_destinations
 from outbox_mail.events.fan_out import route_events
+from outbox_mail.events.ordering.priority_inheritance import (
+    Cursor,
+    find_inheritable_priorities,
+    raise_blocker_priorities,
+)
 from outbox_mail.events.outbox import EVENTS
-from outbox_mail.events.priority_inheritance import Cursor, find_inheritable_priorities, raise_blocker_priorities
 from outbox_mail.operations.doctor.destination_status import check_destination_status
 from outbox_mail.outbox.holds.parking import get_or_create_throttle, release_unblocked_messages
 from outbox_mail.outbox.relay_queries import take_due_rows

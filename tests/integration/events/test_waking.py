@@ -11,7 +11,7 @@ import pytest
 from psycopg.sql import SQL
 
 from outbox_mail import Priority, emit_many
-from outbox_mail.events import waits
+from outbox_mail.events.ordering import waits
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.migrate import migrate

@@ -11,7 +11,7 @@ import psycopg
 import pytest
 
 from outbox_mail.errors import ProviderError
-from outbox_mail.events.destinations.api import ApiDestination
+from outbox_mail.events.destinations.api.destination import ApiDestination
 from outbox_mail.events.destinations.http import HttpDestination
 from outbox_mail.mail.providers.registry import provider_from_url
 from outbox_mail.net.oauth_store import share_tokens

@@ -10,6 +10,7 @@ from alembic.operations import Operations
 from alembic.runtime.migration import MigrationContext
 
 from outbox_mail.alembic import upgrade
+from outbox_mail.dev.database import _migrate
 from outbox_mail.errors import MigrationError
 from outbox_mail.operations.doctor.database import check_migrations
 from outbox_mail.operations.doctor.finding import Severity
@@ -17,7 +18,6 @@ from outbox_mail.operations.migrate import list_pending_migrations, migrate
 from outbox_mail.operations.schema.migration_connection import open_transaction
 from outbox_mail.operations.schema.role_script import build_roles_sql
 from outbox_mail.operations.schema.version import LATEST_VERSION
-from outbox_mail.testing.dev_stack.database import _migrate
 from tests.integration.migration.head_revision import read_head_revision
 from tests.support.commands import InProcessRunner
 

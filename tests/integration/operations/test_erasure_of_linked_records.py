@@ -10,6 +10,7 @@ import psycopg
 import pytest
 
 from outbox_mail import emit, enqueue
+from outbox_mail.dev.sink.server import Sink
 from outbox_mail.events.destinations.config import DestinationConfig
 from outbox_mail.events.fan_out import route_events
 from outbox_mail.events.routes import register_routes
@@ -17,7 +18,6 @@ from outbox_mail.mail.compose.prerendered import parse_prerendered_content
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.runtime.wiring import build_email_delivery
 from outbox_mail.settings import load_settings
-from outbox_mail.testing.sink.server import Sink
 from tests.integration.operations.erasable_records import run
 from tests.support.commands import InProcessRunner
 from tests.support.emails import insert_email, read_statuses

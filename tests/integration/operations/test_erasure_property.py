@@ -21,7 +21,7 @@ import psycopg
 import pytest
 
 from outbox_mail import emit, enqueue
-from outbox_mail.compat.legacy import build_address_patterns, build_match_sql
+from outbox_mail.legacy import build_address_patterns, build_match_sql
 from outbox_mail.mail.search.indexer import update_search_index
 from outbox_mail.operations.privacy.erasure_reports import describe_remaining_rows
 from outbox_mail.operations.privacy.final_check import find_occurrences

@@ -66,4 +66,6 @@ def test_fresh_installation_prints_no_warning(version: str, hello: Path, tmp_pat
     assert '<p style="color: red;">Hello Ada</p>' in run("outbox-mail", "preview", "HELLO", "--html")
     run("outbox-mail", "templates", "check")
     run("outbox-mail", "--help")
-    assert "outbox_mail.events.destinations.api\n" in run("python", Path(__file__).with_name("import_all.py"))
+    assert "outbox_mail.events.destinations.api.destination\n" in run(
+        "python", Path(__file__).with_name("import_all.py")
+    )

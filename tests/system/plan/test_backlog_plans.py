@@ -16,8 +16,8 @@ from outbox_mail.constants import Priority
 from outbox_mail.events.channel import EventChannel
 from outbox_mail.events.destinations.config import DestinationConfig
 from outbox_mail.events.fan_out import route_events
+from outbox_mail.events.ordering.replacement import ReplacementSweep
 from outbox_mail.events.outbox import EVENTS
-from outbox_mail.events.replacement import ReplacementSweep
 from outbox_mail.mail.channel import MailChannel
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.outbox import relay_queries

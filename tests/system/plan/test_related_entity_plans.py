@@ -8,9 +8,13 @@ from typing import Any
 import psycopg
 
 from outbox_mail import Priority, emit
+from outbox_mail.events.ordering.priority_inheritance import (
+    Cursor,
+    find_inheritable_priorities,
+    raise_blocker_priorities,
+)
+from outbox_mail.events.ordering.stuck_waits import find_stuck_waits
 from outbox_mail.events.outbox import EVENTS
-from outbox_mail.events.priority_inheritance import Cursor, find_inheritable_priorities, raise_blocker_priorities
-from outbox_mail.events.stuck_waits import find_stuck_waits
 from outbox_mail.outbox.db.timeouts import INDEX_SCAN_SETTINGS
 from outbox_mail.outbox.holds.parking import release_unblocked_messages
 

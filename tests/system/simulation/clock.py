@@ -26,7 +26,7 @@ _TIMED_MODULES = (
     "outbox_mail.events.",
 )
 _SHORTEST_SLEEP_SECONDS = 1e-4
-_LAZY_MODULES = ("mail.providers.smtp.provider", "events.destinations.http", "events.destinations.api")
+_LAZY_MODULES = ("mail.providers.smtp.provider", "events.destinations.http", "events.destinations.api.destination")
 
 
 class Killed(BaseException):

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from types import SimpleNamespace
 from typing import NamedTuple
 
-from outbox_mail.events.destinations.api import ApiDestination
+from outbox_mail.events.destinations.api.destination import ApiDestination
 from outbox_mail.net.tcp import TcpConnectError
 from tests.system.simulation.clock import Killed
 from tests.system.simulation.limits import Limits

@@ -9,8 +9,8 @@ import psycopg
 import pytest
 
 from outbox_mail import enqueue
+from outbox_mail.dev.sink.behaviour import Fault, FaultAction, SmtpStep
 from outbox_mail.testing.deployment import Deployment
-from outbox_mail.testing.sink.behaviour import Fault, FaultAction, SmtpStep
 
 
 @pytest.mark.parametrize("step", [SmtpStep.RCPT, SmtpStep.END])

@@ -15,8 +15,8 @@ import pytest
 from celery import Celery
 
 from outbox_mail import constants, enqueue
+from outbox_mail.dev.sink.connection import Connection as SinkConnection
 from outbox_mail.testing.deployment import Deployment
-from outbox_mail.testing.sink.connection import Connection as SinkConnection
 
 Connection = psycopg.Connection[Any]
 

@@ -3,7 +3,7 @@
 import pytest
 
 from outbox_mail.errors import DeliveryError, ErrorClass, Overload, ProviderError, copy_error
-from outbox_mail.events.destinations.api_errors import classify_login_exception
+from outbox_mail.events.destinations.api.errors import classify_login_exception
 from outbox_mail.events.destinations.connections import make_connect_error
 from outbox_mail.events.destinations.http_statuses import classify_response
 from outbox_mail.mail.providers.smtp.classify import SmtpStage

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from outbox_mail.errors import ErrorClass, FailureScope, Overload, ProviderError, RetryLater, copy_error
-from outbox_mail.events.destinations.api_errors import classify_exception
+from outbox_mail.events.destinations.api.errors import classify_exception
 from outbox_mail.events.destinations.http_statuses import classify_response
 from outbox_mail.net.http.response import HttpResponse
 from outbox_mail.outbox.deliver.classify import classify_error

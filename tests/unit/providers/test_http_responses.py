@@ -7,8 +7,8 @@ from email.utils import formatdate
 
 import pytest
 
-from outbox_mail.compat.legacy import classify_status, get_wait_seconds
 from outbox_mail.errors import ErrorClass
+from outbox_mail.legacy import classify_status, get_wait_seconds
 from outbox_mail.net.http.refusals import get_pause_seconds, get_retry_seconds
 from outbox_mail.net.http.response import HttpResponse
 

@@ -1,4 +1,4 @@
-"""Find and mask the credentials that a user's function handles, which the destinations file does not name."""
+"""Find and mask the credentials in the URLs, headers and bodies that webhook and API destinations handle."""
 
 from __future__ import annotations
 

@@ -28,27 +28,28 @@ from outbox_mail.errors import (
     SessionExpiredError,
     copy_error,
 )
-from outbox_mail.events.destinations.api_errors import (
+from outbox_mail.events.destinations.api.errors import (
     classify_exception,
     describe_error,
     follows_lost_response,
     is_raised_by_client,
 )
-from outbox_mail.events.destinations.api_event import ApiEvent
-from outbox_mail.events.destinations.api_functions import UserFunction, call_function, load_function
-from outbox_mail.events.destinations.api_secrets import find_environment_secrets, mask_credentials
-from outbox_mail.events.destinations.api_session import ApiSession, read_login
-from outbox_mail.events.destinations.api_transport import ApiTransport, is_write_request
+from outbox_mail.events.destinations.api.event import ApiEvent
+from outbox_mail.events.destinations.api.functions import UserFunction, call_function, load_function
+from outbox_mail.events.destinations.api.session import ApiSession, read_login
+from outbox_mail.events.destinations.api.transport import ApiTransport, is_write_request
 from outbox_mail.events.destinations.application_database import release_application_connections
 from outbox_mail.events.destinations.base import DestinationCapabilities
 from outbox_mail.events.destinations.http_config import read_http_config
+from outbox_mail.events.destinations.http_secrets import find_environment_secrets, mask_credentials
 from outbox_mail.events.destinations.http_statuses import summarize_response
 from outbox_mail.events.event import OutgoingEvent
 from outbox_mail.events.remote_ids import DELETED, MAX_REMOTE_ID_LENGTH
 from outbox_mail.outbox.deliver.provider import Deadline, SendResult
 from outbox_mail.outbox.write.options import prevent_failure_loops
 
-_log = logging.getLogger(__name__)
+# Logging configurations use this name.
+_log = logging.getLogger("outbox_mail.events.destinations.api")
 
 _OVERRUN_SECONDS: Final = 0.5
 """The grace period after the deadline. A later failure is attributed to the function instead of the API."""

@@ -1,4 +1,4 @@
-"""Released functions that the package does not call. ``aliases.txt`` maps their original import paths here."""
+"""Released functions that the package does not call. ``compat/aliases.txt`` maps their original paths here."""
 
 from __future__ import annotations
 

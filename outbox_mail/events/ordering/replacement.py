@@ -14,11 +14,11 @@ from uuid import UUID
 from psycopg import Connection
 
 from outbox_mail.constants import REPLACED_CODE
+from outbox_mail.events.ordering.replacement_lines import IN_LINE_SQL, Selection, read_lines, select_lines
+from outbox_mail.events.ordering.replacement_plan import Plan, plan_replacements
+from outbox_mail.events.ordering.waits import wake_deliveries
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.recent_columns import RECENT_COLUMN_DEFAULTS_SQL
-from outbox_mail.events.replacement_lines import IN_LINE_SQL, Selection, read_lines, select_lines
-from outbox_mail.events.replacement_plan import Plan, plan_replacements
-from outbox_mail.events.waits import wake_deliveries
 from outbox_mail.outbox.db.timeouts import INDEX_SCAN_SETTINGS, set_transaction_parameters
 from outbox_mail.outbox.records import format_uuid_array
 from outbox_mail.outbox.status import CANCEL, REQUEUE, Status

@@ -20,13 +20,14 @@ from outbox_mail.errors import (
     SessionExpiredError,
     copy_error,
 )
-from outbox_mail.events.destinations.api_transport import RAW_RESPONSE
+from outbox_mail.events.destinations.api.transport import RAW_RESPONSE
 from outbox_mail.events.destinations.application_database import is_connection_lost
 from outbox_mail.events.destinations.http_statuses import classify_response
 from outbox_mail.net.http.response import StatusRule
 from outbox_mail.text import make_printable, redact_text
 
-_log: Final = logging.getLogger(__name__)
+# Logging configurations use this name.
+_log: Final = logging.getLogger("outbox_mail.events.destinations.api_errors")
 
 Redactor = Callable[[str], str]
 

@@ -20,10 +20,9 @@ import httpx
 
 from outbox_mail.config.toml_table import TomlKeys
 from outbox_mail.errors import ErrorClass, ProviderError, copy_error
-from outbox_mail.events.destinations.api_errors import classify_login_exception
-from outbox_mail.events.destinations.api_functions import UserFunction, call_function, load_function
-from outbox_mail.events.destinations.api_secrets import find_environment_secrets, mask_credentials
-from outbox_mail.events.destinations.api_transport import (
+from outbox_mail.events.destinations.api.errors import classify_login_exception
+from outbox_mail.events.destinations.api.functions import UserFunction, call_function, load_function
+from outbox_mail.events.destinations.api.transport import (
     ALLOW_INCOMPLETE,
     RAW_RESPONSE,
     ApiTransport,
@@ -31,6 +30,7 @@ from outbox_mail.events.destinations.api_transport import (
     is_write_request,
 )
 from outbox_mail.events.destinations.http_config import HttpConfig
+from outbox_mail.events.destinations.http_secrets import find_environment_secrets, mask_credentials
 from outbox_mail.net.http.client import get_user_agent
 from outbox_mail.net.http.refusals import get_pause_seconds, is_access_denied
 from outbox_mail.net.http.response import HttpResponse

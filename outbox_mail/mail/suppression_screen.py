@@ -7,6 +7,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
+from psycopg import Connection
+
 from outbox_mail.constants import MAX_RECIPIENTS
 from outbox_mail.errors import (
     DatabaseUnavailableError,
@@ -21,12 +23,12 @@ from outbox_mail.mail.message import ESSENTIAL_TAG, Message
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.providers.base import ComposedEmail, RecipientOutcome, RecipientState, SendResult
 from outbox_mail.mail.templates.manifest import Manifest
-from outbox_mail.operations.feedback.recording import record_feedback
 from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.deliver.classify import was_any_recipient_accepted
 from outbox_mail.outbox.deliver.redaction import restore_outcome_texts
 
-_log: Final = logging.getLogger(__name__)
+# Logging configurations use this name.
+_log: Final = logging.getLogger("outbox_mail.operations.feedback.suppression_screen")
 
 _REASON_SQL: Final = "(SELECT s.reason FROM email_suppressions s WHERE s.address = r.address)"
 # Maps each address to its reason, or to null if it is not suppressed. SQL only approximates normalize_recipient(), so
@@ -49,9 +51,9 @@ class SuppressionScreen:
     get_manifest: Callable[[Message], Manifest]
     """Returns the template settings that apply to an email."""
     suppress: bool
-    """Whether the suppression list is enforced and hard bounces are added to it."""
-    emit_events: bool
-    """Whether a hard bounce emits ``mail.bounced``."""
+    """Whether the suppression list is enforced."""
+    record_bounces: Callable[[Connection[Any], str, Sequence[Feedback]], object]
+    """Records a provider's hard bounces. It is passed in because it can emit events, which are another channel."""
 
     def remove_suppressed(
         self, message: Message, row: Mapping[str, Any], prepared: ComposedEmail
@@ -99,7 +101,7 @@ class SuppressionScreen:
             return
         try:
             with self.database.connection() as connection:
-                record_feedback(connection, provider, bounces, suppress=self.suppress, emit_events=self.emit_events)
+                self.record_bounces(connection, provider, bounces)
         except Exception as error:  # noqa: BLE001 - the outcome for the other recipients must still be recorded
             _log.error(
                 "bounce_not_recorded", extra={"message_id": str(message.id), "error": get_error_class_name(error)}

@@ -18,6 +18,13 @@ from typing import Final, TypeVar
 from outbox_mail.config.database_schema import SCHEMA_VARIABLE, read_schema
 from outbox_mail.config.django_project import is_django_project
 from outbox_mail.config.environment import DEV_SETTINGS_FILE
+from outbox_mail.dev import environment
+from outbox_mail.dev.database import MissingExtensionReporter, connect, open_database
+from outbox_mail.dev.environment import SERVICE_OVERRIDES, STATE_FOLDER
+from outbox_mail.dev.inbox.messages import list_received_emails
+from outbox_mail.dev.inbox.page import MailViewer
+from outbox_mail.dev.sink.server import Sink
+from outbox_mail.dev.supervisor import Supervisor, handle_stop_signals
 from outbox_mail.embedded import RedisServer, ports
 from outbox_mail.embedded.process import acquire_file_lock, release_file_lock
 from outbox_mail.errors import ConfigurationError, OutboxMailError
@@ -25,13 +32,6 @@ from outbox_mail.events.destinations.config import load_destinations
 from outbox_mail.mail.staging_safeguards import load_staging_restrictions
 from outbox_mail.operations.status.processes import list_processes
 from outbox_mail.settings import Settings, load_settings
-from outbox_mail.testing.dev_stack import environment
-from outbox_mail.testing.dev_stack.database import MissingExtensionReporter, connect, open_database
-from outbox_mail.testing.dev_stack.environment import SERVICE_OVERRIDES, STATE_FOLDER
-from outbox_mail.testing.dev_stack.supervisor import Supervisor, handle_stop_signals
-from outbox_mail.testing.inbox.messages import list_received_emails
-from outbox_mail.testing.inbox.page import MailViewer
-from outbox_mail.testing.sink import Sink
 
 T = TypeVar("T")
 

@@ -11,9 +11,9 @@ from typing import Final
 import httpx
 
 from outbox_mail.errors import ErrorClass, FailureScope, ProviderError
-from outbox_mail.events.destinations.api_secrets import iter_field_secrets, iter_header_secrets
-from outbox_mail.events.destinations.api_sent_values import SentRequests
+from outbox_mail.events.destinations.api.sent_values import SentRequests
 from outbox_mail.events.destinations.http_config import HttpConfig
+from outbox_mail.events.destinations.http_secrets import iter_field_secrets, iter_header_secrets
 from outbox_mail.events.destinations.http_statuses import GATEWAY_FAILURE
 from outbox_mail.net.http.compression import CODINGS
 from outbox_mail.net.http.refusals import get_pause_seconds, is_throttled

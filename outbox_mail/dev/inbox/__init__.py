@@ -1,0 +1,1 @@
+"""A web-based viewer for the emails that a local fake SMTP server accepts."""

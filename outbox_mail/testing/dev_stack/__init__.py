@@ -1,1 +1,0 @@
-"""The local services that ``outbox-mail dev`` runs."""
