@@ -92,8 +92,9 @@ class ReplacementSweep:
         """Process one page, and stay due only if it had work and another follows. Requires the routing lock."""
         set_transaction_parameters(connection, INDEX_SCAN_SETTINGS)
         page = [id_ for (id_,) in connection.execute(_FIND_FLAGGED, [self._after, SWEEP_PAGE_SIZE])]
-        urgent = [id_ for (id_,) in connection.execute(_FIND_BEHIND_NEW_DEAD_LETTERS)]
         has_next_page = len(page) == SWEEP_PAGE_SIZE
+        is_only_page = not has_next_page and self._after == UUID(int=0)
+        urgent = [] if is_only_page else [id_ for (id_,) in connection.execute(_FIND_BEHIND_NEW_DEAD_LETTERS)]
         self._after = page[-1] if has_next_page else UUID(int=0)
         selections = select_lines(connection, page + urgent, are_new=False)
         self.is_due = _update_lines(connection, selections) and has_next_page

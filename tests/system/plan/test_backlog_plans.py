@@ -132,3 +132,6 @@ def test_replacement_reads_a_few_rows_for_each_new_event(
 
     with sessions.open() as relay, assert_reads_at_most(relay, EVENTS, 30 + 15 * new):
         assert route_events(relay, destinations, sweep=sweep) == new
+    # That was rolled back. A sweep adds a few rows for the flagged event, however many events it has replaced.
+    with sessions.open() as relay, assert_reads_at_most(relay, EVENTS, 45 + 15 * new):
+        assert route_events(relay, destinations) == new
