@@ -116,8 +116,9 @@ def test_fan_out_checks_an_empty_throttle_without_a_scan(populated_db: Connectio
 
 
 @pytest.mark.parametrize(("earlier", "new"), [(2000, 1), (1, 500)], ids=["during an outage", "in one batch"])
+@pytest.mark.parametrize("sweep_rows", [0, 15], ids=["routing alone", "with the sweep"])
 def test_replacement_reads_a_few_rows_for_each_new_event(
-    populated_db: Connection, database_url: str, earlier: int, new: int
+    populated_db: Connection, database_url: str, earlier: int, new: int, sweep_rows: int
 ) -> None:
     change: Any = {"type": "stock.changed", "data": {}, "entity": ("product", 1), "replaces": ["stock.changed"]}
     destinations = {"crm": DestinationConfig("crm", ("*",), make=lambda: None)}
@@ -128,10 +129,7 @@ def test_replacement_reads_a_few_rows_for_each_new_event(
     sessions = build_session_factory(load_settings(database_url=database_url))
     # The last event stays flagged behind the first. The relay revisits it once a second, not for each new event.
     sweep = ReplacementSweep()
-    sweep.is_due = False
+    sweep.is_due = sweep_rows > 0
 
-    with sessions.open() as relay, assert_reads_at_most(relay, EVENTS, 30 + 15 * new):
+    with sessions.open() as relay, assert_reads_at_most(relay, EVENTS, 30 + 15 * new + sweep_rows):
         assert route_events(relay, destinations, sweep=sweep) == new
-    # That was rolled back. A sweep adds a few rows for the flagged event, however many events it has replaced.
-    with sessions.open() as relay, assert_reads_at_most(relay, EVENTS, 45 + 15 * new):
-        assert route_events(relay, destinations) == new
