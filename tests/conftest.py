@@ -29,7 +29,7 @@ from tests.support.logins import make_logins
 from tests.support.polling import LeastPrivilegeDeployment, PersistentConnection
 
 pytest_plugins = ["tests.support.bounds", "tests.support.skips", "tests.support.tiers"]
-pytest.register_assert_rewrite("outbox_mail.testing.conformance")
+pytest.register_assert_rewrite("outbox_mail.testing.conformance", "tests.support.fixtures")
 
 # Nothing in a test database outlives the run: durability would only cost time.
 _UNSAFE = {"fsync": "off", "synchronous_commit": "off", "full_page_writes": "off"}

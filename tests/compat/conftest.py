@@ -12,7 +12,7 @@ from typing import Final
 
 import pytest
 
-from tests.compat.releases import PREVIOUS_VERSION, RELEASES, list_release_cases
+from tests.support.releases import PREVIOUS_VERSION, RELEASES, list_release_cases
 
 RELEASE: Final = "0a40a7e53963f7fc2d02b89769eee33b326511c6"
 """Version 0.1.0."""

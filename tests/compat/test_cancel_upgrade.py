@@ -15,11 +15,11 @@ import pytest
 from outbox_mail import cancel, enqueue, enqueue_message
 from outbox_mail.operations.migrate import migrate
 from outbox_mail.testing.deployment import Deployment
-from tests.compat.releases import open_shell
-from tests.integration.operations.empty_database import empty_url
-from tests.integration.tasks.downgrades import downgrade
 from tests.support.commands import InProcessRunner
+from tests.support.downgrades import downgrade
 from tests.support.emails import read_statuses
+from tests.support.empty_database import empty_url
+from tests.support.releases import open_shell
 
 __all__ = ["empty_url"]
 

@@ -22,8 +22,8 @@ from outbox_mail.operations.doctor import Severity
 from outbox_mail.operations.doctor.database import check_constraints_and_indexes
 from outbox_mail.testing.deployment import Deployment
 from outbox_mail.testing.sink import Fault, FaultAction, SmtpStep
-from tests.compat.releases import Shell, open_shell
 from tests.support.console_server import run_console
+from tests.support.releases import Shell, open_shell
 
 RECEIVERS = """
 import os, time

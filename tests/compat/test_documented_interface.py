@@ -16,7 +16,7 @@ from outbox_mail.telemetry.gauges import EVENT_GAUGES, GAUGES, MAIL_GAUGES
 from outbox_mail.telemetry.log_signals import LEVELS, get_log_event_name
 from outbox_mail.telemetry.metric_definitions import METRICS
 from outbox_mail.telemetry.metrics import Metrics
-from tests.compat.releases import read_manual
+from tests.support.releases import read_manual
 
 
 def find_code_spans(text: str) -> set[str]:

@@ -16,10 +16,10 @@ from outbox_mail import emit
 from outbox_mail.embedded import PostgresServer
 from outbox_mail.operations.migrate import migrate
 from outbox_mail.testing.deployment import Deployment
-from tests.integration.events.conftest import EventPipeline
-from tests.integration.events.receiver import Receiver
+from tests.support.event_receiver import Receiver
+from tests.support.fixtures.events import EventPipeline
 
-RUN = ("tests.integration.events.plugin_launcher", "relay.alone")
+RUN = ("tests.support.plugin_launcher", "relay.alone")
 ARCHIVE = """
 import sys, psycopg
 from outbox_mail.events.retention import apply_event_retention

@@ -14,8 +14,8 @@ from outbox_mail.operations.migrate import migrate
 from outbox_mail.operations.schema.role_script import build_roles_sql
 from outbox_mail.operations.schema.version_check import find_schema_problem
 from outbox_mail.outbox.relay_queries import take_due_rows
-from tests.integration.tasks.downgrades import downgrade
 from tests.support.correcting_shop import REJECTION, WHOLE_ORDER, Shop, shop, start
+from tests.support.downgrades import downgrade
 from tests.support.event_worker import ORDER, Connection
 from tests.support.logins import build_role_url
 

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.compat.releases import run_script
+from tests.support.releases import run_script
 
 URLS = ["resend://key@", "sparkpost://key@", "brevo://key@"]
 ROW = {"cc": ["c@example.com"], "bcc": ["b@example.com"], "headers": {"X-Order": "{ 42 }"}, "tags": ["order"]}

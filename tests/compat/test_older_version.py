@@ -19,7 +19,7 @@ import pytest
 from outbox_mail import enqueue_many
 from outbox_mail.testing.deployment import Deployment
 from outbox_mail.testing.sink import AcceptedEmail, Fault, FaultAction, Sink, SmtpStep
-from tests.compat.releases import PREVIOUS_VERSION, RELEASES, Shell, open_shell
+from tests.support.releases import PREVIOUS_VERSION, RELEASES, Shell, open_shell
 
 VERSIONS = [pytest.param("0.1.0", marks=pytest.mark.release), PREVIOUS_VERSION]
 RATE = 100

@@ -13,7 +13,7 @@ import pytest
 
 from outbox_mail.embedded import PostgresServer
 from outbox_mail.testing.deployment import Deployment
-from tests.compat.releases import open_shell, run_script
+from tests.support.releases import open_shell, run_script
 
 MANIFEST = """sensitive = ["voucher"]
 [parameters]

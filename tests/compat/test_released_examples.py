@@ -14,11 +14,11 @@ from outbox_mail.embedded import PostgresServer
 from outbox_mail.testing.deployment import Deployment
 from outbox_mail.testing.dev import build_libpq_environment
 from outbox_mail.testing.fork_server import start_python
-from tests.compat.releases import PREVIOUS_VERSION, RELEASES
 from tests.support.mock_apis.accounting import MockAccounting
 from tests.support.mock_apis.erp import MockErp
 from tests.support.mock_apis.example_deployment import ORDER, SECRETS, count_deliveries, emit_events, redirect_to_mock
 from tests.support.mock_apis.shop import MockShop
+from tests.support.releases import PREVIOUS_VERSION, RELEASES
 
 VERSIONS_WITH_APIS = [pytest.param("0.3.0.dev0", marks=pytest.mark.release), PREVIOUS_VERSION]
 VERSIONS = [pytest.param("0.2.0", marks=pytest.mark.release), *VERSIONS_WITH_APIS]

@@ -15,8 +15,8 @@ import pytest
 from outbox_mail import enqueue
 from outbox_mail.manifests import Manifests
 from outbox_mail.providers import ApiRejection, ErrorClass, HttpProvider, HttpResponse
-from tests.compat.releases import list_release_cases
 from tests.support.guide_provider import assert_sends_and_classifies_errors
+from tests.support.releases import list_release_cases
 
 
 @pytest.mark.release

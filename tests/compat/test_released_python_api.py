@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from tests.compat.interface import is_compatible, list_parameters
-from tests.compat.releases import read_manual, run_script
+from tests.support.releases import read_manual, run_script
 
 # Applications receive these objects from public functions and fixtures without importing their classes.
 RETURNED_CLASSES = (

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from outbox_mail.embedded import PostgresServer, RedisServer
-from tests.compat.releases import run_script
+from tests.support.releases import run_script
 
 Describe = Callable[[Path], dict[str, set[str]]]
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.compat.releases import run_script
+from tests.support.releases import run_script
 
 
 @pytest.mark.parametrize("is_rollback", [False, True], ids=["deploy", "rollback"])

@@ -12,9 +12,9 @@ import pytest
 from outbox_mail import emit, enqueue_many
 from outbox_mail.operations.schema.version import LATEST_VERSION
 from outbox_mail.testing.deployment import Deployment
-from tests.compat.releases import PREVIOUS_VERSION, RELEASES, open_shell
-from tests.integration.operations.empty_database import empty_url
+from tests.support.empty_database import empty_url
 from tests.support.guides import GUIDES
+from tests.support.releases import PREVIOUS_VERSION, RELEASES, open_shell
 
 __all__ = ["empty_url"]
 

@@ -20,7 +20,7 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.outbox import transitions
 from outbox_mail.testing.command import CommandResult, CommandRunner
 from outbox_mail.testing.deployment import Deployment
-from tests.integration.events.receiver import Receiver
+from tests.support.event_receiver import Receiver
 from tests.support.logins import build_role_url
 
 DOCS = Path(__file__).parents[2] / "docs/operations"

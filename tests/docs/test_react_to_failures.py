@@ -20,8 +20,8 @@ from outbox_mail.mail.providers.memory import MemoryProvider
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.runtime.wiring import build_event_delivery
 from outbox_mail.settings import Settings
-from tests.integration.delivery.conftest import make_delivery
 from tests.support.event_routes import configure
+from tests.support.fixtures.delivery import make_delivery
 from tests.support.logins import build_role_url
 
 Connection = psycopg.Connection[Any]

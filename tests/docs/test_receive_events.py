@@ -16,7 +16,7 @@ from standardwebhooks import Webhook
 from outbox_mail.errors import SignatureError
 from outbox_mail.events import Event, EventRefusedError
 from outbox_mail.events.signing import verify
-from tests.integration.inbox.receiver_process import SECRET, read_snippet
+from tests.support.receiver_process import SECRET, read_snippet
 
 Connection = psycopg.Connection[Any]
 TOKEN = {"Authorization": "Bearer erp-token"}

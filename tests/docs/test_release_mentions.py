@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from tests.compat.releases import RELEASES
+from tests.support.releases import RELEASES
 
 VERSIONS = "|".join(map(re.escape, RELEASES))
 MENTION = re.compile(rf"(?<![\d.])(?:{VERSIONS})(?!\.?\d)|\b(?:earlier|older)\s+releases?\b", re.IGNORECASE)

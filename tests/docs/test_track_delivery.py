@@ -14,7 +14,7 @@ from sqlalchemy.orm import Session
 
 from outbox_mail.mail.feedback.model import FeedbackKind
 from outbox_mail.testing.conformance import build_email
-from tests.integration.api.client import run_api
+from tests.support.api_client import run_api
 from tests.support.feedback_notifications import build_notification
 from tests.support.guides import read_section
 

@@ -11,7 +11,7 @@ import pytest
 
 from outbox_mail.embedded import ports
 from outbox_mail.testing.sink import Sink
-from tests.integration.operations.empty_database import empty_url
+from tests.support.empty_database import empty_url
 from tests.support.tutorials import TutorialRunner, follow_tutorial
 
 __all__ = ["empty_url"]

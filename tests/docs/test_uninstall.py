@@ -12,7 +12,7 @@ import pytest
 from outbox_mail import emit, enqueue
 from outbox_mail.operations.migrate import migrate
 from outbox_mail.operations.schema.role_script import build_roles_sql
-from tests.integration.operations.empty_database import empty_url
+from tests.support.empty_database import empty_url
 from tests.support.guides import read_section
 
 __all__ = ["empty_url"]

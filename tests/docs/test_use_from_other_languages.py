@@ -15,7 +15,7 @@ import pytest
 
 from outbox_mail.embedded import PostgresServer
 from outbox_mail.operations.auth.api_tokens import hash_token
-from tests.integration.api.client import ApiClient, run_api
+from tests.support.api_client import ApiClient, run_api
 
 needs_node = pytest.mark.skipif(shutil.which("node") is None, reason="needs Node")
 

@@ -11,7 +11,7 @@ from outbox_mail.embedded import RedisServer
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.outbox.signals import BrokerLost, DatabaseUnavailable, PublishFailed
 from relay.broker import ChannelConfig
-from tests.integration.outbox.channels import NOTES
+from tests.support.channels import NOTES
 
 MAIL_FEED: Final = ChannelConfig(MAIL, DELIVER_TASK, QUEUES)
 NOTES_FEED: Final = ChannelConfig(NOTES, "notes.deliver", {priority: f"notes.{priority.name}" for priority in Priority})

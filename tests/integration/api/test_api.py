@@ -23,8 +23,8 @@ from outbox_mail.operations.doctor import CheckResult, configuration
 from outbox_mail.operations.holds import pause_resume
 from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.settings import load_settings
-from tests.integration.api.client import ApiClient, ApiResponse
-from tests.integration.api.threaded_server import run_api_in_thread
+from tests.support.api_client import ApiClient, ApiResponse
+from tests.support.api_thread import run_api_in_thread
 from tests.support.database_urls import reserve_refusing_url
 
 Connection = psycopg.Connection[Any]

@@ -19,8 +19,8 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.outbox.transitions import reap_expired_leases
 from outbox_mail.outbox.write.caller_warnings import collect_warnings, warn_caller
 from outbox_mail.testing.waiting import wait_until
-from tests.integration.api.client import ApiClient, ApiResponse
-from tests.integration.api.threaded_server import run_api_in_thread
+from tests.support.api_client import ApiClient, ApiResponse
+from tests.support.api_thread import run_api_in_thread
 from tests.support.leases import claim_message
 from tests.support.logins import build_role_url
 

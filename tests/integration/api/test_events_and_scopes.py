@@ -8,7 +8,7 @@ import pytest
 
 from outbox_mail import emit
 from outbox_mail.api.openapi import build_openapi_document
-from tests.integration.api.client import ApiClient
+from tests.support.api_client import ApiClient
 
 EVENT = {"type": "order.paid", "data": {"card": "private"}, "entity": ["order", "status"]}
 

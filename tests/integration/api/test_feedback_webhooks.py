@@ -18,8 +18,8 @@ from standardwebhooks import Webhook
 from outbox_mail.api.__main__ import main
 from outbox_mail.api.json_body import MAX_BODY_BYTES
 from outbox_mail.mail.feedback.model import FeedbackKind
-from tests.integration.api.client import ApiClient, ApiResponse
-from tests.integration.api.threaded_server import run_api_in_thread
+from tests.support.api_client import ApiClient, ApiResponse
+from tests.support.api_thread import run_api_in_thread
 from tests.support.feedback_notifications import BUILDERS, TOPIC, build_notification
 from tests.support.logins import build_role_url
 

@@ -7,7 +7,7 @@ from typing import Any
 import psycopg
 import pytest
 
-from tests.integration.api.client import ApiClient
+from tests.support.api_client import ApiClient
 
 
 @pytest.mark.parametrize(

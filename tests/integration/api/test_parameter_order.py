@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from outbox_mail.mail.parameter_types.restore import restore_parameters
-from tests.integration.api.client import ApiClient
+from tests.support.api_client import ApiClient
 
 
 def test_order_of_keys_is_recorded(api: ApiClient, api_connection: Any, folder: Path) -> None:

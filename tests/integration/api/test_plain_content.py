@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from tests.integration.api.client import ApiClient
+from tests.support.api_client import ApiClient
 
 
 def test_email_without_template_needs_explicit_permission(api: ApiClient, api_connection: Any) -> None:

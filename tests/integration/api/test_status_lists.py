@@ -15,8 +15,8 @@ from outbox_mail.api.status_lists import MAX_ENTITIES, MAX_ITEMS_PER_ENTITY
 from outbox_mail.events.destinations.config import DestinationConfig
 from outbox_mail.events.fan_out import route_events
 from outbox_mail.outbox.write import drivers
-from tests.integration.api.client import ApiClient
-from tests.integration.api.threaded_server import run_api_in_thread
+from tests.support.api_client import ApiClient
+from tests.support.api_thread import run_api_in_thread
 from tests.support.emails import insert_email, insert_emails
 
 Connection = psycopg.Connection[Any]

@@ -21,7 +21,7 @@ from outbox_mail.errors import AttachmentError, ConfigurationError, ErrorClass, 
 from outbox_mail.mail.attachments.deserialize import parse_attachment_refs
 from outbox_mail.mail.attachments.reference import Attachment
 from outbox_mail.mail.attachments.stores import AttachmentStores
-from tests.integration.attachments.loading import capture_load_error, make_ref
+from tests.support.attachment_loading import capture_load_error, make_ref
 from tests.support.file_permissions import enforce_file_permissions
 
 pytestmark = pytest.mark.quick

@@ -18,8 +18,8 @@ import time_machine
 from outbox_mail.cli.app import app
 from outbox_mail.outbox.db import connections
 from outbox_mail.outbox.db.connections import TimeoutConnection
-from tests.integration.cli.stored_emails import count_by_status, insert_failed
 from tests.support.commands import InProcessRunner
+from tests.support.stored_emails import count_by_status, insert_failed
 
 Connection = psycopg.Connection[Any]
 

@@ -8,9 +8,9 @@ from outbox_mail.cli.commands import actions as action_commands
 from outbox_mail.operations import close_matches
 from outbox_mail.operations.holds import attribute_values
 from outbox_mail.operations.messages import actions, eligibility
-from tests.integration.cli.stored_emails import count_by_status, insert_failed
 from tests.support.commands import InProcessRunner
 from tests.support.emails import Connection, insert_emails
+from tests.support.stored_emails import count_by_status, insert_failed
 
 CONFIRMED = ("--reason", "r", "--yes")
 

@@ -13,8 +13,8 @@ from outbox_mail.operations.doctor.finding import Severity
 from outbox_mail.operations.doctor.templates import check_templates
 from outbox_mail.settings import Settings
 from outbox_mail.testing.command import CommandResult
-from tests.integration.cli.sample_templates import GOOD
 from tests.support.commands import InProcessRunner
+from tests.support.sample_templates import GOOD
 
 Check = Callable[..., CommandResult]
 

@@ -11,8 +11,8 @@ from outbox_mail.operations.doctor.finding import CheckResult, Severity
 from outbox_mail.operations.doctor.templates import check_templates
 from outbox_mail.settings import load_settings
 from outbox_mail.testing.command import CommandResult
-from tests.integration.cli.sample_templates import GOOD
 from tests.support.commands import InProcessRunner
+from tests.support.sample_templates import GOOD
 
 BREVO = "brevo://secret-key@?api=http://127.0.0.1:9"
 POSTMARK = "postmark://secret-key@?api=http://127.0.0.1:9"

@@ -7,9 +7,9 @@ from typing import Any
 import psycopg
 
 from outbox_mail.mail.templates.names import PLAIN
-from tests.integration.cli.stored_emails import CJK, LONG_ADDRESS
 from tests.support.commands import InProcessRunner
 from tests.support.emails import insert_email
+from tests.support.stored_emails import CJK, LONG_ADDRESS
 from tests.support.world_names import WORLD_NAMES
 
 Connection = psycopg.Connection[Any]

@@ -17,15 +17,15 @@ from outbox_mail.errors import ConfigurationError
 from outbox_mail.operations.auth import console_users
 from outbox_mail.operations.auth.console_roles import Role
 from outbox_mail.operations.auth.console_users import read_users_file
-from tests.integration.console.conftest import Browser
-from tests.integration.console.users_files import (
+from tests.support.commands import InProcessRunner
+from tests.support.fixtures.console import Browser
+from tests.support.users_files import (
     PASSWORD,
     PROXY,
     extend_lockout_window,
     fast_hash_users_file,
     users_file,
 )
-from tests.support.commands import InProcessRunner
 
 __all__ = ["extend_lockout_window", "fast_hash_users_file", "users_file"]
 

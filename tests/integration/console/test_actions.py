@@ -27,8 +27,8 @@ from outbox_mail.operations.holds.pause_resume import list_holds, pause
 from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.operations.templates.versions import push_templates
 from outbox_mail.testing.waiting import wait_until
-from tests.integration.console.conftest import Browser
 from tests.support.emails import insert_email
+from tests.support.fixtures.console import Browser
 
 Browse = Callable[..., Browser]
 Connection = psycopg.Connection[Any]

@@ -21,9 +21,9 @@ from outbox_mail.operations.messages.actions import DISCARD, REQUEUE, MessageAct
 from outbox_mail.operations.messages.resend import resend_email
 from outbox_mail.settings import load_settings
 from outbox_mail.testing.waiting import wait_until
-from tests.integration.console.conftest import Browser
 from tests.support.commands import InProcessRunner
 from tests.support.emails import insert_email
+from tests.support.fixtures.console import Browser
 from tests.support.sample_emails import insert_failed
 
 Browse = Callable[..., Browser]

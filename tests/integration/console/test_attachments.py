@@ -17,10 +17,10 @@ from outbox_mail.constants import MAX_ATTACHMENT_BYTES
 from outbox_mail.mail.templates.names import PLAIN
 from outbox_mail.operations.doctor.attachments import check_files_table
 from outbox_mail.settings import load_settings
-from tests.integration.console.conftest import Browser
 from tests.support.commands import InProcessRunner
 from tests.support.database_files import insert_file
 from tests.support.emails import insert_email
+from tests.support.fixtures.console import Browser
 from tests.support.logins import build_role_url
 
 Browse = Callable[..., Browser]

@@ -21,10 +21,10 @@ from outbox_mail.operations.events.remote_ids import (
 )
 from outbox_mail.runtime.wiring import build_heartbeat_details
 from outbox_mail.settings import load_settings
-from tests.integration.console.conftest import Browser
 from tests.support.emails import insert_email
 from tests.support.event_routes import configure, emit_and_route, set_workers
 from tests.support.failed_events import insert_failed_delivery
+from tests.support.fixtures.console import Browser
 
 Connection = psycopg.Connection[Any]
 Browse = Callable[..., Browser]

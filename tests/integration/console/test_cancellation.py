@@ -15,8 +15,8 @@ from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status
 from outbox_mail.outbox.transitions import reap_expired_leases
 from outbox_mail.testing.waiting import wait_until
-from tests.integration.console.conftest import Browser
-from tests.integration.outbox.channels import Connection, insert
+from tests.support.channels import Connection, insert
+from tests.support.fixtures.console import Browser
 
 
 @pytest.fixture

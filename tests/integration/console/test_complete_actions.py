@@ -10,8 +10,8 @@ import pytest
 
 from outbox_mail.operations.holds.pause_resume import list_holds
 from outbox_mail.operations.templates.versions import push_templates
-from tests.integration.console.conftest import Browser
 from tests.support.emails import Connection, insert_email
+from tests.support.fixtures.console import Browser
 
 Browse = Callable[..., Browser]
 

@@ -18,11 +18,11 @@ from outbox_mail.operations.holds import pause_resume
 from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.operations.status.failure_labels import FailureLabel, read_failure_labels
 from outbox_mail.outbox.records import AttemptFailure
-from tests.integration.console.conftest import Browser
 from tests.support.circuits import open_circuit
 from tests.support.commands import InProcessRunner
 from tests.support.emails import insert_email, insert_emails
 from tests.support.failed_events import insert_failed_order_event
+from tests.support.fixtures.console import Browser
 from tests.support.sample_emails import insert_dead_letter
 
 Browse = Callable[..., Browser]

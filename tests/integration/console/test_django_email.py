@@ -28,8 +28,8 @@ from outbox_mail.outbox.signals import Signals
 from outbox_mail.runtime.wiring import build_email_delivery
 from outbox_mail.settings import Settings
 from outbox_mail.testing.enqueued_messages import list_enqueued_messages
-from tests.integration.console.conftest import Browser
 from tests.support.commands import InProcessRunner
+from tests.support.fixtures.console import Browser
 from tests.support.handles import django_connection
 
 Browse = Callable[..., Browser]

@@ -21,7 +21,7 @@ from outbox_mail.operations.auth.console_users import read_users_file
 from outbox_mail.operations.messages import search
 from outbox_mail.outbox.holds.parking import release_unblocked_messages
 from outbox_mail.outbox.signals import Signals
-from tests.integration.outbox.channels import insert_hold
+from tests.support.channels import insert_hold
 from tests.support.console_server import PROXY_USERS_FILE
 from tests.support.event_worker import (
     PRODUCT_REJECTION,

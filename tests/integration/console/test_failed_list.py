@@ -14,7 +14,7 @@ from outbox_mail.operations.messages import search
 from outbox_mail.operations.messages.actions import DISMISSED_CODES
 from outbox_mail.operations.messages.queries import list_messages
 from outbox_mail.outbox.status import Status
-from tests.integration.console.conftest import Browser
+from tests.support.fixtures.console import Browser
 from tests.support.query_plans import count_rows_read
 from tests.support.sample_emails import insert_failed
 

@@ -6,8 +6,8 @@ import re
 from collections.abc import Callable
 
 from outbox_mail.testing.waiting import wait_until
-from tests.integration.console.conftest import Browser
 from tests.support.emails import Connection, insert_emails
+from tests.support.fixtures.console import Browser
 
 
 def test_bulk_job_covers_more_than_one_batch(connection: Connection, browse: Callable[..., Browser]) -> None:

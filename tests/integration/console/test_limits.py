@@ -12,9 +12,9 @@ from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.outbox.policy.adaptive_limit import LearnedLimit
 from outbox_mail.outbox.process_registry import PROVIDERS, record_heartbeat
-from tests.integration.console.conftest import Browser
 from tests.support.emails import insert_emails
 from tests.support.event_routes import configure, emit_and_route, set_workers
+from tests.support.fixtures.console import Browser
 from tests.support.learned_limits import report_learned_limit
 
 Connection = psycopg.Connection[Any]

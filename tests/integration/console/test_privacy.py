@@ -12,9 +12,9 @@ from outbox_mail.events.outbox import EVENTS
 from outbox_mail.operations.holds.pause_resume import pause
 from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.operations.templates.versions import push_templates
-from tests.integration.console.conftest import Browser
 from tests.support.emails import Connection
 from tests.support.event_routes import configure, emit_and_route, set_workers
+from tests.support.fixtures.console import Browser
 
 pytestmark = pytest.mark.quick
 

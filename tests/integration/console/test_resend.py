@@ -13,8 +13,8 @@ from psycopg.types.json import Jsonb
 
 from outbox_mail.operations.audit_log import list_audit_entries
 from outbox_mail.operations.feedback.suppressions import SuppressionKind, add_suppressions
-from tests.integration.console.conftest import Browser
 from tests.support.commands import InProcessRunner
+from tests.support.fixtures.console import Browser
 from tests.support.logins import build_role_url
 from tests.support.sample_emails import insert_sent, list_pending
 

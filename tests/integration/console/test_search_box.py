@@ -22,9 +22,9 @@ from outbox_mail.operations.auth.console_roles import Role
 from outbox_mail.operations.auth.console_users import UserRegistry, hash_password
 from outbox_mail.operations.messages.lookup import find_matches
 from outbox_mail.operations.templates.versions import push_templates
-from tests.integration.console.conftest import Browser
 from tests.support.emails import insert_email, read_statuses
 from tests.support.failed_events import insert_failed_order_event
+from tests.support.fixtures.console import Browser
 
 Connection = psycopg.Connection[Any]
 

@@ -19,9 +19,9 @@ from outbox_mail.operations.audit_log import list_audit_entries
 from outbox_mail.operations.holds.pause_resume import list_holds, pause
 from outbox_mail.operations.messages.actions import CANCEL, DISCARD, REQUEUE, apply_action
 from outbox_mail.testing.waiting import wait_until
-from tests.integration.console.conftest import Browser
 from tests.support.emails import insert_emails, read_statuses
 from tests.support.failed_events import insert_failed_delivery
+from tests.support.fixtures.console import Browser
 
 Connection = psycopg.Connection[Any]
 AUDIT: dict[str, Any] = {"by": "ayse", "reason": "ticket 12"}

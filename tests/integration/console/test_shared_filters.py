@@ -18,9 +18,9 @@ from outbox_mail.operations.filter_fields import FILTER_FIELDS
 from outbox_mail.operations.filters import MessageFilter
 from outbox_mail.operations.messages.action_registry import CANCEL, list_actions
 from outbox_mail.operations.messages.actions import find_eligible_messages
-from tests.integration.console.conftest import Browser
 from tests.support.commands import InProcessRunner
 from tests.support.emails import Connection, insert_email, read_statuses
+from tests.support.fixtures.console import Browser
 from tests.support.logins import build_role_url
 
 Browse = Callable[..., Browser]

@@ -34,9 +34,9 @@ from outbox_mail.runtime.periodic_jobs import PeriodicJobs
 from outbox_mail.runtime.wiring import build_attachment_stores, build_database
 from outbox_mail.settings import load_settings
 from outbox_mail.testing.waiting import wait_until
-from tests.integration.console.conftest import Browser
 from tests.support.emails import Connection, insert_email
 from tests.support.failed_events import insert_failed_order_event
+from tests.support.fixtures.console import Browser
 from tests.support.logins import build_role_url
 
 Browse = Callable[..., Browser]

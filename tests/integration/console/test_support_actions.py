@@ -33,8 +33,8 @@ from outbox_mail.operations.messages.resend import resend_email
 from outbox_mail.operations.messages.retry_now import retry_now
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.settings import load_settings
-from tests.integration.console.conftest import Browser
 from tests.support.commands import InProcessRunner
+from tests.support.fixtures.console import Browser
 from tests.support.leases import claim_message
 from tests.support.sample_emails import insert_sent, insert_waiting, list_pending
 

@@ -13,7 +13,7 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.templates import Templates, library
 from outbox_mail.mail.templates.storage.file_cache import ReloadIntervals
 from outbox_mail.outbox import transitions
-from tests.integration.delivery.conftest import DeliveryHarness
+from tests.support.fixtures.delivery import DeliveryHarness
 
 
 class WorkerKilled(BaseException):

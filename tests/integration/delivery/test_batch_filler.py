@@ -19,8 +19,8 @@ from outbox_mail.outbox.deliver.batch import DeliveryBatch
 from outbox_mail.outbox.deliver.batch_filler import BatchFiller, renew_waiting_messages
 from outbox_mail.outbox.deliver.thread_pool import DeliveryThreadPool
 from outbox_mail.testing.waiting import wait_until
-from tests.integration.delivery.conftest import DeliveryHarness
 from tests.support.emails import insert_emails
+from tests.support.fixtures.delivery import DeliveryHarness
 from tests.support.logins import build_role_url
 
 Connection = psycopg.Connection[Any]

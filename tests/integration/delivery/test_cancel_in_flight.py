@@ -20,9 +20,9 @@ from outbox_mail.outbox import transitions
 from outbox_mail.outbox.limits.rate_limits import RateLimits
 from outbox_mail.outbox.reaper import run_reaper
 from outbox_mail.outbox.signals import Reaped, Signals
-from tests.integration.delivery.conftest import make_delivery
-from tests.integration.tasks.downgrades import downgrade
 from tests.support.commands import InProcessRunner
+from tests.support.downgrades import downgrade
+from tests.support.fixtures.delivery import make_delivery
 from tests.support.leases import claim_message
 from tests.support.logins import build_role_url
 

@@ -20,7 +20,7 @@ from outbox_mail.outbox.deliver.job import DeliveryJob
 from outbox_mail.outbox.deliver.retry import RetryPolicy
 from outbox_mail.settings import load_settings
 from outbox_mail.telemetry.gauge_queries import read_gauges
-from tests.integration.outbox.channels import insert
+from tests.support.channels import insert
 from tests.support.circuits import age_failures, make_attempt, open_breakers
 from tests.support.logins import build_role_url
 

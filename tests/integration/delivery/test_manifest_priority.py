@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from outbox_mail.manifests import Manifests
-from tests.integration.delivery.conftest import DeliveryHarness
+from tests.support.fixtures.delivery import DeliveryHarness
 
 
 def test_unapplied_priority_is_logged_once(harness: DeliveryHarness, caplog: pytest.LogCaptureFixture) -> None:

@@ -20,7 +20,7 @@ from outbox_mail.outbox.deliver import lanes, row_locks
 from outbox_mail.outbox.holds import circuit_breaker, parking
 from outbox_mail.outbox.limits.rate_limiter import Lane
 from outbox_mail.testing.waiting import wait_until
-from tests.integration.delivery.conftest import SENT_AT_ONCE, UNCLAIMED, DeliveryHarness, MessageState
+from tests.support.fixtures.delivery import SENT_AT_ONCE, UNCLAIMED, DeliveryHarness, MessageState
 from tests.support.thread_pools import submit_batch, wait_for_summary
 
 Connection = psycopg.Connection[Any]

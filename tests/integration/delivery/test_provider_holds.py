@@ -14,7 +14,7 @@ from outbox_mail.outbox.deliver import lanes
 from outbox_mail.outbox.deliver.circuit_breakers import CircuitBreakers
 from outbox_mail.outbox.deliver.job import DeliveryJob
 from outbox_mail.outbox.limits.rate_limits import RateLimits, SendLimit
-from tests.integration.delivery.conftest import SENT_AT_ONCE, UNCLAIMED
+from tests.support.fixtures.delivery import SENT_AT_ONCE, UNCLAIMED
 from tests.support.holds import open_breakers
 from tests.support.thread_pools import submit_batch, wait_for_summary
 

@@ -16,8 +16,8 @@ from outbox_mail.mail.routes import ProviderRoutes, parse_provider_routes
 from outbox_mail.operations.holds import pause_resume
 from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.outbox.limits.rate_limits import RateLimits, SendLimit
-from tests.integration.delivery.conftest import RELEASED, SENT_AT_ONCE, UNCLAIMED, MessageState
 from tests.support.circuits import age_failures
+from tests.support.fixtures.delivery import RELEASED, SENT_AT_ONCE, UNCLAIMED, MessageState
 from tests.support.thread_pools import submit_batch, wait_for_summary
 
 DeliveryHarness = Any

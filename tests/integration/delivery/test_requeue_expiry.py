@@ -8,7 +8,7 @@ from uuid import UUID
 import pytest
 
 from outbox_mail.operations.messages.actions import CANCEL, REQUEUE, apply_action, apply_bulk_action
-from tests.integration.delivery.conftest import DeliveryHarness
+from tests.support.fixtures.delivery import DeliveryHarness
 
 SENT, EXPIRED = ("SENT", None), ("FAILED", "expired")
 

@@ -31,8 +31,8 @@ from outbox_mail.runtime.wiring import build_email_delivery
 from outbox_mail.settings import Settings, load_settings
 from outbox_mail.testing.sink import Fault, FaultAction, Sink, SmtpStep
 from outbox_mail.testing.waiting import wait_until
-from tests.integration.console.conftest import Browser, browse  # noqa: F401 - a fixture
 from tests.support.commands import InProcessRunner
+from tests.support.fixtures.console import Browser, browse  # noqa: F401 - a fixture
 from tests.support.logins import build_role_url
 from tests.support.sample_emails import insert_sent, list_pending
 

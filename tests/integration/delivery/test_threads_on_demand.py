@@ -17,7 +17,7 @@ from outbox_mail.outbox.limits.rate_limiter import RateLimiter
 from outbox_mail.outbox.limits.rate_limits import RateLimits, SendLimit
 from outbox_mail.outbox.signals import Accepted
 from outbox_mail.testing.waiting import wait_until
-from tests.integration.delivery.conftest import UNCLAIMED
+from tests.support.fixtures.delivery import UNCLAIMED
 from tests.support.thread_pools import BlockingProvider, submit_batch, wait_for_summary
 
 DeliveryHarness = Any

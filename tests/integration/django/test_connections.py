@@ -24,7 +24,7 @@ from django.db.backends.signals import connection_created
 
 from outbox_mail.django import EmailBackend
 from outbox_mail.testing.enqueued_messages import list_enqueued_messages
-from tests.integration.django.sample_messages import build_message
+from tests.support.django_messages import build_message
 from tests.support.handles import django_connection
 
 Connection = psycopg.Connection[Any]

@@ -29,7 +29,7 @@ from outbox_mail.mail.providers.base import ComposedEmail
 from outbox_mail.mail.providers.email_parts import split_email
 from outbox_mail.mail.templates import Templates
 from outbox_mail.testing.enqueued_messages import list_enqueued_messages
-from tests.integration.django.sample_messages import build_inline_image, build_message
+from tests.support.django_messages import build_inline_image, build_message
 from tests.support.handles import django_connection
 
 Connection = psycopg.Connection[Any]

@@ -23,9 +23,9 @@ from outbox_mail.operations.holds.pause_resume import pause
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.runtime.wiring import build_email_delivery
 from outbox_mail.settings import load_settings
-from tests.integration.django.sample_messages import build_message
-from tests.integration.django.smtp_backends import Backends
+from tests.support.django_messages import build_message
 from tests.support.handles import django_connection
+from tests.support.smtp_backends import Backends
 
 pytestmark = pytest.mark.quick
 

@@ -9,9 +9,9 @@ from django.test import override_settings
 
 from outbox_mail import Recipient
 from outbox_mail.django.convert import convert_email_message
-from tests.integration.django.smtp_backends import Backends, parse_email
 from tests.support.guides import read_section
 from tests.support.odd_names import generate_odd_names
+from tests.support.smtp_backends import Backends, parse_email
 
 ADDRESS = "ada@example.com"
 

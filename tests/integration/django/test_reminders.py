@@ -13,8 +13,8 @@ from django.db import connection
 from django.test import override_settings
 
 from outbox_mail import cancel, get_email_statuses
-from tests.integration.django.smtp_backends import Backends
 from tests.support.guides import read_section
+from tests.support.smtp_backends import Backends
 
 pytestmark = pytest.mark.quick
 

@@ -11,9 +11,9 @@ from outbox_mail import enqueue
 from outbox_mail.django import EmailBackend, email_backend
 from outbox_mail.errors import InvalidRequestError
 from outbox_mail.mail.templates.names import PRERENDERED
-from tests.integration.django import sample_messages as samples
-from tests.integration.django.sample_messages import build_message
-from tests.integration.django.smtp_backends import Backends, parse_email
+from tests.support import django_messages as samples
+from tests.support.django_messages import build_message
+from tests.support.smtp_backends import Backends, parse_email
 
 
 def test_attachments_and_signed_parts_keep_their_bytes(backends: Backends) -> None:

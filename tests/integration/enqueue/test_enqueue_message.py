@@ -30,10 +30,10 @@ from outbox_mail.mail.prerendered import request
 from outbox_mail.mail.providers.email_parts import extract_bodies_and_attachments
 from outbox_mail.outbox.write.options import DeliveryOptions
 from outbox_mail.testing.outbox import RecordedOutbox
-from tests.integration.django.smtp_backends import Backends, parse_email
 from tests.support import finished_messages as samples
 from tests.support.finished_messages import add_headers, build_message
 from tests.support.handles import ASYNC_HANDLES, HANDLES, Handle, django_connection
+from tests.support.smtp_backends import Backends, parse_email
 
 Connection = psycopg.Connection[Any]
 TRANSPORT_HEADERS = {"content-transfer-encoding", "content-type", "mime-version"}

@@ -27,7 +27,7 @@ from outbox_mail.runtime.wiring import build_database, build_event_delivery, bui
 from outbox_mail.settings import Settings
 from outbox_mail.testing.apis.server import ApiServer
 from outbox_mail.testing.waiting import wait_until
-from tests.integration.events.api_destination_file import path
+from tests.support.api_destination_file import path
 from tests.support.api_destinations import Api, build, catch_failure, deliver, server
 from tests.support.api_functions import send
 from tests.support.thread_pools import BlockingProvider, submit_batch, wait_for_summary

@@ -32,7 +32,6 @@ from outbox_mail.outbox import relay_queries, transitions
 from outbox_mail.outbox.partial_delivery import finalize_expired_messages
 from outbox_mail.outbox.records import FAILURE_ENTITY_TYPE
 from outbox_mail.outbox.signals import Signals
-from tests.integration.delivery.conftest import make_delivery
 from tests.support.event_routes import configure, emit_and_route, set_workers
 from tests.support.final_failures import (
     ADDRESS,
@@ -49,6 +48,7 @@ from tests.support.final_failures import (
     lose_outcome,
     reject,
 )
+from tests.support.fixtures.delivery import make_delivery
 from tests.support.leases import claim_message
 from tests.support.logins import build_role_url
 

@@ -14,7 +14,7 @@ from outbox_mail.events.outbox import EVENTS
 from outbox_mail.operations.holds.expiry import process_expired_holds
 from outbox_mail.operations.holds.pause_resume import pause, resume
 from outbox_mail.outbox import transitions
-from tests.integration.outbox.channels import insert_hold
+from tests.support.channels import insert_hold
 from tests.support.holds import release_ended_holds
 from tests.support.leases import claim_message
 

@@ -24,9 +24,9 @@ from outbox_mail.operations.events.preview_requests import preview_requests
 from outbox_mail.testing.api_functions import ApiFunctionResult, run_api_function
 from outbox_mail.testing.apis.server import ReceivedRequest, Reply
 from outbox_mail.testing.destinations import build_sample_event
-from tests.integration.inbox.receiver_process import read_snippet
 from tests.support.api_destinations import build, catch_failure, deliver, server
 from tests.support.event_worker import Worker, worker
+from tests.support.receiver_process import read_snippet
 
 __all__ = ["build", "server", "worker"]
 

@@ -17,8 +17,8 @@ from outbox_mail.events.destinations.config import read_destinations
 from outbox_mail.events.request import MAX_DATA_BYTES
 from outbox_mail.outbox.deliver.provider import Deadline
 from outbox_mail.testing.destinations import build_sample_event
-from tests.integration.events.stream_destination import is_connection_failure, open_stream_destination
 from tests.support.guides import read_section
+from tests.support.stream_destination import is_connection_failure, open_stream_destination
 
 pytestmark = pytest.mark.quick
 

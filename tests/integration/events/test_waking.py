@@ -19,8 +19,8 @@ from outbox_mail.outbox import audit_log, transitions
 from outbox_mail.outbox.relay_queries import take_due_rows
 from relay import housekeeping
 from relay.housekeeping import IDLE_SECONDS, Waker
-from tests.integration.tasks.downgrades import downgrade
 from tests.support.correcting_shop import REJECTION, Shop, Start, shop, start
+from tests.support.downgrades import downgrade
 from tests.support.emails import insert_emails
 from tests.support.event_worker import ORDER, Connection
 

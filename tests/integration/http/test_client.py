@@ -28,7 +28,7 @@ from outbox_mail.net.http.client import HttpClient
 from outbox_mail.net.http.options import HttpOptions
 from outbox_mail.testing.apis.server import ApiServer, Fault, ReceivedRequest, Reply
 from outbox_mail.testing.waiting import wait_until
-from tests.integration.http.echo_server import SECRET, Echo, client, post, server
+from tests.support.echo_server import SECRET, Echo, client, post, server
 from tests.support.monotonic_clock import freeze_clock, freeze_clock_until
 
 pytestmark = pytest.mark.quick

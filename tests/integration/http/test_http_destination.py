@@ -24,7 +24,6 @@ from outbox_mail.events.destinations.http import HttpDestination
 from outbox_mail.outbox.deliver.provider import Deadline, RecipientState
 from outbox_mail.testing.apis.server import ApiServer, Fault, Reply
 from outbox_mail.testing.destinations import DeliveredEvent, DestinationCase
-from tests.integration.http.webhook_receiver import destination, server
 from tests.support.conformance import BuiltInDestinationConformance
 from tests.support.http_destinations import (
     ENVIRONMENT,
@@ -36,6 +35,7 @@ from tests.support.http_destinations import (
     serve_response,
 )
 from tests.support.monotonic_clock import freeze_clock_until
+from tests.support.webhook_receiver import destination, server
 
 pytestmark = pytest.mark.quick
 

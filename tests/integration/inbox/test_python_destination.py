@@ -24,8 +24,8 @@ from outbox_mail.events.event import Event
 from outbox_mail.outbox.deliver.classify import classify_error
 from outbox_mail.outbox.deliver.outcomes import describe_call
 from outbox_mail.testing.waiting import wait_until
-from tests.integration.inbox.receiver_process import read_snippet
 from tests.support.consumers import capture_failure, send_event
+from tests.support.receiver_process import read_snippet
 from tests.support.rotating_login import RotatingLogin
 
 _numbers = itertools.count(1)

@@ -13,7 +13,7 @@ from sqlalchemy.orm import sessionmaker
 
 from outbox_mail.events import Inbox
 from outbox_mail.events.upcast import INFER_VERSIONS, _steps, upcast_event
-from tests.integration.inbox.receiver_process import SECRET, read_snippet
+from tests.support.receiver_process import SECRET, read_snippet
 
 
 def test_documented_inbox_cleanup_snippets_work(

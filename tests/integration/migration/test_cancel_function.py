@@ -21,8 +21,8 @@ from outbox_mail.operations.migrate import migrate
 from outbox_mail.operations.schema.role_script import build_roles_sql
 from outbox_mail.operations.schema.version import LATEST_VERSION
 from outbox_mail.operations.schema.version_check import find_schema_problem
-from tests.integration.tasks.downgrades import downgrade
 from tests.support.commands import InProcessRunner
+from tests.support.downgrades import downgrade
 from tests.support.handles import driver_url
 
 Connection = psycopg.Connection[Any]

@@ -12,7 +12,7 @@ from outbox_mail import emit
 from outbox_mail.errors import MigrationError
 from outbox_mail.operations.migrate import migrate
 from outbox_mail.operations.schema.role_script import build_roles_sql
-from tests.integration.tasks.downgrades import downgrade
+from tests.support.downgrades import downgrade
 from tests.support.emails import insert_email, insert_emails
 from tests.support.event_worker import Connection
 from tests.support.logins import build_role_url

@@ -19,7 +19,7 @@ from outbox_mail.events.tables import inbox_metadata
 from outbox_mail.events.tables import metadata as events
 from outbox_mail.mail.tables import metadata as mail
 from outbox_mail.operations.schema.revisions import set_schema_and_read_revision
-from tests.integration.migration.head_revision import read_head_revision
+from tests.support.head_revision import read_head_revision
 
 NAME = "migration_test"
 EACH = (mail, events, inbox_metadata)

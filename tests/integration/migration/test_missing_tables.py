@@ -18,8 +18,8 @@ from outbox_mail.operations.doctor.finding import Severity
 from outbox_mail.operations.migrate import migrate
 from outbox_mail.operations.schema.migration_connection import open_transaction
 from outbox_mail.operations.schema.version import LATEST_VERSION
-from tests.integration.tasks.downgrades import downgrade
 from tests.support.commands import InProcessRunner
+from tests.support.downgrades import downgrade
 
 Connection = psycopg.Connection[Any]
 

@@ -18,8 +18,8 @@ from outbox_mail.operations.migrate import list_pending_migrations, migrate
 from outbox_mail.operations.schema.migration_connection import open_transaction
 from outbox_mail.operations.schema.role_script import build_roles_sql
 from outbox_mail.operations.schema.version import LATEST_VERSION
-from tests.integration.migration.head_revision import read_head_revision
 from tests.support.commands import InProcessRunner
+from tests.support.head_revision import read_head_revision
 
 Connection = psycopg.Connection[Any]
 

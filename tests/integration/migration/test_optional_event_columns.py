@@ -21,8 +21,8 @@ from outbox_mail.operations.privacy.personal_data import erase_personal_data
 from outbox_mail.operations.schema.role_script import build_roles_sql
 from outbox_mail.outbox.holds.parking import release_unblocked_messages
 from outbox_mail.outbox.relay_queries import take_due_rows
-from tests.integration.tasks.downgrades import downgrade
 from tests.support.commands import InProcessRunner
+from tests.support.downgrades import downgrade
 from tests.support.event_worker import Connection, Worker, reject_order, worker
 from tests.support.logins import build_role_url
 

@@ -16,7 +16,7 @@ from outbox_mail.operations.messages.action_registry import ACTIONS, DISCARD, RE
 from outbox_mail.operations.messages.actions import apply_action
 from outbox_mail.operations.messages.selection import apply_to_selection
 from outbox_mail.outbox.status import Status
-from tests.integration.outbox.channels import insert
+from tests.support.channels import insert
 
 Connection = psycopg.Connection[Any]
 

@@ -28,7 +28,7 @@ from outbox_mail.operations.messages.selection import apply_to_selection
 from outbox_mail.outbox import transitions
 from outbox_mail.outbox.records import AttemptFailure, Outbox
 from outbox_mail.outbox.status import Status
-from tests.integration.outbox.channels import Connection, fetch_row, insert
+from tests.support.channels import Connection, fetch_row, insert
 from tests.support.commands import InProcessRunner
 from tests.support.leases import claim_message
 

@@ -13,9 +13,9 @@ import psycopg
 
 from outbox_mail import enqueue
 from outbox_mail.operations.privacy.mentions import IMMUTABLE_COLUMNS, SEARCHED_COLUMNS
-from tests.integration.console.conftest import Browser, browse  # noqa: F401 - a fixture
-from tests.integration.operations.erasable_records import ADA, insert_event, insert_sent_email, list_text_columns, run
 from tests.support.commands import InProcessRunner
+from tests.support.erasable_records import ADA, insert_event, insert_sent_email, list_text_columns, run
+from tests.support.fixtures.console import Browser, browse  # noqa: F401 - a fixture
 
 __all__ = ["run"]
 

@@ -34,8 +34,8 @@ from outbox_mail.runtime.wiring import build_email_delivery
 from outbox_mail.settings import Settings, load_settings
 from outbox_mail.testing.apis.oauth import TokenApi
 from outbox_mail.testing.apis.server import ApiServer, Reply
-from tests.integration.tasks.downgrades import downgrade
 from tests.support.circuits import open_circuit
+from tests.support.downgrades import downgrade
 from tests.support.emails import insert_email, insert_emails
 
 Connection = psycopg.Connection[Any]

@@ -15,10 +15,10 @@ import pytest
 
 from outbox_mail import emit, enqueue
 from outbox_mail.operations.privacy.personal_data import preview_erasure
-from tests.integration.console.conftest import Browser, browse  # noqa: F401 - a fixture
-from tests.integration.operations.erasable_records import run
 from tests.support.commands import InProcessRunner
 from tests.support.emails import read_statuses
+from tests.support.erasable_records import run
+from tests.support.fixtures.console import Browser, browse  # noqa: F401 - a fixture
 
 __all__ = ["run"]
 

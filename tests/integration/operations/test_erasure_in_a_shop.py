@@ -23,10 +23,10 @@ from outbox_mail.mail.search.indexer import update_search_index
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.runtime.wiring import build_email_delivery
 from outbox_mail.settings import load_settings
-from tests.integration.console.conftest import Browser, browse  # noqa: F401 - a fixture
-from tests.integration.operations.erasable_records import run
 from tests.support.commands import InProcessRunner
 from tests.support.emails import insert_email, read_statuses
+from tests.support.erasable_records import run
+from tests.support.fixtures.console import Browser, browse  # noqa: F401 - a fixture
 
 __all__ = ["run"]
 

@@ -18,9 +18,9 @@ from outbox_mail.mail.compose.prerendered import parse_prerendered_content
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.runtime.wiring import build_email_delivery
 from outbox_mail.settings import load_settings
-from tests.integration.operations.erasable_records import run
 from tests.support.commands import InProcessRunner
 from tests.support.emails import insert_email, read_statuses
+from tests.support.erasable_records import run
 
 __all__ = ["run"]
 

@@ -15,10 +15,10 @@ from outbox_mail.operations.privacy.erase_events import erase_entity_events, era
 from outbox_mail.operations.privacy.erasure_plan import apply_erasure, plan_erasure
 from outbox_mail.operations.privacy.erasure_reports import describe_preview
 from outbox_mail.operations.privacy.personal_data import erase_personal_data, preview_erasure
-from tests.integration.console.conftest import Browser, browse  # noqa: F401 - a fixture
 from tests.support.commands import InProcessRunner
 from tests.support.emails import Connection, insert_email, read_statuses
 from tests.support.event_routes import configure, set_workers
+from tests.support.fixtures.console import Browser, browse  # noqa: F401 - a fixture
 from tests.support.logins import build_role_url
 
 ADA, CUSTOMER = "ada@example.com", ("customer", "7")

@@ -22,9 +22,9 @@ from outbox_mail.operations.privacy.erase_events import erase_entity_events
 from outbox_mail.operations.privacy.erasure_log import FORGET, append_erasure_entry
 from outbox_mail.operations.privacy.erasure_plan import apply_erasure, plan_erasure
 from outbox_mail.settings import load_settings
-from tests.integration.console.conftest import Browser, browse  # noqa: F401 - a fixture
 from tests.support.commands import InProcessRunner
 from tests.support.emails import insert_email, read_statuses
+from tests.support.fixtures.console import Browser, browse  # noqa: F401 - a fixture
 from tests.support.logins import build_role_url
 
 Connection = psycopg.Connection[Any]

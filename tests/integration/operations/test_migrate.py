@@ -22,7 +22,7 @@ from outbox_mail.operations.migrate import (
 )
 from outbox_mail.operations.schema.migration_connection import open_transaction
 from outbox_mail.outbox.db.locks import AdvisoryLock
-from tests.integration.operations.empty_database import NAME, empty_url
+from tests.support.empty_database import NAME, empty_url
 from tests.support.handles import driver_url
 
 __all__ = ["empty_url"]

@@ -20,8 +20,8 @@ from outbox_mail.operations.doctor.finding import CheckResult, Severity
 from outbox_mail.operations.schema.migration_connection import open_transaction
 from outbox_mail.operations.schema.revisions import list_revisions_after
 from outbox_mail.operations.schema.version import LATEST_VERSION
-from tests.integration.operations.empty_database import empty_url
 from tests.support.commands import InProcessRunner
+from tests.support.empty_database import empty_url
 
 __all__ = ["empty_url"]
 

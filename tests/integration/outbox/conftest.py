@@ -11,7 +11,7 @@ from sqlalchemy import create_engine
 
 from outbox_mail.embedded import PostgresServer
 from outbox_mail.outbox.records import Outbox
-from tests.integration.outbox.channels import CHANNELS, metadata
+from tests.support.channels import CHANNELS, metadata
 
 _NAME = "both_channels"
 

@@ -18,7 +18,7 @@ from outbox_mail.outbox.holds import parking
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.relay_queries import DueBatch
 from relay.admission import EXTRA_MESSAGES, EXTRA_MESSAGES_WHEN_SLOW, Admission
-from tests.integration.outbox.channels import fetch_row, insert, insert_hold
+from tests.support.channels import fetch_row, insert, insert_hold
 from tests.support.stopped_clock import StoppedClock
 
 Connection = psycopg.Connection[Any]

@@ -10,7 +10,7 @@ import psycopg
 from outbox_mail.outbox import transitions as t
 from outbox_mail.outbox.records import Outbox, ProviderAcceptance
 from outbox_mail.outbox.status import Status
-from tests.integration.outbox.channels import fetch_row, insert
+from tests.support.channels import fetch_row, insert
 from tests.support.leases import claim_message
 
 Connection = psycopg.Connection[Any]

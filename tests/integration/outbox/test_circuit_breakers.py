@@ -24,7 +24,7 @@ from outbox_mail.outbox.records import AttemptFailure, Outbox
 from outbox_mail.outbox.signals import ProviderHeld, Signal, Signals
 from outbox_mail.outbox.status import Status
 from outbox_mail.testing.waiting import wait_until
-from tests.integration.outbox.channels import CLAIMS, fetch_row, insert
+from tests.support.channels import CLAIMS, fetch_row, insert
 from tests.support.circuits import age_failures, make_attempt, open_breakers, open_circuit, pass_probe
 from tests.support.holds import release_ended_holds
 from tests.support.leases import claim_message

@@ -30,7 +30,7 @@ from outbox_mail.outbox import transitions
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status
 from outbox_mail.settings import load_settings
-from tests.integration.outbox.channels import CHANNELS, NOTES, fetch_row, insert
+from tests.support.channels import CHANNELS, NOTES, fetch_row, insert
 from tests.support.database_urls import extend_connect_timeout
 from tests.support.leases import claim_message
 from tests.support.table_gauges import build_collector

@@ -14,7 +14,7 @@ from outbox_mail.outbox.retention import apply_retention, erase_finished_message
 from outbox_mail.outbox.signals import Failed, Reaped, Retained, Signal, Signals
 from outbox_mail.outbox.stats import queue_counts
 from outbox_mail.outbox.status import Status
-from tests.integration.outbox.channels import insert, insert_hold
+from tests.support.channels import insert, insert_hold
 
 pytestmark = pytest.mark.quick
 

@@ -12,7 +12,7 @@ import pytest
 from outbox_mail.outbox.write.options import build_option_columns
 from outbox_mail.outbox.write.rows import MIN_COPY_ROWS, write_rows, write_rows_async
 from outbox_mail.outbox.write.table_spec import Row, TableSpec
-from tests.integration.outbox.channels import NOTES
+from tests.support.channels import NOTES
 from tests.support.handles import ASYNC_HANDLES, HANDLES, Handle
 
 TABLE = TableSpec(NOTES.table, {"topic": "text", "body": "text"}, defaults={})

@@ -32,7 +32,7 @@ from outbox_mail.testing.waiting import wait_until
 from relay.broker import ChannelConfig
 from relay.loop import Relay
 from relay.standalone import InProcessBroker
-from tests.integration.outbox.channels import NOTES
+from tests.support.channels import NOTES
 
 pytestmark = pytest.mark.quick
 

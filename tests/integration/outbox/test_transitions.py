@@ -14,7 +14,7 @@ from outbox_mail.outbox import transitions as t
 from outbox_mail.outbox.records import MAX_ERROR_MESSAGE_CHARS, AttemptFailure, Outbox, ProviderAcceptance
 from outbox_mail.outbox.signals import Failed
 from outbox_mail.outbox.status import STATUS_TIMESTAMPS, TRANSITIONS, Status, Transition
-from tests.integration.outbox.channels import CLAIMS, fetch_row, insert, insert_hold
+from tests.support.channels import CLAIMS, fetch_row, insert, insert_hold
 from tests.support.leases import claim_message
 
 pytestmark = pytest.mark.quick

@@ -15,7 +15,7 @@ from outbox_mail.outbox import transitions as t
 from outbox_mail.outbox.holds import parking
 from outbox_mail.outbox.records import AttemptFailure, Outbox, ProviderAcceptance
 from outbox_mail.outbox.status import Status
-from tests.integration.outbox.channels import CHANNELS, fetch_row, insert, insert_hold
+from tests.support.channels import CHANNELS, fetch_row, insert, insert_hold
 from tests.support.circuits import open_circuit
 from tests.support.holds import release_ended_holds
 from tests.support.leases import claim_message

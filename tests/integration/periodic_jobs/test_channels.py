@@ -14,7 +14,7 @@ from outbox_mail.outbox.status import Status
 from outbox_mail.runtime.periodic_jobs import PeriodicJobs
 from outbox_mail.runtime.wiring import build_attachment_stores, build_database
 from outbox_mail.settings import load_settings
-from tests.integration.outbox.channels import Connection, fetch_row, insert
+from tests.support.channels import Connection, fetch_row, insert
 
 
 @pytest.fixture

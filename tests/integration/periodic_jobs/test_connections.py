@@ -13,7 +13,7 @@ from outbox_mail.outbox.status import Status
 from outbox_mail.runtime.periodic_jobs import PeriodicJobs
 from outbox_mail.runtime.wiring import build_attachment_stores, build_database
 from outbox_mail.settings import load_settings
-from tests.integration.periodic_jobs.conftest import CleanupHarness
+from tests.support.fixtures.periodic_jobs import CleanupHarness
 from tests.support.proxy import Proxy
 
 

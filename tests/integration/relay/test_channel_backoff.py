@@ -11,7 +11,7 @@ from sqlalchemy import create_engine
 from outbox_mail.constants import Priority
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.testing.waiting import wait_until
-from tests.integration.outbox.channels import NOTES, insert, metadata
+from tests.support.channels import NOTES, insert, metadata
 from tests.support.relays import MAIL_FEED, NOTES_FEED, outages
 
 Connection = psycopg.Connection[Any]

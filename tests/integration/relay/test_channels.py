@@ -28,8 +28,8 @@ from outbox_mail.testing.waiting import wait_until
 from relay.broker import Broker, BrokerError, ChannelConfig, DeliveryTask
 from relay.loop import SLOW_JOB_SECONDS, Relay
 from relay.wiring import build_relay
-from tests.integration.outbox.channels import NOTES, insert, metadata
-from tests.integration.relay.conftest import decode_ids
+from tests.support.channels import NOTES, insert, metadata
+from tests.support.fixtures.relay import decode_ids
 from tests.support.leases import claim_message
 from tests.support.relays import MAIL_FEED, NOTES_FEED
 from tests.support.stopped_clock import StoppedClock

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
 
-from tests.integration.relay.conftest import BrokerInspector, OutboxRows, RelayFactory
+from tests.support.fixtures.relay import BrokerInspector, OutboxRows, RelayFactory
 
 
 def test_nothing_is_published_in_an_occurrence_that_began_while_no_relay_ran(

@@ -18,7 +18,7 @@ from outbox_mail.outbox.signals import Signals
 from outbox_mail.settings import Settings
 from relay.broker import Broker, ChannelConfig, DeliveryTask
 from relay.loop import Relay
-from tests.integration.outbox.channels import insert
+from tests.support.channels import insert
 
 pytestmark = pytest.mark.quick
 

@@ -19,7 +19,7 @@ from outbox_mail.outbox.relay_queries import Allowances, take_due_rows
 from outbox_mail.outbox.signals import Published, Signal
 from outbox_mail.testing.waiting import wait_until
 from relay.database import build_session_factory
-from tests.integration.outbox.channels import metadata
+from tests.support.channels import metadata
 from tests.support.relays import MAIL_FEED, NOTES_FEED
 
 Connection = psycopg.Connection[Any]

@@ -15,8 +15,8 @@ from outbox_mail.operations.migrate import migrate
 from outbox_mail.operations.schema.grants import DATABASE_ROLES
 from outbox_mail.operations.schema.public_access import find_public_access
 from outbox_mail.operations.schema.role_script import build_roles_sql
-from tests.integration.roles.conftest import Login
-from tests.integration.tasks.downgrades import downgrade
+from tests.support.downgrades import downgrade
+from tests.support.fixtures.roles import Login
 
 Connection = psycopg.Connection[Any]
 

@@ -9,8 +9,8 @@ import pytest
 
 from outbox_mail.operations.doctor import Severity
 from outbox_mail.operations.health import summarize_checks
-from tests.integration.roles.conftest import Login
 from tests.support.doctor_checks import filter_denied, run_database_checks
+from tests.support.fixtures.roles import Login
 
 
 def test_the_worker_role_can_run_every_check(login: Login, redis_url: str) -> None:

@@ -16,7 +16,7 @@ from outbox_mail.mail.tables import metadata as mail
 from outbox_mail.operations.migrate import migrate
 from outbox_mail.operations.schema.grants import DATABASE_ROLES
 from outbox_mail.operations.schema.role_script import build_roles_sql
-from tests.integration.roles.conftest import Login
+from tests.support.fixtures.roles import Login
 
 pytestmark = pytest.mark.quick
 

@@ -21,9 +21,9 @@ from outbox_mail.outbox.signals import Signals
 from outbox_mail.runtime.periodic_jobs import PeriodicJobs
 from outbox_mail.runtime.wiring import build_attachment_stores, build_database
 from outbox_mail.settings import load_settings
-from tests.integration.outbox.channels import insert
-from tests.integration.roles.conftest import Login
-from tests.integration.roles.destinations import build_destinations_toml
+from tests.support.channels import insert
+from tests.support.fixtures.roles import Login
+from tests.support.role_destinations import build_destinations_toml
 
 pytestmark = pytest.mark.quick
 

@@ -22,8 +22,8 @@ from outbox_mail.operations.templates import versions
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.runtime.wiring import build_database
 from outbox_mail.settings import load_settings
-from tests.integration.console.conftest import Browser
-from tests.integration.roles.conftest import Login
+from tests.support.fixtures.console import Browser
+from tests.support.fixtures.roles import Login
 
 Connection = psycopg.Connection[Any]
 

@@ -14,7 +14,7 @@ from outbox_mail.mail.providers.base import Deadline, Provider, RecipientState
 from outbox_mail.mail.providers.smtp.provider import SmtpProvider
 from outbox_mail.testing.sample_emails import build_composed_email
 from outbox_mail.testing.sink import Fault, FaultAction, Sink, SmtpStep
-from tests.integration.smtp.failing_sends import send_expecting_error, send_to_stalled_server
+from tests.support.failing_sends import send_expecting_error, send_to_stalled_server
 from tests.support.monotonic_clock import freeze_clock, freeze_clock_until
 
 pytestmark = pytest.mark.quick

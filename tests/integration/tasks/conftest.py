@@ -1,11 +1,5 @@
-"""Fixtures for tests that import the ``tasks`` package."""
+"""The shared fixtures that the tests in this folder use."""
 
-from __future__ import annotations
+from tests.support.fixtures.tasks import required_settings
 
-import pytest
-
-
-@pytest.fixture
-def required_settings(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Set the required settings, which importing ``tasks`` reads in child processes too."""
-    monkeypatch.setenv("OUTBOX_MAIL_DATABASE_URL", "postgresql://x@127.0.0.1:1/x")
+__all__ = ["required_settings"]

@@ -21,8 +21,8 @@ from outbox_mail.outbox.limits.rate_limit_store import (
 )
 from outbox_mail.outbox.limits.rate_limits import RateLimits, SendLimit
 from outbox_mail.testing.waiting import wait_until
-from tests.integration.tasks.limiters import busy_seconds, connect_limiter, connect_store
 from tests.support.example_counts import scale_examples
+from tests.support.redis_limiters import busy_seconds, connect_limiter, connect_store
 
 pytestmark = pytest.mark.usefixtures("required_settings")
 

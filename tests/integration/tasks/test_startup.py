@@ -11,7 +11,7 @@ from outbox_mail.operations.migrate import migrate
 from outbox_mail.operations.schema.revisions import list_revisions_after
 from outbox_mail.operations.schema.role_script import build_roles_sql
 from outbox_mail.operations.schema.version_check import REQUIRED_VERSION, find_schema_problem, has_outdated_grants
-from tests.integration.tasks.downgrades import downgrade
+from tests.support.downgrades import downgrade
 from tests.support.logins import build_role_url
 
 Connection = psycopg.Connection[Any]

@@ -10,7 +10,7 @@ from unittest.mock import patch
 import pytest
 
 from outbox_mail.mail.templates import library
-from tests.integration.templates.conftest import Write
+from tests.support.fixtures.templates import Write
 
 FILES = {"T/subject.txt": "Hi", "T/body.txt": "{{ -2 | abs }} {{ 'ab' | length }} {{ 1_000.5 + 2.5e-1 }} {{ 0.1 }}"}
 

@@ -13,7 +13,7 @@ import pytest
 from outbox_mail.errors import TemplateError
 from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.data.typed_values import convert_scalar
-from tests.integration.templates.conftest import Write
+from tests.support.fixtures.templates import Write
 
 pytestmark = pytest.mark.quick
 

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.api.client import ApiClient, run_api
-from tests.integration.api.conftest import api_database, api_settings, folder
+from tests.support.api_client import ApiClient, run_api
+from tests.support.fixtures.api import api_database, api_settings, folder
 from tests.support.logins import build_role_url
 
 __all__ = ["api_database", "api_settings", "folder"]

@@ -8,7 +8,7 @@ import socket
 import pytest
 
 from outbox_mail.events.request import MAX_DATA_BYTES
-from tests.integration.api.client import ApiClient
+from tests.support.api_client import ApiClient
 
 
 @pytest.mark.bounds(cpu_seconds=1, memory_mb=50)

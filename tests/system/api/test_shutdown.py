@@ -13,7 +13,7 @@ import psycopg
 import pytest
 
 from outbox_mail.testing.waiting import wait_until
-from tests.integration.api.client import ApiResponse, run_api
+from tests.support.api_client import ApiResponse, run_api
 
 Connection = psycopg.Connection[Any]
 

@@ -2,6 +2,6 @@
 
 from __future__ import annotations
 
-from tests.integration.attachments.conftest import folder
+from tests.support.fixtures.attachments import folder
 
 __all__ = ["folder"]

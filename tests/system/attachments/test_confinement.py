@@ -10,7 +10,7 @@ import pytest
 
 from outbox_mail.errors import AttachmentError, ErrorClass
 from outbox_mail.mail.attachments.stores import AttachmentStores
-from tests.integration.attachments.loading import capture_load_error, make_ref
+from tests.support.attachment_loading import capture_load_error, make_ref
 
 pytestmark = pytest.mark.bounds(cpu_seconds=1, memory_mb=50)
 

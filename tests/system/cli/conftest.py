@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from outbox_mail.testing.command import CommandRunner
-from tests.integration.cli.conftest import emails, empty_project, templates, write
+from tests.support.fixtures.cli import emails, empty_project, templates, write
 
 __all__ = ["emails", "empty_project", "templates", "write"]
 

@@ -12,7 +12,7 @@ import psycopg
 
 from outbox_mail.testing.command import COMMAND, CommandRunner
 from outbox_mail.testing.waiting import wait_until
-from tests.integration.cli.stored_emails import count_by_status, insert_failed
+from tests.support.stored_emails import count_by_status, insert_failed
 
 Connection = psycopg.Connection[Any]
 

@@ -14,8 +14,8 @@ from outbox_mail import emit
 from outbox_mail.testing.command import CommandRunner
 from outbox_mail.testing.deployment import Deployment
 from outbox_mail.testing.sink import Sink
-from tests.integration.events.receiver import Receiver
-from tests.integration.operations.empty_database import empty_url
+from tests.support.empty_database import empty_url
+from tests.support.event_receiver import Receiver
 from tests.support.guides import read_section
 
 __all__ = ["empty_url"]

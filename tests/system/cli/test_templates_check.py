@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from outbox_mail.testing.command import CommandRunner
-from tests.integration.cli.sample_templates import GOOD
+from tests.support.sample_templates import GOOD
 
 
 @pytest.mark.bounds(cpu_seconds=8, memory_mb=400)

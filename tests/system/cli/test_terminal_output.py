@@ -11,11 +11,11 @@ from rich.cells import cell_len
 
 from outbox_mail.mail.templates.names import PLAIN
 from outbox_mail.testing.command import CommandRunner
-from tests.integration.cli.stored_emails import CJK, LONG_ADDRESS
 from tests.support.emails import insert_email
 from tests.support.event_routes import configure, set_workers
 from tests.support.failed_events import insert_failed_delivery, insert_failed_order_event
 from tests.support.logins import build_role_url
+from tests.support.stored_emails import CJK, LONG_ADDRESS
 from tests.support.terminals import read_screen
 
 Connection = psycopg.Connection[Any]

@@ -1,7 +1,7 @@
-"""The console fixtures of the integration tests."""
+"""The shared fixtures that the tests in this folder use."""
 
 from __future__ import annotations
 
-from tests.integration.console.conftest import browse
+from tests.support.fixtures.console import browse
 
 __all__ = ["browse"]

@@ -13,8 +13,8 @@ from outbox_mail.console.auth import AccessPolicy
 from outbox_mail.console.login_throttle import MAX_FAILURES, MAX_FAILURES_PER_USER
 from outbox_mail.operations.auth.console_users import read_users_file
 from outbox_mail.testing.command import CommandRunner
-from tests.integration.console.conftest import Browser
-from tests.integration.console.users_files import (
+from tests.support.fixtures.console import Browser
+from tests.support.users_files import (
     PASSWORD,
     extend_lockout_window,
     fast_hash_users_file,

@@ -17,10 +17,10 @@ from outbox_mail.console.auth import AccessPolicy
 from outbox_mail.operations.auth.console_users import read_users_file
 from outbox_mail.operations.messages import csv_export
 from outbox_mail.operations.status import queue_contents
-from tests.integration.console.conftest import Browser
 from tests.support.browser import CHROMIUM, assert_accessible, browser, expand, page, url, wait_for_time_zone
 from tests.support.emails import Connection, insert_email, insert_emails
 from tests.support.failed_events import insert_failed_order_event
+from tests.support.fixtures.console import Browser
 
 __all__ = ["browser", "page", "url"]
 

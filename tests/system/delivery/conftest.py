@@ -1,5 +1,5 @@
 """Fixtures for the delivery tests that start programs, take long or depend on the machine's speed."""
 
-from tests.integration.delivery.conftest import folder, harness, smtp_server, start
+from tests.support.fixtures.delivery import folder, harness, smtp_server, start
 
 __all__ = ["folder", "harness", "smtp_server", "start"]

@@ -22,7 +22,7 @@ from outbox_mail.events.outbox import EVENTS
 from outbox_mail.operations.holds import pause_resume
 from outbox_mail.testing.deployment import Deployment
 from outbox_mail.testing.sink import Fault, FaultAction, SmtpStep
-from tests.integration.events.receiver import Receiver
+from tests.support.event_receiver import Receiver
 
 SDK = {"call": "tests.support.sdk_functions:send"}
 WAITING = 1000

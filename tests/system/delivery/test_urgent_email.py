@@ -10,7 +10,7 @@ import pytest
 import redis
 
 from outbox_mail import Priority, enqueue, enqueue_many
-from tests.integration.events.conftest import pipeline  # noqa: F401 - a fixture
+from tests.support.fixtures.events import pipeline  # noqa: F401 - a fixture
 from tests.support.proxy import Proxy
 
 HELLO = {"to": "a@example.com", "template": "HELLO", "parameters": {"name": "x"}}

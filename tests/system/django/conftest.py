@@ -1,5 +1,5 @@
 """An SMTP server that receives email from Django's backend and from the outbox."""
 
-from tests.integration.django.conftest import backends
+from tests.support.fixtures.django import backends
 
 __all__ = ["backends"]

@@ -10,7 +10,7 @@ from django.db import connections
 
 from outbox_mail.django import EmailBackend
 from outbox_mail.testing.deployment import Deployment
-from tests.integration.django.sample_messages import build_message
+from tests.support.django_messages import build_message
 from tests.support.handles import django_connection
 
 pytestmark = pytest.mark.release

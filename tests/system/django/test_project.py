@@ -22,8 +22,8 @@ from outbox_mail.embedded import PostgresServer
 from outbox_mail.testing.fork_server import start_python
 from outbox_mail.testing.sink import Sink
 from outbox_mail.testing.waiting import wait_until
-from tests.integration.migration.head_revision import read_head_revision
 from tests.support.guides import read_section
+from tests.support.head_revision import read_head_revision
 
 PROJECT = Path(__file__).parents[2] / "integration/django/project"
 HAS_MAILERS = django.VERSION >= (6, 1)

@@ -13,9 +13,9 @@ from django.core.mail import EmailMessage
 
 from outbox_mail.django import EmailBackend
 from outbox_mail.errors import InvalidRequestError
-from tests.integration.django import sample_messages as samples
-from tests.integration.django.sample_messages import build_message
-from tests.integration.django.smtp_backends import Backends, parse_email
+from tests.support import django_messages as samples
+from tests.support.django_messages import build_message
+from tests.support.smtp_backends import Backends, parse_email
 
 
 def describe_email(envelope: Envelope, message: EmailMessage) -> dict[str, Any]:

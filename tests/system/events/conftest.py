@@ -1,5 +1,5 @@
 """Fixtures that deliver events through real service processes."""
 
-from tests.integration.events.conftest import pipeline
+from tests.support.fixtures.events import pipeline
 
 __all__ = ["pipeline"]

@@ -7,7 +7,7 @@ import redis
 from outbox_mail import emit
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.testing.apis.server import Reply
-from tests.integration.events.api_destination_file import path
+from tests.support.api_destination_file import path
 from tests.support.api_destinations import server
 
 __all__ = ["path", "server"]

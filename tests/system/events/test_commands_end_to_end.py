@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from outbox_mail.testing.command import CommandRunner
-from tests.integration.events.conftest import DeliveryCounts, EventPipeline
+from tests.support.fixtures.events import DeliveryCounts, EventPipeline
 
 REASON = ("--reason", "fixed", "--yes", "--json")
 

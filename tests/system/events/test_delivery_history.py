@@ -6,7 +6,7 @@ import threading
 from typing import Any
 
 from outbox_mail.events.outbox import EVENTS
-from tests.integration.events.conftest import EventPipeline
+from tests.support.fixtures.events import EventPipeline
 
 
 def test_slow_call_outlives_the_default_lease(pipeline: EventPipeline) -> None:

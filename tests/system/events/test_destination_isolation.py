@@ -7,7 +7,7 @@ import time
 import pytest
 
 from outbox_mail import enqueue_many
-from tests.integration.events.conftest import EventPipeline
+from tests.support.fixtures.events import EventPipeline
 
 pytestmark = pytest.mark.parametrize("mode", ["celery", "run"])
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from outbox_mail.testing.command import CommandRunner
-from tests.integration.events.conftest import EventPipeline
+from tests.support.fixtures.events import EventPipeline
 
 SENT = "SELECT error_code, staging FROM outbox_event_deliveries WHERE status = 'SENT'"
 

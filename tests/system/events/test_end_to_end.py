@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.integration.events.conftest import DeliveryCounts, EventPipeline
+from tests.support.fixtures.events import DeliveryCounts, EventPipeline
 
 
 def test_destinations_receive_matching_events(pipeline: EventPipeline) -> None:

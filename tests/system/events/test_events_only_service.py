@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from outbox_mail import enqueue
-from tests.integration.events.conftest import EventPipeline
+from tests.support.fixtures.events import EventPipeline
 
 OF_MAIL = ("OUTBOX_MAIL_PROVIDER_URL", "OUTBOX_MAIL_TEMPLATES")
 

@@ -8,8 +8,8 @@ import psycopg
 
 from outbox_mail import enqueue_many
 from outbox_mail.events.routes import register_routes
-from tests.integration.events.conftest import EventPipeline
 from tests.support.event_routes import configure
+from tests.support.fixtures.events import EventPipeline
 
 REQUEST: Any = {"to": "a@example.com", "template": "HELLO", "parameters": {"name": "x"}}
 

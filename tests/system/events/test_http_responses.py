@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from outbox_mail.testing.apis.server import ApiServer, FakeApi, ReceivedRequest, Reply
-from tests.integration.events.conftest import DeliveryCounts, EventPipeline
 from tests.support.api_destinations import Api
 from tests.support.circuits import use_default_settings
+from tests.support.fixtures.events import DeliveryCounts, EventPipeline
 
 _HOLD = "SELECT error_code, error_class FROM outbox_event_holds WHERE kind = 'breaker' AND until IS NULL"
 _ATTEMPTS = "SELECT max(attempt_count) FROM outbox_event_deliveries"

@@ -24,8 +24,8 @@ from outbox_mail.events.request import MAX_DATA_BYTES
 from outbox_mail.outbox.deliver.provider import Deadline, SendResult
 from outbox_mail.testing.destinations import DeliveredEvent, DestinationCase, build_sample_event
 from outbox_mail.testing.waiting import wait_until
-from tests.integration.events.conftest import EventPipeline
 from tests.support.conformance import BuiltInDestinationConformance
+from tests.support.fixtures.events import EventPipeline
 from tests.support.guides import read_section
 from tests.support.kafka import INIT_PRODUCER_ID, PARTITIONS, PRODUCE, MockCluster, SecureGateway
 

@@ -6,7 +6,7 @@ import pytest
 
 from outbox_mail import emit
 from outbox_mail.events.request import MAX_DATA_BYTES
-from tests.integration.events.conftest import EventPipeline
+from tests.support.fixtures.events import EventPipeline
 
 pytestmark = pytest.mark.release
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from outbox_mail import enqueue
-from tests.integration.events.conftest import EventPipeline
+from tests.support.fixtures.events import EventPipeline
 
 
 def test_an_email_process_and_an_events_process_each_have_their_whole_limit(

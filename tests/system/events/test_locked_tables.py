@@ -16,7 +16,7 @@ from outbox_mail.operations.health import assess_health
 from outbox_mail.operations.schema.role_script import build_roles_sql
 from outbox_mail.settings import load_settings
 from outbox_mail.testing.waiting import wait_until
-from tests.integration.events.conftest import EventPipeline
+from tests.support.fixtures.events import EventPipeline
 from tests.support.logins import build_role_url
 
 Connection = psycopg.Connection[Any]

@@ -11,7 +11,7 @@ import pytest
 
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.operations.holds.pause_resume import pause, resume
-from tests.integration.events.conftest import DeliveryCounts, EventPipeline
+from tests.support.fixtures.events import DeliveryCounts, EventPipeline
 
 
 def schedule_maintenance(pipeline: EventPipeline, *, starts: float, lasts: float) -> tuple[float, float]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from typing import Any
 
-from tests.integration.events.conftest import DeliveryCounts, EventPipeline
+from tests.support.fixtures.events import DeliveryCounts, EventPipeline
 
 
 def test_order_survives_failures_and_concurrent_processes(pipeline: EventPipeline) -> None:

@@ -29,8 +29,8 @@ from outbox_mail.outbox.deliver.provider import Deadline
 from outbox_mail.testing.destinations import DeliveredEvent, DestinationCase, build_sample_event
 from outbox_mail.testing.rabbitmq import RabbitServer
 from outbox_mail.testing.waiting import wait_until
-from tests.integration.events.conftest import EventPipeline
 from tests.support.conformance import BuiltInDestinationConformance
+from tests.support.fixtures.events import EventPipeline
 from tests.support.guides import read_section
 from tests.support.proxy import Proxy
 

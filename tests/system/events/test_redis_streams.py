@@ -12,8 +12,8 @@ from outbox_mail.errors import ErrorClass, ProviderError
 from outbox_mail.events import cloudevents
 from outbox_mail.outbox.deliver.provider import Deadline
 from outbox_mail.testing.destinations import build_sample_event
-from tests.integration.events.conftest import EventPipeline
-from tests.integration.events.stream_destination import is_connection_failure, open_stream_destination
+from tests.support.fixtures.events import EventPipeline
+from tests.support.stream_destination import is_connection_failure, open_stream_destination
 
 
 def test_unknown_command_error_omits_event_data(tmp_path: Path) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from outbox_mail import emit
-from tests.integration.events.conftest import DeliveryCounts, EventPipeline
+from tests.support.fixtures.events import DeliveryCounts, EventPipeline
 
 
 def place_first_orders(pipeline: EventPipeline, numbers: range) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from outbox_mail.events.outbox import EVENTS
-from tests.integration.events.conftest import EventPipeline
+from tests.support.fixtures.events import EventPipeline
 
 RENAME = ("events", "rename", "erp", "sap", "--reason", "test", "--yes", "--json")
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.integration.templates.conftest import folder, write
+from tests.support.fixtures.templates import folder, write
 
 __all__ = ["folder", "write"]
 

@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.serialization import (
 
 from outbox_mail.errors import ConfigurationError
 from outbox_mail.mail.compose.dkim_keys import load_dkim_keys
-from tests.unit.compose.private_keys import RSA, pem
+from tests.support.private_keys import RSA, pem
 
 pytestmark = pytest.mark.bounds(cpu_seconds=1, memory_mb=50)
 

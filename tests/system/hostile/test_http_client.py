@@ -8,7 +8,7 @@ from outbox_mail.errors import ErrorClass, ProviderError
 from outbox_mail.mail.providers.base import Deadline
 from outbox_mail.net.http.client import MAX_RESPONSE_BYTES, HttpClient
 from outbox_mail.testing.apis.server import ApiServer, Fault
-from tests.integration.http.echo_server import client, post, server
+from tests.support.echo_server import client, post, server
 
 __all__ = ["client", "server"]
 

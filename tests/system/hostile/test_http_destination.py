@@ -9,13 +9,13 @@ import pytest
 from outbox_mail.events.destinations.http import HttpDestination
 from outbox_mail.outbox.deliver.provider import Deadline
 from outbox_mail.testing.apis.server import ApiServer, Fault, Reply
-from tests.integration.http.webhook_receiver import destination, server
 from tests.support.http_destinations import (
     ENVIRONMENT,
     EVENT,
     OLD,
     capture_send_error,
 )
+from tests.support.webhook_receiver import destination, server
 
 __all__ = ["destination", "server"]
 

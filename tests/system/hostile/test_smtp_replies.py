@@ -14,8 +14,8 @@ from outbox_mail.errors import ErrorClass
 from outbox_mail.mail.providers.base import Deadline, Provider
 from outbox_mail.testing.sample_emails import build_composed_email
 from outbox_mail.testing.sink import Fault, FaultAction, Sink, SmtpStep
-from tests.integration.smtp.conftest import behaviour, connect, sink, smtp_provider
-from tests.integration.smtp.failing_sends import send_expecting_error, send_to_stalled_server
+from tests.support.failing_sends import send_expecting_error, send_to_stalled_server
+from tests.support.fixtures.smtp import behaviour, connect, sink, smtp_provider
 
 __all__ = ["behaviour", "connect", "sink", "smtp_provider"]
 

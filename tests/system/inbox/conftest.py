@@ -1,5 +1,5 @@
 """Fixtures for the sample finance service."""
 
-from tests.integration.inbox.conftest import duplicate_counts, finance, finance_url, make_event, refunds
+from tests.support.fixtures.inbox import duplicate_counts, finance, finance_url, make_event, refunds
 
 __all__ = ["duplicate_counts", "finance", "finance_url", "make_event", "refunds"]

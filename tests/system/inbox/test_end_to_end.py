@@ -12,7 +12,7 @@ import pytest
 from outbox_mail import emit
 from outbox_mail.testing.command import CommandRunner
 from outbox_mail.testing.deployment import Deployment
-from tests.integration.inbox.receiver_process import SECRET, ReceiverProcess, read_snippet
+from tests.support.receiver_process import SECRET, ReceiverProcess, read_snippet
 
 _FINANCE = """
 import os

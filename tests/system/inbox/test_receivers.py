@@ -13,7 +13,7 @@ import pytest
 from outbox_mail.events.cloudevents import serialize_cloudevent
 from outbox_mail.events.event import OutgoingEvent
 from outbox_mail.events.signing import sign
-from tests.integration.inbox.receiver_process import SECRET, ReceiverProcess, read_snippet
+from tests.support.receiver_process import SECRET, ReceiverProcess, read_snippet
 
 
 @pytest.fixture(params=["flask", "fastapi"])

@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 from outbox_mail.testing.deployment import Deployment
-from tests.integration.events.receiver import Receiver
 from tests.support.dev_process import start_dev
+from tests.support.event_receiver import Receiver
 from tests.system.installation.environments import PROJECT, ROOT, UV, create_environment, list_packages, run_command
 
 PRODUCER = """

@@ -6,7 +6,7 @@ import json
 
 from outbox_mail import enqueue
 from outbox_mail.testing.command import CommandRunner
-from tests.integration.events.conftest import pipeline  # noqa: F401 - a fixture
+from tests.support.fixtures.events import pipeline  # noqa: F401 - a fixture
 from tests.support.logins import build_role_url
 
 GONE, HEALTHY = "unknown@example.com", "ada@example.com"

@@ -18,9 +18,9 @@ from outbox_mail.alembic import TABLES
 from outbox_mail.embedded import PostgresServer
 from outbox_mail.testing.command import CommandRunner
 from outbox_mail.testing.fork_server import start_python
-from tests.integration.migration.head_revision import read_head_revision
 from tests.support.guides import read_section
 from tests.support.handles import driver_url
+from tests.support.head_revision import read_head_revision
 
 MODELS = """
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column

@@ -1,9 +1,9 @@
-"""The operations fixtures of the integration tests."""
+"""The shared fixtures that the tests in this folder use."""
 
 from __future__ import annotations
 
-from tests.integration.console.conftest import browse
-from tests.integration.operations.conftest import make_message
-from tests.system.pooler.conftest import pooler
+from tests.support.fixtures.console import browse
+from tests.support.fixtures.operations import make_message
+from tests.support.fixtures.pooler import pooler
 
 __all__ = ["browse", "make_message", "pooler"]

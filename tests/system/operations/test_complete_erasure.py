@@ -16,9 +16,9 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.search.indexer import update_search_index
 from outbox_mail.operations.privacy.mentions import FEEDBACK_COLUMNS, SEARCHED_COLUMNS
 from outbox_mail.outbox import audit_log
-from tests.integration.console.conftest import Browser
-from tests.integration.operations.erasable_records import ADA, insert_event, insert_sent_email, list_text_columns, run
 from tests.support.commands import InProcessRunner
+from tests.support.erasable_records import ADA, insert_event, insert_sent_email, list_text_columns, run
+from tests.support.fixtures.console import Browser
 
 __all__ = ["run"]
 

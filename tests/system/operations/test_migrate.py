@@ -14,7 +14,7 @@ from outbox_mail.operations.migrate import _build_alembic_config, list_pending_m
 from outbox_mail.operations.schema.migration_connection import open_transaction
 from outbox_mail.outbox.db import connections
 from outbox_mail.testing.waiting import wait_until
-from tests.integration.operations.empty_database import NAME, empty_url
+from tests.support.empty_database import NAME, empty_url
 from tests.support.proxy import Proxy
 
 __all__ = ["empty_url"]

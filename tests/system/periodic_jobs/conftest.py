@@ -1,5 +1,5 @@
 """Fixtures for the tests of periodic jobs that start programs or depend on the machine's speed."""
 
-from tests.integration.periodic_jobs.conftest import harness
+from tests.support.fixtures.periodic_jobs import harness
 
 __all__ = ["harness"]

@@ -29,7 +29,7 @@ from outbox_mail.outbox.signals import Signals
 from outbox_mail.outbox.stats.queue_counts import measure_queue_ages
 from outbox_mail.settings import load_settings
 from relay.database import build_session_factory
-from tests.integration.outbox.channels import insert_hold
+from tests.support.channels import insert_hold
 from tests.support.emails import insert_emails
 
 Connection = psycopg.Connection[Any]

@@ -1,5 +1,5 @@
-"""The relay fixtures of the integration tests."""
+"""The shared fixtures that the tests in this folder use."""
 
-from tests.integration.relay.conftest import broker, relays, rows
+from tests.support.fixtures.relay import broker, relays, rows
 
 __all__ = ["broker", "relays", "rows"]

@@ -1,5 +1,5 @@
 """Database URLs for each least-privilege role."""
 
-from tests.integration.roles.conftest import login
+from tests.support.fixtures.roles import login
 
 __all__ = ["login"]

@@ -9,8 +9,8 @@ import psycopg
 
 from outbox_mail import emit, enqueue
 from outbox_mail.testing.deployment import Deployment
-from tests.integration.roles.conftest import Login
-from tests.integration.roles.destinations import build_destinations_toml
+from tests.support.fixtures.roles import Login
+from tests.support.role_destinations import build_destinations_toml
 
 
 def test_service_processes_work_with_their_roles(

@@ -1,5 +1,5 @@
 """Sinks and providers for the SMTP tests."""
 
-from tests.integration.smtp.conftest import behaviour, connect, sink
+from tests.support.fixtures.smtp import behaviour, connect, sink
 
 __all__ = ["behaviour", "connect", "sink"]

@@ -17,7 +17,7 @@ from outbox_mail.outbox.limits.rate_limit_store import (
 )
 from outbox_mail.outbox.limits.rate_limits import RateLimits, SendLimit
 from outbox_mail.testing.waiting import wait_until
-from tests.integration.tasks.limiters import busy_seconds, connect_limiter
+from tests.support.redis_limiters import busy_seconds, connect_limiter
 
 pytestmark = pytest.mark.usefixtures("required_settings")
 RARELY = 0.001

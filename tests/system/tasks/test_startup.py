@@ -15,7 +15,7 @@ from outbox_mail.operations.status.processes import list_processes
 from outbox_mail.outbox.process_registry import record_heartbeat
 from outbox_mail.testing.command import CommandRunner
 from outbox_mail.testing.deployment import Deployment
-from tests.integration.tasks.downgrades import downgrade
+from tests.support.downgrades import downgrade
 from tests.support.proxy import Proxy
 
 Connection = psycopg.Connection[Any]

@@ -21,7 +21,7 @@ from outbox_mail.mail.from_address import load_dkim_key_ring
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.runtime.wiring import build_email_delivery
 from outbox_mail.settings import Settings, load_settings
-from tests.unit.compose.private_keys import ED25519, RSA, pem
+from tests.support.private_keys import ED25519, RSA, pem
 
 
 def settings(**changes: Any) -> Settings:

@@ -1,8 +1,9 @@
-"""Every test belongs to one tier, and test modules never import each other."""
+"""Every test belongs to one tier, and tests import neither each other nor from another test folder."""
 
 from __future__ import annotations
 
 import ast
+import re
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -48,6 +49,17 @@ def test_latest_marker_decides_the_tier(folder: str, markers: list[str], tier: s
     )
 
     assert get_tier(item) == tier
+
+
+def test_only_support_is_imported_across_folders(root: Path) -> None:
+    offenders = []
+    for file in (root / "tests").rglob("*.py"):
+        package = ".".join(file.parent.relative_to(root).parts)
+        modules = re.findall(r"^ *(?:from|import) (tests\b[\w.]*)", file.read_text(encoding="utf-8"), re.MULTILINE)
+        allowed = ("tests.support.", f"{package}.")
+        offenders += [f"{file}: {module}" for module in modules if not f"{module}.".startswith(allowed)]
+
+    assert offenders == [], "move the shared code to a module in tests/support"
 
 
 @pytest.mark.slow

@@ -8,5 +8,5 @@ from alembic.script import ScriptDirectory
 
 
 def read_head_revision() -> str:
-    (head,) = ScriptDirectory(Path(__file__).parents[3] / "migrations").get_heads()
+    (head,) = ScriptDirectory(Path(__file__).parents[2] / "migrations").get_heads()
     return head

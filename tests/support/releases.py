@@ -25,6 +25,7 @@ RELEASES: Final = {
 }
 """Maps each version, oldest first, to the fixture that checks it out."""
 PREVIOUS_VERSION: Final = list(RELEASES)[-1]
+_PROGRAMS: Final = Path(__file__).parents[1] / "compat"
 
 
 def list_release_cases(since: str = "0.1.0") -> list[Any]:
@@ -42,10 +43,10 @@ def read_manual(checkout: Path) -> str:
 
 
 def run_script(name: str, checkout: Path, argument: Any) -> Any:
-    """Run a script in this folder against the code in ``checkout``. Its input and output are JSON."""
+    """Run a script in ``tests/compat`` against the code in ``checkout``. Its input and output are JSON."""
     environ = {"PYTHONPATH": str(checkout), "OUTBOX_MAIL_DATABASE_URL": "postgresql://unused@127.0.0.1/unused"}
     result = subprocess.run(
-        [sys.executable, Path(__file__).with_name(name)],
+        [sys.executable, _PROGRAMS / name],
         input=json.dumps(argument),
         cwd=checkout,
         env=os.environ | environ,
@@ -85,7 +86,7 @@ def open_shell(checkout: Path, environment: Mapping[str, str]) -> Iterator[Shell
     """Start ``release_shell.py`` against the code in ``checkout``."""
     paths = os.pathsep.join(filter(None, [str(checkout), environment.get("PYTHONPATH")]))
     with subprocess.Popen(
-        [sys.executable, Path(__file__).with_name("release_shell.py")],
+        [sys.executable, _PROGRAMS / "release_shell.py"],
         cwd=checkout,
         env={**environment, "PYTHONPATH": paths},
         stdin=subprocess.PIPE,

@@ -21,7 +21,7 @@ from outbox_mail.settings import Settings
 from outbox_mail.telemetry.json_formatter import JsonFormatter
 from outbox_mail.telemetry.log_signals import SignalLogger
 from outbox_mail.testing.command import CommandRunner
-from tests.integration.api.client import ApiClient, ApiResponse
+from tests.support.api_client import ApiClient, ApiResponse
 
 
 class ThreadedApiClient(ApiClient):
