@@ -26,8 +26,8 @@ from outbox_mail.outbox.limits.rate_limit_store import LocalRateLimitStore
 from outbox_mail.outbox.limits.rate_limiter import Lane, RateLimiter
 from outbox_mail.outbox.limits.rate_limits import RateLimits, SendLimit
 from outbox_mail.testing.waiting import wait_until
-from tests.integration.delivery.conftest import RELEASED, SENT_AT_ONCE, UNCLAIMED, MessageState
 from tests.support.event_worker import Worker
+from tests.support.fixtures.delivery import RELEASED, SENT_AT_ONCE, UNCLAIMED, MessageState
 from tests.support.thread_pools import BlockingProvider, submit_batch, wait_for_summary
 
 DeliveryHarness = Any
