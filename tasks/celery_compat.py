@@ -101,7 +101,7 @@ class PriorityRoundRobin(priority_cycle):
     can_take_tasks: ClassVar[Callable[[str], bool]] = lambda _name: True
 
     def consume(self, n: int) -> list[str]:
-        """Return the queues from which to fetch the next task. kombu asks again at least once a second."""
+        """Return the queues from which to fetch the next task. kombu asks again after each task or timeout."""
         return list(filter(PriorityRoundRobin.can_take_tasks, self.items[:n]))
 
     def update(self, names: Iterable[str]) -> None:

@@ -1,4 +1,7 @@
-"""Functions that add emails to the outbox within the caller's database transaction."""
+"""Functions that add emails to the outbox within the caller's database transaction.
+
+After the commit, ``relay/loop.py`` publishes an email's id, and ``outbox/deliver/thread_pool.py`` has it sent.
+"""
 
 from __future__ import annotations
 

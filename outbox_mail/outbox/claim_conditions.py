@@ -19,7 +19,7 @@ IS_SUSPECT: Final = """(m.reap_count > 1
 """The SQL condition that matches messages that may have crashed a worker (suspected poison messages).
 
 A message matches if its lease has expired twice and no delivery attempt has finished since. The codes other than
-``lease_expired`` mean that the provider was never called, so they do not count as a finished attempt.
+``lease_expired`` mean that the message was postponed without a counted attempt.
 """
 
 
