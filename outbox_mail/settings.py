@@ -57,6 +57,9 @@ class Settings(BaseSettings):
     providers: str = Field(
         "", description="path of a TOML file that defines providers and routing rules, used instead of a provider URL"
     )
+    account_provider: str = Field(
+        "", description="function that returns an account's own email provider, such as `shop.mail:find_provider`"
+    )
     destinations: str = Field("", description="path of the TOML file that defines where events are delivered")
     transaction_pooler: bool = Field(
         False,

@@ -22,6 +22,9 @@ PRUNE_AFTER_SECONDS: Final = 86_400
 PROVIDERS: Final = "providers"
 """The heartbeat key for the names of a worker's email providers."""
 
+ACCOUNT_PROVIDER: Final = "account_provider"
+"""The heartbeat key for a worker's ``account_provider`` setting. It is absent if the setting is empty."""
+
 LIMIT_KEYS: Final = "limit_keys"
 """The key in a heartbeat's details that lists, by channel, the rate limits that the worker enforces."""
 

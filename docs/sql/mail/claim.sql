@@ -155,6 +155,8 @@ RETURNING
   END AS deferred_bytes,
   extract(epoch FROM now() - greatest(m.due_at, m.created_at))::float8 AS waited_seconds,
   extract(epoch FROM now() - greatest(m.created_at, m.send_at))::float8 AS age_seconds,
+  -- This is m.account, or NULL before its migration. See outbox/accounts.py.
+  (SELECT account FROM coalesce(NULL::text) AS account (missing)) AS account,
   m.expires_at IS NOT NULL AS expires,
   -- After an unknown outcome, only the same provider can deduplicate the retry.
   CASE WHEN m.bound_until > now() THEN m.provider END AS bound_to,

@@ -41,6 +41,7 @@ class ClaimedMessage:
     claims: int
     attempt_count: int
     priority: int = Priority.NORMAL
+    account: str | None = None
     tags: Sequence[str] = ()
     ordering_key: str | None = None
     at_most_once: bool = False

@@ -1,0 +1,38 @@
+"""The names of accounts, and of the providers that belong to one account. An account is a tenant of the application.
+
+Limits, threads and circuit breakers are keyed by a provider's name. A provider that belongs to one account therefore
+has the *full name* ``provider/account``, such as ``erp/acme``. A configured name never contains a slash.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+MAX_ACCOUNT_CHARS: Final = 100
+ACCOUNT_PATTERN: Final = f"[A-Za-z0-9][A-Za-z0-9._-]{{0,{MAX_ACCOUNT_CHARS - 1}}}"
+"""The regular expression for an account, in Python and PostgreSQL. Accounts are logged, so it excludes addresses."""
+
+OWN_EMAIL_PROVIDER: Final = "account"
+"""The first part of the full name of an account's own email provider, whatever its type."""
+DEFAULT_ACCOUNT_CONCURRENCY: Final = 4
+
+# PostgreSQL reads a name as a table alias only if no enclosing query has a column of that name. It parses a prepared
+# statement again after a migration, so a running worker cannot overlook an account.
+ACCOUNT_SQL: Final = "(SELECT account FROM coalesce(NULL::text) AS account (missing))"
+"""The ``account`` column of the nearest enclosing query that has one, or NULL before the migration that adds it."""
+
+IS_ACCOUNT_PROVIDER_HOLD: Final = "(h.scope = 'provider' AND split_part(h.value, '/', 2) <> '')"
+"""The SQL condition that the hold aliased as ``h`` is the circuit breaker or throttle of one account's provider."""
+IS_ACCOUNT_HOLD: Final = f"(h.scope = 'account' OR {IS_ACCOUNT_PROVIDER_HOLD})"
+"""The SQL condition that the hold aliased as ``h`` concerns one account only."""
+
+
+def join_provider_name(provider: str, account: str | None) -> str:
+    """Return the full name of an account's provider. The messages without an account share ``provider/``."""
+    return f"{provider}/{account or ''}"
+
+
+def split_provider_name(name: str) -> tuple[str, str | None]:
+    """Return the configured name of a provider, and the account to which it belongs, if any."""
+    provider, _, account = name.partition("/")
+    return provider, account or None
