@@ -429,7 +429,7 @@ class Settings(BaseSettings):
     @property
     def only_events(self) -> bool:
         """Whether workers deliver only events, because there are destinations but no email provider."""
-        if self.names_provider or not self.destinations:
+        if self.names_provider or self.account_provider or not self.destinations:
             return False
         # A dry run needs no provider, so only templates show that the service has email.
         return not self.dry_run or self.lacks_templates

@@ -19,6 +19,7 @@ from outbox_mail.events.event import OutgoingEvent
 from outbox_mail.events.missing_destinations import ERROR_CODE
 from outbox_mail.events.outbox import EVENTS, REPLAY_TAG
 from outbox_mail.events.remote_ids import StoredRemoteId, choose_remote_id
+from outbox_mail.outbox.accounts import ACCOUNT_SQL
 from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.deliver.channel import DeliveryPolicy, MessageRoute
 from outbox_mail.outbox.deliver.claimed_row import ClaimedMessage
@@ -124,6 +125,7 @@ class EventChannel:
                 occurred_at=datetime.fromisoformat(event["occurred_at"]),
                 data=data,
                 destination=message.destination,
+                account=message.account,
                 # A manual INSERT can store any JSON here, and an invalid trace context must not fail the event.
                 trace_context=message.trace_context if isinstance(message.trace_context, dict) else None,
                 may_be_duplicate=message.may_be_duplicate
@@ -170,9 +172,10 @@ class EventChannel:
     def find_routes(self, connection: Connection[Any], routes: Any, ids: Sequence[UUID]) -> list[MessageRoute]:  # noqa: ARG002
         """Return the destination of each delivery, which its row names."""
         rows = connection.execute(
-            "SELECT id, destination FROM outbox_event_deliveries WHERE id = ANY (%s::uuid[])", [format_uuid_array(ids)]
+            f"SELECT id, destination, {ACCOUNT_SQL} FROM outbox_event_deliveries WHERE id = ANY (%s::uuid[])",
+            [format_uuid_array(ids)],
         )
-        return [MessageRoute(id_, (destination,)) for id_, destination in rows]
+        return [MessageRoute(id_, (destination,), account=account) for id_, destination, account in rows]
 
 
 def _choose_related_remote_ids(message: EventMessage) -> dict[tuple[str, str], str]:

@@ -27,6 +27,8 @@ class Event:
     """The sequence number of the event within its entity, starting at 1. The numbers received can have gaps."""
     occurred_at: datetime
     data: Any
+    account: str | None = None
+    """The value of ``emit(account=...)``. API functions and consumers receive it, but webhooks and brokers do not."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, weakref_slot=True)
@@ -43,6 +45,7 @@ class OutgoingEvent:
     data: str
     """The JSON text exactly as emitted, with numbers and whitespace preserved."""
     destination: str
+    account: str | None = None
     trace_context: Mapping[str, str] | None = None
     may_be_duplicate: bool = False
     """Whether an earlier attempt to deliver this event, or a failed event of its entity, may have taken effect."""
@@ -96,6 +99,7 @@ class OutgoingEvent:
             sequence=self.sequence,
             occurred_at=self.occurred_at,
             data=json.loads(self.data),
+            account=self.account,
         )
 
     received = to_received_event  # Alias for compatibility with 0.2.

@@ -44,6 +44,7 @@ from outbox_mail.mail.templates.html.missing_images import find_missing_images
 from outbox_mail.mail.templates.manifest import Manifest
 from outbox_mail.mail.templates.placeholders import build_placeholder, build_placeholders
 from outbox_mail.mail.templates.sent_templates import SentTemplate, load_sent_template
+from outbox_mail.outbox.accounts import ACCOUNT_SQL
 from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.deliver.channel import MessageRoute
 from outbox_mail.outbox.limits.byte_budget import SMALL_MESSAGE_BYTES, BudgetRequest, ByteBudget
@@ -56,7 +57,7 @@ _NO_POLICY: Final = TemplatePolicy()
 _MAX_CACHED_SNAPSHOTS: Final = 20
 # Loads messages without their potentially large columns.
 _SUMMARY_SQL: Final = f"""SELECT id, claims, attempt_count, created_at, priority, tags, "to", cc, bcc, template,
-        sender, schema_version, NULL AS parameters, NULL AS attachments,
+        sender, schema_version, NULL AS parameters, NULL AS attachments, {ACCOUNT_SQL} AS account,
         CASE WHEN bound_until > now() THEN provider END AS bound_to
     FROM {MAIL.table} WHERE id = ANY (%s::uuid[])"""
 # A late acceptance ends the claim and replaces the content with a placeholder, which must never be sent.
@@ -156,7 +157,7 @@ class MailChannel:
             message,
             content,
             attachments,
-            default_sender=self.default_sender,
+            default_sender=message.default_sender or self.default_sender,
             message_id_domain=self.message_id_domain,
             dkim=self.dkim,
             staging=self.staging,
@@ -323,9 +324,9 @@ class MailChannel:
         for message in messages:
             domains = [parse_address_domain(text) for text in (*message.to, *message.cc, *message.bcc)]
             if message.bound_to is not None and message.bound_to in routes.providers:
-                yield MessageRoute(message.id, (message.bound_to,), domains, may_change=True, kind=message.template)
+                may_change, providers = True, (message.bound_to,)
             else:
                 # Suppression and the staging rules change the recipients, on which a route may depend.
                 may_change = (self.staging is not None or len(set(domains)) > 1) and routes.depends_on_recipients
                 providers = routes.select_providers(message, domains)
-                yield MessageRoute(message.id, providers, domains, may_change, message.template)
+            yield MessageRoute(message.id, providers, domains, may_change, message.template, message.account)

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from datetime import datetime
-from typing import Any, Final
+from typing import Any, Final, Self
 from uuid import UUID
 
 from outbox_mail.constants import ERASED_ADDRESS_SUFFIX
@@ -57,11 +57,17 @@ class Message(ClaimedMessage):
     """The id of a snapshot in ``email_sent_templates``, if the row names one."""
     deferred_bytes: int | None = None
     """The size of the parameters if they were too large to load with the claim, which leaves ``parameters`` empty."""
+    default_sender: str | None = None
+    """The default sender of the account's own provider. It is not a column."""
 
     @property
     def kind(self) -> str:
         """The name of the message's template."""
         return self.template
+
+    def with_default_sender(self, sender: str | None) -> Self:
+        """Return the email with its account's default sender."""
+        return replace(self, default_sender=sender) if sender else self
 
     def get_failure_attributes(self) -> dict[str, str]:
         """Return the From address, which a provider may reject while it accepts others."""
@@ -76,7 +82,7 @@ class Message(ClaimedMessage):
         return max(self.created_at, self.send_at) if self.send_at else self.created_at
 
 
-_COLUMNS: Final = tuple(field.name for field in fields(Message))
+_COLUMNS: Final = tuple(field.name for field in fields(Message) if field.name != "default_sender")
 
 
 def is_erased_mailbox(mailbox: object) -> bool:

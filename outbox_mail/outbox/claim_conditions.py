@@ -94,8 +94,9 @@ def build_last_acceptance_time_sql(outbox: Outbox, *, only_confirmed: bool = Fal
     """
     accepted = f"m.status = '{Status.SENT}'"
     if outbox.route:
-        # Matches the predicate of the per-provider index.
-        accepted = f"m.{outbox.route} = %(provider)s AND m.status <> '{Status.FAILED}' AND m.sent_at IS NOT NULL"
+        # Matches the predicate of the per-destination index. An account's full name starts with the destination.
+        accepted = f"""m.{outbox.route} = split_part(%(provider)s, '/', 1)
+            AND m.status <> '{Status.FAILED}' AND m.sent_at IS NOT NULL"""
     call_code = "m.history -> -1 ->> 'code'" if only_confirmed else "NULL"
     return f"""SELECT s.sent_at FROM (
             SELECT m.sent_at, m.provider, m.error_code, {call_code} AS call_code FROM {outbox.table} m

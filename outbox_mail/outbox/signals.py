@@ -34,6 +34,8 @@ class MessageSignal(ChannelSignal):
     message_id: UUID
     kind: str
     """The category of the message, such as an email's template name."""
+    account: str | None = field(default=None, kw_only=True)
+    """The message's account, if a worker emits the signal. It may be logged, but is never a metric's label."""
 
     @property
     def template(self) -> str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
 from dataclasses import replace
 from functools import partial
@@ -12,7 +12,8 @@ from typing import Any, Final, cast
 from outbox_mail.constants import EVENT_QUEUES, QUEUES
 from outbox_mail.events.channel import DestinationMap, DestinationRoutes, EventChannel, EventSender
 from outbox_mail.events.delivery_mode import get_event_mode
-from outbox_mail.events.destinations.config import load_destinations
+from outbox_mail.events.destinations.accounts import AccountDestinations
+from outbox_mail.events.destinations.config import DestinationConfig, load_destinations
 from outbox_mail.events.destinations.dry_run import DryRunDestination
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.attachments.database_store import DatabaseStore
@@ -42,6 +43,7 @@ from outbox_mail.mail.templates.storage.snapshots import SnapshotWriter
 from outbox_mail.mail.templates.storage.sources import open_template_sources
 from outbox_mail.net.oauth_store import share_tokens
 from outbox_mail.operations.feedback.recording import record_feedback
+from outbox_mail.outbox.accounts import DEFAULT_ACCOUNT_CONCURRENCY, OWN_EMAIL_PROVIDER
 from outbox_mail.outbox.db.connections import open_session
 from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.deliver.circuit_breakers import CircuitBreakers
@@ -58,7 +60,7 @@ from outbox_mail.outbox.limits.rate_limiter import RateLimiter
 from outbox_mail.outbox.limits.rate_limits import RateLimits, SendLimit
 from outbox_mail.outbox.limits.throttled_calls import ThrottledCalls
 from outbox_mail.outbox.policy.model import ProbePolicy
-from outbox_mail.outbox.process_registry import EVENT_MODE, LIMIT_KEYS, PROVIDERS, SUPPRESSION
+from outbox_mail.outbox.process_registry import ACCOUNT_PROVIDER, EVENT_MODE, LIMIT_KEYS, PROVIDERS, SUPPRESSION
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.settings import Settings
@@ -68,6 +70,8 @@ _SUBMIT_TIMEOUT_SECONDS: Final = 0.5
 """The timeout for a full queue that accepts no Celery task. Until it expires, urgent tasks stay in the broker."""
 _THREAD_SHARE_DIVISOR: Final = 4
 """The worker thread count is divided by this value to get the threads of a destination without a concurrency."""
+_ACCOUNT_THREADS_FACTOR: Final = 2
+"""The threads that accounts share, for email or for one destination, as a multiple of the worker thread count."""
 
 _log = logging.getLogger(__name__)
 
@@ -175,12 +179,6 @@ def build_event_delivery(
         return None
     if not settings.only_events:
         database = database.create_channel_view()
-    most_threads = threads or settings.worker_concurrency
-    default_threads = max(1, settings.worker_concurrency // _THREAD_SHARE_DIVISOR)
-    thread_limits = {
-        name: min(each.limit.concurrency or default_threads, most_threads) for name, each in configs.items()
-    }
-    configured_limits = {name: each.limit for name, each in configs.items() if each.limit != SendLimit()}
     share = LimitShareCalculator(database, EVENTS.name, EVENT_QUEUES.values())
     # The real destinations are created in a dry run too, which validates their configuration and connects nothing.
     instances = DestinationMap(destinations.make())
@@ -193,6 +191,7 @@ def build_event_delivery(
         instances = DestinationMap({name: instances[name] if configs[name].is_local() else dry_run for name in configs})
     else:
         _warn_if_staging_sends_events(settings, list(configs))
+    breakers = build_circuit_breakers(settings, database, EVENTS, signals)
     # Events have their own budget, so that a slow destination cannot delay large email.
     budget = ByteBudget(settings.max_in_flight_bytes)
     return DeliveryPipeline(
@@ -205,16 +204,7 @@ def build_event_delivery(
         ),
         budget=budget,
         database=database,
-        dispatch=Dispatcher(
-            instances,
-            DestinationRoutes(tuple(configs)),
-            build_circuit_breakers(settings, database, EVENTS, signals),
-            RateLimiter(RateLimits(configured_limits), limit_store(share), thread_limits),
-            sender=EventSender(),
-            max_retry_after_seconds=settings.max_retry_after_seconds,
-            tracks_calls=EVENTS.tracks_calls,
-            throttled_calls=ThrottledCalls(thread_limits, settings.max_retry_after_seconds),
-        ),
+        dispatch=_build_event_dispatcher(settings, configs, instances, breakers, limit_store(share), threads),
         retry_policy=build_retry_policy(settings),
         signals=signals,
         deadline_seconds=settings.send_deadline_seconds,
@@ -227,6 +217,37 @@ def build_event_delivery(
             for name, each in configs.items()
             if each.deadline_seconds
         },
+    )
+
+
+def _build_event_dispatcher(
+    settings: Settings,
+    configs: Mapping[str, DestinationConfig],
+    instances: DestinationMap,
+    breakers: CircuitBreakers,
+    limit_store: LocalRateLimitStore,
+    threads: int | None,
+) -> Dispatcher:
+    most_threads = threads or settings.worker_concurrency
+    thread_share = max(1, settings.worker_concurrency // _THREAD_SHARE_DIVISOR)
+    thread_limits = {}
+    for name, config in configs.items():
+        default_threads = DEFAULT_ACCOUNT_CONCURRENCY if config.per_account else thread_share
+        thread_limits[name] = min(config.limit.concurrency or default_threads, most_threads)
+    limits = RateLimits({name: each.limit for name, each in configs.items() if each.limit != SendLimit()})
+    account_limits = {name: each.limit for name, each in configs.items() if each.per_account}
+    accounts = AccountDestinations(instances, account_limits) if account_limits else None
+    shared_threads = dict.fromkeys(account_limits, _ACCOUNT_THREADS_FACTOR * most_threads)
+    return Dispatcher(
+        instances,
+        DestinationRoutes(tuple(configs)),
+        breakers,
+        RateLimiter(limits, limit_store, thread_limits | shared_threads, accounts.get_limit if accounts else None),
+        sender=EventSender(),
+        max_retry_after_seconds=settings.max_retry_after_seconds,
+        tracks_calls=EVENTS.tracks_calls,
+        throttled_calls=ThrottledCalls(thread_limits, settings.max_retry_after_seconds),
+        accounts=accounts,
     )
 
 
@@ -302,12 +323,13 @@ def build_heartbeat_details(settings: Settings) -> dict[str, Any]:
     """
     staging = load_staging_restrictions(settings)
     config = None if settings.only_events else load_provider_config(settings)
+    email_limit_keys = [*config.limits.providers, *map(make_domain_key, config.limits.domains)] if config else []
+    if settings.account_provider:
+        email_limit_keys.append(OWN_EMAIL_PROVIDER)
     return {
         PROVIDERS: list(config.urls) if config else [],
-        LIMIT_KEYS: {
-            MAIL.name: [*config.limits.providers, *map(make_domain_key, config.limits.domains)] if config else [],
-            EVENTS.name: list(load_destinations(settings).configs),
-        },
+        LIMIT_KEYS: {MAIL.name: email_limit_keys, EVENTS.name: list(load_destinations(settings).configs)},
+        **({ACCOUNT_PROVIDER: settings.account_provider} if settings.account_provider else {}),
         **({"staging": staging.rule} if staging else {}),
         **({EVENT_MODE: mode} if (mode := get_event_mode(settings)) else {}),
         **({SUPPRESSION: True} if config and settings.suppression else {}),

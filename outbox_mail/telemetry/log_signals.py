@@ -12,6 +12,7 @@ from uuid import UUID
 
 from outbox_mail.errors import WAITING_FOR_TEMPLATE
 from outbox_mail.outbox import signals
+from outbox_mail.outbox.accounts import split_provider_name
 from outbox_mail.outbox.signals import Signal
 
 LEVELS: Final[dict[type[Signal], int]] = {
@@ -76,6 +77,8 @@ class SignalLogger:
         extra = {}
         for name, field in fields:
             value = getattr(signal, field)
+            if value is None and field == "account":
+                continue
             if type(value) not in _UNCHANGED_TYPES:
                 value = _to_log_value(value)
             extra[name] = value
@@ -103,7 +106,14 @@ def _choose_release_level(signal: signals.Released) -> int:
     return LEVELS[signals.Released]
 
 
+def _choose_hold_level(signal: signals.ProviderHeld) -> int:
+    # Errors page operators, who cannot correct an account's password.
+    _, account = split_provider_name(signal.provider)
+    return logging.WARNING if account else LEVELS[signals.ProviderHeld]
+
+
 _DYNAMIC_LEVELS: Final[dict[type[Signal], Callable[[Any], int | None]]] = {
+    signals.ProviderHeld: _choose_hold_level,
     signals.Released: _choose_release_level,
     signals.Reaped: lambda s: LEVELS[signals.Reaped] if s.released or s.given_up else None,
     signals.Retained: lambda s: LEVELS[signals.Retained] if s.count else None,

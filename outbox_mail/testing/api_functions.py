@@ -40,6 +40,7 @@ def run_api_function(
     related_remote_ids: Mapping[tuple[str, Any], str] | None = None,
     may_be_duplicate: bool = False,
     at_most_once: bool = False,
+    account: str | None = None,
 ) -> ApiFunctionResult:
     """Deliver one event through the function as a worker's first attempt would, and return the outcome and requests.
 
@@ -49,6 +50,7 @@ def run_api_function(
 
     ``related_remote_ids`` maps the entities in ``emit(after=...)``, such as ``("customer", 7)``, to their remote ids.
     ``upcasts`` names the module with the upcasters, like the destination's key of that name.
+    ``account`` becomes ``event.account``, and ``client.account`` in ``login``.
     """
     validate_function("call", function)
     if login:
@@ -70,8 +72,9 @@ def run_api_function(
         remote_id=remote_id,
         related_remote_ids={(type_, str(id_)): related[type_, id_] for type_, id_ in related},
         at_most_once=at_most_once,
+        account=account,
     )
-    session = ApiSession(event.destination, config, login, base_url=config.url, sender=script.answer)
+    session = ApiSession(event.destination, config, login, base_url=config.url, sender=script.answer, account=account)
     destination: Any = ApiDestination(event.destination, function, session)
     if upcasts is not None:
         destination = UpcastingDestination(destination, load_module(upcasts).__name__)

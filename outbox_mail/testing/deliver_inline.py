@@ -101,7 +101,9 @@ class InlineDelivery:
 
     def _deliver_from_postgresql(self, written: list[RecordedRow], change: _TimeChange) -> list[_Failure]:
         delivery = build_email_delivery(written[0].build_settings(self._settings), Signals(), process="test")
-        dispatch = replace(delivery.dispatch, providers=dict.fromkeys(delivery.dispatch.providers, self._provider))
+        providers = dict.fromkeys(delivery.dispatch.providers, self._provider)
+        # A test must not reach an account's real server either.
+        dispatch = replace(delivery.dispatch, providers=providers, accounts=None)
         delivery = replace(delivery, dispatch=dispatch)
         with closing(delivery.database):
             if change.at is None and not is_clock_moved():

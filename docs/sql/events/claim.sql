@@ -18,7 +18,22 @@ WITH
         WHEN
           h.scope <> 'provider'
           OR h.value = ANY (
-            ARRAY(SELECT n.destination FROM outbox_event_deliveries n WHERE n.id = ANY (%(ids)s::uuid[]))
+            ARRAY(
+              SELECT
+                unnest(
+                  ARRAY[
+                    m.destination,
+                    concat(
+                      m.destination,
+                      '/',
+                      -- This is m.account, or NULL before its migration. See outbox/accounts.py.
+                      (SELECT account FROM coalesce(NULL::text) AS account (missing))
+                    )
+                  ]
+                )
+              FROM outbox_event_deliveries m
+              WHERE m.id = ANY (%(ids)s::uuid[])
+            )
           )
           -- A message that was chosen to test a provider needs that hold, even if its route no longer has the
           -- provider.
@@ -102,8 +117,16 @@ WHERE
         THEN h.value = ANY (m.tags)
         WHEN 'ordering_key'
         THEN h.value = m.ordering_key
+        WHEN 'account'
+        -- This is m.account, or NULL before its migration. See outbox/accounts.py.
+        THEN h.value = (SELECT account FROM coalesce(NULL::text) AS account (missing))
         WHEN 'provider'
-        THEN h.value = m.destination
+        THEN
+          h.value IN (
+            m.destination,
+            -- This is m.account, or NULL before its migration. See outbox/accounts.py.
+            concat(m.destination, '/', (SELECT account FROM coalesce(NULL::text) AS account (missing)))
+          )
         ELSE false
       END
   )
@@ -250,7 +273,16 @@ RETURNING
     -- The providers' failures and holds are read here, so that choosing a provider needs no further statement.
     SELECT jsonb_object_agg(r.provider, r.failed_at)
     FROM outbox_provider_records r
-    WHERE r.channel = 'events' AND r.provider = m.destination AND r.failed_at IS NOT NULL
+    WHERE
+      r.channel = 'events'
+      AND r.provider = ANY (
+        ARRAY[
+          m.destination,
+          -- This is m.account, or NULL before its migration. See outbox/accounts.py.
+          concat(m.destination, '/', (SELECT account FROM coalesce(NULL::text) AS account (missing)))
+        ]
+      )
+      AND r.failed_at IS NOT NULL
   ) AS provider_failures,
   (
     SELECT
@@ -279,5 +311,9 @@ RETURNING
       h.scope = 'provider'
       AND (h.starts_at IS NULL OR h.starts_at <= now())
       AND (h.until IS NULL OR h.until > now())
-      AND h.value = m.destination
+      AND h.value IN (
+        m.destination,
+        -- This is m.account, or NULL before its migration. See outbox/accounts.py.
+        concat(m.destination, '/', (SELECT account FROM coalesce(NULL::text) AS account (missing)))
+      )
   ) AS provider_holds;

@@ -17,7 +17,14 @@ WITH
       CASE
         WHEN
           h.scope <> 'provider'
-          OR h.value = ANY (ARRAY(SELECT n.destination FROM outbox_event_deliveries n WHERE n.id = ANY (%(ids)s::uuid[])))
+          OR h.value = ANY (
+            ARRAY(
+              -- This is m.account, or NULL before its migration. See outbox/accounts.py.
+              SELECT unnest(ARRAY[m.destination, concat(m.destination, '/', (SELECT account FROM coalesce(NULL::text) AS account (missing)))])
+              FROM outbox_event_deliveries m
+              WHERE m.id = ANY (%(ids)s::uuid[])
+            )
+          )
           -- A message that was chosen to test a provider needs that hold, even if its route no longer has the
           -- provider.
           OR h.probe_id = ANY (%(ids)s::uuid[])
@@ -481,8 +488,12 @@ WHERE
         THEN h.value = ANY (m.tags)
         WHEN 'ordering_key'
         THEN h.value = m.ordering_key
+        WHEN 'account'
+        -- This is m.account, or NULL before its migration. See outbox/accounts.py.
+        THEN h.value = (SELECT account FROM coalesce(NULL::text) AS account (missing))
         WHEN 'provider'
-        THEN h.value = m.destination
+        -- This is m.account, or NULL before its migration. See outbox/accounts.py.
+        THEN h.value IN (m.destination, concat(m.destination, '/', (SELECT account FROM coalesce(NULL::text) AS account (missing))))
         ELSE false
       END
   )
@@ -639,7 +650,11 @@ RETURNING
     -- The providers' failures and holds are read here, so that choosing a provider needs no further statement.
     SELECT jsonb_object_agg(r.provider, r.failed_at)
     FROM outbox_provider_records r
-    WHERE r.channel = 'events' AND r.provider = m.destination AND r.failed_at IS NOT NULL
+    WHERE
+      r.channel = 'events'
+      -- This is m.account, or NULL before its migration. See outbox/accounts.py.
+      AND r.provider = ANY (ARRAY[m.destination, concat(m.destination, '/', (SELECT account FROM coalesce(NULL::text) AS account (missing)))])
+      AND r.failed_at IS NOT NULL
   ) AS provider_failures,
   (
     SELECT
@@ -658,5 +673,10 @@ RETURNING
         )
       )
     FROM batch_holds h
-    WHERE h.scope = 'provider' AND (h.starts_at IS NULL OR h.starts_at <= now()) AND (h.until IS NULL OR h.until > now()) AND h.value = m.destination
+    WHERE
+      h.scope = 'provider'
+      AND (h.starts_at IS NULL OR h.starts_at <= now())
+      AND (h.until IS NULL OR h.until > now())
+      -- This is m.account, or NULL before its migration. See outbox/accounts.py.
+      AND h.value IN (m.destination, concat(m.destination, '/', (SELECT account FROM coalesce(NULL::text) AS account (missing))))
   ) AS provider_holds;

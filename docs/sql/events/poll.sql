@@ -50,8 +50,19 @@ WITH
             FROM active h
             WHERE
               -- Compare the message with each hold only if a binary search finds one of its values among theirs.
-              (SELECT jsonb_object(array_agg(a.value), array_agg(''::text)) FROM active a)
-              ?| (ARRAY['', m.type, m.ordering_key, m.destination]::text[] || m.tags)
+              (SELECT jsonb_object(array_agg(a.value), array_agg(''::text)) FROM active a) ?| (
+                ARRAY[
+                  '',
+                  m.type,
+                  m.ordering_key,
+                  -- This is m.account, or NULL before its migration. See outbox/accounts.py.
+                  (SELECT account FROM coalesce(NULL::text) AS account (missing)),
+                  m.destination,
+                  -- This is m.account, or NULL before its migration. See outbox/accounts.py.
+                  concat(m.destination, '/', (SELECT account FROM coalesce(NULL::text) AS account (missing)))
+                ]::text[]
+                || m.tags
+              )
               AND (h.starts_at IS NULL OR h.starts_at <= now())
               AND (h.until IS NULL OR h.until > now())
               AND (h.kind IN ('pause', 'breaker', 'maintenance')) IS TRUE
@@ -70,8 +81,12 @@ WITH
                 THEN h.value = ANY (m.tags)
                 WHEN 'ordering_key'
                 THEN h.value = m.ordering_key
+                WHEN 'account'
+                -- This is m.account, or NULL before its migration. See outbox/accounts.py.
+                THEN h.value = (SELECT account FROM coalesce(NULL::text) AS account (missing))
                 WHEN 'provider'
-                THEN h.value = m.destination
+                -- This is m.account, or NULL before its migration. See outbox/accounts.py.
+                THEN h.value IN (m.destination, concat(m.destination, '/', (SELECT account FROM coalesce(NULL::text) AS account (missing))))
                 ELSE false
               END
             HAVING count(*) > 0
@@ -747,7 +762,19 @@ WITH
         FROM active h
         WHERE
           -- Compare the message with each hold only if a binary search finds one of its values among theirs.
-          (SELECT jsonb_object(array_agg(a.value), array_agg(''::text)) FROM active a) ?| (ARRAY['', m.type, m.ordering_key, m.destination]::text[] || m.tags)
+          (SELECT jsonb_object(array_agg(a.value), array_agg(''::text)) FROM active a) ?| (
+            ARRAY[
+              '',
+              m.type,
+              m.ordering_key,
+              -- This is m.account, or NULL before its migration. See outbox/accounts.py.
+              (SELECT account FROM coalesce(NULL::text) AS account (missing)),
+              m.destination,
+              -- This is m.account, or NULL before its migration. See outbox/accounts.py.
+              concat(m.destination, '/', (SELECT account FROM coalesce(NULL::text) AS account (missing)))
+            ]::text[]
+            || m.tags
+          )
           AND (h.starts_at IS NULL OR h.starts_at <= now())
           AND (h.until IS NULL OR h.until > now())
           AND (h.kind IN ('pause', 'breaker', 'maintenance')) IS TRUE
@@ -766,8 +793,12 @@ WITH
             THEN h.value = ANY (m.tags)
             WHEN 'ordering_key'
             THEN h.value = m.ordering_key
+            WHEN 'account'
+            -- This is m.account, or NULL before its migration. See outbox/accounts.py.
+            THEN h.value = (SELECT account FROM coalesce(NULL::text) AS account (missing))
             WHEN 'provider'
-            THEN h.value = m.destination
+            -- This is m.account, or NULL before its migration. See outbox/accounts.py.
+            THEN h.value IN (m.destination, concat(m.destination, '/', (SELECT account FROM coalesce(NULL::text) AS account (missing))))
             ELSE false
           END
         HAVING count(*) > 0

@@ -98,9 +98,17 @@ WHERE
         THEN h.value = ANY (m.tags)
         WHEN 'ordering_key'
         THEN h.value = m.ordering_key
+        WHEN 'account'
+        -- This is m.account, or NULL before its migration. See outbox/accounts.py.
+        THEN h.value = (SELECT account FROM coalesce(NULL::text) AS account (missing))
         -- With several providers, the parameter is NULL and nothing matches, because the email may fail over.
         WHEN 'provider'
-        THEN h.value = %(only_provider)s
+        THEN
+          h.value IN (
+            %(only_provider)s,
+            -- This is m.account, or NULL before its migration. See outbox/accounts.py.
+            'account/' || (SELECT account FROM coalesce(NULL::text) AS account (missing))
+          )
         ELSE false
       END
   )

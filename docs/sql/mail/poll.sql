@@ -62,7 +62,11 @@ WITH
                   (h.kind IN ('pause', 'breaker', 'maintenance')) IS TRUE
                   AND (h.starts_at IS NULL OR h.starts_at <= now())
                   AND (h.until IS NULL OR h.until > now())
-                  AND (h.scope <> 'provider' OR h.value = %(only_provider)s)
+                  AND (
+                    h.scope <> 'provider'
+                    OR h.value = %(only_provider)s
+                    OR (h.scope = 'provider' AND split_part(h.value, '/', 2) <> '')
+                  )
               )
             SELECT min(h.id) AS id
             FROM active h
@@ -70,7 +74,15 @@ WITH
               -- Compare the message with each hold only if a binary search finds one of its values among theirs.
               (SELECT jsonb_object(array_agg(a.value), array_agg(''::text)) FROM active a) ?| (
                 ARRAY[
-                  '', m.template, m.ordering_key, %(only_provider)s, 'outbox_mail/ready_made'
+                  '',
+                  m.template,
+                  m.ordering_key,
+                  -- This is m.account, or NULL before its migration. See outbox/accounts.py.
+                  (SELECT account FROM coalesce(NULL::text) AS account (missing)),
+                  %(only_provider)s,
+                  -- This is m.account, or NULL before its migration. See outbox/accounts.py.
+                  'account/' || (SELECT account FROM coalesce(NULL::text) AS account (missing)),
+                  'outbox_mail/ready_made'
                 ]::text[]
                 || m.tags
               )
@@ -96,10 +108,18 @@ WITH
                 THEN h.value = ANY (m.tags)
                 WHEN 'ordering_key'
                 THEN h.value = m.ordering_key
+                WHEN 'account'
+                -- This is m.account, or NULL before its migration. See outbox/accounts.py.
+                THEN h.value = (SELECT account FROM coalesce(NULL::text) AS account (missing))
                 -- With several providers, the parameter is NULL and nothing matches, because the email may fail
                 -- over.
                 WHEN 'provider'
-                THEN h.value = %(only_provider)s
+                THEN
+                  h.value IN (
+                    %(only_provider)s,
+                    -- This is m.account, or NULL before its migration. See outbox/accounts.py.
+                    'account/' || (SELECT account FROM coalesce(NULL::text) AS account (missing))
+                  )
                 ELSE false
               END
             HAVING count(*) > 0
@@ -328,14 +348,28 @@ WITH
               (h.kind IN ('pause', 'breaker', 'maintenance')) IS TRUE
               AND (h.starts_at IS NULL OR h.starts_at <= now())
               AND (h.until IS NULL OR h.until > now())
-              AND (h.scope <> 'provider' OR h.value = %(only_provider)s)
+              AND (
+                h.scope <> 'provider'
+                OR h.value = %(only_provider)s
+                OR (h.scope = 'provider' AND split_part(h.value, '/', 2) <> '')
+              )
           )
         SELECT min(h.id) AS id
         FROM active h
         WHERE
           -- Compare the message with each hold only if a binary search finds one of its values among theirs.
           (SELECT jsonb_object(array_agg(a.value), array_agg(''::text)) FROM active a) ?| (
-            ARRAY['', m.template, m.ordering_key, %(only_provider)s, 'outbox_mail/ready_made']::text[]
+            ARRAY[
+              '',
+              m.template,
+              m.ordering_key,
+              -- This is m.account, or NULL before its migration. See outbox/accounts.py.
+              (SELECT account FROM coalesce(NULL::text) AS account (missing)),
+              %(only_provider)s,
+              -- This is m.account, or NULL before its migration. See outbox/accounts.py.
+              'account/' || (SELECT account FROM coalesce(NULL::text) AS account (missing)),
+              'outbox_mail/ready_made'
+            ]::text[]
             || m.tags
           )
           AND (h.starts_at IS NULL OR h.starts_at <= now())
@@ -359,9 +393,17 @@ WITH
             THEN h.value = ANY (m.tags)
             WHEN 'ordering_key'
             THEN h.value = m.ordering_key
+            WHEN 'account'
+            -- This is m.account, or NULL before its migration. See outbox/accounts.py.
+            THEN h.value = (SELECT account FROM coalesce(NULL::text) AS account (missing))
             -- With several providers, the parameter is NULL and nothing matches, because the email may fail over.
             WHEN 'provider'
-            THEN h.value = %(only_provider)s
+            THEN
+              h.value IN (
+                %(only_provider)s,
+                -- This is m.account, or NULL before its migration. See outbox/accounts.py.
+                'account/' || (SELECT account FROM coalesce(NULL::text) AS account (missing))
+              )
             ELSE false
           END
         HAVING count(*) > 0

@@ -67,6 +67,8 @@ class DestinationConfig:
     """The timeout for delivering one event, or None to use the ``send_deadline_seconds`` setting."""
     compute_url_hash: Callable[[], str | None] = field(default=lambda: None, compare=False, repr=False)
     """A function that returns the hash of an API destination's URL, which is stored with its remote ids."""
+    per_account: bool = False
+    """Whether each account has its own limits, circuit breaker, threads and login session."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,6 +101,7 @@ class _DestinationSchema(ConfigTable, extra="allow"):
     after_failure: Annotated[ConfigString, build_choice_validator(("wait", "skip"))] = "wait"
     maintenance: Annotated[ConfigStrings, build_list_item_validator(parse_maintenance_window)] = ()
     backfill: StrictBool = False
+    per_account: StrictBool = False
     rate_per_second: RatePerSecond | None = None
     concurrency: Concurrency | None = None
     delivery: Annotated[ConfigString, build_choice_validator(("at_least_once", "at_most_once"))] = "at_least_once"
@@ -107,8 +110,10 @@ class _DestinationSchema(ConfigTable, extra="allow"):
     @model_validator(mode="before")
     @classmethod
     def _reject_misspelled_keys(cls, table: Any) -> Any:
+        # A plug-in may have a key that resembles per_account, such as user_account.
+        standard_keys = cls.model_fields.keys() - {"per_account"}
         for key in sorted(table.keys() - cls.model_fields.keys()) if isinstance(table, dict) else ():
-            if matches := difflib.get_close_matches(key, cls.model_fields, n=1, cutoff=_TYPO_SIMILARITY):
+            if matches := difflib.get_close_matches(key, standard_keys, n=1, cutoff=_TYPO_SIMILARITY):
                 raise ValueError(f"{key[:80]}: unknown key. Did you mean {matches[0]}?")
         return table
 
@@ -153,6 +158,7 @@ def read_destinations(path: Path, environment: Mapping[str, str]) -> ConfiguredD
             limit=SendLimit(entry.rate_per_second, entry.concurrency),
             maintenance=tuple(map(parse_maintenance_window, entry.maintenance)),
             backfill=entry.backfill,
+            per_account=entry.per_account,
             is_local=partial(is_local_destination, entry.model_extra or {}, environment),
             at_most_once=entry.delivery == "at_most_once",
             deadline_seconds=entry.deadline_seconds,

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from copy import copy
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final, Self
 
@@ -108,6 +109,13 @@ class HttpDestination:
             response_status=response.status,
             response_text=summarize_response(response, self._redact) or None,
         )
+
+    def copy_for_account(self, account: str | None) -> Self:
+        """Return the destination with a login session of the account's own."""
+        own = copy(self)
+        if self._session and self._session.login:
+            own._session = self._session.copy_for_account(account)  # noqa: SLF001 - a copy of this object
+        return own
 
     def close(self) -> None:
         """Close pooled connections."""

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import logging
+from copy import copy
 from dataclasses import replace
 from threading import Lock
-from typing import Final
+from typing import Final, Self
 
 from outbox_mail.errors import ErrorClass, EventVersionError, FailureScope, ProviderError
+from outbox_mail.events.destinations.accounts import copy_for_account
 from outbox_mail.events.destinations.base import Destination
 from outbox_mail.events.event import OutgoingEvent
 from outbox_mail.events.upcast import (
@@ -49,6 +51,12 @@ class UpcastingDestination:
                 raise _build_wait_error(event, latest)
             self._log_unknown_version(event)
         return self.destination.send(event, deadline)
+
+    def copy_for_account(self, account: str | None) -> Self:
+        """Return the destination with a login session of the account's own."""
+        own = copy(self)
+        own.destination = copy_for_account(self.destination, account)
+        return own
 
     def close(self) -> None:
         """Close the wrapped destination."""

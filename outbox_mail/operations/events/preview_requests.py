@@ -80,6 +80,7 @@ def fetch_outgoing_event(connection: Connection[Any], id_: UUID, destination: st
         occurred_at=event["occurred_at"],
         data=payload,
         destination=destination,
+        account=event.get("account"),
         remote_id=remote_id,
         related_remote_ids={(type_, id_): related_id for type_, id_, related_id in related},
     )

@@ -46,6 +46,7 @@ class MessageRoute(NamedTuple):
     """Whether the message may have other providers once it has been prepared, or after some time."""
     kind: str | None = None
     """The template, by which the emails that wait for the same limit take turns."""
+    account: str | None = None
 
 
 @runtime_checkable

@@ -14,6 +14,7 @@ from uuid import UUID
 from psycopg import Connection
 
 from outbox_mail.errors import DeliveryError, ErrorClass
+from outbox_mail.outbox.accounts import IS_ACCOUNT_PROVIDER_HOLD, split_provider_name
 from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.deliver.claimed_row import ClaimedMessage
 from outbox_mail.outbox.deliver.group_commit import GroupCommit
@@ -85,7 +86,7 @@ class CircuitBreakers:
         if time.monotonic() < self._removed_check_at:
             return []
         self._removed_check_at = time.monotonic() + _REMOVED_CHECK_SECONDS
-        sql = f"SELECT h.value FROM {self._outbox.holds} h WHERE {IS_DUE_FOR_PROBE}"
+        sql = f"SELECT h.value FROM {self._outbox.holds} h WHERE {IS_DUE_FOR_PROBE} AND NOT {IS_ACCOUNT_PROVIDER_HOLD}"
         rows = self._database.write_with_retries(lambda connection: connection.execute(sql).fetchall())
         return [name for (name,) in rows if name not in configured]
 
@@ -194,7 +195,9 @@ class CircuitBreakers:
         locked, results = self._database.write_with_retries(apply_changes)
         for signal in locked.signals:
             self._signals.emit(signal)
-        if locked.has_closed:
+        _, account = split_provider_name(provider)
+        # No message can fail over to an account's provider.
+        if locked.has_closed and account is None:
             self.reroute_waiting_messages(include_paused=False)
         return results
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Self
 from uuid import UUID
 
 from outbox_mail.constants import Priority
@@ -77,6 +77,10 @@ class ClaimedMessage:
     def get_failure_attributes(self) -> dict[str, str]:
         """Return what a provider might object to in this message, apart from its kind and its recipients."""
         return {}
+
+    def with_default_sender(self, sender: str | None) -> Self:  # noqa: ARG002 - only an email has a sender
+        """Return the message with its account's default sender."""
+        return self
 
     def get_remote_id_context(self) -> Mapping[str, Any]:
         """Return the values that the channel's ``store_remote_ids`` statement needs besides the returned id."""

@@ -52,6 +52,7 @@ from outbox_mail.outbox.transitions import was_requeued_before_expiry
 _log = logging.getLogger(__name__)
 
 _UNPUBLISH_TIMEOUT_SECONDS: Final = 60.0
+_NO_ACCOUNT_PROVIDER: Final = nullcontext()
 
 Span = Callable[[Any], AbstractContextManager[object]]
 
@@ -175,18 +176,23 @@ class DeliveryPipeline:
             )
 
     def _deliver_claimed_message(self, job: DeliveryJob, claim: Claim, message: ClaimedMessage) -> None:
-        started_at = None
+        dispatch, started_at = self.dispatch, None
         try:
-            message, prepared, suppressed = self._prepare(claim, message)
-            if len(self.dispatch.providers) > 1 and not self.channel.outbox.route:
-                message = self.dispatch.load_missing_holds(job, message, prepared)
-            request = SendRequest(job, message, prepared, partial(self._build_delivery_attempt, message, prepared))
-            started_at = time.monotonic()
-            if suppressed and not prepared.recipients:
-                sent = None
-            else:
-                is_cancelled = partial(self._recorder.is_cancelled, message)
-                sent = self.dispatch.send(request, self._get_deadline(claim, message), is_cancelled)
+            self._raise_if_expired(message, claim.row)
+            with dispatch.accounts.use_provider(message) if dispatch.accounts else _NO_ACCOUNT_PROVIDER as own:
+                if own:
+                    dispatch = dispatch.restrict_to(own)
+                    message = message.with_default_sender(own.default_sender)
+                message, prepared, suppressed = self._prepare(claim, message)
+                if not self.channel.outbox.route and dispatch.only_provider_name is None:
+                    message = dispatch.load_missing_holds(job, message, prepared)
+                request = SendRequest(job, message, prepared, partial(self._build_delivery_attempt, message, prepared))
+                started_at = time.monotonic()
+                if suppressed and not prepared.recipients:
+                    sent = None
+                else:
+                    is_cancelled = partial(self._recorder.is_cancelled, message)
+                    sent = dispatch.send(request, self._get_deadline(claim, message), is_cancelled)
         except BudgetExceededError as exceeded:
             self._postpone_large_message(job, message, exceeded)
             return
@@ -197,14 +203,18 @@ class DeliveryPipeline:
             failure = build_rejection_failure(ErrorClass.PERMANENT, "suppressed", None, suppressed)
             self._recorder.record_final_failure(job, message, failure)
             return
-        self._record(request, sent, suppressed, time.monotonic() - started_at)
-        self.dispatch.update_circuit_breakers(request, sent, has_due_probes=claim.row["has_due_probes"])
+        send_seconds = time.monotonic() - started_at
+        # A tenant controls its own server, which must not suppress an address for the other accounts.
+        if self.screen and sent.result and not own:
+            self.screen.record_refusals(message, sent.provider, sent.result)
+        self._record(request, sent, suppressed, send_seconds)
+        # An account's dispatcher would mistake every other provider for one that was removed from the settings.
+        dispatch.update_circuit_breakers(request, sent, has_due_probes=claim.row["has_due_probes"] and not own)
 
     def _prepare(
         self, claim: Claim, message: ClaimedMessage
     ) -> tuple[ClaimedMessage, PreparedMessage, Mapping[str, RecipientOutcome]]:
         """Render the message. Return it with its content and the outcomes of its suppressed recipients."""
-        self._raise_if_expired(message, claim.row)
         prepared = self.channel.prepare(message)
         if not message.at_most_once and self.channel.get_policy(message).at_most_once:
             mark = partial(mark_at_most_once, outbox=self.channel.outbox, message=message)
@@ -226,8 +236,6 @@ class DeliveryPipeline:
         send_seconds: float,
     ) -> None:
         job, message = request.job, request.message
-        if self.screen and sent.result:
-            self.screen.record_refusals(message, sent.provider, sent.result)
         if isinstance(sent.error, BusyError):
             self._postpone_rate_limited_message(job, message, sent.error)
         elif sent.decision and not _are_all_outcomes_final(sent):

@@ -36,6 +36,7 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from outbox_mail.constants import Priority
 from outbox_mail.errors import BusyError, DeliveryError, ErrorClass, HeldError, Overload, ProviderError
+from outbox_mail.outbox.deliver.account_providers import AccountProvider, AccountProviders
 from outbox_mail.outbox.deliver.circuit_breakers import CircuitBreakers
 from outbox_mail.outbox.deliver.claimed_row import ClaimedMessage, ProviderHold
 from outbox_mail.outbox.deliver.classify import (
@@ -101,6 +102,13 @@ class ProviderSelector(Protocol):
         """Return the preferred provider, followed by the fallbacks."""
 
 
+class _FixedRoute(NamedTuple):
+    providers: Sequence[str]
+
+    def select_providers(self, message: Any, recipients: Sequence[str]) -> Sequence[str]:  # noqa: ARG002
+        return self.providers
+
+
 class SendRequest(NamedTuple):
     """A claimed message that is ready to be sent."""
 
@@ -126,7 +134,9 @@ class Dispatcher:
     """Whether to describe each call for the message's history."""
     throttled_calls: ThrottledCalls | None = None
     """Lets a call wait out a rate limit. None if the channel's providers never repeat a request."""
-    calls_in_flight: dict[int, SendRequest] = field(default_factory=dict, init=False, repr=False, compare=False)
+    accounts: AccountProviders | None = None
+    """The providers that belong to one account, or None if all accounts use ``providers``."""
+    calls_in_flight: dict[int, SendRequest] = field(default_factory=dict, repr=False, compare=False)
     """The requests that a provider is working on, keyed by their ``id()``."""
 
     def __post_init__(self) -> None:
@@ -136,7 +146,11 @@ class Dispatcher:
     @property
     def only_provider_name(self) -> str | None:
         """The name of the only provider, or None if there are several."""
-        return self.routes.providers[0] if len(self.providers) == 1 else None
+        return self.routes.providers[0] if len(self.providers) == 1 and not self.accounts else None
+
+    def restrict_to(self, own: AccountProvider) -> Dispatcher:
+        """Return a dispatcher for one message. It knows only the account's provider, and so cannot fail over."""
+        return replace(self, providers={own.name: own.provider}, routes=_FixedRoute((own.name,)))
 
     def load_missing_holds(
         self, job: DeliveryJob, message: ClaimedMessage, prepared: PreparedMessage
@@ -204,8 +218,11 @@ class Dispatcher:
         """Return how long to delay failover when it is unknown whether ``provider`` accepted a message.
 
         Retrying the same provider is safe while it remembers the idempotency token, whereas another provider could
-        send a duplicate. Returns None if the provider does not deduplicate.
+        send a duplicate. Returns None if the provider does not deduplicate, or belongs to an account and so has no
+        fallback.
         """
+        if self.accounts and "/" in provider:
+            return None
         seconds = self.providers[provider].capabilities.idempotency_seconds
         if not seconds:
             return None
@@ -258,6 +275,8 @@ class Dispatcher:
         """Close the connections of all providers."""
         for provider in self.providers.values():
             provider.close()
+        if self.accounts:
+            self.accounts.close()
 
     def _select_providers(self, message: ClaimedMessage, prepared: PreparedMessage) -> Sequence[str]:
         if message.bound_to is not None and message.bound_to in self.providers:

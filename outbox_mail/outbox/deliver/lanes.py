@@ -13,6 +13,7 @@ from psycopg import Connection
 
 from outbox_mail.errors import DatabaseUnavailableError, get_error_class_name
 from outbox_mail.outbox import relay_queries
+from outbox_mail.outbox.deliver.account_providers import AccountProviders
 from outbox_mail.outbox.deliver.channel import MessageRoute
 from outbox_mail.outbox.deliver.delivery import DeliveryPipeline
 from outbox_mail.outbox.deliver.message_queue import UNKNOWN_LANE
@@ -37,6 +38,7 @@ class Placement(NamedTuple):
     providers: Sequence[str] = ()
     """All providers of the message. Its lane leaves out those that are on hold."""
     kind: str | None = None
+    account: str | None = None
     is_parked: bool = False
     """Whether the message was parked in the database, so that the worker has nothing more to do with it."""
 
@@ -67,6 +69,8 @@ def find_lanes(pipeline: DeliveryPipeline, ids: Sequence[UUID]) -> Mapping[UUID,
 
     def read_lanes(connection: Connection[Any]) -> dict[UUID, Placement]:
         routes = [each for each in pipeline.channel.find_routes(connection, dispatch.routes, ids) if each.providers]
+        if dispatch.accounts:
+            routes = [_apply_account(dispatch.accounts, route) for route in routes]
         held = _find_held_providers(connection, outbox, routes) if can_fail_over else {}
         parked = _park_paused_messages(connection, outbox, routes, held) if held else ()
         found = {}
@@ -75,7 +79,7 @@ def find_lanes(pipeline: DeliveryPipeline, ids: Sequence[UUID]) -> Mapping[UUID,
             available = [name for name in route.providers if name not in held]
             # If all are on hold, the message may still be sent as a probe, or if its provider is only slowed.
             lane = dispatch.limiter.make_lane(available or route.providers, route.domains)
-            found[route.id] = Placement(lane, route.providers, route.kind, route.id in parked)
+            found[route.id] = Placement(lane, route.providers, route.kind, route.account, route.id in parked)
         return found
 
     try:
@@ -84,6 +88,14 @@ def find_lanes(pipeline: DeliveryPipeline, ids: Sequence[UUID]) -> Mapping[UUID,
         _log.warning("limit_lookup_failed", extra={"channel": outbox.name, "exception": type(error).__name__})
         return {}
     return lanes
+
+
+def _apply_account(accounts: AccountProviders, route: MessageRoute) -> MessageRoute:
+    """Return the route that the message's account is expected to use. Only a lookup after the claim settles that."""
+    name = accounts.predict_name(route.providers[0], route.account)
+    if name is not None:
+        route = route._replace(providers=(name,), domains=())
+    return route._replace(may_change=route.may_change or route.account is not None)
 
 
 def _find_held_providers(

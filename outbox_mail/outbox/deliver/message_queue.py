@@ -3,8 +3,12 @@
 A line that has reached a limit is passed over until it is worth asking again, so it delays no other line. The caller
 supplies the current time and handles locking.
 
-Such a line fills up with a backlog, and parks its overflow. Templates therefore take turns within a line, as they do in
-the relay. Otherwise a receipt would join the end of a newsletter's line, and be parked every time that it arrived.
+Such a line fills up with a backlog, and parks its overflow. Accounts and templates therefore take turns within a line,
+as they do in the relay. Otherwise a receipt would join the end of a newsletter's line, and be parked every time that it
+arrived.
+
+An account with its own provider has its own line. When the threads that such accounts share are all busy, their
+messages wait in one line, because a thousand lines would each keep a backlog and ask for the same threads.
 
 ``docs/reference/glossary.md`` defines *lane*, *line*, *slot* and *park*.
 """
@@ -12,7 +16,7 @@ the relay. Otherwise a receipt would join the end of a newsletter's line, and be
 from __future__ import annotations
 
 import math
-from collections import Counter, defaultdict, deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from itertools import chain, count
@@ -55,6 +59,9 @@ class QueuedMessage:
     arrival: int = field(default_factory=_ARRIVALS.__next__)
     kind: str | None = None
     """The template of an email whose lane has been looked up."""
+    account: str | None = None
+    shared_lane: Lane | None = None
+    """The lane in whose line the message waits instead, if it needs one of the threads that accounts share."""
 
     @property
     def id(self) -> UUID:
@@ -80,17 +87,34 @@ class _Line:
 
 
 def _get_key(message: QueuedMessage) -> _LineKey:
-    return _LineKey(message.priority, message.lane)
+    return _LineKey(message.priority, message.shared_lane or message.lane)
 
 
-def _interleave_kinds(messages: Iterable[QueuedMessage]) -> deque[QueuedMessage]:
-    """Return the first message of each kind, then the second of each, and so on."""
-    counts: Counter[str | None] = Counter()
+def _get_rank(message: QueuedMessage) -> tuple[Priority, bool, int]:
+    # A free thread goes to the line in which accounts take turns, or an account with a backlog would keep it.
+    return message.priority, message.shared_lane is None, message.arrival
+
+
+def _shares_threads_of(lane: Lane | None, provider: str) -> bool:
+    """Return whether the lane belongs to an account of the provider with this configured name."""
+    return lane is not None and any(name.startswith(f"{provider}/") for name in lane.providers)
+
+
+def _interleave(groups: Iterable[Iterable[QueuedMessage]]) -> list[QueuedMessage]:
+    """Return the first message of each group, then the second of each, and so on."""
     rounds = defaultdict(list)
+    for group in groups:
+        for position, message in enumerate(group):
+            rounds[position].append(message)
+    return list(chain.from_iterable(rounds.values()))
+
+
+def _arrange_turns(messages: Iterable[QueuedMessage]) -> deque[QueuedMessage]:
+    """Return the messages in an order in which accounts take turns, and kinds take turns within an account."""
+    accounts: defaultdict[str | None, dict[str | None, list[QueuedMessage]]] = defaultdict(dict)
     for message in messages:
-        rounds[counts[message.kind]].append(message)
-        counts[message.kind] += 1
-    return deque(chain.from_iterable(rounds.values()))
+        accounts[message.account].setdefault(message.kind, []).append(message)
+    return deque(_interleave(_interleave(kinds.values()) for kinds in accounts.values()))
 
 
 class MessageQueue:
@@ -115,11 +139,11 @@ class MessageQueue:
         for message in messages:
             key = _get_key(message)
             waiting = self._lines[key].messages
-            if waiting and waiting[-1].kind != message.kind:
+            if waiting and (waiting[-1].account, waiting[-1].kind) != (message.account, message.kind):
                 mixed.add(key)
             waiting.append(message)
         for key in mixed:
-            self._lines[key].messages = _interleave_kinds(self._lines[key].messages)
+            self._lines[key].messages = _arrange_turns(self._lines[key].messages)
 
     def is_at_limit(self, now: float) -> bool:
         """Return whether any line has recently found no free slot, and lets its messages wait here."""
@@ -152,7 +176,7 @@ class MessageQueue:
             # A thread that has just sent need not wait for retry_at, because it may have freed what the line needs.
             if line.retry_at <= now or line is own_line or (freed and freed.covers(line.waits_for)):
                 head = line.messages[0]
-                if best is None or (head.priority, head.arrival) < (best.priority, best.arrival):
+                if best is None or _get_rank(head) < _get_rank(best):
                     best = head
         return best
 
@@ -172,11 +196,11 @@ class MessageQueue:
 
         A line keeps as many messages as it will start within the longest wait, and none once that wait is exceeded.
         """
+        # pop() counted the message as started.
+        self._started[_get_key(message)].add(-1, now)
+        self._join_line_at_limit(message, busy)
         key = _get_key(message)
         line = self._lines[key]
-        line.messages.appendleft(message)
-        # pop() counted the message as started.
-        self._started[key].add(-1, now)
         line.denied_at = now
         line.retry_at = now + min(busy.retry_after_seconds, _LONGEST_RETRY_SECONDS)
         line.waits_for = None
@@ -221,6 +245,25 @@ class MessageQueue:
         if line is None:
             return []
         return list(line.messages)
+
+    def _join_line_at_limit(self, message: QueuedMessage, busy: BusyError) -> None:
+        """Put a message that got no slot in the line of the limit that it has reached."""
+        was_in_shared_line = message.shared_lane is not None
+        needs_shared_thread = _shares_threads_of(message.lane, busy.provider)
+        if needs_shared_thread == was_in_shared_line:
+            self._lines[_get_key(message)].messages.appendleft(message)
+            return
+        moved = [message]
+        if needs_shared_thread:
+            # The other accounts would follow one message at a time, and each would rearrange the turns.
+            for key, line in list(self._lines.items()):
+                is_waiting_for_own_limit = line.denied_at > -math.inf and key.lane != message.lane
+                is_alike = key.priority == message.priority and _shares_threads_of(key.lane, busy.provider)
+                if is_alike and not is_waiting_for_own_limit:
+                    moved += self._lines.pop(key).messages
+        for each in moved:
+            each.shared_lane = Lane((busy.provider,)) if needs_shared_thread else None
+        self.add(moved)
 
     def _get_max_wait_seconds(self, busy: BusyError, started_per_second: float) -> float:
         if not busy.is_learned or busy.retry_after_seconds > _LEARNED_WAIT_SECONDS:

@@ -40,6 +40,8 @@ def start_monitors(
     renewal_seconds = republish_seconds / 4
     for pipeline in pipelines:
         start_monitor(partial(abandon_hung_calls, pipeline), wait, "hung_call_not_recorded")
+        if pipeline.dispatch.accounts:
+            start_monitor(pipeline.dispatch.accounts.close_idle, wait, "idle_accounts_not_closed")
         renew = partial(thread_pool.renew_queued_messages, pipeline, renewal_seconds)
         start_monitor(renew, wait, "renewal_failed", interval_seconds=renewal_seconds)
 
@@ -73,6 +75,9 @@ def report_learned_limits(pipelines: Sequence[DeliveryPipeline]) -> None:
     """Store the limits that this process has learned, for ``status`` and the gauges. Without any, it does no I/O."""
     for pipeline in pipelines:
         for provider, limit in pipeline.dispatch.limiter.get_learned_limits().items():
+            # The names become metric labels, which must not contain accounts.
+            if provider not in pipeline.dispatch.providers:
+                continue
             with pipeline.database.shared_connection() as connection:
                 record_learned_limit(connection, pipeline.channel.outbox.name, provider, limit)
 

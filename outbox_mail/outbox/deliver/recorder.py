@@ -21,6 +21,7 @@ from psycopg import Connection
 from outbox_mail.constants import Priority
 from outbox_mail.errors import DatabaseUnavailableError, DeliveryError, ErrorClass
 from outbox_mail.outbox import relay_queries, transitions
+from outbox_mail.outbox.accounts import split_provider_name
 from outbox_mail.outbox.call_history import record_late_call
 from outbox_mail.outbox.cancellation_marks import find_mark
 from outbox_mail.outbox.db.pool import WRITE_TIMEOUT_SECONDS, Database
@@ -98,6 +99,7 @@ def _build_accepted(
         refused_recipients=refused_recipients,
         remark_code=remark_code,
         channel=channel,
+        account=message.account,
     )
 
 
@@ -200,7 +202,17 @@ class DeliveryStateWriter:
         first_try_seconds = row["age_seconds"] if row["claims"] == 1 else None
         provider = row[self._outbox.route] if self._outbox.route else None
         kind, channel = row[self._outbox.kind], self._outbox.name
-        self._signals.emit(Claimed(job.id, kind, row["waited_seconds"], first_try_seconds, provider, channel=channel))
+        self._signals.emit(
+            Claimed(
+                job.id,
+                kind,
+                row["waited_seconds"],
+                first_try_seconds,
+                provider,
+                channel=channel,
+                account=row["account"],
+            )
+        )
         return job.claim
 
     def mark_sent(
@@ -228,7 +240,9 @@ class DeliveryStateWriter:
                 accepted = _build_accepted(self._outbox.name, message, acceptance, send_seconds, refused_recipients)
                 self._emit_outcome(job, accepted)
             else:
-                self._emit_outcome(job, AcceptedAgain(message.id, message.kind, acceptance.provider))
+                self._emit_outcome(
+                    job, AcceptedAgain(message.id, message.kind, acceptance.provider, account=message.account)
+                )
                 self._record_late_call(job)
 
         def write_alone(connection: Connection[Any]) -> bool:
@@ -260,6 +274,7 @@ class DeliveryStateWriter:
             attempts=message.attempt_count + 1,
             delay_seconds=delay_seconds,
             provider=failure.provider,
+            account=message.account,
         )
 
         def report() -> None:
@@ -281,7 +296,9 @@ class DeliveryStateWriter:
         requeue_delay_seconds: float | None = None,
     ) -> None:
         """Mark a message FAILED, or SENT if the provider accepted at least one of its recipients."""
-        failed = Failed(message.id, message.kind, failure.code, message.attempt_count + 1, failure.provider)
+        failed = Failed(
+            message.id, message.kind, failure.code, message.attempt_count + 1, failure.provider, account=message.account
+        )
         signal: Accepted | Failed = failed
         if job.call and job.is_refused_write:
             # Only now is the rejection definite. A 404 that is retried may come from a proxy, after a lost response.
@@ -322,6 +339,7 @@ class DeliveryStateWriter:
             error_class=failure.error_class,
             delay_seconds=delay_seconds or 0.0,
             provider=failure.provider,
+            account=message.account,
         )
         release = partial(transitions.release, delay_seconds=delay_seconds, hold_id=hold_id)
         self._apply_transition("release", job, message, failure, release, partial(self._emit_outcome, job, released))
@@ -366,7 +384,9 @@ class DeliveryStateWriter:
 
         def report(moved: bool, tries: int) -> None:
             if moved and is_cancelled:
-                self._emit_outcome(job, Cancelled(message.id, message.kind, failure.code, failure.provider))
+                self._emit_outcome(
+                    job, Cancelled(message.id, message.kind, failure.code, failure.provider, account=message.account)
+                )
                 self._reserve_next_in_order(job, message)
             elif moved:
                 on_moved()
@@ -455,7 +475,8 @@ class DeliveryStateWriter:
         if self._outbox.route and providers and not wait_for_lock and all(job.providers for job in jobs):
             # Send the settings of these destinations only. If one was renamed since the lookup, the claim skips its
             # messages, and each is then claimed alone with the settings of all destinations.
-            at_most_once = {name for job in jobs for name in job.providers if name in job.at_most_once_kinds}
+            providers = list({destination for destination, _ in map(split_provider_name, providers)})
+            at_most_once = {name for name in providers if any(name in job.at_most_once_kinds for job in jobs)}
             leases = {name: leases[name] for name in providers if name in leases}
         else:
             # If the threads disagree, the union is the safe choice.

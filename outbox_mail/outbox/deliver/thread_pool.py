@@ -116,7 +116,7 @@ def _report_deferred(messages: Iterable[QueuedMessage], code: str) -> None:
 
 def _choose_first_lane(channel: ChannelQueue) -> Lane | None:
     """Return the lane in which submitted messages start. The caller must hold the pool's lock."""
-    # At a limit, even messages that share one lane are looked up, because their templates decide their turns.
+    # At a limit, even messages that share one lane are looked up, because accounts and templates take turns.
     if channel.queue.is_at_limit(time.monotonic()):
         return UNKNOWN_LANE
     return lanes.get_common_lane(channel.pipeline)
@@ -512,7 +512,7 @@ class DeliveryThreadPool:
         found = lanes.find_lanes(message.pipeline, [each.id for each in messages])
         waiting = []
         for each in messages:
-            each.lane, each.job.providers, each.kind, is_parked = found.get(each.id) or lanes.Placement()
+            each.lane, each.job.providers, each.kind, each.account, is_parked = found.get(each.id) or lanes.Placement()
             if is_parked:
                 _report_deferred([each], "provider_held")
             else:
@@ -543,7 +543,7 @@ class DeliveryThreadPool:
                     overflow = channel.queue.put_back(message, busy, time.monotonic())
                     if overflow:
                         # Parking is a database write. It must not hold the lock, or delay recording an acceptance.
-                        worker.overflow.append((overflow, message.lane))
+                        worker.overflow.append((overflow, message.shared_lane or message.lane))
                     # The line now takes no room in the queue, and needs a thread to watch for its next try.
                     channel.not_full.notify_all()
                     self._wake_thread(channel)

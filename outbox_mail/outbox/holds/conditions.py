@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from outbox_mail.outbox.accounts import ACCOUNT_SQL, IS_ACCOUNT_PROVIDER_HOLD, OWN_EMAIL_PROVIDER
 from outbox_mail.outbox.holds.kinds import IS_BREAKER, STOPS_MESSAGES, HoldKind
 from outbox_mail.outbox.records import Outbox
 
@@ -41,6 +42,13 @@ def build_active_hold_ids_sql(outbox: Outbox) -> str:
     return f"ARRAY(SELECT h.id FROM {outbox.holds} h WHERE {STOPS_MESSAGES} AND {build_hold_is_active_sql('h')})"
 
 
+def _build_provider_names_sql(outbox: Outbox) -> str:
+    """Return two SQL expressions for the message ``m``: its shared provider, and the full name of its account's."""
+    if outbox.route:
+        return f"m.{outbox.route}, concat(m.{outbox.route}, '/', {ACCOUNT_SQL})"
+    return f"%(only_provider)s, '{OWN_EMAIL_PROVIDER}/' || {ACCOUNT_SQL}"
+
+
 def build_hold_matches_sql(outbox: Outbox) -> str:
     """Return a SQL condition that is true if a hold, such as a pause, blocks a message.
 
@@ -50,7 +58,6 @@ def build_hold_matches_sql(outbox: Outbox) -> str:
     An open circuit breaker matches only if it stops the provider, and never matches the message that was chosen
     to test the provider.
     """
-    provider = f"m.{outbox.route}" if outbox.route else "%(only_provider)s"
     parents = "".join(f" OR (m.{outbox.kind}, h.value) = {pair}" for pair in outbox.parent_kinds)
     return f"""{build_hold_is_active_sql("h")} AND {STOPS_MESSAGES} AND h.probe_id IS DISTINCT FROM m.id
         AND h.early_probe_at IS NULL AND CASE h.scope
@@ -58,7 +65,8 @@ def build_hold_matches_sql(outbox: Outbox) -> str:
         WHEN '{outbox.kind}' THEN h.value = m.{outbox.kind}{parents}
         WHEN 'tag' THEN h.value = ANY (m.tags)
         WHEN 'ordering_key' THEN h.value = m.ordering_key
-        WHEN 'provider' THEN h.value = {provider}
+        WHEN 'account' THEN h.value = {ACCOUNT_SQL}
+        WHEN 'provider' THEN h.value IN ({_build_provider_names_sql(outbox)})
         ELSE false END"""
 
 
@@ -68,15 +76,17 @@ def build_blocking_hold_sql(outbox: Outbox) -> str:
     The holds table is read once per statement, because ``active`` does not depend on the message. A message is compared
     with each active hold only if one of its values is the value of some hold, which a binary search decides.
     """
-    provider = f"m.{outbox.route}" if outbox.route else "%(only_provider)s"
-    provider_filter = "" if outbox.route else f"AND (h.scope <> 'provider' OR h.value = {provider})"
+    providers = _build_provider_names_sql(outbox)
+    provider_filter = ""
+    if not outbox.route:
+        provider_filter = f"AND (h.scope <> 'provider' OR h.value = %(only_provider)s OR {IS_ACCOUNT_PROVIDER_HOLD})"
     parents = "".join(f", '{parent}'" for _, parent in outbox.parent_kinds)
     return f"""WITH active AS MATERIALIZED (
             SELECT {_COLUMNS} FROM {outbox.holds} h
             WHERE {STOPS_MESSAGES} AND {build_hold_is_active_sql("h")} {provider_filter})
         SELECT min(h.id) AS id FROM active h
         WHERE (SELECT jsonb_object(array_agg(a.value), array_agg(''::text)) FROM active a)
-                ?| (ARRAY['', m.{outbox.kind}, m.ordering_key, {provider}{parents}]::text[] || m.tags)
+                ?| (ARRAY['', m.{outbox.kind}, m.ordering_key, {ACCOUNT_SQL}, {providers}{parents}]::text[] || m.tags)
             AND {build_hold_matches_sql(outbox)}
         HAVING count(*) > 0"""
 
@@ -89,7 +99,8 @@ def build_batch_holds_sql(outbox: Outbox) -> str:
     """
     providers = "%(providers)s::text[]"
     if outbox.route:
-        providers = f"ARRAY(SELECT n.{outbox.route} FROM {outbox.table} n WHERE n.id = ANY (%(ids)s::uuid[]))"
+        providers = f"""ARRAY(SELECT unnest(ARRAY[{_build_provider_names_sql(outbox)}])
+            FROM {outbox.table} m WHERE m.id = ANY (%(ids)s::uuid[]))"""
     # A probe may have been parked under a provider that its route no longer has.
     return f"""SELECT {_COLUMNS} FROM {outbox.holds} h
         WHERE CASE WHEN h.scope <> 'provider' OR h.value = ANY ({providers}) OR h.probe_id = ANY (%(ids)s::uuid[])
@@ -112,7 +123,7 @@ def build_seconds_until_maintenance_sql(outbox: Outbox) -> str:
 # Reading the holds during the claim saves a statement when choosing between providers.
 def build_provider_holds_sql(outbox: Outbox) -> str:
     """Return a subquery for a JSON array of the active provider holds that may affect the message aliased as ``m``."""
-    route_filter = f" AND h.value = m.{outbox.route}" if outbox.route else ""
+    route_filter = f" AND h.value IN ({_build_provider_names_sql(outbox)})" if outbox.route else ""
     return f"""(SELECT jsonb_agg(jsonb_build_array(h.value, h.id, CASE WHEN h.probe_id = m.id THEN 'probe'
             WHEN {IS_DUE_FOR_PROBE} THEN 'due' ELSE 'held' END,
             extract(epoch FROM h.probe_at - now())))
@@ -122,6 +133,6 @@ def build_provider_holds_sql(outbox: Outbox) -> str:
 
 def build_provider_failures_sql(outbox: Outbox) -> str:
     """Return a subquery for a JSON object with the time of the latest failure of each provider that ``m`` may use."""
-    provider = f"m.{outbox.route}" if outbox.route else "ANY (%(providers)s::text[])"
+    providers = f"ARRAY[{_build_provider_names_sql(outbox)}]" if outbox.route else "%(providers)s::text[]"
     return f"""(SELECT jsonb_object_agg(r.provider, r.failed_at) FROM outbox_provider_records r
-        WHERE r.channel = '{outbox.name}' AND r.provider = {provider} AND r.failed_at IS NOT NULL)"""
+        WHERE r.channel = '{outbox.name}' AND r.provider = ANY ({providers}) AND r.failed_at IS NOT NULL)"""

@@ -35,7 +35,7 @@ import os
 import threading
 import time
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Final, NamedTuple
@@ -43,6 +43,7 @@ from uuid import uuid4
 
 from outbox_mail.constants import Priority
 from outbox_mail.errors import BusyError, Overload
+from outbox_mail.outbox.accounts import DEFAULT_ACCOUNT_CONCURRENCY, split_provider_name
 from outbox_mail.outbox.limits.connection_limit import ConnectionLimit
 from outbox_mail.outbox.limits.limit_learner import LimitLearner
 from outbox_mail.outbox.limits.rate_limit_store import (
@@ -87,16 +88,28 @@ class Slot:
 
     def covers(self, name: str | None) -> bool:
         """Return whether the slot counts against the provider or recipient domain with this name."""
-        return name is not None and (name == self.provider or any(name == limit.domain for limit in self.limits))
+        if name is None:
+            return False
+        shared_name, _ = split_provider_name(self.provider)
+        return name in {self.provider, shared_name} or any(name == limit.domain for limit in self.limits)
 
 
 class RateLimiter:
     """Enforces rate and concurrency limits across all threads and processes that share a store. Thread-safe."""
 
     def __init__(
-        self, limits: RateLimits, limit_store: LocalRateLimitStore, thread_limits: Mapping[str, int] | None = None
+        self,
+        limits: RateLimits,
+        limit_store: LocalRateLimitStore,
+        thread_limits: Mapping[str, int] | None = None,
+        get_account_limit: Callable[[str], SendLimit | None] | None = None,
     ) -> None:
-        """Create the limiter. ``thread_limits`` has the most threads of this process that each provider may use."""
+        """Create the limiter. ``thread_limits`` has the most threads of this process that each provider may use.
+
+        ``get_account_limit`` returns the limits of a full name, such as ``erp/acme``. Such a provider's threads also
+        count against ``erp``, so that its accounts together cannot take the threads of other providers.
+        """
+        self._get_account_limit = get_account_limit
         self._limits = limits
         self._store = limit_store
         self._thread_limits = thread_limits or {}
@@ -132,9 +145,11 @@ class RateLimiter:
         """
         errors: list[BusyError] = []
         for provider in lane.providers:
-            if not self._add_thread(provider, priority):
+            try:
+                self._add_thread(provider, priority)
+            except BusyError as busy:
                 # A busy process is no reason to use a fallback provider.
-                errors.append(_make_thread_limit_error(provider))
+                errors.append(busy.with_traceback(None))
                 break
             try:
                 slot = self._reserve(provider, lane.domains, priority)
@@ -191,9 +206,8 @@ class RateLimiter:
         # A thread that has given up its slot counts against the fallback, or a hung fallback could take all threads.
         has_added_thread = False
         if reserved and reserved.is_released:
-            has_added_thread = self._add_thread(provider, priority)
-            if not has_added_thread:
-                raise _make_thread_limit_error(provider)
+            self._add_thread(provider, priority)
+            has_added_thread = True
         try:
             if priority != Priority.HIGH and provider in self._pause_ends_at:
                 self._let_urgent_messages_pass(provider, limits, timeout_seconds)
@@ -288,7 +302,12 @@ class RateLimiter:
         return limits
 
     def _find_limits(self, provider: str, domains: Collection[str], priority: int) -> list[AppliedLimit]:
-        limits = find_applicable_limits(self._limits, provider, domains)
+        configured = self._limits
+        if self._get_account_limit and "/" in provider:
+            # A shared limit on a recipient domain would let one account delay another.
+            own_limit = self._get_account_limit(provider)
+            configured = RateLimits({provider: own_limit} if own_limit else {})
+        limits = find_applicable_limits(configured, provider, domains)
         if provider in self._learners:
             for learner in self._learners[provider].values():
                 limit = learner.find_limit(priority)
@@ -334,20 +353,35 @@ class RateLimiter:
             raise _make_busy_error(provider, result, lead_seconds / 2)
         return Slot(provider, limits, token)
 
-    def _add_thread(self, provider: str, priority: int) -> bool:
-        """Count one more thread for a provider. Return False if that would exceed its thread limit."""
-        most = self._thread_limits.get(provider, math.inf)
+    def _find_thread_limits(self, provider: str) -> dict[str, float]:
+        """Return the limit of each name against which a thread of the provider counts, starting with its own."""
+        if not (self._get_account_limit and "/" in provider):
+            return {provider: self._thread_limits.get(provider, math.inf)}
+        shared_name, _ = split_provider_name(provider)
+        shared_threads = self._thread_limits[shared_name]
+        own_limit = self._get_account_limit(provider) or SendLimit()
+        # Whatever its concurrency, one account leaves half of the threads to the others.
+        own_threads = min(own_limit.concurrency or DEFAULT_ACCOUNT_CONCURRENCY, shared_threads // 2)
+        return {provider: own_threads, shared_name: shared_threads}
+
+    def _add_thread(self, provider: str, priority: int) -> None:
+        """Count one more thread for a provider. Raise ``BusyError`` if that would exceed a thread limit."""
+        limits = self._find_thread_limits(provider)
         with self._lock:
             if provider in self._connection_limits:
-                most = min(most, self._connection_limits[provider].get_thread_limit(priority, time.monotonic()))
-            if self._threads[provider] >= most:
-                return False
-            self._threads[provider] += 1
-            return True
+                connections = self._connection_limits[provider].get_thread_limit(priority, time.monotonic())
+                limits[provider] = min(limits[provider], connections)
+            for name, most in limits.items():
+                if self._threads[name] >= most:
+                    raise _make_thread_limit_error(name)
+            for name in limits:
+                self._threads[name] += 1
 
     def _remove_thread(self, provider: str) -> None:
+        names = self._find_thread_limits(provider)
         with self._lock:
-            self._threads[provider] -= 1
+            for name in names:
+                self._threads[name] -= 1
 
     def _wait_for_slot(self, provider: str, limits: Sequence[AppliedLimit], token: str, timeout_seconds: float) -> None:
         until = time.monotonic() + timeout_seconds

@@ -9,6 +9,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
+from outbox_mail.outbox.accounts import split_provider_name
+
 _FIRST_BACKOFF_SECONDS: Final = 0.5
 """The wait if the provider states none. It doubles with each refusal of the same request."""
 _WAITING_SHARE: Final = 0.8
@@ -106,7 +108,8 @@ class ThrottledCalls:
             # The call has no progress to lose and nobody to overtake, so its message can wait in the queue.
             return False
         # One of the provider's threads stays free for a more urgent message, unless it has only one.
-        most = max(1, self._thread_limits.get(call.provider, math.inf) - 1)
+        configured_name, _ = split_provider_name(call.provider)
+        most = max(1, self._thread_limits.get(configured_name, math.inf) - 1)
         return sum(other.priority <= call.priority for other in others) < most
 
     def _list_others(self, call: RunningCall) -> list[RunningCall]:

@@ -8,6 +8,7 @@ import threading
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from copy import copy
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final, Self
@@ -123,6 +124,13 @@ class ApiDestination:
             return result
         text = summarize_response(response, lambda text: self._redact(text, transport))
         return replace(result, response_status=response.status, response_text=text or None)
+
+    def copy_for_account(self, account: str | None) -> Self:
+        """Return the destination with a login session of the account's own."""
+        own = copy(self)
+        if self.session and self.session.login:
+            own.session = self.session.copy_for_account(account)
+        return own
 
     def close(self) -> None:
         """Close pooled connections."""

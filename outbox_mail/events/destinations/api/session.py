@@ -120,10 +120,12 @@ class ApiSession:
         *,
         base_url: str | None = None,
         sender: RequestSender | None = None,
+        account: str | None = None,
     ) -> None:
         """Create the session without logging in. ``base_url`` defaults to the origin of the configured URL."""
         self.config, self.login = config, login
-        self._name, self._sender = name, sender
+        self._name, self._sender, self._account = name, sender, account
+        self._given_base_url = base_url
         self._url = httpx.URL(base_url) if base_url else httpx.URL(config.url).copy_with(raw_path=b"/")
         self._base_url = self._url.copy_with(query=None)
         # A webhook needs little more than the status, so it does not ask for compression.
@@ -138,6 +140,12 @@ class ApiSession:
         """The method and path of the request that began the current run of throttling 403 responses."""
         self._pause_ends_at = 0.0
         self._lock, self._pid = threading.Lock(), os.getpid()
+
+    def copy_for_account(self, account: str | None) -> ApiSession:
+        """Return a session with the same configuration, which logs in separately."""
+        return ApiSession(
+            self._name, self.config, self.login, base_url=self._given_base_url, sender=self._sender, account=account
+        )
 
     def create_transport(self, deadline: Deadline) -> ApiTransport:
         """Return a transport for one delivery attempt."""
@@ -220,6 +228,7 @@ class ApiSession:
         # A login that waited for a rate limit would block every thread of the destination.
         transport = self.create_transport(replace(deadline, wait_to_repeat=None))
         with SessionClient(transport, LoginState(self._url, self._base_url, self._headers)) as client:
+            client.account = self._account
             initial_path = client.base_url.path
             try:
                 if self.login:
@@ -243,6 +252,9 @@ class ApiSession:
 
 class SessionClient(httpx.Client):
     """An httpx client that raises for error statuses, and repeats a request after throttling or an expired login."""
+
+    account: str | None = None
+    """In a login function, the account to log in as. It is set only if the destination has ``per_account = true``."""
 
     def __init__(
         self, transport: ApiTransport, state: LoginState, renewal: tuple[ApiSession, Deadline] | None = None
