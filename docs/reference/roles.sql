@@ -321,13 +321,33 @@ END IF;
 -- These columns exist from migration 0021, and the services also run without them.
 IF EXISTS (SELECT FROM pg_attribute WHERE attname = 'waits_for'
     AND attrelid IN ('outbox_events'::regclass, 'outbox_event_deliveries'::regclass)) THEN
-GRANT SELECT (waits_for) ON outbox_event_deliveries TO outbox_api;
-GRANT SELECT (waits_for) ON outbox_event_deliveries_archive TO outbox_api;
-GRANT SELECT (waits_for) ON outbox_event_deliveries TO outbox_relay;
+GRANT INSERT (account) ON email_messages TO outbox_producer;
+GRANT INSERT (account) ON outbox_events TO outbox_producer;
+GRANT SELECT (account) ON outbox_events TO outbox_producer;
+GRANT SELECT (account) ON email_messages TO outbox_producer;
+GRANT SELECT (account) ON outbox_event_deliveries TO outbox_producer;
+GRANT INSERT (account) ON email_messages TO outbox_api;
+GRANT INSERT (account) ON outbox_events TO outbox_api;
+GRANT SELECT (account) ON outbox_events TO outbox_api;
+GRANT SELECT (account) ON email_messages TO outbox_api;
+GRANT SELECT (account) ON outbox_event_deliveries TO outbox_api;
+GRANT SELECT (account) ON email_messages_archive TO outbox_api;
+GRANT SELECT (account, waits_for) ON outbox_event_deliveries TO outbox_api;
+GRANT SELECT (account, waits_for) ON outbox_event_deliveries_archive TO outbox_api;
+GRANT SELECT (account) ON email_messages TO outbox_relay;
+GRANT SELECT (account, waits_for) ON outbox_event_deliveries TO outbox_relay;
 GRANT UPDATE (waits_for) ON outbox_event_deliveries TO outbox_relay;
+GRANT INSERT (account) ON outbox_event_deliveries TO outbox_relay;
+GRANT SELECT (account) ON outbox_events TO outbox_relay;
+GRANT INSERT (account) ON outbox_events TO outbox_worker;
+GRANT INSERT (account) ON outbox_event_deliveries TO outbox_console;
 GRANT UPDATE (waits_for) ON outbox_event_deliveries TO outbox_console;
-GRANT SELECT (waits_for) ON outbox_event_deliveries TO outbox_support;
-GRANT SELECT (waits_for) ON outbox_event_deliveries_archive TO outbox_support;
+GRANT INSERT (account) ON email_messages TO outbox_console;
+GRANT SELECT (account) ON email_messages TO outbox_support;
+GRANT SELECT (account) ON email_messages_archive TO outbox_support;
+GRANT SELECT (account, waits_for) ON outbox_event_deliveries TO outbox_support;
+GRANT SELECT (account, waits_for) ON outbox_event_deliveries_archive TO outbox_support;
+GRANT SELECT (account) ON outbox_events TO outbox_support;
 END IF;
 
 -- This table exists from migration 0018, and the services also run without it.

@@ -39,6 +39,7 @@ OUTBOX_EVENTS: Final = TableSpec(
         "required_entities": "text[]",
         "replaced_types": "text[]",
         "retried_types": "text[]",
+        "account": "text",
     },
     defaults={},
     option_columns={},
@@ -50,7 +51,7 @@ OUTBOX_EVENTS: Final = TableSpec(
         describe=lambda event: f"{event[0]} of {event[1]} {event[2]}",
         list_argument="events",
     ),
-    recent_columns=("related_entities", "required_entities", "replaced_types", "retried_types"),
+    recent_columns=("related_entities", "required_entities", "replaced_types", "retried_types", "account"),
 )
 _NOTIFY: Final = build_notify_sql("outbox_events")
 _ENTITIES: Final = """

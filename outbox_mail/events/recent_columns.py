@@ -15,7 +15,7 @@ from typing import Final
 COLUMNS_BY_REVISION: Final = {
     "0017": ("replaced_types", "required_entities", "is_replacing"),
     "0019": ("retried_types",),
-    "0021": ("waits_for",),
+    "0021": ("waits_for", "account"),
 }
 """Maps each optional revision to the columns that it adds."""
 RECENT_COLUMNS: Final = frozenset(column for columns in COLUMNS_BY_REVISION.values() for column in columns)

@@ -31,6 +31,8 @@ from outbox_mail.constants import ORDERING_HOLD_ID, Priority
 from outbox_mail.outbox.columns import (
     STORAGE_PARAMETERS,
     build_storage_options,
+    define_account_check,
+    define_account_column,
     define_archive_table,
     define_attempts_table,
     define_holds_table,
@@ -97,6 +99,8 @@ outbox_events: Final = Table(
         ARRAY(Text),
         comment="The types of the rejected events of the entity that are tried again after this event; NULL if none",
     ),
+    define_account_column(),
+    define_account_check("outbox_events"),
     # Routed events are exempt, because erasure in version 0.4.0 rewrites only their related_entities.
     CheckConstraint(
         "routed_at IS NOT NULL OR required_entities <@ coalesce(related_entities, '{}')",
@@ -281,7 +285,7 @@ outbox_event_deliveries_archive: Final = define_archive_table(
     f"{_DELIVERIES}_archive", outbox_event_deliveries, metadata
 )
 Index(f"{_DELIVERIES}_archive_event", outbox_event_deliveries_archive.c.event_id)
-outbox_event_holds: Final = define_holds_table("outbox_event_holds", metadata, "type", multiple_windows=True)
+outbox_event_holds: Final = define_holds_table("outbox_event_holds", metadata, "type", "account", multiple_windows=True)
 inbox_metadata: Final = MetaData()
 
 outbox_inbox: Final = Table(

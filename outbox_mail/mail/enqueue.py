@@ -41,10 +41,11 @@ EMAIL_MESSAGES: Final = TableSpec(
         "sender": "text",
         "reply_to": "text[]",
         "headers": "jsonb",
+        "account": "text",
     },
     defaults={"to": "{}", "cc": "{}", "bcc": "{}", "reply_to": "{}", "attachments": "[]"},
     identity=MAIL_IDENTITY,
-    recent_columns=["parameter_types"],
+    recent_columns=["parameter_types", "account"],
 )
 
 

@@ -33,6 +33,7 @@ from sqlalchemy.dialects.postgresql import ARRAY, JSONB, TSVECTOR
 from outbox_mail.mail.cancel_function import CANCEL_FUNCTIONS, read_statement
 from outbox_mail.outbox.columns import (
     build_storage_options,
+    define_account_check,
     define_archive_table,
     define_attempts_table,
     define_holds_table,
@@ -111,6 +112,7 @@ email_messages: Final = define_outbox_table(
     CheckConstraint("template <> '' AND char_length(template) <= 200", name=f"{_TABLE}_template_check"),
     CheckConstraint("jsonb_typeof(parameters) = 'object'", name=f"{_TABLE}_parameters_check"),
     CheckConstraint("jsonb_typeof(attachments) = 'array'", name=f"{_TABLE}_attachments_check"),
+    define_account_check(_TABLE),
     define_lane_index(_TABLE, "template"),
     # Serves newest-first listings, and the indexer's scan for messages missing from ``email_search``.
     Index(f"{_TABLE}_created", "created_at", "id"),
@@ -153,7 +155,7 @@ def _drop_cancel_functions(table: Table, connection: Connection, **_: Any) -> No
 email_attempts: Final = define_attempts_table("email_attempts", _TABLE, metadata)
 
 email_messages_archive: Final = define_archive_table("email_messages_archive", email_messages, metadata)
-outbox_holds: Final = define_holds_table("outbox_holds", metadata, "template", "recipient_domain")
+outbox_holds: Final = define_holds_table("outbox_holds", metadata, "template", "recipient_domain", "account")
 outbox_journal: Final = define_audit_log_table(metadata)
 outbox_provider_records: Final = define_provider_records_table(metadata)
 outbox_minutes: Final = define_minute_stats_table(metadata)

@@ -30,6 +30,7 @@ from sqlalchemy.dialects.postgresql import ARRAY, JSONB
 from sqlalchemy.schema import SchemaItem
 
 from outbox_mail.constants import HELD_BY_DESTINATIONS_FILE, ORDERING_HOLD_ID, Priority
+from outbox_mail.outbox.accounts import ACCOUNT_PATTERN
 from outbox_mail.outbox.holds.kinds import HoldKind, format_kinds_sql
 from outbox_mail.outbox.status import STATUS_TIMESTAMPS, Status
 
@@ -61,6 +62,16 @@ _UNFINISHED: Final = f"status IN ('{Status.PENDING}', '{Status.SENDING}')"
 def define_timestamp_column(name: str, **options: Any) -> Column[Any]:
     """Define a ``timestamptz`` column."""
     return Column(name, DateTime(timezone=True), **options)
+
+
+def define_account_column() -> Column[Any]:
+    """Define the ``account`` column."""
+    return Column("account", Text, comment="The tenant of the application that the row belongs to; NULL if none")
+
+
+def define_account_check(table: str) -> CheckConstraint:
+    """Define the constraint on ``account``, for a table to which applications write."""
+    return CheckConstraint(f"account ~ '^{ACCOUNT_PATTERN}$'", name=f"{table}_account_check")
 
 
 def _build_valid_date_range_sql(*columns: str) -> str:
@@ -96,6 +107,7 @@ def define_outbox_table(
         *channel_items,
         *_build_delivery_columns(),
         *blocking_columns,
+        define_account_column(),
         *_build_constraints(name),
         *_build_indexes(name, unfinished),
         comment=comment,
@@ -257,7 +269,7 @@ def _build_constraints(table: str) -> list[SchemaItem]:
 
 
 def define_lane_index(table: str, column: str) -> Index:
-    """Define the index with which the relay lets the values of ``column`` take turns within a priority.
+    """Define the index with which the relay lets accounts and the values of ``column`` take turns within a priority.
 
     It has the new messages under 0, and the parked ones under their hold, so that those take turns too. No other index
     has this expression, so the planner cannot read a lane by filtering the rows of all lanes.
@@ -267,6 +279,7 @@ def define_lane_index(table: str, column: str) -> Index:
         f"{table}_lane",
         text("COALESCE(hold_id, 0::bigint)"),
         "priority",
+        text("COALESCE(account, ''::text)"),
         column,
         "due_at",
         postgresql_where=text(f"{is_unpublished} AND hold_id IS DISTINCT FROM {ORDERING_HOLD_ID}"),
@@ -347,11 +360,11 @@ def define_attempts_table(name: str, outbox: str, metadata: MetaData) -> Table:
 
 
 def define_holds_table(
-    name: str, metadata: MetaData, kind: str, *limit_scopes: str, multiple_windows: bool = False
+    name: str, metadata: MetaData, kind: str, *other_scopes: str, multiple_windows: bool = False
 ) -> Table:
     """Define the table of holds, which are pauses, maintenance windows, open circuit breakers and throttles.
 
-    ``kind`` and ``limit_scopes`` are extra values to allow in the ``scope`` column. Pass ``multiple_windows=True``
+    ``kind`` and ``other_scopes`` are extra values to allow in the ``scope`` column. Pass ``multiple_windows=True``
     to allow more than one maintenance window per destination.
     """
     planned = Index(
@@ -362,7 +375,7 @@ def define_holds_table(
         unique=True,
         postgresql_where=text(f"kind = '{HoldKind.MAINTENANCE}' AND held_by = '{HELD_BY_DESTINATIONS_FILE}'"),
     )
-    scopes = ", ".join(f"'{scope}'" for scope in ("all", kind, "provider", "tag", "ordering_key", *limit_scopes))
+    scopes = ", ".join(f"'{scope}'" for scope in ("all", kind, "provider", "tag", "ordering_key", *other_scopes))
     return Table(
         name,
         metadata,

@@ -21,12 +21,8 @@ from outbox_mail.operations.schema.revisions import LOCK_TIMEOUT_SECONDS, Revisi
 from outbox_mail.outbox.db.schema_location import QueryRunner
 
 _LANE_INDEX: Final = (
-    "(COALESCE(hold_id, 0::bigint), priority, {}, due_at) "
+    "(COALESCE(hold_id, 0::bigint), priority, COALESCE(account, ''::text), {}, due_at) "
     "WHERE status = 'PENDING' AND published_at IS NULL AND hold_id IS DISTINCT FROM 0"
-)
-_WAITS_FOR_INDEX: Final = (
-    "outbox_event_deliveries_waits_for_ahead ON outbox_event_deliveries (waits_for, priority, due_at, id) "
-    "WHERE hold_id = 0"
 )
 _PREBUILT_INDEXES: Final = {
     "email_messages_held_ahead ON email_messages (hold_id, priority, due_at) WHERE hold_id IS NOT NULL": "0003",
@@ -38,7 +34,8 @@ _PREBUILT_INDEXES: Final = {
     "WHERE status = 'FAILED' AND error_code <> 'replaced'": "0017",
     f"email_messages_lane_ahead ON email_messages {_LANE_INDEX.format('template')}": "0021",
     f"outbox_event_deliveries_lane_ahead ON outbox_event_deliveries {_LANE_INDEX.format('destination')}": "0021",
-    _WAITS_FOR_INDEX: "0021",
+    "outbox_event_deliveries_waits_for_ahead ON outbox_event_deliveries (waits_for, priority, due_at, id) "
+    "WHERE hold_id = 0": "0021",
 }
 """The indexes that are built concurrently before migrating, so that building them does not block writes.
 
@@ -96,9 +93,9 @@ def prebuild_indexes(
             [format_lock_timeout(wait_seconds), connection.info.backend_pid],
         )
         try:
+            if any(_PREBUILT_INDEXES.get(index) == "0021" for index in indexes):
+                _add_indexed_columns(connection, quoted_schema, lock_timeout_seconds)
             for statement in statements:
-                if statement.startswith(f"CREATE INDEX CONCURRENTLY {_WAITS_FOR_INDEX.split()[0]}"):
-                    _add_waits_for_column(connection, quoted_schema, lock_timeout_seconds)
                 connection.execute(statement.encode())
         except psycopg.errors.LockNotAvailable as error:
             raise MigrationError(
@@ -112,22 +109,24 @@ def prebuild_indexes(
             ) from error
 
 
-def _add_waits_for_column(connection: psycopg.Connection[Any], quoted_schema: str, lock_timeout_seconds: float) -> None:
-    """Add the column of revision 0021, which must be committed before it can be indexed concurrently."""
+def _add_indexed_columns(connection: psycopg.Connection[Any], quoted_schema: str, lock_timeout_seconds: float) -> None:
+    """Add the columns of revision 0021, which must be committed before they can be indexed concurrently."""
     revision = run_path(str(find_migrations_folder() / "versions" / "0021_index_lanes_and_waits.py"))
-    try:
-        with connection.transaction():
-            # Unlike an index build, ALTER TABLE blocks others while it waits, so it gets the shorter timeout.
-            connection.execute(
-                "SELECT set_config('lock_timeout', %s, true)", [format_lock_timeout(lock_timeout_seconds)]
-            )
-            connection.execute("SELECT set_config('search_path', %s, true)", [quoted_schema])
-            connection.execute(revision["ADD_COLUMN"])
-    except psycopg.errors.LockNotAvailable as error:
-        raise MigrationError(
-            f"database: another transaction kept the event deliveries locked for over {lock_timeout_seconds:g} s; no "
-            "migration was applied. Wait for the transaction or end it (outbox-mail doctor identifies it), then retry"
-        ) from error
+    # Applications lock these tables in any order, so one transaction for all of them could deadlock.
+    for table, statement in revision["ALTER_TABLES"].items():
+        try:
+            with connection.transaction():
+                # Unlike an index build, ALTER TABLE blocks others while it waits, so it gets the shorter timeout.
+                connection.execute(
+                    "SELECT set_config('lock_timeout', %s, true)", [format_lock_timeout(lock_timeout_seconds)]
+                )
+                connection.execute("SELECT set_config('search_path', %s, true)", [quoted_schema])
+                connection.execute(statement)
+        except psycopg.errors.LockNotAvailable as error:
+            raise MigrationError(
+                f"database: another transaction kept {table} locked for over {lock_timeout_seconds:g} s; no migration "
+                "was applied. Wait for the transaction or end it (outbox-mail doctor identifies it), then retry"
+            ) from error
 
 
 def _cancel_blocked_statements(database_url: str, statements: list[str], wait_seconds: float) -> None:

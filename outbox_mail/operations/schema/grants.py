@@ -86,6 +86,7 @@ _STATE_COLUMNS: Final = (
     "bound_until",
     "failure_history",
     "refund_claim",
+    "account",
 )
 _EMAIL_COLUMNS: Final = ("template", "template_version")
 _DELIVERY_COLUMNS: Final = (
@@ -132,6 +133,7 @@ _EMIT_COLUMNS: Final = (
     "required_entities",
     "replaced_types",
     "retried_types",
+    "account",
 )
 _EVENT_COLUMNS: Final = (*_EMIT_COLUMNS, "position", "created_at", "routed_at")
 
@@ -202,6 +204,7 @@ _STATUS_COLUMNS: Final = (
     "hold_id",
     "ordering_key",
     "tags",
+    "account",
 )
 _READ_STATUSES: Final = (
     Grant(_READ, (MAIL.table,), (*_STATUS_COLUMNS, "created_at", "send_at", "provider_message_id")),
@@ -235,7 +238,7 @@ _PRODUCER: Final = (
     # Needed to recognise a repeated request by its idempotency key.
     Grant(_READ, (MAIL.table,), ("id", "idempotency_key", "template", "to", "cc", "bcc")),
     Grant("INSERT", ("outbox_events",), (*_EMIT_COLUMNS, "data")),
-    Grant(_READ, ("outbox_events",), ("id", "idempotency_key", "type", "entity_type", "entity_id")),
+    Grant(_READ, ("outbox_events",), ("id", "idempotency_key", "type", "entity_type", "entity_id", "account")),
     Grant(_READ_WRITE, ("outbox_event_entities",)),
     Grant(_READ, ("outbox_relay_state",)),
     Grant("USAGE", (f"SEQUENCE {ORDERING_SEQUENCE}",)),

@@ -46,14 +46,14 @@ _RETRIES_VERSION: Final = "0019"
 _IN_FLIGHT_CANCEL_VERSION: Final = "0020"
 """The revision from which ``cancel()`` also marks the emails that are being sent. No process requires it."""
 _LANES_VERSION: Final = "0021"
-"""The revision that adds the lane indexes and ``waits_for``. No process requires it."""
+"""The revision that adds the lane indexes, ``account`` and ``waits_for``. No process requires it."""
 OPTIONAL_FEATURES: Final = {
     _CANCEL_VERSION: "cancel()",
     _REPLACES_VERSION: "emit(requires=..., replaces=...)",
     _ATTACHMENTS_VERSION: "cancel(free_sent_keys=...) or attachments without a store",
     _RETRIES_VERSION: "emit(retries=...)",
     _IN_FLIGHT_CANCEL_VERSION: "cancel() on an email that is being sent",
-    _LANES_VERSION: "fair scheduling of templates and destinations",
+    _LANES_VERSION: "accounts or fair scheduling of templates and destinations",
 }
 """Maps each revision that no process requires to the feature that does."""
 OPTIONAL_OBJECTS: Final = {
@@ -63,7 +63,13 @@ OPTIONAL_OBJECTS: Final = {
         "outbox_event_deliveries_unsent",
         "outbox_events_required_entities_check",
     ),
-    _LANES_VERSION: ("email_messages_lane", "outbox_event_deliveries_lane", "outbox_event_deliveries_waits_for"),
+    _LANES_VERSION: (
+        "email_messages_account_check",
+        "email_messages_lane",
+        "outbox_event_deliveries_lane",
+        "outbox_event_deliveries_waits_for",
+        "outbox_events_account_check",
+    ),
 }
 """Maps each optional revision to the indexes and CHECK constraints that it creates."""
 OPTIONAL_TABLES: Final = {"email_outbox_files": _ATTACHMENTS_VERSION}
@@ -81,7 +87,8 @@ _HAS_RETRIES_COLUMN_SQL: Final = """
 _HAS_LANES_SQL: Final = """
     SELECT EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass(relation) AND attname = column_name)
     FROM (VALUES ('email_messages_lane', 'template'), ('outbox_event_deliveries_waits_for', 'waits_for'),
-        ('outbox_event_deliveries_archive', 'waits_for')) AS m (relation, column_name)"""
+        ('outbox_event_deliveries_archive', 'waits_for'), ('outbox_events', 'account'),
+        ('email_messages_archive', 'account')) AS m (relation, column_name)"""
 
 
 def find_newer_revision(applied: Sequence[str]) -> str | None:

@@ -32,6 +32,12 @@ def test_migration_runs_again_after_an_interrupted_build(connection: Connection,
     downgrade(database_url, "0020")
     with connection.transaction():
         insert_email(connection)
+        with pytest.raises(MigrationError, match="kept email_messages locked"):
+            migrate(database_url, lock_timeout_seconds=0.1)
+    with connection.transaction():
+        # An older snapshot blocks the build, but not the new columns.
+        connection.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+        connection.execute("SELECT 1")
         with pytest.raises(MigrationError, match="blocked an index build"):
             migrate(database_url, wait_seconds=0.1)
     assert read_validity(connection) == {"email_messages_lane_ahead": False}
