@@ -2,11 +2,12 @@
 
 from outbox_mail.compat import install_aliases
 from outbox_mail.constants import Priority
-from outbox_mail.errors import IdempotencyKeyError, InvalidRequestError, OutboxMailError
+from outbox_mail.errors import AccountNotFoundError, IdempotencyKeyError, InvalidRequestError, OutboxMailError
 from outbox_mail.events.emission import aemit, aemit_many, emit, emit_many
 from outbox_mail.events.request import EventRequest
 from outbox_mail.events.statuses import EventStatus, EventWait, aget_event_statuses, get_event_statuses
 from outbox_mail.events.types import event_type
+from outbox_mail.mail.accounts.settings import ApiAccount, SmtpAccount
 from outbox_mail.mail.addresses.recipient import Recipient
 from outbox_mail.mail.attachments.reference import Attachment
 from outbox_mail.mail.cancellation import CancelResult, acancel, cancel
@@ -16,6 +17,8 @@ from outbox_mail.mail.statuses import EmailStatus, aget_email_statuses, get_emai
 from outbox_mail.outbox.message_state import MessageState
 
 __all__ = [
+    "AccountNotFoundError",
+    "ApiAccount",
     "Attachment",
     "CancelResult",
     "EmailStatus",
@@ -29,6 +32,7 @@ __all__ = [
     "OutboxMailError",
     "Priority",
     "Recipient",
+    "SmtpAccount",
     "acancel",
     "aemit",
     "aemit_many",

@@ -44,6 +44,10 @@ class ConfigurationError(OutboxMailError):
     """Raised at startup when settings are missing, malformed or inconsistent."""
 
 
+class AccountNotFoundError(OutboxMailError):
+    """Raised by the ``OUTBOX_MAIL_ACCOUNT_PROVIDER`` function if an account does not exist. Its email fails."""
+
+
 class SignatureError(OutboxMailError, ValueError):
     """Raised when a webhook has an invalid signature or an expired timestamp. The receiver should respond with 401."""
 

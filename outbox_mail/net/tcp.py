@@ -154,6 +154,11 @@ class DeadlineSocket:
             except ssl.SSLWantReadError:
                 self._wait_until_ready(remaining)
 
+    def send_without_waiting(self, data: bytes) -> None:
+        """Write as much of ``data`` as the socket accepts immediately, and ignore errors."""
+        with contextlib.suppress(OSError):
+            self.socket.send(data, self._nonblocking_flags)
+
     def receive(self, max_bytes: int, remaining: RemainingSeconds) -> bytes:
         """Read up to ``max_bytes``. An empty result means EOF."""
         while True:

@@ -17,11 +17,11 @@ from outbox_mail.config.secret_files import SUFFIX, Secret
 from outbox_mail.config.toml_table import VARIABLE_PREFIX, TomlKeys, prefix_errors
 from outbox_mail.errors import ConfigurationError
 from outbox_mail.events.destinations.http_secrets import iter_url_secrets, mask_encoded_secrets
-from outbox_mail.events.destinations.ssrf import parse_allowlist
 from outbox_mail.net.http.client import HttpClient
 from outbox_mail.net.http.options import HttpOptions
 from outbox_mail.net.http.request import HTTP_TOKEN, parse_proxy
 from outbox_mail.net.oauth import OAuthClient, OAuthGrant
+from outbox_mail.net.ssrf import parse_allowlist
 
 _RESERVED_HEADERS: Final = re.compile(
     "accept-encoding|connection|content-(?!type$).+|expect|host|te|trailer|transfer-encoding|upgrade|webhook-.+"

@@ -23,17 +23,17 @@ from outbox_mail.errors import (
     TransactionAbortedError,
 )
 from outbox_mail.events.consumers import Consumer
-from outbox_mail.events.destinations.application_database import (
-    find_sqlstate,
-    is_connection_lost,
-    is_database_unavailable,
-    release_application_connections,
-)
 from outbox_mail.events.destinations.base import Destination, DestinationCapabilities
 from outbox_mail.events.destinations.consumer_database import ConsumerCall, ConsumerDatabase
 from outbox_mail.events.event import OutgoingEvent
 from outbox_mail.events.inbox_store import build_inbox_cleanup_statement
 from outbox_mail.events.upcast import upcast_event
+from outbox_mail.outbox.db.application_database import (
+    find_sqlstate,
+    is_connection_lost,
+    is_database_unavailable,
+    release_application_connections,
+)
 from outbox_mail.outbox.deliver.provider import Deadline, SendResult
 from outbox_mail.outbox.write.options import prevent_failure_loops
 from outbox_mail.text import describe_exception

@@ -19,7 +19,7 @@ from outbox_mail.net.http.options import HttpOptions
 from outbox_mail.net.http.refusals import get_pause_seconds
 from outbox_mail.net.http.response import HttpResponse
 
-_API_URLS: Final = {"us": "https://api.mailgun.net", "eu": "https://api.eu.mailgun.net"}
+API_URLS: Final = {"us": "https://api.mailgun.net", "eu": "https://api.eu.mailgun.net"}
 _DOMAIN: Final = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9-]*[A-Za-z0-9])?(?:\.[A-Za-z0-9-]+)+")
 
 
@@ -28,7 +28,7 @@ class MailgunProvider(HttpProvider):
 
     name = "mailgun"
     capabilities = ProviderCapabilities(utf8_addresses=False, max_recipients=1000, max_bytes=25_000_000)
-    api = _API_URLS["us"]
+    api = API_URLS["us"]
     supports_forwarding = True
     rules = (
         ErrorRule(
@@ -74,8 +74,8 @@ class MailgunProvider(HttpProvider):
                 "provider URL: the sending domain is missing or invalid. Use the form mailgun://key@mg.example.com"
             )
         query = UrlOptions(parts)
-        region = query.choice("region", list(_API_URLS), "us")
-        options = parse_http_options(query, _API_URLS[region], parse_api_key(parts))
+        region = query.choice("region", list(API_URLS), "us")
+        options = parse_http_options(query, API_URLS[region], parse_api_key(parts))
         return cls(options, domain).apply_remaining_options(query)
 
     def request(self, mail: ComposedEmail) -> ApiRequest:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from importlib.metadata import EntryPoint, entry_points
 from pkgutil import resolve_name
-from typing import Final, cast
+from typing import Any, Final, cast
 
 from outbox_mail.config.extras import report_missing_extra
 from outbox_mail.errors import ConfigurationError
@@ -74,6 +74,12 @@ def load_capabilities(scheme: str) -> ProviderCapabilities:
     with report_missing_extra("provider URL: this provider"):
         found: ProviderCapabilities = resolve_name(_BUILT_IN[scheme]).capabilities
     return found
+
+
+def load_provider_class(scheme: str) -> Any:
+    """Import the class of a built-in provider. Raises ``ConfigurationError`` if a required extra is not installed."""
+    with report_missing_extra(f"the {scheme} provider"):
+        return resolve_name(_BUILT_IN[scheme])
 
 
 def list_builtin_schemes() -> list[str]:

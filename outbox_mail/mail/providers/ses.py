@@ -30,7 +30,7 @@ from outbox_mail.outbox.deliver.pre_send_errors import translate_pre_send_errors
 from outbox_mail.text import make_printable
 
 _PATH: Final = "/v2/email/outbound-emails"
-_REGION: Final = re.compile(r"[a-z]{2,4}(?:-[a-z]+){1,3}-\d{1,2}")
+REGION: Final = re.compile(r"[a-z]{2,4}(?:-[a-z]+){1,3}-\d{1,2}")
 _S3_ERROR: Final = re.compile(r"(?:<\?xml[^>]*> ?)?<Error>")
 _THROTTLING_CODES: Final = ("Throttling", "ThrottlingException", "TooManyRequestsException")
 
@@ -140,7 +140,7 @@ class SesProvider(HttpProvider):
         parts = urlsplit(url)
         reject_path(parts)
         region = parts.netloc.rpartition("@")[2]
-        if not _REGION.fullmatch(region):
+        if not REGION.fullmatch(region):
             raise ConfigurationError("provider URL: the region is missing or invalid. Use the form ses://eu-west-1")
         access_key, secret = parse_credentials(parts)
         query = UrlOptions(parts)

@@ -30,7 +30,7 @@ from outbox_mail.net.http.response import HttpResponse
 from outbox_mail.text import make_printable
 
 _PATH: Final = "/api/v1/transmissions"
-_API_URLS: Final = {"us": "https://api.sparkpost.com", "eu": "https://api.eu.sparkpost.com"}
+API_URLS: Final = {"us": "https://api.sparkpost.com", "eu": "https://api.eu.sparkpost.com"}
 
 
 class SparkPostProvider(HttpProvider):
@@ -46,7 +46,7 @@ class SparkPostProvider(HttpProvider):
         utf8_addresses=False,
         max_bytes=20_000_000,
     )
-    api = _API_URLS["us"]
+    api = API_URLS["us"]
     supports_forwarding = True
     reuse_conflict_code = "1600"
     rules = (
@@ -94,8 +94,8 @@ class SparkPostProvider(HttpProvider):
         parts = urlsplit(url)
         reject_host_and_path(parts)
         query = UrlOptions(parts)
-        region = query.choice("region", list(_API_URLS), "us")
-        options = parse_http_options(query, _API_URLS[region], parse_api_key(parts))
+        region = query.choice("region", list(API_URLS), "us")
+        options = parse_http_options(query, API_URLS[region], parse_api_key(parts))
         return cls(options).apply_remaining_options(query)
 
     def request(self, mail: ComposedEmail) -> ApiRequest:

@@ -80,7 +80,7 @@ class HttpClient:
         self._choose = choose
         self._options = options
         secure = options.ca_file or options.client_cert or options.api.startswith("https:")
-        self._ssl_context = options.create_ssl_context() if secure else None
+        self._ssl_context = (options.shared_ssl_context or options.create_ssl_context()) if secure else None
         self._user_agent = get_user_agent()
         self._proxy = parse_proxy(options.proxy) if options.proxy else None
         self._target = options.api.partition("://")[2]

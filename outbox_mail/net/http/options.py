@@ -37,6 +37,8 @@ class HttpOptions:
     """A PEM file with the client certificate for mutual TLS. It may also contain the private key."""
     client_key: str | None = field(default=None, repr=False)
     """A PEM file with the unencrypted private key, if that is not in ``client_cert``."""
+    shared_ssl_context: ssl.SSLContext | None = field(default=None, repr=False)
+    """A TLS context to use instead of a new one, which would load its own copy of the trust store."""
 
     def redact_secrets(self, text: str) -> str:
         """Return ``text`` with the API key masked, in both its plain and percent-encoded forms."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from outbox_mail.errors import ProviderError
-from outbox_mail.events.destinations.ssrf import parse_allowlist
+from outbox_mail.net.ssrf import parse_allowlist
 
 INTERNAL = [
     "0.0.0.0",

@@ -39,13 +39,13 @@ from outbox_mail.events.destinations.api.event import ApiEvent
 from outbox_mail.events.destinations.api.functions import UserFunction, call_function, load_function
 from outbox_mail.events.destinations.api.session import ApiSession, read_login
 from outbox_mail.events.destinations.api.transport import ApiTransport, is_write_request
-from outbox_mail.events.destinations.application_database import release_application_connections
 from outbox_mail.events.destinations.base import DestinationCapabilities
 from outbox_mail.events.destinations.http_config import read_http_config
 from outbox_mail.events.destinations.http_secrets import find_environment_secrets, mask_credentials
 from outbox_mail.events.destinations.http_statuses import summarize_response
 from outbox_mail.events.event import OutgoingEvent
 from outbox_mail.events.remote_ids import DELETED, MAX_REMOTE_ID_LENGTH
+from outbox_mail.outbox.db.application_database import release_application_connections
 from outbox_mail.outbox.deliver.provider import Deadline, SendResult
 from outbox_mail.outbox.write.options import prevent_failure_loops
 

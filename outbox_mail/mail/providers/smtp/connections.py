@@ -44,9 +44,13 @@ class ConnectionPool:
     email gets the next free connection.
     """
 
-    def __init__(self, connect: Callable[[Deadline], SmtpSession]) -> None:
-        """Create an empty pool. ``connect`` opens a connection or raises ``ProviderError``."""
+    def __init__(self, connect: Callable[[Deadline], SmtpSession], *, cleanup_thread: bool = True) -> None:
+        """Create an empty pool. ``connect`` opens a connection or raises ``ProviderError``.
+
+        Without a cleanup thread, the owner must call ``close_idle()`` regularly.
+        """
         self._connect = connect
+        self._uses_cleanup_thread = cleanup_thread
         self._idle: deque[_IdleSession] = deque()
         self._open = 0
         """The number of connections, busy or idle."""
@@ -133,6 +137,15 @@ class ConnectionPool:
         deadline = Deadline.after(_CLOSE_SECONDS)
         for session in self._take_all_idle_sessions():
             session.quit(wait=deadline.remaining_seconds() > 0)
+
+    def close_idle(self, idle_seconds: float) -> None:
+        """Close the connections that have been idle for at least this long, without waiting for the server."""
+        expired = []
+        with self._lock:
+            while self._idle and self._idle[0].released_at <= time.monotonic() - idle_seconds:
+                expired.append(self._idle.popleft().session)
+        for session in expired:
+            self.disconnect(session)
 
     def close_after_fork(self) -> None:
         """Close the descriptors inherited by a forked child. The parent's connections stay open."""
@@ -232,7 +245,7 @@ class ConnectionPool:
             self._idle.append(_IdleSession(session, now))
             self._urgent_waiter.notify()
             self._other_waiters.notify()
-            if not self._cleanup_running:
+            if self._uses_cleanup_thread and not self._cleanup_running:
                 # The email was accepted, so this must not fail. Without the thread, the next send cleans up.
                 with suppress(RuntimeError):
                     threading.Thread(target=self._close_expired_sessions, name="smtp-connections", daemon=True).start()

@@ -52,7 +52,7 @@ def open_connection(options: SmtpOptions, context: ssl.SSLContext | None, deadli
 def _connect_and_handshake(
     options: SmtpOptions, context: ssl.SSLContext | None, deadline: Deadline
 ) -> EstablishedConnection:
-    transport = connect(options.host, options.port, deadline)
+    transport = connect(options.host, options.port, deadline, options.address_filter)
     try:
         return EstablishedConnection(transport, _perform_handshake(transport, options, context))
     except BaseException:

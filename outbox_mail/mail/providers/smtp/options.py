@@ -21,6 +21,7 @@ from outbox_mail.mail.providers.url import (
     reject_path,
 )
 from outbox_mail.net.http.options import HttpOptions
+from outbox_mail.net.tcp import AddressFilter, allow_all_addresses
 from outbox_mail.text import mask_secrets
 
 if TYPE_CHECKING:
@@ -90,6 +91,11 @@ class SmtpOptions:
     """The maximum number of emails per connection."""
     bounces_to: str | None = None
     """The envelope sender to use instead of the From address. ``{id}`` stands for the email's id."""
+    password_is_token: bool = False
+    """Whether ``password`` is an access token that the application obtained itself."""
+    address_filter: AddressFilter = field(default=allow_all_addresses, repr=False)
+    shared_ssl_context: ssl.SSLContext | None = field(default=None, repr=False)
+    """A TLS context to use instead of a new one, which would load its own copy of the trust store."""
 
     def redact_secrets(self, text: str) -> str:
         """Redact the password or token from ``text``, in plain and encoded forms."""
@@ -97,7 +103,7 @@ class SmtpOptions:
             return replace(self, password=self.tokens.latest_token).redact_secrets(text)
         if self.username is None or not self.password:
             return text
-        if self.tokens:
+        if self.tokens or self.password_is_token:
             messages = [self.build_bearer_message(mechanism) for mechanism in TOKEN_MECHANISMS]
         else:
             messages = [self.build_plain_message()]
@@ -109,7 +115,7 @@ class SmtpOptions:
         """The SMTP authentication mechanisms that may be used, in order of preference."""
         if self.auth:
             return (self.auth,)
-        return TOKEN_MECHANISMS if self.tokens else PASSWORD_MECHANISMS
+        return TOKEN_MECHANISMS if self.tokens or self.password_is_token else PASSWORD_MECHANISMS
 
     def build_plain_message(self) -> bytes:
         """Build the SASL PLAIN message (RFC 4616)."""

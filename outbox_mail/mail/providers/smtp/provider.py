@@ -42,13 +42,16 @@ class SmtpProvider:
     sent.
     """
 
-    def __init__(self, options: SmtpOptions) -> None:
+    def __init__(self, options: SmtpOptions, *, cleanup_thread: bool = True) -> None:
         """Create the provider without connecting. Raises ``ConfigurationError`` if ``ca_file`` is unreadable."""
         self._options = options
         self.oauth_client = options.tokens
-        self._context = None if options.tls is TlsMode.NONE else options.create_ssl_context()
+        self._context = (
+            None if options.tls is TlsMode.NONE else options.shared_ssl_context or options.create_ssl_context()
+        )
         self._pid = os.getpid()
-        self._pool = ConnectionPool(self._connect)
+        self._uses_cleanup_thread = cleanup_thread
+        self._pool = self._create_pool()
         self._rejections = RejectionHistory()
 
     @classmethod
@@ -193,11 +196,18 @@ class SmtpProvider:
         """Close all idle connections with QUIT, waiting at most about two seconds."""
         self._get_pool().close()
 
+    def close_idle(self, idle_seconds: float) -> None:
+        """Close the connections that have been idle for at least this long, without waiting for the server."""
+        self._get_pool().close_idle(idle_seconds)
+
+    def _create_pool(self) -> ConnectionPool:
+        return ConnectionPool(self._connect, cleanup_thread=self._uses_cleanup_thread)
+
     def _get_pool(self) -> ConnectionPool:
         """Return the SMTP connection pool of the current process, creating a new pool after a fork."""
         pid = os.getpid()
         if pid != self._pid:
-            inherited, self._pool, self._pid = self._pool, ConnectionPool(self._connect), pid
+            inherited, self._pool, self._pid = self._pool, self._create_pool(), pid
             inherited.close_after_fork()
         return self._pool
 

@@ -132,7 +132,7 @@ class SmtpSession:
         transport = self._ready.transport
         transport.deadline = Deadline.after(_QUIT_SECONDS)
         try:
-            transport.write(b"QUIT\r\n")
+            transport.write_without_waiting(b"QUIT\r\n")
             if wait:
                 transport.read_reply()
         except TransportError:

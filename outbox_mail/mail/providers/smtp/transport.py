@@ -11,7 +11,14 @@ from outbox_mail.errors import ErrorClass, FailureScope, ProviderError, build_se
 from outbox_mail.mail.providers.base import Deadline
 from outbox_mail.mail.providers.response_redaction import ResponseRedactor
 from outbox_mail.mail.providers.smtp.replies import SmtpReply
-from outbox_mail.net.tcp import DeadlineSocket, TcpConnectError, describe_os_error, open_tcp_connection
+from outbox_mail.net.tcp import (
+    AddressFilter,
+    DeadlineSocket,
+    TcpConnectError,
+    allow_all_addresses,
+    describe_os_error,
+    open_tcp_connection,
+)
 
 _MAX_LINE_BYTES: Final = 4096
 """The maximum length of a reply line. RFC 5321 §4.5.3.1.5 allows 512 bytes, but real servers send more."""
@@ -56,6 +63,10 @@ class Transport:
             raise TransportError(
                 TransportFailure.LOST, f"the connection was lost while sending ({describe_os_error(error)})"
             ) from None
+
+    def write_without_waiting(self, data: bytes) -> None:
+        """Write a last command, unless the server has stopped reading or has disconnected."""
+        self._socket.send_without_waiting(data)
 
     def read_reply(self) -> SmtpReply:
         """Read and return one SMTP reply. Raises ``TransportError`` if the reply is malformed or too long."""
@@ -169,14 +180,14 @@ class Transport:
         return remaining
 
 
-def connect(host: str, port: int, deadline: Deadline) -> Transport:
+def connect(host: str, port: int, deadline: Deadline, choose: AddressFilter = allow_all_addresses) -> Transport:
     """Connect to the first reachable IP address of ``host`` and return a ``Transport`` for the connection.
 
     Raises ``ProviderError`` on failure. The error class is OPERATOR if the host name does not exist, and UNAVAILABLE
     otherwise.
     """
     try:
-        return Transport(open_tcp_connection(host, port, deadline), deadline)
+        return Transport(open_tcp_connection(host, port, deadline, choose), deadline)
     except TcpConnectError as error:
         if error.host_unknown:
             code, error_class = "smtp_host_unknown", ErrorClass.OPERATOR

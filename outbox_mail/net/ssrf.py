@@ -1,4 +1,4 @@
-"""Prevents SSRF by restricting HTTP destinations to public IP addresses and the addresses in their allow list."""
+"""Prevents SSRF by restricting destinations and accounts' servers to public IP addresses and their allow list."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _NAT64: Final = IPv6Network("64:ff9b::/96")
 
 @dataclass(frozen=True, slots=True)
 class AddressAllowlist:
-    """The IP addresses that an HTTP destination is allowed to connect to."""
+    """The IP addresses that an HTTP destination or an account's provider is allowed to connect to."""
 
     host: str
     networks: tuple[IPv4Network | IPv6Network, ...] = ()
@@ -28,7 +28,7 @@ class AddressAllowlist:
 
     def filter_allowed(self, addresses: Sequence[str]) -> Collection[str]:
         """Return the IP addresses that are allowed. Raises ``ProviderError`` if none of them is allowed."""
-        if chosen := [address for address in addresses if self._is_allowed_address(_normalize_address(address))]:
+        if chosen := [address for address in addresses if self.allows(address)]:
             return chosen
         reason = "which is not public" if self.public else "which requires https://"
         raise build_setup_error(
@@ -37,7 +37,9 @@ class AddressAllowlist:
             "destination's allow list",
         )
 
-    def _is_allowed_address(self, address: IPv4Address | IPv6Address) -> bool:
+    def allows(self, text: str) -> bool:
+        """Return whether an IP address is allowed."""
+        address = _normalize_address(text)
         return (
             self.any_address
             or any(address in network for network in self.networks)

@@ -1,0 +1,1 @@
+"""The email providers that belong to one account of the application."""
