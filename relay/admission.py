@@ -6,6 +6,10 @@ are published but not yet claimed.
 
 A fast lane therefore doubles its share with each poll. A slow lane keeps only about a second of work in the workers, so
 it does not delay other lanes. The relay needs to know neither the limits nor the speed of any provider.
+
+The accounts of a destination may have their own limits, so the same rule applies to each account within the lane, and
+they divide the few extra messages. However many of an account's messages wait, they use one place of the lane's
+allowance, so a slow account cannot fill it. They use none once a worker has shown that the limit is the account's own.
 """
 
 from __future__ import annotations
@@ -15,16 +19,20 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from functools import partial
+from itertools import islice
 from typing import Any, Final
 
 from psycopg import Connection
 
 from outbox_mail.constants import Priority
 from outbox_mail.outbox import relay_queries
+from outbox_mail.outbox.accounts import OWN_EMAIL_PROVIDER, join_provider_name, split_provider_name
 from outbox_mail.outbox.holds import parking
+from outbox_mail.outbox.poll_plan import IndexRange
 from outbox_mail.outbox.recent_count import RecentCount
 from outbox_mail.outbox.records import Outbox
-from outbox_mail.outbox.relay_queries import Allowances, DueBatch
+from outbox_mail.outbox.relay_queries import OTHER_ACCOUNTS, Allowances, DueBatch
 
 BACKLOG_POLL_SECONDS: Final = 0.1
 """The longest interval between polls while messages are parked behind a limit or an ended hold."""
@@ -44,6 +52,8 @@ _CHECK_SECONDS: Final = 0.02
 _CHECK_SECONDS_PER_MESSAGE: Final = 0.0001
 _SUPPLIED_SECONDS: Final = 0.2
 """The interval between checks of a lane whose messages are waiting in workers. Fewer checks make larger tasks."""
+_IDLE_ACCOUNT_SECONDS: Final = 2.0
+"""The time after which an account without unclaimed messages is forgotten. Each poll has a cost for each account."""
 
 _LaneKey = tuple[str | int, Priority]
 """A destination's name or a throttle's id, and a priority."""
@@ -57,17 +67,63 @@ class _Lane:
     returned_at: float = -math.inf
     checked_at: float = -math.inf
     is_supplied: bool = False
+    is_of_one_account: bool = False
+    accounts: dict[str, _Lane] = field(default_factory=dict)
+    """The same messages by account, if the accounts may have their own limits."""
 
-    def record_check(self, unclaimed: Mapping[str, bool], now: float) -> None:
-        """Update the lane. ``unclaimed`` maps each id that no worker has taken to whether it was parked again."""
+    def is_slow(self, now: float) -> bool:
+        """Return whether a worker has recently returned messages because of this lane's limit."""
+        return now - self.returned_at < _SLOW_SECONDS
+
+    def count_used_places(self, priority: Priority, now: float) -> int:
+        """Return how much of the allowance the unclaimed messages use."""
+        used = len(self.published_at)
+        if priority == Priority.HIGH:
+            # Urgent messages cannot wait to find out whether a dead worker holds the ones ahead of them.
+            used = sum(now - at < _URGENT_FORGET_SECONDS for at in self.published_at.values())
+        for account in self.accounts.values():
+            if account.published_at:
+                places = 0 if account.is_slow(now) else 1
+                used -= max(0, account.count_used_places(priority, now) - places)
+        return used
+
+    def compute_room(self, extra: int, priority: Priority, now: float) -> int:
+        """Return how many more messages may be published."""
+        if self.is_slow(now):
+            extra = EXTRA_MESSAGES_WHEN_SLOW
+        allowance = min(MAX_ALLOWANCE, extra + round(self.taken.read(now)))
+        return max(0, allowance - self.count_used_places(priority, now))
+
+    def compute_account_rooms(self, extra: int, priority: Priority, now: float) -> dict[str, int]:
+        """Return the room of each known account, and of ``OTHER_ACCOUNTS``."""
+        waiting = sum(bool(account.published_at) for account in self.accounts.values())
+        share = EXTRA_MESSAGES_WHEN_SLOW
+        if not self.is_slow(now):
+            share = max(share, extra // max(1, waiting))
+        rooms = {name: account.compute_room(share, priority, now) for name, account in self.accounts.items()}
+        return rooms | {OTHER_ACCOUNTS: share}
+
+    def record_check(self, unclaimed: Mapping[str, str | None], now: float) -> None:
+        """Update the lane. ``unclaimed`` maps each id that no worker has taken to its throttle, if it is parked."""
+        for name, account in list(self.accounts.items()):
+            if account.published_at:
+                account.record_check(unclaimed, now)
+            elif now - account.checked_at > _IDLE_ACCOUNT_SECONDS and not account.is_slow(now):
+                del self.accounts[name]
         recent = {id_: at for id_, at in self.published_at.items() if now - at < _FORGET_SECONDS}
-        self.taken.add(len(recent.keys() - unclaimed.keys()), now)
-        if any(map(unclaimed.get, recent)):
+        self.taken.add(sum(id_ not in unclaimed for id_ in recent), now)
+        # An account's own limit says nothing about what the accounts share, nor the reverse.
+        throttles = filter(None, map(unclaimed.get, recent))
+        if any(_is_full_name(name) == self.is_of_one_account for name in throttles):
             self.returned_at = now
-        self.published_at = {id_: at for id_, at in recent.items() if unclaimed.get(id_) is False}
+        self.published_at = {id_: at for id_, at in recent.items() if id_ in unclaimed and not unclaimed[id_]}
         self.checked_at = now
         oldest_at = min(self.published_at.values(), default=now)
         self.is_supplied = now - oldest_at > 2 * _SUPPLIED_SECONDS
+
+
+def _is_full_name(name: str) -> bool:
+    return "/" in name
 
 
 class Admission:
@@ -80,6 +136,9 @@ class Admission:
         self._lanes: defaultdict[_LaneKey, _Lane] = defaultdict(_Lane)
         self.backlogs: dict[int, str | None] = {}
         """The throttles and ended holds that have parked messages, each with its lane if it has only one."""
+        self._account_holds: set[int] = set()
+        self._account_backlogs: dict[Priority, dict[int, None]] = {priority: {} for priority in Priority}
+        """An ordered set of the backlogs that belong to one account. The first is next."""
         self._active_holds: set[int] = set()
         self._urgent_only_until = -math.inf
 
@@ -89,6 +148,11 @@ class Admission:
         if not self._outbox.has_destinations:
             self._check_holds(connection)
         self.backlogs = parking.find_backlogs(connection, self._outbox)
+        found = parking.find_account_backlogs(connection, self._outbox, self.backlogs) if self.backlogs else []
+        self._account_holds = {hold_id for hold_id, _ in found}
+        for priority, order in self._account_backlogs.items():
+            current = {hold_id: None for hold_id, each in found if each is priority}
+            self._account_backlogs[priority] = {hold_id: None for hold_id in order if hold_id in current} | current
 
     def apply_head_start(self, connection: Connection[Any], capacity: Mapping[Priority, int]) -> Mapping[Priority, int]:
         """Return the capacity for the next poll, which is for urgent email alone just after its hold has ended."""
@@ -109,19 +173,45 @@ class Admission:
         now = time.monotonic()
         self._check_lanes(connection, now)
         rooms = {key: self._get_room(key, now) for key in self._lanes}
-        backlogs = self._allot_backlogs(capacity, limit, rooms)
         routes = {(name, priority): room for (name, priority), room in rooms.items() if isinstance(name, str)}
-        return Allowances(backlogs=backlogs, routes=routes, other_routes=self._extra)
+        account_rooms = {}
+        for (name, priority), lane in self._lanes.items():
+            if lane.accounts:
+                account_rooms[name, priority] = lane.compute_account_rooms(self._extra, priority, now)
+                if isinstance(name, str):
+                    for account, room in account_rooms[name, priority].items():
+                        routes[join_provider_name(name, account), priority] = room
+        return Allowances(
+            backlogs=self._allot_backlogs(capacity, limit, {**rooms, **routes}),
+            routes=routes,
+            other_routes=self._extra,
+            get_account_room=partial(self._get_account_room, account_rooms),
+        )
 
     def record_published(self, batch: DueBatch) -> None:
-        """Count the messages of a poll against their lanes."""
+        """Count the messages of a poll against their lanes, and end the turn of the backlogs that it read."""
         now = time.monotonic()
         self.backlogs.update(batch.throttles)
+        for range_ in batch.progress:
+            order = self._account_backlogs[range_.priority]
+            if range_.hold_id in order:
+                order[range_.hold_id] = order.pop(range_.hold_id)
         for row in batch.rows:
+            backlog = self.backlogs.get(row.hold_id or 0) or ""
+            account = row.account or ""
             if row.route:
-                self._lanes[row.route, row.priority].published_at[row.id] = now
-            elif row.hold_id and self.backlogs.get(row.hold_id):
-                self._lanes[row.hold_id, row.priority].published_at[row.id] = now
+                lane = self._lanes[row.route, row.priority]
+                # The events without an account count as one account once workers have given them their own throttle.
+                has_own_allowance = bool(account) or account in lane.accounts or _is_full_name(backlog)
+            elif row.hold_id and backlog:
+                lane = self._lanes[row.hold_id, row.priority]
+                lane.is_of_one_account = _is_full_name(backlog)
+                has_own_allowance = bool(account) and backlog == OWN_EMAIL_PROVIDER
+            else:
+                continue
+            lane.published_at[row.id] = now
+            if has_own_allowance:
+                lane.accounts.setdefault(account, _Lane(is_of_one_account=True)).published_at[row.id] = now
 
     def count_unclaimed(self) -> Counter[Priority]:
         """Return the number of messages at each priority that use an allowance, and may be waiting in workers."""
@@ -131,7 +221,7 @@ class Admission:
         return counts
 
     def _check_holds(self, connection: Connection[Any]) -> None:
-        active = parking.list_active_holds(connection, self._outbox)
+        active = parking.list_shared_holds(connection, self._outbox)
         for hold_id in self._active_holds - active:
             if parking.has_urgent_messages(connection, self._outbox, hold_id):
                 self.backlogs[hold_id] = None
@@ -144,7 +234,7 @@ class Admission:
         """Return the hold id, priority and allowance of each backlog that the next poll serves, in order."""
         if not self.backlogs:
             return []
-        hold_ids = list(self.backlogs)
+        shared = [hold_id for hold_id in self.backlogs if hold_id not in self._account_holds]
         allotted = []
         for priority, count in capacity.items():
             if count <= 0:
@@ -154,13 +244,33 @@ class Admission:
             # Backlogs get half of a poll, rounded up. If only one message fits, they alternate with new messages.
             if is_odd and min(count, limit) == 1:
                 continue
-            # Each backlog comes first in turn, because the first may fill the whole share.
-            first = turn % len(hold_ids)
-            for hold_id in hold_ids[first:] + hold_ids[:first]:
-                room = self._get_backlog_room(hold_id, priority, rooms)
-                if room:
-                    allotted.append((hold_id, priority, room))
+            groups = [[(hold_id, self._get_backlog_room(hold_id, priority, rooms))] for hold_id in shared]
+            # The accounts' backlogs have one turn together, because a shared backlog may hold all the other accounts.
+            if self._account_backlogs[priority]:
+                groups.append(self._allot_account_backlogs(priority, (min(count, limit) + 1) // 2, rooms))
+            # Each group comes first in turn, because the first may fill the whole share.
+            first = turn % max(1, len(groups))
+            for group in groups[first:] + groups[:first]:
+                allotted += [(hold_id, priority, room) for hold_id, room in group if room]
         return allotted
+
+    def _allot_account_backlogs(
+        self, priority: Priority, places: int, rooms: Mapping[_LaneKey, int]
+    ) -> list[tuple[int, int]]:
+        """Divide the places among the next accounts that have room. Return their hold ids and allowances."""
+        waiting = ((id_, self._get_backlog_room(id_, priority, rooms)) for id_ in self._account_backlogs[priority])
+        served = list(islice(((id_, room) for id_, room in waiting if room), places))
+        return [(id_, min(room, math.ceil(places / len(served)))) for id_, room in served]
+
+    def _get_account_room(
+        self, account_rooms: Mapping[_LaneKey, Mapping[str, int]], range_: IndexRange, account: str
+    ) -> int | None:
+        """Return how many messages an account may have from the backlog of a lane, or None for no limit."""
+        name = self.backlogs.get(range_.hold_id or 0)
+        if range_.hold_id is None or name is None:
+            return None
+        rooms = account_rooms.get((name if self._outbox.has_destinations else range_.hold_id, range_.priority), {})
+        return rooms.get(account, rooms.get(OTHER_ACCOUNTS) if account else None)
 
     def _get_backlog_room(self, hold_id: int, priority: Priority, rooms: Mapping[_LaneKey, int]) -> int:
         name = self.backlogs[hold_id]
@@ -168,18 +278,13 @@ class Admission:
             # Like new messages, these must be sorted into their lanes, and a slow lane must not hold up the others.
             return MAX_ALLOWANCE
         if self._outbox.has_destinations:
-            return rooms.get((name, priority), self._extra)
+            destination, _ = split_provider_name(name)
+            return min(rooms.get((each, priority), self._extra) for each in (name, destination))
         return rooms.get((hold_id, priority), self._extra)
 
     def _get_room(self, key: _LaneKey, now: float) -> int:
         _, priority = key
-        lane = self._lanes[key]
-        extra = EXTRA_MESSAGES_WHEN_SLOW if now - lane.returned_at < _SLOW_SECONDS else self._extra
-        unclaimed = len(lane.published_at)
-        if priority == Priority.HIGH:
-            # Urgent messages cannot wait to find out whether a dead worker holds the ones ahead of them.
-            unclaimed = sum(now - at < _URGENT_FORGET_SECONDS for at in lane.published_at.values())
-        return max(0, min(MAX_ALLOWANCE, extra + round(lane.taken.read(now))) - unclaimed)
+        return self._lanes[key].compute_room(self._extra, priority, now)
 
     def _check_lanes(self, connection: Connection[Any], now: float) -> None:
         """Query which published messages the workers have taken, for the lanes that are due for a check."""
@@ -205,4 +310,5 @@ class Admission:
         pause_seconds = _SUPPLIED_SECONDS if lane.is_supplied else _CHECK_SECONDS
         if not count or age_seconds < pause_seconds + count * _CHECK_SECONDS_PER_MESSAGE:
             return False
-        return count >= self._get_room(key, now) or age_seconds > _FORGET_SECONDS
+        # An account's allowance may be used up long before the lane's.
+        return bool(lane.accounts) or count >= self._get_room(key, now) or age_seconds > _FORGET_SECONDS

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import time
 from collections import Counter, defaultdict, deque
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import zip_longest
 from operator import attrgetter
 from typing import Any, Final
@@ -197,14 +197,20 @@ def pack_into_tasks(
 
 
 def _interleave_lanes(rows: Sequence[DueRow], turn: int) -> list[DueRow]:
-    """Return the oldest row of each lane, then the second oldest of each, and so on.
+    """Return the rows in an order in which accounts take turns, and lanes take turns within an account."""
+    accounts: defaultdict[str | None, dict[str | None, list[DueRow]]] = defaultdict(dict)
+    for row in sorted(rows, key=attrgetter("age_seconds"), reverse=True):
+        accounts[row.account].setdefault(row.lane, []).append(row)
+    # The lanes rotate once for each round of the accounts, or an account might always lead with the same lane.
+    return _interleave((_interleave(lanes.values(), turn // len(accounts)) for lanes in accounts.values()), turn)
+
+
+def _interleave(groups: Iterable[list[DueRow]], turn: int) -> list[DueRow]:
+    """Return the first row of each group, then the second of each, and so on.
 
     At a rate limit, a prefork process may send only the first message of a task, and parks the others. The shortest
-    lane therefore comes first, and lanes of the same length come first in turn.
+    group therefore comes first, and groups of the same length come first in turn.
     """
-    by_lane = defaultdict(list)
-    for row in sorted(rows, key=attrgetter("age_seconds"), reverse=True):
-        by_lane[row.lane].append(row)
-    lanes = deque(by_lane.values())
-    lanes.rotate(turn)
-    return [row for round_ in zip_longest(*sorted(lanes, key=len)) for row in round_ if row is not None]
+    rotated = deque(groups)
+    rotated.rotate(turn)
+    return [row for round_ in zip_longest(*sorted(rotated, key=len)) for row in round_ if row is not None]

@@ -55,6 +55,7 @@ class RelayHeartbeat:
             channel.poller.window.resize(workers.values(), relays=relays)
         names = {name for each in workers.values() for name in each.get(process_registry.PROVIDERS, ())}
         self._context.workers_provider = names.pop() if len(names) == 1 else None
+        self._context.has_account_provider = any(process_registry.ACCOUNT_PROVIDER in each for each in workers.values())
         if workers.keys() - self._worker_names:
             # A new worker may have brought the first destination.
             for channel in self._channels:

@@ -41,6 +41,8 @@ BUSY_SECONDS: Final = 0.04
 NEXT_PAGE_SECONDS: Final = 0.1
 """Seconds between two pages of blocked ordering keys."""
 KEYS_PER_BATCH: Final = 500
+PROBES_PER_BATCH: Final = 10
+"""The number of circuit breakers that the relay visits between two polls. Each takes a transaction."""
 WAKE_SECONDS: Final = 0.25
 """Seconds between searches for finished messages, while any message waits for another."""
 SLOW_SWEEP_KEYS: Final = 50
@@ -68,6 +70,7 @@ class Housekeeping:
         self._signals = signals.for_channel(config.outbox.name)
         self._batch = settings.relay_batch_size
         self._admission = admission
+        self._providers_to_probe: list[str] = []
         self.waker = Waker(config.outbox, publish)
         self.jobs: dict[Job, Callable[[Survey], bool]] = {
             self.fail_expired_messages: lambda survey: survey.has_expired,
@@ -104,9 +107,11 @@ class Housekeeping:
         return IDLE_SECONDS
 
     def _release_due_probes(self, connection: Connection[Any]) -> float:
-        if circuit_breaker.release_due_probes(connection, self._outbox):
+        providers = self._providers_to_probe or circuit_breaker.list_providers_to_probe(connection, self._outbox)
+        self._providers_to_probe = providers[PROBES_PER_BATCH:]
+        if circuit_breaker.release_due_probes(connection, self._outbox, providers[:PROBES_PER_BATCH]):
             self._publish()
-        return IDLE_SECONDS
+        return BUSY_SECONDS if self._providers_to_probe else IDLE_SECONDS
 
 
 class Waker:

@@ -50,6 +50,8 @@ class RelayContext:
     broker_retry_at: float = 0.0
     workers_provider: str | None = None
     """The only email provider that the workers report, if there is exactly one."""
+    has_account_provider: bool = False
+    """Whether any worker gives accounts their own email providers."""
     stored_marker: str | None = None
     """The broker marker in the database."""
     seen_marker: str | None = None
@@ -106,6 +108,9 @@ class ChannelPoller:
         limit = max(1, window.batch_size.limit // 4 ** min(context.failures, 15))
         published = 0
         provider = context.workers_provider if config.workers_know_provider else config.provider
+        if context.settings.account_provider or context.has_account_provider:
+            # Only a worker can tell whether an email uses the shared provider.
+            provider = None
         capacity = admission.apply_head_start(connection, window.measure_capacity())
         allowances = admission.compute_allowances(connection, capacity, limit)
         lanes = self._turns.list_lanes(connection, capacity)

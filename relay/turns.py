@@ -1,4 +1,4 @@
-"""Lets the lanes of a priority take turns. A lane is an email template or an event destination.
+"""Lets the accounts of a priority take turns, and the lanes of an account. A lane is a template or a destination.
 
 While every due message fits into a poll, the order does not matter, so the poll reads them oldest first. Once a poll
 leaves messages behind in a range, the relay looks up that range's lanes. The following polls share their places among
@@ -16,7 +16,7 @@ from psycopg import Connection
 
 from outbox_mail.constants import Priority
 from outbox_mail.outbox.lane_queries import find_due_lanes
-from outbox_mail.outbox.poll_plan import IndexRange, RangeProgress
+from outbox_mail.outbox.poll_plan import IndexRange, Lanes, RangeProgress
 from outbox_mail.outbox.records import Outbox
 
 from .floors import ScanThrottle
@@ -30,35 +30,41 @@ class Turns:
 
     def __init__(self, outbox: Outbox) -> None:
         self._outbox = outbox
-        self._lanes: dict[IndexRange, dict[str, None]] = {}
-        """An ordered set of lanes for each range in which a poll left messages behind. The first lane is next."""
+        self._lanes: dict[IndexRange, dict[str, dict[str, None]]] = {}
+        """An ordered set of lanes by account, for each range in which a poll left messages. The first is next."""
         self._search_at = -math.inf
         self._throttle = ScanThrottle()
 
-    def list_lanes(self, connection: Connection[Any], capacity: Mapping[Priority, int]) -> dict[IndexRange, list[str]]:
+    def list_lanes(self, connection: Connection[Any], capacity: Mapping[Priority, int]) -> Lanes:
         """Return the lanes that take turns in the next poll, after searching for new ones if that is affordable."""
         if not any(capacity.get(range_.priority) for range_ in self._lanes):
             return {}
         if time.monotonic() >= self._search_at:
             self._search_for_lanes(connection)
-        return {range_: list(names) for range_, names in self._lanes.items()}
+        return self._lanes
 
     def record_poll(self, progress: Mapping[IndexRange, RangeProgress]) -> None:
-        """Move each lane that a poll served to the end of the order, or remove it if it has nothing left."""
+        """Move each account and lane that a poll served to the end, or remove it if it has nothing left."""
         for range_, (_, has_more) in progress.items():
-            whole_range = range_._replace(lane=None)
-            names = self._lanes.setdefault(whole_range, {})
+            whole_range = IndexRange(range_.hold_id, range_.priority)
+            accounts = self._lanes.setdefault(whole_range, {})
             if range_.lane is not None:
+                names = accounts.pop(range_.account)
                 del names[range_.lane]
                 if has_more:
                     names[range_.lane] = None
-            if not names and not has_more:
+                if names:
+                    accounts[range_.account] = names
+            if not accounts and not has_more:
                 del self._lanes[whole_range]
 
     def _search_for_lanes(self, connection: Connection[Any]) -> None:
         found = find_due_lanes(connection, self._outbox, list(self._lanes))
-        # New lanes join at the end, so that a stream of them cannot starve a backlog.
-        self._lanes = {range_: self._lanes[range_] | dict.fromkeys(names) for range_, names in found.names.items()}
+        self._lanes = {range_: self._lanes[range_] for range_ in found.names}
+        # New accounts and lanes join at the end, so that a stream of them cannot starve a backlog.
+        for range_, accounts in found.names.items():
+            for account, names in accounts.items():
+                self._lanes[range_].setdefault(account, {}).update(dict.fromkeys(names))
         # A search reads an entry of every lane, and during a long transaction the dead entries of drained lanes.
         delay_seconds = max(_MIN_SEARCH_DELAY_SECONDS, self._throttle.record_scan(found.query_seconds))
         self._search_at = time.monotonic() + delay_seconds

@@ -134,11 +134,14 @@ CREATE TABLE email_messages (
   failure_history JSONB,
   -- Unused, and always NULL
   refund_claim INTEGER,
+  -- The tenant of the application that the row belongs to; NULL if none
+  account TEXT,
   PRIMARY KEY (id),
   CONSTRAINT email_messages_recipients_check CHECK (cardinality("to") + cardinality(cc) + cardinality(bcc) > 0),
   CONSTRAINT email_messages_template_check CHECK (template <> '' AND char_length(template) <= 200),
   CONSTRAINT email_messages_parameters_check CHECK (jsonb_typeof(parameters) = 'object'),
   CONSTRAINT email_messages_attachments_check CHECK (jsonb_typeof(attachments) = 'array'),
+  CONSTRAINT email_messages_account_check CHECK (account ~ '^[A-Za-z0-9][A-Za-z0-9._-]{0,99}$'),
   CONSTRAINT email_messages_status_check CHECK (status IN ('PENDING', 'SENDING', 'SENT', 'FAILED')),
   CONSTRAINT email_messages_priority_check CHECK (priority BETWEEN 1 AND 3),
   CONSTRAINT email_messages_sending_stamp_check CHECK ((status = 'SENDING') = (locked_at IS NOT NULL)),
@@ -178,7 +181,7 @@ CREATE INDEX email_messages_held ON email_messages (hold_id, priority, due_at)
 CREATE UNIQUE INDEX email_messages_idempotency_key ON email_messages (idempotency_key)
   WHERE idempotency_key IS NOT NULL;
 -- Lets templates or destinations take turns, without reading past each other's messages.
-CREATE INDEX email_messages_lane ON email_messages (COALESCE(hold_id, 0::bigint), priority, template, due_at)
+CREATE INDEX email_messages_lane ON email_messages (COALESCE(hold_id, 0::bigint), priority, COALESCE(account, ''::text), template, due_at)
   WHERE status = 'PENDING' AND published_at IS NULL AND hold_id IS DISTINCT FROM 0;
 -- The reaper finds expired leases.
 CREATE INDEX email_messages_locked ON email_messages (locked_at)
@@ -242,6 +245,7 @@ CREATE TABLE email_messages_archive (
   outcomes JSONB,
   failure_history JSONB,
   refund_claim INTEGER,
+  account TEXT,
   archived_at TIMESTAMP WITH TIME ZONE DEFAULT now() NOT NULL,
   PRIMARY KEY (id)
 );
@@ -381,7 +385,7 @@ CREATE TABLE outbox_holds (
   -- When an untried message may next test a circuit breaker that opened on indirect evidence
   early_probe_at TIMESTAMP WITH TIME ZONE,
   PRIMARY KEY (id),
-  CONSTRAINT outbox_holds_scope_check CHECK (scope IN ('all', 'template', 'provider', 'tag', 'ordering_key', 'recipient_domain')),
+  CONSTRAINT outbox_holds_scope_check CHECK (scope IN ('all', 'template', 'provider', 'tag', 'ordering_key', 'recipient_domain', 'account')),
   CONSTRAINT outbox_holds_value_check CHECK ((scope = 'all') = (value = '')),
   CONSTRAINT outbox_holds_kind_check CHECK (kind IN ('pause', 'breaker', 'pace', 'maintenance'))
 );
@@ -616,6 +620,8 @@ CREATE TABLE outbox_event_deliveries (
   refund_claim INTEGER,
   -- Whether this message blocks later messages with the same ordering key while it is FAILED
   blocks BOOLEAN DEFAULT true NOT NULL,
+  -- The tenant of the application that the row belongs to; NULL if none
+  account TEXT,
   PRIMARY KEY (id),
   CONSTRAINT outbox_event_deliveries_status_check CHECK (status IN ('PENDING', 'SENDING', 'SENT', 'FAILED')),
   CONSTRAINT outbox_event_deliveries_priority_check CHECK (priority BETWEEN 1 AND 3),
@@ -656,7 +662,7 @@ CREATE INDEX outbox_event_deliveries_held ON outbox_event_deliveries (hold_id, p
 CREATE UNIQUE INDEX outbox_event_deliveries_idempotency_key ON outbox_event_deliveries (idempotency_key)
   WHERE idempotency_key IS NOT NULL;
 -- Lets templates or destinations take turns, without reading past each other's messages.
-CREATE INDEX outbox_event_deliveries_lane ON outbox_event_deliveries (COALESCE(hold_id, 0::bigint), priority, destination, due_at)
+CREATE INDEX outbox_event_deliveries_lane ON outbox_event_deliveries (COALESCE(hold_id, 0::bigint), priority, COALESCE(account, ''::text), destination, due_at)
   WHERE status = 'PENDING' AND published_at IS NULL AND hold_id IS DISTINCT FROM 0;
 -- The reaper finds expired leases.
 CREATE INDEX outbox_event_deliveries_locked ON outbox_event_deliveries (locked_at)
@@ -725,6 +731,7 @@ CREATE TABLE outbox_event_deliveries_archive (
   failure_history JSONB,
   refund_claim INTEGER,
   blocks BOOLEAN,
+  account TEXT,
   archived_at TIMESTAMP WITH TIME ZONE DEFAULT now() NOT NULL,
   PRIMARY KEY (id)
 );
@@ -777,7 +784,7 @@ CREATE TABLE outbox_event_holds (
   -- When an untried message may next test a circuit breaker that opened on indirect evidence
   early_probe_at TIMESTAMP WITH TIME ZONE,
   PRIMARY KEY (id),
-  CONSTRAINT outbox_event_holds_scope_check CHECK (scope IN ('all', 'type', 'provider', 'tag', 'ordering_key')),
+  CONSTRAINT outbox_event_holds_scope_check CHECK (scope IN ('all', 'type', 'provider', 'tag', 'ordering_key', 'account')),
   CONSTRAINT outbox_event_holds_value_check CHECK ((scope = 'all') = (value = '')),
   CONSTRAINT outbox_event_holds_kind_check CHECK (kind IN ('pause', 'breaker', 'pace', 'maintenance'))
 );
@@ -863,7 +870,10 @@ CREATE TABLE outbox_events (
   replaced_types TEXT[],
   -- The types of the rejected events of the entity that are tried again after this event; NULL if none
   retried_types TEXT[],
+  -- The tenant of the application that the row belongs to; NULL if none
+  account TEXT,
   PRIMARY KEY (id),
+  CONSTRAINT outbox_events_account_check CHECK (account ~ '^[A-Za-z0-9][A-Za-z0-9._-]{0,99}$'),
   CONSTRAINT outbox_events_required_entities_check CHECK (routed_at IS NOT NULL OR required_entities <@ coalesce(related_entities, '{}')),
   CONSTRAINT outbox_events_priority_check CHECK (priority BETWEEN 1 AND 3),
   CONSTRAINT outbox_events_numbers_check CHECK (seq > 0 AND version > 0)

@@ -1,8 +1,10 @@
-"""Finds the lanes that have due messages, without reading those messages. A lane is a template or a destination."""
+"""Finds the lanes that have due messages, without reading those messages.
+
+A lane is a template or a destination of one account. Messages without an account have the account ``""`` here.
+"""
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Sequence
 from functools import cache
 from typing import Any, Final, NamedTuple
@@ -19,13 +21,15 @@ IS_IN_LANE_INDEX: Final = f"""m.status = '{Status.PENDING}' AND m.published_at I
     AND m.hold_id IS DISTINCT FROM {ORDERING_HOLD_ID}
     AND coalesce(m.hold_id, 0::bigint) = coalesce(q.hold_id, 0) AND m.priority = q.priority"""
 """The condition that the message ``m`` is in the range ``q``, in the form that only the lane index can answer."""
+LANE_ACCOUNT: Final = "coalesce(m.account, '')"
+"""The account as the lane index has it. The column may not exist unless that index does."""
 
 
 class DueLanes(NamedTuple):
     """The result of a search for lanes."""
 
-    names: dict[IndexRange, list[str]]
-    """The lanes of each range that has any."""
+    names: dict[IndexRange, dict[str, list[str]]]
+    """The lanes of each range that has any, by account."""
     query_seconds: float
     """The duration by the server's clock, which leaves out the time that the caller waited for its own threads."""
 
@@ -33,36 +37,44 @@ class DueLanes(NamedTuple):
 @cache
 def _build_find_due_lanes_sql(outbox: Outbox) -> str:
     lane = f"m.{outbox.lane_column}"
+    last_entry = f"ORDER BY {LANE_ACCOUNT} DESC, {lane} DESC, m.due_at DESC LIMIT 1"
     return f"""
-        WITH RECURSIVE lanes (position, hold_id, priority, name, last_due_at) AS (
+        WITH RECURSIVE lanes (position, hold_id, priority, account, name, last_due_at) AS (
             -- Each step reads the last entry of one lane. Stepping forwards would land on the dead entries of the
             -- messages that were published during a long transaction.
             SELECT q.position, q.hold_id, q.priority, last.*
             FROM jsonb_to_recordset(%(ranges)s) q (position int, hold_id bigint, priority smallint)
             CROSS JOIN LATERAL (
-                SELECT {lane}, m.due_at FROM {outbox.table} m WHERE {IS_IN_LANE_INDEX}
-                ORDER BY {lane} DESC, m.due_at DESC LIMIT 1) last
-            -- Before the migration that adds the index, each step would read the whole table.
-            WHERE EXISTS (
-                SELECT FROM pg_index i JOIN pg_class c ON c.oid = i.indexrelid
-                WHERE i.indrelid = '{outbox.table}'::regclass AND c.relname = '{outbox.table}_lane' AND i.indisvalid)
+                SELECT {LANE_ACCOUNT}, {lane}, m.due_at FROM {outbox.table} m WHERE {IS_IN_LANE_INDEX}
+                {last_entry}) last
             UNION ALL
             SELECT q.position, q.hold_id, q.priority, last.* FROM lanes q CROSS JOIN LATERAL (
-                SELECT {lane}, m.due_at FROM {outbox.table} m WHERE {IS_IN_LANE_INDEX} AND {lane} < q.name
-                ORDER BY {lane} DESC, m.due_at DESC LIMIT 1) last)
-        SELECT json_agg(json_build_array(q.position, q.name)),
+                SELECT {LANE_ACCOUNT}, {lane}, m.due_at FROM {outbox.table} m
+                WHERE {IS_IN_LANE_INDEX} AND ({LANE_ACCOUNT}, {lane}) < (q.account, q.name)
+                {last_entry}) last)
+        SELECT json_agg(json_build_array(q.position, q.account, q.name)),
             extract(epoch FROM clock_timestamp() - statement_timestamp())::float8
         FROM lanes q
         WHERE q.last_due_at <= now() OR (
-            SELECT true FROM {outbox.table} m WHERE {IS_IN_LANE_INDEX} AND {lane} = q.name AND m.due_at <= now()
+            SELECT true FROM {outbox.table} m
+            WHERE {IS_IN_LANE_INDEX} AND {LANE_ACCOUNT} = q.account AND {lane} = q.name AND m.due_at <= now()
             ORDER BY m.due_at DESC LIMIT 1)"""
+
+
+def _has_lane_index(connection: Connection[Any], outbox: Outbox) -> bool:
+    query = f"""SELECT FROM pg_index i JOIN pg_class c ON c.oid = i.indexrelid
+        WHERE i.indrelid = '{outbox.table}'::regclass AND c.relname = '{outbox.table}_lane' AND i.indisvalid"""
+    return connection.execute(query).rowcount > 0
 
 
 def find_due_lanes(connection: Connection[Any], outbox: Outbox, ranges: Sequence[IndexRange]) -> DueLanes:
     """Return the lanes that have a due message in each range. Finds none if the table has no lane index."""
+    # This is a separate statement, because the search cannot be parsed before the migration that adds the account.
+    if not _has_lane_index(connection, outbox):
+        return DueLanes({}, 0.0)
     records = [{"position": position, **range_._asdict()} for position, range_ in enumerate(ranges)]
     [(found, seconds)] = connection.execute(_build_find_due_lanes_sql(outbox), {"ranges": Jsonb(records)}).fetchall()
-    names = defaultdict(list)
-    for position, name in found or ():
-        names[ranges[position]].append(name)
-    return DueLanes(dict(names), seconds)
+    names: dict[IndexRange, dict[str, list[str]]] = {}
+    for position, account, name in found or ():
+        names.setdefault(ranges[position], {}).setdefault(account, []).append(name)
+    return DueLanes(names, seconds)

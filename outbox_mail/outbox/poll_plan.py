@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from itertools import islice
 from typing import NamedTuple
 
 from outbox_mail.constants import Priority
@@ -16,6 +17,14 @@ class IndexRange(NamedTuple):
     priority: Priority
     lane: str | None = None
     """The template or destination, or None for the messages of all lanes."""
+    account: str = ""
+    """The account of the lane, which is empty for messages without one."""
+
+
+Lanes = Mapping[IndexRange, Mapping[str, Collection[str]]]
+"""The accounts of each range and the lanes of each account, in the order of their turns."""
+AccountRoom = Callable[[IndexRange, str], int | None]
+"""A function that returns how many messages an account may have from a range, or None for no limit."""
 
 
 class RangeProgress(NamedTuple):
@@ -39,10 +48,12 @@ class PollPlan:
         capacity: Mapping[Priority, int],
         limit: int,
         backlogs: Sequence[tuple[int, Priority, int]],
-        lanes: Mapping[IndexRange, Sequence[str]],
+        lanes: Lanes,
+        get_account_room: AccountRoom | None = None,
     ) -> None:
         """Make the plan. A range that has an entry in ``lanes`` shares its places among those lanes, in that order."""
         self.limit = limit
+        self._get_account_room: AccountRoom = get_account_room or (lambda _range, _account: None)
         self.places = {priority: min(count, limit) for priority, count in sorted(capacity.items()) if count > 0}
         self.backlog_places = {priority: (count + 1) // 2 for priority, count in self.places.items()}
         self.shares: dict[IndexRange, int] = {}
@@ -68,11 +79,22 @@ class PollPlan:
                 progress[range_] = RangeProgress(min(selected, default=None), has_more=len(selected) == wanted)
         return progress
 
-    def _add_range(self, range_: IndexRange, places: int, lanes: Mapping[IndexRange, Sequence[str]]) -> None:
-        names = lanes.get(range_, ())[:places]
-        if not names:
+    def _add_range(self, range_: IndexRange, places: int, lanes: Lanes) -> None:
+        accounts = lanes.get(range_)
+        if not accounts:
             self.shares[range_] = places
             return
-        share, remainder = divmod(places, len(names))
-        for position, name in enumerate(names):
-            self.shares[range_._replace(lane=name)] = share + 1 if position < remainder else share
+        # An account without room is not read, so it keeps its place in the order.
+        with_room = (account for account in accounts if self._get_account_room(range_, account) != 0)
+        for account, offered in _divide(places, with_room):
+            room = self._get_account_room(range_, account)
+            for name, share in _divide(offered if room is None else min(offered, room), accounts[account]):
+                self.shares[IndexRange(range_.hold_id, range_.priority, name, account)] = share
+
+
+def _divide(places: int, names: Iterable[str]) -> Iterator[tuple[str, int]]:
+    """Yield each name with an equal share of the places. The first names get the remainder."""
+    served = list(islice(names, places))
+    for position, name in enumerate(served):
+        share, remainder = divmod(places, len(served))
+        yield name, share + 1 if position < remainder else share

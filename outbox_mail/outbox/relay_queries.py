@@ -21,6 +21,7 @@ from psycopg import Connection
 from psycopg.types.json import Jsonb
 
 from outbox_mail.constants import ORDERING_HOLD_ID, Priority
+from outbox_mail.outbox.accounts import ACCOUNT_SQL
 from outbox_mail.outbox.claim_conditions import (
     build_first_unfinished_sql,
     build_match_ids_sql,
@@ -30,14 +31,16 @@ from outbox_mail.outbox.claim_conditions import (
 from outbox_mail.outbox.holds.conditions import build_active_hold_ids_sql, build_blocking_hold_sql
 from outbox_mail.outbox.holds.kinds import IS_THROTTLE
 from outbox_mail.outbox.holds.parking import get_or_create_throttle, put_messages_on_hold
-from outbox_mail.outbox.lane_queries import IS_IN_LANE_INDEX
-from outbox_mail.outbox.poll_plan import IndexRange, PollPlan, RangeProgress
+from outbox_mail.outbox.lane_queries import IS_IN_LANE_INDEX, LANE_ACCOUNT
+from outbox_mail.outbox.poll_plan import AccountRoom, IndexRange, Lanes, PollPlan, RangeProgress
 from outbox_mail.outbox.process_registry import FRESH_SECONDS
 from outbox_mail.outbox.records import Outbox, format_uuid_array
 from outbox_mail.outbox.status import Status
 
 HEARTBEAT_TIMEOUT_SECONDS: Final = 20.0
 """The heartbeat age at which a worker is assumed dead or hung. Workers write a heartbeat every 5 s."""
+OTHER_ACCOUNTS: Final = "*"
+"""In ``Allowances.routes``, this stands for each account of a destination that has no entry of its own."""
 
 # Use a lookup table, because calling ``Priority(value)`` would double the cost of processing a row.
 _PRIORITIES: Final = {priority.value: priority for priority in Priority}
@@ -62,6 +65,7 @@ class DueRow(NamedTuple):
     """The throttle or ended hold under which the row was parked, if any."""
     lane: str | None = None
     """The row's template or destination, if the poll let the lanes take turns."""
+    account: str | None = None
 
 
 class Allowances(NamedTuple):
@@ -73,8 +77,10 @@ class Allowances(NamedTuple):
     The backlogs are served in this order until they have half of the poll's places at that priority.
     """
     routes: Mapping[tuple[str, Priority], int] = {}
+    """The allowances of destinations, such as ``erp``, and within those of their accounts, such as ``erp/acme``."""
     other_routes: int | None = None
     """The allowance of a provider that is not in ``routes``, or None for no limit."""
+    get_account_room: AccountRoom | None = None
 
 
 class DueBatch(NamedTuple):
@@ -85,7 +91,7 @@ class DueBatch(NamedTuple):
     at: datetime | None
     """The database time at which ``rows`` were marked as published, or None if there are none."""
     total: int
-    """The number of rows selected, including parked and expired ones."""
+    """The number of rows selected, including parked and expired ones, but not those that stayed in their backlog."""
     expired: int
     throttles: Mapping[int, str] = {}
     """The id and provider of each throttle under which rows were parked."""
@@ -129,7 +135,7 @@ def _build_read_range_sql(outbox: Outbox, is_in_whole_range: str, *, with_lanes:
     """Return a query that locks the oldest rows of the range ``q``, which is either one lane or all of them."""
     # The relay's role may read only some columns. These are the ones that decide a row's fate.
     columns = f"""m.id, m.priority, m.trace_context, m.hold_id, m.due_at, m.expires_at, m.error_code, m.tags,
-        m.ordering_key, m.ordering_seq, m.{outbox.kind}, m.{outbox.provider_column}"""
+        m.ordering_key, m.ordering_seq, m.{outbox.kind}, m.{outbox.provider_column}, {ACCOUNT_SQL} AS account"""
     if outbox.related:
         columns += ", m.event_id, m.has_related_entities"
     floor = "coalesce(now() - make_interval(secs => q.max_age), '-infinity')"
@@ -146,7 +152,7 @@ def _build_read_range_sql(outbox: Outbox, is_in_whole_range: str, *, with_lanes:
         SELECT * FROM (
             SELECT {columns} FROM {outbox.table} m
             WHERE q.lane IS NOT NULL AND {IS_IN_LANE_INDEX} AND m.{outbox.lane_column} = q.lane
-                AND m.due_at BETWEEN {floor} AND now()
+                AND {LANE_ACCOUNT} = q.lane_account AND m.due_at BETWEEN {floor} AND now()
             ORDER BY m.due_at LIMIT q.share FOR UPDATE OF m SKIP LOCKED) one_lane"""
 
 
@@ -189,11 +195,21 @@ def _build_take_due_rows_sql(
             LIMIT r.backlog_places)
             UNION ALL {candidates}"""
         fates["ANY ('{not_due,crowded}') AND l.hold_id IS NOT NULL"] = "hold_id = NULL"
-    fate = "l.fate"
+    fate, selected = "l.fate", "selected"
     if outbox.has_destinations:
-        fate = """CASE WHEN l.fate = 'published'
-            AND row_number() OVER (PARTITION BY l.route, l.priority, l.fate ORDER BY l.age DESC)
-                > coalesce((%(routes)s::jsonb ->> (l.priority || ' ' || l.route))::int, %(other_routes)s::int)
+        # An event must fit its account's allowance, and then its destination's, which the accounts fill in turn.
+        selected = f"""(
+            SELECT l.*, row_number() OVER (PARTITION BY l.route, l.priority, l.fate, l.account ORDER BY l.age DESC)
+                    AS turn,
+                coalesce(%(routes)s::jsonb ->> concat(l.priority, ' ', l.route, '/', l.account),
+                    CASE WHEN l.account IS NOT NULL
+                    THEN %(routes)s::jsonb ->> concat(l.priority, ' ', l.route, '/{OTHER_ACCOUNTS}') END)::int
+                    AS account_room
+            FROM selected l)"""
+        fate = """CASE WHEN l.fate = 'published' AND (l.turn > l.account_room
+            OR row_number() OVER (PARTITION BY l.route, l.priority, l.fate
+                    ORDER BY (l.turn > l.account_room) IS TRUE, l.turn, l.position, l.age DESC)
+                > coalesce((%(routes)s::jsonb ->> (l.priority || ' ' || l.route))::int, %(other_routes)s::int))
             THEN 'crowded' ELSE l.fate END"""
     updates = ",".join(
         f"""update_{number} AS (UPDATE {outbox.table} m SET {assignments}
@@ -207,9 +223,10 @@ def _build_take_due_rows_sql(
             FROM jsonb_to_recordset(%(room)s) r (priority smallint, places int, backlog_places int)),
         ranges AS MATERIALIZED (
             SELECT * FROM jsonb_to_recordset(%(ranges)s)
-                q (position int, hold_id bigint, priority smallint, lane text, share int, max_age float8)),
+                q (position int, hold_id bigint, priority smallint, lane text, lane_account text, share int,
+                    max_age float8)),
         selected AS MATERIALIZED (
-            SELECT m.position, m.id, m.priority, m.trace_context, {route} AS route, m.hold_id,
+            SELECT m.position, m.id, m.priority, m.trace_context, {route} AS route, m.hold_id, m.account,
                 extract(epoch FROM now() - least(greatest(m.due_at, '{_EARLIEST}'), now()))::float8 AS age,
                 CASE WHEN m.expires_at <= now() AND {build_relay_can_expire_sql(outbox)} THEN 'expired'
                     WHEN m.due_at > now() THEN 'not_due'
@@ -218,10 +235,10 @@ def _build_take_due_rows_sql(
                     ELSE 'published' END AS fate
             FROM room r CROSS JOIN LATERAL ({candidates} LIMIT r.places) m LIMIT %(limit)s),
         decided AS MATERIALIZED (
-            SELECT {fate} AS fate, l.id, l.priority, l.age, l.trace_context, l.route, l.hold_id, l.position
-            FROM selected l),
+            SELECT {fate} AS fate, l.id, l.priority, l.age, l.trace_context, l.route, l.hold_id, l.position, l.account
+            FROM {selected} l),
         {updates}
-        SELECT l.fate, l.id::text, l.priority, l.age, l.trace_context, l.route, l.hold_id, l.position, now()
+        SELECT l.fate, l.id::text, l.priority, l.age, l.trace_context, l.route, l.hold_id, l.position, l.account, now()
         FROM decided l"""
 
 
@@ -233,7 +250,7 @@ def take_due_rows(
     limit: int,
     provider: str | None,
     allowances: Allowances = Allowances(),  # noqa: B008 - immutable
-    lanes: Mapping[IndexRange, Sequence[str]] = MappingProxyType({}),
+    lanes: Lanes = MappingProxyType({}),
     max_ages: Mapping[IndexRange, float] = MappingProxyType({}),
     records_waits: bool = False,
 ) -> DueBatch:
@@ -248,12 +265,12 @@ def take_due_rows(
     The transaction turns off ``synchronous_commit`` to reduce latency. At worst, a database crash causes a message
     id to be published twice.
     """
-    plan = PollPlan(capacity, limit, allowances.backlogs, lanes)
+    plan = PollPlan(capacity, limit, allowances.backlogs, lanes, allowances.get_account_room)
     if not plan.places:
         return DueBatch(rows=(), at=None, total=0, expired=0)
     found = connection.execute(
         _build_take_due_rows_sql(
-            outbox, with_backlogs=bool(allowances.backlogs), with_lanes=bool(lanes), records_waits=records_waits
+            outbox, with_backlogs=bool(allowances.backlogs), with_lanes=any(lanes.values()), records_waits=records_waits
         ),
         {"only_provider": provider, **_build_capacity_parameters(plan, allowances, max_ages)},
         binary=True,
@@ -266,18 +283,26 @@ def take_due_rows(
     if fates["published"]:
         *_, published_at = found[0]
     ranges, rows, ages = list(plan.shares), [], defaultdict(list)
-    for fate, id_, priority, age, trace, route, hold_id, position, _ in found:
+    stayed: Counter[IndexRange] = Counter()
+    for fate, id_, priority, age, trace, route, hold_id, position, account, _ in found:
         ages[position].append(age)
+        range_ = ranges[position]
         if fate == "published":
             trace_context = trace if type(trace) is dict else None
-            rows.append(DueRow(id_, _PRIORITIES[priority], age, trace_context, route, hold_id, ranges[position].lane))
+            rows.append(DueRow(id_, _PRIORITIES[priority], age, trace_context, route, hold_id, range_.lane, account))
+        elif fate == "crowded" and hold_id in throttles:
+            stayed[range_] += 1
+    progress = plan.measure_progress(ages)
+    # This makes the relay look up the lanes of the range, so that it can pass over the accounts that have no room.
+    for range_ in stayed:
+        progress[range_] = RangeProgress(None, has_more=True)
     return DueBatch(
         rows=tuple(rows),
         at=published_at,
-        total=len(found),
+        total=len(found) - stayed.total(),
         expired=fates["expired"],
         throttles=throttles,
-        progress=plan.measure_progress(ages),
+        progress=progress,
     )
 
 
@@ -290,7 +315,16 @@ def _build_capacity_parameters(
         for priority, places in plan.places.items()
     ]
     ranges = [
-        {"position": position, **range_._asdict(), "share": share, "max_age": max_ages.get(range_)}
+        {
+            "position": position,
+            "hold_id": range_.hold_id,
+            "priority": range_.priority,
+            "lane": range_.lane,
+            # ACCOUNT_SQL would read a column named "account" before the migration.
+            "lane_account": range_.account,
+            "share": share,
+            "max_age": max_ages.get(range_),
+        }
         for position, (range_, share) in enumerate(plan.shares.items())
     ]
     return {
@@ -305,7 +339,7 @@ def _build_capacity_parameters(
 def _park_crowded_rows(connection: Connection[Any], outbox: Outbox, found: Sequence[Any]) -> dict[int, str]:
     """Park the rows that exceed their provider's allowance. Return the id and provider of each throttle used."""
     crowded = defaultdict(list)
-    for fate, id_, _, _, _, route, _, _, _ in found:
+    for fate, id_, _, _, _, route, *_ in found:
         if fate == "crowded":
             crowded[route].append(UUID(id_))
     throttles = {}
@@ -317,16 +351,17 @@ def _park_crowded_rows(connection: Connection[Any], outbox: Outbox, found: Seque
     return throttles
 
 
-def find_unclaimed(connection: Connection[Any], outbox: Outbox, ids: Iterable[str]) -> dict[str, bool]:
-    """Return the published messages that no worker has taken, each with whether it was parked behind a limit."""
+def find_unclaimed(connection: Connection[Any], outbox: Outbox, ids: Iterable[str]) -> dict[str, str | None]:
+    """Return the published messages that no worker has taken, each with the name of its throttle if it is parked."""
     # The status is not in the WHERE clause, or the planner might scan a partial index instead of the primary key.
     rows = connection.execute(
-        f"""SELECT id::text, is_parked FROM (
+        f"""SELECT id::text, throttle FROM (
                 SELECT m.id, {_PUBLISHED} AND m.due_at <= now() AS is_waiting,
-                    m.hold_id = ANY (ARRAY(SELECT h.id FROM {outbox.holds} h WHERE {IS_THROTTLE}))
-                        IS TRUE AS is_parked
+                    CASE WHEN m.hold_id IS NOT NULL
+                        THEN (SELECT h.value FROM {outbox.holds} h WHERE h.id = m.hold_id AND ({IS_THROTTLE}) IS TRUE)
+                        END AS throttle
                 FROM {outbox.table} m WHERE m.id = ANY (%s::uuid[]) OFFSET 0) m
-            WHERE is_waiting OR is_parked""",
+            WHERE is_waiting OR throttle IS NOT NULL""",
         [format_uuid_array(ids)],
     )
     return dict(rows.fetchall())

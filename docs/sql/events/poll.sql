@@ -14,8 +14,10 @@ WITH
   -- Do not wait for the disk. At worst, a database crash causes an id to be published twice. The number of messages
   -- that the poll may take at each priority, most urgent first.
   room AS (SELECT set_config('synchronous_commit', 'off', true), r.* FROM jsonb_to_recordset(%(room)s) r (priority smallint, places int, backlog_places int)),
-  -- The index ranges (q) to read, from outbox/poll_plan.py. A lane is one template or destination.
-  ranges AS MATERIALIZED (SELECT * FROM jsonb_to_recordset(%(ranges)s) q (position int, hold_id bigint, priority smallint, lane text, share int, max_age float8)),
+  -- The index ranges (q) to read, from outbox/poll_plan.py. A lane is a template or destination of one account.
+  ranges AS MATERIALIZED (
+    SELECT * FROM jsonb_to_recordset(%(ranges)s) q (position int, hold_id bigint, priority smallint, lane text, lane_account text, share int, max_age float8)
+  ),
   -- Nothing sorts the candidates. They arrive in the order of the ranges, so each LIMIT also stops the locking.
   selected AS MATERIALIZED (
     SELECT
@@ -25,6 +27,7 @@ WITH
       m.trace_context,
       m.destination AS route,
       m.hold_id,
+      m.account,
       -- A plain INSERT may use -infinity, which cannot be subtracted before PostgreSQL 17.
       extract(epoch FROM now() - least(greatest(m.due_at, '0001-01-01T00:00:00Z'), now()))::float8 AS age,
       CASE
@@ -570,6 +573,8 @@ WITH
                     m.ordering_seq,
                     m.type,
                     m.destination,
+                    -- This is m.account, or NULL before its migration. See outbox/accounts.py.
+                    (SELECT account FROM coalesce(NULL::text) AS account (missing)) AS account,
                     m.event_id,
                     m.has_related_entities
                   FROM outbox_event_deliveries m
@@ -602,6 +607,8 @@ WITH
                     m.ordering_seq,
                     m.type,
                     m.destination,
+                    -- This is m.account, or NULL before its migration. See outbox/accounts.py.
+                    (SELECT account FROM coalesce(NULL::text) AS account (missing)) AS account,
                     m.event_id,
                     m.has_related_entities
                   FROM outbox_event_deliveries m
@@ -614,6 +621,7 @@ WITH
                     AND coalesce(m.hold_id, 0::bigint) = coalesce(q.hold_id, 0)
                     AND m.priority = q.priority
                     AND m.destination = q.lane
+                    AND coalesce(m.account, '') = q.lane_account
                     AND m.due_at BETWEEN coalesce(now() - make_interval(secs => q.max_age), '-infinity') AND now()
                   ORDER BY m.due_at
                   LIMIT q.share
@@ -658,6 +666,8 @@ WITH
                   m.ordering_seq,
                   m.type,
                   m.destination,
+                  -- This is m.account, or NULL before its migration. See outbox/accounts.py.
+                  (SELECT account FROM coalesce(NULL::text) AS account (missing)) AS account,
                   m.event_id,
                   m.has_related_entities
                 FROM outbox_event_deliveries m
@@ -693,6 +703,8 @@ WITH
                   m.ordering_seq,
                   m.type,
                   m.destination,
+                  -- This is m.account, or NULL before its migration. See outbox/accounts.py.
+                  (SELECT account FROM coalesce(NULL::text) AS account (missing)) AS account,
                   m.event_id,
                   m.has_related_entities
                 FROM outbox_event_deliveries m
@@ -705,6 +717,7 @@ WITH
                   AND coalesce(m.hold_id, 0::bigint) = coalesce(q.hold_id, 0)
                   AND m.priority = q.priority
                   AND m.destination = q.lane
+                  AND coalesce(m.account, '') = q.lane_account
                   AND m.due_at BETWEEN coalesce(now() - make_interval(secs => q.max_age), '-infinity') AND now()
                 ORDER BY m.due_at
                 LIMIT q.share
@@ -721,10 +734,13 @@ WITH
       CASE
         WHEN
           l.fate = 'published'
-          -- The caller parks what exceeds a destination's allowance, so that one destination cannot fill the
-          -- broker.
-          AND row_number() OVER (PARTITION BY l.route, l.priority, l.fate ORDER BY l.age DESC)
-          > coalesce((%(routes)s::jsonb ->> (l.priority || ' ' || l.route))::int, %(other_routes)s::int)
+          AND (
+            l.turn > l.account_room
+            -- The caller parks what exceeds a destination's allowance, so that one destination cannot fill the
+            -- broker.
+            OR row_number() OVER (PARTITION BY l.route, l.priority, l.fate ORDER BY (l.turn > l.account_room) IS TRUE, l.turn, l.position, l.age DESC)
+            > coalesce((%(routes)s::jsonb ->> (l.priority || ' ' || l.route))::int, %(other_routes)s::int)
+          )
         THEN 'crowded'
         ELSE l.fate
       END AS fate,
@@ -734,8 +750,20 @@ WITH
       l.trace_context,
       l.route,
       l.hold_id,
-      l.position
-    FROM selected l
+      l.position,
+      l.account
+    FROM
+      (
+        SELECT
+          l.*,
+          row_number() OVER (PARTITION BY l.route, l.priority, l.fate, l.account ORDER BY l.age DESC) AS turn,
+          coalesce(
+            %(routes)s::jsonb ->> concat(l.priority, ' ', l.route, '/', l.account),
+            CASE WHEN l.account IS NOT NULL THEN %(routes)s::jsonb ->> concat(l.priority, ' ', l.route, '/*') END
+          -- The allowance of the event's account, or NULL if only that of its destination applies.
+          )::int AS account_room
+        FROM selected l
+      ) l
   ),
   -- The caller publishes these ids before it commits, so a failure leaves them to the next poll.
   update_0 AS (
@@ -836,5 +864,5 @@ WITH
     SET hold_id = NULL
     WHERE m.id = ANY (ARRAY(SELECT l.id FROM decided l WHERE l.fate = ANY ('{not_due,crowded}') AND l.hold_id IS NOT NULL)) AND m.status = 'PENDING'
   )
-SELECT l.fate, l.id::text, l.priority, l.age, l.trace_context, l.route, l.hold_id, l.position, now()
+SELECT l.fate, l.id::text, l.priority, l.age, l.trace_context, l.route, l.hold_id, l.position, l.account, now()
 FROM decided l;

@@ -17,12 +17,21 @@ WITH
     SELECT set_config('synchronous_commit', 'off', true), r.*
     FROM jsonb_to_recordset(%(room)s) r (priority smallint, places int, backlog_places int)
   ),
-  -- The index ranges (q) to read, from outbox/poll_plan.py. A lane is one template or destination.
+  -- The index ranges (q) to read, from outbox/poll_plan.py. A lane is a template or destination of one account.
   ranges AS MATERIALIZED (
     SELECT *
     FROM
       jsonb_to_recordset(
-        %(ranges)s) q (position int, hold_id bigint, priority smallint, lane text, share int, max_age float8)
+        %(ranges)s
+      ) q (
+        position int,
+        hold_id bigint,
+        priority smallint,
+        lane text,
+        lane_account text,
+        share int,
+        max_age float8
+      )
   ),
   -- Nothing sorts the candidates. They arrive in the order of the ranges, so each LIMIT also stops the locking.
   selected AS MATERIALIZED (
@@ -33,6 +42,7 @@ WITH
       m.trace_context,
       NULL::text AS route,
       m.hold_id,
+      m.account,
       -- A plain INSERT may use -infinity, which cannot be subtracted before PostgreSQL 17.
       extract(epoch FROM now() - least(greatest(m.due_at, '0001-01-01T00:00:00Z'), now()))::float8 AS age,
       CASE
@@ -171,7 +181,9 @@ WITH
                     m.ordering_key,
                     m.ordering_seq,
                     m.template,
-                    m.provider
+                    m.provider,
+                    -- This is m.account, or NULL before its migration. See outbox/accounts.py.
+                    (SELECT account FROM coalesce(NULL::text) AS account (missing)) AS account
                   FROM email_messages m
                   WHERE
                     -- Read all lanes together, oldest first. max_age skips the part of the index that earlier polls
@@ -202,7 +214,9 @@ WITH
                     m.ordering_key,
                     m.ordering_seq,
                     m.template,
-                    m.provider
+                    m.provider,
+                    -- This is m.account, or NULL before its migration. See outbox/accounts.py.
+                    (SELECT account FROM coalesce(NULL::text) AS account (missing)) AS account
                   FROM email_messages m
                   WHERE
                     -- Read one lane. Only the lane index can answer the conditions in this form.
@@ -213,6 +227,7 @@ WITH
                     AND coalesce(m.hold_id, 0::bigint) = coalesce(q.hold_id, 0)
                     AND m.priority = q.priority
                     AND m.template = q.lane
+                    AND coalesce(m.account, '') = q.lane_account
                     AND m.due_at BETWEEN coalesce(
                       now() - make_interval(secs => q.max_age), '-infinity'
                     ) AND now()
@@ -258,7 +273,9 @@ WITH
                   m.ordering_key,
                   m.ordering_seq,
                   m.template,
-                  m.provider
+                  m.provider,
+                  -- This is m.account, or NULL before its migration. See outbox/accounts.py.
+                  (SELECT account FROM coalesce(NULL::text) AS account (missing)) AS account
                 FROM email_messages m
                 WHERE
                   -- Read all lanes together, oldest first. max_age skips the part of the index that earlier polls
@@ -291,7 +308,9 @@ WITH
                   m.ordering_key,
                   m.ordering_seq,
                   m.template,
-                  m.provider
+                  m.provider,
+                  -- This is m.account, or NULL before its migration. See outbox/accounts.py.
+                  (SELECT account FROM coalesce(NULL::text) AS account (missing)) AS account
                 FROM email_messages m
                 WHERE
                   -- Read one lane. Only the lane index can answer the conditions in this form.
@@ -302,6 +321,7 @@ WITH
                   AND coalesce(m.hold_id, 0::bigint) = coalesce(q.hold_id, 0)
                   AND m.priority = q.priority
                   AND m.template = q.lane
+                  AND coalesce(m.account, '') = q.lane_account
                   AND m.due_at
                   BETWEEN coalesce(now() - make_interval(secs => q.max_age), '-infinity') AND now(
                   )
@@ -316,7 +336,7 @@ WITH
     LIMIT %(limit)s
   ),
   decided AS MATERIALIZED (
-    SELECT l.fate AS fate, l.id, l.priority, l.age, l.trace_context, l.route, l.hold_id, l.position
+    SELECT l.fate AS fate, l.id, l.priority, l.age, l.trace_context, l.route, l.hold_id, l.position, l.account
     FROM selected l
   ),
   -- The caller publishes these ids before it commits, so a failure leaves them to the next poll.
@@ -426,5 +446,5 @@ WITH
       )
       AND m.status = 'PENDING'
   )
-SELECT l.fate, l.id::text, l.priority, l.age, l.trace_context, l.route, l.hold_id, l.position, now()
+SELECT l.fate, l.id::text, l.priority, l.age, l.trace_context, l.route, l.hold_id, l.position, l.account, now()
 FROM decided l;

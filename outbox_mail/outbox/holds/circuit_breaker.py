@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from typing import Any, Final
 
 from psycopg import Connection
 
 from outbox_mail.constants import Priority
 from outbox_mail.outbox import audit_log
+from outbox_mail.outbox.accounts import IS_ACCOUNT_PROVIDER_HOLD
 from outbox_mail.outbox.claim_conditions import build_first_unfinished_sql, build_waits_for_related_sql
 from outbox_mail.outbox.holds.conditions import IS_REPORTED, ON_HOLD_CONFLICT, build_hold_is_active_sql
 from outbox_mail.outbox.holds.kinds import IS_BREAKER, STOPS_MESSAGES, HoldKind
@@ -118,26 +120,42 @@ def reroute_waiting_messages(connection: Connection[Any], outbox: Outbox, *, inc
 
     The active holds on providers get a new id. The waiting messages still reference the old id, so the relay
     treats their hold as ended. Pass ``include_paused=False`` if only a circuit breaker has closed: a message waits
-    under a pause only if all of its providers are paused.
+    under a pause only if all of its providers are paused. An account's own provider has no failover.
     """
     kind = STOPS_MESSAGES if include_paused else IS_BREAKER
     connection.execute(
         f"""UPDATE {outbox.holds} h SET id = DEFAULT
-            WHERE h.scope = 'provider' AND {kind} AND {build_hold_is_active_sql("h")}"""
+            WHERE h.scope = 'provider' AND {kind} AND {build_hold_is_active_sql("h")}
+                AND NOT {IS_ACCOUNT_PROVIDER_HOLD}"""
     )
 
 
-def release_due_probes(connection: Connection[Any], outbox: Outbox) -> int:
+def list_providers_to_probe(connection: Connection[Any], outbox: Outbox) -> list[str]:
+    """Return the providers whose open circuit breakers may need a probe, with the shared providers first."""
+    # A breaker without waiting messages needs one visit, which forgets its last probe so that any message may test it.
+    rows = connection.execute(
+        f"""SELECT h.value FROM {outbox.holds} h
+            WHERE {IS_BREAKER} AND h.until IS NULL AND least(h.probe_at, h.early_probe_at) <= now()
+                AND (h.probe_id IS NOT NULL OR (
+                    SELECT true FROM {outbox.table} m WHERE m.hold_id = h.id
+                    ORDER BY m.priority DESC, m.due_at DESC LIMIT 1))
+                AND (h.early_probe_at <= now() OR (
+                    SELECT m.status = '{Status.SENDING}' FROM {outbox.table} m WHERE m.id = h.probe_id) IS NOT TRUE)
+            ORDER BY {IS_ACCOUNT_PROVIDER_HOLD}, h.probe_at"""
+    )
+    return [provider for (provider,) in rows]
+
+
+def release_due_probes(connection: Connection[Any], outbox: Outbox, providers: Sequence[str] | None = None) -> int:
     """Release one waiting message per open circuit breaker, to test whether the provider has recovered.
 
-    Circuit breakers that are not yet due for a test are skipped. Returns the number of released messages.
+    Circuit breakers that are not yet due for a test are skipped, and so are those not in ``providers``, if it is given.
+    Returns the number of released messages.
     """
     released = 0
-    due_providers = connection.execute(
-        f"""SELECT h.value FROM {outbox.holds} h
-            WHERE {IS_BREAKER} AND h.until IS NULL AND least(h.probe_at, h.early_probe_at) <= now()"""
-    ).fetchall()
-    for (provider,) in due_providers:
+    if providers is None:
+        providers = list_providers_to_probe(connection, outbox)
+    for provider in providers:
         # Relays take turns, because one would mistake the other's row locks for a cancellation.
         with connection.transaction():
             circuit = lock_circuit(connection, outbox, provider)

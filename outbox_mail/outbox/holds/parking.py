@@ -15,14 +15,15 @@ from uuid import UUID
 from psycopg import Connection
 
 from outbox_mail.constants import ORDERING_HOLD_ID, Priority
+from outbox_mail.outbox.accounts import IS_ACCOUNT_HOLD
 from outbox_mail.outbox.claim_conditions import (
     build_first_unfinished_sql,
     build_is_first_of_key_sql,
     build_match_ids_sql,
     build_waits_for_related_sql,
 )
-from outbox_mail.outbox.holds.conditions import ON_HOLD_CONFLICT, build_active_hold_ids_sql
-from outbox_mail.outbox.holds.kinds import IS_THROTTLE, HoldKind
+from outbox_mail.outbox.holds.conditions import ON_HOLD_CONFLICT, build_active_hold_ids_sql, build_hold_is_active_sql
+from outbox_mail.outbox.holds.kinds import IS_THROTTLE, STOPS_MESSAGES, HoldKind
 from outbox_mail.outbox.records import Outbox, format_uuid_array
 from outbox_mail.outbox.status import Status
 
@@ -89,9 +90,26 @@ def find_backlogs(connection: Connection[Any], outbox: Outbox) -> dict[int, str 
     return {id_: lane for id_, lane, _, _ in connection.execute(build_backlogs_sql(outbox)).fetchall()}
 
 
-def list_active_holds(connection: Connection[Any], outbox: Outbox) -> set[int]:
-    """Return the ids of the pauses, maintenance windows and circuit breakers that are in effect."""
-    return {id_ for (id_,) in connection.execute(f"SELECT unnest({build_active_hold_ids_sql(outbox)})")}
+def find_account_backlogs(
+    connection: Connection[Any], outbox: Outbox, hold_ids: Collection[int]
+) -> list[tuple[int, Priority]]:
+    """Return those of the holds that concern one account, with each priority at which they have parked messages."""
+    rows = connection.execute(
+        f"""SELECT h.id, p.priority
+            FROM (SELECT h.id FROM {outbox.holds} h WHERE h.id = ANY (%s::bigint[]) AND {IS_ACCOUNT_HOLD} OFFSET 0) h
+            CROSS JOIN unnest(%s::smallint[]) p (priority) CROSS JOIN LATERAL (
+                SELECT FROM {outbox.table} m WHERE m.hold_id = h.id AND m.priority = p.priority
+                ORDER BY m.due_at DESC LIMIT 1) m""",
+        [list(hold_ids), [each.value for each in Priority]],
+    )
+    return [(id_, Priority(priority)) for id_, priority in rows]
+
+
+def list_shared_holds(connection: Connection[Any], outbox: Outbox) -> set[int]:
+    """Return the ids of the pauses, maintenance windows and circuit breakers in effect, except those of an account."""
+    query = f"""SELECT h.id FROM {outbox.holds} h
+        WHERE {STOPS_MESSAGES} AND {build_hold_is_active_sql("h")} AND NOT {IS_ACCOUNT_HOLD}"""
+    return {id_ for (id_,) in connection.execute(query)}
 
 
 def has_urgent_messages(connection: Connection[Any], outbox: Outbox, hold_id: int) -> bool:

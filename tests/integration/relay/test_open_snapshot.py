@@ -86,7 +86,7 @@ def test_lanes_are_found_and_read_without_their_dead_rows(session: Connection, r
         [(after,)] = session.execute(_COUNT_BUFFERS).fetchall()
     batch, buffers = poll(session, lanes=lanes, max_ages={NORMAL._replace(lane="T"): 30.0})
 
-    assert lanes == {NORMAL: ["T"]}
+    assert lanes == {NORMAL: {"": ["T"]}}
     assert after - before < 5
     assert [row.id for row in batch.rows] == [str(id_)]
     assert buffers < 20

@@ -42,7 +42,7 @@ def test_relay_admits_backlogs_with_its_role(connection: psycopg.Connection[Any]
 
         assert len(ids) == (1 if outbox is EVENTS else 2)
         assert len(batch.throttles) == (1 if outbox is EVENTS else 0)
-        assert find_unclaimed(relay, outbox, ids) == dict.fromkeys(ids, False)
+        assert find_unclaimed(relay, outbox, ids) == dict.fromkeys(ids)
 
 
 @pytest.mark.parametrize("mode", ["archive", "delete"])

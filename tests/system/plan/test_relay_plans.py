@@ -19,7 +19,7 @@ from outbox_mail.outbox import lane_queries, relay_queries, relay_survey
 from outbox_mail.outbox.db.connections import SessionFactory
 from outbox_mail.outbox.deliver.batch_filler import renew_waiting_messages
 from outbox_mail.outbox.holds import parking
-from outbox_mail.outbox.poll_plan import IndexRange, PollPlan
+from outbox_mail.outbox.poll_plan import IndexRange, Lanes, PollPlan
 from outbox_mail.settings import load_settings
 from relay.broker import EMPTY
 from relay.database import build_session_factory
@@ -82,14 +82,14 @@ def rows_read(plan: list[dict[str, Any]], index: str) -> float:
     return read
 
 
-def take(lanes: dict[IndexRange, list[str]], priorities: Any = Priority) -> dict[str, Any]:
+def take(lanes: Lanes, priorities: Any = Priority) -> dict[str, Any]:
     plan = PollPlan(dict.fromkeys(priorities, 20), 20, [], lanes)
     return relay_queries._build_capacity_parameters(plan, relay_queries.Allowances(), {}) | {"only_provider": None}
 
 
 def test_turn_reads_only_the_rows_of_its_lanes(session: Connection) -> None:
     insert_emails(session, 3, template="RECEIPT")
-    lanes = {IndexRange(None, Priority.NORMAL): ["RECEIPT", "DRAINED"]}
+    lanes = {IndexRange(None, Priority.NORMAL): {"": ["RECEIPT", "DRAINED"]}}
 
     plan = explain(
         session, relay_queries._build_take_due_rows_sql(MAIL, with_lanes=True), take(lanes, [Priority.NORMAL])
