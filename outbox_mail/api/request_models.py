@@ -64,6 +64,7 @@ Timestamp = Annotated[
     datetime, PlainValidator(_parse_timestamp), WithJsonSchema({"type": "string", "format": "date-time"})
 ]
 Entity = Annotated[list[str | int], Field(min_length=2, max_length=2)]
+Account = str | int
 Priority = Annotated[
     int,
     Field(ge=1, le=3),
@@ -162,6 +163,7 @@ class Message(_StrictModel):
         None, description="Labels for searching and filtering."
     )
     entity: Entity | None = Field(None, description='The related business entity, as type and id: `["order", 42]`.')
+    account: Account | None = Field(None, description="The tenant of your application, such as `acme` or `42`.")
     idempotency_key: Key | None = Field(None, description="An alternative to the `Idempotency-Key` header.")
 
 
@@ -203,6 +205,7 @@ class Event(_StrictModel):
     priority: Priority | None = Field(
         None, description="The delivery priority: `high` (1), `normal` (2) or `bulk` (3)."
     )
+    account: Account | None = Field(None, description="The tenant of your application, such as `acme` or `42`.")
     idempotency_key: Key | None = Field(None, description="An alternative to the `Idempotency-Key` header.")
 
 

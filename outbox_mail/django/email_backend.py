@@ -64,6 +64,7 @@ class EmailBackend(BaseEmailBackend):
         essential: bool | None = None,
         entity: tuple[str, str | int | UUID] | None = None,
         tags: Collection[str] | None = None,
+        account: str | int | UUID | None = None,
         **kwargs: Any,
     ) -> None:
         """Configure the backend. Sending is refused if ``host`` is another server. Other ``kwargs`` are ignored."""
@@ -75,7 +76,7 @@ class EmailBackend(BaseEmailBackend):
         self.using = using or get_outbox_alias()
         self.attachment_store = attachment_store or getattr(settings, "OUTBOX_MAIL_ATTACHMENT_STORE", None) or None
         self.priority, self.sensitive, self.essential, self.entity = priority, sensitive, essential, entity
-        self.tags = tags
+        self.tags, self.account = tags, account
 
     def open(self) -> None:
         """Open nothing, but raise ``InvalidRequestError`` if the caller expects a connection to a particular server."""
@@ -136,7 +137,8 @@ class EmailBackend(BaseEmailBackend):
             raise InvalidRequestError(
                 "host",
                 "the outbox backend cannot send through a server other than the project's, because workers choose it",
-                "Remove the argument. To use another server, such as a tenant's, define a named provider and route to "
+                "Remove the argument. For a tenant's server, pass account and set OUTBOX_MAIL_ACCOUNT_PROVIDER. "
+                "For another server, define a named provider and route to "
                 "it by tag or sender domain (docs/how-to/use-several-providers.md)",
             )
 

@@ -20,6 +20,7 @@ class EmailOptions(TypedDict, total=False):
     sensitive: bool | None
     essential: bool | None
     entity: tuple[str, str | int | UUID] | None
+    account: str | int | UUID | None
     priority: Priority | str | None
     tags: Collection[str] | None
 
@@ -61,6 +62,7 @@ def _email_options_signature(  # type: ignore[empty-body]
     sensitive: bool | None = None,
     essential: bool | None = None,
     entity: tuple[str, str | int | UUID] | None = None,
+    account: str | int | UUID | None = None,
     priority: Priority | str | None = None,
     tags: Collection[str] | None = None,
 ) -> OptionsBlock: ...
@@ -76,6 +78,7 @@ def email_options(**options: Unpack[EmailOptions]) -> OptionsBlock:
         sensitive: As in ``enqueue_message()``. Django email is sensitive by default.
         essential: As in ``enqueue()``.
         entity: As in ``enqueue()``.
+        account: As in ``enqueue()``.
         priority: As in ``enqueue()``.
         tags: Labels to add to the email's other tags.
     """

@@ -32,6 +32,7 @@ def _emit_signature(  # type: ignore[empty-body]
     occurred_at: datetime | None = None,
     idempotency_key: str | None = None,
     priority: Priority | str = Priority.NORMAL,
+    account: str | int | UUID | None = None,
 ) -> UUID: ...
 
 
@@ -70,10 +71,12 @@ def emit(handle: Any, type: str, data: Data, *, entity: Entity, **details: Unpac
             different entities or in autocommit mode, one of them may fail with a unique violation.
         priority: Determines the delivery order when a destination has a backlog. The events of one entity stay in
             order.
+        account: The tenant that the event belongs to, as in ``enqueue()``. All accounts share entities, so include the
+            account in an entity id that is not unique.
 
     Raises:
         InvalidRequestError: An argument is unknown or invalid. Nothing is written.
-        IdempotencyKeyError: The key's first event has a different type or entity.
+        IdempotencyKeyError: The key's first event has a different type, entity or account.
     """
     row = build_event_row({"type": type, "data": data, "entity": entity, **details})
     return run_statements(handle, _prepare_statements(handle, [row]))[0]
@@ -93,6 +96,7 @@ async def _aemit_signature(  # type: ignore[empty-body]
     occurred_at: datetime | None = None,
     idempotency_key: str | None = None,
     priority: Priority | str = Priority.NORMAL,
+    account: str | int | UUID | None = None,
 ) -> UUID: ...
 
 

@@ -23,3 +23,8 @@ RECENT_COLUMN_DEFAULTS_SQL: Final = """(
     SELECT NULL::text[] AS required_entities, NULL::text[] AS replaced_types, NULL::text[] AS retried_types,
         NULL::boolean AS is_replacing)"""
 """A subquery with one row, which supplies NULL for each column that the database does not have yet."""
+
+
+def resolve_account_column(sql: str, *, is_needed: bool) -> str:
+    """Keep or remove each ``[, account]`` in a statement, because an INSERT cannot name a column that is missing."""
+    return sql.replace("[, account]", ", account" if is_needed else "")

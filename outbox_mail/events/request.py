@@ -56,6 +56,7 @@ class EmitOptions(TypedDict, total=False):
     requires: Collection[Entity] | None
     replaces: Collection[str] | None
     retries: Collection[str] | None
+    account: str | int | UUID | None
 
 
 class EventRequest(EmitOptions):
@@ -76,7 +77,9 @@ def build_event_row(request: Mapping[str, Any]) -> Row:
     argument.
     """
     given = validate_arguments(request, _ARGUMENTS, ("type", "data", "entity"))
-    row = build_option_columns({name: given[name] for name in ("idempotency_key", "priority") if name in given})
+    row = build_option_columns(
+        {name: given[name] for name in ("idempotency_key", "priority", "account") if name in given}
+    )
     row["type"] = validate_type_name(request["type"])
     row["version"] = encode_version("version", given["version"]) if "version" in given else "1"
     row["entity_type"], row["entity_id"] = _validate_event_entity("entity", request["entity"])

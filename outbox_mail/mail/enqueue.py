@@ -85,6 +85,7 @@ def _enqueue_signature(  # type: ignore[empty-body]
     essential: bool = False,
     tags: Iterable[str] = (),
     entity: tuple[str, str | int | UUID] | None = None,
+    account: str | int | UUID | None = None,
     manifests: ManifestSource | None = None,
 ) -> UUID: ...
 
@@ -134,13 +135,16 @@ def enqueue(handle: Any, *, manifests: ManifestSource | None = None, **message: 
         essential: Whether to send the email even to an address that is suppressed after a complaint.
         tags: Labels by which an operator can find, pause or cancel the email.
         entity: The related business entity, such as ``("order", 42)``, by which to find or cancel the email.
+        account: The tenant of your application that the email belongs to, such as ``"acme"`` or ``42``. It has up to
+            100 ASCII letters, digits, dots, underscores and hyphens, and starts with a letter or digit. It is logged.
+            All accounts share idempotency keys, ordering keys and entities.
         manifests: An ``outbox_mail.manifests.Manifests``, which checks that the template exists and that the parameters
             match its declarations. Priority, expiry and schema version then default to the template's values.
             Parameters that the template marks as sensitive are encrypted if a key is configured.
 
     Raises:
         InvalidRequestError: An argument is unknown or invalid. Nothing is written.
-        IdempotencyKeyError: The key's original email has a different template or lacks one of the recipients.
+        IdempotencyKeyError: The key's original email has a different template or account, or lacks a recipient.
     """
     files = PendingFiles()
     row = _build_row(message, manifests, files)
@@ -211,6 +215,7 @@ def enqueue_message(
     essential: bool = False,
     tags: Iterable[str] = (),
     entity: tuple[str, str | int | UUID] | None = None,
+    account: str | int | UUID | None = None,
 ) -> UUID:
     """Add a finished email to the outbox within the caller's database transaction, and return the message id.
 
@@ -238,12 +243,13 @@ def enqueue_message(
         priority: As in ``enqueue()``.
         send_at: As in ``enqueue()``.
         expires_at: As in ``enqueue()``.
-        idempotency_key: As in ``enqueue()``. Only the recipients and ``sensitive`` are compared, so an email that is
-            built again with a new Date, Message-ID or MIME boundary counts as a duplicate.
+        idempotency_key: As in ``enqueue()``. Only the recipients, ``account`` and ``sensitive`` are compared, so an
+            email that is built again with a new Date, Message-ID or MIME boundary counts as a duplicate.
         ordering_key: As in ``enqueue()``.
         essential: As in ``enqueue()``.
         tags: As in ``enqueue()``.
         entity: As in ``enqueue()``.
+        account: As in ``enqueue()``.
 
     Raises:
         InvalidRequestError: There is no recipient, or the sender, the content or an option is invalid.
@@ -263,6 +269,7 @@ def enqueue_message(
         essential=essential,
         tags=tags,
         entity=entity,
+        account=account,
     )
     [id_] = write_rows(handle, EMAIL_MESSAGES, [row])
     # A different id means that the idempotency key was already used.
@@ -297,6 +304,7 @@ async def _aenqueue_signature(  # type: ignore[empty-body]
     essential: bool = False,
     tags: Iterable[str] = (),
     entity: tuple[str, str | int | UUID] | None = None,
+    account: str | int | UUID | None = None,
     manifests: ManifestSource | None = None,
 ) -> UUID: ...
 
@@ -367,6 +375,7 @@ async def aenqueue_message(
     essential: bool = False,
     tags: Iterable[str] = (),
     entity: tuple[str, str | int | UUID] | None = None,
+    account: str | int | UUID | None = None,
 ) -> UUID:
     """Enqueue a finished email and return its id. This is the async version of ``enqueue_message()``.
 
@@ -386,6 +395,7 @@ async def aenqueue_message(
         essential=essential,
         tags=tags,
         entity=entity,
+        account=account,
     )
     [id_] = await write_rows_async(handle, EMAIL_MESSAGES, [row])
     if unusable and id_ == UUID(row["id"]):

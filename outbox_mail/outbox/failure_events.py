@@ -11,6 +11,7 @@ from typing import Any, Final
 import psycopg
 from psycopg import Connection
 
+from outbox_mail.outbox.accounts import ACCOUNT_SQL
 from outbox_mail.outbox.records import FAILURE_ENTITY_TYPE, FOLLOWS_FAILURE_KEY, Outbox
 from outbox_mail.outbox.write.insert import build_notify_sql
 
@@ -56,11 +57,14 @@ def build_emission_sql(outbox: Outbox, failed: str, *, emits: bool) -> tuple[str
         return "", ""
     is_reported = f"{event.condition} AND (m.trace_context ? '{FOLLOWS_FAILURE_KEY}') IS NOT TRUE"
     # The error text is left out, because providers quote addresses and content in it.
-    columns = f""", m.priority, CASE WHEN {is_reported} THEN json_build_object({event.fields},
+    fields = f"""{event.fields},
             'entity', CASE WHEN NOT m.entity_id {_HAS_ADDRESS} AND NOT m.entity_type {_HAS_ADDRESS}
                 THEN json_build_array(m.entity_type, m.entity_id) END,
             'idempotency_key', CASE WHEN NOT {event.idempotency_key} {_HAS_ADDRESS} THEN {event.idempotency_key} END,
-            'error_code', m.error_code) END AS failure_data"""
+            'error_code', m.error_code"""
+    columns = f""", m.priority, CASE WHEN {is_reported} THEN
+            CASE WHEN {ACCOUNT_SQL} IS NULL THEN json_build_object({fields})
+                ELSE json_build_object({fields}, 'account', {ACCOUNT_SQL}) END END AS failure_data"""
     # Each event is an entity of its own, so it needs no sequence counter and waits for no other event.
     ctes = f""",
         failures AS MATERIALIZED (

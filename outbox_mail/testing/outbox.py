@@ -25,6 +25,7 @@ from outbox_mail.mail.secrets.stored_parameters import decrypt_parameter_types, 
 from outbox_mail.mail.templates.names import PLAIN
 from outbox_mail.mail.templates.plain import build_plain_content
 from outbox_mail.outbox.write.json_object import encode_json_object
+from outbox_mail.outbox.write.options import validate_account
 from outbox_mail.runtime.wiring import build_attachment_stores
 from outbox_mail.testing.enqueued_messages import extract_prerendered_content, extract_prerendered_files
 from outbox_mail.testing.project_settings import open_project_templates
@@ -85,10 +86,16 @@ class RecordedMessage:
         key: str | None = self.row["idempotency_key"]
         return key
 
+    @property
+    def account(self) -> str | None:
+        """The account as a string, if one was given."""
+        return self.row.get("account")
+
     def _format_repr(self, *parts: str) -> str:
         more = (
             self.entity and f"entity {' '.join(self.entity)}",
             self.idempotency_key and f"key {self.idempotency_key}",
+            self.account and f"account {self.account}",
             self.removal,
             _OUTCOME_LABELS[self.outcome],
         )
@@ -256,6 +263,7 @@ class RecordedOutbox:
         parameters: Mapping[str, Any] | None = None,
         entity: tuple[str, object] | None = None,
         idempotency_key: str | None = None,
+        account: str | int | UUID | None = None,
     ) -> RecordedEmail:
         """Return the email that matches all given criteria. Fail the test unless exactly one email matches.
 
@@ -269,6 +277,7 @@ class RecordedOutbox:
             "parameters": _round_trip_json("parameters", parameters),
             "entity": entity and _normalize_entity(entity),
             "idempotency_key": idempotency_key,
+            "account": None if account is None else validate_account(account),
         }
         return _find_single_match("email", self._list_all_emails(), criteria, self._list_duplicate_keys(MAILS))
 
@@ -279,6 +288,7 @@ class RecordedOutbox:
         data: Mapping[str, Any] | None = None,
         entity: tuple[str, object] | None = None,
         idempotency_key: str | None = None,
+        account: str | int | UUID | None = None,
     ) -> RecordedEvent:
         """Return the event that matches all given criteria. Fail the test unless exactly one event matches.
 
@@ -289,6 +299,7 @@ class RecordedOutbox:
             "data": _round_trip_json("data", data),
             "entity": entity and _normalize_entity(entity),
             "idempotency_key": idempotency_key,
+            "account": None if account is None else validate_account(account),
         }
         return _find_single_match("event", self._list_all_events(), criteria, self._list_duplicate_keys(EVENTS))
 

@@ -69,7 +69,7 @@ class SqliteOutbox:
                     entity = row["entity_type"], row["entity_id"]
                     decoded["seq"] = sequences[entity] = sequences[entity] + 1
             elif table.identity:
-                earlier = json.dumps([first[name] for name in table.identity.columns])
+                earlier = json.dumps([first[name] for name in (*table.identity.columns, "account")])
                 require_same_request(table, rows, index, None if ids[-1] in new else ids[-1], earlier, conflicts)
                 if conflicts and index in conflicts:
                     continue

@@ -18,6 +18,7 @@ from outbox_mail.events.ordering.replacement_plan import Delivery, Line
 from outbox_mail.events.outbox import EVENTS, REPLAY_TAG
 from outbox_mail.events.recent_columns import RECENT_COLUMN_DEFAULTS_SQL
 from outbox_mail.events.related_entities import HAS_OWN_ENTITY_SQL, IS_WAITING_SQL
+from outbox_mail.outbox.accounts import ACCOUNT_SQL
 from outbox_mail.outbox.claim_conditions import build_is_unfinished_sql
 from outbox_mail.outbox.records import format_uuid_array
 from outbox_mail.outbox.status import Status
@@ -86,7 +87,7 @@ _READ: Final = f"""
         m.priority, m.status, m.error_code, m.at_most_once, {_IS_UNFINISHED} AS is_unfinished, own.*,
         m.is_replacing IS TRUE AS is_replacing, m.has_related_entities IS TRUE AS has_related_entities,
         m.expires_at IS NOT NULL OR '{REPLAY_TAG}' = ANY (m.tags) OR m.error_code IS NOT DISTINCT FROM 'cancelled'
-            AS has_rejoined_line
+            AS has_rejoined_line, {ACCOUNT_SQL} AS account
     FROM {EVENTS.table} m CROSS JOIN LATERAL ({_OPTIONS}) own
     WHERE m.id = ANY (%s::uuid[]) ORDER BY m.ordering_seq, own.seq"""
 

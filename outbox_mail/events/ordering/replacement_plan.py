@@ -46,6 +46,7 @@ class Delivery:
     has_related_entities: bool
     has_rejoined_line: bool
     """Whether the delivery was out of the line for a time, so that later events may have been sent before it."""
+    account: str | None = None
     predecessor: UUID | None = None
     """The delivery whose stored due time this one takes."""
 
@@ -70,8 +71,9 @@ class Delivery:
 
     def applies_to(self, other: Delivery, types: Collection[str]) -> bool:
         """Return whether ``other`` is an earlier, replaceable event of this entity, and has one of the types."""
-        # Entities with very long names can share an ordering key.
+        # Entities with very long names can share an ordering key, and so can those of two accounts.
         is_same_entity = (other.entity_type, other.entity_id) == (self.entity_type, self.entity_id)
+        is_same_entity = is_same_entity and other.account == self.account
         return other.type in types and other.seq < self.seq and is_same_entity and other.is_replaceable
 
     def can_retry(self, other: Delivery, types: Collection[str]) -> bool:

@@ -64,6 +64,7 @@ class StoredFeedback(NamedTuple):
     """Whether this is the first bounce or complaint of its kind for the email and recipient."""
     suppressed: bool
     """Whether the notification added its recipient to the suppression list, or changed the reason."""
+    account: str | None = None
 
 
 def store_feedback(
@@ -97,7 +98,8 @@ def store_feedback(
             reports = {(each.recipient, each.kind.value, id_) for id_ in _list_email_ids(each, emails)}
             is_first = each.kind in _REPORTED_KINDS and reported.isdisjoint(reports)
             reported |= reports
-            stored.append(StoredFeedback(each, email.entity if email else None, is_first, suppressed=False))
+            entity, account = (email.entity, email.account) if email else (None, None)
+            stored.append(StoredFeedback(each, entity, is_first, suppressed=False, account=account))
         return _suppress_recipients(connection, provider, stored) if suppress else stored
 
 

@@ -68,13 +68,16 @@ _DELETE_BACKFILL: Final = f"""
                 WHEN bool_and(retired_at IS NOT NULL) THEN max(retired_at) ELSE 'infinity' END
             FROM outbox_event_routes WHERE destination = %(old)s)"""
 
+# The name of a provider may end in an account, as in erp/acme.
 _NEW_NAME: Final = f"""destination = %(new)s,
-    provider = CASE WHEN m.provider = %(old)s THEN %(new)s ELSE m.provider END,
+    provider = CASE WHEN split_part(m.provider, '/', 1) = %(old)s
+        THEN %(new)s || substr(m.provider, length(%(old)s) + 1) ELSE m.provider END,
     ordering_key = coalesce({build_ordering_key_sql("%(new)s::text", "m")}, m.ordering_key)"""
 
 _MOVE_UNSENT: Final = f"""
-    UPDATE {EVENTS.table} m SET {_NEW_NAME}, failure_history = CASE WHEN m.failure_history ? %(old)s
-        THEN jsonb_build_object(%(new)s::text, m.failure_history -> %(old)s::text) END
+    UPDATE {EVENTS.table} m SET {_NEW_NAME}, failure_history = CASE WHEN jsonb_typeof(m.failure_history) = 'object'
+        THEN (SELECT jsonb_object_agg(%(new)s || substr(f.key, length(%(old)s) + 1), f.value)
+            FROM jsonb_each(m.failure_history) f WHERE split_part(f.key, '/', 1) = %(old)s) END
     WHERE m.destination = %(old)s AND {_IS_UNSENT}"""
 
 # Relays are still routing, so new copies may have appeared since the previous statement.
@@ -89,7 +92,7 @@ _MOVE_REMOTE_IDS: Final = (
     "UPDATE outbox_event_remote_ids SET destination = %(new)s WHERE destination = %(old)s",
 )
 
-_IS_OLD_HOLD: Final = """(o.scope = 'provider' AND o.value = %(old)s
+_IS_OLD_HOLD: Final = """(o.scope = 'provider' AND split_part(o.value, '/', 1) = %(old)s
     OR o.scope = 'ordering_key' AND starts_with(o.value, %(old)s || ':'))"""
 _NEW_HOLD_VALUE: Final = "left(%(new)s || substr(o.value, length(%(old)s) + 1), 255)"
 

@@ -67,6 +67,7 @@ def _build_event(provider: str, stored: StoredFeedback) -> EventRequest:
             "recipient": feedback.recipient or None,
             "kind": feedback.kind.value,
             "code": feedback.code,
+            **({"account": stored.account} if stored.account else {}),
         },
     }
     if stored.entity:

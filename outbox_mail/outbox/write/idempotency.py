@@ -9,6 +9,7 @@ from typing import Any, Final
 from uuid import UUID
 
 from outbox_mail.errors import IdempotencyKeyError
+from outbox_mail.outbox.accounts import ACCOUNT_SQL
 from outbox_mail.outbox.write.table_spec import RequestIdentity, Row, TableSpec
 
 HAS_NONE: Final = re.compile("None(?![a-z])")
@@ -21,12 +22,13 @@ Conflicts = dict[int, IdempotencyKeyError]
 def build_request_identity_sql(table: TableSpec, row: str) -> str:
     """Return a SQL expression for the columns that are compared when two requests have the same idempotency key.
 
-    ``row`` is the table alias. The expression yields a JSON array as text, or NULL if the table defines no such
-    columns.
+    ``row`` is the alias of the query's only table. The expression yields a JSON array as text, which ends with the
+    account, or NULL if the table defines no such columns.
     """
     if table.identity is None:
         return "NULL"
-    return f"""json_build_array({", ".join([f'{row}."{column}"' for column in table.identity.columns])})::text"""
+    columns = ", ".join(f'{row}."{column}"' for column in table.identity.columns)
+    return f"json_build_array({columns}, {ACCOUNT_SQL})::text"
 
 
 def require_distinct_keys(table: TableSpec, rows: Sequence[Row]) -> None:
@@ -47,7 +49,7 @@ def encode_request_identity(table: TableSpec, row: Row) -> str | None:
     """Return what ``build_request_identity_sql()`` would yield for the row."""
     if table.identity is None:
         return None
-    return json.dumps(_extract_compared_values(table, table.identity, row))
+    return json.dumps([*_extract_compared_values(table, table.identity, row), row.get("account")])
 
 
 def require_same_request(
@@ -65,9 +67,10 @@ def require_same_request(
     identity = table.identity
     if identity is None or earlier_json is None:
         return
-    earlier = json.loads(earlier_json)
+    *earlier, earlier_account = json.loads(earlier_json)
+    is_same_account = earlier_account == rows[index].get("account")
     requested = _extract_compared_values(table, identity, rows[index])
-    difference = identity.difference(earlier, requested)
+    difference = identity.difference(earlier, requested) if is_same_account else "account"
     if difference is None:
         return
     field = "idempotency_key"
@@ -80,6 +83,8 @@ def require_same_request(
     )
     if HAS_NONE.search(rows[index]["idempotency_key"]):
         advice = "The key contains 'None': flush the session first, so that the database assigns the id"
+    elif not is_same_account:
+        advice = "All accounts share idempotency keys, so include the account in the key"
     else:
         advice = (
             "If this repeats that request with changed data, such as a new address, catch this error and skip it. "

@@ -14,6 +14,7 @@ from functools import lru_cache
 from typing import Final
 
 from outbox_mail.constants import NOTIFY_CHANNEL, ORDERING_SEQUENCE
+from outbox_mail.outbox.accounts import ACCOUNT_SQL
 from outbox_mail.outbox.db.locks import AdvisoryLock
 from outbox_mail.outbox.write.idempotency import build_request_identity_sql
 from outbox_mail.outbox.write.table_spec import Row, TableSpec
@@ -80,7 +81,7 @@ def build_insert_sql(
     result = f"SELECT {notify}"
     if keyed:
         if lookup:
-            unless = _build_no_reused_key_sql(table)
+            unless = _build_no_reused_key_sql(table, has_accounts="account" in types)
         conflict = (
             "ON CONFLICT (idempotency_key) WHERE idempotency_key IS NOT NULL DO NOTHING RETURNING id, idempotency_key"
         )
@@ -106,11 +107,12 @@ def _build_value_sql(table: TableSpec, row: str, column: str) -> str:
     return value
 
 
-def _build_no_reused_key_sql(table: TableSpec) -> str:
+def _build_no_reused_key_sql(table: TableSpec, *, has_accounts: bool) -> str:
     """Return a WHERE clause that rejects all rows if one of their keys belongs to a different request."""
     if table.identity is None or not table.identity.columns:
         return ""
     differences = [f'e."{column}" <> {_build_value_sql(table, "a", column)}' for column in table.identity.columns]
+    differences.append("e.account IS DISTINCT FROM a.account" if has_accounts else f"{ACCOUNT_SQL} IS NOT NULL")
     return f"""WHERE NOT EXISTS (SELECT FROM requested a JOIN {table.name} e
             ON e.idempotency_key = a.idempotency_key AND e.idempotency_key IS NOT NULL
             WHERE {" OR ".join(differences)})"""

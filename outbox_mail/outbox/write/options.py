@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import inspect
+import re
 import reprlib
 import sys
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from datetime import UTC, datetime
+from enum import Enum
 from typing import Any, Final, TypedDict, TypeVar
 from uuid import UUID
 
@@ -16,6 +18,7 @@ from uuid_utils import uuid7
 
 from outbox_mail.constants import Priority
 from outbox_mail.errors import InvalidRequestError
+from outbox_mail.outbox.accounts import ACCOUNT_PATTERN, MAX_ACCOUNT_CHARS
 from outbox_mail.outbox.records import FOLLOWS_FAILURE_KEY
 from outbox_mail.outbox.write.caller_warnings import warn_caller
 from outbox_mail.outbox.write.idempotency import HAS_NONE
@@ -47,6 +50,7 @@ class DeliveryOptions(TypedDict, total=False):
     tags: Iterable[str]
     entity: tuple[str, str | int | UUID] | None
     ordering_key: str | None
+    account: str | int | UUID | None
 
 
 def with_signature(declaration: _Function) -> Callable[[Callable[..., Any]], _Function]:
@@ -126,14 +130,14 @@ def build_option_columns(request: Mapping[str, Any], reserved_tags: Collection[s
                 warn_caller(f"{key}: contains 'None'. {advice}")
     if "send_at" in request or "expires_at" in request:
         _add_send_and_expiry_times(row, request)
-    tags = []
-    if request.get("tags") is not None:
-        tags = validate_tags(request["tags"])
+    tags = [] if request.get("tags") is None else validate_tags(request["tags"])
     if tags or reserved_tags:
         row["tags"] = encode_array([*tags, *reserved_tags])
     entity = request.get("entity")
     if entity is not None:
         row["entity_type"], row["entity_id"] = validate_entity(entity, max_type_chars=100, max_id_chars=255)
+    if request.get("account") is not None:
+        row["account"] = validate_account(request["account"])
     trace_context = _get_trace_context()
     if _follows_failure.get():
         trace_context[FOLLOWS_FAILURE_KEY] = "true"
@@ -239,6 +243,25 @@ def validate_entity(value: object, max_type_chars: int, max_id_chars: int, *, fi
         raise InvalidRequestError(f"{field}[1]", "the integer id is too large", "Pass an id with at most 100 digits")
     valid_type = validate_single_line(f"{field}[0]", kind, max_type_chars)
     return valid_type, validate_single_line(f"{field}[1]", str(id_), max_id_chars)
+
+
+def validate_account(value: object) -> str:
+    """Return an account as a string. Raises ``InvalidRequestError`` if it is invalid."""
+    if isinstance(value, Enum):
+        value = value.value
+    if isinstance(value, bool) or not isinstance(value, (str, int, UUID)):
+        raise InvalidRequestError(
+            "account", f"{type(value).__name__} is not a valid id type", "Pass the tenant's id as str, int or UUID"
+        )
+    is_too_large = isinstance(value, int) and abs(value) >= _ID_BOUND
+    if is_too_large or not re.fullmatch(ACCOUNT_PATTERN, str(value)):
+        # The value is not quoted, because it may be an address.
+        raise InvalidRequestError(
+            "account",
+            f"must be 1 to {MAX_ACCOUNT_CHARS} ASCII letters, digits, '.', '_' or '-', starting with a letter or digit",
+            "Pass the tenant's id or slug, or omit the account",
+        )
+    return str(value)
 
 
 def _get_trace_context() -> dict[str, str]:
