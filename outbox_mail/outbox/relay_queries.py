@@ -21,7 +21,7 @@ from psycopg import Connection
 from psycopg.types.json import Jsonb
 
 from outbox_mail.constants import ORDERING_HOLD_ID, Priority
-from outbox_mail.outbox.accounts import ACCOUNT_SQL
+from outbox_mail.outbox.accounts import ACCOUNT_SQL, join_provider_name
 from outbox_mail.outbox.claim_conditions import (
     build_first_unfinished_sql,
     build_match_ids_sql,
@@ -91,7 +91,10 @@ class DueBatch(NamedTuple):
     at: datetime | None
     """The database time at which ``rows`` were marked as published, or None if there are none."""
     total: int
-    """The number of rows selected, including parked and expired ones, but not those that stayed in their backlog."""
+    """The number of rows selected, including parked and expired ones.
+
+    It leaves out the rows of an account that had to stay in their backlog, because polling again would not move them.
+    """
     expired: int
     throttles: Mapping[int, str] = {}
     """The id and provider of each throttle under which rows were parked."""
@@ -291,7 +294,8 @@ def take_due_rows(
             trace_context = trace if type(trace) is dict else None
             rows.append(DueRow(id_, _PRIORITIES[priority], age, trace_context, route, hold_id, range_.lane, account))
         elif fate == "crowded" and hold_id in throttles:
-            stayed[range_] += 1
+            if account or (join_provider_name(route, None), priority) in allowances.routes:
+                stayed[range_] += 1
     progress = plan.measure_progress(ages)
     # This makes the relay look up the lanes of the range, so that it can pass over the accounts that have no room.
     for range_ in stayed:

@@ -17,7 +17,11 @@ from outbox_mail.events.outbox import EVENTS
 from outbox_mail.outbox import transitions
 from outbox_mail.outbox.deliver.circuit_breakers import CircuitBreakers
 from outbox_mail.outbox.deliver.classify import classify_error
-from outbox_mail.outbox.holds.circuit_breaker import release_due_probes
+from outbox_mail.outbox.holds.circuit_breaker import (
+    list_providers_to_probe,
+    release_due_probes,
+    reroute_waiting_messages,
+)
 from outbox_mail.outbox.holds.provider_records import count_unknown_outcomes, lock_provider_record
 from outbox_mail.outbox.policy.model import FailureAction, FailureDecision, FailureHistory
 from outbox_mail.outbox.records import AttemptFailure, Outbox
@@ -143,6 +147,27 @@ def test_concurrent_relays_keep_a_released_probe(connections: list[Connection], 
     released = run_concurrently(connections, lambda each: sum(release_due_probes(each, outbox) for _ in range(10)))
 
     assert sum(released) == 0
+
+
+def test_breaker_without_waiting_messages_is_visited_once(connection: Connection, outbox: Outbox) -> None:
+    open_circuit(connection, outbox, "smtp/gone", FAILURE)
+    connection.execute(f"UPDATE {outbox.holds} SET probe_at = now(), probe_id = gen_random_uuid()")
+
+    assert release_due_probes(connection, outbox) == 0
+
+    assert connection.execute(f"SELECT probe_id FROM {outbox.holds}").fetchall() == [(None,)]
+    assert list_providers_to_probe(connection, outbox) == []
+
+
+def test_rerouting_leaves_the_breakers_of_accounts_alone(connection: Connection, outbox: Outbox) -> None:
+    for provider in ("smtp", "account/acme"):
+        open_circuit(connection, outbox, provider, FAILURE)
+    query = f"SELECT value, id FROM {outbox.holds}"
+    before = set(connection.execute(query))
+
+    reroute_waiting_messages(connection, outbox)
+
+    assert [provider for provider, _ in before & set(connection.execute(query))] == ["account/acme"]
 
 
 def test_hold_admits_only_its_probe(connection: Connection, outbox: Outbox) -> None:

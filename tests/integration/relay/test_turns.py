@@ -7,20 +7,24 @@ from uuid import UUID
 
 import psycopg
 import pytest
+from psycopg.types.json import Jsonb
 
 from outbox_mail.constants import DELIVER_TASK, QUEUES, Priority
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.holds import pause_resume
-from outbox_mail.outbox import transitions
+from outbox_mail.outbox import process_registry, transitions
 from outbox_mail.outbox.holds.parking import get_or_create_throttle
 from outbox_mail.outbox.records import ProviderAcceptance
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.testing.waiting import wait_until
+from relay.admission import EXTRA_MESSAGES
 from relay.broker import Broker, ChannelConfig
 from relay.database import build_session_factory
 from relay.polling import ChannelPoller, RelayContext
 from relay.wakeup import IdleWaiter
+from tests.support.channels import insert_hold
+from tests.support.stopped_clock import StoppedClock
 
 ENDED_HOLD = 99
 
@@ -155,11 +159,14 @@ def test_relay_rests_if_only_locked_email_remains(make_relay, rows, database_url
 def test_relay_publishes_oldest_first_until_the_migration_adds_the_index(make_relay, rows, connection):
     create_index = rows.value("SELECT pg_get_indexdef('email_messages_lane'::regclass)")
     connection.execute("DROP INDEX email_messages_lane")
+    connection.execute("ALTER TABLE email_messages RENAME account TO not_added_yet")
     newsletter = rows.add(200, template="NEWS", due_in=-60)
     (receipt,) = rows.add(template="RECEIPT")
     relay = make_relay()
     assert relay.poll(8) == newsletter[:80]
 
+    connection.execute("ALTER TABLE email_messages RENAME not_added_yet TO account")
+    assert relay.poll() == newsletter[80:90]
     connection.execute(create_index)
 
     assert receipt in relay.poll()
@@ -190,3 +197,102 @@ def test_two_relays_keep_the_order_of_keys_that_span_templates(relays, broker, r
     assert len(published) == len(set(published)) == 315
     for ids in keys.values():
         assert [id_ for id_ in published if id_ in ids] == ids
+
+
+def add_events(connection, accounts, count, hold_id=None):
+    found = connection.execute(
+        """INSERT INTO outbox_event_deliveries
+                (event_id, destination, type, account, hold_id, ordering_key, ordering_seq)
+            SELECT gen_random_uuid(), 'erp', 'T', account, %s, gen_random_uuid(), 1
+            FROM unnest(%s::text[]) account, generate_series(1, %s) RETURNING id""",
+        [hold_id, accounts, count],
+    )
+    return {id_ for (id_,) in found}
+
+
+@pytest.mark.parametrize(("hold_id", "places", "polls"), [(None, 1, 30), (None, 15, 2), (ENDED_HOLD, 6, 10)])
+def test_accounts_get_equal_shares_however_many_templates_they_have(make_relay, rows, hold_id, places, polls):
+    rows.add(40, due_in=-90, hold_id=hold_id)
+    rows.add(40, account="single", hold_id=hold_id)
+    for number in range(10):
+        rows.add(5, account="many", template=f"T{number}", due_in=-60, hold_id=hold_id)
+    relay = make_relay(places=places)
+    relay.poll()
+
+    published = relay.poll(polls)
+
+    accounts = [rows.column("account", id_) for id_ in published]
+    assert all(set(accounts[start : start + 3]) == {None, "single", "many"} for start in range(0, 30, 3))
+    assert len({rows.column("template", id_) for id_ in published}) == 11
+
+
+def test_backlogs_of_accounts_take_turns_and_leave_room_for_a_shared_one(make_relay, rows, connection):
+    for number in range(20):
+        rows.add(10, account=f"a{number}", hold_id=get_or_create_throttle(connection, MAIL, f"account/a{number}"))
+    rows.add(50, hold_id=get_or_create_throttle(connection, MAIL, "ses"))
+
+    published = Counter(rows.column("account", id_) for id_ in make_relay().poll(8))
+
+    assert published == {None: 20} | {f"a{number}": 1 for number in range(20)}
+
+
+@pytest.mark.parametrize(("hung", "are_returned"), [(1, False), (20, False), (60, True)])
+def test_hung_accounts_leave_the_allowance_to_a_healthy_one(make_relay, connection, monkeypatch, hung, are_returned):
+    clock = StoppedClock(monkeypatch, "relay.admission")
+    throttle = get_or_create_throttle(connection, EVENTS, "erp")
+    accounts = [f"hung{number}" for number in range(hung)]
+    add_events(connection, accounts, 600 // hung, throttle)
+    for account in accounts:
+        get_or_create_throttle(connection, EVENTS, f"erp/{account}")
+    relay = make_relay(EVENTS, 100)
+    for number in range(12):
+        clock.advance(0.25)
+        relay.poll()
+        if are_returned and number < 6:
+            connection.execute(
+                """UPDATE outbox_event_deliveries m SET published_at = NULL, hold_id = h.id FROM outbox_event_holds h
+                    WHERE h.value = 'erp/' || m.account AND m.published_at IS NOT NULL"""
+            )
+    assert relay.poll() == []
+    assert relay.wait_seconds > 0
+
+    healthy, published = add_events(connection, ["healthy"], 50, throttle), set()
+    for _ in range(7):
+        clock.advance(0.25)
+        ids = relay.poll()
+        transitions.claim_messages(connection, EVENTS, ids, provider=None)
+        published.update(ids)
+
+    assert published == healthy
+
+
+def test_slow_destination_keeps_little_work_in_workers_however_many_accounts_it_has(make_relay, connection):
+    add_events(connection, [f"a{number}" for number in range(200)], 5)
+
+    assert EXTRA_MESSAGES <= len(make_relay(EVENTS, 100).poll(20)) <= 3 * EXTRA_MESSAGES
+
+
+@pytest.mark.parametrize("hold", [("account", "acme"), ("provider", "account/acme")])
+def test_hold_of_an_account_stops_no_other_email_even_when_it_ends(make_relay, rows, connection, hold):
+    insert_hold(connection, MAIL, *hold)
+    urgent, other = rows.add(account="acme", priority=Priority.HIGH), rows.add(account="other")
+    relay = make_relay()
+    assert relay.poll(2) == other
+
+    connection.execute(f"UPDATE {MAIL.holds} SET until = now()")
+    other = rows.add(account="other")
+
+    assert relay.poll() == urgent + other
+
+
+@pytest.mark.parametrize("source", ["settings", "heartbeat", None])
+def test_shared_provider_is_not_the_only_one_if_accounts_have_their_own(relays, rows, connection, source):
+    insert_hold(connection, MAIL, "provider", "memory")
+    rows.add(account="acme")
+    relays.register_worker(threads=8)
+    details = {process_registry.PROVIDERS: ["memory"]}
+    if source == "heartbeat":
+        details[process_registry.ACCOUNT_PROVIDER] = "shop:find"
+    connection.execute("UPDATE outbox_processes SET details = details || %s", [Jsonb(details)])
+
+    assert relays.once(account_provider="shop:find" if source == "settings" else "") == (1 if source else 0)

@@ -10,6 +10,7 @@ from typing import Any
 
 import psycopg
 import pytest
+from psycopg.sql import SQL
 
 from outbox_mail import emit, emit_many
 from outbox_mail.constants import Priority
@@ -22,7 +23,9 @@ from outbox_mail.mail.channel import MailChannel
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.outbox import relay_queries
 from outbox_mail.outbox.db.pool import Database
-from outbox_mail.outbox.holds import parking
+from outbox_mail.outbox.holds import circuit_breaker, parking
+from outbox_mail.outbox.lane_queries import find_due_lanes
+from outbox_mail.outbox.poll_plan import IndexRange
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.relay_queries import Allowances
 from outbox_mail.outbox.signals import Signals
@@ -86,6 +89,33 @@ def test_relay_does_not_scan_parked_rows(
         assert batch.total == 20
         with assert_reads_at_most(relay, outbox, 60):
             relay_queries.find_unclaimed(relay, outbox, [row.id for row in batch.rows])
+
+
+def test_relay_reads_a_few_rows_for_each_account(populated_db: Connection, database_url: str) -> None:
+    throttle = parking.get_or_create_throttle(populated_db, MAIL, "account/large")
+    breaker = insert_hold(populated_db, MAIL, "provider", "account/broken", kind="breaker")
+    insert_hold(populated_db, MAIL, "provider", "account/gone", kind="breaker")
+    populated_db.execute(f"UPDATE {MAIL.holds} SET probe_at = now() WHERE kind = 'breaker'")
+    insert_emails(populated_db, 1000, hold_id=breaker, account="broken")
+    for hold_id in (throttle, ENDED_HOLD):
+        insert_emails(populated_db, 1000, hold_id=hold_id, account="large")
+    insert_emails(populated_db, 1000, hold_id=ENDED_HOLD, account=SQL("'a' || n % 49"))
+    range_ = IndexRange(ENDED_HOLD, Priority.NORMAL)
+    allowances = Allowances([(ENDED_HOLD, Priority.NORMAL, 10)])
+
+    with build_session_factory(load_settings(database_url=database_url)).open() as relay:
+        with assert_reads_at_most(relay, MAIL, 60):
+            lanes = find_due_lanes(relay, MAIL, [range_]).names
+        assert len(lanes[range_]) == 50
+        with assert_reads_at_most(relay, MAIL, 10):
+            assert parking.find_account_backlogs(relay, MAIL, [throttle, ENDED_HOLD]) == [(throttle, Priority.NORMAL)]
+        with assert_reads_at_most(relay, MAIL, 10):
+            assert circuit_breaker.list_providers_to_probe(relay, MAIL) == ["account/broken"]
+        with assert_reads_at_most(relay, MAIL, 100):
+            batch = relay_queries.take_due_rows(
+                relay, MAIL, {Priority.NORMAL: 20}, limit=20, provider=None, allowances=allowances, lanes=lanes
+            )
+        assert len({row.account for row in batch.rows if row.hold_id}) == 10
 
 
 @for_each_channel
