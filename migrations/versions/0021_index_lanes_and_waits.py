@@ -79,6 +79,30 @@ ALTER_TABLES = {
     **{table: ADD_COLUMNS.format(table=table, changes=sql.format(table=table)) for table, sql in CHANGES.items()},
 }
 
+# Django and Alembic alter all the tables in one transaction, while applications and workers lock them in any order.
+# Each attempt releases its locks before deadlock_timeout, which is a second by default. If none succeeds, each
+# ALTER TABLE waits for its own lock.
+LOCK_TABLES = """\
+DO $$
+DECLARE
+    original_timeout text := current_setting('lock_timeout');
+BEGIN
+    IF EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass('email_messages') AND attname = 'account') THEN
+        RETURN;
+    END IF;
+    PERFORM set_config('lock_timeout', '100ms', true);
+    FOR attempt IN 1..20 LOOP
+        BEGIN
+            LOCK TABLE {tables};
+            EXIT;
+        EXCEPTION
+            WHEN lock_not_available THEN PERFORM pg_sleep(0.02);
+            WHEN undefined_table THEN EXIT;
+        END;
+    END LOOP;
+    PERFORM set_config('lock_timeout', original_timeout, true);
+END $$"""
+
 # outbox-mail migrate builds each index concurrently beforehand, and an interrupted build leaves an invalid one.
 # CREATE INDEX IF NOT EXISTS would lock the table against writes even if the index exists.
 ADD_INDEX = """\
@@ -107,6 +131,7 @@ INDEXES = (
 
 def upgrade() -> None:
     """Apply the migration. No table is rewritten, and workers written for revision 0014 keep running."""
+    op.execute(LOCK_TABLES.format(tables=", ".join(reversed(ALTER_TABLES))))
     for statement in ALTER_TABLES.values():
         op.execute(statement)
     for table, suffix, definition in INDEXES:

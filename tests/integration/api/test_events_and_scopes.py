@@ -104,3 +104,12 @@ def test_every_operation_has_a_unique_id() -> None:
     paths = build_openapi_document()["paths"].values()
     ids = [operation["operationId"] for methods in paths for operation in methods.values()]
     assert len(set(ids)) == len(ids) == 9
+
+
+def test_event_has_an_account(api: ApiClient, api_connection) -> None:
+    id_ = api("POST", "/events", EVENT | {"account": 42}).json["id"]
+
+    assert api_connection.execute("SELECT account FROM outbox_events WHERE id = %s", [id_]).fetchall() == [("42",)]
+    for account in ("a/b", True):
+        rejected = api("POST", "/events", EVENT | {"account": account})
+        assert (rejected.status, rejected.json["field"]) == (422, "account")

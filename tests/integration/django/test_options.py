@@ -151,3 +151,11 @@ def test_transaction_on_another_database_is_reported(database_url: str, recwarn:
                 backend.send_messages([build_message()])
         finally:
             del connections["default"], connections["mail"]
+
+
+@pytest.mark.usefixtures("ids")
+def test_a_block_sets_the_account(connection: Connection) -> None:
+    with email_options(account=42):
+        EmailBackend(account="acme").send_messages([build_message()])
+
+    assert connection.execute("SELECT account FROM email_messages WHERE account <> ''").fetchall() == [("42",)]

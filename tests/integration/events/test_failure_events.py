@@ -458,3 +458,12 @@ def test_erasing_an_email_erases_its_failure_event(
     erase_messages(console, [id_])
 
     assert list_failures(connection) == [None]
+
+
+@pytest.mark.usefixtures("subscribed")
+@pytest.mark.parametrize("end", ENDINGS.values())
+def test_the_data_names_the_account(connection: Connection, worker: Connection, end: End) -> None:
+    end(worker, EVENTS, add_delivery(connection, account="acme"))
+    end(worker, MAIL, add_email(connection, account="globex"))
+
+    assert {data["account"] for data in list_failures(connection)} == {"acme", "globex"}

@@ -69,6 +69,23 @@ def test_roles_get_the_column_without_the_role_script(connection: Connection, da
             restricted.execute("UPDATE outbox_event_deliveries SET waits_for = NULL WHERE waits_for = 1")
 
 
+def test_migration_in_one_transaction_does_not_deadlock_with_a_producer(
+    connection: Connection, database_url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    downgrade(database_url, "0020")
+    monkeypatch.setattr("outbox_mail.operations.migrate.prebuild_indexes", lambda *_, **__: None)
+    waiting = "SELECT FROM pg_locks WHERE NOT granted AND pg_backend_pid() = ANY (pg_blocking_pids(pid))"
+
+    with ThreadPoolExecutor(1) as pool, connection.transaction():
+        insert_email(connection)
+        migration = pool.submit(migrate, database_url)
+        while not (migration.done() or connection.execute(waiting).rowcount):
+            time.sleep(0.01)
+        emit(connection, "order.placed", {}, entity=("order", 1))
+
+    assert migration.result()[0].id == "0021"
+
+
 @pytest.mark.release
 @pytest.mark.timeout(900)
 def test_migration_blocks_no_producer_at_a_million_rows(connection: Connection, database_url: str) -> None:
@@ -86,7 +103,9 @@ def test_migration_blocks_no_producer_at_a_million_rows(connection: Connection, 
         while not migration.done():
             with connection.transaction():
                 # This is the lock that a producer needs. NOWAIT turns any wait for it into an error.
-                connection.execute("LOCK email_messages, outbox_events IN ROW EXCLUSIVE MODE NOWAIT")
+                # The columns are added before the first build, and need a brief lock.
+                if builds:
+                    connection.execute("LOCK email_messages, outbox_events IN ROW EXCLUSIVE MODE NOWAIT")
                 insert_email(connection)
                 emit(connection, "order.placed", {}, entity=("order", 1))
             builds.update(
@@ -97,6 +116,8 @@ def test_migration_blocks_no_producer_at_a_million_rows(connection: Connection, 
             time.sleep(0.01)
         migration.result()
 
+    checks = connection.execute("SELECT convalidated FROM pg_constraint WHERE conname = 'email_messages_account_check'")
+    assert checks.fetchall() == [(False,)], "validating the check would scan the table under the lock"
     assert builds - {(None,)} == {("CREATE INDEX CONCURRENTLY",)}
     assert read_validity(connection) == INDEXES
 
