@@ -53,6 +53,8 @@ MOVED_MODULES = {
     r"destinations\.api$": "destinations.api.destination",
     r"destinations\.api_secrets": "destinations.http_secrets",
     r"destinations\.api_": "destinations.api.",
+    r"events\.destinations\.application_database": "outbox.db.application_database",
+    r"events\.destinations\.ssrf": "net.ssrf",
     r"operations\.feedback\.suppression_screen": "mail.suppression_screen",
     r"testing\.dev_stack": "dev",
 }

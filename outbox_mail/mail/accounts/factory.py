@@ -16,7 +16,8 @@ from typing import Any, Final, cast
 from outbox_mail.errors import ConfigurationError, ProviderError, build_setup_error
 from outbox_mail.mail.accounts.client import AccountClient
 from outbox_mail.mail.accounts.settings import ApiAccount, SmtpAccount
-from outbox_mail.mail.addresses.parse import MailboxError, parse_mailbox
+from outbox_mail.mail.addresses.mailbox import MailboxError
+from outbox_mail.mail.addresses.parse import parse_mailbox
 from outbox_mail.mail.providers import mailgun, sparkpost
 from outbox_mail.mail.providers.base import Provider
 from outbox_mail.mail.providers.config import get_known_limits

@@ -74,7 +74,7 @@ class EmailAccountProviders:
             return
         provider = GuardedProvider(client, self._staging) if self._staging else client
         with self._lock:
-            usage = self._connected[client] = self._connected.pop(client, None) or _Usage()
+            usage = self._connected[client] = self._connected.pop(client, _Usage())
             usage.senders += 1
             if usage.senders > usage.connections:
                 usage.connections += 1

@@ -20,7 +20,7 @@ class SmtpAccount:
     host: str
     """The host name or IP address. It must be public, unless ``allow`` covers it."""
     port: int = 587
-    """The TCP port."""
+    """The TCP port, 587 by default."""
     tls: Literal["required", "implicit", "none"] | None = None
     """The TLS mode. The default is ``implicit`` on port 465, and otherwise ``required``, which uses STARTTLS."""
     username: str | None = field(default=None, repr=False)
@@ -36,7 +36,7 @@ class SmtpAccount:
     rate_per_second: float | None = None
     """The maximum number of emails per second. It is at most 0.48 for ``smtp.office365.com``."""
     concurrency: int = DEFAULT_ACCOUNT_CONCURRENCY
-    """The maximum number of sends in flight. It is at most 3 for ``smtp.office365.com``."""
+    """The maximum number of sends in flight, 4 by default. It is at most 3 for ``smtp.office365.com``."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -58,4 +58,4 @@ class ApiAccount:
     rate_per_second: float | None = None
     """The maximum number of emails per second."""
     concurrency: int = DEFAULT_ACCOUNT_CONCURRENCY
-    """The maximum number of sends in flight."""
+    """The maximum number of sends in flight, 4 by default."""

@@ -5,7 +5,9 @@ from __future__ import annotations
 import json
 import os
 import time
+import weakref
 from dataclasses import replace
+from functools import partial
 from typing import Final
 from urllib.parse import urlsplit
 
@@ -201,7 +203,9 @@ class SmtpProvider:
         self._get_pool().close_idle(idle_seconds)
 
     def _create_pool(self) -> ConnectionPool:
-        return ConnectionPool(self._connect, cleanup_thread=self._uses_cleanup_thread)
+        # A reference cycle would keep an account's password in memory until the next full garbage collection.
+        connect = partial(type(self)._connect, weakref.proxy(self))  # noqa: SLF001 - this class's own method
+        return ConnectionPool(connect, cleanup_thread=self._uses_cleanup_thread)
 
     def _get_pool(self) -> ConnectionPool:
         """Return the SMTP connection pool of the current process, creating a new pool after a fork."""

@@ -1,0 +1,332 @@
+"""Accounts' own email providers: their settings, the cache of the application's function, and their connections."""
+
+from __future__ import annotations
+
+import ssl
+import sys
+import threading
+import time
+import weakref
+from base64 import b64encode
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+from uuid import uuid4
+
+import pytest
+
+from outbox_mail import AccountNotFoundError, ApiAccount, SmtpAccount
+from outbox_mail.dev.sink.behaviour import Fault, FaultAction, SinkBehaviour, SmtpStep
+from outbox_mail.dev.sink.server import Sink
+from outbox_mail.errors import ConfigurationError, DeliveryError, ErrorClass, ProviderError
+from outbox_mail.mail.accounts import factory, lookups, providers
+from outbox_mail.mail.accounts.providers import EmailAccountProviders
+from outbox_mail.net.http.options import HttpOptions
+from outbox_mail.outbox.deliver.claimed_row import ClaimedMessage
+from outbox_mail.outbox.deliver.provider import Deadline, SendResult
+from outbox_mail.outbox.limits.rate_limits import SendLimit
+from outbox_mail.settings import Settings
+from outbox_mail.testing.apis.mailgun import MailgunApi
+from outbox_mail.testing.apis.server import ApiServer, Reply
+from outbox_mail.testing.sample_emails import build_composed_email
+from outbox_mail.testing.waiting import wait_until
+
+SECRET = "env:HOME?@/Zq7-kept-private"
+EMAIL = build_composed_email()
+
+
+def create_providers(reference: str = "tenants:find_provider", **settings: Any) -> EmailAccountProviders:
+    settings.update(database_url="postgresql://127.0.0.1/unused", account_provider=reference)
+    return EmailAccountProviders(Settings(**settings))
+
+
+class Application:
+    """Stands in for the application's module. ``answer`` is returned, raised or called."""
+
+    providers: EmailAccountProviders
+
+    def __init__(self) -> None:
+        self.answer: Any = None
+        self.calls: list[str] = []
+        self.now = 0.0
+
+    def find_provider(self, account: str) -> object:
+        self.calls.append(account)
+        if isinstance(self.answer, BaseException):
+            raise self.answer
+        return self.answer(account) if callable(self.answer) else self.answer
+
+    def send(self, account: str | None = "acme", hold: str = "held", mail: Any = EMAIL) -> SendResult | None:
+        holds = [(f"account/{account}", 1, hold, 0)]
+        message = ClaimedMessage(id=uuid4(), claims=1, attempt_count=0, account=account, provider_holds=holds)
+        with self.providers.use_provider(message) as own:
+            return own.provider.send(mail, Deadline.after(10)) if own else None
+
+    def fail(self, account: str = "acme") -> DeliveryError:
+        with pytest.raises(DeliveryError) as raised:
+            self.send(account)
+        return raised.value
+
+
+@pytest.fixture
+def app(monkeypatch: pytest.MonkeyPatch, ca_file: Path) -> Iterator[Application]:
+    app = Application()
+    monkeypatch.setenv("SSL_CERT_FILE", str(ca_file))
+    monkeypatch.setitem(sys.modules, "tenants", app)
+    monkeypatch.setattr(lookups, "monotonic", lambda: app.now)
+    monkeypatch.setattr(providers, "monotonic", lambda: app.now)
+    with closing(create_providers()) as app.providers:
+        yield app
+
+
+@pytest.fixture
+def smtp(app: Application, sink: Sink) -> SmtpAccount:
+    sink.behaviour.credentials = ("ann", SECRET)
+    app.answer = settings = SmtpAccount(
+        host="127.0.0.1", port=sink.port, tls="none", username="ann", password=SECRET, allow=["127.0.0.0/8"]
+    )
+    return settings
+
+
+@pytest.fixture
+def api(monkeypatch: pytest.MonkeyPatch) -> Iterator[ApiServer]:
+    """A fake server that receives the requests of every API, with the real host at the start of the path."""
+    with ApiServer(MailgunApi()) as server:
+
+        def redirect(url: str, key: str, **options: Any) -> HttpOptions:
+            return HttpOptions(url.replace("https:/", server.url), key, **options)
+
+        monkeypatch.setattr(factory, "HttpOptions", redirect)
+        yield server
+
+
+@pytest.mark.parametrize("reference", ["os", "no_such_module:find", "os:missing", "os:getcwd", "asyncio:sleep"])
+def test_unsuitable_function_is_a_configuration_error(reference: str) -> None:
+    with pytest.raises(ConfigurationError, match="OUTBOX_MAIL_ACCOUNT_PROVIDER"):
+        create_providers(reference)
+
+
+def test_only_unchanged_settings_keep_their_connection(app: Application, smtp: SmtpAccount, sink: Sink) -> None:
+    for app.now in (0, 59, 60):
+        app.answer = replace(smtp)
+        app.send()
+    assert (len(app.calls), sink.connections) == (2, 1)
+    app.answer, app.now = replace(smtp, password="outdated"), 120
+    assert str(app.fail()).startswith("the server rejected the user name, password or token")
+    app.answer = smtp
+    app.fail()
+    app.now += 1
+    assert app.send()
+
+
+@pytest.mark.usefixtures("smtp")
+def test_probes_ask_again_once_a_second(app: Application) -> None:
+    for app.now in (0, 0.5, 1, 1.5):
+        app.send(hold="probe")
+    assert len(app.calls) == 2
+
+
+def test_use_of_the_configured_providers_is_remembered(app: Application) -> None:
+    assert app.providers.predict_name("smtp", None) is app.send(None) is None
+    assert app.providers.predict_name("smtp", "acme") == "account/acme"
+    assert app.send() is None
+    app.now = 600
+    app.providers.close_idle()
+    assert app.providers.predict_name("smtp", "acme") is None
+
+
+def test_known_limits_apply(app: Application) -> None:
+    app.answer = SmtpAccount(host="SMTP.office365.com.")
+    assert app.providers.get_limit("account/acme") is None
+    with app.providers.use_account("acme"):
+        assert app.providers.get_limit("account/acme") == SendLimit(0.48, 3)
+
+
+def test_access_token_is_sent_over_tls(app: Application, server_tls: ssl.SSLContext) -> None:
+    behaviour = SinkBehaviour(tls=server_tls, mechanisms=("XOAUTH2",), knows_token=lambda _, token: token == SECRET)
+    with Sink(behaviour) as sink:
+        allow = ["localhost", "other.internal"]
+        app.answer = SmtpAccount(host="localhost", port=sink.port, username="ann", access_token=SECRET, allow=allow)
+        assert app.send()
+        assert SECRET not in repr(app.answer)
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"host": "127.0.0.1?ca_file=x"},
+        {"host": "ann@127.0.0.1"},
+        {"host": None},
+        {"port": 70000},
+        {"tls": "ssl"},
+        {"username": "ann\r\nNOOP"},
+        {"password": ""},
+        {"password": "\ud800"},
+        {"access_token": "both"},
+        {"default_sender": "nobody"},
+        {"rate_per_second": float("nan")},
+        {"concurrency": -1},
+        {"allow": ()},
+        {"allow": (), "host": "localhost"},
+    ],
+)
+def test_tenants_mistake_is_a_connection_failure(
+    app: Application, smtp: SmtpAccount, sink: Sink, change: dict[str, Any]
+) -> None:
+    app.answer = replace(smtp, **change)
+    error = app.fail()
+    assert error.code == ("smtp_address_refused" if "allow" in change else "account_settings_invalid")
+    assert (error.error_class, error.is_connection_failure, sink.connections) == (ErrorClass.OPERATOR, True, 0)
+
+
+def test_allow_list_cannot_expose_a_password_to_a_public_address() -> None:
+    select = factory.build_address_filter("example.com", ["example.com"], exposes_secret=True)
+    assert select(["93.184.216.34", "10.0.0.1"]) == ["10.0.0.1"]
+    with pytest.raises(ProviderError, match="unencrypted"):
+        select(["93.184.216.34"])
+
+
+@pytest.mark.parametrize("tls", ["required", "implicit"])
+def test_advice_suits_a_tenant(app: Application, smtp: SmtpAccount, tls: Any) -> None:
+    app.answer = replace(smtp, tls=tls)
+    text = str(app.fail())
+    assert text.endswith(". Check the host, port and TLS mode")
+    assert "://" not in text
+
+
+@pytest.mark.parametrize("prefix", ["", "a", "ab"])
+def test_echoed_password_is_masked(app: Application, smtp: SmtpAccount, sink: Sink, prefix: str) -> None:
+    app.answer = replace(smtp, password=(password := "two  spaces-Zq7"))
+    encoded = b64encode(f"{prefix}{password}!".encode()).decode()
+    sink.behaviour.faults.append(Fault(SmtpStep.AUTH, FaultAction.REPLY, f"535 {password} {encoded}\r\n".encode()))
+    text = str(app.fail()) + repr(app.answer)
+    assert "Zq7" not in text
+    assert encoded[4:12] not in text
+
+
+@pytest.mark.parametrize(
+    ("name", "region", "path"),
+    [
+        ("brevo", None, "/api.brevo.com/"),
+        ("mailgun", "eu", "/api.eu.mailgun.net/v3/example.com/"),
+        ("postmark", None, "/api.postmarkapp.com/"),
+        ("resend", None, "/api.resend.com/"),
+        ("sendgrid", None, "/api.sendgrid.com/"),
+        ("ses", "eu-west-1", "/email.eu-west-1.amazonaws.com/"),
+        ("sparkpost", None, "/api.sparkpost.com/"),
+    ],
+)
+def test_api_gets_the_key_and_cannot_echo_it(
+    app: Application, api: ApiServer, monkeypatch: pytest.MonkeyPatch, *, name: str, region: str | None, path: str
+) -> None:
+    app.answer = ApiAccount(provider=name, key=SECRET, region=region, domain="example.com", access_key_id="TENANT")
+    basic = b64encode(f"api:{SECRET}".encode()).decode()
+    reply = Reply(401, {"message": f"{SECRET} {basic}", "code": SECRET, "name": SECRET})
+    monkeypatch.setattr(api.api, "answer", lambda _: reply)
+    data = b"DKIM-Signature: v=1\r\n" + EMAIL.data.replace(b"undisclosed-recipients:;", b"someone@example.com")
+    with pytest.raises(ProviderError) as raised:
+        app.send(mail=replace(EMAIL, data=data))
+    text = f"{raised.value} {raised.value.code} {app.answer}"
+    assert "zq7" not in text.lower()
+    assert basic[8:20] not in text
+    [request] = api.received
+    assert request.path.startswith(path)
+    assert {"ses": "TENANT", "mailgun": basic}.get(name, SECRET) in str(request.headers)
+    if name == "ses":
+        assert b64encode(b"DKIM-Signatu") not in request.body
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"provider": "folder"},
+        {"key": "a\nb"},
+        {"domain": "example.com/../x"},
+        {"region": "eu&api=x"},
+        {"provider": "ses", "region": "eu-west-1"},
+    ],
+)
+def test_invalid_api_settings_make_no_request(
+    app: Application, api: ApiServer, monkeypatch: pytest.MonkeyPatch, change: dict[str, Any]
+) -> None:
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", "WORKER")
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "worker")
+    app.answer = replace(ApiAccount(provider="mailgun", key=SECRET, domain="example.com"), **change)
+    assert app.fail().code == "account_settings_invalid"
+    assert not api.received
+
+
+@pytest.mark.usefixtures("smtp")
+def test_staging_rules_apply(app: Application, sink: Sink) -> None:
+    app.providers = create_providers(dry_run=True)
+    assert app.send()
+    assert sink.connections == 0
+
+
+@pytest.mark.parametrize("answer", [ValueError(SECRET), SystemExit(SECRET), SECRET, AccountNotFoundError(SECRET)])
+def test_failure_is_remembered_without_its_text(
+    app: Application, answer: object, caplog: pytest.LogCaptureFixture
+) -> None:
+    app.answer = answer
+    app.fail()
+    error = app.fail()
+    is_missing = isinstance(answer, AccountNotFoundError)
+    expected = ("account_not_found", "permanent") if is_missing else ("account_lookup_failed", "operator")
+    assert (error.code, error.error_class) == expected
+    assert SECRET not in f"{error} {error.__context__} {[vars(record) for record in caplog.records]}"
+    assert app.calls == ["acme"]
+    app.answer, app.now = None, 5
+    assert app.send() is None
+
+
+def test_cold_start_shares_and_limits_calls(app: Application) -> None:
+    released = threading.Event()
+    app.answer = lambda _: released.wait(10) and None
+    with ThreadPoolExecutor(24) as pool:
+        results = pool.map(app.send, [f"a{number // 2}" for number in range(24)])
+        wait_until(lambda: len(app.calls) >= 8)
+        time.sleep(0.05)
+        assert len(app.calls) == 8
+        released.set()
+        assert not any(results)
+    assert len(app.calls) == 12
+
+
+def test_hung_calls_are_bounded_and_do_not_stop_others(app: Application, monkeypatch: pytest.MonkeyPatch) -> None:
+    released = threading.Event()
+    app.answer = lambda account: None if account == "acme" else released.wait(30) and None
+    with monkeypatch.context() as patch:
+        patch.setattr(lookups, "_TIMEOUT_SECONDS", 0.001)
+        for number in range(20):
+            app.now += 60
+            app.providers.close_idle()
+            assert "did not return" in str(app.fail(f"hung{number % 10}"))
+    assert app.send() is None
+    monkeypatch.setattr(lookups, "_MAX_CALLS", 10)
+    assert "too many" in str(app.fail("another"))
+    wait_until(lambda: len(app.calls) == 11)
+    released.set()
+    wait_until(lambda: app.providers.predict_name("smtp", "hung0") is None)
+    assert app.send("hung0") is None
+
+
+@pytest.mark.usefixtures("smtp")
+def test_idle_accounts_hold_nothing(app: Application, sink: Sink, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(providers, "_MAX_CONNECTIONS", 3)
+    sink.behaviour.faults.append(quits := Fault(SmtpStep.QUIT, FaultAction.SILENCE, times=None))
+    before = set(threading.enumerate())
+    for number in range(5):
+        app.send(f"a{number}")
+    assert {thread.name for thread in set(threading.enumerate()) - before} <= {"account-lookup"}
+    wait_until(lambda: quits.struck == 2)
+    with app.providers.use_account("a4") as own:
+        assert own
+        client = weakref.ref(vars(own.provider)["_smtp"])
+    del own
+    app.now = 60
+    app.providers.close_idle()
+    wait_until(lambda: quits.struck == 5)
+    assert client() is None
