@@ -182,7 +182,7 @@ class Admission:
                     for account, room in account_rooms[name, priority].items():
                         routes[join_provider_name(name, account), priority] = room
         return Allowances(
-            backlogs=self._allot_backlogs(capacity, limit, {**rooms, **routes}),
+            backlogs=self._allot_backlogs(capacity, limit, rooms | routes),
             routes=routes,
             other_routes=self._extra,
             get_account_room=partial(self._get_account_room, account_rooms),

@@ -294,7 +294,8 @@ def take_due_rows(
             trace_context = trace if type(trace) is dict else None
             rows.append(DueRow(id_, _PRIORITIES[priority], age, trace_context, route, hold_id, range_.lane, account))
         elif fate == "crowded" and hold_id in throttles:
-            if account or (join_provider_name(route, None), priority) in allowances.routes:
+            has_own_allowance = account or (join_provider_name(route, None), priority) in allowances.routes
+            if has_own_allowance:
                 stayed[range_] += 1
     progress = plan.measure_progress(ages)
     # This makes the relay look up the lanes of the range, so that it can pass over the accounts that have no room.

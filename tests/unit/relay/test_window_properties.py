@@ -24,6 +24,7 @@ ROWS = st.lists(
         st.floats(0, 1e6),
         st.none() | st.just({"traceparent": "00-x"}),
         lane=st.sampled_from([None, "NEWS", "RECEIPT"]),
+        account=st.sampled_from([None, "acme"]),
     ),
     max_size=600,
     unique_by=lambda row: row.id,
@@ -92,8 +93,8 @@ def test_packing_puts_the_urgent_and_then_the_oldest_of_each_lane_first(rows: li
     packed = [by_id[id_] for task in pack_into_tasks(FEED, rows, at_each_priority(most), {}) for id_ in task.ids]
 
     assert [row.priority for row in packed] == sorted(row.priority for row in rows)
-    for lane in {row.lane for row in rows}:
-        order = [(row.priority, -row.age_seconds) for row in packed if row.lane == lane]
+    for lane in {(row.account, row.lane) for row in rows}:
+        order = [(row.priority, -row.age_seconds) for row in packed if (row.account, row.lane) == lane]
         assert order == sorted(order)
 
 
