@@ -3,6 +3,7 @@
 import re
 import threading
 from collections import Counter
+from contextlib import suppress
 from dataclasses import dataclass, field
 from types import SimpleNamespace
 from typing import NamedTuple
@@ -177,6 +178,10 @@ class _Connection:
         self._input += bytes(data)
         while not self.is_closed and self._ready_at != float("inf") and self._read_request():
             pass
+
+    def send_without_waiting(self, data):
+        with suppress(OSError):
+            self.send(data, lambda: 1.0)
 
     def receive(self, max_bytes, remaining):
         while self._clock.now < self._ready_at:
