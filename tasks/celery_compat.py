@@ -120,8 +120,8 @@ class PriorityRoundRobin(priority_cycle):
 
 def skip_busy_queues(can_take_tasks: Callable[[str], bool]) -> None:
     """Make the worker fetch tasks from a queue only while ``can_take_tasks()`` returns True for the queue's name."""
-    PriorityRoundRobin.can_take_tasks = can_take_tasks  # type: ignore[method-assign, assignment]
-    Channel._brpop_start = _start_fetch  # noqa: SLF001 - listed above
+    PriorityRoundRobin.can_take_tasks = can_take_tasks
+    Channel._brpop_start = _start_fetch  # type: ignore[method-assign, assignment]  # noqa: SLF001 - listed above
 
 
 def _start_fetch(channel: Channel) -> None:
