@@ -16,6 +16,7 @@ from outbox_mail.events.destinations.accounts import AccountDestinations
 from outbox_mail.events.destinations.config import DestinationConfig, load_destinations
 from outbox_mail.events.destinations.dry_run import DryRunDestination
 from outbox_mail.events.outbox import EVENTS
+from outbox_mail.mail.accounts.providers import EmailAccountProviders
 from outbox_mail.mail.attachments.database_store import DatabaseStore
 from outbox_mail.mail.attachments.store_interface import FileSource
 from outbox_mail.mail.attachments.stores import AttachmentStores
@@ -304,15 +305,22 @@ def build_dispatcher(
     if staging is not None:
         providers = {name: GuardedProvider(provider, staging) for name, provider in providers.items()}
     breakers = build_circuit_breakers(settings, database, MAIL, signals)
-    # A single provider has all of the channel's threads, and needs no limit.
-    thread_limits = dict.fromkeys(providers, threads or settings.worker_concurrency) if len(providers) > 1 else {}
+    accounts = EmailAccountProviders(settings) if settings.account_provider else None
+    most_threads = threads or settings.worker_concurrency
+    thread_limits = dict.fromkeys(providers, most_threads)
+    if accounts:
+        thread_limits[OWN_EMAIL_PROVIDER] = _ACCOUNT_THREADS_FACTOR * most_threads
+    elif len(providers) == 1:
+        # A single provider has all of the channel's threads, and needs no limit.
+        thread_limits = {}
     return Dispatcher(
         providers,
         config.routes,
         breakers,
-        RateLimiter(config.limits, limit_store, thread_limits),
+        RateLimiter(config.limits, limit_store, thread_limits, accounts.get_limit if accounts else None),
         EmailSender(),
         settings.max_retry_after_seconds,
+        accounts=accounts,
     )
 
 
