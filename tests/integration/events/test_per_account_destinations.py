@@ -36,10 +36,6 @@ def log_in(client):
     client.headers["Authorization"] = client.post("/login", json={"account": client.account}).json()["token"]
 
 
-def send(event, client):
-    client.post("/orders", json={"account": event.account})
-
-
 class Marketplace(FakeApi):
     """An API with a token for each merchant, and the workers that deliver to it."""
 
@@ -56,9 +52,12 @@ class Marketplace(FakeApi):
             self.logins.append(account)
             return Reply(200, {"token": f"token-of-{account}"})
         self.orders.append((account, received.headers["authorization"]))
-        if str(account).startswith("hung"):
-            self.hang_ends.wait(60)
         return self.replies.get(account, Reply(204))
+
+    def send(self, event, client):
+        client.post("/orders", json={"account": event.account})
+        if str(event.account).startswith("hung"):
+            self.hang_ends.wait(60)
 
     def deploy(self, keys="per_account = true"):
         target = f'url = "{self.url}"\nallow = ["127.0.0.1"]\ncall = "market:send"\nlogin = "market:log_in"'
@@ -91,12 +90,11 @@ class Marketplace(FakeApi):
 
 
 @pytest.fixture
-def market(connection, database_url, tmp_path, monkeypatch, start):  # noqa: ARG001 - the hangs must end before the pools
-    monkeypatch.setitem(sys.modules, "market", SimpleNamespace(send=send, log_in=log_in))
+def market(connection, database_url, tmp_path, monkeypatch):
     with ExitStack() as stack:
         market = Marketplace(connection, database_url, tmp_path / "destinations.toml", stack)
+        monkeypatch.setitem(sys.modules, "market", SimpleNamespace(send=market.send, log_in=log_in))
         yield market
-        market.hang_ends.set()
 
 
 @pytest.mark.parametrize("more_keys", ["", 'upcasts = "json"'], ids=["plain", "with upcasts"])

@@ -98,3 +98,53 @@ def test_templates_take_turns_in_a_line_and_the_longest_overflows() -> None:
 
     assert deny(queue, 0) == newsletter[3:][::-1]
     assert list(queue) == [newsletter[0], receipts[0], newsletter[1], receipts[1], newsletter[2]]
+
+
+def add_for_account(queue: MessageQueue, account: str, provider: str, kinds: str) -> None:
+    lane = Lane((provider,))
+    queue.add(
+        QueuedMessage(PIPELINE, DeliveryJob(uuid4()), Priority.NORMAL, None, lane, 0.0, kind=kind, account=account)
+        for kind in kinds
+    )
+
+
+def test_accounts_take_turns_and_templates_take_turns_within_an_account() -> None:
+    queue = MessageQueue(8, 5)
+    add_for_account(queue, "acme", "ses", "AABC")
+    add_for_account(queue, "bolt", "ses", "AA")
+
+    order = [take(queue, 0) for _ in range(6)]
+
+    assert [f"{each.account} {each.kind}" for each in order] == [
+        "acme A",
+        "bolt A",
+        "acme B",
+        "bolt A",
+        "acme C",
+        "acme A",
+    ]
+
+
+def test_accounts_take_turns_at_their_shared_threads_and_the_backlog_overflows() -> None:
+    queue = MessageQueue(4, 5)
+    add_for_account(queue, "acme", "erp/acme", "AAAAA")
+    add_for_account(queue, "bolt", "erp/bolt", "A")
+
+    overflow = queue.put_back(take(queue, 0), BusyError("erp", None, retry_after_seconds=0.25), 0)
+
+    assert [(each.account, each.shared_lane) for each in overflow] == [("acme", Lane(("erp",)))] * 2
+    assert queue.peek(0) is None
+    assert [take(queue, 0.25).account for _ in range(4)] == ["acme", "bolt", "acme", "acme"]
+
+
+def test_account_at_its_own_limit_leaves_the_shared_line() -> None:
+    queue = MessageQueue(4, 5)
+    add_for_account(queue, "acme", "erp/acme", "A")
+    add_for_account(queue, "bolt", "erp/bolt", "A")
+    queue.put_back(take(queue, 0), BusyError("erp", None, retry_after_seconds=0.25), 0)
+
+    queue.put_back(take(queue, 0.25), BusyError("erp/acme", None, retry_after_seconds=0.25), 0.25)
+
+    assert take(queue, 0.25).account == "bolt"
+    assert queue.peek(0.25) is None
+    assert take(queue, 0.5).account == "acme"
