@@ -3,17 +3,12 @@
 from __future__ import annotations
 
 import base64
-import re
-import threading
-import urllib.request
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import psycopg
 import pytest
-import redis
 from opentelemetry import trace
 
 from outbox_mail import enqueue
@@ -26,10 +21,10 @@ from outbox_mail.outbox.signals import Signals
 from outbox_mail.runtime.wiring import build_email_delivery
 from outbox_mail.settings import load_settings
 from outbox_mail.testing.deployment import Deployment
+from tests.support.observers import fetch_page, record_redis_commands
 
 CODE, PERSON, PASSWORD = "code8c1f55", "7d20e9", "password5b77aa"
 KEY = base64.b64encode(b"a key that has thirty-two bytes!").decode()
-BODY = re.compile(r'"body": ?"([A-Za-z0-9+/=]+)"')
 
 
 def test_sensitive_data_appears_only_in_documented_locations(
@@ -120,32 +115,6 @@ def read_command_lines() -> str:
         with suppress(OSError):  # the process has exited
             found.append(file.read_text(errors="replace"))
     return "\n".join(found)
-
-
-def fetch_page(port: int, path: str) -> str:
-    with suppress(OSError), urllib.request.urlopen(f"http://127.0.0.1:{port}{path}", timeout=10) as response:
-        return str(response.read().decode())
-    return ""
-
-
-@contextmanager
-def record_redis_commands(url: str) -> Iterator[list[str]]:
-    """Record every Redis command, and the decoded body of each Celery message."""
-    redis_commands: list[str] = []
-    with redis.Redis.from_url(url, socket_timeout=None) as client, client.monitor() as monitor:
-
-        def listen() -> None:
-            for entry in monitor.listen():
-                command = entry["command"]
-                redis_commands.extend([command, *(base64.b64decode(body).decode() for body in BODY.findall(command))])
-                if command == "ECHO over":
-                    return
-
-        thread = threading.Thread(target=listen, daemon=True)
-        thread.start()
-        yield redis_commands
-        client.echo("over")
-        thread.join(30)
 
 
 def record_spans(monkeypatch: pytest.MonkeyPatch) -> list[Any]:

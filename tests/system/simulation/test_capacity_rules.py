@@ -1,5 +1,7 @@
 """The invariants about capacity notice when the rule behind them is removed."""
 
+from collections import deque
+
 import pytest
 
 from outbox_mail.constants import Priority
@@ -72,6 +74,8 @@ def test_a_backlog_that_overtakes_an_urgent_message_is_noticed(simulator, monkey
 
 def test_urgent_email_behind_a_newsletter_is_noticed(simulator, monkeypatch):
     monkeypatch.setattr(message_queue, "_get_key", lambda message: message_queue._LineKey(0, message.lane))
+    # The urgent email has another template, whose turn would make up for the missing priority.
+    monkeypatch.setattr(message_queue, "_arrange_turns", deque)
     scenario = Scenario((*repeat(7, 0, priority=BULK), *trickle(1, 0)), concurrency=1, email_seconds=1, stop_at=10)
 
     assert invariants.check_urgent_email in get_checks_that_fail(simulator, scenario)
