@@ -25,20 +25,24 @@ from outbox_mail.operations.auth.console_roles import Role
 from outbox_mail.operations.close_matches import explain_unknown_name, format_unknown_name_warning
 from outbox_mail.operations.formatting import DISPLAY_TIMEZONE, format_time_with_zone
 from outbox_mail.operations.holds import pause_resume
-from outbox_mail.operations.holds.other_channel import read_other_channel
+from outbox_mail.operations.holds.other_channel import CHANNEL_WIDE_SCOPES, read_other_channel
 from outbox_mail.operations.holds.recurrence import format_long_maintenance_warning
 from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.outbox.records import Outbox
 
 _ALL_EVENTS: Final = "all_events"
+_ACCOUNT_EVENTS: Final = "account_events"
+_EVENT_CHOICES: Final = {HoldScope.ALL: _ALL_EVENTS, HoldScope.ACCOUNT: _ACCOUNT_EVENTS}
 SCOPES: Final = {
     HoldScope.ALL: "all email",
     HoldScope.TEMPLATE: "one template",
     HoldScope.PROVIDER: "one provider",
     HoldScope.TAG: "one email tag",
     HoldScope.ORDERING_KEY: "one email ordering key",
+    HoldScope.ACCOUNT: "the email of one account",
     _ALL_EVENTS: "all events",
     HoldScope.DESTINATION: "one event destination",
+    _ACCOUNT_EVENTS: "the events of one account",
 }
 
 
@@ -155,10 +159,11 @@ def _submit_pause(request: PageRequest) -> Response:
         )
         warnings = describe_unknown_names(request, connection, outbox, [(scope, hold.value)])
         is_unknown = bool(warnings)
-        if scope == HoldScope.ALL:
-            other = read_other_channel(connection, outbox)
-            choice = SCOPES[_ALL_EVENTS if other.outbox.has_destinations else HoldScope.ALL]
-            warnings = f"{other.after_pause}." + ("" if other.is_paused else f" To pause them, choose “{choice}”.")
+        if scope in CHANNEL_WIDE_SCOPES:
+            other = read_other_channel(connection, outbox, value)
+            choice = SCOPES[_EVENT_CHOICES[scope] if other.outbox.has_destinations else scope]
+            note = f"{other.after_pause}." + ("" if other.is_paused else f" To pause them, choose “{choice}”.")
+            warnings = f"{note} {warnings}"
     begins = f"is paused from {format_time_with_zone(hold.starts_at)}" if hold.starts_at else "is paused"
     ends = f" until {format_time_with_zone(hold.until)}" if hold.until else " until it is resumed"
     again = f", repeating {hold.repeats}" if hold.repeats else ""
@@ -218,7 +223,7 @@ def _submit_resume(request: PageRequest) -> Response:
             only=only,
             outbox=outbox,
         )
-        note = read_other_channel(connection, outbox).after_resume if scope == HoldScope.ALL else ""
+        note = read_other_channel(connection, outbox, value).after_resume if scope in CHANNEL_WIDE_SCOPES else ""
     notice = f"{_format_hold_target(scope, value, outbox)} {lifted.describe(outbox)}"
     if note:
         notice += f" {note}."
@@ -235,6 +240,8 @@ def _parse_scope(scope: str) -> tuple[HoldScope, Outbox]:
         raise UsageError("scope", "unknown scope", f"Use one of {', '.join(SCOPES)}")
     if scope == _ALL_EVENTS:
         return HoldScope.ALL, EVENTS
+    if scope == _ACCOUNT_EVENTS:
+        return HoldScope.ACCOUNT, EVENTS
     # The events channel stores destinations under the provider scope.
     return (HoldScope.PROVIDER, EVENTS) if scope == HoldScope.DESTINATION else (HoldScope(scope), MAIL)
 

@@ -25,6 +25,7 @@ from outbox_mail.mail.search.terms import (
 )
 from outbox_mail.operations.filter_fields import FILTER_FIELDS
 from outbox_mail.operations.search_terms import parse_entity
+from outbox_mail.outbox.accounts import ACCOUNT_PATTERN
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status
 
@@ -378,6 +379,12 @@ def validate_text(name: str, text: str, *, max_chars: int = MAX_TEXT_CHARS) -> s
     if "\0" in text or any("\ud800" <= character <= "\udfff" for character in text):
         raise UsageError(name, "must be valid UTF-8 without NUL characters", "Remove the invalid characters")
     return text
+
+
+def validate_account_name(account: str) -> None:
+    """Raise ``UsageError`` if no message can have this account."""
+    if not re.fullmatch(ACCOUNT_PATTERN, account):
+        raise UsageError("account", "is not a valid name", "Use the id or slug that the application passes as account")
 
 
 def reject_type_pattern(outbox: Outbox, kind: str | None) -> None:

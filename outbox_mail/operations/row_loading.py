@@ -45,6 +45,12 @@ def read_column_privileges(cursor: Cursor[dict[str, Any]], table: str) -> dict[s
     return {row["attname"]: row["readable"] for row in rows}
 
 
+def has_account_column(connection: Connection[Any], table: str) -> bool:
+    """Return whether the migration that adds accounts has reached ``table``."""
+    with open_dict_cursor(connection) as cursor:
+        return "account" in read_column_privileges(cursor, table)
+
+
 def open_dict_cursor(connection: Connection[Any]) -> Cursor[dict[str, Any]]:
     """Open a cursor that returns rows as dicts and tolerates out-of-range timestamps and very large JSON integers."""
     return open_tolerant_cursor(connection, dict_row)

@@ -56,14 +56,15 @@ class EventScope(StrEnum):
     DESTINATION = "destination"
     TAG = "tag"
     ORDERING_KEY = "ordering_key"
+    ACCOUNT = "account"
 
 
 EventScopeArgument = Annotated[
     EventScope,
-    typer.Argument(help="What to pause or resume: all events, or one type, destination, tag or ordering key."),
+    typer.Argument(help="What to pause or resume: all events, or one type, destination, tag, ordering key or account."),
 ]
 EventValue = Annotated[
-    str, typer.Argument(help="The name of the type, destination, tag or ordering key. Omit it with 'all'.")
+    str, typer.Argument(help="The name of the type, destination, tag, ordering key or account. Omit it with 'all'.")
 ]
 Starts = Annotated[
     str | None,
@@ -127,7 +128,7 @@ def pause(
     maintenance if it is scheduled or its reason begins with "maintenance". During maintenance, alerts are muted only
     for the paused provider or template.
 
-    Email and events are paused separately, even with the scope 'all'.
+    Email and events are paused separately, even with the scope 'all' or 'account'.
     """
     schedule = _Schedule(starts=starts, until=until, repeat=repeat)
     outbox = _select_outbox(scope)
@@ -153,7 +154,7 @@ def pause_events(
     maintenance if it is scheduled or its reason begins with "maintenance". During maintenance, alerts are muted only
     for the paused destination or type.
 
-    Email and events are paused separately, even with the scope 'all'.
+    Email and events are paused separately, even with the scope 'all' or 'account'.
     """
     from outbox_mail.events.outbox import EVENTS
 
@@ -175,7 +176,7 @@ def run_pause(
 ) -> None:
     """Create or change a pause in a channel, and print the result."""
     from outbox_mail.operations.holds import pause_resume
-    from outbox_mail.operations.holds.other_channel import read_other_channel
+    from outbox_mail.operations.holds.other_channel import CHANNEL_WIDE_SCOPES, read_other_channel
     from outbox_mail.operations.holds.recurrence import format_long_maintenance_warning
 
     starts, until, repeat = schedule
@@ -223,7 +224,7 @@ def run_pause(
                 outbox=outbox,
             )
         is_unknown = is_confirmed or warn_unknown_name(connection, scope, value, outbox)
-        other = read_other_channel(connection, outbox) if scope == HoldScope.ALL else None
+        other = read_other_channel(connection, outbox, value) if scope in CHANNEL_WIDE_SCOPES else None
     if json:
         print_json(hold)
         return
@@ -361,7 +362,7 @@ def run_resume(
 ) -> None:
     """End a hold in a channel, and print the result."""
     from outbox_mail.operations.holds import pause_resume
-    from outbox_mail.operations.holds.other_channel import read_other_channel
+    from outbox_mail.operations.holds.other_channel import CHANNEL_WIDE_SCOPES, read_other_channel
 
     scope = _resolve_hold_scope(scope)
     starts_at = _require_absolute_time(parse_future_time("from", starts))
@@ -376,7 +377,7 @@ def run_resume(
             kind=kind,
             outbox=outbox,
         )
-        other = read_other_channel(connection, outbox) if scope == HoldScope.ALL else None
+        other = read_other_channel(connection, outbox, value) if scope in CHANNEL_WIDE_SCOPES else None
     if json:
         result: dict[str, object] = {"scope": scope, "value": value, "freed": lifted.freed}
         if lifted.cancelled:

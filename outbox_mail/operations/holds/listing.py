@@ -18,7 +18,7 @@ from outbox_mail.outbox.holds.conditions import IS_REPORTED, build_hold_is_activ
 from outbox_mail.outbox.holds.kinds import IS_BREAKER, IS_MAINTENANCE_WINDOW, IS_PAUSE
 from outbox_mail.outbox.records import Outbox
 
-_SHARED_SCOPES: Final = (HoldScope.TAG, HoldScope.ORDERING_KEY)
+_SHARED_SCOPES: Final = (HoldScope.TAG, HoldScope.ORDERING_KEY, HoldScope.ACCOUNT)
 
 
 @dataclass(frozen=True, slots=True)

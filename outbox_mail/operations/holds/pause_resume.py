@@ -11,13 +11,14 @@ from psycopg import Connection
 from psycopg.rows import class_row
 
 from outbox_mail.constants import HELD_BY_DESTINATIONS_FILE
-from outbox_mail.errors import NotFoundError, RefusedError, UsageError
+from outbox_mail.errors import RUN_MIGRATE, NotFoundError, RefusedError, UsageError
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.filters import (
     Moment,
     build_timestamp_parameters,
     build_timestamp_sql,
     reject_type_pattern,
+    validate_account_name,
     validate_text,
     validate_time_or_duration,
 )
@@ -37,8 +38,9 @@ from outbox_mail.operations.holds.release import release_messages_from_hold
 from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.operations.messages.action_registry import format_rows
 from outbox_mail.operations.messages.actions import validate_actor, validate_reason
-from outbox_mail.operations.row_loading import open_tolerant_cursor
+from outbox_mail.operations.row_loading import has_account_column, open_tolerant_cursor
 from outbox_mail.outbox import audit_log
+from outbox_mail.outbox.accounts import split_provider_name
 from outbox_mail.outbox.holds.circuit_breaker import reroute_waiting_messages
 from outbox_mail.outbox.holds.conditions import ON_HOLD_CONFLICT, build_hold_is_active_sql
 from outbox_mail.outbox.holds.kinds import IS_DELIBERATE, HoldKind
@@ -90,6 +92,8 @@ def pause(
     Raises ``RefusedError`` if the messages are already paused, and ``UsageError`` if the schedule is invalid.
     """
     validate_pause_target(scope, value, outbox)
+    if scope == HoldScope.ACCOUNT and not has_account_column(connection, outbox.table):
+        raise RefusedError(f"account: the database does not support accounts yet. {RUN_MIGRATE}")
     if repeat is not None:
         if starts is not None or until is not None:
             raise UsageError("repeat", "cannot be combined with a start or end time", "Omit --from and --until")
@@ -137,6 +141,8 @@ def validate_pause_target(scope: str, value: str, outbox: Outbox) -> None:
     _validate_scope_and_value(scope, value)
     if scope == outbox.kind:
         reject_type_pattern(outbox, value)
+    elif scope == HoldScope.ACCOUNT:
+        validate_account_name(value)
 
 
 def change_hold(
@@ -322,7 +328,8 @@ def lift_hold(
                 AND NOT EXISTS (SELECT FROM {outbox.table} m WHERE m.hold_id = %(id)s AND m.hold_id IS NOT NULL)""",
             {"id": id_},
         )
-    if scope == HoldScope.PROVIDER:
+    # No message can fail over to the provider of one account.
+    if scope == HoldScope.PROVIDER and split_provider_name(value)[1] is None:
         reroute_waiting_messages(connection, outbox)
     if not cancelled:
         audit_log.complete_entry(connection, entry, freed)
@@ -334,6 +341,8 @@ def _build_resume_result(
 ) -> ResumeResult:
     held = {(hold.scope, hold.value) for hold in list_holds(connection, outbox) if hold.active}
     still_held = (scope, value) in held or (HoldScope.ALL, "") in held
+    if scope == HoldScope.ACCOUNT:
+        still_held |= any(each == HoldScope.PROVIDER and split_provider_name(name)[1] == value for each, name in held)
     remaining = []
     if scope == HoldScope.ALL:
         remaining = [describe_hold_target(held_scope, held_value, outbox) for held_scope, held_value in sorted(held)]
@@ -366,7 +375,7 @@ def _add_audit_entry(connection: Connection[Any], outbox: Outbox, action: str, h
 def _build_not_found_error(connection: Connection[Any], scope: str, value: str, outbox: Outbox) -> NotFoundError:
     existing = ", ".join(dict.fromkeys(_describe_hold(hold, outbox) for hold in list_holds(connection, outbox)))
     hint = f"Current {outbox.noun} holds: {existing[:500]}" if existing else f"No {outbox.noun} is held"
-    other = read_other_channel(connection, outbox)
+    other = read_other_channel(connection, outbox, value if scope == HoldScope.ACCOUNT else "")
     if other.is_paused:
         hint += f". {other.after_resume}. {other.command_hint}"
     elif not existing:

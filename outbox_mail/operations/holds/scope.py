@@ -15,3 +15,4 @@ class HoldScope(StrEnum):
     ORDERING_KEY = "ordering_key"
     DESTINATION = "destination"
     """Selects events by their destination, in the same way that ``PROVIDER`` selects emails by their provider."""
+    ACCOUNT = "account"
