@@ -64,6 +64,11 @@ def pss_bytes(pids: Iterable[int]) -> int:
     return total
 
 
+def peak_rss_bytes(pid: int) -> int:
+    """Return the largest resident set size that one process has had."""
+    return int(Path(f"/proc/{pid}/status").read_text().partition("VmHWM:")[2].split()[0]) * 1024
+
+
 def count_threads(pid: int) -> int:
     """Return the number of threads in one process."""
     return len(list(Path(f"/proc/{pid}/task").glob("*")))

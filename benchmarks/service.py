@@ -81,11 +81,13 @@ class Sink(NamedTuple):
 
 
 @contextmanager
-def sink(testbed: Testbed, program: str = "benchmarks.smtp_sink", *, latency_ms: int = 0) -> Iterator[Sink]:
+def sink(
+    testbed: Testbed, program: str = "benchmarks.smtp_sink", *arguments: str, latency_ms: int = 0
+) -> Iterator[Sink]:
     """Run a sink that waits ``latency_ms`` before it accepts each message."""
     with tempfile.NamedTemporaryFile(dir=testbed.folder, suffix=".jsonl", delete=False) as journal:
         path = Path(journal.name)
-    command = [sys.executable, "-m", program, "--journal", str(path), "--latency-ms", str(latency_ms)]
+    command = [sys.executable, "-m", program, *arguments, "--journal", str(path), "--latency-ms", str(latency_ms)]
     process = spawn_child_process(
         command, log=subprocess.PIPE, death_signal=signal.SIGKILL, environ=testbed.environment(), folder=ROOT
     )

@@ -1,0 +1,26 @@
+"""The application's functions, which the workers of the ``accounts`` benchmark call."""
+
+from __future__ import annotations
+
+import os
+from typing import Any
+
+from outbox_mail import SmtpAccount
+
+
+def _get_secret(account: str) -> str:
+    return "an-old-secret" if account.startswith("rejected") else f"secret-of-{account}"
+
+
+def find_provider(account: str) -> SmtpAccount:
+    """Return the account's SMTP login."""
+    port = int(os.environ["SMTP_PORT"])
+    return SmtpAccount(
+        host="127.0.0.1", port=port, username=account, password=_get_secret(account), allow=["127.0.0.1"]
+    )
+
+
+def send_event(event: Any, client: Any) -> None:
+    """Post the event with its account's token."""
+    headers = {"Authorization": f"Bearer {_get_secret(event.account)}"}
+    client.post(f"/{event.account}/{event.id}", json=event.data, headers=headers)
