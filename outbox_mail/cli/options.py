@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from outbox_mail.operations.filter_fields import ENTITY
+from outbox_mail.operations.filter_fields import ACCOUNT, ENTITY
 
 Json = Annotated[bool, typer.Option("--json", help="Print the result as JSON.")]
 Addresses = Annotated[
@@ -17,6 +17,7 @@ Addresses = Annotated[
         "standard input.",
     ),
 ]
+AccountFilter = Annotated[str | None, typer.Option(ACCOUNT.option, help=ACCOUNT.help)]
 Entity = Annotated[str | None, typer.Option(ENTITY.option, help=ENTITY.help)]
 Since = Annotated[
     str | None,

@@ -14,6 +14,7 @@ from starlette.responses import RedirectResponse, Response
 from starlette.routing import Route
 
 from outbox_mail.console import (
+    accounts,
     charts,
     dashboard,
     destinations,
@@ -65,6 +66,7 @@ def create_app(
             *personal_data.build_routes(console),
             *suppressions.build_routes(console),
             *failures.build_routes(console),
+            *accounts.build_routes(console),
             *holds.build_routes(console),
             *destinations.build_routes(console),
             *events.build_routes(console),

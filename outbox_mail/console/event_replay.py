@@ -72,6 +72,7 @@ def _submit(previews: TokenStore[_ReplayPreview], request: PageRequest) -> Respo
     criteria = ReplayFilter(
         type=form.get("type", "").strip() or None,
         entity=parse_entity_field(form),
+        account=form.get("account", "").strip() or None,
         since=None if event_id else PERIODS[form["since"]][1],
     )
     with request.console.database.connection() as connection:

@@ -70,6 +70,12 @@ def _show_holds(request: PageRequest) -> Response:
         for hold in (redact_provider_responses(holds) if may_name else redact_holds(holds, outbox))
     ]
     chosen = {name: request.query.get(name, "") for name in ("scope", "value")}
+    failing_accounts = {hold.account for _, hold in found if hold.is_account_breaker}
+    account = chosen["value"] if chosen["scope"] in {HoldScope.ACCOUNT, _ACCOUNT_EVENTS} else ""
+    if account:
+        found = [(outbox, hold) for outbox, hold in found if hold.account in {None, account}]
+    else:
+        found = [(outbox, hold) for outbox, hold in found if not hold.is_account_breaker]
     return request.render_page(
         "holds.html",
         holds=[
@@ -85,6 +91,8 @@ def _show_holds(request: PageRequest) -> Response:
         scopes=SCOPES,
         names=sorted(chain(*list_configured_names(request).values())),
         chosen=chosen,
+        account=account,
+        failing_account_count=len(failing_accounts),
     )
 
 

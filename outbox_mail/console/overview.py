@@ -189,7 +189,7 @@ def _read_overview_state(
             (describe_hold_target(hold.scope, hold.value, channel, quoted=False), hold)
             for channel in (MAIL, EVENTS)
             for hold in redact_holds(list_holds(connection, channel), channel)
-            if hold.active
+            if hold.active and not hold.is_account_breaker
         ],
         queue=read_queue_contents(connection),
         destination_limits=measure_backlogs(connection, EVENTS, list_limits(connection, EVENTS)),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import replace
@@ -43,6 +44,7 @@ from outbox_mail.operations.messages.action_registry import (
 )
 from outbox_mail.operations.messages.delivery_report import UNNAMED_RECIPIENT, get_state_label
 from outbox_mail.operations.search_terms import SUBJECT_NOTICE
+from outbox_mail.outbox.accounts import ACCOUNT_PATTERN, ACCOUNT_SQL
 from outbox_mail.outbox.message_state import Tone
 from outbox_mail.outbox.status import Status
 
@@ -111,6 +113,25 @@ class FeedbackFilter(admin.SimpleListFilter):
     def queryset(self, _request: Any, queryset: Any) -> Any:
         """Reject an unknown group. ``get_search_results()`` applies a known one, together with the search term."""
         return queryset.none() if self.value() and self.value() not in set(FeedbackGroup) else queryset
+
+
+class AccountFilter(admin.SimpleListFilter):
+    """The filter that an email's page links to. The model has no such field, so that it works before the migration."""
+
+    title = "account"
+    parameter_name = "account"
+
+    def lookups(self, _request: Any, _model_admin: Any) -> list[tuple[str, str]]:
+        """Return only the selected account, because there may be thousands. Django hides a filter without choices."""
+        return [] if self.value() is None else [(self.value(), self.value())]
+
+    def queryset(self, _request: Any, queryset: Any) -> Any:
+        """Filter by the selected account."""
+        if self.value() is None:
+            return queryset
+        if not re.fullmatch(ACCOUNT_PATTERN, self.value()):
+            return queryset.none()
+        return queryset.extra(where=[f"{ACCOUNT_SQL} = %s"], params=[self.value()])  # noqa: S610 - a bound parameter
 
 
 def _has_invalid_filter(request: Any) -> bool:
@@ -183,8 +204,9 @@ class MessageAdmin(admin.ModelAdmin):
     fields = readonly_fields = (
         *("id", "subject_or_template", "entity", "all_recipients", "state", "hold_reason", "status", "error_code"),
         *("delivery_by_recipient", "priority_name", "attempt_count", "created_at", "due_at", "sent_at", "failed_at"),
+        "account",
     )
-    list_filter = (StatusFilter, FeedbackFilter)
+    list_filter = (StatusFilter, FeedbackFilter, AccountFilter)
     # Ids are time-ordered, so the primary key index yields the newest rows first.
     ordering = ("-id",)
     sortable_by = ()
@@ -226,10 +248,11 @@ class MessageAdmin(admin.ModelAdmin):
         if not (term or feedback):
             return queryset, False
         status = request.GET.get(StatusFilter.parameter_name)
+        account = request.GET.get(AccountFilter.parameter_name)
         try:
             if forms.BooleanField().to_python(request.POST.get("select_across")):
                 return queryset.filter(pk__in=self._find_all_matches(request, term, status, feedback)), False
-            ids, is_complete = find_message_ids(term, status, feedback)
+            ids, is_complete = find_message_ids(term, status, feedback, account=account)
         except OutboxMailError as error:
             self.message_user(request, str(error), messages.ERROR)
             return queryset.none(), False
@@ -253,7 +276,8 @@ class MessageAdmin(admin.ModelAdmin):
         if _is_cancelling_pending(request):
             # Workers move emails in both directions while the searches run.
             statuses = [Status.SENDING, Status.PENDING, Status.SENDING]
-        searches = [find_message_ids(term, each, feedback, limit=_MAX_SELECTED) for each in statuses]
+        account = request.GET.get(AccountFilter.parameter_name)
+        searches = [find_message_ids(term, each, feedback, limit=_MAX_SELECTED, account=account) for each in statuses]
         ids = list({id_ for matches, _ in searches for id_ in matches})
         if len(ids) > _MAX_SELECTED:
             raise OutboxMailError(
@@ -331,6 +355,12 @@ class MessageAdmin(admin.ModelAdmin):
     def entity(self, message: Message) -> str:
         """Return the related business entity."""
         return str(message.details.entity or self.get_empty_value_display())
+
+    def account(self, message: Message) -> Any:
+        """Return the account, as a link to its emails."""
+        if message.details.account is None:
+            return self.get_empty_value_display()
+        return format_html('<a href="../../?account={0}">{0}</a>', message.details.account)
 
     def state(self, message: Message) -> Any:
         """Return the state that the console and the CLI show too."""

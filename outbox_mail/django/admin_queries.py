@@ -26,6 +26,7 @@ from outbox_mail.operations.messages.delivery_report import RecipientDelivery, l
 from outbox_mail.operations.messages.search import find_rows, require_feedback_access
 from outbox_mail.operations.messages.state import fetch_current_hold, read_message_states
 from outbox_mail.operations.search_terms import find_entities, may_be_subject
+from outbox_mail.outbox.accounts import ACCOUNT_SQL
 from outbox_mail.outbox.db.qualified_names import qualify_sql
 from outbox_mail.outbox.db.schema_location import describe_outbox_elsewhere
 from outbox_mail.outbox.message_state import MessageState, derive_state
@@ -48,8 +49,9 @@ _SUBJECT_SQL: Final = f"""CASE
     WHEN template IN ('{PLAIN}', '{PRERENDERED_READABLE}') AND parameters -> '{SECRETS}' -> 'subject' IS NULL
     THEN parameters ->> 'subject' END"""
 # Select JSON as text, because Django configures the two drivers to decode it differently.
-_DETAILS_SQL: Final = """SELECT id, status, error_code, error_message, "to", cc, bcc, outcomes::text,
-    entity_type || ':' || entity_id AS entity, {subject} AS subject FROM {table} WHERE id = ANY (%s)"""
+_DETAILS_SQL: Final = f"""SELECT id, status, error_code, error_message, "to", cc, bcc, outcomes::text,
+    entity_type || ':' || entity_id AS entity, {{subject}} AS subject, {ACCOUNT_SQL} AS account
+    FROM {{table}} WHERE id = ANY (%s)"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,6 +65,7 @@ class MessageDetails:
     subject: str | None = None
     """None if the subject is secret or comes from a template."""
     entity: str | None = None
+    account: str | None = None
 
 
 def find_database_problem() -> str | None:
@@ -87,14 +90,18 @@ def find_database_problem() -> str | None:
 
 
 def find_message_ids(
-    term: str, status: str | None, feedback: FeedbackGroup | None = None, limit: int = MAX_MATCHES
+    term: str,
+    status: str | None,
+    feedback: FeedbackGroup | None = None,
+    limit: int = MAX_MATCHES,
+    account: str | None = None,
 ) -> tuple[list[UUID], bool]:
     """Return the ids of the emails that match an id, entity, recipient or subject, and whether all were searched.
 
     ``term`` may be empty if ``feedback`` is given. If more than ``limit`` ids are returned, there may be further
     matches. Raises ``OutboxMailError`` if the arguments are invalid or the search times out.
     """
-    criteria, id_ = _build_filter(status, feedback), None
+    criteria, id_ = replace(_build_filter(status, feedback), account=account), None
     with suppress(ValueError):
         id_ = UUID(term)
     if id_:
@@ -147,6 +154,7 @@ def add_details(messages: Iterable[Message]) -> None:
             list_recipient_deliveries({**row, "outcomes": json.loads(row["outcomes"] or "{}")}, feedback.get(id_, [])),
             row["subject"],
             row["entity"],
+            row["account"],
         )
 
 

@@ -30,7 +30,15 @@ if TYPE_CHECKING:
 MAX_PAGE_SIZE: Final = 1000
 TIMEOUT_SECONDS: Final = 15.0
 REDACTED_VALUE: Final = audit_log.REDACTED_VALUE
-_VERBATIM_FIELDS: Final = {"kind", "type", "provider", "has_provider", "error_code", "matches_partial_recipients"}
+_VERBATIM_FIELDS: Final = {
+    "kind",
+    "type",
+    "provider",
+    "has_provider",
+    "error_code",
+    "matches_partial_recipients",
+    "account",
+}
 """The filter fields whose values are written to the audit log unchanged.
 
 The values of other text fields are redacted, because they may identify a person and the audit log cannot be erased.

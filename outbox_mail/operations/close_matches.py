@@ -172,7 +172,7 @@ def _suggest_entity(connection: Connection[Any], outbox: Outbox, entity: str) ->
 
 
 def list_filter_values(criteria: MessageFilter) -> list[tuple[str, str]]:
-    """Return the filter's template, provider, tag, error code and entity as ``(scope, value)`` pairs, if set.
+    """Return the filter's template, provider, tag, account, error code and entity as ``(scope, value)`` pairs, if set.
 
     When a search finds nothing, these values are checked for typos.
     """
@@ -180,6 +180,7 @@ def list_filter_values(criteria: MessageFilter) -> list[tuple[str, str]]:
         criteria.outbox.kind: criteria.kind,
         HoldScope.PROVIDER: criteria.provider,
         HoldScope.TAG: criteria.tag,
+        HoldScope.ACCOUNT: criteria.account,
         ERROR_CODE: criteria.error_code,
     }
     if criteria.entity:

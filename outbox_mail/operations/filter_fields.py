@@ -89,9 +89,10 @@ _ORDERING_KEY: Final = FilterField(
     label="Ordering key",
     is_personal=True,
 )
+ACCOUNT: Final = FilterField(name="account", attribute="account", help="Filter by account.", label="Account")
 
 FILTER_FIELDS: Final = {
-    "mail": (_TO, _SUBJECT, _TEMPLATE, ENTITY, _ERROR_CODE, _PROVIDER, _TAG, _ORDERING_KEY),
-    "events": (_DESTINATION, _TYPE, ENTITY, replace(_ERROR_CODE, is_primary=True), _TAG, _ORDERING_KEY),
+    "mail": (_TO, _SUBJECT, _TEMPLATE, ENTITY, _ERROR_CODE, _PROVIDER, _TAG, _ORDERING_KEY, ACCOUNT),
+    "events": (_DESTINATION, _TYPE, ENTITY, replace(_ERROR_CODE, is_primary=True), _TAG, _ORDERING_KEY, ACCOUNT),
 }
 """The fields of each channel, in display order."""

@@ -95,6 +95,7 @@ class MessageFilter:
     """Select emails whose subject has all of these words. Only subjects that are in the search index can match."""
     matches_partial_recipients: bool | None = field(default=None, kw_only=True)
     """If True, an action matches a name, a domain or part of an address as a list does. Erasure never does."""
+    account: str | None = field(default=None, kw_only=True)
 
     def __post_init__(self) -> None:
         text_fields = {
@@ -108,6 +109,7 @@ class MessageFilter:
         for name, value in text_fields.items():
             if value is not None:
                 validate_text(name, value)
+        validate_account_name(self.account)
         for address in self.recipients:
             validate_text("recipient", address)
         if self.subject is not None:
@@ -289,6 +291,7 @@ class MessageFilter:
             self.outbox.provider_column: self.provider,
             "error_code": self.error_code,
             "ordering_key": self.ordering_key,
+            "account": self.account,
         }
         for column, value in columns.items():
             if value is not None:
@@ -381,9 +384,9 @@ def validate_text(name: str, text: str, *, max_chars: int = MAX_TEXT_CHARS) -> s
     return text
 
 
-def validate_account_name(account: str) -> None:
-    """Raise ``UsageError`` if no message can have this account."""
-    if not re.fullmatch(ACCOUNT_PATTERN, account):
+def validate_account_name(account: str | None) -> None:
+    """Raise ``UsageError`` if an account is given that no message can have."""
+    if account is not None and not re.fullmatch(ACCOUNT_PATTERN, account):
         raise UsageError("account", "is not a valid name", "Use the id or slug that the application passes as account")
 
 

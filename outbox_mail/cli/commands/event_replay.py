@@ -41,6 +41,7 @@ def replay(
         str | None, typer.Option("--type", help="Filter by event type, or by a pattern such as order.*")
     ] = None,
     entity_: options.Entity = None,
+    account: options.AccountFilter = None,
     since: Annotated[
         str | None,
         typer.Option(help="Replay only events emitted or delivered since this time, such as 2h, 09:30 or 2026-07-01."),
@@ -79,7 +80,7 @@ def replay(
     audit_reason = "" if dry_run else actions.require_reason(reason)
     start, end = parse_time_range(since, until)
     config = get_destination(_load_destinations(), destination)
-    criteria = ReplayFilter(type=type_, entity=parse_entity(entity_), since=start, until=end)
+    criteria = ReplayFilter(type=type_, entity=parse_entity(entity_), since=start, until=end, account=account)
     operator = get_operator_name(by)
     with connect_database() as connection:
         plan = plan_replay(connection, config, criteria)

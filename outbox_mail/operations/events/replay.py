@@ -29,6 +29,7 @@ from outbox_mail.operations.filters import (
     Moment,
     build_timestamp_parameters,
     build_timestamp_sql,
+    validate_account_name,
     validate_text,
     validate_time_or_duration,
 )
@@ -127,10 +128,12 @@ class ReplayFilter:
     since: Moment | None = None
     """Select only the events that were emitted, or that the destination accepted, at or after this time."""
     until: Moment | None = None
+    account: str | None = None
 
     def __post_init__(self) -> None:
         if self.type is not None:
             validate_text("type", self.type)
+        validate_account_name(self.account)
         if self.entity:
             validate_text("entity", "".join(self.entity))
         validate_time_or_duration("since", self.since)
@@ -178,6 +181,9 @@ def plan_replay(
     }
     if event_id:
         conditions.append("e.id = %(event_id)s")
+    if criteria.account is not None:
+        conditions.append("e.account = %(account)s")
+        parameters["account"] = criteria.account
     if criteria.entity:
         conditions.append("e.entity_type = %(entity_type)s AND e.entity_id = %(entity_id)s")
         parameters |= {"entity_type": criteria.entity[0], "entity_id": criteria.entity[1]}

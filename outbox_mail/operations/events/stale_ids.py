@@ -17,6 +17,7 @@ from outbox_mail.events.remote_ids import IS_NOT_DELETED_SQL
 from outbox_mail.operations.events.remote_ids import build_lock_sql
 from outbox_mail.operations.events.replay_order import PLACE_SQL
 from outbox_mail.operations.filters import Moment, build_timestamp_parameters, build_timestamp_sql
+from outbox_mail.outbox.accounts import ACCOUNT_SQL
 from outbox_mail.outbox.records import format_uuid_array
 from outbox_mail.outbox.status import Status
 
@@ -45,13 +46,15 @@ _FIND_SQL: Final = f"""
             AND d.destination = r.destination AND d.provider_message_id = r.remote_id) first_call
     CROSS JOIN LATERAL (
         SELECT count(*) > 0 AS is_stored, bool_or(e.type LIKE %(event_type)s
+            AND (%(account)s::text IS NULL OR {ACCOUNT_SQL} = %(account)s)
             AND e.created_at < coalesce({build_timestamp_sql("until")}, 'infinity')) AS matches
         FROM outbox_events e WHERE e.entity_type = r.entity_type AND e.entity_id = r.entity_id) entity
     WHERE r.destination = %(destination)s AND (p.seqs IS NOT NULL OR r.assigned_at >= {build_timestamp_sql("since")})
         AND {RANGE_IS_NOT_EMPTY_SQL} AND {IS_NOT_DELETED_SQL}
         AND (related.entity IS NOT NULL OR (
             (entity.matches
-                OR NOT entity.is_stored AND %(event_type)s = '%%' AND {build_timestamp_sql("until")} IS NULL)
+                OR NOT entity.is_stored AND %(event_type)s = '%%' AND {build_timestamp_sql("until")} IS NULL
+                    AND %(account)s::text IS NULL)
             AND (%(type)s::text IS NULL OR (r.entity_type, r.entity_id) = (%(type)s, %(id)s))))
         AND (coalesce(r.first_seq, first_call.seq, 1) = ANY (p.seqs)
             OR least(r.assigned_at, first_call.sent_at, CASE WHEN NOT entity.is_stored AND r.revision = 0 THEN (
@@ -71,6 +74,8 @@ class ReplayCriteria(Protocol):
     def since(self) -> Moment | None: ...
     @property
     def until(self) -> Moment | None: ...
+    @property
+    def account(self) -> str | None: ...
 
 
 def find_stale_ids(
@@ -87,6 +92,7 @@ def find_stale_ids(
         "ids": format_uuid_array(events),
         "type": entity_type,
         "id": entity_id,
+        "account": criteria.account,
         "event_type": to_like_pattern(criteria.type or "*"),
         **build_timestamp_parameters("since", criteria.since),
         **build_timestamp_parameters("until", criteria.until),

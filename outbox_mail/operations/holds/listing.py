@@ -14,8 +14,9 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.audit_log import REDACTED_VALUE, redact_tag
 from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.operations.row_loading import open_tolerant_cursor
+from outbox_mail.outbox.accounts import split_provider_name
 from outbox_mail.outbox.holds.conditions import IS_REPORTED, build_hold_is_active_sql
-from outbox_mail.outbox.holds.kinds import IS_BREAKER, IS_MAINTENANCE_WINDOW, IS_PAUSE
+from outbox_mail.outbox.holds.kinds import IS_BREAKER, IS_MAINTENANCE_WINDOW, IS_PAUSE, HoldKind
 from outbox_mail.outbox.records import Outbox
 
 _SHARED_SCOPES: Final = (HoldScope.TAG, HoldScope.ORDERING_KEY, HoldScope.ACCOUNT)
@@ -45,6 +46,18 @@ class Hold:
     """The scheduled start, or None if the hold took effect immediately."""
     repeats: str | None = None
     """The recurrence rule, such as ``Sun 22:00-23:00 Europe/Istanbul``."""
+
+    @property
+    def account(self) -> str | None:
+        """The only account that the hold applies to, if there is one."""
+        if self.scope == HoldScope.PROVIDER:
+            return split_provider_name(self.value)[1]
+        return self.value if self.scope == HoldScope.ACCOUNT else None
+
+    @property
+    def is_account_breaker(self) -> bool:
+        """Whether this is the circuit breaker of one account's provider. Thousands of them may be open."""
+        return self.kind == HoldKind.BREAKER and self.account is not None
 
 
 HOLD_COLUMNS: Final = f"""h.id, h.scope, h.value, h.reason, h.held_by, h.created_at, h.until,

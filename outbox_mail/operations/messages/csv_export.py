@@ -29,6 +29,7 @@ _COMMON_COLUMNS: Final = (
     "failed_at",
     "attempt_count",
     "error_code",
+    "account",
 )
 
 

@@ -3,17 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from datetime import timedelta
 from uuid import UUID, uuid4
 
 import pytest
 
+from outbox_mail import emit
+from outbox_mail.console import accounts
 from outbox_mail.errors import RefusedError, UsageError
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
+from outbox_mail.operations.events.replay import RegisteredDestination, ReplayFilter, plan_replay
 from outbox_mail.operations.filters import MessageFilter
 from outbox_mail.operations.holds.pause_resume import list_holds, pause, resume
+from outbox_mail.operations.messages import search
 from outbox_mail.operations.messages.queries import list_messages
 from outbox_mail.outbox.records import Outbox
+from outbox_mail.outbox.status import Status
 from tests.support.commands import InProcessRunner
 from tests.support.downgrades import downgrade
 from tests.support.emails import Connection, insert_email
@@ -89,8 +95,77 @@ def test_pause_refuses_an_impossible_account(connection: Connection) -> None:
         pause(connection, "account", "ada@example.com", by="ayse", reason="unpaid")
 
 
-def test_accounts_need_the_migration(connection: Connection, database_url: str) -> None:
+def test_accounts_need_the_migration(
+    connection: Connection, database_url: str, browse: Browse, run: InProcessRunner
+) -> None:
     downgrade(database_url, "0020")
+    id_ = insert_email(connection)
+    event_id = emit(connection, type="order.placed", entity=("order", 1), data={})
+    console = browse()
 
+    for path in ("/accounts", "/messages?template=A", "/events", f"/messages/{id_}", f"/events/{event_id}"):
+        assert console.get(path).status_code == 200, path
+    for command in (["list"], ["events", "list"], ["cancel", "--reason", "x", "--yes"]):
+        assert "outbox-mail migrate" in run(*command, "--account", "acme").err
     with pytest.raises(RefusedError, match="outbox-mail migrate"):
         pause(connection, "account", "acme", by="ayse", reason="unpaid")
+
+
+def test_backlog_of_others_does_not_hide_waiting_events(
+    connection: Connection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(search, "_SCAN_LIMIT", 2)
+    *_, acme = (insert_message(connection, EVENTS, name) for name in ("globex", "globex", "acme"))
+    criteria = MessageFilter(status=Status.PENDING, outbox=EVENTS, account="acme")
+
+    assert [row["id"] for row in list_messages(connection, criteria, may_stop_early=True).messages] == [acme]
+
+
+def test_details_give_the_account(connection: Connection, run: InProcessRunner, browse: Browse) -> None:
+    email = insert_email(connection, account="acme")
+    event = emit(connection, type="order.placed", entity=("order", 1), data={}, account="acme")
+
+    assert "acme" in run("show", str(email)).out
+    assert "acme" in run("events", "show", str(event)).out
+    assert run("list", "--csv").out.rstrip().endswith(",acme")
+    for path in (f"/messages/{email}", f"/events/{event}"):
+        assert "?account=acme" in browse().get(path).text
+
+
+def test_replay_leaves_the_events_and_remote_ids_of_other_accounts(connection: Connection) -> None:
+    ids = [emit(connection, type="order.placed", entity=("order", name), data={}, account=name) for name in "ab"]
+    connection.execute("UPDATE outbox_events SET routed_at = now()")
+    connection.execute(
+        """INSERT INTO outbox_event_remote_ids (destination, entity_type, entity_id, remote_id, seq, assigned_at)
+            SELECT 'erp', 'order', name, name, 1, now() FROM unnest('{a,b,expired}'::text[]) name"""
+    )
+    erp = RegisteredDestination("erp", ["*"], "wait")
+
+    plan = plan_replay(connection, erp, ReplayFilter(account="a", since=timedelta(hours=1)))
+
+    assert (plan.ids, plan.stale_ids) == (ids[:1], 1)
+    assert plan_replay(connection, erp, ReplayFilter(since=timedelta(hours=1))).stale_ids == 3
+
+
+@both_channels
+def test_failing_accounts_have_their_own_list(
+    connection: Connection, browse: Browse, outbox: Outbox, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(accounts, "_PAGE_SIZE", 1)
+    held, *others = (insert_message(connection, outbox, name) for name in ("zenith", "acme", "acme"))
+    provider = "erp/zenith" if outbox is EVENTS else "account/zenith"
+    open_breaker(connection, outbox, provider)
+    console = browse()
+
+    page = console.get("/accounts").text
+    assert "login_refused" in page
+    assert 'account=zenith">1<' in page
+    assert "acme" not in page
+    assert "ada@example.com" not in page
+    for query in ("after=1", "name=ACM"):
+        assert 'account=acme">2<' in console.get(f"/accounts?{query}").text
+    assert console.get("/accounts?after=-1").status_code == 400
+    assert provider not in console.get("/holds").text
+    assert "Active pauses" not in console.get("/").text
+    assert provider in console.get("/holds?scope=account&value=zenith").text
+    assert read_states(connection, outbox) == {held: "held"} | dict.fromkeys(others, "waiting")

@@ -36,6 +36,7 @@ VALUES = {
     "provider": "ses",
     "tag": "vip",
     "ordering_key": "cart-7",
+    "account": "acme",
 }
 """For each field, a value that matches only the row that ``insert_rows()`` returns first."""
 EVERY_FIELD = [(channel, field.name) for channel, fields in FILTER_FIELDS.items() for field in fields]
@@ -51,9 +52,10 @@ def insert_rows(connection: Connection, channel: str) -> tuple[str, str]:
     if channel == "events":
         rows = connection.execute(
             """INSERT INTO outbox_event_deliveries (event_id, destination, type, status, failed_at, error_code,
-                    entity_type, entity_id, tags, ordering_key, ordering_seq)
-                VALUES (%s, 'crm', 'order.paid', 'FAILED', now(), 'expired', 'order', '7', '{vip}', 'cart-7', 1),
-                    (%s, 'erp', 'order.placed', 'FAILED', now(), 'http_422', 'order', '8', '{}', 'cart-8', 2)
+                    entity_type, entity_id, tags, ordering_key, ordering_seq, account)
+                VALUES
+                    (%s, 'crm', 'order.paid', 'FAILED', now(), 'expired', 'order', '7', '{vip}', 'cart-7', 1, 'acme'),
+                    (%s, 'erp', 'order.placed', 'FAILED', now(), 'http_422', 'order', '8', '{}', 'cart-8', 2, 'globex')
                 RETURNING id""",
             [uuid4(), uuid4()],
         ).fetchall()
@@ -69,6 +71,7 @@ def insert_rows(connection: Connection, channel: str) -> tuple[str, str]:
         provider="ses",
         tags=["vip"],
         ordering_key="cart-7",
+        account="acme",
     )
     connection.execute(
         """INSERT INTO email_search (message_id, created_at, words)

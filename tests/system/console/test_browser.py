@@ -137,7 +137,7 @@ def test_every_page_is_accessible(page: Page, connection: Connection, database_u
         assert_accessible(page, "console")
         for path in (
             *("messages", f"entities/{ids['ada']}", "search", "events", f"events/{ids['event']}"),
-            *("destinations/erp", "destinations/erp/replay", "failures", "holds", "providers", "charts"),
+            *("destinations/erp", "destinations/erp/replay", "failures", "holds", "accounts", "providers", "charts"),
             *("templates", "templates/ORDER_CONFIRMED", "journal"),
         ):
             response = page.goto(f"{url}{path}")

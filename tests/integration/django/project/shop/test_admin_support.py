@@ -57,6 +57,14 @@ class SupportTests(TestCase):
         assert self.search("ada", status="PENDING") == {self.welcome}
         assert self.search("ada", status="SENT") == set()
 
+    def test_account_narrows_the_list_and_the_search(self) -> None:
+        id_ = enqueue(connection, to="ada@example.com", template="WELCOME", account="acme")
+
+        assert self.search("", account="acme") == self.search("ada", account="acme") == {id_}
+        for account in ("globex", "", "\0"):
+            assert self.search("", account=account) == self.search("ada", account=account) == set()
+        assert "?account=acme" in self.read(f"{id_}/change/")
+
     def test_search_finds_a_quoted_subject(self) -> None:
         execute(
             "INSERT INTO email_search VALUES (%s, now(), array_to_tsvector(%s::text[]))",

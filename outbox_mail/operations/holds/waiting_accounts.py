@@ -1,0 +1,88 @@
+"""List the accounts that are held or have waiting messages."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from datetime import datetime
+from typing import Any
+
+from psycopg import Connection
+from psycopg.rows import class_row, tuple_row
+
+from outbox_mail.constants import ORDERING_HOLD_ID
+from outbox_mail.operations.holds.listing import HOLD_COLUMNS, Hold
+from outbox_mail.operations.messages.queries import TIMEOUT_SECONDS
+from outbox_mail.operations.row_loading import has_account_column, open_tolerant_cursor
+from outbox_mail.outbox.db.timeouts import begin_read_only_transaction
+from outbox_mail.outbox.holds.conditions import IS_REPORTED, build_hold_is_active_sql
+from outbox_mail.outbox.holds.kinds import IS_THROTTLE, HoldKind
+from outbox_mail.outbox.records import Outbox
+from outbox_mail.outbox.status import Status
+
+
+@dataclass(slots=True)
+class WaitingAccount:
+    """The PENDING messages of one account in one channel, except those that the application scheduled for later."""
+
+    name: str
+    outbox: Outbox
+    waiting: int = 0
+    retrying: int = 0
+    blocked: int = 0
+    """The number of messages that wait for an earlier one."""
+    oldest_at: datetime | None = None
+    holds: list[Hold] = field(default_factory=list)
+    """The account's own pauses and circuit breakers, and any other hold under which its messages are parked."""
+
+    @property
+    def is_held(self) -> bool:
+        """Whether a pause, maintenance window or circuit breaker stops any of the account's messages."""
+        return any(HoldKind(hold.kind).stops_messages for hold in self.holds)
+
+
+def list_waiting_accounts(connection: Connection[Any], outbox: Outbox) -> list[WaitingAccount]:
+    """Return the accounts that are held or have waiting messages. This reads every PENDING message once."""
+    if not has_account_column(connection, outbox.table):
+        return []
+    with begin_read_only_transaction(connection, TIMEOUT_SECONDS, advice="Filter the message list by account instead"):
+        holds = _read_holds(connection, outbox)
+        counts = _count_waiting_messages(connection, outbox)
+    accounts = {}
+    for name, waiting, retrying, blocked, oldest_at, hold_ids in counts:
+        parked_under = [holds[id_] for id_ in hold_ids if id_ in holds]
+        accounts[name] = WaitingAccount(name, outbox, waiting, retrying, blocked, oldest_at, parked_under)
+    # A hold applies before any message is parked under it. An empty throttle delays nothing.
+    for hold in holds.values():
+        if hold.account and HoldKind(hold.kind).stops_messages:
+            account = accounts.setdefault(hold.account, WaitingAccount(hold.account, outbox))
+            if hold not in account.holds:
+                account.holds.append(hold)
+    return list(accounts.values())
+
+
+def _read_holds(connection: Connection[Any], outbox: Outbox) -> dict[int, Hold]:
+    with open_tolerant_cursor(connection, class_row(Hold)) as cursor:
+        cursor.execute(
+            f"""SELECT {HOLD_COLUMNS} FROM {outbox.holds} h
+                WHERE {IS_THROTTLE} OR {build_hold_is_active_sql("h")} AND {IS_REPORTED} ORDER BY h.id"""
+        )
+        return {hold.id: hold for hold in cursor}
+
+
+def _count_waiting_messages(connection: Connection[Any], outbox: Outbox) -> list[tuple[Any, ...]]:
+    # The last condition is always true. It repeats the predicates of the partial indexes, so that they can be used.
+    with open_tolerant_cursor(connection, tuple_row) as cursor:
+        return cursor.execute(
+            f"""SELECT account, sum(waiting)::bigint, sum(retrying)::bigint,
+                    coalesce(sum(waiting) FILTER (WHERE hold_id = {ORDERING_HOLD_ID}), 0)::bigint,
+                    min(oldest_at), array_agg(hold_id ORDER BY hold_id)
+                FROM (
+                    SELECT account, hold_id, count(*) AS waiting, min(greatest(created_at, send_at)) AS oldest_at,
+                        count(*) FILTER (WHERE hold_id IS NULL AND error_code IS NOT NULL) AS retrying
+                    FROM {outbox.table}
+                    WHERE status = '{Status.PENDING}' AND account IS NOT NULL AND (send_at > now()) IS NOT TRUE
+                        AND (published_at IS NULL AND hold_id IS NULL OR published_at IS NOT NULL
+                            OR hold_id IS NOT NULL)
+                    GROUP BY account, hold_id) by_hold
+                GROUP BY account"""
+        ).fetchall()
