@@ -15,7 +15,7 @@ import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from typing import Final
 
 import psycopg
@@ -146,11 +146,11 @@ class Case:
         return name, sent_at
 
     def _probe_until_held(self) -> tuple[list[tuple[str, float]], float]:
-        """Send probes until each broken account has been held. Return them, and the time that this took."""
-        # Any backlog gets a throttle, so that says nothing about an account that hangs or cannot log in.
-        held = f"""SELECT split_part(value, '/', 2) FROM {self._outbox.holds}
-            WHERE kind = 'breaker' OR value LIKE '%/throttled%'"""
-        started_at, probes, remaining = time.monotonic(), [], set(self._size.list_broken_accounts())
+        """Send probes until the broken accounts have been held. Return them, and the time that this took."""
+        held = f"SELECT split_part(value, '/', 2) FROM {self._outbox.holds} WHERE kind = 'breaker'"
+        # A throttled account is only slowed down, and may never need a hold.
+        remaining = set(replace(self._size, throttled=0).list_broken_accounts())
+        started_at, probes = time.monotonic(), []
         while time.monotonic() < started_at + _HOLD_TIMEOUT_SECONDS:
             probes.append(self._send_probe())
             remaining -= {account for (account,) in self._connection.execute(held.encode())}
