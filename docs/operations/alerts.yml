@@ -190,6 +190,15 @@ groups:
           action: Run outbox-mail status to see the reason, and outbox-mail resume to end the pause.
           runbook_url: runbooks.md#outboxmailpausedforlong
 
+      - alert: OutboxMailAccountsHeld
+        expr: max by (job) (outbox_mail_held_accounts) > 0
+        for: 15m
+        labels: {service: outbox-mail, severity: warning}
+        annotations:
+          summary: 'Held accounts with waiting messages: {{ $value }}.'
+          action: Run outbox-mail doctor to see the accounts, and ask their owners to correct their settings.
+          runbook_url: runbooks.md#outboxmailaccountsheld
+
   # These alerts do not fire during a destination's maintenance window. The backlog alert stays off for another hour.
   - name: outbox-mail events
     rules:

@@ -431,6 +431,32 @@ BEGIN
     EXECUTE format('GRANT EXECUTE ON FUNCTION %s TO outbox_producer', target);
 END;
 
+-- Applications read why an account is held through this function. It reveals no other hold's reason.
+DECLARE
+    place regnamespace := (SELECT relnamespace FROM pg_class WHERE oid = 'outbox_event_deliveries'::regclass);
+    target text := place || '.outbox_account_errors(text, text[])';
+    is_new boolean := to_regprocedure(target) IS NULL;
+    body text := format($query$
+        SELECT h.value, h.error_code, h.reason FROM %1$s.outbox_holds h
+        WHERE (h.scope = 'provider' AND split_part(h.value, '/', 2) <> '') AND h.kind = 'breaker'
+            AND h.until IS NULL AND h.value = ANY ($2) AND $1 = 'mail'
+        UNION ALL
+        SELECT h.value, h.error_code, h.reason FROM %1$s.outbox_event_holds h
+        WHERE (h.scope = 'provider' AND split_part(h.value, '/', 2) <> '') AND h.kind = 'breaker'
+            AND h.until IS NULL AND h.value = ANY ($2) AND $1 = 'events'$query$, place);
+    holder regrole;
+BEGIN
+    EXECUTE format('CREATE OR REPLACE FUNCTION %s RETURNS TABLE (value text, error_code text, reason text)
+        LANGUAGE sql STABLE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS %L', target, body);
+    FOR holder IN SELECT grantee FROM pg_proc, aclexplode(proacl)
+        WHERE is_new AND oid = to_regprocedure(target) AND grantee NOT IN (0, proowner)
+    LOOP
+        EXECUTE format('REVOKE ALL ON FUNCTION %s FROM %s CASCADE', target, holder);
+    END LOOP;
+    EXECUTE format('REVOKE ALL ON FUNCTION %s FROM PUBLIC', target);
+    EXECUTE format('GRANT EXECUTE ON FUNCTION %s TO outbox_producer', target);
+END;
+
 -- The result of an action can be added to its audit log entry once. Nothing else in an entry can change.
 DO $$
 BEGIN

@@ -12,6 +12,7 @@ from pydantic import AfterValidator, BaseModel, Field
 from outbox_mail.constants import ORDERING_HOLD_ID
 from outbox_mail.mail.addresses.parse import parse_mailbox
 from outbox_mail.mail.feedback.model import normalize_recipient
+from outbox_mail.outbox.accounts import get_hold_account
 from outbox_mail.outbox.message_state import MessageState
 from outbox_mail.text import redact_text
 
@@ -71,6 +72,7 @@ class Status(BaseModel):
     )
     state: str = Field(description=STATE_DESCRIPTION)
     template: str
+    account: str | None = None
     created_at: datetime
     send_at: datetime | None = None
     due_at: datetime | None = Field(None, description="The earliest time of the next attempt.")
@@ -116,6 +118,7 @@ class EventStatus(BaseModel):
     id: UUID
     type: str
     version: int
+    account: str | None = None
     sequence: int = Field(description="The event's position among the events of its entity, starting at 1.")
     occurred_at: datetime
     created_at: datetime
@@ -158,9 +161,12 @@ def build_status_response(row: Mapping[str, Any]) -> Status:
         for each in row.get("recipient_states", ())
         if each.recipient in known
     ]
-    return Status.model_validate(
-        {**row, "outcomes": outcomes or None, "feedback": feedback or None, "hold": row["hold"] or ordering_hold}
-    )
+    hold = row["hold"] or ordering_hold
+    if row.get("account") and row["state"] == MessageState.HELD and row["hold"]:
+        # A shared provider's response may be about another account's email.
+        is_own = get_hold_account(row["hold"]["scope"], row["hold"]["value"]) == row["account"]
+        hold = hold if is_own else {"reason": "the provider is unavailable"}
+    return Status.model_validate({**row, "outcomes": outcomes or None, "feedback": feedback or None, "hold": hold})
 
 
 def _extract_addresses(mailboxes: Iterable[str]) -> Iterable[str]:

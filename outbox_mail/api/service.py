@@ -56,6 +56,7 @@ from outbox_mail.operations.messages.queries import fetch_message
 from outbox_mail.operations.messages.state import fetch_message_states
 from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.db.timeouts import set_transaction_parameters
+from outbox_mail.outbox.message_state import MessageState
 from outbox_mail.outbox.process_registry import has_suppressing_worker
 
 RETRY_AFTER_SECONDS: Final = 5
@@ -137,6 +138,9 @@ class ApiService:
                 if caller.tag in found["tags"]:
                     states = fetch_delivery_states(connection, [UUID(id_)])
                     state = fetch_message_states(connection, MAIL, [found])[found["id"]]
+                    if found.get("account") and state is MessageState.HELD:
+                        for status in fetch_email_statuses(connection, build_email_status_query(ids=[id_])):
+                            found = {**found, "error_code": status.error_code, "error_message": status.error}
                     return {**found, "state": state, "recipient_states": states.get(UUID(id_), [])}
             except (NotFoundError, ValueError):
                 pass
@@ -152,7 +156,13 @@ class ApiService:
                 found = fetch_event(connection, UUID(id_))
                 if "type" in found and matches_any_pattern(caller.events, found["type"]):
                     states = fetch_message_states(connection, EVENTS, found["deliveries"])
-                    return {**found, "deliveries": [{**row, "state": states[row["id"]]} for row in found["deliveries"]]}
+                    deliveries = [{**row, "state": states[row["id"]]} for row in found["deliveries"]]
+                    held = {row["destination"]: row for row in deliveries if row["state"] is MessageState.HELD}
+                    if found.get("account") and held:
+                        for status in fetch_event_statuses(connection, build_event_status_query(ids=[found["id"]])):
+                            if status.destination in held:
+                                held[status.destination]["error_code"] = status.error_code
+                    return {**found, "deliveries": deliveries}
             except (NotFoundError, ValueError):
                 pass
         raise ApiProblem(

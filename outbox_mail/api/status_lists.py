@@ -46,6 +46,7 @@ class MessageSummary(BaseModel):
     id: UUID
     entity: list[str] = Field(description="The type and id of the entity. The id is always a string.")
     template: str
+    account: str | None = None
     idempotency_key: str | None = Field(None, description="Omitted if there is none, or a cancellation has freed it.")
     state: str = Field(description=STATE_DESCRIPTION)
     created_at: datetime
@@ -81,6 +82,7 @@ class EventSummary(BaseModel):
     )
     entity: list[str] = Field(description="The type and id of the entity. The id is always a string.")
     type: str | None = None
+    account: str | None = None
     sequence: int = Field(description="The event's position among the events of its entity, starting at 1.")
     destination: str | None = Field(None, description="Omitted if no known destination subscribes to a new event.")
     state: str = Field(description=STATE_DESCRIPTION)

@@ -147,7 +147,11 @@ def _start_services(options: StackOptions, cleanup: ExitStack) -> Supervisor:
             "--viewer-port", options.viewer_port, _VIEWER_PORT, lambda port: MailViewer(mails, port=port)
         )
         cleanup.callback(viewer.close)
-        variables = {"OUTBOX_MAIL_PROVIDER_URL": sink.url, "OUTBOX_MAIL_PROVIDERS": ""}
+        variables = {
+            "OUTBOX_MAIL_PROVIDER_URL": sink.url,
+            "OUTBOX_MAIL_PROVIDERS": "",
+            "OUTBOX_MAIL_ACCOUNT_PROVIDER": "",
+        }
         viewer_url = viewer.url
         summary = [f"Received mail: {viewer_url}"]
     console_listener = None

@@ -16,10 +16,12 @@ from outbox_mail.events.ordering.stuck_waits import count_stuck_entities
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.remote_ids import STALE_CODE, URL_CHANGED_CODE
 from outbox_mail.events.upcast import VERSION_ERROR_CODE
+from outbox_mail.outbox.accounts import ACCOUNT_SQL, IS_ACCOUNT_HOLD
 from outbox_mail.outbox.claim_conditions import build_is_first_of_key_sql
 from outbox_mail.outbox.holds.audit_entries import IS_PAUSE_END
 from outbox_mail.outbox.holds.conditions import IS_REPORTED, build_hold_is_active_sql
 from outbox_mail.outbox.holds.kinds import IS_BREAKER, IS_DELIBERATE, STOPS_MESSAGES, build_is_maintenance_sql
+from outbox_mail.outbox.stats.accounts import USED_OWN_PROVIDER, build_is_delayed_sql, find_account_delays
 from outbox_mail.outbox.status import Status
 
 
@@ -55,6 +57,7 @@ class DestinationStatus:
 
     Events are ignored while an earlier event blocks them, or while their type, tag or ordering key is paused (for at
     most an hour if the pause has no end time). The value is None if the 100,000 oldest events are all ignored.
+    Events that wait for their own account's circuit breaker, limit, retries or pause are ignored too.
     """
     blocked_entities: int
     """The number of entities whose failed event blocks later ones (up to 100,001), plus ``stuck_related_entities``."""
@@ -125,9 +128,12 @@ _PARTIAL_PAUSES: Final = f"""SELECT h.id FROM {EVENTS.holds} h
     WHERE h.scope NOT IN ('all', 'provider') AND {IS_DELIBERATE} AND {build_hold_is_active_sql("h")}
         AND (h.until IS NOT NULL OR coalesce(h.starts_at, h.created_at) > now() - interval '1 hour')"""
 _OLDEST_WAITING: Final = f"""SELECT min(greatest(w.created_at, ({_LAST_HOLD_END})))
-    FROM (SELECT * FROM (SELECT m.created_at, m.hold_id, m.{EVENTS.kind}, m.tags FROM {EVENTS.table} m
+    FROM (SELECT * FROM (SELECT m.created_at, m.hold_id, m.{EVENTS.kind}, m.tags,
+                {USED_OWN_PROVIDER} OR {build_is_delayed_sql(EVENTS)} AS waits_for_account
+            FROM {EVENTS.table} m
             WHERE m.destination = n.name AND {_IS_WAITING} ORDER BY m.created_at LIMIT {MAX_COUNTED_ROWS}) m
-        WHERE m.hold_id IS NULL OR m.hold_id <> {ORDERING_HOLD_ID} AND m.hold_id NOT IN ({_PARTIAL_PAUSES})
+        WHERE NOT m.waits_for_account
+            AND (m.hold_id IS NULL OR m.hold_id <> {ORDERING_HOLD_ID} AND m.hold_id NOT IN ({_PARTIAL_PAUSES}))
         LIMIT {_MAX_SCANNED_ROWS}) w"""
 _STATUSES: Final = f"""
     WITH hold_ends AS MATERIALIZED ({_HOLD_ENDS}), failures AS (
@@ -137,6 +143,7 @@ _STATUSES: Final = f"""
             ORDER BY m.failed_at DESC LIMIT {MAX_COUNTED_ROWS + 1}) m
         WHERE m.error_code NOT IN ('cancelled', 'discarded', 'skipped') GROUP BY 1)
     SELECT n.name, backlog.waiting, backlog.stale, backlog.url_changed, backlog.newer, backlog.related,
+        backlog.has_accounts,
         extract(epoch FROM now() - ({_OLDEST_WAITING}))::float8 AS age_seconds,
         (SELECT count(DISTINCT b.ordering_key) FROM (SELECT m.ordering_key FROM {EVENTS.table} m
             WHERE m.destination = n.name AND {_IS_BLOCKING} LIMIT {MAX_COUNTED_ROWS + 1}) b) AS blocked,
@@ -151,9 +158,11 @@ _STATUSES: Final = f"""
         SELECT count(*) AS waiting, count(*) FILTER (WHERE m.error_code = '{STALE_CODE}') AS stale,
             count(*) FILTER (WHERE m.error_code = '{URL_CHANGED_CODE}') AS url_changed,
             count(*) FILTER (WHERE m.error_code = '{VERSION_ERROR_CODE}') AS newer,
+            count(m.account) > 0 AS has_accounts,
             count(*) FILTER (WHERE m.hold_id = {ORDERING_HOLD_ID} AND m.has_related_entities
                 AND {build_is_first_of_key_sql(EVENTS)}) AS related
-        FROM (SELECT m.error_code, m.hold_id, m.has_related_entities, m.ordering_key, m.ordering_seq
+        FROM (SELECT m.error_code, m.hold_id, m.has_related_entities, m.ordering_key, m.ordering_seq,
+                {ACCOUNT_SQL} AS account
             FROM {EVENTS.table} m
             WHERE m.destination = n.name AND {_IS_WAITING} LIMIT {MAX_COUNTED_ROWS + 1}) m) backlog
     ORDER BY n.name"""
@@ -163,29 +172,52 @@ _IS_REQUESTED: Final = "(h.early_probe_at IS NULL AND coalesce(h.error_code, '')
 
 # Maintenance windows and pauses take precedence over the circuit breaker: failures are expected during maintenance.
 _HOLDS: Final = f"""
-    SELECT * FROM (SELECT h.value, CASE WHEN {IS_BREAKER} AND NOT {_IS_REQUESTED} THEN '{DestinationState.HELD}'
+    SELECT * FROM (SELECT rtrim(h.value, '/'),
+        CASE WHEN {IS_BREAKER} AND NOT {_IS_REQUESTED} THEN '{DestinationState.HELD}'
             WHEN {build_is_maintenance_sql("h")} THEN '{DestinationState.MAINTENANCE}'
             ELSE '{DestinationState.PAUSED}' END AS state,
         CASE WHEN {_IS_REQUESTED} THEN h.probe_at ELSE h.until END AS until,
         CASE WHEN {_IS_REQUESTED} THEN 'requested by the destination: ' || h.error_code
             WHEN {IS_BREAKER} THEN coalesce(h.error_code, '') ELSE h.reason END AS reason
     FROM {EVENTS.holds} h WHERE h.scope IN ('all', 'provider') AND {STOPS_MESSAGES}
-        AND {build_hold_is_active_sql("h")} AND {IS_REPORTED}) found
+        AND {build_hold_is_active_sql("h")} AND {IS_REPORTED} AND NOT {IS_ACCOUNT_HOLD}) found
     ORDER BY array_position(
             ARRAY['{DestinationState.MAINTENANCE}', '{DestinationState.PAUSED}', '{DestinationState.HELD}'], state),
         until DESC NULLS FIRST"""
+
+# One failing account proves nothing about the destination, and neither do those that were already failing while it
+# accepted other events. Retries count too, because an account may have too few events to open its circuit breaker.
+_MIN_OUTAGE_ACCOUNTS: Final = 2
+_MIN_OUTAGE_ATTEMPTS: Final = 3
+_OUTAGE_CODE: Final = f"""
+    SELECT mode() WITHIN GROUP (ORDER BY accounts.code) FROM (
+        SELECT min(f.error_code) AS code FROM (
+            SELECT h.value, h.error_code, h.created_at FROM {EVENTS.holds} h
+            WHERE {IS_BREAKER} AND h.until IS NULL AND {IS_REPORTED} AND NOT {_IS_REQUESTED}
+                AND starts_with(h.value, %(destination)s || '/')
+            UNION ALL
+            SELECT m.provider, m.error_code, m.created_at FROM (
+                SELECT m.provider, m.error_code, m.created_at, m.attempt_count FROM {EVENTS.table} m
+                WHERE m.destination = %(destination)s AND {_IS_WAITING} LIMIT {MAX_COUNTED_ROWS}) m
+            WHERE {USED_OWN_PROVIDER} AND m.attempt_count >= {_MIN_OUTAGE_ATTEMPTS}) f
+        GROUP BY f.value HAVING min(f.created_at) > coalesce(%(accepted_at)s::timestamptz, '-infinity')) accounts
+    HAVING count(*) >= {_MIN_OUTAGE_ACCOUNTS}"""
 
 
 def list_destination_statuses(connection: Connection[Any]) -> Sequence[DestinationStatus]:
     """Return the status of each destination that has queued or sent events, or failed events to resolve."""
     holds = connection.execute(_HOLDS).fetchall()
     with connection.cursor(row_factory=namedtuple_row) as cursor:
-        rows: list[Any] = cursor.execute(_STATUSES).fetchall()
+        rows: list[Any] = cursor.execute(_STATUSES, find_account_delays(connection, EVENTS)).fetchall()
     found = []
     for row in rows:
         _, state, until, reason = next(
             (hold for hold in holds if hold[0] in {"", row.name}), (row.name, DestinationState.OPEN, None, "")
         )
+        if state == DestinationState.OPEN and row.has_accounts:
+            parameters = {"destination": row.name, "accepted_at": row.accepted_at}
+            if outage := connection.execute(_OUTAGE_CODE, parameters).fetchone():
+                state, reason = DestinationState.HELD, outage[0] or ""
         stuck = count_stuck_entities(connection, row.name) if row.related else 0
         found.append(
             DestinationStatus(

@@ -6,10 +6,10 @@ all of the event's data. They call a function that is installed with the roles i
 
 from __future__ import annotations
 
-import textwrap
 from collections.abc import Generator, Mapping
 from typing import Final
 
+from outbox_mail.outbox.db.reader_functions import build_reader_function_sql
 from outbox_mail.outbox.status_queries import select_json_rows
 from outbox_mail.outbox.write.drivers import CopyStatement, Rows, Statement
 from outbox_mail.outbox.write.text_encoding import encode_array
@@ -34,36 +34,19 @@ CROSS JOIN LATERAL (
     WHERE entry ->> 'outcome' <> 'accepted' AND entry ->> 'code' = m.error_code
     ORDER BY number DESC LIMIT 1) latest"""
 
-# Default privileges may grant a new function to any role, so the first run revokes every grant. Later runs keep those
-# of other role prefixes, and those made by hand.
-_CREATE_FUNCTION_SQL: Final = f"""\
--- Applications read why an event was rejected through this function. It reveals no other response.
-DECLARE
-    place regnamespace := (SELECT relnamespace FROM pg_class WHERE oid = '{_TABLE}'::regclass);
-    target text := place || '.{_FUNCTION_NAME}(uuid[])';
-    is_new boolean := to_regprocedure(target) IS NULL;
-    body text := format($query$
-{textwrap.indent(_DETAILS_SQL.format(ids="$1", table=f"%s.{_TABLE}"), " " * 8)}$query$, place);
-    holder regrole;
-BEGIN
-    EXECUTE format('CREATE OR REPLACE FUNCTION %s RETURNS TABLE (id uuid, error_message text, detail text)
-        LANGUAGE sql STABLE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS %L', target, body);
-    FOR holder IN SELECT grantee FROM pg_proc, aclexplode(proacl)
-        WHERE is_new AND oid = to_regprocedure(target) AND grantee NOT IN (0, proowner)
-    LOOP
-        EXECUTE format('REVOKE ALL ON FUNCTION %s FROM %s CASCADE', target, holder);
-    END LOOP;
-    EXECUTE format('REVOKE ALL ON FUNCTION %s FROM PUBLIC', target);
-    EXECUTE format('GRANT EXECUTE ON FUNCTION %s TO {{role}}', target);
-END;"""
-
 ErrorDetails = Mapping[tuple[str, str], str | None]
 """Unmasked texts by delivery id and masked text, so that a newer attempt's text never explains an older error."""
 
 
 def build_error_details_function_sql(role: str) -> str:
     """Return PL/pgSQL that creates the function, and lets ``role`` call it."""
-    return _CREATE_FUNCTION_SQL.format(role=role)
+    return build_reader_function_sql(
+        f"{_FUNCTION_NAME}(uuid[])",
+        "id uuid, error_message text, detail text",
+        _DETAILS_SQL.format(ids="$1", table=f"%s.{_TABLE}"),
+        role=role,
+        comment="Applications read why an event was rejected through this function. It reveals no other response.",
+    )
 
 
 def read_error_details(

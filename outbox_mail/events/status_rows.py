@@ -14,6 +14,7 @@ from outbox_mail.events.error_details import DETAIL_ACCESS_SQL
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.related_entities import AWAITING_BACKFILL_SQL, BLOCKERS_SQL
 from outbox_mail.events.remote_ids import URL_CHANGED_CODE
+from outbox_mail.outbox.accounts import ACCOUNT_SQL
 from outbox_mail.outbox.claim_conditions import build_first_unfinished_sql
 from outbox_mail.outbox.status import Status
 from outbox_mail.outbox.status_queries import ENTITIES_SQL, build_is_requested_entity_sql, build_outcome_columns_sql
@@ -71,14 +72,16 @@ def build_event_statuses_sql(parameter_names: Collection[str], *, latest: bool) 
         sources.append(_build_remote_ids_sql(names))
     return f"""
         SELECT s.source, s.event_id, s.entity_type, s.entity_id, coalesce(event.seq, s.seq) AS seq, s.destination,
-            s.patterns, event.type, event.created_at, event.is_routed, to_json(delivery) AS delivery,
+            s.patterns, event.type, event.created_at, event.is_routed, event.event_account AS account,
+            to_json(delivery) AS delivery,
             ({_REMOTE_ID}) AS remote_id, {DETAIL_ACCESS_SQL} AS detail_access,
             CASE WHEN s.source = 'event' OR delivery.status = '{Status.PENDING}' THEN ({_WAITS}) END AS waits
         FROM unnest(ARRAY(SELECT to_json(u) FROM ({" UNION ALL ".join(sources)}) u)) AS chosen (fields)
         CROSS JOIN LATERAL json_to_record(chosen.fields) AS s (
             source text, event_id uuid, entity_type text, entity_id text, seq bigint, destination text, patterns json)
         LEFT JOIN LATERAL (
-            SELECT e.type, e.seq, e.created_at AT TIME ZONE 'UTC' AS created_at, e.routed_at IS NOT NULL AS is_routed
+            SELECT e.type, e.seq, e.created_at AT TIME ZONE 'UTC' AS created_at, e.routed_at IS NOT NULL AS is_routed,
+                {ACCOUNT_SQL} AS event_account
             FROM outbox_events e WHERE e.id = s.event_id LIMIT 1) event ON true
         LEFT JOIN LATERAL (
             SELECT m.id, m.sent_at AT TIME ZONE 'UTC' AS sent_at, m.failed_at AT TIME ZONE 'UTC' AS failed_at,

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Generator, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field
 from datetime import datetime
-from itertools import zip_longest
 from typing import Any
 from uuid import UUID
 
@@ -18,11 +17,13 @@ from outbox_mail.outbox.status_queries import (
     Entity,
     Outcome,
     RequestedEntities,
+    add_hold_reasons,
     encode_entities,
     explain_missing_privileges,
     parse_optional_time,
     read_outcome,
     restore_entity,
+    restore_pickled_state,
     select_json_rows,
     sort_by_requested_entity,
     validate_entities,
@@ -86,17 +87,13 @@ class EventStatus:
     """The events that hold this one up, starting with those that have failed."""
     error_detail: str | None = field(default=None, repr=False, compare=False)
     """``error`` unmasked, if the database role may read that. It can hold personal data, so ``repr()`` omits it."""
-
-
-def _restore_pickled_state(instance: EventStatus | EventWait, state: list[Any]) -> None:
-    """Set the fields from a pickle. One that an earlier release wrote lacks the last field, which becomes None."""
-    for attribute, value in zip_longest(fields(instance), state):
-        object.__setattr__(instance, attribute.name, value)
+    account: str | None = None
+    """The event's account, or None. If the account is held at a ``per_account`` destination, ``error`` says why."""
 
 
 # In early releases of Python 3.11, @dataclass overwrites this method if the class itself defines it.
-EventStatus.__setstate__ = _restore_pickled_state  # type: ignore[attr-defined]
-EventWait.__setstate__ = _restore_pickled_state  # type: ignore[attr-defined]
+EventStatus.__setstate__ = restore_pickled_state  # type: ignore[attr-defined]
+EventWait.__setstate__ = restore_pickled_state  # type: ignore[attr-defined]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -126,6 +123,7 @@ def get_event_statuses(
     Runs one query, or two if an error is masked, in the current transaction of ``handle``, and so sees its events. It
     never flushes, commits or locks. An event that the relay has not yet routed is ``"waiting"`` at each destination
     that subscribes to it. Once routed, an event without a subscriber has no status. An empty list matches nothing.
+    If an account is held, two more queries read the reason.
 
     Args:
         handle: As in ``enqueue()``.
@@ -192,6 +190,7 @@ async def afetch_event_statuses(handle: Any, query: EventStatusQuery) -> list[Ev
 
 
 def _read_statuses(query: EventStatusQuery) -> Generator[Statement | CopyStatement, Rows, list[EventStatus]]:
+    from outbox_mail.events.outbox import EVENTS  # noqa: PLC0415 - not needed to emit
     from outbox_mail.events.status_rows import build_event_statuses_sql  # noqa: PLC0415 - loads the delivery code
 
     if any(selector is not None and not selector for selector in (query.entities, query.ids)):
@@ -201,7 +200,10 @@ def _read_statuses(query: EventStatusQuery) -> Generator[Statement | CopyStateme
     statuses = _select_statuses(rows, query)
     if not statuses:
         return []
-    details = yield from read_error_details(_collect_errors(statuses), statuses[0]["detail_access"])
+    # An event that one of these waits for may belong to another account, so it gets no reason.
+    yield from add_hold_reasons(EVENTS, [row["delivery"] for row in statuses if row["delivery"]])
+    errors = {row["id"]: read_outcome(row).error for row in _collect_deliveries(statuses)}
+    details = yield from read_error_details(errors, statuses[0]["detail_access"])
     return [_build_status(row, query.entities, details) for row in statuses]
 
 
@@ -217,14 +219,9 @@ def _select_statuses(rows: Sequence[dict[str, Any]], query: EventStatusQuery) ->
     return statuses
 
 
-def _collect_errors(statuses: Iterable[Mapping[str, Any]]) -> dict[str, str | None]:
-    """Return the error of each delivery that the statuses report or wait for, by its id."""
-    errors = {}
-    for status in statuses:
-        for row in (status, *(status["waits"] or ())):
-            if delivery := row["delivery"]:
-                errors[delivery["id"]] = read_outcome(delivery).error
-    return errors
+def _collect_deliveries(statuses: Iterable[Mapping[str, Any]]) -> list[dict[str, Any]]:
+    """Return the deliveries that the statuses report or wait for."""
+    return [row["delivery"] for status in statuses for row in (status, *(status["waits"] or ())) if row["delivery"]]
 
 
 def _encode_parameters(query: EventStatusQuery) -> dict[str, str]:
@@ -305,6 +302,7 @@ def _build_status(row: Mapping[str, Any], requested: RequestedEntities | None, d
         error_code=outcome.error_code,
         error=outcome.error,
         waiting_for=tuple(waits),
+        account=row["account"],
         error_detail=_get_error_detail(row, outcome.error, details),
     )
 

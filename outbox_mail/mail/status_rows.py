@@ -15,6 +15,7 @@ from outbox_mail.mail.feedback.recipient_states import (
 )
 from outbox_mail.mail.feedback.references import build_email_feedback_sql
 from outbox_mail.mail.outbox import MAIL
+from outbox_mail.outbox.accounts import ACCOUNT_SQL
 from outbox_mail.outbox.status import Status
 from outbox_mail.outbox.status_queries import (
     ENTITIES_SQL,
@@ -76,7 +77,7 @@ def build_email_statuses_sql(parameter_names: Collection[str], *, latest: bool) 
             SELECT m.id, m.entity_type, m.entity_id, m.template, m.idempotency_key, {_AGE} AS age,
                 m.created_at AT TIME ZONE 'UTC' AS created_at, m.send_at AT TIME ZONE 'UTC' AS send_at,
                 m.sent_at AT TIME ZONE 'UTC' AS sent_at, m.failed_at AT TIME ZONE 'UTC' AS failed_at,
-                {build_outcome_columns_sql(MAIL)},
+                {ACCOUNT_SQL} AS account, {build_outcome_columns_sql(MAIL)},
                 CASE WHEN m.status = '{Status.SENT}' THEN ({_FEEDBACK}) END AS feedback
             FROM {MAIL.table} m WHERE m.id = chosen.id OFFSET 0) m
         ORDER BY m.age, m.id"""

@@ -13,11 +13,13 @@ from outbox_mail.outbox.message_state import MessageState
 from outbox_mail.outbox.status_queries import (
     Entity,
     RequestedEntities,
+    add_hold_reasons,
     encode_entities,
     explain_missing_privileges,
     parse_optional_time,
     parse_time,
     restore_entity,
+    restore_pickled_state,
     select_json_rows,
     sort_by_requested_entity,
     validate_entities,
@@ -55,6 +57,12 @@ class EmailStatus:
     """The code of the error or bounce that explains the state, or None. A failed email keeps it after ``cancel``."""
     error: str | None
     """The text of that error or bounce, or None. It may quote the provider, and contain the recipient's address."""
+    account: str | None = None
+    """The email's account, or None. If the account's own provider is held, ``error`` says why."""
+
+
+# In early releases of Python 3.11, @dataclass overwrites this method if the class itself defines it.
+EmailStatus.__setstate__ = restore_pickled_state  # type: ignore[attr-defined]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -85,7 +93,7 @@ def get_email_statuses(
 
     Runs one query in the current transaction of ``handle``, and so sees that transaction's own emails. It never
     flushes, commits or locks. Emails that retention has removed or archived are not returned. An empty list
-    matches nothing.
+    matches nothing. If an account is held, two more queries read the reason.
 
     Args:
         handle: As in ``enqueue()``.
@@ -159,12 +167,14 @@ async def afetch_email_statuses(handle: Any, query: EmailStatusQuery) -> list[Em
 
 
 def _read_statuses(query: EmailStatusQuery) -> Generator[Statement | CopyStatement, Rows, list[EmailStatus]]:
+    from outbox_mail.mail.outbox import MAIL  # noqa: PLC0415 - not needed to enqueue
     from outbox_mail.mail.status_rows import build_email_statuses_sql, read_email_outcome  # noqa: PLC0415 - loads idna
 
     if any(selector is not None and not selector for selector in (query.entities, query.ids, query.idempotency_keys)):
         return []
     parameters = _encode_parameters(query)
     rows = yield from select_json_rows(build_email_statuses_sql(parameters, latest=query.latest), parameters)
+    yield from add_hold_reasons(MAIL, rows)
     sort_by_requested_entity(rows, query.entities)
     statuses = []
     for row in rows:
@@ -185,6 +195,7 @@ def _read_statuses(query: EmailStatusQuery) -> Generator[Statement | CopyStateme
                 failed_at=parse_optional_time(row["failed_at"]),
                 error_code=outcome.error_code,
                 error=outcome.error,
+                account=row["account"],
             )
         )
     return statuses

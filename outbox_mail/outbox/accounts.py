@@ -36,3 +36,16 @@ def split_provider_name(name: str) -> tuple[str, str | None]:
     """Return the configured name of a provider, and the account to which it belongs, if any."""
     provider, _, account = name.partition("/")
     return provider, account or None
+
+
+def build_full_name_sql(route: str | None) -> str:
+    """Return the SQL for the full name of the own provider of the message ``m``. It is NULL without an account."""
+    provider = f"m.{route}" if route else f"'{OWN_EMAIL_PROVIDER}'"
+    return f"({provider} || '/' || {ACCOUNT_SQL})"
+
+
+def get_hold_account(scope: str, value: str) -> str | None:
+    """Return the only account that a hold concerns, or None if the hold is shared."""
+    if scope == "provider":
+        return split_provider_name(value)[1]
+    return value if scope == "account" else None

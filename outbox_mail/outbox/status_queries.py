@@ -13,11 +13,15 @@ import json
 import reprlib
 from collections.abc import Generator, Iterable, Iterator, Mapping
 from contextlib import contextmanager
+from dataclasses import fields
 from datetime import UTC, datetime
+from itertools import zip_longest
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
 from outbox_mail.errors import InvalidRequestError
+from outbox_mail.outbox.accounts import build_full_name_sql
+from outbox_mail.outbox.holds.account_errors import build_account_errors_sql, build_error_access_sql
 from outbox_mail.outbox.message_state import (
     MessageState,
     build_pending_state_sql,
@@ -119,6 +123,7 @@ def build_is_requested_entity_sql(row: str) -> str:
 def build_outcome_columns_sql(outbox: Outbox) -> str:
     """Return the columns of the message ``m`` that ``read_outcome()`` needs."""
     return f"""m.status, m.error_code, m.error_message, m.due_at > now() AS is_postponed,
+        {build_full_name_sql(outbox.route)} AS own_provider,
         CASE WHEN m.status = '{Status.PENDING}' THEN {build_pending_state_sql(outbox)} END AS pending_state"""
 
 
@@ -127,6 +132,33 @@ def select_json_rows(sql: str, parameters: Mapping[str, str]) -> JsonRows:
     # No hold has an empty provider name. As in the console, an email is linked to a provider's hold by the relay.
     rows = yield Statement(f"SELECT to_json(result)::text FROM ({sql}) result", {**parameters, "only_provider": ""})
     return [json.loads(text) for (text,) in rows]
+
+
+def add_hold_reasons(
+    outbox: Outbox, rows: Iterable[dict[str, Any]]
+) -> Generator[Statement | CopyStatement, Rows, None]:
+    """Give each held message the error of its own account's circuit breaker. Most have never been tried themselves."""
+    held = [row for row in rows if row["pending_state"] == MessageState.HELD and row["own_provider"]]
+    if not held:
+        return
+    [role] = yield from select_json_rows(build_error_access_sql(outbox), {})
+    if role["access"] is None:
+        return
+    breakers = yield from select_json_rows(
+        build_account_errors_sql(outbox, role["access"]),
+        {"names": encode_array(list({row["own_provider"] for row in held}))},
+    )
+    by_name = {breaker["value"]: breaker for breaker in breakers}
+    for row in held:
+        breaker = by_name.get(row["own_provider"])
+        if breaker and breaker["error_code"] != row["error_code"]:
+            row.update(error_code=breaker["error_code"], error_message=breaker["reason"])
+
+
+def restore_pickled_state(instance: Any, state: list[Any]) -> None:
+    """Set a status from a pickle. One that an earlier release wrote lacks the last fields, which become None."""
+    for attribute, value in zip_longest(fields(instance), state):
+        object.__setattr__(instance, attribute.name, value)
 
 
 def read_outcome(row: Mapping[str, Any]) -> Outcome:

@@ -9,12 +9,15 @@ from psycopg import Connection
 
 from outbox_mail.constants import DISMISSED_CODES, PRODUCER_ERROR_PATTERN, RECENT_MINUTES, TEMPLATE_ERROR_PATTERN
 from outbox_mail.events.destination_status import DestinationState, list_destination_statuses, measure_unrouted_backlog
+from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.feedback.counts import count_recent_feedback
 from outbox_mail.mail.outbox import MAIL
+from outbox_mail.outbox.accounts import IS_ACCOUNT_HOLD
 from outbox_mail.outbox.db.timeouts import begin_read_only_transaction
 from outbox_mail.outbox.holds.conditions import IS_REPORTED, build_hold_is_active_sql
 from outbox_mail.outbox.holds.kinds import IS_BREAKER, IS_PAUSE, build_is_maintenance_sql
 from outbox_mail.outbox.records import Outbox
+from outbox_mail.outbox.stats.accounts import list_held_accounts
 from outbox_mail.outbox.stats.provider_limits import list_limits, measure_backlogs
 from outbox_mail.outbox.stats.queue_counts import count_by_state, measure_queue_ages
 from outbox_mail.outbox.status import Status
@@ -93,7 +96,8 @@ def _read_mail_gauges(connection: Connection[Any]) -> GaugeValues:
         f"""SELECT DISTINCT h.scope, CASE h.scope WHEN 'template' THEN h.value ELSE '' END,
                 CASE h.scope WHEN 'provider' THEN h.value ELSE '' END,
                 CASE WHEN h.until IS NULL THEN 'false' ELSE 'true' END
-            FROM {MAIL.holds} h WHERE {_build_maintenance_condition_sql("h")} LIMIT {_MAX_SERIES}"""  # noqa: S608 - constants
+            FROM {MAIL.holds} h WHERE {_build_maintenance_condition_sql("h")} AND NOT {IS_ACCOUNT_HOLD}
+            LIMIT {_MAX_SERIES}"""  # noqa: S608 - constants
     ).fetchall()
     failed = connection.execute(
         f"""SELECT f.template, f.cause, count(*) FROM (SELECT m.template, {_CAUSE_SQL} AS cause FROM {MAIL.table} m
@@ -105,7 +109,9 @@ def _read_mail_gauges(connection: Connection[Any]) -> GaugeValues:
     [(sent,)] = connection.execute(
         f"SELECT sum(m.sent) FROM outbox_minutes m WHERE m.channel = 'mail' AND m.at > {cutoff}"  # noqa: S608 - likewise
     ).fetchall()
+    held_accounts = {*list_held_accounts(connection, MAIL), *list_held_accounts(connection, EVENTS)}
     return {
+        "outbox_mail_held_accounts": {(): float(len(held_accounts))},
         "outbox_mail_maintenance_active": dict.fromkeys(windows, 1.0),
         "outbox_mail_failed_lately": {(template, cause): float(number) for template, cause, number in failed},
         "outbox_mail_sent_lately": {(): float(sent or 0)},
@@ -150,11 +156,13 @@ def _count_pauses(connection: Connection[Any], outbox: Outbox) -> dict[tuple[str
 
 def _read_circuit_breakers(connection: Connection[Any], outbox: Outbox) -> dict[tuple[str, ...], float]:
     # A closed circuit breaker keeps its row and reports zero. So does an open one during a maintenance window.
+    # The breakers "erp" and "erp/" share a label, so an open one comes last and wins.
     rows = connection.execute(
-        f"""SELECT h.value, h.error_class, h.until IS NULL AND {IS_REPORTED} AND NOT EXISTS (
+        f"""SELECT rtrim(h.value, '/'), h.error_class, h.until IS NULL AND {IS_REPORTED} AND NOT EXISTS (
                 SELECT FROM {outbox.holds} p
-                WHERE p.scope = 'provider' AND p.value = h.value AND {_build_maintenance_condition_sql("p")})
-            FROM {outbox.holds} h WHERE {IS_BREAKER}"""  # noqa: S608 - a constant
+                WHERE p.scope = 'provider' AND p.value = rtrim(h.value, '/')
+                    AND {_build_maintenance_condition_sql("p")})
+            FROM {outbox.holds} h WHERE {IS_BREAKER} AND NOT {IS_ACCOUNT_HOLD} ORDER BY 3"""  # noqa: S608 - a constant
     ).fetchall()
     return {(provider, error_class): float(held) for provider, error_class, held in rows}
 

@@ -44,7 +44,8 @@ class Gauge:
 GAUGES: Final = (
     Gauge(
         "outbox_mail_oldest_due_pending_age_seconds",
-        "Seconds that the oldest due PENDING message has been waiting. Messages on hold are excluded.",
+        "Seconds that the oldest due PENDING message has been waiting. Messages on hold are excluded, and so "
+        "are those that wait for their own account's limit.",
     ),
     Gauge(
         "outbox_mail_oldest_sending_age_seconds",
@@ -108,6 +109,7 @@ MAIL_GAUGES: Final = (
         "10,000 are counted.",
         ("template", "cause"),
     ),
+    Gauge("outbox_mail_held_accounts", "Accounts whose own circuit breaker or pause has waiting emails or events."),
     Gauge("outbox_mail_sent_lately", "Messages sent in the last 15 minutes."),
     Gauge(
         "outbox_mail_feedback_lately",
@@ -129,7 +131,7 @@ EVENT_GAUGES: Final = (
         "outbox_events_destination_oldest_waiting_age_seconds",
         "Age of the oldest event waiting for delivery. Events on hold are included, but events blocked by an "
         "earlier event are not. Nor are events whose type, tag or ordering key is paused, unless that pause has no end "
-        "time and is over an hour old.",
+        "time and is over an hour old, or events that wait for their own account.",
         _DESTINATION_LABELS,
     ),
     Gauge(

@@ -123,7 +123,8 @@ ACCEPTED_AGAIN: Final = _define_counter(
 RETRIES: Final = _define_counter("retries", "Failed attempts that will be retried.", "template", "error_code")
 RELEASED: Final = _define_counter(
     "released",
-    "Messages returned to PENDING without using up a delivery attempt.",
+    "Messages returned to PENDING without using up a delivery attempt. At an account's own provider, the class "
+    "'operator' is reported as 'account'.",
     "error_code",
     "error_class",
 )

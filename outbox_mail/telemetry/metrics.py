@@ -12,7 +12,9 @@ from prometheus_client.multiprocess import MultiProcessCollector
 from prometheus_client.process_collector import ProcessCollector
 from prometheus_client.registry import Collector
 
+from outbox_mail.errors import ErrorClass
 from outbox_mail.outbox import signals
+from outbox_mail.outbox.accounts import split_provider_name
 from outbox_mail.outbox.signals import Signal
 from outbox_mail.telemetry import metric_definitions
 from outbox_mail.telemetry.metric_definitions import Metric, MetricType
@@ -43,6 +45,8 @@ class _LabelLimiter:
         self._lock = threading.Lock()
 
     def limit_value(self, label: str, value: str) -> str:
+        if label in {"provider", "destination"}:
+            value, _ = split_provider_name(str(value))
         value = str(value)[:MAX_LABEL_CHARS].encode("utf-8", "replace").decode()
         known = self._known.setdefault(label, set())
         if value in known:
@@ -150,7 +154,7 @@ class _ChannelMetrics:
         limited = tuple(self._limiter.limit_value(label, value) for label, value in zip(labels, values, strict=True))
         child = parent.labels(*limited) if labels else parent
         if limited == values:
-            # Do not cache values reported as "other", because their number is unbounded.
+            # Do not cache values reported as "other" or without their account, because their number is unbounded.
             self._children[metric.name, values] = child
         return child
 
@@ -205,7 +209,10 @@ class _ChannelMetrics:
         self._count_provider_error(signal)
 
     def _on_released(self, signal: signals.Released) -> None:
-        self._increment_counter(metric_definitions.RELEASED, signal.error_code, signal.error_class)
+        _, account = split_provider_name(signal.provider or "")
+        # The class "operator" raises a critical alert, but only a tenant can fix its own provider.
+        error_class = "account" if account and signal.error_class == ErrorClass.OPERATOR else signal.error_class
+        self._increment_counter(metric_definitions.RELEASED, signal.error_code, error_class)
         if signal.error_code not in _NOT_ATTEMPTED_CODES:
             self._count_provider_error(signal)
 

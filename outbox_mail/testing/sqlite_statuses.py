@@ -49,6 +49,7 @@ def _build_email_status(row: StoredRow, requested: RequestedEntities | None) -> 
         failed_at=row.get("failed_at"),
         error_code=error_code,
         error=error,
+        account=row.get("account"),
     )
 
 
@@ -71,6 +72,7 @@ def list_event_statuses(events: Sequence[StoredRow], query: EventStatusQuery) ->
             failed_at=None,
             error_code=None,
             error=None,
+            account=row.get("account"),
         )
         for row in rows
     ]

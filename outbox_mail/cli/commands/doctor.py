@@ -36,7 +36,12 @@ class ProcessKind(StrEnum):
     BEAT = "beat"
 
 
-def doctor(json: options.Json = False) -> None:
+def doctor(
+    account: Annotated[
+        str | None, typer.Option("--account", help="Also check this account's settings, SMTP login and holds.")
+    ] = None,
+    json: options.Json = False,
+) -> None:
     """Diagnose the installation and suggest fixes.
 
     Checks the configuration, broker, database, backlog and processes. No email is sent. Exits with 1 if a check fails,
@@ -45,12 +50,15 @@ def doctor(json: options.Json = False) -> None:
     """
     from outbox_mail.operations.doctor import Severity, examine
     from outbox_mail.operations.health import summarize_checks
+    from outbox_mail.outbox.write.options import validate_account
     from outbox_mail.settings import load_settings
 
+    if account is not None:
+        validate_account(account)
     settings = load_settings()
     checks: list[CheckResult] = []
     out = create_console()
-    for check in examine(settings):
+    for check in examine(settings, account=account):
         checks.append(check)
         if not json:
             out.print(_format_check(check))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -27,8 +28,9 @@ from outbox_mail.cli.output import create_console, escape_control_characters, pr
 from outbox_mail.errors import ConfigurationError, UsageError
 
 if TYPE_CHECKING:
-    from outbox_mail.mail.providers.base import ComposedEmail
+    from outbox_mail.mail.providers.base import ComposedEmail, Provider
     from outbox_mail.operations.preview import PreviewRequest
+    from outbox_mail.outbox.deliver.account_providers import AccountProvider
     from outbox_mail.settings import Settings
 
 Name = Annotated[str, typer.Argument(metavar="TEMPLATE", help="The template's name.")]
@@ -44,6 +46,9 @@ def send_test(
     provider: Annotated[
         str | None, typer.Option("--provider", help="The provider to use. Default: the first one configured.")
     ] = None,
+    account: Annotated[
+        str | None, typer.Option("--account", help="Send as this account, through its own provider if it has one.")
+    ] = None,
     enqueue: Annotated[
         bool, typer.Option("--enqueue", help="Enqueue the email for the workers instead of sending it directly.")
     ] = False,
@@ -53,6 +58,12 @@ def send_test(
 
     The email has an X-Outbox-Mail-Test header. The command exits with 1 if the provider does not accept the email.
     """
+    from outbox_mail.outbox.write.options import validate_account
+
+    if account is not None:
+        validate_account(account)
+    if account and provider:
+        raise UsageError("--account, --provider", "are mutually exclusive", "Remove one of them")
     templates = load_templates()
     request = build_preview_request(templates, template, parameters, sample, locale, schema_version)
     # Render even with --enqueue, so that a template error does not create a dead letter.
@@ -65,10 +76,15 @@ def send_test(
             "Remove --provider, because the routing rules choose the provider of an enqueued email",
         )
     if enqueue:
-        _enqueue_test_email(request, to, json=json)
+        _enqueue_test_email(request, to, account, json=json)
         return
     settings = load_preview_settings()
-    report = _send_directly(settings, compose_email(settings, content, template, to), provider)
+    with _use_account(settings, account) as own:
+        if own and own.default_sender:
+            settings = settings.model_copy(update={"default_sender": own.default_sender})
+        mail = compose_email(settings, content, template, to)
+        name, client = (own.name, own.provider) if own else _create_provider(settings, provider)
+        report = _send_directly(settings, mail, name, client)
     if json:
         print_json(report)
     else:
@@ -76,10 +92,16 @@ def send_test(
     raise typer.Exit(0 if report["accepted"] else 1)
 
 
-def _send_directly(settings: Settings, mail: ComposedEmail, name: str | None) -> dict[str, Any]:
-    from outbox_mail.errors import ProviderError
-    from outbox_mail.mail.providers.base import Deadline, RecipientState
-    from outbox_mail.mail.providers.capability_check import check_and_send
+def _use_account(settings: Settings, account: str | None) -> AbstractContextManager[AccountProvider | None]:
+    if not account or not settings.account_provider:
+        return nullcontext()
+    from outbox_mail.mail.accounts.providers import EmailAccountProviders
+
+    return EmailAccountProviders(settings).use_account(account)
+
+
+def _create_provider(settings: Settings, name: str | None) -> tuple[str, Provider]:
+    """Return the name of a configured provider, and the provider with the staging rules applied."""
     from outbox_mail.mail.providers.config import load_provider_config
     from outbox_mail.mail.providers.console import PROVIDER_NOT_SET_MESSAGE
     from outbox_mail.mail.staging_safeguards import GuardedProvider, load_staging_restrictions
@@ -95,12 +117,20 @@ def _send_directly(settings: Settings, mail: ComposedEmail, name: str | None) ->
     provider = config.create_provider(name)
     if read_setting(DATABASE_VARIABLE):
         share_tokens_with_workers({name: provider}, settings, command="send-test")
-    report: dict[str, Any] = {"provider": name, "message_id": mail.message_id, "provider_message_id": None}
     staging = load_staging_restrictions(settings)
     if staging:
         provider = GuardedProvider(provider, staging)
-        if staging.dry_run:
-            return report | {"accepted": False, "code": "dry_run", "text": "OUTBOX_MAIL_DRY_RUN is set"}
+    return name, provider
+
+
+def _send_directly(settings: Settings, mail: ComposedEmail, name: str, provider: Any) -> dict[str, Any]:
+    from outbox_mail.errors import ProviderError
+    from outbox_mail.mail.providers.base import Deadline, RecipientState
+    from outbox_mail.mail.providers.capability_check import check_and_send
+
+    report: dict[str, Any] = {"provider": name, "message_id": mail.message_id, "provider_message_id": None}
+    if settings.dry_run:
+        return report | {"accepted": False, "code": "dry_run", "text": "OUTBOX_MAIL_DRY_RUN is set"}
     try:
         result = check_and_send(provider, mail, Deadline.after(settings.send_deadline_seconds))
     except ProviderError as error:
@@ -121,7 +151,7 @@ def _print_send_result(report: dict[str, Any], to: str) -> None:
     create_console().print(escape_control_characters(line), soft_wrap=True)
 
 
-def _enqueue_test_email(request: PreviewRequest, to: str, *, json: bool) -> None:
+def _enqueue_test_email(request: PreviewRequest, to: str, account: str | None, *, json: bool) -> None:
     from outbox_mail import enqueue
     from outbox_mail.operations.preview import TEST_HEADER
 
@@ -135,6 +165,7 @@ def _enqueue_test_email(request: PreviewRequest, to: str, *, json: bool) -> None
             schema_version=request.schema_version,
             headers=TEST_HEADER,
             tags=["test"],
+            account=account,
         )
     if json:
         print_json({"id": id_})

@@ -30,6 +30,7 @@ from outbox_mail.operations.formatting import (
     format_pending_counts,
     format_row_count,
 )
+from outbox_mail.outbox.accounts import get_hold_account
 from outbox_mail.outbox.holds.kinds import HoldKind
 from outbox_mail.outbox.status import Status
 
@@ -47,6 +48,7 @@ if TYPE_CHECKING:
 Watch = Annotated[
     bool, typer.Option("--watch", "-w", help="Refresh every 2 s until Ctrl-C. With --json, print one line per refresh.")
 ]
+_MAX_ACCOUNT_HOLDS: Final = 5
 _WATCH_SECONDS: Final = 2.0
 
 
@@ -175,8 +177,12 @@ def _render_sections(snapshot: _StatusSnapshot) -> Iterator[RenderableType]:
     yield from _render_failures(overview, outbox, unit)
     planned = [hold for hold in overview.holds if hold.kind == HoldKind.MAINTENANCE and not hold.active]
     held = [hold for hold in overview.holds if hold not in planned]
+    surplus = set([hold.id for hold in held if get_hold_account(hold.scope, hold.value)][_MAX_ACCOUNT_HOLDS:])
+    held = [hold for hold in held if hold.id not in surplus]
     if held:
         yield _render_holds(("held", "by", "since", "until", "reason"), held, outbox)
+    if surplus:
+        yield build_text(f"Further holds on accounts: {len(surplus):,}. Use --json to list them all.", "yellow")
     if planned:
         yield _render_holds(("planned", "by", "from", "until", "reason"), planned, outbox)
     yield _render_processes(overview)

@@ -66,6 +66,19 @@ class AccountClient:
             remark=result.remark and self._mask(result.remark),
         )
 
+    def check_connection(self, deadline: Deadline) -> bool:
+        """Raise ``ProviderError`` for invalid settings or a failed login. Return False for an API, which has none."""
+        if isinstance(self._provider, _InvalidProvider):
+            raise copy_error(self._provider.error)
+        if self._smtp is None:
+            return False
+        try:
+            self._smtp.check_connection(deadline)
+        except ProviderError as error:
+            self._handle_error(error)
+            raise
+        return True
+
     def close_surplus(self, idle_seconds: float) -> None:
         """Close the connections that an active account no longer needs. The HTTP client does that as it sends."""
         if self._smtp:
@@ -102,10 +115,10 @@ class _InvalidProvider:
     capabilities = ProviderCapabilities()
 
     def __init__(self, error: ProviderError) -> None:
-        self._error = copy_error(error)
+        self.error = copy_error(error)
 
     def send(self, mail: ComposedEmail, deadline: Deadline) -> SendResult:  # noqa: ARG002 - the Provider protocol
-        raise copy_error(self._error)
+        raise copy_error(self.error)
 
     def close(self) -> None:
         pass

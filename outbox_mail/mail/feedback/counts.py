@@ -10,7 +10,7 @@ from outbox_mail.constants import RECENT_MINUTES
 
 MAX_COUNTED_NOTIFICATIONS: Final = 100_000
 _COUNT_SQL: Final = """
-    SELECT provider, kind, count(*) FROM (
+    SELECT split_part(provider, '/', 1), kind, count(*) FROM (
         SELECT provider, kind FROM email_feedback WHERE received_at > now() - make_interval(mins => %s)
         ORDER BY received_at DESC LIMIT %s) newest
     GROUP BY 1, 2"""

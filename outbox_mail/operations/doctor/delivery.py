@@ -24,7 +24,7 @@ from outbox_mail.operations.doctor.finding import (
     report_problem,
     report_warning,
 )
-from outbox_mail.operations.doctor.processes import check_processes, check_workers
+from outbox_mail.operations.doctor.processes import check_account_setting, check_processes, check_workers
 from outbox_mail.operations.doctor.providers import (
     check_failing_providers,
     check_holds,
@@ -36,9 +36,11 @@ from outbox_mail.operations.doctor.urgent_email import check_urgent_email
 from outbox_mail.operations.formatting import format_backlog_time, format_capped_count
 from outbox_mail.operations.messages.ordering import find_blocking_message
 from outbox_mail.operations.status.processes import read_process_health
-from outbox_mail.outbox.holds.kinds import HoldKind
+from outbox_mail.outbox.accounts import IS_ACCOUNT_HOLD
+from outbox_mail.outbox.holds.kinds import IS_THROTTLE
 from outbox_mail.outbox.holds.parking import find_backlogs
 from outbox_mail.outbox.process_registry import PROVIDERS
+from outbox_mail.outbox.stats.accounts import USED_OWN_PROVIDER
 from outbox_mail.outbox.stats.provider_limits import ProviderLimit, list_limits, measure_backlogs, measure_throughputs
 from outbox_mail.outbox.stats.queue_counts import (
     count_messages_by_hold,
@@ -142,7 +144,9 @@ def _is_bulk_email_draining(connection: Connection[Any], limit: ProviderLimit, w
 def _find_rate_limit_bottleneck(connection: Connection[Any], late_rows: int) -> str | None:
     """Return the provider or recipient domain for which most of the late emails are waiting, if any."""
     limits: dict[int, str] = dict(
-        connection.execute(f"SELECT id, value FROM {MAIL.holds} WHERE kind = '{HoldKind.THROTTLE}'").fetchall()
+        connection.execute(
+            f"SELECT id, value FROM {MAIL.holds} h WHERE {IS_THROTTLE} AND NOT {IS_ACCOUNT_HOLD}"
+        ).fetchall()
     )
     waiting = count_messages_by_hold(connection, MAIL, list(limits))
     for hold_id, rows in waiting.items():
@@ -208,7 +212,7 @@ def check_operator_errors(connection: Connection[Any], _settings: Settings) -> l
         f"""SELECT m.error_code, count(*), min(m.id::text) FROM unnest(%s::smallint[]) p (priority) CROSS JOIN LATERAL (
                 SELECT m.id, m.error_code, m.failure_history -> m.provider ->> 0 AS signature FROM {MAIL.table} m
                 WHERE m.status = '{Status.PENDING}' AND m.published_at IS NULL AND m.hold_id IS NULL
-                    AND m.priority = p.priority AND m.due_at > now()
+                    AND m.priority = p.priority AND m.due_at > now() AND NOT {USED_OWN_PROVIDER}
                 ORDER BY m.due_at LIMIT {_MAX_COUNTED_FAILURES}) m
             WHERE starts_with(m.signature, '{ErrorClass.OPERATOR} ' || m.error_code) GROUP BY 1 ORDER BY 1""",
         [[priority.value for priority in Priority]],
@@ -243,12 +247,13 @@ def check_failures(connection: Connection[Any], _settings: Settings) -> CheckRes
     """Report a problem if more than 10 emails failed in the last hour and the failure rate is above 5%.
 
     Below that threshold, warn about failures caused by a template or by the application, because they will recur.
+    Failures at an account's own provider are left out.
     """
     by_code = dict(
         connection.execute(
-            f"""SELECT m.error_code, count(*) FROM (SELECT error_code FROM {MAIL.table}
+            f"""SELECT m.error_code, count(*) FROM (SELECT error_code FROM {MAIL.table} m
                     WHERE status = '{Status.FAILED}' AND failed_at > now() - interval '1 hour'
-                        AND error_code <> ALL (%s)
+                        AND error_code <> ALL (%s) AND NOT {USED_OWN_PROVIDER}
                     ORDER BY failed_at DESC LIMIT {_MAX_COUNTED_FAILURES}) m
                 GROUP BY 1 ORDER BY 2 DESC, 1""",
             [list(DISMISSED_CODES)],
@@ -294,6 +299,7 @@ def _get_failure_advice(code: str) -> str:
 CHECKS: Final = (
     check_processes,
     check_workers,
+    check_account_setting,
     check_holds,
     check_failing_providers,
     check_operator_errors,

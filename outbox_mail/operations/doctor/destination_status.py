@@ -35,6 +35,7 @@ from outbox_mail.operations.formatting import format_capped_count
 from outbox_mail.operations.holds.listing import list_holds
 from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.operations.status.processes import read_process_health
+from outbox_mail.outbox.accounts import get_hold_account
 from outbox_mail.outbox.holds.kinds import HoldKind
 from outbox_mail.settings import Settings
 
@@ -50,7 +51,11 @@ def assess_destinations(
     connection: Connection[Any], settings: Settings, statuses: Sequence[DestinationStatus]
 ) -> list[CheckResult]:
     """Report the given destinations, preceded by the pauses that are not specific to one of them."""
-    paused = [hold for hold in list_holds(connection, EVENTS) if hold.active and hold.kind != HoldKind.BREAKER]
+    paused = [
+        hold
+        for hold in list_holds(connection, EVENTS)
+        if hold.active and hold.kind != HoldKind.BREAKER and not get_hold_account(hold.scope, hold.value)
+    ]
     listed = {status.destination for status in statuses}
     own = {hold.value for hold in paused if hold.scope == HoldScope.PROVIDER} & listed
     others = [hold for hold in paused if hold.scope != HoldScope.PROVIDER or hold.value not in own]

@@ -8,11 +8,12 @@ from outbox_mail.operations.doctor.finding import CheckResult
 from outbox_mail.settings import Settings
 
 
-def examine(settings: Settings) -> Iterator[CheckResult]:
+def examine(settings: Settings, *, account: str | None = None) -> Iterator[CheckResult]:
     """Run all diagnostic checks and yield their results.
 
     The checks send no messages and store nothing but OAuth tokens. A failed check yields a result instead of raising.
+    With ``account``, they also log in to that account's SMTP server and report its holds.
     """
     from outbox_mail.operations.doctor.runner import run_checks  # noqa: PLC0415 - would double the imports of ``status``
 
-    yield from run_checks(settings)
+    yield from run_checks(settings, account)

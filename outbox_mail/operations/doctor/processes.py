@@ -17,7 +17,7 @@ from outbox_mail.operations.doctor.finding import (
     report_warning,
 )
 from outbox_mail.operations.status.processes import PROCESS_KINDS, ProcessHealth, read_process_health
-from outbox_mail.outbox.process_registry import FAILING
+from outbox_mail.outbox.process_registry import ACCOUNT_PROVIDER, FAILING, PROVIDERS
 from outbox_mail.settings import Settings
 
 _OUTAGE_EFFECTS: Final = {
@@ -100,3 +100,22 @@ def check_workers(connection: Connection[Any], settings: Settings) -> list[Check
         advice = f"Check the log and the database privileges of {failing[0].name}"
         results.append(report_warning("workers", summary, advice, summary))
     return [check.about(Topic.PROCESSES) for check in results]
+
+
+def check_account_setting(connection: Connection[Any], settings: Settings) -> list[CheckResult]:
+    """Report email workers that disagree about the account provider. Those of earlier releases have none."""
+    workers = read_process_health(connection, stale_seconds=settings.health_stale_seconds).alive["worker"]
+    examples = {
+        worker.details.get(ACCOUNT_PROVIDER, "none"): worker.name
+        for worker in workers
+        if worker.details.get(PROVIDERS) != []
+    }
+    if len(examples) <= 1:
+        return []
+    summary = "workers disagree about OUTBOX_MAIL_ACCOUNT_PROVIDER"
+    found = f"{summary}: {', '.join(f'{name} has {value}' for value, name in examples.items())}"
+    advice = (
+        "Upgrade every email worker and give each the same value. "
+        "A worker without it sends an account's email through the configured providers"
+    )
+    return [report_problem("account provider", found, advice, summary).about(Topic.PROCESSES)]

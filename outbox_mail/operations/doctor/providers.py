@@ -14,6 +14,7 @@ from outbox_mail.operations.doctor.pauses import format_waiting_count, report_pa
 from outbox_mail.operations.holds.listing import Hold, list_holds
 from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.operations.status.throughput import read_latest_send_seconds, read_recent_stats
+from outbox_mail.outbox.accounts import OWN_EMAIL_PROVIDER, get_hold_account
 from outbox_mail.outbox.holds.conditions import IS_REPORTED, build_hold_is_active_sql
 from outbox_mail.outbox.holds.kinds import STOPS_MESSAGES, HoldKind, is_maintenance
 from outbox_mail.outbox.stats.provider_limits import ProviderLimit
@@ -30,7 +31,7 @@ _MIN_FAILED_ATTEMPTS: Final = 3
 
 def check_holds(connection: Connection[Any], _settings: Settings) -> list[CheckResult]:
     """Report the active pauses, maintenance windows and open circuit breakers of email."""
-    active = [hold for hold in list_holds(connection) if hold.active]
+    active = [hold for hold in list_holds(connection) if hold.active and not get_hold_account(hold.scope, hold.value)]
     maintained = {
         hold.value for hold in active if hold.scope == HoldScope.PROVIDER and is_maintenance(hold.kind, hold.reason)
     }
@@ -64,7 +65,8 @@ def check_failing_providers(connection: Connection[Any], _settings: Settings) ->
     """Warn about providers that fail every attempt, but whose circuit breaker has not opened yet."""
     rows = connection.execute(
         f"""SELECT m.provider, sum(m.retried) FROM outbox_minutes m
-            WHERE m.channel = '{MAIL.name}' AND m.provider <> '' AND m.at > now() - interval '2 min'
+            WHERE m.channel = '{MAIL.name}' AND m.provider NOT IN ('', '{OWN_EMAIL_PROVIDER}')
+                AND m.at > now() - interval '2 min'
                 AND NOT EXISTS (SELECT FROM {MAIL.holds} h WHERE h.scope = 'provider' AND h.value = m.provider
                     AND {STOPS_MESSAGES} AND {build_hold_is_active_sql("h")} AND {IS_REPORTED})
             GROUP BY 1 HAVING sum(m.sent) = 0 AND sum(m.retried) >= {_MIN_FAILED_ATTEMPTS} ORDER BY 1"""
@@ -83,7 +85,7 @@ def check_failing_providers(connection: Connection[Any], _settings: Settings) ->
 def check_latency(connection: Connection[Any], settings: Settings) -> list[CheckResult]:
     """Warn if a provider is responding much more slowly than usual."""
     results = []
-    recent = read_recent_stats(connection)
+    recent = [stats for stats in read_recent_stats(connection) if stats.provider != OWN_EMAIL_PROVIDER]
     for stats in recent:
         latency = stats.send_seconds or 0.0
         baseline = stats.usually_send_seconds

@@ -9,6 +9,7 @@ from typing import Any
 import psycopg
 
 from outbox_mail.operations.doctor import (
+    accounts,
     attachments,
     broker_checks,
     channels,
@@ -65,14 +66,17 @@ _PUBLIC_NAMES: dict[Callable[..., Findings], str] = {
 """The names of checks that could not run, where they differ from the function's. Scripts depend on these names."""
 
 
-def run_checks(settings: Settings) -> Iterator[CheckResult]:
+def run_checks(settings: Settings, account: str | None = None) -> Iterator[CheckResult]:
     """Run the configuration checks and then the database checks, yielding each result."""
     settings_checks = configuration.CHECKS_WITHOUT_MAIL if settings.only_events else configuration.CHECKS
     for check in (*settings_checks, events.check_destinations):
         yield from _run_check_catching_errors(_get_public_name(check), partial(check, settings))
+    yield from _run_check_catching_errors(
+        "account provider", partial(accounts.check_account_provider, settings, account)
+    )
     try:
         with _connect(settings) as connection:
-            for result in _run_database_checks(connection, settings):
+            for result in _run_database_checks(connection, settings, account):
                 yield result
                 if connection.closed:
                     yield report_problem(
@@ -90,7 +94,9 @@ def _get_connection_advice(error: psycopg.Error) -> str:
     return _UNAVAILABLE_ADVICE
 
 
-def _run_database_checks(connection: psycopg.Connection[Any], settings: Settings) -> Iterator[CheckResult]:
+def _run_database_checks(
+    connection: psycopg.Connection[Any], settings: Settings, account: str | None = None
+) -> Iterator[CheckResult]:
     if isinstance(connection, PoolerConnection) and connection.prepared_statements is not None:
         yield report_ok("pooler", "prepared statements are used")
     elif settings.transaction_pooler:
@@ -133,6 +139,9 @@ def _run_database_checks(connection: psycopg.Connection[Any], settings: Settings
         yield from _run_check_catching_errors(
             _get_public_name(service_check), partial(_run_with_timeout, connection, service_check, settings)
         )
+    yield from _run_check_catching_errors(
+        "held accounts", partial(_run_with_timeout, connection, accounts.check_held_accounts, account)
+    )
     # This check sets its own timeout, and renders outside a transaction.
     yield from _run_check_catching_errors(
         "pending emails", partial(templates.check_pending_emails, connection, settings)

@@ -11,6 +11,7 @@ from outbox_mail.config.database_schema import quote_schema
 from outbox_mail.constants import VERSION_TABLE
 from outbox_mail.errors import UsageError
 from outbox_mail.events.error_details import build_error_details_function_sql
+from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.recent_columns import COLUMNS_BY_REVISION, RECENT_COLUMNS
 from outbox_mail.mail.cancel_function import build_grant_function_sql
 from outbox_mail.mail.feedback.secrecy import FUNCTION_NAME, build_without_secrets_sql
@@ -19,6 +20,7 @@ from outbox_mail.operations.schema.audit_log_guard import AUDIT_LOG_GUARD_SQL
 from outbox_mail.operations.schema.grants import ALL_SEQUENCES, DATABASE_ROLES, PREFIX, Grant, list_granted_tables
 from outbox_mail.operations.schema.version import LATEST_VERSION, OPTIONAL_TABLES
 from outbox_mail.outbox.db.locks import AdvisoryLock
+from outbox_mail.outbox.holds.account_errors import build_account_errors_function_sql
 
 _MAX_PREFIX_CHARS: Final = 40
 
@@ -142,6 +144,7 @@ def _generate_role_statements(schema: str, prefix: str) -> Iterator[str]:
     yield _SECRECY_FUNCTION_SQL.format(role=f"{prefix}api")
     yield build_grant_function_sql([f"{prefix}producer", f"{prefix}api"])
     yield build_error_details_function_sql(f"{prefix}producer")
+    yield build_account_errors_function_sql(f"{prefix}producer", MAIL, EVENTS)
     yield AUDIT_LOG_GUARD_SQL
     yield "END $grants$;"
     yield "COMMIT;"

@@ -17,6 +17,7 @@ from outbox_mail.operations.formatting import format_next_probe, format_time
 from outbox_mail.operations.holds.listing import Hold, list_holds
 from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.outbox import process_registry
+from outbox_mail.outbox.accounts import get_hold_account
 from outbox_mail.outbox.holds.kinds import HoldKind
 from outbox_mail.outbox.limits.rate_limits import SendLimit
 from outbox_mail.outbox.stats.provider_limits import format_limit
@@ -61,7 +62,9 @@ def describe_providers(
     If this process has no provider configured, the result lists the providers that workers have reported in the last
     day, without URLs or routing rules. Raises ``ConfigurationError`` if the configuration is invalid.
     """
-    active_holds = [hold for hold in list_holds(connection) if hold.active]
+    active_holds = [
+        hold for hold in list_holds(connection) if hold.active and not get_hold_account(hold.scope, hold.value)
+    ]
     if settings.provider_is_missing:
         reported = process_registry.list_provider_names(connection, fresh_seconds=process_registry.PRUNE_AFTER_SECONDS)
         names = sorted({*reported, *(hold.value for hold in active_holds if hold.scope == HoldScope.PROVIDER)})

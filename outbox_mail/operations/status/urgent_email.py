@@ -21,6 +21,7 @@ from outbox_mail.outbox.holds.audit_entries import IS_PAUSE_END
 from outbox_mail.outbox.holds.conditions import build_blocking_hold_sql
 from outbox_mail.outbox.holds.kinds import IS_BREAKER
 from outbox_mail.outbox.holds.parking import build_backlogs_sql
+from outbox_mail.outbox.stats.accounts import USED_OWN_PROVIDER, build_is_delayed_sql, find_account_delays
 from outbox_mail.outbox.status import REQUEUE, Status
 from outbox_mail.outbox.transitions import NEVER_EXPIRES
 
@@ -33,7 +34,9 @@ _IS_URGENT: Final = f"m.priority = {Priority.HIGH.value}"
 _COLUMNS: Final = """m.id, m.status, m.priority, m.created_at, m.send_at, m.due_at, m.published_at, m.expires_at,
     m.sent_at, m.template, m.tags, m.ordering_key, m.ordering_seq, m.claims, m.attempt_count, m.reap_count, m.provider,
     m.error_code, m.failure_history"""
-_OLDEST: Final = f"{_IS_URGENT} ORDER BY m.due_at LIMIT {_MAX_CANDIDATES}"
+# A failed lookup keeps the provider of an earlier attempt, but is the operator's problem.
+_OLDEST: Final = f"""{_IS_URGENT} AND NOT {build_is_delayed_sql(MAIL)}
+    AND (NOT {USED_OWN_PROVIDER} OR m.error_code = 'account_lookup_failed') ORDER BY m.due_at LIMIT {_MAX_CANDIDATES}"""
 _NEWEST_SENT: Final = f"""SELECT {_COLUMNS}
     FROM {MAIL.table} m WHERE m.status = '{Status.SENT}' AND m.sent_at > now() - make_interval(secs => %(seconds)s)
     ORDER BY m.sent_at DESC LIMIT {_MAX_SENT_ROWS}"""
@@ -120,12 +123,13 @@ def list_waiting_urgent_emails(connection: Connection[Any]) -> list[WaitingEmail
                     SELECT parked.*, b.lane, CASE WHEN b.until <= now() THEN b.until END
                     FROM ({build_backlogs_sql(MAIL)}) b CROSS JOIN LATERAL (
                         SELECT {_COLUMNS} FROM {MAIL.table} m WHERE m.hold_id = b.id AND {_OLDEST}) parked
+                    WHERE b.id <> ALL (%(delay_ids)s::bigint[])
                 ) m
                 CROSS JOIN LATERAL (SELECT greatest({_READY_AT}, m.held_until) AS ready_at OFFSET 0) r
                 WHERE r.ready_at <= now() AND (m.expires_at IS NULL OR m.expires_at > now())
                     AND {build_predecessors_finished_sql(MAIL)} AND NOT EXISTS ({build_blocking_hold_sql(MAIL)})
                 ORDER BY r.ready_at, m.due_at""",
-            {"channel": MAIL.name, "only_provider": None},
+            {"channel": MAIL.name, "only_provider": None, **find_account_delays(connection, MAIL)},
         ).fetchall()
 
 
@@ -158,7 +162,7 @@ def find_slow_urgent_emails(connection: Connection[Any], *, slow_seconds: float)
             f"""WITH {_OPERATOR_ACTIONS}, slowest AS (
                     SELECT m.*, r.ready_at, count(*) OVER () AS emails
                     FROM ({_NEWEST_SENT}) m CROSS JOIN LATERAL (SELECT {_READY_AT} AS ready_at OFFSET 0) r
-                    WHERE {_IS_URGENT} AND {_ENQUEUED_AT} < {slow} AND r.ready_at < {slow}
+                    WHERE {_IS_URGENT} AND {_ENQUEUED_AT} < {slow} AND r.ready_at < {slow} AND NOT {USED_OWN_PROVIDER}
                         AND (m.ordering_key IS NULL OR m.failure_history IS NOT NULL)
                     ORDER BY m.sent_at - r.ready_at DESC LIMIT 1)
                 SELECT m.emails, extract(epoch FROM m.sent_at - m.ready_at)::float8 AS longest_seconds, m.provider,

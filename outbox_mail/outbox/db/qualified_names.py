@@ -71,6 +71,7 @@ OBJECT_NAMES: Final = frozenset(
         "outbox_journal_id_seq",
         "outbox_turns_seq_seq",
         # Functions
+        "outbox_account_errors",
         "outbox_cancel_emails",
         "outbox_cancel_emails_v2",
         "outbox_emails_without_secrets",

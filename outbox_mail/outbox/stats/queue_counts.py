@@ -17,6 +17,7 @@ from outbox_mail.outbox.holds.conditions import build_active_hold_ids_sql
 from outbox_mail.outbox.holds.kinds import IS_THROTTLE
 from outbox_mail.outbox.holds.parking import build_backlogs_sql
 from outbox_mail.outbox.records import Outbox
+from outbox_mail.outbox.stats.accounts import build_is_delayed_sql, find_account_delays
 from outbox_mail.outbox.status import Status
 
 _PENDING: Final = f"m.status = '{Status.PENDING}'"
@@ -25,6 +26,7 @@ _PRIORITIES: Final = ", ".join(str(priority.value) for priority in Priority)
 LAST_HOLD_END: Final = f"""SELECT max(j.noted_at) FROM (SELECT noted_at, action, about FROM outbox_journal
     WHERE channel = %(channel)s ORDER BY id DESC LIMIT 200) j WHERE {IS_PAUSE_END}"""
 _EACH_PRIORITY: Final = ", ".join(f"({priority.value})" for priority in Priority)
+_MAX_DELAYED_ROWS: Final = 10_000
 _MAX_SCHEDULED_ROWS: Final = 10_000
 """How many scheduled messages of one priority are read in the search for those that wait for another try."""
 
@@ -94,7 +96,7 @@ class QueueAges(NamedTuple):
     """The ages of the oldest due message and the oldest SENDING message.
 
     An age is None if there is no such message. The age of a due message restarts when a pause or maintenance window
-    ends.
+    ends. Messages that wait for their own account's provider or pause are left out.
     """
 
     at: datetime
@@ -277,15 +279,22 @@ def _estimate_index_entries(connection: Connection[Any], outbox: Outbox) -> dict
 
 def measure_queue_ages(connection: Connection[Any], outbox: Outbox) -> QueueAges:
     """Return the ages of the oldest due PENDING message and the oldest SENDING message, using index lookups."""
-    due = " UNION ALL ".join(
-        f"(SELECT m.due_at FROM {outbox.table} m WHERE {_UNPUBLISHED} AND m.priority = {priority.value}"
-        " ORDER BY m.due_at LIMIT 1)"
-        for priority in Priority
-    )
+    delays = find_account_delays(connection, outbox)
+    # Without the filter, the indexes have every column that is needed.
+    is_counted = f"NOT {build_is_delayed_sql(outbox)}" if delays["delay_ids"] else "true"
+
+    def select_oldest_sql(condition: str) -> str:
+        # The search gives up behind a large delayed backlog. The other accounts take turns with that backlog, so their
+        # oldest messages are among the published ones.
+        return f"""(SELECT c.due_at FROM (SELECT m.due_at, {is_counted} AS is_counted FROM {outbox.table} m
+                WHERE {condition} ORDER BY m.due_at LIMIT {_MAX_DELAYED_ROWS if delays["delay_ids"] else 1}) c
+            WHERE c.is_counted ORDER BY c.due_at LIMIT 1)"""
+
+    due = " UNION ALL ".join(select_oldest_sql(f"{_UNPUBLISHED} AND m.priority = {each.value}") for each in Priority)
     backlogs = f"""SELECT greatest(o.due_at, CASE WHEN b.until <= now() THEN b.until END)
         FROM ({build_backlogs_sql(outbox)}) b CROSS JOIN (VALUES {_EACH_PRIORITY}) p(priority)
-        CROSS JOIN LATERAL (SELECT m.due_at FROM {outbox.table} m
-            WHERE m.hold_id = b.id AND m.priority = p.priority ORDER BY m.due_at LIMIT 1) o"""
+        CROSS JOIN LATERAL {select_oldest_sql("m.hold_id = b.id AND m.priority = p.priority")} o
+        WHERE b.id <> ALL (%(delay_ids)s::bigint[])"""
     # Measure from the end of the last hold, or every maintenance window would end with an alert. Subtracting -infinity
     # is an error before PostgreSQL 17.
     (row,) = connection.execute(
@@ -293,10 +302,11 @@ def measure_queue_ages(connection: Connection[Any], outbox: Outbox) -> QueueAges
                 SELECT CASE WHEN o.due_at IS NOT NULL THEN greatest(o.due_at, '0001-01-01', ({LAST_HOLD_END})) END
                 FROM (SELECT min(w.due_at) FILTER (WHERE w.due_at <= now()) AS due_at FROM ({due}
                     UNION ALL SELECT min(m.due_at) FROM {outbox.table} m WHERE {_PENDING} AND m.published_at IS NOT NULL
+                        AND {is_counted}
                     UNION ALL {backlogs}) w) o))::float8,
             extract(epoch FROM now() - (SELECT m.locked_at FROM {outbox.table} m
                 WHERE m.status = '{Status.SENDING}' ORDER BY m.locked_at LIMIT 1))::float8""",
-        {"channel": outbox.name},
+        {"channel": outbox.name, **delays},
     ).fetchall()
     return QueueAges(*row)
 

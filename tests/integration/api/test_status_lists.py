@@ -12,11 +12,16 @@ from psycopg.sql import SQL
 
 from outbox_mail import emit, emit_many, enqueue, get_event_statuses
 from outbox_mail.api.status_lists import MAX_ENTITIES, MAX_ITEMS_PER_ENTITY
+from outbox_mail.errors import ErrorClass
 from outbox_mail.events.destinations.config import DestinationConfig
 from outbox_mail.events.fan_out import route_events
+from outbox_mail.events.outbox import EVENTS
+from outbox_mail.mail.outbox import MAIL
+from outbox_mail.outbox.records import AttemptFailure
 from outbox_mail.outbox.write import drivers
 from tests.support.api_client import ApiClient
 from tests.support.api_thread import run_api_in_thread
+from tests.support.circuits import open_circuit
 from tests.support.emails import insert_email, insert_emails
 
 Connection = psycopg.Connection[Any]
@@ -264,3 +269,22 @@ def test_only_a_page_of_events_is_loaded(
     assert body["truncated"] is True
     # An event that is not yet routed has a row for each of the three destinations.
     assert max(row_counts) <= 3 * (MAX_ITEMS_PER_ENTITY + 1)
+
+
+def test_held_account_is_told_why(api: ApiClient, api_connection: Connection, order: str) -> None:
+    email_id = api.post_email(entity=["order", order], account=order).json["id"]
+    event_id = emit(api_connection, type="order.placed", entity=("order", order), data={}, account=order)
+    route_to(api_connection, "erp")
+    failure = AttemptFailure(ErrorClass.OPERATOR, "refused", "wrong password")
+    open_circuit(api_connection, MAIL, f"account/{order}", failure)
+    open_circuit(api_connection, EVENTS, f"erp/{order}", failure)
+
+    emails = [api("GET", f"/messages/{email_id}").json, *api("GET", f"/messages?entity=order:{order}").json["messages"]]
+    event = api("GET", f"/events/{event_id}").json
+    # The module's other tests may have registered further destinations.
+    [delivery] = [each for each in event["deliveries"] if each["destination"] == "erp"]
+    events = [event | delivery, *api("GET", f"/events?entity=order:{order}&destination=erp").json["events"]]
+
+    assert [each["error_message"] for each in emails] == ["wrong password"] * 2
+    for each in emails + events:
+        assert (each["account"], each["state"], each["error_code"]) == (order, "held", "refused")

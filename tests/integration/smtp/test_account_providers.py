@@ -25,6 +25,7 @@ from outbox_mail.errors import ConfigurationError, DeliveryError, ErrorClass, Pr
 from outbox_mail.mail.accounts import factory, lookups, providers
 from outbox_mail.mail.accounts.providers import EmailAccountProviders
 from outbox_mail.net.http.options import HttpOptions
+from outbox_mail.operations.doctor.accounts import check_account_provider
 from outbox_mail.outbox.deliver.claimed_row import ClaimedMessage
 from outbox_mail.outbox.deliver.provider import Deadline, SendResult
 from outbox_mail.outbox.limits.rate_limits import SendLimit
@@ -33,6 +34,7 @@ from outbox_mail.testing.apis.mailgun import MailgunApi
 from outbox_mail.testing.apis.server import ApiServer, Reply
 from outbox_mail.testing.sample_emails import build_composed_email
 from outbox_mail.testing.waiting import wait_until
+from tests.support.commands import InProcessRunner
 
 SECRET = "env:HOME?@/Zq7-kept-private"
 EMAIL = build_composed_email()
@@ -330,3 +332,34 @@ def test_idle_accounts_hold_nothing(app: Application, sink: Sink, monkeypatch: p
     app.providers.close_idle()
     wait_until(lambda: quits.struck == 5)
     assert client() is None
+
+
+def test_doctor_logs_in_without_sending(app: Application, smtp: SmtpAccount, sink: Sink) -> None:
+    def check(reference: str = "tenants:find_provider") -> str:
+        settings: Any = {"database_url": "postgresql://127.0.0.1/unused", "account_provider": reference}
+        result = check_account_provider(Settings(**settings), "acme")[-1]
+        return f"{result.level} {result.found}"
+
+    assert check().startswith("ok its SMTP server")
+    assert check("tenants:missing").startswith("problem OUTBOX_MAIL_ACCOUNT_PROVIDER")
+    app.answer = replace(smtp, password="outdated")
+    assert check().startswith("problem smtp_535: the server rejected")
+    app.answer = replace(smtp, port=0)
+    assert "the port" in check()
+    app.answer = AccountNotFoundError()
+    assert check().startswith("problem account_not_found")
+    assert not sink.accepted
+
+
+def test_send_test_uses_the_account(app: Application, smtp: SmtpAccount, sink: Sink, hello: Path) -> None:
+    run = InProcessRunner(OUTBOX_MAIL_TEMPLATES=str(hello), OUTBOX_MAIL_ACCOUNT_PROVIDER="tenants:find_provider")
+    command = ("send-test", "HELLO", "--to", "a@example.com", "--parameters", '{"name": "A"}', "--account", "acme")
+    app.answer = replace(smtp, default_sender="shop@acme.example")
+
+    sent = run(*command)
+
+    assert "account/acme accepted" in sent.out, sent.err
+    assert [each.sender for each in sink.accepted] == ["shop@acme.example"]
+    app.answer = AccountNotFoundError()
+    refused = run(*command)
+    assert (refused.code, refused.err.count("\n")) == (1, 1)

@@ -57,6 +57,7 @@ def test_production_settings_reach_nothing_real(tmp_path: Path, redis_url: str) 
         Path(".env").write_text(f"""
             OUTBOX_MAIL_PROVIDER_URL_FILE=provider
             outbox_mail_providers=providers.toml
+            OUTBOX_MAIL_ACCOUNT_PROVIDER=production_only:find_provider
             OUTBOX_MAIL_DESTINATIONS=destinations.toml
             OUTBOX_MAIL_BROKER_URL={redis_url}
             OUTBOX_MAIL_WORKER_METRICS_PORT={real.port}

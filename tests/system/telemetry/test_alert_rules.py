@@ -84,6 +84,7 @@ CASES: Final = {
         20,
         "ProviderSlow",
     ),
+    "an account is held": Case({f"{MAIL}held_accounts": "0x5 1x200"}, 30, "AccountsHeld"),
     "a pause is forgotten": Case(
         {f'{MAIL}hold_active{{scope="all",maintenance="false"}}': "0x5 1x200"}, 70, "PausedForLong"
     ),

@@ -194,6 +194,12 @@ class SmtpProvider:
             reply, stage, fresh=transaction.fresh, reconnects=transaction.reconnects
         )
 
+    def check_connection(self, deadline: Deadline) -> None:
+        """Connect and log in without sending an email. Raises ``ProviderError`` if that fails."""
+        connections = self._get_pool()
+        with translate_pre_send_errors(connecting=True):
+            connections.release(connections.acquire(deadline, until=deadline.at))
+
     def close(self) -> None:
         """Close all idle connections with QUIT, waiting at most about two seconds."""
         self._get_pool().close()

@@ -1,0 +1,61 @@
+"""Finds the accounts that wait for their own provider or pause, so that monitoring can leave them out."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from psycopg import Connection
+
+from outbox_mail.constants import RECENT_MINUTES
+from outbox_mail.outbox.accounts import ACCOUNT_SQL, IS_ACCOUNT_HOLD, build_full_name_sql
+from outbox_mail.outbox.holds.conditions import IS_REPORTED, build_hold_is_active_sql
+from outbox_mail.outbox.holds.kinds import STOPS_MESSAGES
+from outbox_mail.outbox.records import Outbox
+from outbox_mail.outbox.status import Status
+
+USED_OWN_PROVIDER: Final = "(split_part(m.provider, '/', 2) <> '') IS TRUE"
+"""The SQL condition that the message ``m`` was last tried at its account's own provider."""
+
+_MAX_SENT_ROWS: Final = 10_000
+
+
+def _build_has_parked_sql(outbox: Outbox) -> str:
+    # The order makes the planner use the index, even if one hold has most of the table's rows.
+    return f"(SELECT true FROM {outbox.table} m WHERE m.hold_id = h.id ORDER BY m.priority, m.due_at LIMIT 1)"
+
+
+def list_held_accounts(connection: Connection[Any], outbox: Outbox) -> list[str]:
+    """Return the sorted accounts whose own circuit breaker or pause has waiting messages."""
+    # A probe is not parked, and may be its account's only message.
+    rows = connection.execute(
+        f"""SELECT DISTINCT CASE h.scope WHEN 'account' THEN h.value ELSE split_part(h.value, '/', 2) END
+            FROM {outbox.holds} h
+            WHERE {IS_ACCOUNT_HOLD} AND {STOPS_MESSAGES} AND {build_hold_is_active_sql("h")} AND {IS_REPORTED}
+                AND (h.probe_id IS NOT NULL OR {_build_has_parked_sql(outbox)})
+            ORDER BY 1"""
+    )
+    return [account for (account,) in rows]
+
+
+def find_account_delays(connection: Connection[Any], outbox: Outbox) -> dict[str, list[Any]]:
+    """Return the holds that explain an account's old messages, as the parameters ``delay_ids`` and ``delay_names``."""
+    if not connection.execute(f"SELECT FROM {outbox.holds} h WHERE {IS_ACCOUNT_HOLD} LIMIT 1").rowcount:
+        return {"delay_ids": [], "delay_names": []}
+    # Messages keep their due time when they leave a hold. So a hold counts for a while after its end, and a throttle
+    # for as long as its provider keeps sending, even at a moment when nothing is parked.
+    rows = connection.execute(
+        f"""SELECT h.id, h.value FROM {outbox.holds} h
+            WHERE {IS_ACCOUNT_HOLD} AND ({_build_has_parked_sql(outbox)} OR CASE WHEN {STOPS_MESSAGES}
+                THEN {build_hold_is_active_sql("h")}
+                    OR h.until BETWEEN now() - interval '{RECENT_MINUTES} min' AND now()
+                ELSE h.value IN (SELECT m.provider FROM {outbox.table} m
+                    WHERE m.status = '{Status.SENT}' AND m.sent_at > now() - interval '1 min'
+                    ORDER BY m.sent_at DESC LIMIT {_MAX_SENT_ROWS}) END)"""
+    ).fetchall()
+    return {"delay_ids": [id_ for id_, _ in rows], "delay_names": [name for _, name in rows]}
+
+
+def build_is_delayed_sql(outbox: Outbox) -> str:
+    """Return the SQL condition that one of the holds from ``find_account_delays()`` applies to the message ``m``."""
+    names = "(SELECT unnest(%(delay_names)s::text[]))"
+    return f"({ACCOUNT_SQL} IN {names} OR {build_full_name_sql(outbox.route)} IN {names}) IS TRUE"
