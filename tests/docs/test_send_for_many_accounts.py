@@ -1,0 +1,82 @@
+"""The code in "Send for many accounts" works as written, once it is allowed to reach servers on this machine."""
+
+from __future__ import annotations
+
+import re
+import shlex
+import sys
+from contextlib import closing
+from functools import partial
+from types import ModuleType, SimpleNamespace
+
+from outbox_mail import SmtpAccount
+from outbox_mail.events.destinations.config import read_destinations
+from outbox_mail.events.fan_out import route_events
+from outbox_mail.mail.outbox import MAIL
+from outbox_mail.outbox.holds.circuit_breaker import release_due_probes
+from outbox_mail.outbox.signals import Signals
+from outbox_mail.runtime.wiring import build_email_delivery, build_event_delivery
+from outbox_mail.settings import Settings
+from outbox_mail.testing.apis.server import ApiServer
+from outbox_mail.testing.sink import Sink, SinkBehaviour
+from tests.support.commands import InProcessRunner
+from tests.support.guides import GUIDES
+from tests.support.http_destinations import Receiver
+
+PAGE = (GUIDES / "send-for-many-accounts.md").read_text()
+SNIPPETS = dict(re.findall(r"<!-- tested: ([\w-]+) -->\n```\w+\n(.*?)```", PAGE, re.DOTALL))
+
+
+def install_application(monkeypatch, tenant):
+    monkeypatch.setitem(sys.modules, "shop_tenants", SimpleNamespace(find_tenant={"acme": tenant}.get))
+    for name, snippet in {"shop_accounts": "account-provider", "shop_marketplace": "account-function"}.items():
+        monkeypatch.setitem(sys.modules, name, ModuleType(name))
+        exec(SNIPPETS[snippet], vars(sys.modules[name]))
+    sys.modules["shop_accounts"].SmtpAccount = partial(SmtpAccount, tls="none", allow=["127.0.0.1"])
+
+
+def test_tenant_reads_why_its_email_is_held_and_corrects_its_password(
+    connection, database_url, tmp_path, monkeypatch, capsys
+):
+    monkeypatch.setattr("outbox_mail.mail.accounts.lookups._REFRESH_SECONDS", 0)
+    with Sink(SinkBehaviour(credentials=("acme", "corrected"))) as server, ApiServer(Receiver()) as api:
+        tenant = SimpleNamespace(
+            smtp_host="127.0.0.1",
+            smtp_port=server.port,
+            smtp_username="acme",
+            smtp_password="mistyped",
+            sender="Acme <shop@acme.example>",
+            api_token="token-of-acme",
+        )
+        install_application(monkeypatch, tenant)
+        destination = SNIPPETS["account-destination"].replace("https://api.marketplace.example", api.url)
+        (file := tmp_path / "destinations.toml").write_text(f'{destination}allow = ["127.0.0.1"]')
+        settings = Settings(
+            database_url=database_url,
+            provider_url="console:",
+            account_provider=re.search(r"OUTBOX_MAIL_ACCOUNT_PROVIDER=([\w:]+)", PAGE)[1],
+            destinations=str(file),
+        )
+        mail = build_email_delivery(settings, Signals(), process="worker")
+        events = build_event_delivery(settings, Signals(), mail.database)
+        with closing(mail.database), closing(mail.dispatch), closing(events.dispatch):
+            exec(SNIPPETS["account-enqueue"], names := {"session": connection})
+            route_events(connection, read_destinations(file, {}).configs)
+            events.deliver(*connection.execute("SELECT id FROM outbox_event_deliveries").fetchone())
+            mail.deliver(names["email_id"])
+            exec(SNIPPETS["account-status"], names)
+            assert capsys.readouterr().out.startswith("the server rejected the user name, password or token. ")
+
+            tenant.smtp_password = "corrected"
+            connection.execute("UPDATE outbox_holds SET probe_at = now()")
+            release_due_probes(connection, MAIL)
+            mail.deliver(names["email_id"])
+
+    assert [email.sender for email in server.accepted] == ["shop@acme.example"]
+    assert [(each.path, each.headers["authorization"]) for each in api.received] == [
+        ("/orders/17", "Bearer token-of-acme")
+    ]
+    run = InProcessRunner(OUTBOX_MAIL_DATABASE_URL=database_url, USER="ayse")
+    results = [run(*shlex.split(line, comments=True)[1:]) for line in SNIPPETS["account-commands"].splitlines()]
+    assert [result.code for result in results] == [0, 0, 0]
+    assert "ayse@example.com" in results[-1].out
