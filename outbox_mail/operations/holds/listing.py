@@ -14,7 +14,7 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.audit_log import REDACTED_VALUE, redact_tag
 from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.operations.row_loading import open_tolerant_cursor
-from outbox_mail.outbox.accounts import split_provider_name
+from outbox_mail.outbox.accounts import get_hold_account
 from outbox_mail.outbox.holds.conditions import IS_REPORTED, build_hold_is_active_sql
 from outbox_mail.outbox.holds.kinds import IS_BREAKER, IS_MAINTENANCE_WINDOW, IS_PAUSE, HoldKind
 from outbox_mail.outbox.records import Outbox
@@ -50,9 +50,7 @@ class Hold:
     @property
     def account(self) -> str | None:
         """The only account that the hold applies to, if there is one."""
-        if self.scope == HoldScope.PROVIDER:
-            return split_provider_name(self.value)[1]
-        return self.value if self.scope == HoldScope.ACCOUNT else None
+        return get_hold_account(self.scope, self.value)
 
     @property
     def is_account_breaker(self) -> bool:
