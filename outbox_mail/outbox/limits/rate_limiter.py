@@ -158,7 +158,11 @@ class RateLimiter:
             else:
                 slot.busy_providers = lane.providers[: len(errors)]
                 return slot
-        raise min(errors, key=lambda busy: busy.retry_after_seconds)
+        try:
+            raise min(errors, key=lambda busy: busy.retry_after_seconds)
+        finally:
+            # The traceback refers to this frame. That cycle would keep the callers' frames, and so their last message.
+            errors.clear()
 
     def wait_for_reservation(self, lane: Lane) -> Slot:
         """Return a slot as ``reserve_slot()`` does, but ahead of other messages and after waiting up to a second."""
