@@ -158,7 +158,8 @@ class ReportingRequest(Request):
         # billiard wraps the original exception.
         error = getattr(exc_info.exception, "exc", exc_info.exception)
         if isinstance(error, IncompleteTaskError):
-            self._incomplete = error
+            # The traceback forms a cycle with billiard's large copy of it, which only a rare full collection frees.
+            self._incomplete = error.with_traceback(None)
             self.send_event("task-failed" if error.has_failed else "task-retried")
 
     def send_event(self, kind: str, **fields: Any) -> None:
