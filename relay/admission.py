@@ -89,7 +89,8 @@ class _Lane:
 
     def compute_room(self, extra: int, priority: Priority, now: float) -> int:
         """Return how many more messages may be published."""
-        if self.is_slow(now):
+        # A few slow accounts would use all of so few places, so their own allowances shrink instead.
+        if self.is_slow(now) and not self.accounts:
             extra = EXTRA_MESSAGES_WHEN_SLOW
         allowance = min(MAX_ALLOWANCE, extra + round(self.taken.read(now)))
         return max(0, allowance - self.count_used_places(priority, now))

@@ -314,6 +314,7 @@ class Dispatcher:
         if error is None:
             return DispatchResult(name, result)
         error.provider = name
+        self.limiter.record_failure(name)
         decision, hold_id = self._evaluate_failure(name, request, deadline, error, result)
         self._report_failure(name, request, decision, started_at)
         if result is not None:

@@ -115,6 +115,8 @@ class RateLimiter:
         self._thread_limits = thread_limits or {}
         self._lock = threading.Lock()
         self._threads = Counter[str]()
+        self._failing: set[str] = set()
+        """The providers whose latest send in this process has failed."""
         self._pause_ends_at: dict[str, float] = {}
         self._connection_limits: dict[str, ConnectionLimit] = {}
         self._accepted: defaultdict[str, RecentCount] = defaultdict(RecentCount)
@@ -243,9 +245,15 @@ class RateLimiter:
         """Note that a provider accepted a send that began at the monotonic time ``started_at``."""
         with self._lock:
             self._accepted[provider].add(1, time.monotonic())
+            self._failing.discard(provider)
         if provider in self._learners:
             for learner in self._learners[provider].values():
                 learner.record_acceptance(started_at)
+
+    def record_failure(self, provider: str) -> None:
+        """Note that a send has failed. If the provider is an account's, it has one thread until its next acceptance."""
+        with self._lock:
+            self._failing.add(provider)
 
     def record_overload(self, provider: str, kind: Overload, started_at: float, pause_seconds: float = 0.0) -> None:
         """Lower a provider's learned limit, because of its response to a send that began at ``started_at``."""
@@ -366,6 +374,9 @@ class RateLimiter:
         own_limit = self._get_account_limit(provider) or SendLimit()
         # Whatever its concurrency, one account leaves half of the threads to the others.
         own_threads = min(own_limit.concurrency or DEFAULT_ACCOUNT_CONCURRENCY, shared_threads // 2)
+        # A breaker that only slows a provider still admits messages, and each may hang for a whole deadline.
+        if provider in self._failing:
+            own_threads = 1
         return {provider: own_threads, shared_name: shared_threads}
 
     def _add_thread(self, provider: str, priority: int) -> None:

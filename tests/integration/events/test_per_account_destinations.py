@@ -12,12 +12,14 @@ from types import SimpleNamespace
 import pytest
 
 from outbox_mail import emit
+from outbox_mail.errors import BusyError
 from outbox_mail.events.destinations.config import read_destinations
 from outbox_mail.events.fan_out import route_events
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.operations.holds import pause_resume
 from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.outbox.holds.circuit_breaker import release_due_probes
+from outbox_mail.outbox.limits.rate_limiter import Lane
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.runtime.wiring import build_database, build_event_delivery
 from outbox_mail.settings import Settings
@@ -184,3 +186,18 @@ def test_hung_accounts_take_no_thread_from_other_accounts_or_destinations(market
     market.hang_ends.set()
     assert [list(wait_for_summary(batch)) for batch in batches] == [["sent"], ["sent"]]
     assert market.connection.execute(f"SELECT DISTINCT claims FROM {EVENTS.table}").fetchall() == [(1,)]
+
+
+def test_account_has_one_thread_from_a_failure_until_its_next_acceptance(market):
+    market.deploy()
+    limiter, lane = market.pipeline.dispatch.limiter, Lane(("market/acme",))
+    limiter.reserve_slot(lane)
+    market.replies["acme"] = Reply(500)
+
+    market.deliver(market.emit("acme"))
+
+    with pytest.raises(BusyError):
+        limiter.reserve_slot(lane)
+    market.replies.clear()
+    market.deliver(market.emit("acme"))
+    assert limiter.reserve_slot(lane).provider == "market/acme"

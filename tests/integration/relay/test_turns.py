@@ -14,7 +14,7 @@ from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.holds import pause_resume
 from outbox_mail.outbox import process_registry, transitions
-from outbox_mail.outbox.holds.parking import get_or_create_throttle
+from outbox_mail.outbox.holds.parking import get_or_create_throttle, put_messages_on_hold
 from outbox_mail.outbox.records import ProviderAcceptance
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.testing.waiting import wait_until
@@ -264,6 +264,22 @@ def test_hung_accounts_leave_the_allowance_to_a_healthy_one(make_relay, connecti
         published.update(ids)
 
     assert published == healthy
+
+
+def test_hung_accounts_leave_room_after_workers_ran_out_of_shared_threads(make_relay, connection, monkeypatch):
+    clock = StoppedClock(monkeypatch, "relay.admission")
+    throttle = get_or_create_throttle(connection, EVENTS, "erp")
+    add_events(connection, [f"hung{number}" for number in range(5)], 20, throttle)
+    relay = make_relay(EVENTS, 100)
+    returned, *_ = relay.poll()
+    put_messages_on_hold(connection, EVENTS, [returned], throttle)
+    healthy, published = add_events(connection, ["healthy"], 1, throttle), set()
+
+    for _ in range(7):
+        clock.advance(0.25)
+        published.update(relay.poll())
+
+    assert healthy <= published
 
 
 def test_slow_destination_keeps_little_work_in_workers_however_many_accounts_it_has(make_relay, connection):
