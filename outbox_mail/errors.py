@@ -45,7 +45,7 @@ class ConfigurationError(OutboxMailError):
 
 
 class AccountNotFoundError(OutboxMailError):
-    """Raised by the ``OUTBOX_MAIL_ACCOUNT_PROVIDER`` function if an account does not exist. Its email fails."""
+    """Raised by the account provider or a destination's function if an account does not exist. Its message fails."""
 
 
 class SignatureError(OutboxMailError, ValueError):

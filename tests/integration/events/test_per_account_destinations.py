@@ -11,7 +11,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from outbox_mail import emit
+from outbox_mail import AccountNotFoundError, emit
 from outbox_mail.errors import BusyError
 from outbox_mail.events.destinations.config import read_destinations
 from outbox_mail.events.fan_out import route_events
@@ -27,6 +27,7 @@ from outbox_mail.testing.apis.server import ApiServer, FakeApi, Reply
 from outbox_mail.testing.waiting import wait_until
 from tests.support.fixtures.delivery import start
 from tests.support.logins import build_role_url
+from tests.support.table_dump import dump_readable_columns
 from tests.support.thread_pools import submit_batch, wait_for_summary
 
 __all__ = ["start"]
@@ -201,3 +202,22 @@ def test_account_has_one_thread_from_a_failure_until_its_next_acceptance(market)
     market.replies.clear()
     market.deliver(market.emit("acme"))
     assert limiter.reserve_slot(lane).provider == "market/acme"
+
+
+@pytest.mark.parametrize("function", ["send", "log_in"])
+def test_event_of_a_deleted_account_fails_at_once(market, function):
+    def find_tenant(*_):
+        raise AccountNotFoundError
+
+    setattr(sys.modules["market"], function, find_tenant)
+    market.deploy()
+
+    assert market.deliver(market.emit("acme")) == ("FAILED", None)
+
+
+def test_text_of_an_exception_in_an_accounts_login_is_not_stored(market, connection):
+    sys.modules["market"].log_in = lambda _: int("k7q2zv")
+    market.deploy()
+
+    assert market.deliver(market.emit("acme")) == ("PENDING", "market/acme")
+    assert "k7q2zv" not in dump_readable_columns(connection)

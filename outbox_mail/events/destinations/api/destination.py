@@ -18,6 +18,7 @@ import httpx
 
 from outbox_mail.config.toml_table import TomlKeys
 from outbox_mail.errors import (
+    AccountNotFoundError,
     ConfigurationError,
     ErrorClass,
     EventRefusedError,
@@ -177,7 +178,7 @@ class ApiDestination:
         self, event: OutgoingEvent, error: BaseException, deadline: Deadline, transport: ApiTransport | None
     ) -> ProviderError:
         failure = classify_exception(self.name, error, lambda text: self._redact(text, transport))
-        if isinstance(error, EventRefusedError):
+        if isinstance(error, EventRefusedError | AccountNotFoundError):
             return failure
         if transport is None:
             # An SDK's requests cannot be observed, so only the function can report that they had no effect.
@@ -254,6 +255,7 @@ def _may_still_be_running(error: BaseException, failure: ProviderError, transpor
     # The function may write through an SDK, even if it has a client. An SDK's requests cannot be observed, so any
     # exception that the function does not explain may be a timeout.
     is_explained = isinstance(
-        error, ProviderError | EventRefusedError | RetryLater | PostponeEvent | SessionExpiredError
+        error,
+        ProviderError | AccountNotFoundError | EventRefusedError | RetryLater | PostponeEvent | SessionExpiredError,
     )
     return not is_explained and failure.code != "database_unavailable"

@@ -10,6 +10,7 @@ from typing import Final
 import httpx
 
 from outbox_mail.errors import (
+    AccountNotFoundError,
     ErrorClass,
     EventRefusedError,
     FailureScope,
@@ -68,6 +69,9 @@ def classify_exception(name: str, error: BaseException, redact: Redactor) -> Pro
     if isinstance(error, EventRefusedError):
         message = make_printable(text) or f"{name} refused the event"
         return ProviderError("event_refused", message, error_class=ErrorClass.PERMANENT)
+    if isinstance(error, AccountNotFoundError):
+        message = f"{name}: the event's account does not exist"
+        return ProviderError("account_not_found", message, error_class=ErrorClass.PERMANENT)
     failure = _classify_by_type(name, error)
     # Database drivers and validation libraries quote whole rows after the first line.
     if note := make_printable(redact_text(text.strip().partition("\n")[0])):
@@ -75,9 +79,13 @@ def classify_exception(name: str, error: BaseException, redact: Redactor) -> Pro
     return failure
 
 
-def classify_login_exception(name: str, error: BaseException, redact: Redactor) -> ProviderError:
+def classify_login_exception(
+    name: str, error: BaseException, redact: Redactor, account: str | None = None
+) -> ProviderError:
     """Return the error for a failed login. It never counts as an attempt, because no event is at fault."""
     cause = classify_exception(name, error, redact)
+    if isinstance(error, AccountNotFoundError):
+        return cause
     if cause.error_class is ErrorClass.UNAVAILABLE and not isinstance(error, PostponeEvent):
         cause.is_connection_failure = True
         return cause
@@ -86,8 +94,9 @@ def classify_login_exception(name: str, error: BaseException, redact: Redactor) 
     is_temporary = is_outage and cause.error_class is not ErrorClass.OPERATOR
     return ProviderError(
         "login_failed",
-        # The login function receives no event, so its notes contain no event data.
-        f"the login failed: {describe_error(cause)}",
+        # The login function receives no event, so its notes contain no event data. They may quote an account's
+        # token, which is unknown to the redactor until a request has carried it.
+        f"the login failed: {cause if account else describe_error(cause)}",
         error_class=ErrorClass.UNAVAILABLE if is_temporary else ErrorClass.OPERATOR,
         reach=FailureScope.ALL,
         is_connection_failure=True,

@@ -234,7 +234,9 @@ class ApiSession:
                 if self.login:
                     call_function(self.login, client)
             except BaseException as error:  # A function's sys.exit() must not end the delivery thread.
-                failure = classify_login_exception(self._name, error, lambda text: self.redact(text, transport.secrets))
+                failure = classify_login_exception(
+                    self._name, error, lambda text: self.redact(text, transport.secrets), self._account
+                )
                 self._failure = copy_error(failure)
                 raise failure from error
         added = [item for item in client.headers.items() if item not in self._headers.items()]
