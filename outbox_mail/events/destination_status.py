@@ -12,6 +12,7 @@ from psycopg import Connection
 from psycopg.rows import namedtuple_row
 
 from outbox_mail.constants import MAX_COUNTED_ROWS, ORDERING_HOLD_ID, REPLACED_CODE
+from outbox_mail.errors import ErrorClass
 from outbox_mail.events.ordering.stuck_waits import count_stuck_entities
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.remote_ids import STALE_CODE, URL_CHANGED_CODE
@@ -185,23 +186,27 @@ _HOLDS: Final = f"""
             ARRAY['{DestinationState.MAINTENANCE}', '{DestinationState.PAUSED}', '{DestinationState.HELD}'], state),
         until DESC NULLS FIRST"""
 
-# One failing account proves nothing about the destination, and neither do those that were already failing while it
-# accepted other events. Retries count too, because an account may have too few events to open its circuit breaker.
-_MIN_OUTAGE_ACCOUNTS: Final = 2
-_MIN_OUTAGE_ATTEMPTS: Final = 3
+# Accounts share the URL, so one breaker that opened for a server or network error shows an outage. A revoked token or
+# a rate limit may be the account's own, so it takes several. Accounts that were already failing while the destination
+# accepted other events prove nothing. Failed events count too, because an account may have too few to open its breaker.
+_MIN_OUTAGE_ACCOUNTS: Final = 5
+_IS_SERVER_ERROR: Final = f"""(h.error_code NOT IN ('retry_later', 'function_error') AND h.error_code !~ '^http_4'
+    AND h.error_class <> '{ErrorClass.OPERATOR}')"""
 _OUTAGE_CODE: Final = f"""
-    SELECT mode() WITHIN GROUP (ORDER BY accounts.code) FROM (
-        SELECT min(f.error_code) AS code FROM (
-            SELECT h.value, h.error_code, h.created_at FROM {EVENTS.holds} h
-            WHERE {IS_BREAKER} AND h.until IS NULL AND {IS_REPORTED} AND NOT {_IS_REQUESTED}
-                AND starts_with(h.value, %(destination)s || '/')
-            UNION ALL
-            SELECT m.provider, m.error_code, m.created_at FROM (
-                SELECT m.provider, m.error_code, m.created_at, m.attempt_count FROM {EVENTS.table} m
-                WHERE m.destination = %(destination)s AND {_IS_WAITING} LIMIT {MAX_COUNTED_ROWS}) m
-            WHERE {USED_OWN_PROVIDER} AND m.attempt_count >= {_MIN_OUTAGE_ATTEMPTS}) f
-        GROUP BY f.value HAVING min(f.created_at) > coalesce(%(accepted_at)s::timestamptz, '-infinity')) accounts
-    HAVING count(*) >= {_MIN_OUTAGE_ACCOUNTS}"""
+    WITH breakers AS (
+        SELECT h.value AS name, h.error_code AS code, h.created_at AS since, {_IS_SERVER_ERROR} AS is_server_error
+        FROM {EVENTS.holds} h
+        WHERE {IS_BREAKER} AND h.until IS NULL AND {IS_REPORTED} AND starts_with(h.value, %(destination)s || '/')),
+    others AS (
+        SELECT m.provider, min(m.error_code), min(m.created_at), false FROM (
+            SELECT m.provider, m.error_code, m.created_at FROM {EVENTS.table} m
+            WHERE m.destination = %(destination)s AND {_IS_WAITING} LIMIT {MAX_COUNTED_ROWS}) m
+        WHERE {USED_OWN_PROVIDER} AND m.error_code NOT IN ('event_postponed', 'limit_reached')
+            AND m.provider NOT IN (SELECT name FROM breakers)
+        GROUP BY m.provider)
+    SELECT mode() WITHIN GROUP (ORDER BY failing.code) FROM (TABLE breakers UNION ALL TABLE others) failing
+    WHERE failing.since > coalesce(%(accepted_at)s::timestamptz, '-infinity')
+    HAVING bool_or(failing.is_server_error) OR count(*) >= {_MIN_OUTAGE_ACCOUNTS}"""
 
 
 def list_destination_statuses(connection: Connection[Any]) -> Sequence[DestinationStatus]:

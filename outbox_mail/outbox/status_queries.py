@@ -141,6 +141,10 @@ def add_hold_reasons(
     held = [row for row in rows if row["pending_state"] == MessageState.HELD and row["own_provider"]]
     if not held:
         return
+    for row in held:
+        # The stored text gives operators advice, but a tenant reads this one.
+        if row["error_code"] == "provider_held":
+            row["error_message"] = "the provider is unavailable"
     [role] = yield from select_json_rows(build_error_access_sql(outbox), {})
     if role["access"] is None:
         return

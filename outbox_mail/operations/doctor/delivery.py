@@ -64,12 +64,15 @@ _MAX_TEMPLATE_NAMES: Final = 3
 _SELECT: Final = f"SELECT m.template, m.error_code FROM {MAIL.table} m"
 _PENDING: Final = f"m.status = '{Status.PENDING}' AND m.priority = p.priority"
 # No index covers the code, but such an email is always about to be published or was just published.
-_WAITING_TEMPLATES_SQL: Final = f"""
-    SELECT DISTINCT w.template FROM unnest(%s::smallint[]) p (priority) CROSS JOIN LATERAL (
+_POSTPONED_SAMPLE_SQL: Final = f"""
+    unnest(%s::smallint[]) p (priority) CROSS JOIN LATERAL (
         ({_SELECT} WHERE {_PENDING} AND m.published_at IS NULL AND m.hold_id IS NULL
             AND m.due_at < now() + interval '2 min' ORDER BY m.due_at DESC LIMIT {_SAMPLE_ROWS})
         UNION ALL
-        ({_SELECT} WHERE {_PENDING} AND m.published_at IS NOT NULL ORDER BY m.published_at DESC LIMIT {_SAMPLE_ROWS})) w
+        ({_SELECT} WHERE {_PENDING} AND m.published_at IS NOT NULL
+            ORDER BY m.published_at DESC LIMIT {_SAMPLE_ROWS})) w"""
+_WAITING_TEMPLATES_SQL: Final = f"""
+    SELECT DISTINCT w.template FROM {_POSTPONED_SAMPLE_SQL}
     WHERE w.error_code = '{WAITING_FOR_TEMPLATE}' ORDER BY 1 LIMIT {_MAX_TEMPLATE_NAMES}"""
 
 
@@ -237,6 +240,16 @@ def check_waiting_for_templates(connection: Connection[Any], _settings: Settings
     return report_warning("waiting for templates", summary, advice, summary).about(Topic.WAITING_EMAIL)
 
 
+def check_account_lookups(connection: Connection[Any], _settings: Settings) -> list[CheckResult]:
+    """Report a problem if emails are waiting because the application's account function has failed."""
+    sql = f"SELECT FROM {_POSTPONED_SAMPLE_SQL} WHERE w.error_code = 'account_lookup_failed' LIMIT 1"
+    if not connection.execute(sql, [[priority.value for priority in Priority]]).rowcount:
+        return []
+    summary = "email is waiting because the function in OUTBOX_MAIL_ACCOUNT_PROVIDER has failed"
+    advice = "Search the workers' logs for account_lookup_failed. The emails are sent once the function works"
+    return [report_problem("account lookups", summary, advice, summary).about(Topic.WAITING_EMAIL)]
+
+
 def format_email_count(number: int, singular: str = "", plural: str = "") -> str:
     """Format a count such as "3 emails", optionally followed by a verb: "1 email is" or "3 emails are"."""
     phrase = f"email {singular}" if number == 1 else f"emails {plural}"
@@ -300,6 +313,7 @@ CHECKS: Final = (
     check_processes,
     check_workers,
     check_account_setting,
+    check_account_lookups,
     check_holds,
     check_failing_providers,
     check_operator_errors,

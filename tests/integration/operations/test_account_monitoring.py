@@ -97,15 +97,18 @@ def test_only_shared_waits_are_late(connection: Connection, database_url: str) -
 
 
 @pytest.mark.parametrize("has_breaker", [True, False])
-def test_outage_needs_two_accounts_and_no_acceptance(connection: Connection, has_breaker: bool) -> None:
+def test_outage_needs_five_accounts_and_no_acceptance(connection: Connection, has_breaker: bool) -> None:
     def fail(account: str) -> None:
         emit_old_event(connection, account)
         if has_breaker:
             open_circuit(connection, EVENTS, f"erp/{account}", REJECTED)
         else:
-            connection.execute("UPDATE outbox_event_deliveries SET attempt_count = 3, provider = 'erp/' || account")
+            connection.execute(
+                "UPDATE outbox_event_deliveries SET error_code = 'timeout', provider = 'erp/' || account"
+            )
 
-    fail("acme")
+    for number in range(4):
+        fail(f"shop{number}")
     assert list_problems(connection) == set()
     fail("bolt")
     assert list_destination_statuses(connection)[0].state == "held"
@@ -137,6 +140,10 @@ def test_status_stays_short(connection: Connection, database_url: str) -> None:
             SELECT 'provider', 'account/' || n, 'breaker', 'refused', 'outbox-mail' FROM generate_series(1, 1000) n"""
     )
     insert_emails(connection, 1000, account=SQL("n::text"), **OLD)
+    connection.execute(
+        "UPDATE email_messages SET hold_id = h.id FROM outbox_holds h WHERE value = 'account/' || account"
+    )
+    open_circuit(connection, MAIL, "account/deleted", REJECTED)
 
     page = InProcessRunner(OUTBOX_MAIL_DATABASE_URL=database_url)("status").out
 
@@ -155,3 +162,33 @@ def test_email_workers_must_agree(connection: Connection) -> None:
     assert add_worker("new", providers=["ses"], account_provider="shop:find") == []
     assert add_worker("events", providers=[]) == []
     assert add_worker("old", providers=["ses"]) == ["problem"]
+
+
+@pytest.mark.parametrize(("code", "state"), [("http_503", "held"), ("http_429", "open")])
+def test_server_error_of_one_account_is_an_outage(
+    connection: Connection, database_url: str, code: str, state: str
+) -> None:
+    emit_old_event(connection, "acme")
+    connection.execute("UPDATE outbox_event_deliveries SET provider = 'erp/acme', error_code = %s", [code])
+    emit_old_event(connection, "core")
+    connection.execute(
+        "UPDATE outbox_event_deliveries SET status = 'SENT', sent_at = now() - interval '1 h' WHERE account = 'core'"
+    )
+
+    open_circuit(connection, EVENTS, "erp/acme", AttemptFailure(ErrorClass.UNAVAILABLE, code, "not now"))
+
+    with psycopg.connect(build_role_url("relay", database_url)) as relay:
+        assert list_destination_statuses(relay)[0].state == state
+
+
+def test_failed_lookup_is_the_operators_problem(connection: Connection) -> None:
+    insert_email(connection, account="acme", error_code="account_lookup_failed", due_at=timedelta(minutes=1))
+
+    assert list_problems(connection) == {"account lookups"}
+
+
+def test_tenant_is_not_told_to_run_a_command(connection: Connection) -> None:
+    hold_id = open_circuit(connection, MAIL, "ses", REJECTED)
+    id_ = insert_email(connection, account="acme", hold_id=hold_id, error_code="provider_held", error_message="Run it")
+
+    assert get_email_statuses(connection, ids=[id_])[0].error == "the provider is unavailable"
