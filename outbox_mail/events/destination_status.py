@@ -58,7 +58,7 @@ class DestinationStatus:
 
     Events are ignored while an earlier event blocks them, or while their type, tag or ordering key is paused (for at
     most an hour if the pause has no end time). The value is None if the 100,000 oldest events are all ignored.
-    Events that wait for their own account's circuit breaker, limit, retries or pause are ignored too.
+    Events that wait for their own account's circuit breaker, limit or pause are ignored too.
     """
     blocked_entities: int
     """The number of entities whose failed event blocks later ones (up to 100,001), plus ``stuck_related_entities``."""
@@ -130,7 +130,7 @@ _PARTIAL_PAUSES: Final = f"""SELECT h.id FROM {EVENTS.holds} h
         AND (h.until IS NOT NULL OR coalesce(h.starts_at, h.created_at) > now() - interval '1 hour')"""
 _OLDEST_WAITING: Final = f"""SELECT min(greatest(w.created_at, ({_LAST_HOLD_END})))
     FROM (SELECT * FROM (SELECT m.created_at, m.hold_id, m.{EVENTS.kind}, m.tags,
-                {USED_OWN_PROVIDER} OR {build_is_delayed_sql(EVENTS)} AS waits_for_account
+                {build_is_delayed_sql(EVENTS)} AS waits_for_account
             FROM {EVENTS.table} m
             WHERE m.destination = n.name AND {_IS_WAITING} ORDER BY m.created_at LIMIT {MAX_COUNTED_ROWS}) m
         WHERE NOT m.waits_for_account

@@ -314,7 +314,6 @@ class Dispatcher:
         if error is None:
             return DispatchResult(name, result)
         error.provider = name
-        self.limiter.record_failure(name)
         decision, hold_id = self._evaluate_failure(name, request, deadline, error, result)
         self._report_failure(name, request, decision, started_at)
         if result is not None:
@@ -401,6 +400,7 @@ class Dispatcher:
             return decision, None
         if stalled and error.error_class is not ErrorClass.PERMANENT:
             return FailureDecision(FailureAction.THROTTLE, fail_over=True), None
+        self.limiter.record_failure(name)
         # An archive's Bcc may be accepted throughout an outage, so only the first recipient is evidence.
         is_partial = result is not None and _was_accepted(result, prepared.recipients[0])
         return self.breakers.record_failure(name, build_attempt(name), failure, error, is_partial=is_partial)

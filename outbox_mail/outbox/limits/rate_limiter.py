@@ -251,7 +251,7 @@ class RateLimiter:
                 learner.record_acceptance(started_at)
 
     def record_failure(self, provider: str) -> None:
-        """Note that a send has failed. If the provider is an account's, it has one thread until its next acceptance."""
+        """Note a failure that may be the provider's fault. An account then has one thread until its next acceptance."""
         with self._lock:
             self._failing.add(provider)
 

@@ -201,6 +201,8 @@ def test_account_has_one_thread_from_a_failure_until_its_next_acceptance(market)
         limiter.reserve_slot(lane)
     market.replies.clear()
     market.deliver(market.emit("acme"))
+    market.replies["acme"] = Reply(422)
+    market.deliver(market.emit("acme"))
     assert limiter.reserve_slot(lane).provider == "market/acme"
 
 
@@ -215,9 +217,13 @@ def test_event_of_a_deleted_account_fails_at_once(market, function):
     assert market.deliver(market.emit("acme")) == ("FAILED", None)
 
 
-def test_text_of_an_exception_in_an_accounts_login_is_not_stored(market, connection):
-    sys.modules["market"].log_in = lambda _: int("k7q2zv")
+@pytest.mark.parametrize("function", ["send", "log_in"])
+def test_text_of_an_unexpected_exception_is_not_stored(market, connection, function):
+    setattr(sys.modules["market"], function, lambda *_: int("k7q2zv"))
     market.deploy()
 
-    assert market.deliver(market.emit("acme")) == ("PENDING", "market/acme")
-    assert "k7q2zv" not in dump_readable_columns(connection)
+    market.deliver(market.emit("acme"))
+
+    stored = dump_readable_columns(connection)
+    assert "ValueError" in stored
+    assert "k7q2zv" not in stored

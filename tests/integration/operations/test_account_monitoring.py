@@ -109,13 +109,17 @@ def test_outage_needs_five_accounts_and_no_acceptance(connection: Connection, ha
 
     for number in range(4):
         fail(f"shop{number}")
-    assert list_problems(connection) == set()
+    [status] = list_destination_statuses(connection)
+    assert status.state == "open"
+    # Events that keep failing without opening a breaker become late, as they do at any destination.
+    assert bool(status.oldest_waiting_age_seconds) is not has_breaker
     fail("bolt")
     assert list_destination_statuses(connection)[0].state == "held"
     assert list_problems(connection) == {"destination erp"}
     emit_old_event(connection, "core")
     connection.execute("UPDATE outbox_event_deliveries SET status = 'SENT', sent_at = now() WHERE account = 'core'")
-    assert list_problems(connection) == set()
+    assert list_destination_statuses(connection)[0].state == "open"
+    assert list_problems(connection) == (set() if has_breaker else {"destination erp"})
 
 
 @pytest.mark.parametrize("channel", ["mail", "events"])

@@ -177,7 +177,7 @@ class ApiDestination:
     def _classify_failure(
         self, event: OutgoingEvent, error: BaseException, deadline: Deadline, transport: ApiTransport | None
     ) -> ProviderError:
-        failure = classify_exception(self.name, error, lambda text: self._redact(text, transport))
+        failure = classify_exception(self.name, error, lambda text: self._redact(text, transport), event.account)
         if isinstance(error, EventRefusedError | AccountNotFoundError):
             return failure
         if transport is None:

@@ -53,7 +53,7 @@ _CONNECT_ERRORS: Final = frozenset({"ConnectError", "ConnectTimeout", "ConnectTi
 """The exception classes with which the same libraries report that a request was never sent."""
 
 
-def classify_exception(name: str, error: BaseException, redact: Redactor) -> ProviderError:
+def classify_exception(name: str, error: BaseException, redact: Redactor, account: str | None = None) -> ProviderError:
     """Return the redacted delivery error for an exception from a function of the destination called ``name``.
 
     Text that may contain event data is added as a note. Only the delivery's history stores notes, whereas a message
@@ -73,6 +73,9 @@ def classify_exception(name: str, error: BaseException, redact: Redactor) -> Pro
         message = f"{name}: the event's account does not exist"
         return ProviderError("account_not_found", message, error_class=ErrorClass.PERMANENT)
     failure = _classify_by_type(name, error)
+    # An unexpected exception may quote an account's token, which the redactor knows only once a request has carried it.
+    if account and failure.code == "function_error":
+        return failure
     # Database drivers and validation libraries quote whole rows after the first line.
     if note := make_printable(redact_text(text.strip().partition("\n")[0])):
         failure.add_note(note)
@@ -83,7 +86,7 @@ def classify_login_exception(
     name: str, error: BaseException, redact: Redactor, account: str | None = None
 ) -> ProviderError:
     """Return the error for a failed login. It never counts as an attempt, because no event is at fault."""
-    cause = classify_exception(name, error, redact)
+    cause = classify_exception(name, error, redact, account)
     if isinstance(error, AccountNotFoundError):
         return cause
     if cause.error_class is ErrorClass.UNAVAILABLE and not isinstance(error, PostponeEvent):
@@ -94,9 +97,8 @@ def classify_login_exception(
     is_temporary = is_outage and cause.error_class is not ErrorClass.OPERATOR
     return ProviderError(
         "login_failed",
-        # The login function receives no event, so its notes contain no event data. They may quote an account's
-        # token, which is unknown to the redactor until a request has carried it.
-        f"the login failed: {cause if account else describe_error(cause)}",
+        # The login function receives no event, so its notes contain no event data.
+        f"the login failed: {describe_error(cause)}",
         error_class=ErrorClass.UNAVAILABLE if is_temporary else ErrorClass.OPERATOR,
         reach=FailureScope.ALL,
         is_connection_failure=True,
