@@ -93,9 +93,10 @@ def prebuild_indexes(
             [format_lock_timeout(wait_seconds), connection.info.backend_pid],
         )
         try:
-            if any(_PREBUILT_INDEXES.get(index) == "0021" for index in indexes):
-                _add_indexed_columns(connection, quoted_schema, lock_timeout_seconds)
             for statement in statements:
+                # This is the first index of revision 0021. Earlier builds wait for old transactions without blocking.
+                if statement.startswith("CREATE INDEX CONCURRENTLY email_messages_lane_ahead"):
+                    _add_indexed_columns(connection, quoted_schema, lock_timeout_seconds)
                 connection.execute(statement.encode())
         except psycopg.errors.LockNotAvailable as error:
             raise MigrationError(
