@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable
 from typing import NamedTuple
 from uuid import UUID
@@ -31,6 +32,8 @@ class ChannelQueue:
         self.queue = queue
         self.suspects: dict[UUID, QueuedMessage] = {}
         """Suspected poison messages awaiting isolation, still unclaimed. Keyed by id to ignore republished copies."""
+        self.parking_counts = Counter[Priority]()
+        """The number of messages that have left the queue, and that threads are parking in the database."""
         self.overfilled: set[Priority] = set()
         """The priorities at which messages were queued although there was no room."""
         self._room_found_at: dict[Priority, float] = {}
@@ -50,7 +53,9 @@ class ChannelQueue:
 
     def has_room(self, priority: Priority) -> bool:
         """Return whether another message of this priority fits."""
-        return self.queue.get_room(priority, time.monotonic()) > 0
+        # Otherwise a worker would fetch a limited backlog faster than it can park it. Each batch would occupy
+        # two threads, and would wait for a database connection ahead of other messages' claims.
+        return self.queue.get_room(priority, time.monotonic()) > self.parking_counts[priority]
 
     def wait_for_room(self, priority: Priority, timeout_seconds: float, is_stopping: Callable[[], bool]) -> None:
         """Wait for room at this priority, or mark it as overfilled once no caller has got any for the timeout.

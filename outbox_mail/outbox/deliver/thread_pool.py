@@ -394,7 +394,7 @@ class DeliveryThreadPool:
                 elif self._reserve_slot(message, worker):
                     self._deliver_message(message, worker)
                 while worker.overflow:
-                    self._park_messages(*worker.overflow.pop())
+                    self._park_messages(channel, *worker.overflow.pop())
             except Exception as error:  # noqa: BLE001 - the thread must go on to the next message
                 _log.error("worker_thread_failed", extra=describe_exception(error))
             # The claimed row may be large or hold secrets, so an idle thread must not keep it.
@@ -571,8 +571,16 @@ class DeliveryThreadPool:
         if not taken or taken.provider != freed.provider:
             worker.channel.pipeline.dispatch.hand_over_connection(freed)
 
-    def _park_messages(self, messages: Sequence[QueuedMessage], lane: Lane) -> None:
-        lanes.park_behind_limit(messages[0].pipeline, [each.id for each in messages], lane)
+    def _park_messages(self, channel: ChannelQueue, messages: Sequence[QueuedMessage], lane: Lane) -> None:
+        priority = messages[0].priority
+        with self._lock:
+            channel.parking_counts[priority] += len(messages)
+        try:
+            lanes.park_behind_limit(channel.pipeline, [each.id for each in messages], lane)
+        finally:
+            with self._lock:
+                channel.parking_counts[priority] -= len(messages)
+                channel.not_full.notify_all()
         _report_deferred(messages, "limit_reached")
 
     def _queue_for_isolation(self, channel: ChannelQueue, message: QueuedMessage) -> bool:

@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from copy import copy
 from dataclasses import replace
 from pathlib import Path
+from threading import Event
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
@@ -20,6 +21,7 @@ from outbox_mail.errors import BusyError
 from outbox_mail.mail.routes import ProviderRoutes, parse_provider_routes
 from outbox_mail.operations.holds import pause_resume
 from outbox_mail.operations.holds.scope import HoldScope
+from outbox_mail.outbox.deliver import lanes
 from outbox_mail.outbox.deliver.thread_pool import QUEUED_PER_THREAD
 from outbox_mail.outbox.limits import rate_limiter
 from outbox_mail.outbox.limits.rate_limit_store import LocalRateLimitStore
@@ -117,6 +119,34 @@ def test_blocked_submission_continues_when_the_queued_messages_meet_a_limit(
         gate.places.release(3)
 
         wait_until(lambda: all(batch.done() for batch in batches), seconds=60)
+    assert not pool.is_overfilled(harness.delivery, Priority.NORMAL)
+
+
+def test_messages_take_room_until_they_are_parked(
+    harness: DeliveryHarness, start: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    parking, may_park, park = Event(), Event(), lanes.park_behind_limit
+
+    def park_slowly(*arguments):
+        parking.set()
+        may_park.wait(60)
+        park(*arguments)
+
+    monkeypatch.setattr(lanes, "park_behind_limit", park_slowly)
+    harness.use_limits(RateLimits({"memory": SendLimit(RARELY)}))
+    pool = start(1, timeout_seconds=0, max_wait_seconds=-1)
+    submit_batch(pool, harness.delivery, *enqueue_published(harness, 1 + QUEUED_PER_THREAD))
+    assert parking.wait(60)
+
+    try:
+        batch = submit_batch(pool, harness.delivery, harness.enqueue())
+        submit_batch(pool, harness.delivery, harness.enqueue(), priority=Priority.HIGH)
+        assert pool.is_overfilled(harness.delivery, Priority.NORMAL)
+        assert not pool.is_overfilled(harness.delivery, Priority.HIGH)
+    finally:
+        may_park.set()
+
+    assert list(wait_for_summary(batch)) == ["deferred"]
     assert not pool.is_overfilled(harness.delivery, Priority.NORMAL)
 
 
