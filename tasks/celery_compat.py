@@ -85,7 +85,7 @@ _MONITORING_COMMANDS: Final = ("enable_events", "disable_events", "heartbeat")
 """Control commands that only affect monitoring in Flower."""
 
 _RECHECK_QUEUES_SECONDS: Final = 0.05
-"""How long a worker waits for a task while it skips a queue. Redis rounds this up to its next timer tick."""
+"""The timeout for fetching a task while a worker skips a queue. Redis rounds it up to its next timer tick."""
 _FRACTIONAL_TIMEOUT_REDIS_VERSION: Final = 6
 
 _task_thread: Final = threading.local()

@@ -32,9 +32,9 @@ _FAILURE_SECONDS: Final = 5.0
 _REFRESH_SECONDS: Final = 1.0
 """The shortest interval between calls for one account."""
 _TIMEOUT_SECONDS: Final = 3.0
-"""How long a call may wait to start, and then how long it may run."""
+"""The timeout for starting a call, and separately for running it."""
 _MAX_RECENT_CALLS: Final = 8
-"""How many calls may run at once, since each may connect to the application's database."""
+"""The maximum number of concurrent calls, since each may connect to the application's database."""
 _RECENT_SECONDS: Final = 0.5
 """An older call may be hanging, so it counts only towards ``_MAX_CALLS``."""
 _MAX_CALLS: Final = 64

@@ -1,4 +1,4 @@
-"""How long a worker waits in Redis before it reconsiders a queue that it skips."""
+"""The time that a worker waits in Redis before it reconsiders a queue that it skips."""
 
 from __future__ import annotations
 
