@@ -73,6 +73,11 @@ def service(name: str = "service", workers: int = service_stage.PROCESSES, **set
     )
 
 
+def describe_run() -> Contender:
+    """Describe ``outbox-mail run``, whose one process also runs the periodic jobs, such as search indexing."""
+    return Contender("outbox-mail run", _enqueue, [(service_stage.WORKER[0], "run")], all_sent=_are_all_sent)
+
+
 def plain_celery(pool: str, concurrency: int, workers: int = 1, prefetch_multiplier: int = 4) -> Contender:
     """Describe Celery without a database."""
     program = [str(peers_python()), "-m", "benchmarks.peers.plain_celery"]

@@ -226,10 +226,10 @@ def plain_celery(testbed: Testbed, smtp_port: int, journal: Journal, python: str
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Run the benchmark. Return 0 if every target is met."""
+    """Run the benchmark. Return 1 if it finds a regression."""
     options = build_parser("latency", "Compare delivery latency with plain Celery.")
     options.add_argument(
-        "--mails", type=int, default=MAILS, help="emails of each kind; targets need at least the default"
+        "--mails", type=int, default=MAILS, help="emails of each kind; floors need at least the default"
     )
     options.add_argument("--bulk", type=int, default=BULK, help="size of the bulk backlog")
     args = options.parse_args(arguments)
@@ -273,6 +273,9 @@ def latency_ratios(
         "idle_p50_vs_celery": statistics.median(ours_) / statistics.median(celery),
         "idle_p99_vs_celery": percentile(ours_, 0.99) / percentile(celery, 0.99),
         "urgent_p99_vs_idle": percentile(urgent_times, 0.99) / percentile(ours_, 0.99),
+        "urgent_p99_ms": 1000 * percentile(urgent_times, 0.99),
+        "idle_p99_ms": 1000 * percentile(ours_, 0.99),
+        "celery_p99_ms": 1000 * percentile(celery, 0.99),
         "urgent_p50_vs_idle": statistics.median(urgent_times) / statistics.median(ours_),
         "idle_commit_p99_ms": 1000 * percentile(commits, 0.99),
     }

@@ -4,6 +4,7 @@ Each contender has its own backlog, SMTP sink, PostgreSQL (with fsync) and Redis
 half-second slices. The first tenth of the backlog is excluded as startup. Our service finishes when every row is
 SENT. CPU time covers all processes, including the servers and the sink. Each peer runs in the fastest
 configuration that ``--pools`` found on two cores. Beat does not run, so search indexing is measured afterwards.
+The ``run`` contender is ``outbox-mail run``, which indexes while it sends.
 """
 
 from __future__ import annotations
@@ -78,7 +79,7 @@ PEERS: Final = {
 }
 SLOW_PROVIDER: Final = "slow-provider"
 """Our own service, with a provider that takes ``LATENCY_MS``."""
-CONTENDERS: Final = (*PEERS, SLOW_PROVIDER)
+CONTENDERS: Final = (*PEERS, SLOW_PROVIDER, "run")
 
 
 def print_result(measured: Runner) -> None:
@@ -112,6 +113,10 @@ def compute_ratios(mine: Runner, others: Mapping[str, Runner]) -> dict[str, floa
         ratios["vs_post_office_tuned"] = mine.rate_with_producer / fastest
     if SLOW_PROVIDER in others:
         ratios["at_50_ms"] = others[SLOW_PROVIDER].rate / mine.rate
+    if "run" in others:
+        ratios["run_vs_dedicated_workers"] = others["run"].rate / mine.rate
+        if "our-parts" in others:
+            ratios["run_vs_celery_with_our_parts"] = others["run"].rate / others["our-parts"].rate
     return ratios
 
 
@@ -127,6 +132,8 @@ def measure(names: Collection[str], scale: float) -> dict[str, float]:
         if SLOW_PROVIDER in names:
             slow = runner(contenders.service(f"service, {LATENCY_MS} ms"), round(9000 * scale), latency_ms=LATENCY_MS)
             others[SLOW_PROVIDER] = stopped_first.enter_context(slow)
+        if "run" in names:
+            others["run"] = stopped_first.enter_context(runner(contenders.describe_run(), round(9000 * scale)))
         mine = running.enter_context(runner(contenders.service(), round(MAILS * scale)))
         runners = [mine, *others.values()]
         race(runners)
@@ -145,7 +152,7 @@ def measure(names: Collection[str], scale: float) -> dict[str, float]:
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Run the benchmark. Return 0 if every target is met."""
+    """Run the benchmark. Return 1 if it finds a regression."""
     options = build_parser("send", "Compare email throughput with plain Celery and other outboxes.")
     options.add_argument("--scale", type=float, default=1.0, help="backlog size factor; below 1 for a quick run")
     mode = options.add_mutually_exclusive_group()
