@@ -1,4 +1,4 @@
-"""Run one benchmark: ``python -m benchmarks NAME [--json]``. The exit code is 1 if it misses a target."""
+"""Run one benchmark: ``python -m benchmarks NAME [--json]``. The exit code is 1 if it finds a regression."""
 
 from __future__ import annotations
 

@@ -68,7 +68,7 @@ _EVENTS_SQL: Final = f"""
 
 @dataclass(frozen=True)
 class Size:
-    """The size of a run. The targets apply to the defaults."""
+    """The size of a run. The floors apply to the defaults."""
 
     healthy: int = 939
     hanging: int = 20
@@ -192,7 +192,7 @@ def start_deployment(name: str, channel: str) -> Iterator[Deployment]:
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Run the benchmark. Return 0 if every selected case meets its targets."""
+    """Run the benchmark. Return 1 if it finds a regression."""
     full = Size()
     options = build_parser("accounts", "Measure how broken and busy accounts affect the healthy ones.")
     options.add_argument("--channel", nargs="+", action="extend", choices=_OUTBOXES, help="default: both")

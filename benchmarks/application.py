@@ -138,7 +138,7 @@ def measure_task_waits(commit: str, scale: float, latency_ms: int) -> dict[str, 
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Run the benchmark. Return 0 if the targets are met at full size, or 2 if the versions cannot be compared."""
+    """Run the benchmark. Return 1 if it finds a regression, or 2 if the versions cannot be compared."""
     options = build_parser("application", "Measure sending in an application's prefork worker.")
     options.add_argument("--scale", type=float, default=1.0, help="backlog size factor; below 1 for a quick run")
     options.add_argument("--latency-ms", type=int, default=LATENCY_MS, help="provider latency (default: %(default)s)")

@@ -61,7 +61,7 @@ Figures = dict[str, float]
 
 @dataclass(frozen=True)
 class Size:
-    """The size of a run. The targets apply to the defaults."""
+    """The size of a run. The floors apply to the defaults."""
 
     rows: int = 100_000
     configured: int = 1000
@@ -256,7 +256,7 @@ def measure(
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Run the benchmark. Return 0 if every selected scenario meets its targets, and 2 if a version cannot run."""
+    """Run the benchmark. Return 1 if it finds a regression, and 2 if a version cannot run."""
     full = Size()
     options = build_parser("backlogs", "Measure how backlogs and large configurations affect unrelated messages.")
     options.add_argument("--scenario", nargs="+", action="extend", choices=SCENARIOS, help="default: all")

@@ -231,7 +231,7 @@ def compare_with_commit(commit: str, batched: Workload, single: Workload, rounds
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Run the benchmark. Return 0 if every target is met."""
+    """Run the benchmark. Return 1 if it finds a regression."""
     options = build_parser("ceiling", "Measure PostgreSQL's throughput and lock contention.")
     options.add_argument("--scale", type=float, default=1.0, help="size factor of a round; below 1 for a quick run")
     options.add_argument("--rounds", type=int, default=ROUNDS)

@@ -1,4 +1,4 @@
-"""Options, targets and reporting shared by all benchmarks."""
+"""Options, floors, goals and reporting shared by all benchmarks."""
 
 from __future__ import annotations
 
@@ -6,8 +6,13 @@ import argparse
 import json
 import math
 import statistics
+import tomllib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+FLOORS_PATH: Final = Path(__file__).with_name("floors.toml")
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,6 +29,10 @@ class AtLeast:
         """Return the target as a JSON-serialisable dict."""
         return {"at_least": self.limit}
 
+    def __str__(self) -> str:
+        """Return the bound as it is printed."""
+        return f">= {self.limit:g}"
+
 
 @dataclass(frozen=True, slots=True)
 class AtMost:
@@ -39,8 +48,13 @@ class AtMost:
         """Return the target as a JSON-serialisable dict."""
         return {"at_most": self.limit}
 
+    def __str__(self) -> str:
+        """Return the bound as it is printed."""
+        return f"<= {self.limit:g}"
+
 
 Target = AtLeast | AtMost
+_BOUNDS: Final[Mapping[str, type[Target]]] = {"at_least": AtLeast, "at_most": AtMost}
 
 
 def build_parser(name: str, description: str) -> argparse.ArgumentParser:
@@ -55,28 +69,46 @@ def compute_median_ratio(rounds: Sequence[tuple[float, float]]) -> float:
     return statistics.median(first / second for first, second in rounds)
 
 
+def load_floors(name: str) -> dict[str, Target]:
+    """Return the floors of a benchmark's figures."""
+    table = tomllib.loads(FLOORS_PATH.read_text()).get(name, {})
+    return {key: _BOUNDS[kind](limit) for key, bound in table.items() for kind, limit in bound.items()}
+
+
 def report(
     name: str, ratios: Mapping[str, float], targets: Mapping[str, Target], *, as_json: bool, full_size: bool = True
 ) -> int:
-    """Print each ratio with its target. Return 0 if all targets are met, otherwise 1.
+    """Print each figure with its floor and its goal. Return 1 if a figure is worse than its floor, otherwise 0.
 
-    A ratio that cannot be measured is NaN (null in JSON) and misses its target. A run below full size prints its
-    ratios but always fails.
+    ``targets`` has the goals. A goal is also the floor of a figure that ``floors.toml`` does not list. A figure that
+    could not be measured is NaN (null in JSON), and misses both. Floors do not apply to a run below full size.
     """
-    ok = full_size
-    width = max([28, *map(len, ratios)])
-    for key, ratio in ratios.items():
-        target = targets.get(key)
-        if target is None:
-            print(f"{key:<{width}}{ratio:>9.2f}  for information")
-            continue
-        sign = ">=" if isinstance(target, AtLeast) else "<="
-        print(f"{key:<{width}}{ratio:>9.2f}  {sign} {target.limit:g}  {'ok' if target.met(ratio) else 'SHORT'}")
-    ok = ok and all(key in ratios and target.met(ratios[key]) for key, target in targets.items())
+    floors: dict[str, Target] = {}
+    if full_size:
+        floors = {**targets, **{key: floor for key, floor in load_floors(name).items() if key in ratios}}
+    figures = {**ratios, **{key: math.nan for key in floors if key not in ratios}}
+    width = max([28, *map(len, figures)])
+    for key, figure in figures.items():
+        print(f"{key:<{width}}{figure:>9.2f}  {_describe_result(figure, floors.get(key), targets.get(key))}")
+    ok = all(floor.met(figures[key]) for key, floor in floors.items())
     if not full_size:
-        print("smaller than the target's size: for a quick look only")
+        print("This run was shortened, so it was not checked for regressions.")
     if as_json:
-        plain = {key: target.plain() for key, target in targets.items()}
-        rounded = {key: round(ratio, 3) if math.isfinite(ratio) else None for key, ratio in ratios.items()}
-        print(json.dumps({"name": name, "ratios": rounded, "targets": plain, "ok": ok}))
+        result = {
+            "name": name,
+            "ratios": {key: round(figure, 3) if math.isfinite(figure) else None for key, figure in figures.items()},
+            "floors": {key: floor.plain() for key, floor in floors.items()},
+            "targets": {key: target.plain() for key, target in targets.items()},
+            "ok": ok if full_size else None,
+        }
+        print(json.dumps(result))
     return 0 if ok else 1
+
+
+def _describe_result(figure: float, floor: Target | None, goal: Target | None) -> str:
+    parts = []
+    if floor:
+        parts.append(f"floor {floor}: {'ok' if floor.met(figure) else 'REGRESSION'}")
+    if goal:
+        parts.append(f"goal {goal}: {'met' if goal.met(figure) else 'not met'}")
+    return "; ".join(parts) or "for information"

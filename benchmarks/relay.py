@@ -107,7 +107,7 @@ def peer_environment(testbed: Testbed) -> Mapping[str, str]:
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Run the benchmark. Return 0 if every target is met."""
+    """Run the benchmark. Return 1 if it finds a regression."""
     options = build_parser("relay", "The relay against apply_async and django-celery-outbox.")
     options.add_argument("--rounds", type=int, default=5)
     options.add_argument("--rows", type=int, default=40_000, help="backlog size for our relay")

@@ -92,7 +92,7 @@ def compare_with_commit(commit: str, mails: int) -> dict[str, float]:
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Run the benchmark. Return 0 if the target is met."""
+    """Run the benchmark. Return 1 if it finds a regression."""
     options = build_parser("snapshot", "Compare email throughput with and without a long transaction.")
     options.add_argument("--scale", type=float, default=1.0, help="backlog size factor; below 1 for a quick run")
     options.add_argument("--against", metavar="COMMIT", help="only compare the working tree with this commit")

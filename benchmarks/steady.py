@@ -145,9 +145,9 @@ def measure_limited(versions: Sequence[Version], seconds: float) -> Reading:
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Run the benchmark. Return 0 if every target is met, or 2 if the comparison is not possible."""
+    """Run the benchmark. Return 1 if it finds a regression, or 2 if the comparison is not possible."""
     options = build_parser("steady", "Compare the CPU time of everyday traffic with that of another commit.")
-    options.add_argument("--seconds", type=float, default=SECONDS, help="duration; targets need %(default)g or more")
+    options.add_argument("--seconds", type=float, default=SECONDS, help="duration; floors need %(default)g or more")
     options.add_argument("--against", metavar="COMMIT", help=f"compare with this commit instead of {REFERENCE}")
     args = options.parse_args(arguments)
     if not args.seconds >= 1:

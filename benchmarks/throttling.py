@@ -190,7 +190,7 @@ def measure(
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Run the benchmark. Return 0 if the targets are met at full size, or 2 if the commit cannot be used."""
+    """Run the benchmark. Return 1 if it finds a regression, or 2 if the commit cannot be used."""
     options = build_parser("throttling", "Measure sending at default settings to a provider that throttles.")
     options.add_argument("--provider", choices=[*PROVIDERS, "webhook"], default="ses", help="default: %(default)s")
     options.add_argument("--deployment", choices=SETUPS, default="run", help="default: %(default)s")

@@ -19,7 +19,7 @@ def test_probe_arrives_while_the_backlog_waits(capsys: pytest.CaptureFixture[str
     assert "20 of 20 rows still wait" in output
     assert result["ratios"]["run_paused_template_probe_seconds"] > 0
     assert result["targets"] == {"run_paused_template_probe_seconds": {"at_most": 2}}
-    assert code == 1
+    assert code == 0
 
 
 @pytest.mark.parametrize(

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import json
 import math
+import tomllib
 
 import pytest
 
 from benchmarks import __main__ as command
+from benchmarks import harness
 from benchmarks.commits import SECONDS, compute_rate
 from benchmarks.enqueue import added_ratios
 from benchmarks.harness import AtLeast, AtMost, compute_median_ratio, report
@@ -29,6 +31,7 @@ def test_met_targets_exit_zero_and_print_json(capsys: pytest.CaptureFixture[str]
     assert last_line(capsys) == {
         "name": "n",
         "ratios": {"a": 20.0, "b": 1.5},
+        "floors": {"a": {"at_least": 20}, "b": {"at_most": 1.5}},
         "targets": {"a": {"at_least": 20}, "b": {"at_most": 1.5}},
         "ok": True,
     }
@@ -39,16 +42,40 @@ def test_met_targets_exit_zero_and_print_json(capsys: pytest.CaptureFixture[str]
     [{"a": 19.9999, "b": 1.0}, {"a": 21.0, "b": 1.5001}, {"a": 21.0}, {"a": math.nan, "b": 1.0}],
     ids=["too slow", "too dear, though it rounds to the limit", "not measured", "not a number"],
 )
-def test_target_that_is_missed_or_not_measured_fails(
+def test_goal_is_the_floor_of_a_figure_without_one(
     ratios: dict[str, float], capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert report("n", ratios, {"a": AtLeast(20), "b": AtMost(1.5)}, as_json=True) == 1
     assert last_line(capsys)["ok"] is False
 
 
-def test_run_of_less_than_the_full_size_meets_no_target(capsys: pytest.CaptureFixture[str]) -> None:
-    assert report("n", {"a": 21.0}, {"a": AtLeast(20)}, as_json=True, full_size=False) == 1
-    assert last_line(capsys)["ok"] is False
+@pytest.mark.parametrize(
+    ("figure", "code", "verdict"),
+    [
+        (20, 0, "floor >= 10: ok; goal >= 20: met"),
+        (10, 0, "floor >= 10: ok; goal >= 20: not met"),
+        (9.999, 1, "floor >= 10: REGRESSION; goal >= 20: not met"),
+    ],
+)
+def test_floor_decides_the_exit_code(figure, code, verdict, tmp_path, monkeypatch, capsys):
+    floors = tmp_path / "floors.toml"
+    floors.write_text("[n]\na.at_least = 10\nnot_selected.at_most = 1")
+    monkeypatch.setattr(harness, "FLOORS_PATH", floors)
+
+    assert report("n", {"a": figure}, {"a": AtLeast(20)}, as_json=False) == code
+    assert verdict in capsys.readouterr().out
+
+
+def test_floors_file_names_only_benchmarks():
+    names = tomllib.loads(harness.FLOORS_PATH.read_text())
+
+    assert set(names) <= set(command.NAMES)
+    assert all(harness.load_floors(name) for name in names)
+
+
+def test_shortened_run_is_not_judged(capsys: pytest.CaptureFixture[str]) -> None:
+    assert report("n", {"a": 1.0}, {"a": AtLeast(20)}, as_json=True, full_size=False) == 0
+    assert last_line(capsys)["ok"] is None
 
 
 def test_enqueue_overhead_excludes_bare_transaction() -> None:
