@@ -314,7 +314,7 @@ services:
 
   worker:
     <<: *service
-    command: [outbox-mail, worker, --loglevel=INFO]
+    command: [outbox-mail, worker]
     # All of .env, because providers and destinations can use any variable. A misspelt setting stops the worker.
     env_file: [{path: .env, required: false}, docker/settings.env, docker/runtime.env, *shared, docker/worker.env]
     environment:

@@ -175,7 +175,11 @@ class Settings(BaseSettings):
     )
 
     max_attempts: int = Field(
-        5, ge=1, le=100, description="number of failed attempts after which a message becomes FAILED"
+        5,
+        ge=1,
+        le=100,
+        description="number of failed attempts after which a message becomes FAILED, if the provider accepts other "
+        "messages meanwhile. Otherwise it is retried for `OUTBOX_MAIL_MAX_FAILING_SECONDS`",
     )
     retry_schedule_seconds: Annotated[tuple[float, ...], NoDecode] = Field(
         (30, 120, 600, 1800),
