@@ -91,6 +91,7 @@ class PublishWindow:
         if self._is_single_run:
             return self._compute_room_in_window()
         capacity = {priority: size.compute_room(self._queued[priority]) for priority, size in self._sizes.items()}
+        # The default applies only to a single run, so that it does not cap the queues of many workers.
         if "relay_window" not in self._settings.model_fields_set:
             return capacity
         return {priority: min(room, capacity[priority]) for priority, room in self._compute_room_in_window().items()}

@@ -1,6 +1,7 @@
 """Finds message ids that were published but will never be claimed, whatever lost them.
 
-See ``docs/architecture/relay.md``.
+Queues are first in, first out, so an id has left its queue if it was published before the oldest task there. Old tasks
+at the front therefore delay recovery, for example after Redis restores a snapshot. See ``docs/architecture/relay.md``.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 While every due message fits into a poll, the order does not matter, so the poll reads them oldest first. Once a poll
 leaves messages behind in a range, the relay looks up that range's lanes. The following polls share their places among
 those lanes, until none has a due message. New messages form one range, and so does each backlog of parked messages.
+
+The provider cannot be a lane, because workers choose it. Nor can the recipient's domain, because the relay cannot read
+addresses. Until a migration has added the lane index, the search finds no lanes and polls read oldest first.
 """
 
 from __future__ import annotations

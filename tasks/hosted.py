@@ -136,6 +136,8 @@ def start_delivery(worker: Any, queues: list[str]) -> None:
 
 def _configure_children(settings: Settings, *, children: int, time_limit_seconds: float) -> None:
     """Set the values that the prefork children inherit."""
+    # A slow send must end before the next task's hard time limit can kill the process. Only configured limits are known
+    # here, so apply_async(time_limit=...) can still interrupt a send.
     process.extra_wait_seconds = max(0.0, find_longest_deadline_seconds(settings) - time_limit_seconds)
     process.has_time_limits = math.isfinite(time_limit_seconds)
     if settings.worker_concurrency > 1 and _can_send_email_concurrently(settings):

@@ -454,6 +454,7 @@ class RedisRateLimitStore(LocalRateLimitStore):
             self._call_redis(remove)
 
     def _schedule_renewal(self) -> None:
+        # A renewal also restores the slots that Redis lost in a restart. Until then, their calls are not counted.
         timer = threading.Timer(self._lease_seconds / 3, self._renew_slots)
         timer.daemon = True
         timer.start()

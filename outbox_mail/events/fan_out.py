@@ -1,4 +1,7 @@
-"""Creates a delivery row for each destination that subscribes to a newly emitted event."""
+"""Creates a delivery row for each destination that subscribes to a newly emitted event.
+
+Routing and backfills take the same advisory lock, so that two relays cannot create an entity's deliveries out of order.
+"""
 
 from __future__ import annotations
 
@@ -80,6 +83,8 @@ _IS_SUBSCRIBED: Final = build_is_subscribed_sql("b", "string_to_array(d.patterns
 
 # The types select the subscriptions that are passed to _ROUTE, so it must take no event that committed in between.
 # For the same reason, it cannot meet an account that this query has not seen, even if a migration commits.
+# Unlike a poll, this query has no floor (see relay/floors.py), because skipping an event that commits late could
+# reorder its entity's events. During a long transaction, it therefore reads a dead entry for every event routed since.
 _FIND_WORK: Final = f"""
     SELECT array_agg(e.position)::text, array_agg(DISTINCT e.type), count(e.account) > 0, {HAS_REPLACEMENTS_SQL}
     FROM (SELECT position, type, {ACCOUNT_SQL} AS account FROM outbox_events

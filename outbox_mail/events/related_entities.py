@@ -81,6 +81,7 @@ _IS_ACCEPTED: Final = f"""(d.status = '{Status.SENT}'
 _HAS_ACCEPTED_AN_EVENT: Final = f"(SELECT true FROM {_HISTORY} AND {_IS_ACCEPTED} ORDER BY e.seq LIMIT 1) IS TRUE"
 
 # Deleted events leave no date, but they are older than the oldest SENT delivery that retention has kept.
+# They count as accepted, unless the destination is newer or an unfinished replacement has taken their place.
 _HAD_DELETED_EVENTS: Final = f"""
     least({_FIRST_UNFINISHED_PLACE}, (
         SELECT e.seq FROM outbox_events e WHERE (e.entity_type, e.entity_id) = {_ENTITY} ORDER BY e.seq LIMIT 1)) > 1

@@ -25,6 +25,7 @@ URL_CHANGED_CODE: Final = "remote_id_url_changed"
 _RECHECK_STEP_SECONDS: Final = 5.0
 _MAX_RECHECK_SECONDS: Final = 300.0
 _LONG_WORD: Final = re.compile(r"[\w-]{16,}")
+# A part of a URL looks like a token if it has a run of 16 or more characters that mixes letters and digits.
 _TOKEN_PART: Final = re.compile(r"(?=[^\W_]*\d)(?=[^\W_]*[^\W\d_])[^\W_]{16}")
 
 STORED_ID_SQL: Final = (

@@ -8,6 +8,9 @@ A delivery with either option:
    correction whose turn comes first only by replacing that too.
 4. Otherwise replaces only the deliveries directly ahead of it that wait for no entity, which keeps the order.
    While the destination does not have the entity, the first delivery stays: the newer data might be rejected.
+
+Under rule 4, an outage turns 100 stock levels into one request, or into two for a new product. If the first and the
+last are then both rejected, the record needs a correction, even if a replaced event between them was valid.
 """
 
 from __future__ import annotations

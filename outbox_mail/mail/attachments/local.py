@@ -139,6 +139,7 @@ class LocalFolder:
         except (FileNotFoundError, NotADirectoryError):
             raise FolderNotFoundError from None
         try:
+            # Opening one component at a time keeps a symlink from being swapped in after the path was validated.
             for part in parts[:-1]:
                 inner = _open_folder(part, folder)
                 os.close(folder)

@@ -1,7 +1,7 @@
 """Compose a MIME email from an outbox message and its rendered template.
 
 The standard ``email.message`` module is not used, because writing the bytes directly is faster and gives exact
-control over the output.
+control over the output. ``python -m benchmarks.roundtrip`` checks random emails against the standard parser.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """DKIM signing (RFC 6376) with relaxed/relaxed canonicalization, RSA (RFC 8301) and Ed25519 (RFC 8463).
 
 The timestamp is the email's ``Date`` and both algorithms are deterministic, so every attempt has the same signature.
+
+dkimpy is not used, because it is slower and signs with the current time.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 Headers are written in a fixed order and long lines are wrapped. They contain only ASCII, unless an address has
 non-ASCII characters before the @.
+
+From and Reply-To are never downgraded to ASCII, because recipients could not reply.
 """
 
 from __future__ import annotations

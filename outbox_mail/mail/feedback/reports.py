@@ -43,6 +43,7 @@ _KINDS_BY_ACTION: Final = {
     "delayed": FeedbackKind.DEFERRED,
     "failed": FeedbackKind.SOFT_BOUNCE,
 }
+# Only the id before the @ is matched, so the domain of the Message-ID can change without losing bounces.
 _ID: Final = re.compile(r"(?<![0-9a-f])[0-9a-f]{32}(?![0-9a-f])", re.IGNORECASE)
 _ID_HEADER: Final = re.compile(r"\b(?:message-id|return-path):\s*(\S+)", re.IGNORECASE)
 # Mailbox providers replace the address, or its local part, with a placeholder or a digest (RFC 6590).

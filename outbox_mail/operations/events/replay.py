@@ -80,6 +80,7 @@ _DELETE_SENT_SQL: Final = f"""
     RETURNING event_id::text,
         coalesce(history, jsonb_build_array(jsonb_build_object('number', 1, 'at', sent_at, 'outcome', 'accepted')))"""
 
+# The history holds the current idempotency key, so a replay keeps that key until retention removes the delivery.
 _CONTINUED_HISTORY_SQL: Final = build_append_entry_sql(
     "(%(histories)s::jsonb -> e.id::text)", "jsonb_build_object('outcome', 'replayed', 'text', %(note)s::text)"
 )

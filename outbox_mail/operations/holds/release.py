@@ -1,4 +1,7 @@
-"""Release the messages that were waiting for a hold."""
+"""Release the messages that were waiting for a hold.
+
+If the command is interrupted between two batches, the relay releases the remaining messages.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,8 @@
 """Find the PostgreSQL schema that contains the outbox tables.
 
 Migrations put it on their transaction's ``search_path``. All other code names it: see ``db/qualified_names.py``.
+
+The SQL of a migration must not use schema-qualified names, because each installation chooses its own schema.
 """
 
 from __future__ import annotations

@@ -224,6 +224,7 @@ class DeliveryPipeline:
         screened, suppressed = self.screen.remove_suppressed(message, claim.row, prepared)
         # Dropping a recipient would change the idempotency token, and the others would get a duplicate. Recipients
         # that were suppressed before the unknown outcome are already excluded, unless a requeue has reset them.
+        # A crash binds the message to no provider, so its retry does drop the recipient and may cause a duplicate.
         if screened.recipients and message.attempt_count and message.bound_to in self.dispatch.providers:
             return message, prepared, {}
         return message, screened, suppressed

@@ -302,6 +302,7 @@ class DeliveryStateWriter:
         signal: Accepted | Failed = failed
         if job.call and job.is_refused_write:
             # Only now is the rejection definite. A 404 that is retried may come from a proxy, after a lost response.
+            # A 409 may mean that the first request is still running.
             job.call = job.call._replace(next_idempotency_key=str(uuid4()))
 
         def fail_or_mark_partly_sent(connection: Connection[Any], *arguments: Any, **options: Any) -> bool:

@@ -97,6 +97,8 @@ class LockAwareWriter:
     ) -> None:
         """Start a thread that calls ``operation`` once the message is free, and then ``report`` with the result."""
 
+        # If the lock outlasts the lease, the reaper may reach the row before this thread does, and the message may be
+        # sent twice.
         def write_when_free() -> None:
             try:
                 result, tries = self._poll_until_written(id_, operation)

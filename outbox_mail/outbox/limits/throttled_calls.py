@@ -67,7 +67,8 @@ class ThrottledCalls:
         seconds = min(request.pause_seconds or _FIRST_BACKOFF_SECONDS * 2**request.repeats, self._max_wait_seconds)
         repeat_at = time.monotonic() + seconds
         allowed_seconds = call.deadline_at - call.started_at
-        # A write that the deadline cuts off would fail the message, which can still return to the queue unharmed.
+        # Before its first write, an at-most-once call waits only in the first 20% of its time (9 s of 45 s). A write
+        # that the deadline cuts off would fail the message, whereas it can still return to the queue unharmed.
         share = 1 - _WAITING_SHARE if call.at_most_once and not request.follows_write else _WAITING_SHARE
         latest_at = call.started_at + allowed_seconds * share
         # Such a call cannot start again, so ending it would fail its message with an unknown outcome.

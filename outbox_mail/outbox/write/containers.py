@@ -38,6 +38,7 @@ def unpack_value(value: Any) -> Any:
         # A range can be longer than memory allows. This many items already exceed the size limit.
         return list(islice(items, MAX_ROW_BYTES))
     if dataclasses.is_dataclass(value):
+        # Properties are not read, because one may run a query in the caller's transaction.
         names = [field.name for field in dataclasses.fields(value) if not field.name.startswith("_")]
         return {name: getattr(value, name) for name in names if hasattr(value, name)}
     return value

@@ -32,6 +32,7 @@ def build_notify_sql(table: str, due: str = "true") -> str:
 NOTIFY_SQL: Final = f"SELECT {build_notify_sql('')}"
 """The SQL statement that notifies the relay after rows have been inserted."""
 
+# The keys are locked in sorted order, so that concurrent batches cannot deadlock.
 _ORDERING_LOCKS_CTE: Final = f"""ordering_locks AS MATERIALIZED (SELECT count(*) AS keys FROM (
             SELECT pg_advisory_xact_lock(hashtextextended(k.ordering_key, {AdvisoryLock.ORDERING})) FROM (
                 SELECT DISTINCT ordering_key COLLATE "C" AS ordering_key FROM requested

@@ -139,6 +139,7 @@ def build_option_columns(request: Mapping[str, Any], reserved_tags: Collection[s
     if request.get("account") is not None:
         row["account"] = validate_account(request["account"])
     trace_context = _get_trace_context()
+    # The mark prevents a loop of failure events. It is not sent over HTTP or to a broker.
     if _follows_failure.get():
         trace_context[FOLLOWS_FAILURE_KEY] = "true"
     if trace_context:

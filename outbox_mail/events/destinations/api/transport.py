@@ -91,6 +91,7 @@ class ApiTransport(httpx.BaseTransport):
     def wait_to_repeat(self, response: httpx.Response, started_at: float, repeats: int, *, is_first: bool) -> bool:
         """Wait if the response says that the request was throttled. Return whether to send the request again."""
         wait = self._deadline.wait_to_repeat
+        # No request is repeated after an unanswered write, because the API may still be processing that write.
         if wait is None or not response.is_client_error or self.has_unanswered_write:
             return False
         raw = response.extensions[RAW_RESPONSE]

@@ -78,6 +78,7 @@ class ConnectionPool:
         token = object()
         while True:
             with self._lock:
+                # The window exists to protect urgent email, which therefore does not wait for it.
                 if urgent and not fresh:
                     self._wait_for_busy_connection()
                 elif not fresh:
