@@ -171,7 +171,7 @@ def _format_default(value: object) -> str:
 
 def _render_async_version(function: Callable[..., Any]) -> str:
     details = parse_docstring(function).description.partition("\n\n")[2]
-    return f"In async code, use `await {function.__name__}(…)` with the same arguments. {details}".rstrip()
+    return f"In async code, use `await {function.__name__}(…)`. {details}".rstrip()
 
 
 def _render_class(class_: type) -> str:

@@ -233,8 +233,8 @@ class Settings(BaseSettings):
     relay_window: int = Field(
         10_000,
         ge=1,
-        description="upper limit on the messages of each priority that wait in Redis, where the relay keeps about "
-        "four messages for each worker thread. The default applies only to `relay --once`",
+        description="maximum number of messages of each priority that wait in Redis. The relay normally keeps about "
+        "four there for each worker thread, and applies this limit only if you set it or run `relay --once`",
     )
     relay_ids_per_task: int = Field(
         50,
@@ -280,7 +280,8 @@ class Settings(BaseSettings):
         90,
         gt=0,
         le=36_500,
-        description="how long failed events are kept. One that blocks later events is never deleted",
+        description="how long failed events are kept. One that blocks its entity is kept until you resolve it, and a "
+        "replaced one is kept no longer than a sent one",
     )
     retention_orphan_days: float = Field(
         7,
