@@ -386,7 +386,10 @@ class DeliveryPipeline:
         policy = self.channel.get_policy(message)
         recipients = prepared.recipients if prepared else ()
         domains = prepared.domains if prepared else ()
-        traits = message.get_failure_attributes() | {"domain": ",".join(sorted(set(domains)))}
+        traits = message.get_failure_attributes() | {
+            "account": message.account or "",
+            "domain": ",".join(sorted(set(domains))),
+        }
         return DeliveryAttempt(
             message_id=str(message.id),
             claim=message.claims,
