@@ -386,10 +386,7 @@ class DeliveryPipeline:
         policy = self.channel.get_policy(message)
         recipients = prepared.recipients if prepared else ()
         domains = prepared.domains if prepared else ()
-        traits = message.get_failure_attributes() | {
-            "account": message.account or "",
-            "domain": ",".join(sorted(set(domains))),
-        }
+        traits = message.get_failure_attributes() | {"domain": ",".join(sorted(set(domains)))}
         return DeliveryAttempt(
             message_id=str(message.id),
             claim=message.claims,
@@ -399,6 +396,7 @@ class DeliveryPipeline:
             max_failing_seconds=self.retry_policy.max_failing_seconds,
             kind=compute_fingerprint(message.kind),
             subject=compute_fingerprint(message.get_failure_grouping_key(recipients)),
+            account=message.account or "",
             traits=frozenset(compute_fingerprint(f"{name} {value}") for name, value in traits.items()),
             urgent=message.priority == Priority.HIGH,
             at_most_once=message.at_most_once,

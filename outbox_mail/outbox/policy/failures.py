@@ -149,13 +149,20 @@ class FailurePolicy:
         if entry not in entries:
             entries = (*entries, entry)[: self.threshold]
         traits = sorted(attempt.traits.intersection(record.shared_traits.get(attempt.kind, attempt.traits)))
+        accounts = record.failed_accounts
+        if attempt.account not in accounts:
+            accounts = (*accounts, attempt.account)[: self.threshold]
         return replace(
             record,
             streak=_remember(record.streak, attempt.kind, entries),
             shared_traits=_remember(record.shared_traits, attempt.kind, traits),
+            failed_accounts=accounts,
         )
 
     def _resembles_streak(self, attempt: DeliveryAttempt, record: ProviderRecord) -> bool:
+        # A few accounts may each have bad recipients or data, so their failures say nothing about the others.
+        if attempt.account not in record.failed_accounts and len(record.failed_accounts) < self.threshold:
+            return False
         has_failed_often = len(record.streak.get(attempt.kind, ())) >= self.threshold
         return has_failed_often and attempt.traits.issuperset(record.shared_traits.get(attempt.kind, ()))
 
@@ -235,7 +242,7 @@ def record_reply(attempt: DeliveryAttempt, record: ProviderRecord, now: float) -
     """Close the circuit breaker if this message is its probe, and the provider accepted or explicitly rejected it."""
     # A send that was already in flight does not end a stop.
     if record.circuit and record.circuit.probe_id == attempt.message_id and record.circuit.probe_at <= now:
-        record = replace(record, circuit=None, streak={}, shared_traits={})
+        record = replace(record, circuit=None, streak={}, shared_traits={}, failed_accounts=())
     return PolicyUpdate(record)
 
 
@@ -327,7 +334,7 @@ def _end_streak_after_success(record: ProviderRecord) -> ProviderRecord:
     circuit = record.circuit
     if circuit and circuit.is_slowed:
         circuit = None
-    return replace(record, streak={}, shared_traits={}, circuit=circuit)
+    return replace(record, streak={}, shared_traits={}, failed_accounts=(), circuit=circuit)
 
 
 def _has_outdated_parked_kinds(record: ProviderRecord) -> bool:

@@ -130,6 +130,7 @@ class DeliveryAttempt:
     """The template or event type."""
     subject: str = ""
     """A key for the recipients or entity, used to group related messages. This is not the email's subject line."""
+    account: str = ""
     traits: frozenset[str] = frozenset()
     """Other properties that a provider might object to, such as the From address and the recipient domain."""
     urgent: bool = False
@@ -199,6 +200,8 @@ class ProviderRecord:
     """Maps each template or event type to the first few of its messages that have failed since the last success."""
     shared_traits: Mapping[str, Sequence[str]] = field(default_factory=dict)
     """Maps each key of ``streak`` to the traits that all of its failed messages have in common."""
+    failed_accounts: Sequence[str] = ()
+    """The first few accounts that have failed since the last success. Messages without an account count as one."""
     failed_at: float = 0.0
     accepted_at: float = 0.0
     """The time of the latest acceptance that counts as evidence that the provider works."""

@@ -12,10 +12,12 @@ from outbox_mail.errors import ErrorClass, ProviderError
         pytest.param(["acme"], None, "SENT", id="no account"),
         pytest.param([None], "bolt", "SENT", id="failures without an account"),
         pytest.param(["acme"], "acme", "PENDING", id="the same account"),
-        pytest.param(["acme", "cedar"], "bolt", "PENDING", id="an outage"),
+        pytest.param(["acme", "cedar"], "bolt", "SENT", id="two other accounts"),
+        pytest.param(["acme", "cedar", "delta"], "bolt", "PENDING", id="an outage"),
     ],
 )
-def test_failures_of_one_account_slow_only_that_account(harness, failing, account, status):
+def test_only_failing_accounts_are_slowed_until_many_fail(harness, failing, account, status):
+    # The harness's circuit breaker opens after three failures.
     for number in range(3):
         harness.provider.fail_next(ProviderError("smtp_451", "try again later", error_class=ErrorClass.TRANSIENT))
         harness.deliver(harness.enqueue(to=f"reader@d{number}.example", account=failing[number % len(failing)]))
