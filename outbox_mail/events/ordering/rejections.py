@@ -21,12 +21,14 @@ _MAX_DELIVERIES_FOLLOWED: Final = 5000
 # The fields of the stored FailureHistory and of its signature. An explicit rejection does not update them.
 _HISTORY: Final = "m.failure_history -> m.destination"
 _CLASS: Final = f"split_part({_HISTORY} ->> 0, ' ', 1)"
+_CODE: Final = f"split_part({_HISTORY} ->> 0, ' ', 2)"
 _STRIKES: Final = f"{_HISTORY} ->> 3"
 
 # A 403 or 404 may concern the whole destination, so it counts only if it is permanent, or if the event got a strike
-# because others were accepted meanwhile. A 403 of the class "unavailable" is a rate limit.
+# because others were accepted meanwhile. The class "unavailable" means that the receiver asked us to try later.
 _IS_ABOUT_OWN_DATA: Final = f"""
     m.error_code IN ('http_400', 'http_409', 'http_412', 'http_422', 'http_423')
+        AND ({_CLASS} = '{ErrorClass.UNAVAILABLE}' AND {_CODE} = m.error_code) IS NOT TRUE
     OR m.error_code IS NOT NULL AND {_CLASS} = '{ErrorClass.PERMANENT}'
     OR m.error_code IN ('http_403', 'http_404') AND {_STRIKES} <> '0' AND {_CLASS} <> '{ErrorClass.UNAVAILABLE}'
 """

@@ -17,6 +17,8 @@ _AMBIGUOUS_STATUSES: Final = frozenset(range(400, 500)).difference(HTTPStatus) |
 """The statuses that may stand for a limit or an outage, like GitHub's 403, Mailgun's 420 and HubSpot's 477."""
 _PAUSING_STATUSES: Final = _AMBIGUOUS_STATUSES | {429, 503}
 """The statuses whose ``Retry-After`` applies to all messages. CDNs and rate limiters also add it to other responses."""
+_TEMPORARY_STATUSES: Final = frozenset({409, 412, 413, 423, 424})
+"""The statuses whose cause, such as a lock, can end although the message stays the same."""
 _MIN_UNIX_TIMESTAMP: Final = 1_000_000_000
 _MAX_UNITLESS_RESET: Final = 60
 """The largest duration in an unknown API's ``X-`` header that is read as seconds. MuleSoft's is in milliseconds."""
@@ -35,10 +37,13 @@ class _Window(NamedTuple):
 def find_refusal_rule(
     rules: Iterable[StatusRule], response: HttpResponse, rate_headers: str | None = None
 ) -> StatusRule:
-    """Return the rule for an error status, except that a rate limit or a requested pause is never a rejection."""
+    """Return the rule for an error status. A rate limit, a pause or a temporary condition is never a rejection."""
     rule = find_status_rule(rules, response.status)
     if response.status < HTTPStatus.INTERNAL_SERVER_ERROR and _asks_to_wait(response, rate_headers):
         return rule._replace(error_class=ErrorClass.UNAVAILABLE, reach=FailureScope.ALL)
+    is_temporary = response.status in _TEMPORARY_STATUSES and get_retry_seconds(response, rate_headers)
+    if is_temporary and rule.error_class is ErrorClass.PERMANENT:
+        return rule._replace(error_class=ErrorClass.UNAVAILABLE, reach=FailureScope.PERHAPS_ALL)
     return rule
 
 

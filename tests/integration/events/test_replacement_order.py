@@ -25,6 +25,7 @@ NO_DOCUMENT = ProviderError("http_404", "no SKU", error_class=ErrorClass.PERMANE
 WRONG_URL = ProviderError("http_404", "no page", error_class=ErrorClass.OPERATOR, reach=FailureScope.ALL)
 THROTTLED = ProviderError("http_429", "slow down", error_class=ErrorClass.UNAVAILABLE)
 TRY_LATER = ProviderError("http_403", "later", error_class=ErrorClass.UNAVAILABLE, retry_after_seconds=5)
+LOCKED = ProviderError("http_423", "later", error_class=ErrorClass.UNAVAILABLE, retry_after_seconds=5)
 LOGIN_FAILED = ProviderError("http_401", "log in", error_class=ErrorClass.OPERATOR, reach=FailureScope.ALL)
 
 
@@ -79,7 +80,7 @@ def test_earlier_correction_goes_ahead_when_the_rejection_happens(shop: Shop, er
 
 
 @pytest.mark.parametrize(
-    "error", [TRANSIENT, LOST, THROTTLED, TRY_LATER, LOGIN_FAILED, WRONG_URL], ids=lambda error: error.code
+    "error", [TRANSIENT, LOST, THROTTLED, TRY_LATER, LOCKED, LOGIN_FAILED, WRONG_URL], ids=lambda error: error.code
 )
 def test_other_failures_let_nothing_go_ahead(shop: Shop, error: Exception) -> None:
     events = [

@@ -84,8 +84,16 @@ def test_headers_that_come_with_every_response_do_not_hide_a_rejection(refuse, s
     assert (error.retry_after_seconds, error.pause_seconds, error.overload) == (None, None, None)
 
 
+def test_temporary_condition_with_retry_after_is_not_a_rejection(refuse):
+    for status in (409, 412, 413, 423, 424):
+        error = refuse(status, {"Retry-After": "600"})
+
+        assert error.error_class is not ErrorClass.PERMANENT, status
+        assert (error.retry_after_seconds, error.pause_seconds) == (600, None), status
+
+
 def test_retry_after_on_other_statuses_only_delays_that_message(refuse):
-    for status in (302, 400, 401, 404, 408, 409, 413, 422, 425, 500, 502, 504, 520, 521):
+    for status in (302, 400, 401, 404, 408, 422, 425, 500, 502, 504, 520, 521):
         error, plain = refuse(status, {"Retry-After": "600"}), refuse(status, {})
 
         assert (error.error_class, error.reach) == (plain.error_class, plain.reach), status
