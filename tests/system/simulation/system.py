@@ -28,6 +28,7 @@ from outbox_mail.events.routes import register_routes
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.holds import pause_resume
 from outbox_mail.operations.messages.actions import CANCEL, REQUEUE, apply_action
+from outbox_mail.outbox.cancellation_marks import IS_MARKED
 from outbox_mail.outbox.deliver import lanes, monitors
 from outbox_mail.outbox.deliver.delivery import DeliveryPipeline
 from outbox_mail.outbox.deliver.job import Claim
@@ -116,7 +117,7 @@ class Run:
     rows: dict = field(default_factory=dict)
     """The final row of each message, with its status, error_code, attempt_count and ended_at."""
     cancellations: dict = field(default_factory=dict)
-    """The times at which messages were successfully cancelled."""
+    """The times at which messages were cancelled, including during an attempt."""
     requeues: dict = field(default_factory=dict)
     audit_log: list = field(default_factory=list)
     """The time and action of each entry that the service wrote."""
@@ -394,7 +395,9 @@ class _Service(Broker):
         with suppress(NotFoundError, RefusedError):
             apply_action(self._connection, action, ids[-1], by="operator", reason="simulated", outbox=outbox)
             return True
-        return False
+        # Cancelling a message in flight is refused, but still prevents its retries.
+        marked = f"SELECT FROM {outbox.table} m WHERE m.id = %s AND {IS_MARKED}"
+        return action is CANCEL and self._connection.execute(marked, [ids[-1]]).rowcount == 1
 
     def _interrupt(self, interruption):
         action, provider = interruption.action, interruption.provider
