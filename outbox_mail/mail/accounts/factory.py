@@ -18,7 +18,6 @@ from outbox_mail.mail.accounts.client import AccountClient
 from outbox_mail.mail.accounts.settings import ApiAccount, SmtpAccount
 from outbox_mail.mail.addresses.mailbox import MailboxError
 from outbox_mail.mail.addresses.parse import parse_mailbox
-from outbox_mail.mail.providers import mailgun, sparkpost
 from outbox_mail.mail.providers.base import Provider
 from outbox_mail.mail.providers.config import get_known_limits
 from outbox_mail.mail.providers.registry import load_provider_class
@@ -32,7 +31,6 @@ from outbox_mail.outbox.accounts import DEFAULT_ACCOUNT_CONCURRENCY
 from outbox_mail.outbox.limits.rate_limits import SendLimit, parse_send_limit
 
 _API_PROVIDERS: Final = ("brevo", "mailgun", "postmark", "resend", "sendgrid", "ses", "sparkpost")
-_URLS_BY_REGION: Final = {"mailgun": mailgun.API_URLS, "sparkpost": sparkpost.API_URLS}
 _HOST: Final = r"(?=.{1,253}\Z)[a-z0-9_-]{1,63}(?:\.[a-z0-9_-]{1,63})*"
 _CREDENTIAL: Final = r"[^\x00-\x1f\x7f\ud800-\udfff]{1,16384}"
 _COPY_AGAIN: Final = "Check that it was copied correctly"
@@ -102,8 +100,11 @@ class ClientFactory:
             arguments = {"region": region, "access_key": key_id}
             # botocore would take the endpoint from the worker's AWS settings.
             api = f"https://email.{region}.amazonaws.{'eu' if region.startswith('eusc-') else 'com'}"
-        elif name in _URLS_BY_REGION:
-            api = _URLS_BY_REGION[name][_require(settings.region or "us", "us|eu", "the region", "Use us or eu")]
+        elif name in {"mailgun", "sparkpost"}:
+            from outbox_mail.mail.providers import mailgun, sparkpost  # noqa: PLC0415 - requires an optional extra
+
+            urls = mailgun.API_URLS if name == "mailgun" else sparkpost.API_URLS
+            api = urls[_require(settings.region or "us", "us|eu", "the region", "Use us or eu")]
         else:
             api = provider_class.api
         if name == "mailgun":

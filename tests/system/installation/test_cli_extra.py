@@ -6,6 +6,7 @@ import re
 import shlex
 import socket
 import subprocess
+import sys
 from collections.abc import Iterator
 from importlib.metadata import packages_distributions
 from pathlib import Path
@@ -163,6 +164,18 @@ def test_minimum_version_matches_the_service_extra(package: str) -> None:
     requirements = {each.name: each for each in map(Requirement, PROJECT["optional-dependencies"]["service"])}
 
     assert f">={'.'.join(map(str, MINIMUM_VERSIONS[package]))}" in map(str, requirements[package].specifier)
+
+
+@pytest.mark.parametrize(
+    ("module", "extras"), [("relay.standalone", {"cli"}), ("tasks.process", {"cli", "service"})], ids=["run", "worker"]
+)
+def test_service_imports_without_the_other_extras(module: str, extras: set[str]) -> None:
+    absent = [name for extra, names in MODULES_BY_EXTRA.items() if extra not in extras for name in names]
+    program = f"import sys; sys.modules.update(dict.fromkeys({absent})); import {module}"
+
+    result = subprocess.run([sys.executable, "-c", program], cwd=ROOT, capture_output=True, text=True, check=False)
+
+    assert result.returncode == 0, result.stderr
 
 
 @pytest.fixture(scope="module")
