@@ -145,7 +145,8 @@ def test_shutdown_reports_queued_and_running_messages(deployment: Deployment, mo
 def test_prefork_child_returns_messages_behind_a_slow_one(deployment: Deployment, monitor: TaskMonitor) -> None:
     slow, queued = monitor.enqueue("slow"), monitor.enqueue()
     deployment.query("UPDATE email_messages SET published_at = now() RETURNING id")
-    deployment.start_worker("-E", "--pool=prefork", "--concurrency=1")
+    # A renewal could lock the row just as the task returns it, and no relay runs here to recover it.
+    deployment.start_worker("-E", "--pool=prefork", "--concurrency=1", OUTBOX_MAIL_REPUBLISH_SECONDS="600")
     task = monitor.publish(slow, queued)
 
     unpublished = "SELECT 1 FROM email_messages WHERE id = %s AND published_at IS NULL"
