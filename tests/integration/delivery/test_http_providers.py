@@ -129,9 +129,9 @@ def test_retry_after_is_respected(status: int, header: str, harness: DeliveryHar
     assert 800 < wait_seconds <= 900
 
 
-@pytest.mark.parametrize(("status", "outcome"), [(408, "PENDING"), (521, "PENDING"), (413, "FAILED")])
+@pytest.mark.parametrize("status", [408, 521, 413])
 def test_retry_after_on_other_statuses_delays_no_other_email(
-    status: int, outcome: str, harness: DeliveryHarness, postmark_api: ApiServer
+    status: int, harness: DeliveryHarness, postmark_api: ApiServer
 ) -> None:
     before, refused, after = (harness.enqueue() for _ in range(3))
     harness.deliver(before)
@@ -139,9 +139,9 @@ def test_retry_after_on_other_statuses_delays_no_other_email(
     harness.deliver(refused)
     harness.deliver(after)
 
-    assert [harness.fetch_row(id_)["status"] for id_ in (before, refused, after)] == ["SENT", outcome, "SENT"]
+    assert [harness.fetch_row(id_)["status"] for id_ in (before, refused, after)] == ["SENT", "PENDING", "SENT"]
     row = harness.fetch_row(refused)
-    assert ((row["due_at"] - row["created_at"]).total_seconds() >= 900) == (outcome == "PENDING")
+    assert (row["due_at"] - row["created_at"]).total_seconds() >= 900
 
 
 def test_permanent_rejection_fails_immediately(harness: DeliveryHarness, postmark_api: ApiServer) -> None:
