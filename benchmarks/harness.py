@@ -81,16 +81,19 @@ def report(
     """Print each figure with its floor and its goal. Return 1 if a figure is worse than its floor, otherwise 0.
 
     ``targets`` has the goals. A goal is also the floor of a figure that ``floors.toml`` does not list. A figure that
-    could not be measured is NaN (null in JSON), and misses both. Floors do not apply to a run below full size.
+    could not be measured is not finite (null in JSON). That is the only way for a run below full size to fail.
     """
-    floors: dict[str, Target] = {}
-    if full_size:
-        floors = {**targets, **{key: floor for key, floor in load_floors(name).items() if key in ratios}}
+    floors = {**targets, **{key: floor for key, floor in load_floors(name).items() if key in ratios}}
     figures = {**ratios, **{key: math.nan for key in floors if key not in ratios}}
+    unmeasured = [key for key in floors if not math.isfinite(figures[key])]
+    if not full_size:
+        floors = {}
     width = max([28, *map(len, figures)])
     for key, figure in figures.items():
         print(f"{key:<{width}}{figure:>9.2f}  {_describe_result(figure, floors.get(key), targets.get(key))}")
-    ok = all(floor.met(figures[key]) for key, floor in floors.items())
+    ok = not unmeasured and all(floor.met(figures[key]) for key, floor in floors.items())
+    if unmeasured:
+        print(f"These figures could not be measured: {', '.join(unmeasured)}")
     if not full_size:
         print("This run was shortened, so it was not checked for regressions.")
     if as_json:
@@ -99,7 +102,7 @@ def report(
             "ratios": {key: round(figure, 3) if math.isfinite(figure) else None for key, figure in figures.items()},
             "floors": {key: floor.plain() for key, floor in floors.items()},
             "targets": {key: target.plain() for key, target in targets.items()},
-            "ok": ok if full_size else None,
+            "ok": None if ok and not full_size else ok,
         }
         print(json.dumps(result))
     return 0 if ok else 1

@@ -78,6 +78,13 @@ def test_shortened_run_is_not_judged(capsys: pytest.CaptureFixture[str]) -> None
     assert last_line(capsys)["ok"] is None
 
 
+@pytest.mark.parametrize("full_size", [True, False])
+@pytest.mark.parametrize("figures", [{}, {"a": math.nan}, {"a": math.inf}])
+def test_unmeasured_figure_fails_at_any_size(figures, full_size, capsys):
+    assert report("n", figures, {"a": AtLeast(20)}, as_json=True, full_size=full_size) == 1
+    assert last_line(capsys)["ok"] is False
+
+
 def test_enqueue_overhead_excludes_bare_transaction() -> None:
     awake = {"bare": 2.0, "sql": 3.0, "core": 4.0, "enqueue": 4.0}
     asleep = {"bare": 2.0, "sql": 3.0, "core": 4.0, "enqueue": 4.5}
