@@ -18,13 +18,15 @@ def test_jit_overhead_is_reported(
         pytest.skip("needs a PostgreSQL with JIT: Debian's")
     # Compilation time depends on the machine.
     monkeypatch.setattr(postgres_settings, "_SLOW_MILLISECONDS", 0.0)
-    costs = dict.fromkeys(("jit_above_cost", "jit_inline_above_cost", "jit_optimize_above_cost"), "0")
+    # Compile every query, but optimise none. That takes longer than doctor waits, and PostgreSQL cannot interrupt it.
+    costs = {"jit_above_cost": "0", "jit_inline_above_cost": "-1", "jit_optimize_above_cost": "-1"}
 
     # Not in the URL, whose options override the service's own jit=off.
     connection.execute(f"ALTER DATABASE {connection.info.dbname} SET jit = on".encode())
 
-    behind_a_pooler = run_session_checks(database_url, pooler=True, **costs)["JIT"]
+    behind_a_pooler = run_session_checks(database_url, pooler=True, **costs)
 
-    assert behind_a_pooler.level is Severity.WARNING
-    assert "SET jit = off" in behind_a_pooler.advice
+    assert behind_a_pooler["database"].level is Severity.OK
+    assert behind_a_pooler["JIT"].level is Severity.WARNING
+    assert "SET jit = off" in behind_a_pooler["JIT"].advice
     assert "JIT" not in run_session_checks(database_url, **costs)
