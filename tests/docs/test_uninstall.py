@@ -13,7 +13,7 @@ from outbox_mail import emit, enqueue
 from outbox_mail.operations.migrate import migrate
 from outbox_mail.operations.schema.role_script import build_roles_sql
 from tests.support.empty_database import empty_url
-from tests.support.guides import read_section
+from tests.support.guides import GUIDES, read_section
 
 __all__ = ["empty_url"]
 
@@ -25,8 +25,9 @@ OBJECTS_SQL = """
     UNION SELECT typname FROM pg_type WHERE typnamespace = 'public'::regnamespace"""
 
 
-def read_scripts() -> list[str]:
-    return re.findall(r"```sql\n(.*?)```", read_section("install", "Uninstall"), re.DOTALL)
+def read_django_script() -> str:
+    [script] = re.findall(r"```sql\n(.*?)```", read_section("install", "Uninstall"), re.DOTALL)
+    return script
 
 
 def list_objects(database: Connection) -> set[str]:
@@ -34,7 +35,7 @@ def list_objects(database: Connection) -> set[str]:
 
 
 def uninstall(database: Connection, schema: str = "public") -> None:
-    script, _ = read_scripts()
+    script = (GUIDES.parent / "operations/uninstall.sql").read_text()
     database.execute(script.replace("search_path = public", f"search_path = {schema}").encode())
 
 
@@ -60,7 +61,7 @@ def test_only_the_applications_objects_remain(database: Connection, empty_url: s
     database.execute(build_roles_sql().encode())
 
     uninstall(database)
-    database.execute(read_scripts()[1].encode())
+    database.execute(read_django_script().encode())
 
     assert list_objects(database) == before
     assert database.execute("SELECT app FROM django_migrations").fetchall() == [("shop",)]

@@ -1,4 +1,9 @@
-"""Read a serialized email, and re-encode its body as 7-bit MIME."""
+"""Read a serialized email, and re-encode its body as 7-bit MIME.
+
+Re-encoding would invalidate the signature of a ``multipart/signed`` email, so one with 8-bit parts is rejected later.
+Headers may be reordered and re-encoded on their way through the row. If a From, To, Cc, Reply-To, Subject, Date or
+Message-ID header is repeated, only the first is sent. An empty group, such as ``Customers:;``, adds no recipient.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The upgrade guide's script finds the suppressions that stored feedback does not justify."""
+"""The changelog's upgrade script finds the suppressions that stored feedback does not justify."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def test_script_lists_only_working_addresses(run, connection, database_url, root
     ]
     feedback.append(Feedback(event_key="c", kind=FeedbackKind.COMPLAINT, recipient="complained@example.com"))
     store_feedback(connection, "smtp", feedback, suppress=True)
-    page = (root / "docs/how-to/upgrade.md").read_text()
+    page = (root / "CHANGELOG.md").read_text()
     [script] = re.findall(r"<!-- tested: review -->\n```python\n(.*?)```", page, re.DOTALL)
     monkeypatch.setenv("OUTBOX_MAIL_DATABASE_URL", database_url)
 
