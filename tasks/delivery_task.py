@@ -90,6 +90,7 @@ def _wait_for_outcomes(
             if delivery.database.is_stalled:
                 pool.return_queued_messages(delivery, batch)
                 # The hard time limit of the next task could kill the process, and every unrecorded send would repeat.
+                # While it waits here, a lock on one channel's table therefore stalls the other channel too.
                 while process.has_time_limits and len(pool.list_claims(delivery)) > 1:
                     time.sleep(_BLOCKING_POLL_SECONDS)
                 break
