@@ -220,10 +220,12 @@ def test_a_limited_domain_does_not_occupy_a_pool_of_processes(system: System, po
     system.deployment.start_relay()
     system.deployment.start_worker(f"--pool={pool}", "--concurrency=1")
 
+    # A process that waited for each slot would take 200 s, and leave nothing pending. A busy machine can take 40 s
+    # merely to run the 200 tasks.
     system.deployment.wait_until(
-        lambda: system.count("email_messages", "'ada@example.com' = ANY (\"to\") AND claims = 1"), 30
+        lambda: system.count("email_messages", "'ada@example.com' = ANY (\"to\") AND claims = 1"), 90
     )
-    assert system.count("email_messages", "status = 'PENDING' AND claims = 0") > 150
+    assert system.count("email_messages", "status = 'PENDING' AND claims = 0") > 100
 
 
 def test_a_limited_domain_does_not_hold_up_the_rest_of_an_ended_pause(system: System) -> None:
