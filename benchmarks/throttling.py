@@ -38,6 +38,8 @@ RECOVERY_SECONDS: Final = 60
 RECOVERY_FACTOR: Final = 4
 """The rate has recovered when it is this multiple of the former limit."""
 EVENTS: Final = 500
+_RECOVERY_TIMEOUT_SECONDS: Final = 90
+"""This exceeds the goal, so that a run that misses the goal can still be compared with its floor."""
 _TIMELINE_STEP_SECONDS: Final = 2
 _RELAY: Final = (sys.executable, "-m", "relay")
 _APPLICATION: Final = (sys.executable, "-m", "celery", "-A", "benchmarks.application_app", "worker", "--concurrency=4")
@@ -95,7 +97,7 @@ def measure_recovery(server: ThrottlingServer, acceptances_per_second: float) ->
     """Lift the limit, and return the time until a second has that many acceptances, or infinity if none does."""
     lifted_at = time.time()
     server.lift_limit()
-    while time.time() - lifted_at < RECOVERY_SECONDS:
+    while time.time() - lifted_at < _RECOVERY_TIMEOUT_SECONDS:
         since = time.time() - 1
         if sum(call.received_at > since for call in server.list_acceptances()) >= acceptances_per_second:
             return time.time() - lifted_at
@@ -214,8 +216,11 @@ def main(arguments: list[str] | None = None) -> int:
             print(version.name)
         ratios = measure(args.provider, setup, settings, args.seconds, args.logs, lift=args.lift)
     print(f"{args.provider}, {args.deployment}, {args.seconds} s, load average {os.getloadavg()[0]:.1f}")
-    targets = build_targets(args.provider, setup, lift=args.lift)
-    return report("throttling", ratios, targets, as_json=args.json, full_size=args.seconds >= SECONDS)
+    # Each combination has its own floors.
+    prefix = f"{args.provider}_{args.deployment}_"
+    figures = {prefix + key: ratio for key, ratio in ratios.items()}
+    targets = {prefix + key: target for key, target in build_targets(args.provider, setup, lift=args.lift).items()}
+    return report("throttling", figures, targets, as_json=args.json, full_size=args.seconds >= SECONDS)
 
 
 if __name__ == "__main__":
