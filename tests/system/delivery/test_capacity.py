@@ -144,10 +144,10 @@ def add_a_marketing_provider(system: System, route_condition: str) -> None:
     system.set(providers=path)
 
 
-def limit_a_domain(system: System) -> None:
+def limit_a_domain(system: System, rate_per_second: float = 1) -> None:
     url = system.deployment.environment.pop("OUTBOX_MAIL_PROVIDER_URL")
     (path := system.deployment.folder / "providers.toml").write_text(
-        f'[providers.smtp]\nurl = "{url}"\n[recipient_domains."slow.example"]\nrate_per_second = 1\n'
+        f'[providers.smtp]\nurl = "{url}"\n[recipient_domains."slow.example"]\nrate_per_second = {rate_per_second}\n'
     )
     system.set(providers=path)
 
@@ -213,19 +213,19 @@ def test_waiting_events_do_not_hold_up_other_events(system: System, obstacle: st
 @only_on_celery
 @pytest.mark.parametrize("pool", ["solo", "prefork"])
 def test_a_limited_domain_does_not_occupy_a_pool_of_processes(system: System, pool: str) -> None:
-    limit_a_domain(system)
+    limit_a_domain(system, rate_per_second=0.5)
     system.set(relay_ids_per_task=1)
     system.enqueue(200, to="ada@slow.example")
     system.enqueue(1)
     system.deployment.start_relay()
     system.deployment.start_worker(f"--pool={pool}", "--concurrency=1")
 
-    # A process that waited for each slot would take 200 s, and leave nothing pending. A busy machine can take 40 s
+    # A process that waited for each slot would take 400 s, and leave nothing pending. A busy machine can take 40 s
     # merely to run the 200 tasks.
     system.deployment.wait_until(
         lambda: system.count("email_messages", "'ada@example.com' = ANY (\"to\") AND claims = 1"), 90
     )
-    assert system.count("email_messages", "status = 'PENDING' AND claims = 0") > 100
+    assert system.count("email_messages", "status = 'PENDING' AND claims = 0") > 150
 
 
 def test_a_limited_domain_does_not_hold_up_the_rest_of_an_ended_pause(system: System) -> None:
