@@ -126,7 +126,7 @@ def measure_newsletter(
 ) -> dict[str, float]:
     """Send a newsletter and urgent emails for a number of seconds, and then lift the limit if asked to."""
     limit = server.limit_per_second
-    backlog_seconds = 2 * seconds + (RECOVERY_FACTOR * RECOVERY_SECONDS if lift else 0)
+    backlog_seconds = 2 * seconds + (RECOVERY_FACTOR * _RECOVERY_TIMEOUT_SECONDS if lift else 0)
     readers = range(round(limit * backlog_seconds))
     enqueue_many(connection, (service.mail(f"reader{number}@example.com", Priority.BULK) for number in readers))
     wait_until(lambda: server.calls, 60, "the first email")
