@@ -172,7 +172,7 @@ def compare_versions(
 
 
 def report_comparison(name: str, compare: Callable[[], dict[str, float]], *, as_json: bool, full_size: bool) -> int:
-    """Print the comparison. Return 2 if it is not possible, 1 if the run was shortened, and otherwise 0."""
+    """Print the comparison. Return 2 if it is not possible, and otherwise 0."""
     try:
         ratios = compare()
     except ComparisonError as error:
