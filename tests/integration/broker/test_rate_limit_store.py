@@ -122,6 +122,7 @@ def test_provider_pause_is_shared_and_capped(backend: Backend, client: redis.Red
     assert create_store(backend).acquire("postmark", [ONE_AT_A_TIME], "token", timeout_seconds=0).taken
 
 
+@pytest.mark.slow
 def test_limit_is_enforced_locally_during_an_outage_and_shared_afterwards(backend: Backend) -> None:
     store = create_store(backend)
     with backend.interrupt():

@@ -35,7 +35,6 @@ EVENTS = {"destinations": "destinations.toml"}
 LIVE = "Events are delivered to real destinations."
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
     ("workers", "banner"),
     [

@@ -136,7 +136,6 @@ def shop(connection: Connection, database_url: str, hello: Path) -> Iterator[Sho
         yield made
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
     "change",
     [

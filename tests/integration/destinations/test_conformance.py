@@ -26,8 +26,6 @@ from outbox_mail.testing.apis.server import ApiServer, FakeApi, Fault, ReceivedR
 from outbox_mail.testing.destinations import DeliveredEvent, DestinationCase
 from tests.support.conformance import BuiltInDestinationConformance
 
-pytestmark = pytest.mark.quick
-
 _numbers = itertools.count(1)
 
 

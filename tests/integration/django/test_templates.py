@@ -56,7 +56,6 @@ def send(value: object) -> None:
     enqueue(connections["default"], to="ada@example.com", template="T", parameters={"v": value})
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
     ("value", "source", "expected"),
     [

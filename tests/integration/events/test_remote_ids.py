@@ -42,7 +42,6 @@ def convert_to_format_8(worker: Worker) -> None:
     )
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("arguments", [(), ("--since", "1h"), ("--entity", "order:1")])
 @pytest.mark.parametrize("old_format", [False, True])
 def test_replay_renews_an_id(worker: Worker, arguments: tuple[str, ...], old_format: bool) -> None:

@@ -22,8 +22,6 @@ from outbox_mail.net.http.request import MalformedHttpRequestError, encode_reque
 from outbox_mail.outbox.deliver.provider import Deadline
 from tests.support.raw_http_server import OK, SIZED, reply_and_close, serve
 
-pytestmark = pytest.mark.quick
-
 CHUNKED = b"Transfer-Encoding: chunked\r\n\r\n"
 
 

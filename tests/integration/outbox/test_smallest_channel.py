@@ -34,8 +34,6 @@ from relay.loop import Relay
 from relay.standalone import InProcessBroker
 from tests.support.channels import NOTES
 
-pytestmark = pytest.mark.quick
-
 WRITTEN: Final = TableSpec("notes", {"topic": "text", "body": "text"}, defaults={})
 
 

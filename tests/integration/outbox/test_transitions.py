@@ -43,6 +43,7 @@ def test_every_transition_is_covered() -> None:
     assert set(MOVES) == {transition.name for transition in TRANSITIONS}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("transition", TRANSITIONS, ids=lambda transition: transition.name)
 @pytest.mark.parametrize("source", list(Status))
 def test_transition_applies_only_from_its_source_statuses(
@@ -90,6 +91,7 @@ def test_acceptance_is_recorded_from_any_status(connection: Connection, outbox: 
     assert fetch_row(connection, outbox, id_)["status"] == Status.SENT
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("source", list(Status))
 @pytest.mark.parametrize("name", sorted(MOVES))
 def test_only_message_failures_consume_attempts(

@@ -7,8 +7,6 @@ from outbox_mail.testing.apis import brevo, postmark, resend, sendgrid, ses, spa
 from outbox_mail.testing.apis.server import Reply
 from outbox_mail.testing.conformance import build_email
 
-pytestmark = pytest.mark.quick
-
 PERMANENT, TRANSIENT, UNAVAILABLE, OPERATOR, UNKNOWN = (
     ErrorClass.PERMANENT,
     ErrorClass.TRANSIENT,

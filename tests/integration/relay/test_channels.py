@@ -37,7 +37,6 @@ from tests.support.stopped_clock import StoppedClock
 Connection = psycopg.Connection[Any]
 
 
-@pytest.mark.quick
 def test_channels_have_separate_queues_and_all_recover_from_broker_loss(
     relays: Any, broker: Any, connection: Connection, database_url: str
 ) -> None:

@@ -17,8 +17,6 @@ from outbox_mail.testing.sink import Fault, FaultAction, Sink, SmtpStep
 from tests.support.failing_sends import send_expecting_error, send_to_stalled_server
 from tests.support.monotonic_clock import freeze_clock, freeze_clock_until
 
-pytestmark = pytest.mark.quick
-
 Connect = Callable[[str], Provider]
 BEFORE_THE_BODY = [SmtpStep.CONNECT, SmtpStep.EHLO, SmtpStep.MAIL, SmtpStep.RCPT, SmtpStep.DATA]
 NOT_AT_A_RECIPIENT = [SmtpStep.CONNECT, SmtpStep.EHLO, SmtpStep.MAIL, SmtpStep.DATA]
