@@ -14,6 +14,7 @@ import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -25,7 +26,7 @@ from benchmarks.infrastructure import start_testbed
 from benchmarks.interleaved_runner import prepare_runner, race
 from benchmarks.process_stats import kill
 from benchmarks.send import LATENCY_MS, print_result
-from benchmarks.version_comparison import ComparisonError, Version, Workload, prepare_versions
+from benchmarks.version_comparison import ComparisonError, Version, Workload, prepare_versions, report_comparison
 from outbox_mail.testing.waiting import wait_until
 
 APPLICATION: Final = replace(
@@ -142,15 +143,16 @@ def main(arguments: list[str] | None = None) -> int:
     options = build_parser("application", "Measure sending in an application's prefork worker.")
     options.add_argument("--scale", type=float, default=1.0, help="backlog size factor; below 1 for a quick run")
     options.add_argument("--latency-ms", type=int, default=LATENCY_MS, help="provider latency (default: %(default)s)")
-    options.add_argument(
-        "--against", metavar="COMMIT", default=BASELINE_COMMIT, help="baseline for task delays (default: %(default)s)"
-    )
+    options.add_argument("--against", metavar="COMMIT", help="only compare the delay of tasks with this commit")
     args = options.parse_args(arguments)
+    if args.against is not None:
+        compare = partial(measure_task_waits, args.against, args.scale, args.latency_ms)
+        return report_comparison("application", compare, as_json=args.json, full_size=args.scale >= 1)
     ratios = measure_throughput(args.scale, args.latency_ms)
     try:
-        ratios |= measure_task_waits(args.against, args.scale, args.latency_ms)
+        ratios |= measure_task_waits(BASELINE_COMMIT, args.scale, args.latency_ms)
     except ComparisonError as error:
-        print(f"--against: {error}", file=sys.stderr)
+        print(f"Cannot compare the delay of tasks: {error}", file=sys.stderr)
         return 2
     return report("application", ratios, TARGETS, as_json=args.json, full_size=args.scale >= 1)
 
