@@ -9,12 +9,14 @@ from types import SimpleNamespace
 import pytest
 
 from outbox_mail import SmtpAccount
+from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.holds import pause_resume
 from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.outbox.signals import Accepted
 from outbox_mail.runtime.wiring import build_email_delivery
 from outbox_mail.settings import Settings
 from outbox_mail.testing.sink import Sink, SinkBehaviour
+from tests.support.circuits import age_failures
 from tests.support.logins import build_role_url
 from tests.support.thread_pools import submit_batch, wait_for_summary
 
@@ -62,6 +64,19 @@ def test_wrong_password_holds_one_account_until_its_settings_change(harness, sho
     assert (len(shop.own.accepted), len(shop.shared.accepted)) == ((2, 2) if keeps_server else (0, 4))
     assert list_holds(harness) == []
     assert [each.account for each in harness.signals if isinstance(each, Accepted)] == ["bolt", None, "acme", "acme"]
+
+
+def test_email_held_for_a_wrong_password_outlasts_the_age_limit(harness, shop):
+    shop.accounts["acme"] = replace(shop.acme, password="wrong")
+    id_ = harness.enqueue(account="acme")
+    harness.deliver(id_)
+
+    age_failures(harness.connection, MAIL, harness.delivery.retry_policy.max_failing_seconds)
+    harness.advance_time()
+    harness.run_relay_round()
+
+    assert harness.connection.execute("SELECT status, claims FROM email_messages").fetchall() == [("PENDING", 2)]
+    assert list_holds(harness) == ["account/acme"]
 
 
 def test_pause_of_the_shared_provider_spares_an_account_with_its_own(harness, shop, start):
