@@ -55,11 +55,12 @@ def cancel(
     It never commits, flushes, connects or waits for a provider. After a rollback, the emails are sent as planned. Pass
     at least one of ``id``, ``idempotency_key`` and ``entity``. An email must match all that you pass.
 
-    A cancelled email loses its parameters and frees its idempotency key, and no operator can send it. This includes an
-    email that had already failed, which keeps its error. To move an email, cancel it and enqueue it again.
+    A cancelled email loses its parameters, and no operator can send it. This includes an email that had already failed,
+    which keeps its error. It frees its idempotency key unless it may have been delivered: see ``free_sent_keys``. To
+    move an email, cancel it and enqueue it again.
 
     An email that a worker is sending is too late to cancel, but is not retried. If its attempt fails, it ends as
-    cancelled, and frees its key if it certainly reached nobody.
+    cancelled.
 
     Args:
         handle: As in ``enqueue()``.
