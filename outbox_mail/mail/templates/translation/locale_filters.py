@@ -1,6 +1,7 @@
 """Filters that format money, numbers, dates and plurals for the recipient's locale.
 
 Formats come from the CLDR data in Babel (https://babel.pocoo.org), and may change when Babel is upgraded.
+A retry after such an upgrade can therefore send different bytes from the first attempt.
 """
 
 from __future__ import annotations
