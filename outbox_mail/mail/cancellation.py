@@ -56,8 +56,8 @@ def cancel(
     at least one of ``id``, ``idempotency_key`` and ``entity``. An email must match all that you pass.
 
     A cancelled email loses its parameters, and no operator can send it. This includes an email that had already failed,
-    which keeps its error. Emails in ``cancelled`` free their keys. For ``too_late``, see ``free_sent_keys``. To move an
-    email, cancel it and enqueue it again.
+    which keeps its error. Emails in the result's ``cancelled`` free their keys. For its ``too_late``, see
+    ``free_sent_keys``. To move an email, cancel it and enqueue it again.
 
     An email that a worker is sending is too late to cancel, but is not retried. If its attempt fails, it ends as
     cancelled, and frees its key if it certainly reached nobody.
