@@ -45,7 +45,7 @@ CREATE TABLE email_files_to_remove (
 -- The email outbox, with one row for each email
 CREATE TABLE email_messages (
   -- The message's id, normally a UUIDv7. It is also the idempotency token that providers receive
-  id UUID DEFAULT gen_random_uuid() NOT NULL,
+  id UUID DEFAULT ((OVERLAY(lpad(to_hex(((EXTRACT(epoch FROM clock_timestamp()) * (4096000)::numeric))::bigint), 15, '0'::text) PLACING '7'::text FROM 13 FOR 0) || "right"((gen_random_uuid())::text, 17)))::uuid NOT NULL,
   -- PENDING, SENDING, SENT or FAILED
   status TEXT DEFAULT 'PENDING' NOT NULL,
   -- 1 for high, 2 for normal or 3 for bulk
@@ -189,6 +189,9 @@ CREATE INDEX email_messages_locked ON email_messages (locked_at)
 -- The relay counts the published messages, and recovers those whose ids the broker has lost.
 CREATE INDEX email_messages_out ON email_messages (priority, published_at) INCLUDE (due_at)
   WHERE status = 'PENDING' AND published_at IS NOT NULL;
+-- The claim looks for an earlier email to the same person.
+CREATE INDEX email_messages_recipient ON email_messages (hashtextextended((coalesce(account, '') || ' ') || lower(btrim(split_part(coalesce("to"[1], cc[1], bcc[1]), '<', '-1'::integer), '> ') COLLATE "C"), priority), template, due_at)
+  WHERE status IN ('PENDING', 'SENDING') AND coalesce("to"[1], cc[1], bcc[1]) IS NOT NULL;
 CREATE INDEX email_messages_sent ON email_messages (sent_at)
   WHERE status = 'SENT';
 -- The poll and the claim look for an unfinished message with the same ordering key.

@@ -7,6 +7,7 @@ from typing import Final
 
 from outbox_mail.constants import APPLICATION_CANCELLING_CODE, PRERENDERED_NAMES
 from outbox_mail.mail.cancel_function import read_statement
+from outbox_mail.mail.recipient_index import RECIPIENT_INDEX
 from outbox_mail.outbox.limits.byte_budget import SMALL_MESSAGE_BYTES
 from outbox_mail.outbox.records import HAS_ACCEPTED_RECIPIENT, MAIL_FAILED, FailureEventSql, Outbox
 
@@ -57,6 +58,7 @@ MAIL: Final = Outbox(
     parent_kinds=((PRERENDERED_NAMES[1], PRERENDERED_NAMES[0]),),
     noun="email",
     receives_feedback=True,
+    recipient_index=RECIPIENT_INDEX,
     failure_event=FailureEventSql(
         type=MAIL_FAILED,
         # In the same transaction, a partly delivered email becomes SENT, and a marked one is cancelled.

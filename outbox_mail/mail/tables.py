@@ -31,6 +31,7 @@ from sqlalchemy import (
 from sqlalchemy.dialects.postgresql import ARRAY, JSONB, TSVECTOR
 
 from outbox_mail.mail.cancel_function import CANCEL_FUNCTIONS, read_statement
+from outbox_mail.mail.recipient_index import ORDERED_ID_SQL, RECIPIENT_INDEX
 from outbox_mail.outbox.columns import (
     build_storage_options,
     define_account_check,
@@ -114,6 +115,13 @@ email_messages: Final = define_outbox_table(
     CheckConstraint("jsonb_typeof(attachments) = 'array'", name=f"{_TABLE}_attachments_check"),
     define_account_check(_TABLE),
     define_lane_index(_TABLE, "template"),
+    Index(
+        RECIPIENT_INDEX.name,
+        text(RECIPIENT_INDEX.key.format(row="")),
+        "template",
+        "due_at",
+        postgresql_where=text(RECIPIENT_INDEX.condition.format(row="")),
+    ),
     # Serves newest-first listings, and the indexer's scan for messages missing from ``email_search``.
     Index(f"{_TABLE}_created", "created_at", "id"),
     Index(f"{_TABLE}_errors", "error_code", "created_at", postgresql_where=text("error_code IS NOT NULL")),
@@ -125,6 +133,7 @@ email_messages: Final = define_outbox_table(
         postgresql_ops={"attachments": "jsonb_path_ops"},
         postgresql_where=text("attachments <> '[]'::jsonb"),
     ),
+    id_default_sql=ORDERED_ID_SQL,
     comment="The email outbox, with one row for each email",
 )
 

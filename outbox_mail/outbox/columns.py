@@ -80,7 +80,12 @@ def _build_valid_date_range_sql(*columns: str) -> str:
 
 
 def define_outbox_table(
-    name: str, metadata: MetaData, *channel_items: SchemaItem, blocks: bool = False, comment: str | None = None
+    name: str,
+    metadata: MetaData,
+    *channel_items: SchemaItem,
+    blocks: bool = False,
+    id_default_sql: str = "gen_random_uuid()",
+    comment: str | None = None,
 ) -> Table:
     """Define the outbox table for emails or events.
 
@@ -103,7 +108,7 @@ def define_outbox_table(
     return Table(
         name,
         metadata,
-        *_build_queue_state_columns(),
+        *_build_queue_state_columns(id_default_sql),
         *channel_items,
         *_build_delivery_columns(),
         *blocking_columns,
@@ -129,14 +134,14 @@ def define_archive_table(name: str, outbox: Table, metadata: MetaData) -> Table:
     )
 
 
-def _build_queue_state_columns() -> list[SchemaItem]:
+def _build_queue_state_columns(id_default_sql: str) -> list[SchemaItem]:
     """Return the columns for a message's status, schedule and claim."""
     return [
         Column(
             "id",
             Uuid,
             primary_key=True,
-            server_default=func.gen_random_uuid(),
+            server_default=text(id_default_sql),
             comment="The message's id, normally a UUIDv7. It is also the idempotency token that providers receive",
         ),
         Column(

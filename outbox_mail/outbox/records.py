@@ -42,6 +42,16 @@ class RelatedSql(NamedTuple):
     """An additional expression for the claim's RETURNING clause."""
 
 
+class RecipientIndex(NamedTuple):
+    """An index of the unfinished messages by recipient, kind and due time. Its SQL has the placeholder ``{row}``."""
+
+    name: str
+    key: str
+    """An expression that is equal for the messages that are sent in order."""
+    condition: str
+    """The predicate of the index."""
+
+
 @dataclass(frozen=True, slots=True)
 class Outbox:
     """The tables, columns and traits of a channel. The tables are defined in ``columns.py``.
@@ -98,6 +108,8 @@ class Outbox:
     """Returns the statement that completes the application's cancellation of the message ``id``."""
     related: RelatedSql | None = None
     """The SQL for messages that wait for those of other ordering keys, if the channel has any."""
+    recipient_index: RecipientIndex | None = None
+    """The index with which one recipient's messages are kept in order, if the channel does that."""
     failure_event: FailureEventSql | None = None
     """The event that reports a final failure to the destinations that subscribe to it, if the channel has one."""
 

@@ -9,6 +9,7 @@ from typing import Any, Final
 import psycopg
 
 from outbox_mail.errors import MigrationError
+from outbox_mail.mail.recipient_index import RECIPIENT_INDEX
 from outbox_mail.operations.schema.migration_connection import (
     WaitCallback,
     format_lock_timeout,
@@ -36,6 +37,8 @@ _PREBUILT_INDEXES: Final = {
     f"outbox_event_deliveries_lane_ahead ON outbox_event_deliveries {_LANE_INDEX.format('destination')}": "0021",
     "outbox_event_deliveries_waits_for_ahead ON outbox_event_deliveries (waits_for, priority, due_at, id) "
     "WHERE hold_id = 0": "0021",
+    f"email_messages_recipient_ahead ON email_messages ({RECIPIENT_INDEX.key.format(row='')}, template, due_at) "
+    f"WHERE {RECIPIENT_INDEX.condition.format(row='')}": "0022",
 }
 """The indexes that are built concurrently before migrating, so that building them does not block writes.
 

@@ -47,6 +47,8 @@ _IN_FLIGHT_CANCEL_VERSION: Final = "0020"
 """The revision from which ``cancel()`` also marks the emails that are being sent. No process requires it."""
 _LANES_VERSION: Final = "0021"
 """The revision that adds the lane indexes, ``account`` and ``waits_for``. No process requires it."""
+_RECIPIENT_ORDER_VERSION: Final = "0022"
+"""The revision that adds the index with which one person's emails keep their order. No process requires it."""
 OPTIONAL_FEATURES: Final = {
     _CANCEL_VERSION: "cancel()",
     _REPLACES_VERSION: "emit(requires=..., replaces=...)",
@@ -54,6 +56,7 @@ OPTIONAL_FEATURES: Final = {
     _RETRIES_VERSION: "emit(retries=...)",
     _IN_FLIGHT_CANCEL_VERSION: "cancel() on an email that is being sent",
     _LANES_VERSION: "accounts or fair scheduling of templates and destinations",
+    _RECIPIENT_ORDER_VERSION: "ordered delivery of one person's emails",
 }
 """Maps each revision that no process requires to the feature that does."""
 OPTIONAL_OBJECTS: Final = {
@@ -70,6 +73,7 @@ OPTIONAL_OBJECTS: Final = {
         "outbox_event_deliveries_waits_for",
         "outbox_events_account_check",
     ),
+    _RECIPIENT_ORDER_VERSION: ("email_messages_recipient",),
 }
 """Maps each optional revision to the indexes and CHECK constraints that it creates."""
 OPTIONAL_TABLES: Final = {"email_outbox_files": _ATTACHMENTS_VERSION}
@@ -89,6 +93,9 @@ _HAS_LANES_SQL: Final = """
     FROM (VALUES ('email_messages_lane', 'template'), ('outbox_event_deliveries_waits_for', 'waits_for'),
         ('outbox_event_deliveries_archive', 'waits_for'), ('outbox_events', 'account'),
         ('email_messages_archive', 'account')) AS m (relation, column_name)"""
+_HAS_RECIPIENT_INDEX_SQL: Final = """
+    SELECT true FROM pg_index JOIN pg_class c ON c.oid = indexrelid
+    WHERE indrelid = to_regclass('email_messages') AND c.relname = 'email_messages_recipient'"""
 
 
 def find_newer_revision(applied: Sequence[str]) -> str | None:
@@ -150,7 +157,14 @@ def _find_optional_revision(run_query: QueryRunner) -> str:
         return _ATTACHMENTS_VERSION
     if not _cancels_emails_in_flight(run_query):
         return _RETRIES_VERSION
-    return _LANES_VERSION if all(run_query(_HAS_LANES_SQL)) else _IN_FLIGHT_CANCEL_VERSION
+    return _find_index_revision(run_query)
+
+
+def _find_index_revision(run_query: QueryRunner) -> str:
+    """Return the revision of a schema that has reached revision 0020."""
+    if not all(run_query(_HAS_LANES_SQL)):
+        return _IN_FLIGHT_CANCEL_VERSION
+    return _RECIPIENT_ORDER_VERSION if any(run_query(_HAS_RECIPIENT_INDEX_SQL)) else _LANES_VERSION
 
 
 def _find_intact_revision(run_query: QueryRunner, recorded: str) -> str:

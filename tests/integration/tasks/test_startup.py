@@ -26,6 +26,7 @@ def test_every_migration_is_required_unless_it_only_changes_comments_or_adds_a_f
         "0019",
         "0020",
         "0021",
+        "0022",
     }
 
 
