@@ -64,6 +64,8 @@ GRANT USAGE ON SEQUENCE outbox_turns_seq_seq TO outbox_producer;
 GRANT SELECT, INSERT, UPDATE, DELETE ON outbox_inbox TO outbox_producer;
 GRANT SELECT (id, entity_type, entity_id, status, due_at, sent_at, failed_at, attempt_count, error_code, error_message,
     hold_id, ordering_key, tags, created_at, send_at, provider_message_id) ON email_messages TO outbox_producer;
+GRANT SELECT (outcomes) ON email_messages TO outbox_producer;
+GRANT SELECT (message_id, error_code, failed_at) ON email_attempts TO outbox_producer;
 GRANT SELECT (id, entity_type, entity_id, status, due_at, sent_at, failed_at, attempt_count, error_code, error_message,
     hold_id, ordering_key, tags, event_id, destination, type, ordering_seq, blocks) ON outbox_event_deliveries TO
     outbox_producer;
@@ -90,6 +92,8 @@ GRANT USAGE ON SEQUENCE outbox_turns_seq_seq TO outbox_api;
 GRANT SELECT, INSERT, UPDATE, DELETE ON outbox_inbox TO outbox_api;
 GRANT SELECT (id, entity_type, entity_id, status, due_at, sent_at, failed_at, attempt_count, error_code, error_message,
     hold_id, ordering_key, tags, created_at, send_at, provider_message_id) ON email_messages TO outbox_api;
+GRANT SELECT (outcomes) ON email_messages TO outbox_api;
+GRANT SELECT (message_id, error_code, failed_at) ON email_attempts TO outbox_api;
 GRANT SELECT (id, entity_type, entity_id, status, due_at, sent_at, failed_at, attempt_count, error_code, error_message,
     hold_id, ordering_key, tags, event_id, destination, type, ordering_seq, blocks) ON outbox_event_deliveries TO
     outbox_api;

@@ -141,6 +141,9 @@ class ApiService:
                     if found.get("account") and state is MessageState.HELD:
                         for status in fetch_email_statuses(connection, build_email_status_query(ids=[id_])):
                             found = {**found, "error_code": status.error_code, "error_message": status.error}
+                    if state is MessageState.PARTLY_SENT and found["sent_at"] is None:
+                        for status in fetch_email_statuses(connection, build_email_status_query(ids=[id_])):
+                            found = {**found, "sent_at": status.sent_at}
                     return {**found, "state": state, "recipient_states": states.get(UUID(id_), [])}
             except (NotFoundError, ValueError):
                 pass

@@ -96,7 +96,7 @@ def _build_cells(outbox: Outbox, message: Mapping[str, Any], subjects: Mapping[U
         target["subject"] = subjects.get(message["id"], f"({message[outbox.kind]})")
     return {
         "id": str(message["id"]),
-        "status": build_state_cell(message["state"]),
+        "status": build_state_cell(message["status"], message["state"]),
         outbox.kind: message[outbox.kind],
         **target,
         "created (UTC)": format_time(message["created_at"]),
@@ -107,15 +107,15 @@ def _build_cells(outbox: Outbox, message: Mapping[str, Any], subjects: Mapping[U
     }
 
 
-def build_state_cell(state: MessageState) -> Text:
+def build_state_cell(status: str, state: MessageState) -> Text:
     """Return the stored status with the state, such as ``SENT (bounced)``, or only ``BOUNCED`` if space is short.
 
     A terminal always shows ``REPLACED`` or ``CANCELLED`` alone, because such a message is not a failure to look into.
     """
     name, style = state.label.upper(), _TONE_STYLES[state.tone]
-    if name == state.status or (state.is_dismissed and sys.stdout.isatty()):
+    if name == status or (state.is_dismissed and sys.stdout.isatty()):
         return build_text(name, style)
-    return build_compactable_text(f"{state.status} ({name.lower()})", name, style)
+    return build_compactable_text(f"{status} ({name.lower()})", name, style)
 
 
 def _build_error_cell(message: Mapping[str, Any]) -> Text | str:

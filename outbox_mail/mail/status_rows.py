@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Generator, Iterable, Mapping
 from typing import Any, Final
 from uuid import UUID
 
@@ -16,6 +16,8 @@ from outbox_mail.mail.feedback.recipient_states import (
 from outbox_mail.mail.feedback.references import build_email_feedback_sql
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.outbox.accounts import ACCOUNT_SQL
+from outbox_mail.outbox.message_state import derive_state
+from outbox_mail.outbox.records import HAS_ACCEPTED_RECIPIENT
 from outbox_mail.outbox.status import Status
 from outbox_mail.outbox.status_queries import (
     ENTITIES_SQL,
@@ -24,7 +26,10 @@ from outbox_mail.outbox.status_queries import (
     build_outcome_columns_sql,
     parse_time,
     read_outcome,
+    select_json_rows,
 )
+from outbox_mail.outbox.write.drivers import CopyStatement, Rows, Statement
+from outbox_mail.outbox.write.text_encoding import encode_array
 
 # created_at is the start of a transaction, so a replacement can be older than the email that its transaction cancelled.
 _AGE: Final = f"""least(m.created_at, CASE WHEN m.error_code = '{APPLICATION_CANCEL_CODE}' THEN m.failed_at END)"""
@@ -60,6 +65,20 @@ _FEEDBACK: Final = f"""
         FROM ({build_email_feedback_sql(f"{_FEEDBACK_COLUMNS}, occurred_at, received_at")}) stored
         WHERE NOT {IS_AUTOMATIC_REPLY_SQL}) f"""
 
+# A role may lack these privileges until the role script has run, and a refused query would abort its transaction.
+_CAN_READ_ACCEPTANCES: Final = f"""SELECT has_column_privilege('{MAIL.table}', 'outcomes', 'SELECT')
+    AND has_column_privilege('{MAIL.attempts}', 'message_id', 'SELECT')
+    AND has_column_privilege('{MAIL.attempts}', 'error_code', 'SELECT')
+    AND has_column_privilege('{MAIL.attempts}', 'failed_at', 'SELECT')"""
+# An outcome has no time. As in the timeline, the first attempt that deferred recipients stands for the acceptance.
+_PARTIAL_ACCEPTANCES: Final = f"""
+    SELECT m.* FROM unnest((SELECT %(ids)s::uuid[])) AS requested (id) CROSS JOIN LATERAL (
+        SELECT m.id, coalesce(
+            (SELECT min(a.failed_at) FROM {MAIL.attempts} a
+                WHERE a.message_id = m.id AND a.error_code = 'recipients_deferred'),
+            m.failed_at) AT TIME ZONE 'UTC' AS sent_at
+        FROM {MAIL.table} m WHERE m.id = requested.id AND {HAS_ACCEPTED_RECIPIENT} OFFSET 0) m"""
+
 
 def build_email_statuses_sql(parameter_names: Collection[str], *, latest: bool) -> str:
     """Return a query for the emails that match all the named parameters, oldest first."""
@@ -73,7 +92,8 @@ def build_email_statuses_sql(parameter_names: Collection[str], *, latest: bool) 
         place = f"row_number() OVER (PARTITION BY {_GROUP} ORDER BY m.age DESC, m.id DESC)"
         ids = f"SELECT m.id FROM (SELECT m.id, {place} AS place {matches}) m WHERE m.place <= %(limit)s::text::int"
     return f"""
-        SELECT m.* FROM unnest(ARRAY({ids})) AS chosen (id) CROSS JOIN LATERAL (
+        SELECT m.*, ({_CAN_READ_ACCEPTANCES}) AS can_read_acceptances
+        FROM unnest(ARRAY({ids})) AS chosen (id) CROSS JOIN LATERAL (
             SELECT m.id, m.entity_type, m.entity_id, m.template, m.idempotency_key, {_AGE} AS age,
                 m.created_at AT TIME ZONE 'UTC' AS created_at, m.send_at AT TIME ZONE 'UTC' AS send_at,
                 m.sent_at AT TIME ZONE 'UTC' AS sent_at, m.failed_at AT TIME ZONE 'UTC' AS failed_at,
@@ -81,6 +101,20 @@ def build_email_statuses_sql(parameter_names: Collection[str], *, latest: bool) 
                 CASE WHEN m.status = '{Status.SENT}' THEN ({_FEEDBACK}) END AS feedback
             FROM {MAIL.table} m WHERE m.id = chosen.id OFFSET 0) m
         ORDER BY m.age, m.id"""
+
+
+def add_partial_acceptances(rows: Iterable[dict[str, Any]]) -> Generator[Statement | CopyStatement, Rows, None]:
+    """Set ``sent_at`` in the rows of the dismissed emails that were accepted for a recipient."""
+    dismissed = {
+        row["id"]: row
+        for row in rows
+        if row["can_read_acceptances"] and derive_state(row["status"], row["error_code"]).is_dismissed
+    }
+    if not dismissed:
+        return
+    acceptances = yield from select_json_rows(_PARTIAL_ACCEPTANCES, {"ids": encode_array(list(dismissed))})
+    for acceptance in acceptances:
+        dismissed[acceptance["id"]]["sent_at"] = acceptance["sent_at"]
 
 
 def read_email_outcome(row: Mapping[str, Any]) -> Outcome:

@@ -50,7 +50,7 @@ class EmailStatus:
     send_at: datetime | None
     """The time for which the email was scheduled, or None."""
     sent_at: datetime | None
-    """When a provider accepted the email, or None."""
+    """When a provider accepted the email for at least one recipient, or None."""
     failed_at: datetime | None
     """When the email finally failed or was cancelled, or None."""
     error_code: str | None
@@ -93,7 +93,8 @@ def get_email_statuses(
 
     Runs one query in the current transaction of ``handle``, and so sees that transaction's own emails. It never
     flushes, commits or locks. Emails that retention has removed or archived are not returned. An empty list
-    matches nothing. If an account is held, two more queries read the reason.
+    matches nothing. If an account is held, two more queries read the reason. If emails were cancelled, one more reads
+    whether they had been accepted for a recipient.
 
     Args:
         handle: As in ``enqueue()``.
@@ -168,13 +169,18 @@ async def afetch_email_statuses(handle: Any, query: EmailStatusQuery) -> list[Em
 
 def _read_statuses(query: EmailStatusQuery) -> Generator[Statement | CopyStatement, Rows, list[EmailStatus]]:
     from outbox_mail.mail.outbox import MAIL  # noqa: PLC0415 - not needed to enqueue
-    from outbox_mail.mail.status_rows import build_email_statuses_sql, read_email_outcome  # noqa: PLC0415 - loads idna
+    from outbox_mail.mail.status_rows import (  # noqa: PLC0415 - loads idna
+        add_partial_acceptances,
+        build_email_statuses_sql,
+        read_email_outcome,
+    )
 
     if any(selector is not None and not selector for selector in (query.entities, query.ids, query.idempotency_keys)):
         return []
     parameters = _encode_parameters(query)
     rows = yield from select_json_rows(build_email_statuses_sql(parameters, latest=query.latest), parameters)
     yield from add_hold_reasons(MAIL, rows)
+    yield from add_partial_acceptances(rows)
     sort_by_requested_entity(rows, query.entities)
     statuses = []
     for row in rows:

@@ -31,7 +31,7 @@ class MessageState(StrEnum):
     """
 
     status: Status
-    """The stored status of a message in this state."""
+    """The stored status of a message in this state, unless it is ``PARTLY_SENT`` and was cancelled."""
     label: str
     tone: Tone
 
@@ -61,7 +61,7 @@ class MessageState(StrEnum):
     SENT = "sent", Status.SENT, Tone.GOOD
     """Accepted by the provider or destination."""
     PARTLY_SENT = "partly_sent", Status.SENT, Tone.WARN
-    """Accepted for only some of the recipients."""
+    """Accepted for only some of the recipients, even if it was then cancelled."""
     SOFT_BOUNCED = "soft_bounced", Status.SENT, Tone.WARN
     """Not delivered for a reason other than the address, such as a full mailbox."""
     DROPPED = "dropped", Status.SENT, Tone.BAD
@@ -73,7 +73,7 @@ class MessageState(StrEnum):
     FAILED = "failed", Status.FAILED, Tone.BAD
     """Not sent, and not retried unless an operator requeues it."""
     CANCELLED = "cancelled", Status.FAILED, Tone.NEUTRAL
-    """Cancelled by the application or an operator."""
+    """Cancelled by the application or an operator, before any recipient was accepted."""
     DISCARDED = "discarded", Status.FAILED, Tone.NEUTRAL
     """Failed, and then marked as reviewed by an operator."""
     SKIPPED = "skipped", Status.FAILED, Tone.NEUTRAL
@@ -123,13 +123,23 @@ def find_error_before_cancellation(code: str | None, message: str | None) -> tup
     return original_code, original_message
 
 
-def derive_state(status: str, error_code: str | None, feedback_state: MessageState | None = None) -> MessageState:
+def derive_state(
+    status: str,
+    error_code: str | None,
+    feedback_state: MessageState | None = None,
+    *,
+    has_accepted_recipient: bool = False,
+) -> MessageState:
     """Return the state that follows from a status, an error code and the state that an email's feedback reports.
 
     A PENDING message is ``WAITING``, because only ``build_pending_state_sql()`` can tell why it waits.
+
+    A dismissed email that was accepted for a recipient is ``PARTLY_SENT``. Its status stays FAILED, because an operator
+    can requeue their own cancellation for the other recipients, and the application's has removed the content.
     """
     if status == Status.FAILED:
-        return DISMISSED_STATES.get(error_code or "", MessageState.FAILED)
+        state = DISMISSED_STATES.get(error_code or "", MessageState.FAILED)
+        return MessageState.PARTLY_SENT if state.is_dismissed and has_accepted_recipient else state
     if status != Status.SENT:
         return MessageState.SENDING if status == Status.SENDING else MessageState.WAITING
     if feedback_state is not None:

@@ -19,6 +19,7 @@ from itertools import zip_longest
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
+from outbox_mail.constants import PARTLY_SENT_CODE
 from outbox_mail.errors import InvalidRequestError
 from outbox_mail.outbox.accounts import build_full_name_sql
 from outbox_mail.outbox.holds.account_errors import build_account_errors_sql, build_error_access_sql
@@ -167,7 +168,11 @@ def restore_pickled_state(instance: Any, state: list[Any]) -> None:
 
 def read_outcome(row: Mapping[str, Any]) -> Outcome:
     """Return the state of a message, disregarding feedback, and its error if that still explains the state."""
-    state = derive_state(row["status"], row["error_code"])
+    # A FAILED row has a sent_at only if add_partial_acceptances() has set it.
+    state = derive_state(row["status"], row["error_code"], has_accepted_recipient=row.get("sent_at") is not None)
+    if state is MessageState.PARTLY_SENT and row["status"] == Status.FAILED:
+        # The stored error may be an operator's note.
+        return Outcome(state, PARTLY_SENT_CODE, "cancelled before the other recipients were accepted")
     if row["pending_state"] is not None:
         state = MessageState(row["pending_state"])
     if state in _STATES_WITH_ERROR or (state is MessageState.WAITING and row["is_postponed"]):

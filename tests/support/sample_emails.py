@@ -41,6 +41,14 @@ def insert_sent(connection: Connection, **message: Any) -> UUID:
     return id_
 
 
+def accept_first_recipient(connection: Connection, id_: UUID | str) -> None:
+    """Store the outcomes of an attempt that accepted ``ada@example.com`` and deferred ``bob@example.com``."""
+    outcomes = {"ada@example.com": {"state": "accepted"}, "bob@example.com": {"state": "deferred", "code": "451"}}
+    connection.execute(
+        """UPDATE email_messages SET "to" = %s, outcomes = %s WHERE id = %s""", [list(outcomes), Jsonb(outcomes), id_]
+    )
+
+
 def insert_waiting(connection: Connection, **message: Any) -> UUID:
     """Insert an email whose countdown task is due in an hour."""
     id_ = enqueue(

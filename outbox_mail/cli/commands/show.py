@@ -126,7 +126,7 @@ def _print_email(connection: Connection[Any], id_: UUID, outbox: Outbox, *, cont
     if email["status"] == Status.SENT:
         out.print(f"\nView the content: outbox-mail read {id_}", soft_wrap=True)
     out.print()
-    fields = dict(format_columns(email)) | {"status": build_state_cell(state)}
+    fields = dict(format_columns(email)) | {"status": build_state_cell(email["status"], state)}
     out.print(build_field_grid(fields.items()))
     _print_email_attempts(email["attempts"])
 
@@ -211,7 +211,7 @@ def _print_event(connection: Connection[Any], id_: UUID, outbox: Outbox, *, cont
         (
             str(delivery["id"]),
             delivery["destination"],
-            build_state_cell(delivery["state"]),
+            build_state_cell(delivery["status"], delivery["state"]),
             format_time(
                 delivery["sent_at"] or delivery["failed_at"] or delivery["locked_at"] or delivery["created_at"]
             ),

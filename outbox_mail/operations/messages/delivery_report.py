@@ -7,11 +7,11 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final
 
-from outbox_mail.constants import PARTLY_SENT_CODE
 from outbox_mail.mail.feedback import recipient_states
 from outbox_mail.mail.feedback.model import FeedbackKind, normalize_recipient
 from outbox_mail.operations.feedback import delivery_state
 from outbox_mail.outbox.deliver.provider import RecipientState
+from outbox_mail.outbox.message_state import MessageState, derive_state
 from outbox_mail.outbox.status import Status
 
 if TYPE_CHECKING:
@@ -106,7 +106,9 @@ def list_addresses(row: Mapping[str, Any]) -> list[str]:
 
 
 def _is_partly_sent(row: Mapping[str, Any]) -> bool:
-    return row.get("status") == Status.SENT and row.get("error_code") == PARTLY_SENT_CODE
+    is_accepted = bool(select_outcomes(row, RecipientState.ACCEPTED))
+    state = derive_state(row.get("status", ""), row.get("error_code"), has_accepted_recipient=is_accepted)
+    return state is MessageState.PARTLY_SENT
 
 
 def _describe_partial_delivery(row: Mapping[str, Any]) -> str:
@@ -122,6 +124,8 @@ def _find_missed_recipients(row: Mapping[str, Any]) -> dict[str, RecipientDelive
     missed = _find_refusals(row)
     if not _is_partly_sent(row):
         return missed
+    # A cancellation leaves these outcomes as they are, although no attempt will follow.
+    missed |= _find_refusals(row, RecipientState.DEFERRED)
     reason = row.get("error_message") or ""
     outcomes = row.get("outcomes")
     if outcomes and isinstance(outcomes, dict):
@@ -136,15 +140,21 @@ def _find_missed_recipients(row: Mapping[str, Any]) -> dict[str, RecipientDelive
     return missed
 
 
-def _find_refusals(row: Mapping[str, Any]) -> dict[str, RecipientDelivery]:
+def _find_refusals(
+    row: Mapping[str, Any], state: RecipientState = RecipientState.REFUSED
+) -> dict[str, RecipientDelivery]:
+    return {
+        normalize_recipient(address): _describe_refusal(address, outcome)
+        for address, outcome in select_outcomes(row, state).items()
+    }
+
+
+def select_outcomes(row: Mapping[str, Any], state: RecipientState) -> dict[str, Mapping[str, Any]]:
+    """Return the stored outcomes of a message that have the given state, by address."""
     outcomes = row.get("outcomes")
     if not isinstance(outcomes, dict):
         return {}
-    return {
-        normalize_recipient(address): _describe_refusal(address, outcome)
-        for address, outcome in outcomes.items()
-        if isinstance(outcome, dict) and outcome.get("state") == RecipientState.REFUSED
-    }
+    return {name: each for name, each in outcomes.items() if isinstance(each, dict) and each.get("state") == state}
 
 
 def _describe_refusal(address: str, outcome: Mapping[str, Any]) -> RecipientDelivery:

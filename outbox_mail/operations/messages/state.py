@@ -14,7 +14,7 @@ from outbox_mail.operations.feedback.delivery_state import read_delivery_states
 from outbox_mail.outbox.holds.conditions import build_hold_is_active_sql, build_hold_matches_sql
 from outbox_mail.outbox.holds.kinds import IS_DELIBERATE
 from outbox_mail.outbox.message_state import MessageState, build_pending_state_sql, derive_state
-from outbox_mail.outbox.records import Outbox
+from outbox_mail.outbox.records import HAS_ACCEPTED_RECIPIENT, Outbox
 from outbox_mail.outbox.status import Status
 
 if TYPE_CHECKING:
@@ -43,8 +43,14 @@ def read_message_states(
     feedback = {}
     if sent and outbox.receives_feedback:
         feedback = read_delivery_states(cursor, sent)
+    accepted = _find_accepted_dismissals(cursor, outbox, by_id.values()) if outbox.has_multiple_recipients else set()
     states = {
-        id_: derive_state(row["status"], row["error_code"], derive_feedback_state(feedback.get(id_, ())))
+        id_: derive_state(
+            row["status"],
+            row["error_code"],
+            derive_feedback_state(feedback.get(id_, ())),
+            has_accepted_recipient=id_ in accepted,
+        )
         for id_, row in by_id.items()
     }
     pending = [id_ for id_, row in by_id.items() if row["status"] == Status.PENDING]
@@ -55,6 +61,24 @@ def read_message_states(
         for row in cursor.execute(query, {"ids": pending, "only_provider": None}):
             states[row["id"]] = MessageState(row["state"])
     return states
+
+
+def _find_accepted_dismissals(
+    cursor: Cursor[dict[str, Any]], outbox: Outbox, rows: Iterable[Mapping[str, Any]]
+) -> set[UUID]:
+    """Return the ids of the dismissed messages that were accepted for a recipient."""
+    remaining = {row["id"] for row in rows if derive_state(row["status"], row["error_code"]).is_dismissed}
+    accepted = set()
+    # The archive is read only if necessary, because the role of Django's admin may have no access to it.
+    for table in (outbox.table, outbox.archive):
+        if not remaining:
+            break
+        query = f"SELECT m.id, {HAS_ACCEPTED_RECIPIENT} AS is_accepted FROM {table} m WHERE m.id = ANY (%s)"
+        for row in cursor.execute(query, [list(remaining)]):
+            remaining.discard(row["id"])
+            if row["is_accepted"]:
+                accepted.add(row["id"])
+    return accepted
 
 
 def fetch_current_hold(

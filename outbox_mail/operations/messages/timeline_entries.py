@@ -13,6 +13,7 @@ from outbox_mail.constants import APPLICATION_CANCEL_CODE, ORDERING_HOLD_ID, REP
 from outbox_mail.operations.audit_log import AuditEntry
 from outbox_mail.operations.formatting import format_time_with_zone
 from outbox_mail.operations.messages.action_registry import ACTIONS
+from outbox_mail.operations.messages.delivery_report import select_outcomes
 from outbox_mail.operations.row_loading import FAR_FUTURE
 from outbox_mail.outbox.deliver.provider import RecipientState
 from outbox_mail.outbox.message_state import DISMISSED_STATES, extract_original_error, find_error_before_cancellation
@@ -244,7 +245,7 @@ def _describe_partial_acceptance(
     row: Mapping[str, Any], attempts: Sequence[Mapping[str, Any]]
 ) -> Iterator[SortableEntry]:
     """Yield an entry if a message that is not SENT has already been accepted for some of its recipients."""
-    accepted = list(_select_outcomes(row, RecipientState.ACCEPTED))
+    accepted = list(select_outcomes(row, RecipientState.ACCEPTED))
     if not accepted:
         return
     details = f"for {', '.join(accepted[:_MAX_LISTED])}"
@@ -252,13 +253,6 @@ def _describe_partial_acceptance(
         details += f" and {len(accepted) - _MAX_LISTED:,} more"
     deferrals = [attempt["failed_at"] for attempt in attempts if attempt["error_code"] == "recipients_deferred"]
     yield SortableEntry(min(deferrals, default=row["created_at"]), TimelineEntry(None, "partly accepted", details))
-
-
-def _select_outcomes(row: Mapping[str, Any], state: RecipientState) -> dict[str, Mapping[str, Any]]:
-    outcomes = row["outcomes"]
-    if not isinstance(outcomes, dict):
-        return {}
-    return {name: each for name, each in outcomes.items() if isinstance(each, dict) and each.get("state") == state}
 
 
 def _describe_provider_acceptance(row: Mapping[str, Any]) -> Iterator[str]:
@@ -270,7 +264,7 @@ def _describe_provider_acceptance(row: Mapping[str, Any]) -> Iterator[str]:
         acceptance = f"by {provider} {acceptance}".strip()
     yield acceptance
     refused = []
-    for address, outcome in _select_outcomes(row, RecipientState.REFUSED).items():
+    for address, outcome in select_outcomes(row, RecipientState.REFUSED).items():
         reply = [str(outcome.get("code", "")), str(outcome.get("text", ""))]
         refused.append(f"refused for {address}: {' '.join(filter(None, reply))}")
     yield from refused[:_MAX_LISTED]

@@ -208,6 +208,9 @@ _STATUS_COLUMNS: Final = (
 )
 _READ_STATUSES: Final = (
     Grant(_READ, (MAIL.table,), (*_STATUS_COLUMNS, "created_at", "send_at", "provider_message_id")),
+    # Needed to tell whether and when a cancelled email was accepted for a recipient.
+    Grant(_READ, (MAIL.table,), ("outcomes",)),
+    Grant(_READ, (MAIL.attempts,), ("message_id", "error_code", "failed_at")),
     Grant(_READ, (EVENTS.table,), (*_STATUS_COLUMNS, "event_id", "destination", "type", "ordering_seq", "blocks")),
     Grant(_READ, _HOLDS, ("id", "kind", "scope", "value", "starts_at", "until", "probe_id", "early_probe_at")),
     Grant(

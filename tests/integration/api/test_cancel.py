@@ -23,6 +23,7 @@ from tests.support.api_client import ApiClient, ApiResponse
 from tests.support.api_thread import run_api_in_thread
 from tests.support.leases import claim_message
 from tests.support.logins import build_role_url
+from tests.support.sample_emails import accept_first_recipient
 
 Connection = psycopg.Connection[Any]
 
@@ -58,6 +59,18 @@ def test_selected_email_is_cancelled(api: ApiClient, key: str, field: str) -> No
 
     assert response.json == {"cancelled": [fields["id"]], "too_late": []}
     assert get_state(api, fields["id"]) == "cancelled"
+
+
+def test_email_that_a_recipient_accepted_is_partly_sent(api: ApiClient, api_connection: Connection, key: str) -> None:
+    id_ = api.post_email(entity=["appointment", key]).json["id"]
+    accept_first_recipient(api_connection, id_)
+
+    assert post_cancel(api, id=id_).json == {"cancelled": [], "too_late": [id_]}
+
+    [listed] = api("GET", f"/messages?entity=appointment:{key}").json["messages"]
+    for message in (listed, api("GET", f"/messages/{id_}").json):
+        assert message["state"] == "partly_sent"
+        assert message["sent_at"]
 
 
 def test_email_in_flight_is_too_late_but_is_not_retried(api: ApiClient, api_connection: Connection, key: str) -> None:

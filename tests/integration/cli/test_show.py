@@ -106,7 +106,8 @@ def test_cancelled_email_names_the_recipients_that_got_it(connection: Connection
     shown = show(run, id_)
 
     assert "partly accepted for ada@example.com\n" in shown
-    assert "status FAILED (cancelled)" in shown
+    assert "status FAILED (partly sent)" in shown
+    assert "not accepted for bob@example.com" in shown
 
 
 def test_expired_and_then_requeued_email(connection: Connection, run: InProcessRunner) -> None:

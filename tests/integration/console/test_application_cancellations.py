@@ -24,7 +24,7 @@ from outbox_mail.testing.waiting import wait_until
 from tests.support.commands import InProcessRunner
 from tests.support.emails import insert_email
 from tests.support.fixtures.console import Browser
-from tests.support.sample_emails import insert_failed
+from tests.support.sample_emails import accept_first_recipient, insert_failed
 
 Browse = Callable[..., Browser]
 Connection = psycopg.Connection[Any]
@@ -278,3 +278,23 @@ def test_personal_data_erasure_deletes_it(connection: Connection, run: InProcess
 
     assert run("person", ADDRESS, "--erase", *CONFIRMED).code == 0
     assert list(read_rows(connection)) == [other]
+
+
+def test_email_that_a_recipient_accepted_is_shown_as_partly_sent(
+    connection: Connection, run: InProcessRunner, browse: Browse
+) -> None:
+    id_ = insert_email(connection)
+    accept_first_recipient(connection, id_)
+    cancel(connection, id=id_)
+    console = browse()
+
+    assert "Partly sent" in console.get(f"/messages/{id_}").text
+    assert "FAILED (partly sent)" in run("list", "--status", "cancelled").out
+
+    connection.execute(
+        """WITH moved AS (DELETE FROM email_messages RETURNING *)
+            INSERT INTO email_messages_archive SELECT (jsonb_populate_record(
+                NULL::email_messages_archive, to_jsonb(moved) || jsonb_build_object('archived_at', now()))).*
+            FROM moved"""
+    )
+    assert run("show", str(id_), "--json").json["state"] == "partly_sent"

@@ -12,7 +12,7 @@ import sqlalchemy as sa
 from alembic.autogenerate import compare_metadata
 from alembic.runtime.migration import MigrationContext
 
-from outbox_mail import Attachment, cancel, emit, enqueue, get_email_statuses
+from outbox_mail import Attachment, aget_email_statuses, cancel, emit, enqueue, get_email_statuses
 from outbox_mail.events.inbox_store import build_create_inbox_table_sql, record_event, record_event_async
 from outbox_mail.operations.migrate import build_migration_sql, migrate
 from outbox_mail.operations.schema.role_script import build_roles_sql
@@ -20,6 +20,7 @@ from outbox_mail.outbox.db.qualified_names import OBJECT_NAMES
 from tests.support.commands import InProcessRunner
 from tests.support.handles import ASYNC_HANDLES, HANDLES, driver_url
 from tests.support.logins import build_role_url
+from tests.support.sample_emails import accept_first_recipient
 from tests.support.separate_schema import (
     APPLICATION_TABLES,
     HELLO,
@@ -77,6 +78,27 @@ def test_search_path_is_left_alone(connection) -> None:
 
         assert cancel(connection, id=id_, free_sent_keys=True).cancelled == [id_]
         assert connection.execute("SHOW search_path").fetchone() == ('"$user", public',)
+
+
+@pytest.mark.parametrize("open_handle", HANDLES + ASYNC_HANDLES, ids=lambda handle: handle.__name__)
+def test_status_of_a_cancelled_email_that_a_recipient_accepted(open_handle, database_url, connection) -> None:
+    id_ = enqueue(connection, **HELLO)
+    with connection.transaction():
+        connection.execute('SET LOCAL search_path = "order"')
+        accept_first_recipient(connection, id_)
+    cancel(connection, id=id_)
+
+    async def read_async():
+        async with open_handle(database_url) as handle:
+            return await aget_email_statuses(handle, ids=[id_])
+
+    if open_handle in ASYNC_HANDLES:
+        [status] = asyncio.run(read_async())
+    else:
+        with open_handle(database_url) as handle:
+            [status] = get_email_statuses(handle, ids=[id_])
+
+    assert status.state == "partly_sent"
 
 
 def test_every_object_in_the_schema_is_listed(connection) -> None:

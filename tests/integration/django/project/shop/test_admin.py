@@ -80,6 +80,15 @@ class MessageAdminTests(TestCase):
         assert "by the application" in cancelled
         assert "Cancelled" in self.client.get(f"{MESSAGES}{self.waiting}/change/").content.decode()
 
+    def test_cancelled_email_that_a_recipient_accepted_is_partly_sent(self) -> None:
+        outcomes = '{"ayse@example.com": {"state": "accepted"}, "bob@example.com": {"state": "deferred"}}'
+        with connection.cursor() as cursor:
+            cursor.execute("UPDATE email_messages SET outcomes = %s WHERE id = %s", [outcomes, self.waiting])
+        cancel(connection, id=self.waiting)
+
+        assert "Partly sent" in self.client.get(MESSAGES, {"status": "CANCELLED"}).content.decode()
+        assert "Partly sent" in self.client.get(f"{MESSAGES}{self.waiting}/change/").content.decode()
+
     def test_requeue_leaves_an_email_that_the_application_cancelled(self) -> None:
         page = self.client.get(MESSAGES).content.decode()
         cancel(connection, id=self.failed)
