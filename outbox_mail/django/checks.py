@@ -15,7 +15,7 @@ from outbox_mail.config.environment import clean_environment_value
 from outbox_mail.django.anymail import validate_send_defaults
 from outbox_mail.django.database import get_outbox_alias
 from outbox_mail.django.mailers import find_attachment_stores, find_outbox_mailers
-from outbox_mail.django.options import merge_options
+from outbox_mail.django.options import merge_options, reject_keys_and_times
 from outbox_mail.errors import ConfigurationError, InvalidRequestError
 from outbox_mail.mail.attachments.storage_ref import StorageRef
 from outbox_mail.mail.secrets.keys import load_producer_keys
@@ -60,7 +60,7 @@ def _check_mailers() -> Iterator[checks.CheckMessage]:
     if mailers or get_outbox_alias() not in connections:
         yield from check_database(get_outbox_alias())
     try:
-        merge_options(getattr(settings, "OUTBOX_MAIL_OPTIONS", {}))
+        merge_options(reject_keys_and_times(getattr(settings, "OUTBOX_MAIL_OPTIONS", {})))
     except InvalidRequestError as problem:
         yield checks.Warning(f"Cannot send email with OUTBOX_MAIL_OPTIONS: {problem}", id="outbox_mail.W005")
     for alias, options in mailers.items():

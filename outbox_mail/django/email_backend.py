@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, nullcontext, suppress
 from typing import Any, Final
@@ -23,7 +23,15 @@ from outbox_mail.django.convert import convert_email_message
 from outbox_mail.django.database import get_outbox_alias
 from outbox_mail.django.error_reports import can_commit_separately, commit_separately, is_error_report
 from outbox_mail.django.failure_log import log_enqueue_failure, warn_ignored, warn_without_raising
-from outbox_mail.django.options import EmailOptions, get_block_options, merge_options
+from outbox_mail.django.options import (
+    KEYS_AND_TIMES,
+    KEYS_AND_TIMES_ADVICE,
+    DefaultOptions,
+    EmailOptions,
+    get_block_options,
+    merge_options,
+    reject_keys_and_times,
+)
 from outbox_mail.errors import InvalidRequestError, OutboxMailError
 from outbox_mail.mail.enqueue import EMAIL_MESSAGES
 from outbox_mail.mail.prerendered.rows import build_email_rows
@@ -32,6 +40,7 @@ from outbox_mail.outbox.write.table_spec import Row
 
 _BASE_CLASS_ARGUMENTS: Final = ("alias", "_ignore_unknown_kwargs")
 """The arguments that Django 6.1 and later pass to every backend."""
+_CONNECTION_ADVICE: Final = "Workers connect to the mail server with their own settings. Remove the argument"
 _SETTINGS_BY_ARGUMENT: Final = {
     "port": "EMAIL_PORT",
     "username": "EMAIL_HOST_USER",
@@ -43,13 +52,16 @@ _SETTINGS_BY_ARGUMENT: Final = {
     "ssl_certfile": "EMAIL_SSL_CERTFILE",
 }
 
+_EmailRows = list[Row]
+"""The row of an email, followed by a row for its invalid recipients if only some are valid."""
+
 
 class EmailBackend(BaseEmailBackend):
     """A Django email backend that enqueues each email in the current database transaction.
 
     ``using`` is the database alias. It defaults to the ``OUTBOX_MAIL_DATABASE`` setting, or else to ``default``.
     ``attachment_store`` keeps large emails out of the database. It defaults to the ``OUTBOX_MAIL_ATTACHMENT_STORE``
-    setting. The other arguments are ``EmailOptions``. They override the ``OUTBOX_MAIL_OPTIONS`` setting, and are in
+    setting. The other arguments are ``DefaultOptions``. They override the ``OUTBOX_MAIL_OPTIONS`` setting, and are in
     turn overridden by ``email_options()`` and by a message's ``outbox_options`` attribute.
     """
 
@@ -86,10 +98,14 @@ class EmailBackend(BaseEmailBackend):
     def resolve_options(self, message: EmailMessage | None = None) -> EmailOptions:
         """Return the options that apply to a message. Raises ``InvalidRequestError`` if one is invalid."""
         self._reject_another_host()
+        block_options: Mapping[str, object] = get_block_options()
+        if block_options and is_error_report():
+            # The block's keys and times are meant for the email that it sends, and would delay or drop the report.
+            block_options = {name: value for name, value in block_options.items() if name not in KEYS_AND_TIMES}
         return merge_options(
-            getattr(settings, "OUTBOX_MAIL_OPTIONS", {}),
-            {name: getattr(self, name) for name in EmailOptions.__annotations__},
-            get_block_options(),
+            reject_keys_and_times(getattr(settings, "OUTBOX_MAIL_OPTIONS", {})),
+            {name: getattr(self, name) for name in DefaultOptions.__annotations__},
+            block_options,
             getattr(message, "outbox_options", {}),
         )
 
@@ -104,27 +120,27 @@ class EmailBackend(BaseEmailBackend):
 
         A database connection that this call opens is closed again, unless ``AUTOCOMMIT`` is off.
         """
-        rows, converted = [], []
+        emails, converted = [], []
         for message in email_messages:
             if not message.recipients():
                 continue
             try:
-                rows.extend(self._build_rows(message))
+                emails.append(self._build_rows(message))
                 converted.append(message)
             except OutboxMailError as error:
                 if not self.fail_silently and not isinstance(error, SandboxModeError):
                     raise
                 log_enqueue_failure([message], error)
-        if not rows:
+        if not emails:
             return 0
         for name in self._ignored_arguments:
-            warn_ignored(name, "Workers connect to the mail server with their own settings. Remove the argument")
+            warn_ignored(name, KEYS_AND_TIMES_ADVICE if name in KEYS_AND_TIMES else _CONNECTION_ADVICE)
         try:
             if _is_database_access_allowed():
-                self._write_in_this_thread(rows)
+                self._write_in_this_thread(emails)
             else:
                 with ThreadPoolExecutor(1) as thread:
-                    thread.submit(self._write_rows_and_disconnect, rows).result()
+                    thread.submit(self._write_rows_and_disconnect, emails).result()
         except (OutboxMailError, Error) as error:
             if not self.fail_silently:
                 raise
@@ -150,7 +166,7 @@ class EmailBackend(BaseEmailBackend):
                 f"{DEFAULT_DB_ALIAS!r} rolls back. Wrap that transaction in transaction.atomic(using={self.using!r})"
             )
 
-    def _build_rows(self, message: EmailMessage) -> list[Row]:
+    def _build_rows(self, message: EmailMessage) -> _EmailRows:
         message = apply_send_defaults(message)
         if self.fail_silently:
             # A refusal would lose the email unnoticed, and only the provider knows what these parameters change.
@@ -162,36 +178,42 @@ class EmailBackend(BaseEmailBackend):
             options["tags"] = combine_tags(request["tags"], options.get("tags") or ())
         return build_email_rows({**request, **options})
 
-    def _write_in_this_thread(self, rows: list[Row]) -> None:
+    def _write_in_this_thread(self, emails: list[_EmailRows]) -> None:
         connection = connections[self.using]
         with _close_if_opened(connection):
             if is_error_report() and can_commit_separately(connection):
-                self._write_error_report(rows)
+                self._write_error_report(emails)
             else:
                 self._warn_if_outside_transaction()
-                self._write_rows(rows)
+                self._write_rows(emails)
 
-    def _write_rows(self, rows: list[Row]) -> None:
-        batches = list(_split_into_batches(rows))
-        with transaction.atomic(self.using) if self.fail_silently or len(batches) > 1 else nullcontext():
-            for batch in batches:
-                write_rows(connections[self.using], EMAIL_MESSAGES, batch)
+    def _write_rows(self, emails: list[_EmailRows]) -> None:
+        batches = list(_split_into_batches([rows[0] for rows in emails]))
+        has_invalid_recipients = any(len(rows) > 1 for rows in emails)
+        needs_transaction = self.fail_silently or len(batches) > 1 or has_invalid_recipients
+        connection = connections[self.using]
+        with transaction.atomic(self.using) if needs_transaction else nullcontext():
+            ids = {str(id_) for batch in batches for id_ in write_rows(connection, EMAIL_MESSAGES, batch)}
+            # A repeated idempotency key returns the original email's id. Its invalid recipients are already recorded.
+            invalid = [row for first, *others in emails if first["id"] in ids for row in others]
+            for batch in _split_into_batches(invalid):
+                write_rows(connection, EMAIL_MESSAGES, batch)
 
-    def _write_error_report(self, rows: list[Row]) -> None:
+    def _write_error_report(self, emails: list[_EmailRows]) -> None:
         connection = connections[self.using]
         try:
-            commit_separately(connection, rows)
+            commit_separately(connection, [row for rows in emails for row in rows])
         except Error:
             if connection.connection is None:
                 raise
             # The open connection may still work, for example if the server has no free connection slot.
-            self._write_rows(rows)
+            self._write_rows(emails)
 
-    def _write_rows_and_disconnect(self, rows: list[Row]) -> None:
+    def _write_rows_and_disconnect(self, emails: list[_EmailRows]) -> None:
         with closing(connections[self.using]) as connection:
             # The database may be configured with AUTOCOMMIT off.
             connection.set_autocommit(True)
-            self._write_rows(rows)
+            self._write_rows(emails)
 
 
 @contextmanager
@@ -240,7 +262,8 @@ def _split_into_batches(rows: list[Row]) -> Iterator[list[Row]]:
             yield batch
             batch, size_bytes = [], len(row["parameters"])
         batch.append(row)
-    yield batch
+    if batch:
+        yield batch
 
 
 def _is_database_access_allowed() -> bool:

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
 from contextvars import ContextVar
+from datetime import datetime
 from functools import wraps
-from typing import Any, TypedDict, TypeVar, Unpack, cast
+from typing import Any, Final, TypedDict, TypeVar, Unpack, cast
 from uuid import UUID
 
 from outbox_mail.constants import Priority
@@ -14,8 +15,8 @@ from outbox_mail.mail.request import build_email_option_columns
 from outbox_mail.outbox.write.options import validate_arguments, with_signature
 
 
-class EmailOptions(TypedDict, total=False):
-    """The options of a Django email. ``sensitive`` applies to the whole content; the others are as in ``enqueue()``."""
+class DefaultOptions(TypedDict, total=False):
+    """The options that a project or a mailer may set for all of its email."""
 
     sensitive: bool | None
     essential: bool | None
@@ -24,6 +25,19 @@ class EmailOptions(TypedDict, total=False):
     priority: Priority | str | None
     tags: Collection[str] | None
 
+
+class EmailOptions(DefaultOptions, total=False):
+    """The options of a Django email. ``sensitive`` applies to the whole content; the others are as in ``enqueue()``."""
+
+    send_at: datetime | None
+    expires_at: datetime | None
+    idempotency_key: str | None
+    ordering_key: str | None
+
+
+KEYS_AND_TIMES: Final = frozenset(EmailOptions.__annotations__.keys() - DefaultOptions.__annotations__.keys())
+"""The options that describe particular emails. As defaults, they would delay or drop unrelated email."""
+KEYS_AND_TIMES_ADVICE: Final = "Pass it to email_options(), or in a message's outbox_options"
 
 _Function = TypeVar("_Function", bound=Callable[..., Any])
 _block_options: ContextVar[EmailOptions] = ContextVar("block_options")
@@ -65,6 +79,10 @@ def _email_options_signature(  # type: ignore[empty-body]
     account: str | int | UUID | None = None,
     priority: Priority | str | None = None,
     tags: Collection[str] | None = None,
+    send_at: datetime | None = None,
+    expires_at: datetime | None = None,
+    idempotency_key: str | None = None,
+    ordering_key: str | None = None,
 ) -> OptionsBlock: ...
 
 
@@ -81,6 +99,10 @@ def email_options(**options: Unpack[EmailOptions]) -> OptionsBlock:
         account: As in ``enqueue()``.
         priority: As in ``enqueue()``.
         tags: Labels to add to the email's other tags.
+        send_at: As in ``enqueue()``.
+        expires_at: As in ``enqueue()``.
+        idempotency_key: As in ``enqueue_message()``. A key identifies one email, so send only one in the block.
+        ordering_key: As in ``enqueue()``.
     """
     return OptionsBlock(options)
 
@@ -88,6 +110,13 @@ def email_options(**options: Unpack[EmailOptions]) -> OptionsBlock:
 def get_block_options() -> EmailOptions:
     """Return the options of the enclosing ``email_options()`` blocks."""
     return _block_options.get({})
+
+
+def reject_keys_and_times(defaults: object) -> object:
+    """Return the project's default options. Raises ``InvalidRequestError`` if they include a key or a time."""
+    if isinstance(defaults, Mapping) and (names := [name for name in KEYS_AND_TIMES if defaults.get(name) is not None]):
+        raise InvalidRequestError(min(names), "cannot be a default for all email", KEYS_AND_TIMES_ADVICE)
+    return defaults
 
 
 def merge_options(*layers: object) -> EmailOptions:

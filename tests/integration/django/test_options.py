@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
+import logging
 from collections.abc import Iterator
 from contextlib import closing
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 from uuid import UUID
@@ -14,10 +17,12 @@ import pytest
 from asgiref.sync import iscoroutinefunction
 from django.core.mail import send_mail, send_mass_mail
 from django.db import connections, transaction
+from django.test import override_settings
 from django.views import View
 
+from outbox_mail import enqueue, enqueue_message
 from outbox_mail.django import EmailBackend, email_options
-from outbox_mail.errors import InvalidRequestError
+from outbox_mail.errors import IdempotencyKeyError, InvalidRequestError
 from outbox_mail.mail.templates.names import PRERENDERED, PRERENDERED_READABLE
 from outbox_mail.operations.holds.pause_resume import pause
 from outbox_mail.outbox.signals import Signals
@@ -25,7 +30,7 @@ from outbox_mail.runtime.wiring import build_email_delivery
 from outbox_mail.settings import load_settings
 from tests.support.django_messages import build_message
 from tests.support.handles import django_connection
-from tests.support.smtp_backends import Backends
+from tests.support.smtp_backends import Backends, parse_email
 
 pytestmark = pytest.mark.quick
 
@@ -159,3 +164,83 @@ def test_a_block_sets_the_account(connection: Connection) -> None:
         EmailBackend(account="acme").send_messages([build_message()])
 
     assert connection.execute("SELECT account FROM email_messages WHERE account <> ''").fetchall() == [("42",)]
+
+
+def send(subject: str, *to: str) -> int:
+    return send_mail(subject, "Text", "shop@example.com", to or ["ada@example.com"], connection=EmailBackend())
+
+
+def test_every_option_of_enqueue_is_accepted() -> None:
+    content = {"to", "cc", "bcc", "sender", "reply_to", "headers", "subject", "text", "html", "attachments"}
+    template = {"template", "parameters", "locale", "schema_version", "manifests"}
+    accepted = inspect.signature(email_options).parameters.keys()
+
+    assert inspect.signature(enqueue).parameters.keys() - content - template - {"handle"} == accepted
+    assert accepted <= inspect.signature(enqueue_message).parameters.keys()
+
+
+def test_emails_with_an_ordering_key_are_sent_in_order(backends: Backends, connection: Connection) -> None:
+    with email_options(ordering_key="appointment-7"):
+        send("Invited", "ada@example.com", "nobody@-example.com")
+        send_mass_mail(
+            [(subject, "Text", "shop@example.com", ["ada@example.com"]) for subject in ("Moved", "Moved again")],
+            connection=EmailBackend(),
+        )
+    message = build_message(subject="Cancelled")
+    message.outbox_options = {"ordering_key": "appointment-7", "priority": "high"}
+    EmailBackend().send_messages([message])
+
+    for _ in range(4):
+        for (id_,) in connection.execute("SELECT id FROM email_messages ORDER BY id DESC").fetchall():
+            backends.delivery.deliver(id_)
+
+    subjects = [parse_email(envelope)["Subject"] for envelope in backends.received]
+    assert subjects == ["Invited", "Moved", "Moved again", "Cancelled"]
+
+
+@pytest.mark.usefixtures("backends")
+def test_a_block_schedules_email(connection: Connection) -> None:
+    send_at = datetime.now(UTC) + timedelta(days=1)
+    expires_at = send_at + timedelta(hours=1)
+
+    with email_options(send_at=send_at, expires_at=expires_at):
+        EmailBackend().send_messages([build_message(), build_message(send_at=send_at - timedelta(hours=1))])
+
+    assert connection.execute("SELECT due_at, expires_at FROM email_messages").fetchall() == [(send_at, expires_at)] * 2
+
+
+@pytest.mark.usefixtures("backends")
+def test_a_repeated_idempotency_key_writes_nothing(connection: Connection) -> None:
+    with email_options(idempotency_key="order-42"):
+        assert [send("Order 42", "ada@example.com", "nobody@-example.com") for _ in range(2)] == [1, 1]
+        with pytest.raises(IdempotencyKeyError):
+            send("Order 42", "grace@example.com", "nobody@-example.com")
+
+    keys = connection.execute("SELECT idempotency_key FROM email_messages ORDER BY id").fetchall()
+    assert keys == [("order-42",), (None,)]
+
+
+@pytest.mark.usefixtures("backends")
+def test_a_key_cannot_be_a_default_for_all_email(connection: Connection) -> None:
+    with override_settings(OUTBOX_MAIL_OPTIONS={"idempotency_key": "shop"}), pytest.raises(InvalidRequestError):
+        send("Order 42")
+    with pytest.warns(UserWarning, match=r"idempotency_key.*email_options"):
+        EmailBackend(idempotency_key="shop").send_messages([build_message()])
+
+    assert connection.execute("SELECT idempotency_key FROM email_messages").fetchall() == [(None,)]
+
+
+@pytest.mark.usefixtures("backends")
+def test_an_error_report_ignores_the_keys_and_times_of_a_block(connection: Connection) -> None:
+    class Handler(logging.Handler):
+        def emit(self, _record: logging.LogRecord) -> None:
+            send("Error", "ops@example.com")
+
+    later = datetime.now(UTC) + timedelta(days=1)
+    with transaction.atomic(), email_options(ordering_key="7", idempotency_key="7", send_at=later):
+        send("Reminder")
+        Handler().handle(logging.makeLogRecord({}))
+        transaction.set_rollback(True)
+
+    rows = connection.execute('SELECT "to", ordering_key, idempotency_key, send_at FROM email_messages').fetchall()
+    assert rows == [(["ops@example.com"], None, None, None)]
