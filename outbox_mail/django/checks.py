@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
+from contextlib import suppress
+from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from django.conf import settings
 from django.core import checks, mail
@@ -20,9 +22,13 @@ from outbox_mail.errors import ConfigurationError, InvalidRequestError
 from outbox_mail.mail.attachments.storage_ref import StorageRef
 from outbox_mail.mail.secrets.keys import load_producer_keys
 from outbox_mail.mail.templates.manifest import FILE_NAME, parse_manifest
+from outbox_mail.mail.templates.names import build_locale_chain
 from outbox_mail.mail.templates.storage.django_folders import exclude_django_templates
 from outbox_mail.mail.templates.storage.layout import SUBJECT
 from outbox_mail.mail.templates.storage.sources import EMPTY_SOURCE
+
+_FALLBACK_LOCALE: Final = "en"
+"""The locale of a template without a language. The module that formats it needs Babel, which a project may lack."""
 
 
 def check_settings(**_: Any) -> list[checks.CheckMessage]:
@@ -33,7 +39,7 @@ def check_settings(**_: Any) -> list[checks.CheckMessage]:
         *_check_routers(),
         *_check_attachment_stores(),
         *_check_encryption_keys(),
-        *_check_default_locale(),
+        *_check_template_formats(),
     ]
 
 
@@ -126,30 +132,66 @@ def _check_encryption_keys() -> list[checks.CheckMessage]:
     return []
 
 
-def _check_default_locale() -> Iterator[checks.CheckMessage]:
-    language = settings.LANGUAGE_CODE
-    # New projects set "en-us", which is formatted like the outbox's default.
-    if language.lower() in {"en", "en-us"} or os.environ.get("OUTBOX_MAIL_DEFAULT_LOCALE"):
+def _check_template_formats() -> Iterator[checks.CheckMessage]:
+    # The variable overrides every template's language, and states which formats the project wants.
+    if clean_environment_value(os.environ.get("OUTBOX_MAIL_DEFAULT_LOCALE", "")) or not _has_outbox_templates():
         return
-    if _has_outbox_templates() and not _all_templates_declare_a_language():
+    language = settings.LANGUAGE_CODE
+    others = sorted(locale for locale in _find_template_locales() if not _have_same_formats(locale, language))
+    if others:
         yield checks.Warning(
-            f"LANGUAGE_CODE is {language!r}, but outbox-mail templates without a language in {FILE_NAME} default to "
-            "American English, in which 1 July 2027 is 7/1/27.",
+            f"LANGUAGE_CODE is {language!r}, but outbox-mail templates format dates and numbers for "
+            f"{', '.join(map(repr, others))}. A template uses the language in its {FILE_NAME}, or else 'en'. "
+            "'en' is American English, in which 1 July 2027 is 7/1/27.",
             f"Set the environment variable OUTBOX_MAIL_DEFAULT_LOCALE={language} for this project and its workers. "
-            "To keep American English, set it to 'en'.",
+            "To keep the templates' formats, add 'outbox_mail.W007' to SILENCED_SYSTEM_CHECKS.",
             id="outbox_mail.W007",
         )
 
 
-def _all_templates_declare_a_language() -> bool:
-    """Return False also if the templates are not in one folder, because a check must not need the database."""
+def _find_template_locales() -> set[str]:
+    """Return the locales that the templates use for an email without one.
+
+    Templates that are not in one folder count as having no language, because a check must not need the database.
+    """
     root = Path(clean_environment_value(os.environ.get("OUTBOX_MAIL_TEMPLATES", "")) or "templates")
     try:
         subjects = list(root.rglob(SUBJECT))
-        declared = {path.parent for path in root.rglob(FILE_NAME) if parse_manifest(path.read_text("utf-8")).language}
+        languages = {path.parent: parse_manifest(path.read_text("utf-8")).language for path in root.rglob(FILE_NAME)}
     except (OSError, ValueError):
-        return False
-    return bool(subjects) and all(declared.intersection(subject.parents) for subject in subjects)
+        return {_FALLBACK_LOCALE}
+    locales = set()
+    for subject in subjects:
+        # A translation's subject is in a subfolder of its template.
+        language = next((languages[folder] for folder in subject.parents if folder in languages), None)
+        locales.add(language or _FALLBACK_LOCALE)
+    return locales or {_FALLBACK_LOCALE}
+
+
+def _have_same_formats(first: str, second: str) -> bool:
+    """Return whether two locales format alike, as ``de`` and ``de-DE`` do. Without Babel, only the tags are known."""
+    chains = {build_locale_chain(first), build_locale_chain(second)}
+    if len(chains) == 1 or chains == {("en",), ("en-US", "en")}:
+        return True
+    with suppress(ImportError):
+        return _format_samples(first) == _format_samples(second)
+    return False
+
+
+def _format_samples(tag: str) -> list[str]:
+    """Return dates, times and amounts in a locale's formats, or the tag itself if the locale is unknown."""
+    from babel import dates, numbers  # noqa: PLC0415 - only the cli extra installs Babel
+
+    from outbox_mail.mail.templates.translation.locale_filters import is_known_locale, resolve_locale  # noqa: PLC0415
+
+    if not is_known_locale(tag):
+        return [tag]
+    locale, moment = resolve_locale(tag), datetime(2027, 1, 4, 14, 30, tzinfo=UTC)
+    return [
+        *(dates.format_datetime(moment, style, locale=locale) for style in ("short", "medium", "long", "full")),
+        numbers.format_currency(1234567.5, "USD", locale=locale),
+        numbers.format_decimal(1234567.5, locale=locale),
+    ]
 
 
 def _has_outbox_templates() -> bool:

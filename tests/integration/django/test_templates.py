@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -208,6 +209,49 @@ def test_check_reports_the_default_locale_only_if_a_template_has_no_language(
 
     with override_settings(LANGUAGE_CODE="de"):
         assert any(each.id == "outbox_mail.W007" for each in check_settings()) is is_reported
+
+
+@pytest.mark.parametrize(
+    ("language_code", "language", "has_babel", "is_reported"),
+    [
+        ("en-gb", "en", True, True),
+        ("en-au", "en-GB", True, True),
+        ("de-ch", "de", True, True),
+        ("pt-pt", "pt", True, True),
+        ("de", "en", True, True),
+        ("en-us", "en-GB", True, True),
+        ("xx", "en", True, True),
+        ("en-us", "en", True, False),
+        ("en", "en-US", True, False),
+        ("en-gb", "en_GB", True, False),
+        ("de-de", "de", True, False),
+        ("pt-br", "pt", True, False),
+        ("zh-hans", "zh", True, False),
+        ("en-gb", "en", False, True),
+        ("en-gb", "en-GB", False, False),
+        ("en-us", "en", False, False),
+    ],
+)
+def test_check_reports_a_template_language_with_other_formats(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    *,
+    language_code: str,
+    language: str,
+    has_babel: bool,
+    is_reported: bool,
+) -> None:
+    (folder := tmp_path / "templates/ticket").mkdir(parents=True)
+    (folder / "template.toml").write_text(f'language = "{language}"')
+    (folder / "subject.txt").write_text("{{ v | date }}")
+    monkeypatch.chdir(tmp_path)
+    if not has_babel:
+        monkeypatch.setitem(sys.modules, "babel", None)
+
+    with override_settings(LANGUAGE_CODE=language_code):
+        messages = [each.msg for each in check_settings() if each.id == "outbox_mail.W007"]
+
+    assert [repr(language) in message for message in messages] == [True] * is_reported
 
 
 @pytest.mark.parametrize(("use_tz", "expected"), [(True, "Jan 1, 2027"), (False, "Dec 31, 2026")])
