@@ -144,6 +144,9 @@ class ApiService:
                     if state is MessageState.PARTLY_SENT and found["sent_at"] is None:
                         for status in fetch_email_statuses(connection, build_email_status_query(ids=[id_])):
                             found = {**found, "sent_at": status.sent_at}
+                    if found["ordering_key"] is not None:
+                        for status in fetch_email_statuses(connection, build_email_status_query(ids=[id_])):
+                            found = {**found, "blocked_until": status.blocked_until}
                     return {**found, "state": state, "recipient_states": states.get(UUID(id_), [])}
             except (NotFoundError, ValueError):
                 pass

@@ -130,8 +130,8 @@ def enqueue(handle: Any, *, manifests: ManifestSource | None = None, **message: 
             ``UserWarning``, as does a ``send_at`` that differs by more than a minute. No warning is issued if both
             calls set ``send_at`` the same interval ahead, such as ten minutes from now.
         ordering_key: Messages with the same key are sent in commit order, so a message with ``send_at`` delays later
-            messages. The key is locked until the transaction ends. To avoid deadlocks, flush a SQLAlchemy session
-            first.
+            messages. Enqueueing an email that it delays issues a ``UserWarning``. The key is locked until the
+            transaction ends. To avoid deadlocks, flush a SQLAlchemy session first.
         essential: Whether to send the email even to an address that is suppressed after a complaint.
         tags: Labels by which an operator can find, pause or cancel the email.
         entity: The related business entity, such as ``("order", 42)``, by which to find or cancel the email.

@@ -29,6 +29,7 @@ from outbox_mail.outbox.status_queries import (
     select_json_rows,
 )
 from outbox_mail.outbox.write.drivers import CopyStatement, Rows, Statement
+from outbox_mail.outbox.write.scheduled_predecessors import build_unfinished_of_key_sql
 from outbox_mail.outbox.write.text_encoding import encode_array
 
 # created_at is the start of a transaction, so a replacement can be older than the email that its transaction cancelled.
@@ -65,6 +66,13 @@ _FEEDBACK: Final = f"""
         FROM ({build_email_feedback_sql(f"{_FEEDBACK_COLUMNS}, occurred_at, received_at")}) stored
         WHERE NOT {IS_AUTOMATIC_REPLY_SQL}) f"""
 
+# Producers may not read ordering_seq. The time of creation gives the same order unless the transactions overlapped.
+_BLOCKED_UNTIL: Final = f"""
+    SELECT max(e.send_at) AT TIME ZONE 'UTC'
+    FROM ({build_unfinished_of_key_sql(MAIL.table, "m.ordering_key", "e.id, e.created_at, e.send_at")}) e
+    WHERE m.status = '{Status.PENDING}' AND m.ordering_key IS NOT NULL
+        AND (e.created_at, e.id) < (m.created_at, m.id) AND e.send_at > greatest(m.send_at, statement_timestamp())"""
+
 # A role may lack these privileges until the role script has run, and a refused query would abort its transaction.
 _CAN_READ_ACCEPTANCES: Final = f"""SELECT has_column_privilege('{MAIL.table}', 'outcomes', 'SELECT')
     AND has_column_privilege('{MAIL.attempts}', 'message_id', 'SELECT')
@@ -97,7 +105,7 @@ def build_email_statuses_sql(parameter_names: Collection[str], *, latest: bool) 
             SELECT m.id, m.entity_type, m.entity_id, m.template, m.idempotency_key, {_AGE} AS age,
                 m.created_at AT TIME ZONE 'UTC' AS created_at, m.send_at AT TIME ZONE 'UTC' AS send_at,
                 m.sent_at AT TIME ZONE 'UTC' AS sent_at, m.failed_at AT TIME ZONE 'UTC' AS failed_at,
-                {ACCOUNT_SQL} AS account, {build_outcome_columns_sql(MAIL)},
+                {ACCOUNT_SQL} AS account, {build_outcome_columns_sql(MAIL)}, ({_BLOCKED_UNTIL}) AS blocked_until,
                 CASE WHEN m.status = '{Status.SENT}' THEN ({_FEEDBACK}) END AS feedback
             FROM {MAIL.table} m WHERE m.id = chosen.id OFFSET 0) m
         ORDER BY m.age, m.id"""

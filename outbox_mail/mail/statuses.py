@@ -59,6 +59,8 @@ class EmailStatus:
     """The text of that error or bounce, or None. It may quote the provider, and contain the recipient's address."""
     account: str | None = None
     """The email's account, or None. If the account's own provider is held, ``error`` says why."""
+    blocked_until: datetime | None = None
+    """The later ``send_at`` for which the email waits because an earlier email has the same ordering key, or None."""
 
 
 # In early releases of Python 3.11, @dataclass overwrites this method if the class itself defines it.
@@ -202,6 +204,7 @@ def _read_statuses(query: EmailStatusQuery) -> Generator[Statement | CopyStateme
                 error_code=outcome.error_code,
                 error=outcome.error,
                 account=row["account"],
+                blocked_until=parse_optional_time(row["blocked_until"]),
             )
         )
     return statuses

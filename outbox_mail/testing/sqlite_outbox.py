@@ -18,6 +18,7 @@ from outbox_mail.mail.enqueue import EMAIL_MESSAGES
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.outbox.message_state import append_original_error
 from outbox_mail.outbox.write.idempotency import Conflicts, require_distinct_keys, require_same_request
+from outbox_mail.outbox.write.scheduled_predecessors import warn_about_scheduled_predecessors
 from outbox_mail.outbox.write.skipped_requests import warn_if_send_at_differs
 from outbox_mail.outbox.write.table_spec import Row, TableSpec
 from outbox_mail.testing.sqlite_transactions import TransactionTracker
@@ -85,6 +86,7 @@ class SqliteOutbox:
         for id_ in new:
             self.update(id_, created_at=datetime.now(UTC))
         stored.update(new)
+        warn_about_scheduled_predecessors(list_scheduled(visible), [row for row in rows if UUID(row["id"]) in new])
         return ids
 
     def cancel(self, connection: Any, selector: EmailSelector) -> CancelResult:
@@ -192,3 +194,12 @@ def _decode(text: str | None, kind: str) -> Any:
     if kind == "timestamptz" and text == "now":
         return datetime.now(UTC).isoformat()
     return json.loads(text) if kind in {"json", "jsonb", "smallint"} else text
+
+
+def list_scheduled(rows: Iterable[StoredRow]) -> list[tuple[str, datetime]]:
+    """Return the ordering key and ``send_at`` of each unfinished message that has both."""
+    return [
+        (row["ordering_key"], datetime.fromisoformat(row["send_at"]))
+        for row in rows
+        if row.get("ordering_key") and row["send_at"] and not row.get("sent_at") and not row.get("failed_at")
+    ]

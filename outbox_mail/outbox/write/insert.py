@@ -17,6 +17,7 @@ from outbox_mail.constants import NOTIFY_CHANNEL, ORDERING_SEQUENCE
 from outbox_mail.outbox.accounts import ACCOUNT_SQL
 from outbox_mail.outbox.db.locks import AdvisoryLock
 from outbox_mail.outbox.write.idempotency import build_request_identity_sql
+from outbox_mail.outbox.write.scheduled_predecessors import build_can_check_sql
 from outbox_mail.outbox.write.table_spec import Row, TableSpec
 from outbox_mail.outbox.write.text_encoding import encode_json
 
@@ -58,7 +59,8 @@ def build_insert_sql(
     is read only after a conflict, so that unrelated SERIALIZABLE transactions do not depend on each other.
 
     Pass ``ordered=True`` if any row has an ordering key. The statement then locks those keys, so that sequence
-    numbers are assigned in commit order. The statement does not name the ``omitted`` columns.
+    numbers are assigned in commit order. Each result row then ends with the value of ``build_can_check_sql()``.
+    The statement does not name the ``omitted`` columns.
 
     ``related_sql`` is another INSERT to run in the same statement. See ``RelatedRows``.
     """
@@ -70,23 +72,25 @@ def build_insert_sql(
     lock_cte = ""
     seq = "NULL"
     source = "requested r"
+    can_check = ""
     if ordered:
         lock_cte = _ORDERING_LOCKS_CTE
         seq = f"CASE WHEN r.ordering_key IS NOT NULL THEN nextval('{ORDERING_SEQUENCE}') END"
         # The join ensures that the advisory locks are taken before nextval is called.
         source = "(SELECT requested.* FROM ordering_locks CROSS JOIN requested ORDER BY requested.n) r"
+        can_check = f", (SELECT {build_can_check_sql(table)})"
 
     notify = build_notify_sql(table.name, "EXISTS (SELECT FROM requested WHERE send_at IS NULL OR send_at <= now())")
     unless = ""
     conflict = "RETURNING id"
-    result = f"SELECT {notify}"
+    result = f"SELECT {notify}{can_check}"
     if keyed:
         if lookup:
             unless = _build_no_reused_key_sql(table, has_accounts="account" in types)
         conflict = (
             "ON CONFLICT (idempotency_key) WHERE idempotency_key IS NOT NULL DO NOTHING RETURNING id, idempotency_key"
         )
-        result = _build_keyed_result_sql(table, notify, lookup=lookup)
+        result = _build_keyed_result_sql(table, notify, can_check, lookup=lookup)
 
     related_cte = f", related AS ({related_sql})" if related_sql else ""
     return f"""
@@ -119,7 +123,7 @@ def _build_no_reused_key_sql(table: TableSpec, *, has_accounts: bool) -> str:
             WHERE {" OR ".join(differences)})"""
 
 
-def _build_keyed_result_sql(table: TableSpec, notify: str, *, lookup: bool) -> str:
+def _build_keyed_result_sql(table: TableSpec, notify: str, can_check: str, *, lookup: bool) -> str:
     existing = f"""SELECT e.id, e.idempotency_key, {build_request_identity_sql(table, "e")}::text AS request
         FROM {table.name} e WHERE e.idempotency_key IS NOT NULL"""
     if lookup:
@@ -128,7 +132,7 @@ def _build_keyed_result_sql(table: TableSpec, notify: str, *, lookup: bool) -> s
         # OFFSET 0 keeps the planner from reading the table before it knows that the row was not inserted.
         earlier = f"""LATERAL ({existing} AND e.idempotency_key = requested.idempotency_key
             AND by_key.id IS NULL OFFSET 0) earlier ON true"""
-    return f"""SELECT requested.n, coalesce(by_id.id, by_key.id, earlier.id)::text, {notify}, earlier.request
+    return f"""SELECT requested.n, coalesce(by_id.id, by_key.id, earlier.id)::text, {notify}, earlier.request{can_check}
         FROM requested
         LEFT JOIN inserted by_id ON by_id.id = requested.id
         LEFT JOIN inserted by_key ON by_key.idempotency_key = requested.idempotency_key

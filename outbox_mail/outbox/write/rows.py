@@ -29,6 +29,7 @@ from outbox_mail.outbox.write.insert import (
     build_insert_sql,
     encode_rows,
 )
+from outbox_mail.outbox.write.scheduled_predecessors import check_scheduled_predecessors
 from outbox_mail.outbox.write.serializable import SERIALIZABLE_TRANSACTION_SQL, try_insert_without_lookup
 from outbox_mail.outbox.write.skipped_requests import warn_about_skipped_requests
 from outbox_mail.outbox.write.statements import Statements, run_statements, run_statements_async
@@ -135,7 +136,9 @@ def _insert_or_find_existing(
 ) -> Statements:
     yield from require_lock_capacity(rows)
     if not any("idempotency_key" in row for row in rows):
-        yield _build_insert(table, rows, related, keyed=False, lookup=False)
+        [(_notified, *can_check)] = yield _build_insert(table, rows, related, keyed=False, lookup=False)
+        if any(can_check):
+            yield from check_scheduled_predecessors(table, rows)
         return [UUID(row["id"]) for row in rows]
     if conflicts is None:
         require_distinct_keys(table, rows)
@@ -143,7 +146,18 @@ def _insert_or_find_existing(
             new_ids = yield from _try_serializable_insert(table, rows, related)
             if new_ids:
                 return new_ids
-    ids = yield from _insert_keyed_rows(table, rows, related, conflicts)
+    ids, can_check_keys = yield from _insert_keyed_rows(table, rows, related, conflicts)
+    yield from _check_skipped_rows(table, rows, ids, conflicts)
+    if can_check_keys:
+        inserted = [row for row, id_ in zip(rows, ids, strict=True) if row["id"] == str(id_)]
+        yield from check_scheduled_predecessors(table, inserted)
+    return ids
+
+
+def _check_skipped_rows(
+    table: TableSpec, rows: Sequence[Row], ids: Sequence[UUID], conflicts: Conflicts | None
+) -> Generator[Statement, Rows]:
+    """Compare each row that was not inserted with the message that has its idempotency key."""
     requested = {row["id"]: row for row in rows}
     skipped = {}
     for index, id_ in enumerate(map(str, ids)):
@@ -155,7 +169,6 @@ def _insert_or_find_existing(
             require_same_request(table, rows, index, None, encode_request_identity(table, requested[id_]), conflicts)
     if skipped:
         yield from warn_about_skipped_requests(table, skipped)
-    return ids
 
 
 def _build_insert(
@@ -177,15 +190,20 @@ def _build_insert(
 
 def _insert_keyed_rows(
     table: TableSpec, rows: Sequence[Row], related: RelatedRows | None, conflicts: Conflicts | None
-) -> Statements:
-    """Repeat the INSERT until each row has been inserted, or matched to an existing message with the same key."""
+) -> Generator[Statement, Rows, tuple[list[UUID], bool]]:
+    """Repeat the INSERT until each row has been inserted, or matched to an existing message with the same key.
+
+    Return the ids, and whether the rows have ordering keys that ``check_scheduled_predecessors()`` can check.
+    """
     # The lookup makes a reused key reject all the rows of a batch. A single row needs no such protection.
     lookup = len(rows) > 1 and conflicts is None
     ids: dict[int, UUID] = {}
+    can_check_keys = False
     for _ in range(_MAX_ATTEMPTS):
         missing = [index for index in range(len(rows)) if index not in ids]
         written = yield _build_insert(table, [rows[index] for index in missing], related, keyed=True, lookup=lookup)
-        for position, id_, _notified, earlier in written:
+        for position, id_, _notified, earlier, *can_check in written:
+            can_check_keys |= any(can_check)
             if id_:
                 index = missing[position]
                 ids[index] = UUID(id_)
@@ -195,7 +213,7 @@ def _insert_keyed_rows(
             existing_ids = yield from _find_existing_ids(table, rows, _get_unresolved_keys(rows, ids), conflicts)
             ids.update(existing_ids)
         if len(ids) == len(rows):
-            return [ids[index] for index in range(len(rows))]
+            return [ids[index] for index in range(len(rows))], can_check_keys
     key = next(iter(_get_unresolved_keys(rows, ids).values()))
     raise OutboxMailError(
         f"idempotency_key: other transactions repeatedly created and deleted a message with the key {key!r}. "

@@ -382,7 +382,8 @@ def test_template_expiry_counts_the_wait_for_an_ordering_key(
 ) -> None:
     (hello / "HELLO/template.toml").write_text("expires_after_seconds = 3600")
     remind(session, ordering_key="ada", send_at=TOMORROW)
-    remind(session, ordering_key="ada")
+    with pytest.warns(UserWarning, match="ordering_key"):
+        remind(session, ordering_key="ada")
 
     with pytest.raises(AssertionError, match="is FAILED, expired: "):
         outbox_delivers(until=TOMORROW + 7 * DAY)
@@ -393,8 +394,12 @@ def test_email_waits_for_a_scheduled_one_with_its_ordering_key(
     session: Session, outbox_delivers: InlineDelivery
 ) -> None:
     remind(session, ordering_key="ada", send_at=TOMORROW)
-    remind(session, ordering_key="ada", parameters={"name": "again"})
+    with pytest.warns(UserWarning, match="ordering_key"):
+        id_ = remind(session, ordering_key="ada", parameters={"name": "again"})
 
+    assert [status.blocked_until for status in get_email_statuses(session, entities=[ENTITY])] == [None, TOMORROW]
+    with time_machine.travel(TOMORROW + DAY):
+        assert get_email_statuses(session, ids=[id_])[0].blocked_until is None
     assert outbox_delivers() == []
     assert read_states(session) == ["scheduled", "waiting"]
     assert [mail.header("Subject") for mail in outbox_delivers(at=TOMORROW)] == ["Hello Ada", "Hello again"]

@@ -8,13 +8,18 @@ from typing import Any
 import psycopg
 import pytest
 
-from outbox_mail import get_email_statuses, get_event_statuses
+from outbox_mail import enqueue, get_email_statuses, get_event_statuses
 from outbox_mail.events.routes import register_routes
 from outbox_mail.events.statuses import build_event_status_query, fetch_event_statuses
+from outbox_mail.mail.enqueue import EMAIL_MESSAGES
 from outbox_mail.mail.statuses import build_email_status_query, fetch_email_statuses
 from outbox_mail.outbox.write import drivers
+from outbox_mail.outbox.write.scheduled_predecessors import check_scheduled_predecessors
+from outbox_mail.outbox.write.statements import run_statements
+from tests.support.emails import insert_emails
 from tests.support.event_routes import configure
 
+EXECUTE = drivers._execute
 JIT_ABOVE_COST = 100_000
 LONG_HISTORY = ("product", 0)
 PAGE = [("order", number) for number in range(1, 100, 2)]
@@ -47,12 +52,11 @@ def plans(populated_db, request, monkeypatch) -> list[dict[str, Any]]:
     if "fresh" in request.node.name:
         populated_db.execute("ANALYZE")
     recorded = []
-    execute = drivers._execute
 
     def explain(cursor: psycopg.Cursor[Any], statement: drivers.Statement) -> drivers.Rows:
-        [([explained],)] = execute(cursor, statement._replace(sql=f"EXPLAIN (ANALYZE, FORMAT JSON) {statement.sql}"))
+        [([explained],)] = EXECUTE(cursor, statement._replace(sql=f"EXPLAIN (ANALYZE, FORMAT JSON) {statement.sql}"))
         recorded.append(explained["Plan"])
-        return execute(cursor, statement)
+        return EXECUTE(cursor, statement)
 
     monkeypatch.setattr(drivers, "_execute", explain)
     return recorded
@@ -105,3 +109,21 @@ def test_error_details_read_only_the_masked_deliveries(populated_db, plans) -> N
     assert {event.error_detail for event in events} == {"no tea"}
     assert count_rows_read(plan) == len(PAGE)
     assert plan["Total Cost"] < JIT_ABOVE_COST / 2
+
+
+@pytest.mark.parametrize("key", ["long", "new"])
+def test_scheduled_predecessors_are_found_among_few_rows(populated_db, plans, monkeypatch, request, key) -> None:
+    insert_emails(populated_db, 20_000, ordering_key="long")
+    if "fresh" in request.node.name:
+        populated_db.execute("ANALYZE")
+    with monkeypatch.context() as unrecorded:
+        # EXPLAIN ANALYZE would run the INSERT a second time.
+        unrecorded.setattr(drivers, "_execute", EXECUTE)
+        id_ = enqueue(populated_db, to="a@example.com", template="T", ordering_key=key)
+
+    run_statements(populated_db, check_scheduled_predecessors(EMAIL_MESSAGES, [{"id": str(id_), "ordering_key": key}]))
+    get_email_statuses(populated_db, ids=[id_])
+
+    assert len(plans) == 2
+    assert max(count_rows_read(plan) for plan in plans) < 110
+    assert max(plan["Total Cost"] for plan in plans) < JIT_ABOVE_COST / 2
