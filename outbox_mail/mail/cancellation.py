@@ -53,7 +53,8 @@ def cancel(
     """Cancel emails within the caller's database transaction, and return which ones were cancelled in time.
 
     It never commits, flushes, connects or waits for a provider. After a rollback, the emails are sent as planned. Pass
-    at least one of ``id``, ``idempotency_key`` and ``entity``. An email must match all that you pass.
+    at least one of ``id``, ``idempotency_key`` and ``entity``. An email must match all that you pass. The copies that
+    operators have made of it with ``resend`` are selected too, and are listed in the result.
 
     A cancelled email loses its parameters, and no operator can send it. This includes an email that had already failed,
     which keeps its error. Emails in the result's ``cancelled`` free their keys. For its ``too_late``, see

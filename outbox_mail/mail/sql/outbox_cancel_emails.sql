@@ -21,6 +21,8 @@ DECLARE
     free_sent_keys boolean := nullif(current_setting('outbox_mail.cancel_free_sent_keys', true), '');
     lock_count int := coalesce(nullif(current_setting('outbox_mail.cancel_locks', true), ''), '0');
     selected uuid[];
+    copies uuid[] := '{}';
+    has_discarded boolean;
     stoppable uuid[];
     sent uuid[];
     mailings text[];
@@ -43,32 +45,60 @@ BEGIN
         PERFORM set_config('outbox_mail.cancel_locks', (lock_count + 1)::text, true);
     END IF;
 
-    IF id IS NOT NULL THEN
-        selected := ARRAY[id];
-    ELSIF idempotency_key IS NOT NULL THEN
-        selected := ARRAY(SELECT m.id FROM email_messages m WHERE m.idempotency_key = idempotency_key);
-    ELSE
-        selected := ARRAY(
-            SELECT m.id FROM email_messages m WHERE m.entity_type = entity_type AND m.entity_id = entity_id);
-    END IF;
-    -- An email that an earlier call stopped is skipped, unless it has kept its key.
-    selected := ARRAY(
-        SELECT m.id FROM email_messages m
-        WHERE selected[1] IS NOT NULL AND m.id = ANY (selected)
-            AND (m.error_code IS DISTINCT FROM 'cancelled_by_application'
-                OR free_sent_keys IS NOT NULL AND m.idempotency_key IS NOT NULL) IS TRUE
-            AND (idempotency_key IS NULL OR m.idempotency_key = idempotency_key) IS TRUE
-            AND (entity_id IS NULL OR m.entity_type = entity_type AND m.entity_id = entity_id) IS TRUE
-            AND (template IS NULL OR m.template = template
-                OR (template, m.template) = ('outbox_mail/ready_made', 'outbox_mail/ready_made_readable'))
-            AND (tag IS NULL OR tag = ANY (m.tags)));
-    IF selected[1] IS NULL THEN
-        RETURN;
-    END IF;
+    -- An operator may commit a copy while the lock below is awaited. Its original is then discarded, so select again.
+    FOR pass IN 1..2 LOOP
+        IF idempotency_key IS NOT NULL THEN
+            selected := ARRAY(
+                SELECT m.id FROM email_messages m
+                WHERE m.idempotency_key = idempotency_key AND (id IS NULL OR m.id = id) IS TRUE);
+        ELSIF id IS NOT NULL THEN
+            selected := ARRAY[id];
+        ELSE
+            selected := ARRAY(
+                SELECT m.id FROM email_messages m WHERE m.entity_type = entity_type AND m.entity_id = entity_id);
+        END IF;
 
-    -- Locking comes first, so that no status changes and the statements below see every attempt.
-    PERFORM FROM email_messages m WHERE m.id = ANY (selected) AND (m.status <> 'SENT') IS TRUE
-    FOR NO KEY UPDATE;
+        -- A copy has the entity, template and tags of its original, but its own id and key. The audit log links the
+        -- two, and outlives them. Each entry of a resend lists the original and then the copy.
+        IF (id IS NOT NULL OR idempotency_key IS NOT NULL) AND selected[1] IS NOT NULL THEN
+            IF pg_catalog.has_table_privilege(pg_catalog.to_regclass('outbox_journal'), 'SELECT') THEN
+                copies := ARRAY(
+                    WITH RECURSIVE family (member) AS (
+                        SELECT selected[1]
+                        UNION
+                        SELECT j.message_ids[2] FROM family f, LATERAL (
+                            SELECT j.action, j.message_ids FROM outbox_journal j
+                            WHERE j.message_ids OPERATOR(pg_catalog.@>) ARRAY[f.member] OFFSET 0) j
+                        WHERE j.action = 'resend' AND j.message_ids[1] = f.member)
+                    SELECT f.member FROM family f WHERE f.member <> selected[1]);
+                selected := pg_catalog.array_cat(selected, copies);
+            ELSE
+                RAISE WARNING 'Any copies that operators have made of this email were not cancelled. '
+                    'Grant SELECT on outbox_journal to this role, or run the SQL from outbox-mail migrate --roles';
+            END IF;
+        END IF;
+
+        -- An email that an earlier call stopped is skipped, unless it has kept its key.
+        selected := ARRAY(
+            SELECT m.id FROM email_messages m
+            WHERE selected[1] IS NOT NULL AND m.id = ANY (selected)
+                AND (m.error_code IS DISTINCT FROM 'cancelled_by_application'
+                    OR free_sent_keys IS NOT NULL AND m.idempotency_key IS NOT NULL) IS TRUE
+                AND (entity_id IS NULL OR m.entity_type = entity_type AND m.entity_id = entity_id) IS TRUE
+                AND (template IS NULL OR m.template = template
+                    OR (template, m.template) = ('outbox_mail/ready_made', 'outbox_mail/ready_made_readable'))
+                AND (tag IS NULL OR tag = ANY (m.tags)));
+        IF selected[1] IS NULL THEN
+            RETURN;
+        END IF;
+
+        -- Locking comes first, so that no status changes and the statements below see every attempt.
+        SELECT pg_catalog.bool_or(m.error_code = 'discarded') INTO has_discarded FROM (
+            SELECT m.error_code FROM email_messages m WHERE m.id = ANY (selected) AND (m.status <> 'SENT') IS TRUE
+            FOR NO KEY UPDATE) m;
+        EXIT WHEN has_discarded IS NOT TRUE;
+    END LOOP;
+
     -- FAILED emails are included, so that no operator can requeue them.
     stoppable := ARRAY(
         SELECT m.id FROM email_messages m
@@ -85,8 +115,9 @@ BEGIN
     ELSIF free_sent_keys IS NULL THEN
         -- Legacy: this guess is frozen, so add no cases. Sent emails keep their keys in a mailing, where no single
         -- email reaches all the recipients, and if they are unscheduled and an entity alone selects them.
+        -- A copy for a corrected address must not make its original look like part of a mailing.
         SELECT pg_catalog.count(*) > 0 INTO is_guessed FROM email_messages m
-        WHERE m.id = ANY (selected) AND (m.idempotency_key IS NOT NULL) IS TRUE
+        WHERE m.id = ANY (selected) AND (m.idempotency_key IS NOT NULL AND m.id <> ALL (copies)) IS TRUE
             AND (m.status NOT IN ('PENDING', 'FAILED') OR (
             (m.outcomes @? 'lax $.* ? (@.state == "accepted")'::jsonpath) IS TRUE
             OR EXISTS (SELECT FROM email_attempts a WHERE a.message_id = m.id AND a.error_class = 'unknown' OFFSET 0)));
@@ -94,12 +125,12 @@ BEGIN
             SELECT m.template
             FROM email_messages m, pg_catalog.array_cat(m."to", pg_catalog.array_cat(m.cc, m.bcc)) recipients,
                 pg_catalog.unnest(recipients) recipient
-            WHERE m.id = ANY (selected) AND (m.idempotency_key IS NOT NULL) IS TRUE
+            WHERE m.id = ANY (selected) AND (m.idempotency_key IS NOT NULL AND m.id <> ALL (copies)) IS TRUE
             GROUP BY m.template
             HAVING pg_catalog.count(DISTINCT recipient) > pg_catalog.max(pg_catalog.cardinality(recipients)));
         UPDATE email_messages m SET idempotency_key = NULL
         WHERE sent[1] IS NOT NULL AND m.id = ANY (sent)
-            AND (m.idempotency_key IS NOT NULL AND m.template <> ALL (mailings)
+            AND (m.idempotency_key IS NOT NULL AND m.id <> ALL (copies) AND m.template <> ALL (mailings)
                 AND (pg_catalog.num_nonnulls(id, idempotency_key, template) > 0 OR m.send_at IS NOT NULL)) IS TRUE;
         IF is_guessed THEN
             RAISE WARNING 'An email with an idempotency key was too late to cancel. '

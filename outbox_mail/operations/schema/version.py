@@ -48,7 +48,7 @@ _IN_FLIGHT_CANCEL_VERSION: Final = "0020"
 _LANES_VERSION: Final = "0021"
 """The revision that adds the lane indexes, ``account`` and ``waits_for``. No process requires it."""
 _RECIPIENT_ORDER_VERSION: Final = "0022"
-"""The revision that adds the index with which one person's emails keep their order. No process requires it."""
+"""The revision from which one person's emails keep their order, and ``cancel()`` finds copies. No process needs it."""
 OPTIONAL_FEATURES: Final = {
     _CANCEL_VERSION: "cancel()",
     _REPLACES_VERSION: "emit(requires=..., replaces=...)",
@@ -56,7 +56,7 @@ OPTIONAL_FEATURES: Final = {
     _RETRIES_VERSION: "emit(retries=...)",
     _IN_FLIGHT_CANCEL_VERSION: "cancel() on an email that is being sent",
     _LANES_VERSION: "accounts or fair scheduling of templates and destinations",
-    _RECIPIENT_ORDER_VERSION: "ordered delivery of one person's emails",
+    _RECIPIENT_ORDER_VERSION: "ordered delivery of one person's emails or cancel() on the copies of an email",
 }
 """Maps each revision that no process requires to the feature that does."""
 OPTIONAL_OBJECTS: Final = {
@@ -164,7 +164,9 @@ def _find_index_revision(run_query: QueryRunner) -> str:
     """Return the revision of a schema that has reached revision 0020."""
     if not all(run_query(_HAS_LANES_SQL)):
         return _IN_FLIGHT_CANCEL_VERSION
-    return _RECIPIENT_ORDER_VERSION if any(run_query(_HAS_RECIPIENT_INDEX_SQL)) else _LANES_VERSION
+    if not any(run_query(_HAS_RECIPIENT_INDEX_SQL)) or not _cancels_copies(run_query):
+        return _LANES_VERSION
+    return _RECIPIENT_ORDER_VERSION
 
 
 def _find_intact_revision(run_query: QueryRunner, recorded: str) -> str:
@@ -178,6 +180,10 @@ def _find_intact_revision(run_query: QueryRunner, recorded: str) -> str:
 
 def _cancels_emails_in_flight(run_query: QueryRunner) -> bool:
     return any(APPLICATION_CANCELLING_CODE in source for source in _read_function_source(run_query, FUNCTION_SIGNATURE))
+
+
+def _cancels_copies(run_query: QueryRunner) -> bool:
+    return any("outbox_journal" in source for source in _read_function_source(run_query, FUNCTION_SIGNATURE))
 
 
 def _has_function(run_query: QueryRunner, signature: str) -> bool:

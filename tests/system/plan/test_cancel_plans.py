@@ -35,7 +35,17 @@ def count_rows_read(connection: Connection, selector: dict[str, Any] | None) -> 
     return int(after - before)
 
 
+def insert_resend_entries(connection: Connection, count: int) -> None:
+    connection.execute(
+        """INSERT INTO outbox_journal (channel, action, done_by, reason, message_ids)
+            SELECT 'mail', 'resend', 'ayse', '', ARRAY[gen_random_uuid(), gen_random_uuid()]
+            FROM generate_series(1, %s)""",
+        [count],
+    )
+
+
 def test_every_selector_uses_an_index(populated_db: Connection) -> None:
+    insert_resend_entries(populated_db, 2000)
     populated_db.execute(
         """UPDATE email_messages SET idempotency_key = id, entity_type = 'appointment', entity_id = id
             WHERE id IN (SELECT id FROM email_messages LIMIT 2000)"""
@@ -71,12 +81,13 @@ def test_plans_made_for_a_small_table_use_indexes_after_it_grows(populated_db: C
         SELECT '{a@example.com}', 'T', gen_random_uuid(), 'order', n FROM generate_series(1, %s) n"""
     populated_db.execute("TRUNCATE email_messages CASCADE")
     populated_db.execute(fill, [3])
-    populated_db.execute("VACUUM ANALYZE email_messages, email_attempts")
+    populated_db.execute("VACUUM ANALYZE email_messages, email_attempts, outbox_journal")
     populated_db.execute("SET plan_cache_mode = force_generic_plan")
     for selector in (None, *SELECTORS):
         count_rows_read(populated_db, selector)
 
     populated_db.execute(fill, [2000])
+    insert_resend_entries(populated_db, 2000)
 
     for selector in (None, *SELECTORS):
         assert count_rows_read(populated_db, selector) < 100, selector

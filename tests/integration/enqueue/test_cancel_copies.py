@@ -1,0 +1,230 @@
+"""``cancel()`` also selects the copies that operators have made of an email with ``resend``."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+from uuid import UUID
+
+import psycopg
+import pytest
+
+from outbox_mail import CancelResult, cancel, enqueue, get_email_statuses
+from outbox_mail.errors import RefusedError
+from outbox_mail.mail.outbox import MAIL
+from outbox_mail.operations.messages.actions import CANCEL, REQUEUE, apply_action
+from outbox_mail.operations.messages.resend import resend_email
+from outbox_mail.operations.migrate import migrate
+from outbox_mail.operations.schema.role_script import build_roles_sql
+from outbox_mail.outbox import audit_log
+from outbox_mail.settings import load_settings
+from outbox_mail.testing.waiting import wait_until
+from tests.support.downgrades import downgrade
+from tests.support.leases import claim_message
+from tests.support.logins import build_role_url
+from tests.support.sample_emails import SHIPPED
+
+Connection = psycopg.Connection[Any]
+Resend = Callable[..., UUID]
+KEY, ENTITY = "reminder-7", ("appointment", 7)
+OPERATOR = {"by": "ayse", "reason": "ticket 7"}
+
+
+@pytest.fixture
+def original(connection: Connection) -> UUID:
+    return enqueue(
+        connection,
+        to="ada@exmaple.com",
+        template="ORDER_SHIPPED",
+        parameters=SHIPPED,
+        idempotency_key=KEY,
+        entity=ENTITY,
+        tags=["api:shop"],
+        send_at=datetime(2099, 1, 1, tzinfo=UTC),
+    )
+
+
+@pytest.fixture
+def resend(connection: Connection, database_url: str, root: Path) -> Resend:
+    settings = load_settings(database_url=database_url, templates=(f"{root}/examples/shop/templates",))
+
+    def resend(id_: UUID, to: str = "ada@example.com", operator: Connection = connection) -> UUID:
+        return resend_email(operator, id_, settings, idempotency_key="a", to=to, **OPERATOR).id
+
+    return resend
+
+
+@pytest.fixture
+def copy(connection: Connection, original: UUID, resend: Resend) -> UUID:
+    apply_action(connection, CANCEL, original, **OPERATOR)
+    return resend(original)
+
+
+def select(field: str, id_: UUID) -> dict[str, Any]:
+    return {field: {"id": id_, "idempotency_key": KEY, "entity": ENTITY}[field]}
+
+
+def mark_sent(connection: Connection, id_: UUID) -> None:
+    connection.execute("UPDATE email_messages SET status = 'SENT', sent_at = now() WHERE id = %s", [id_])
+
+
+def get_state(connection: Connection, id_: UUID) -> str:
+    [status] = get_email_statuses(connection, ids=[id_])
+    return status.state
+
+
+@pytest.mark.parametrize("field", ["id", "idempotency_key", "entity"])
+def test_copies_and_their_copies_are_cancelled(
+    connection: Connection, database_url: str, original: UUID, copy: UUID, resend: Resend, field: str
+) -> None:
+    apply_action(connection, CANCEL, copy, **OPERATOR)
+    second, sibling = resend(copy, "ada@example.org"), resend(original, "ada@example.net")
+
+    with psycopg.connect(build_role_url("producer", database_url)) as application:
+        result = cancel(application, **select(field, original), free_sent_keys=True)
+
+    assert result == CancelResult(cancelled=[original, copy, second, sibling], too_late=[])
+    assert {get_state(connection, id_) for id_ in result.cancelled} == {"cancelled"}
+
+
+@pytest.mark.parametrize("free_sent_keys", [None, True, False])
+def test_copy_of_a_sent_email_is_cancelled_and_does_not_affect_its_key(
+    connection: Connection, original: UUID, resend: Resend, free_sent_keys: bool | None
+) -> None:
+    mark_sent(connection, original)
+    copy = resend(original)
+
+    result = cancel(connection, idempotency_key=KEY, free_sent_keys=free_sent_keys)
+
+    assert result == CancelResult(cancelled=[copy], too_late=[original])
+    [status] = get_email_statuses(connection, ids=[original])
+    assert status.idempotency_key == (KEY if free_sent_keys is False else None)
+
+
+def test_sent_copy_is_too_late(connection: Connection, original: UUID, copy: UUID) -> None:
+    mark_sent(connection, copy)
+
+    assert cancel(connection, idempotency_key=KEY) == CancelResult(cancelled=[original], too_late=[copy])
+
+
+def test_copy_in_flight_is_not_retried(connection: Connection, original: UUID, copy: UUID) -> None:
+    connection.execute("UPDATE email_messages SET send_at = NULL, due_at = now()")
+    claim_message(connection, MAIL, copy, provider="memory")
+
+    assert cancel(connection, id=original).too_late == [copy]
+
+    row = connection.execute("SELECT error_code FROM email_messages WHERE id = %s", [copy]).fetchone()
+    assert row == ("cancelling_by_application",)
+
+
+def test_copy_is_cancelled_after_retention_has_removed_the_original(
+    connection: Connection, original: UUID, copy: UUID
+) -> None:
+    connection.execute("DELETE FROM email_messages WHERE id = %s", [original])
+
+    assert cancel(connection, id=original).cancelled == [copy]
+
+
+def test_copy_that_was_left_before_the_migration_is_cancelled_by_a_second_call(
+    connection: Connection, database_url: str, original: UUID, copy: UUID
+) -> None:
+    downgrade(database_url, "0021")
+    assert cancel(connection, id=original).cancelled == [original]
+
+    migrate(database_url)
+
+    assert cancel(connection, id=original).cancelled == [copy]
+
+
+def test_cancelling_a_copy_leaves_the_original(connection: Connection, original: UUID, copy: UUID) -> None:
+    assert cancel(connection, id=copy).cancelled == [copy]
+    assert get_state(connection, original) == "discarded"
+
+
+def test_emails_of_the_same_bulk_action_are_not_copies(connection: Connection, original: UUID) -> None:
+    other = enqueue(connection, to="bob@example.com", template="HELLO")
+    audit_log.add_entry(connection, MAIL, "requeue", message_ids=[original, other], **OPERATOR)
+
+    assert cancel(connection, id=original).cancelled == [original]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "matches"),
+    [
+        ("tag => 'api:shop'", True),
+        (f"idempotency_key => '{KEY}', template => 'ORDER_SHIPPED'", True),
+        ("tag => 'api:other'", False),
+        ("idempotency_key => 'other'", False),
+        ("template => 'OTHER'", False),
+        ("entity_type => 'appointment', entity_id => '8'", False),
+    ],
+)
+def test_sql_call_selects_the_copy_only_with_its_original(
+    connection: Connection, original: UUID, copy: UUID, arguments: str, matches: bool
+) -> None:
+    rows = connection.execute(f"SELECT * FROM outbox_cancel_emails(id => %s, {arguments})", [original]).fetchall()
+
+    assert rows == ([(original, True), (copy, True)] if matches else [])
+
+
+@pytest.mark.parametrize("field", ["id", "idempotency_key", "entity"])
+def test_copy_that_is_committed_while_the_call_waits_is_cancelled(
+    connection: Connection, database_url: str, original: UUID, resend: Resend, field: str
+) -> None:
+    apply_action(connection, CANCEL, original, **OPERATOR)
+    with (
+        psycopg.connect(database_url) as application,
+        ThreadPoolExecutor(1) as pool,
+        psycopg.connect(database_url, autocommit=True) as operator,
+    ):
+        with operator.transaction():
+            copy = resend(original, operator=operator)
+            result = pool.submit(cancel, application, **select(field, original))
+            is_blocked = f"SELECT FROM unnest(pg_blocking_pids({application.info.backend_pid}))"
+            wait_until(lambda: connection.execute(is_blocked).rowcount)
+
+        assert result.result().cancelled == [original, copy]
+
+
+def test_role_that_cannot_read_the_audit_log_cancels_the_original_with_a_warning(
+    connection: Connection, original: UUID, copy: UUID
+) -> None:
+    notices: list[str | None] = []
+    connection.add_notice_handler(lambda notice: notices.append(notice.message_primary))
+
+    with connection.transaction(force_rollback=True):
+        connection.execute(
+            """ALTER FUNCTION outbox_cancel_emails SECURITY INVOKER; CREATE ROLE copies_test;
+                GRANT EXECUTE ON FUNCTION outbox_cancel_emails TO copies_test;
+                GRANT SELECT, UPDATE ON email_messages, email_attempts TO copies_test; SET LOCAL ROLE copies_test"""
+        )
+        assert cancel(connection, id=original).cancelled == [original]
+
+    assert "SELECT on outbox_journal" in str(notices)
+
+
+def test_copy_is_cancelled_in_a_separate_schema(
+    connection: Connection, database_url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    migrate(f"{database_url}?options=-csearch_path%3Dmail", schema="mail")
+    connection.execute(build_roles_sql("mail"))
+    connection.execute("SET search_path = mail")
+    original, copy = (enqueue(connection, to="ada@example.com", template="HELLO") for _ in range(2))
+    audit_log.add_entry(connection, MAIL, "resend", message_ids=[original, copy], **OPERATOR)
+    connection.execute("RESET search_path; SET ROLE outbox_producer")
+    monkeypatch.setenv("OUTBOX_MAIL_SCHEMA", "mail")
+
+    assert cancel(connection, id=original, free_sent_keys=True).cancelled == [original, copy]
+
+
+def test_operator_cancels_only_the_emails_that_they_select(connection: Connection, original: UUID, copy: UUID) -> None:
+    with pytest.raises(RefusedError):
+        apply_action(connection, CANCEL, original, **OPERATOR)
+    apply_action(connection, REQUEUE, original, **OPERATOR)
+
+    apply_action(connection, CANCEL, original, **OPERATOR)
+
+    assert get_state(connection, copy) == "scheduled"
