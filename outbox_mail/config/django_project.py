@@ -1,11 +1,34 @@
-"""Detect a Django project without importing Django."""
+"""Inspect a Django project without importing Django."""
 
 from __future__ import annotations
 
 import os
+import sys
 from pathlib import Path
+from typing import Final
+
+from outbox_mail.config.environment import DJANGO_SETTINGS, PREFIX
+
+_READ_SETTINGS: Final = sorted(PREFIX + name for name in DJANGO_SETTINGS)
+UNREAD_SETTINGS_ADVICE: Final = (
+    "Move each to an environment variable of the project and its workers, or correct its name. "
+    f"The only Django settings with this prefix are {', '.join(_READ_SETTINGS)}"
+)
 
 
 def is_django_project() -> bool:
     """Return whether this process runs in a Django project, whose ``templates`` folder may belong to Django."""
     return bool(os.environ.get("DJANGO_SETTINGS_MODULE")) or Path("manage.py").is_file()
+
+
+def describe_unread_settings() -> str:
+    """Name the ``OUTBOX_MAIL_*`` Django settings that have no effect, or return an empty string if there are none.
+
+    Only settings that this process has loaded are seen. Their values are never read, because they may be secrets.
+    """
+    conf = sys.modules.get("django.conf")
+    if conf is None or not conf.settings.configured:
+        return ""
+    # The underscore also finds a dict named OUTBOX_MAIL, which is how many Django apps are configured.
+    names = [name for name in dir(conf.settings) if f"{name}_".startswith(PREFIX) and name not in _READ_SETTINGS]
+    return f"outbox-mail ignores these Django settings: {', '.join(names)}" if names else ""

@@ -18,7 +18,7 @@ DEV_SETTINGS_FILE: Final = Path(".state/settings.env")
 """The file in which ``outbox-mail dev`` saves its settings."""
 
 _READ_ELSEWHERE: Final = re.compile(r"SCHEMA|POSTGRES_BIN|REDIS_BIN|TRACEBACK|LIVE_\w+")
-_DJANGO_SETTINGS: Final = frozenset({"ATTACHMENT_STORE", "DATABASE", "OPTIONS"})
+DJANGO_SETTINGS: Final = frozenset({"ATTACHMENT_STORE", "DATABASE", "OPTIONS"})
 """The names of our Django settings, which a project's settings.py may read from variables of the same name."""
 # Kubernetes injects variables for each Service, such as OUTBOX_MAIL_RELAY_SERVICE_HOST.
 _KUBERNETES_VARIABLE: Final = re.compile(
@@ -133,7 +133,7 @@ def is_kubernetes_service_link(value: object) -> bool:
 def _is_known_non_setting_variable(short: str, value: str) -> bool:
     return bool(
         _READ_ELSEWHERE.fullmatch(short)
-        or short in _DJANGO_SETTINGS
+        or short in DJANGO_SETTINGS
         or _KUBERNETES_VARIABLE.fullmatch(short)
         or (re.fullmatch(r"(\w+_)?PORT", short) and is_kubernetes_service_link(value))
     )

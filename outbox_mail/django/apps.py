@@ -14,7 +14,7 @@ from django.db.models.signals import pre_migrate
 from outbox_mail.django.checks import check_settings
 from outbox_mail.django.database import get_outbox_alias
 from outbox_mail.django.separate_schema import move_models_to_schema
-from outbox_mail.django.service_settings import build_service_overrides
+from outbox_mail.django.service_settings import build_service_overrides, report_unread_settings
 
 
 class OutboxMailConfig(AppConfig):
@@ -27,6 +27,8 @@ class OutboxMailConfig(AppConfig):
 
     def ready(self) -> None:
         """Register the system checks and the handler that creates missing tables, and apply the schema."""
+        # Web servers do not run the system checks.
+        report_unread_settings()
         move_models_to_schema(list(self.get_models()))
         register(check_settings)
         pre_migrate.connect(_create_missing_tables, sender=self)

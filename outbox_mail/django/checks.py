@@ -13,6 +13,7 @@ from django.conf import settings
 from django.core import checks, mail
 from django.db import connections, router
 
+from outbox_mail.config.django_project import UNREAD_SETTINGS_ADVICE, describe_unread_settings
 from outbox_mail.config.environment import clean_environment_value
 from outbox_mail.django.anymail import validate_send_defaults
 from outbox_mail.django.database import get_outbox_alias
@@ -34,6 +35,7 @@ _FALLBACK_LOCALE: Final = "en"
 def check_settings(**_: Any) -> list[checks.CheckMessage]:
     """Check the outbox's Django settings and return a warning for each problem. Warnings never prevent startup."""
     return [
+        *_check_unread_settings(),
         *_check_mailers(),
         *_check_send_defaults(),
         *_check_routers(),
@@ -58,6 +60,11 @@ def check_database(alias: str, setting: str = "OUTBOX_MAIL_DATABASE") -> list[ch
             id="outbox_mail.W002",
         )
     ]
+
+
+def _check_unread_settings() -> Iterator[checks.CheckMessage]:
+    if problem := describe_unread_settings():
+        yield checks.Warning(f"{problem}.", f"{UNREAD_SETTINGS_ADVICE}.", id="outbox_mail.W008")
 
 
 def _check_mailers() -> Iterator[checks.CheckMessage]:

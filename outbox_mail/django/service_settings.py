@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import os
 import sys
+from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from outbox_mail.config.django_project import UNREAD_SETTINGS_ADVICE, describe_unread_settings
 from outbox_mail.config.environment import PREFIX, clean_environment_value
 
 if TYPE_CHECKING:
@@ -28,7 +30,17 @@ def load_application_settings() -> Settings:
 
     if not apps.ready:
         django.setup()
+    # A project that only hosts the workers may not list the app, which otherwise reports this.
+    report_unread_settings()
     return load_settings(**build_service_overrides())
+
+
+@cache
+def report_unread_settings() -> None:
+    """Write the Django settings that have no effect to stderr, once in each process."""
+    # The project's log handlers may write to a command's stdout, or send email before the apps are ready.
+    if problem := describe_unread_settings():
+        print(f"Warning: {problem}. {UNREAD_SETTINGS_ADVICE}.", file=sys.stderr)  # noqa: T201
 
 
 def build_service_overrides() -> dict[str, str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import shutil
@@ -178,6 +179,54 @@ assert Message.objects.get().error_code == "cancelled"
 call_command("dumpdata", "--all", output="dump.json")
 call_command("loaddata", "dump.json")
 call_command("flush", interactive=False)""")
+
+
+def test_unread_settings_are_reported_without_their_values(manage: ManageCommand) -> None:
+    def run_doctor() -> tuple[int, list[dict[str, str]]]:
+        exit_code = manage.start("outbox_mail", "doctor", "--json").wait()
+        printed = (manage.project / "printed").read_text()
+        assert "hunter2" not in printed
+        checks = json.loads(printed[printed.index("{") :])["checks"]
+        return exit_code, [check for check in checks if check["name"] == "django settings"]
+
+    manage.add_settings("""
+OUTBOX_MAIL_DATABASE, OUTBOX_MAIL_OPTIONS, OUTBOX_MAIL_ATTACHMENT_STORE = "default", {}, None
+""")
+    assert "OUTBOX_MAIL" not in manage("check", "--fail-level=WARNING")
+    manage("migrate")
+    exit_code, findings = run_doctor()
+    assert findings == []
+
+    names = "OUTBOX_MAIL, OUTBOX_MAIL_OPTION, OUTBOX_MAIL_REDIRECT_TO, OUTBOX_MAIL_SCHEMA"
+    manage.add_settings(f"{names} = ['hunter2'] * 4")
+
+    printed = manage("check")
+    assert re.search(rf"outbox_mail\.W008.*{names}.*\n.*environment variable", printed)
+    assert "hunter2" not in printed
+
+    new_exit_code, [finding] = run_doctor()
+    assert new_exit_code == exit_code
+    assert finding["level"] == "warning"
+    assert names in finding["found"]
+    assert "environment variable" in finding["advice"]
+
+    # Neither a web server nor a worker has to run Django's checks. A worker may run without the app.
+    web_server = "from django.core.wsgi import get_wsgi_application as start; start()"
+    worker = "from outbox_mail.django.service_settings import load_application_settings as start; start()"
+    without_app = "from django.conf import settings; settings.INSTALLED_APPS.remove('outbox_mail.django'); "
+    for code in (web_server, "import django.conf; " + worker, without_app + worker):
+        result = subprocess.run(
+            [sys.executable, "-c", code],
+            cwd=manage.project,
+            env=manage.environ | {"DJANGO_SETTINGS_MODULE": "shop.settings"},
+            check=False,
+            capture_output=True,
+            text=True,
+        )
+        assert result.returncode == 0, result.stderr
+        assert result.stdout == ""
+        assert result.stderr.count(names) == 1
+        assert "hunter2" not in result.stderr
 
 
 def test_run_delivers_email_with_the_project_settings(manage: ManageCommand, tmp_path: Path) -> None:
