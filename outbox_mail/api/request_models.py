@@ -146,7 +146,9 @@ class Message(_StrictModel):
         "of the service.",
     )
     reply_to: Addresses | None = None
-    headers: dict[str, str] | None = Field(None, description="Additional email headers.")
+    headers: dict[str, str | None] | None = Field(
+        None, description="Additional email headers. Only `In-Reply-To` and `References` may be null, which omits them."
+    )
     attachments: Annotated[list[File], Field(max_length=MAX_ATTACHMENTS)] | None = None
     priority: Priority | None = Field(
         None, description="The delivery priority: `high` (1), `normal` (2) or `bulk` (3)."

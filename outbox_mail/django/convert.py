@@ -20,6 +20,7 @@ from django.core.mail.backends import smtp
 from outbox_mail.django.anymail import read_anymail_options
 from outbox_mail.errors import InvalidRequestError
 from outbox_mail.mail.headers.decoding import decode_header_text
+from outbox_mail.mail.headers.fields import is_unsendable_thread_header, tidy_thread_header
 from outbox_mail.mail.prerendered.addresses import ConvertedAddress, convert_address, parse_address_header
 from outbox_mail.mail.prerendered.mime import SerializedEmail, parse_serialized_email
 from outbox_mail.mail.prerendered.request import FinishedEmail, build_request, validate_sender_domains
@@ -67,13 +68,19 @@ def convert_email_message(message: EmailMessage, store: str | None, *, sensitive
 
 
 def _normalize_extra_headers(message: EmailMessage) -> EmailMessage:
-    """Omit headers set to None, and capitalize the address headers, which Django looks up case-sensitively."""
-    headers = {
-        name.title() if name.lower() in _ADDRESS_HEADERS else name: value
-        for name, value in message.extra_headers.items()
-        if value is not None
-    }
-    if headers.keys() != message.extra_headers.keys():
+    """Omit headers set to None, and capitalize the address headers, which Django looks up case-sensitively.
+
+    In-Reply-To and References are tidied if they cannot be sent. That includes folded ones, which Django refuses.
+    """
+    headers = {}
+    for name, value in message.extra_headers.items():
+        if value is None:
+            continue
+        if not is_unsendable_thread_header(name, str(value)):
+            headers[name.title() if name.lower() in _ADDRESS_HEADERS else name] = value
+        elif ids := tidy_thread_header(value):
+            headers[name] = ids
+    if headers != message.extra_headers:
         message = copy(message)
         message.extra_headers = headers
     return message

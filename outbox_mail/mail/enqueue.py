@@ -74,7 +74,7 @@ def _enqueue_signature(  # type: ignore[empty-body]
     bcc: Address | Iterable[Address | None] | None = None,
     sender: Address | None = None,
     reply_to: Address | Iterable[Address | None] | None = None,
-    headers: Mapping[str, str] | None = None,
+    headers: Mapping[str, str | None] | None = None,
     attachments: Iterable[Attachment] = (),
     sensitive: Iterable[str] = (),
     priority: Priority | str | None = None,
@@ -116,6 +116,8 @@ def enqueue(handle: Any, *, manifests: ManifestSource | None = None, **message: 
         reply_to: The Reply-To addresses, given like ``cc``.
         headers: Extra headers. Every email has ``Auto-Submitted: auto-generated`` to suppress out-of-office replies.
             Help desks ignore automated email, so pass ``{"Auto-Submitted": "no"}`` if the email should open a ticket.
+            ``In-Reply-To`` and ``References`` may be copied from a received email as they are, or be None. Only their
+            message ids are kept, and a long thread is shortened.
         attachments: The files to attach.
         sensitive: The names of parameters that contain secrets, or any of ``"subject"``, ``"text"`` and ``"html"``.
             They are encrypted in the row and removed once the email is SENT. Requires a key in
@@ -293,7 +295,7 @@ async def _aenqueue_signature(  # type: ignore[empty-body]
     bcc: Address | Iterable[Address | None] | None = None,
     sender: Address | None = None,
     reply_to: Address | Iterable[Address | None] | None = None,
-    headers: Mapping[str, str] | None = None,
+    headers: Mapping[str, str | None] | None = None,
     attachments: Iterable[Attachment] = (),
     sensitive: Iterable[str] = (),
     priority: Priority | str | None = None,

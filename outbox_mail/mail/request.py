@@ -53,7 +53,7 @@ class MessageRequest(DeliveryOptions, total=False):
     locale: str | None
     sender: Address | None
     reply_to: Address | Iterable[Address | None] | None
-    headers: Mapping[str, str] | None
+    headers: Mapping[str, str | None] | None
     schema_version: int
     sensitive: Iterable[str]
     essential: bool

@@ -19,7 +19,14 @@ from outbox_mail.mail.addresses import MailboxError, parse_mailbox
 from outbox_mail.mail.attachments.content import LoadedAttachment
 from outbox_mail.mail.compose.content import RenderedContent
 from outbox_mail.mail.compose.mime_tree import LeafPart
-from outbox_mail.mail.headers.fields import WORKER_HEADERS, has_encoded_control_character, is_message_id
+from outbox_mail.mail.headers.encoded_words import fold_header
+from outbox_mail.mail.headers.fields import (
+    WORKER_HEADERS,
+    has_encoded_control_character,
+    is_message_id,
+    tidy_thread_header,
+)
+from outbox_mail.mail.headers.threads import THREAD_HEADERS
 from outbox_mail.mail.message import is_erased_mailbox
 
 _FIELD: Final = re.compile(r"([!-9;-~]+):(.*)", re.DOTALL)
@@ -56,7 +63,7 @@ def parse_prerendered_content(parameters: object, chunks: Sequence[LoadedAttachm
         raise _build_error(
             "content", f"must start with headers (at most {MAX_HEAD_BYTES} bytes), followed by an empty line"
         )
-    fields = [_parse_field(text) for text in _FIELD_END.split(data[:end].decode())]
+    fields = [field for text in _FIELD_END.split(data[:end].decode()) if (field := _parse_field(text))]
     head = "".join(f"{name}:{value}\r\n" for name, value in fields if name.lower().startswith("content-"))
     return RenderedContent(
         subject=subject,
@@ -69,7 +76,8 @@ def parse_prerendered_content(parameters: object, chunks: Sequence[LoadedAttachm
     )
 
 
-def _parse_field(text: str) -> tuple[str, str]:
+def _parse_field(text: str) -> tuple[str, str] | None:
+    """Return the name and value of a header, or None if it is omitted."""
     field = _FIELD.fullmatch(text)
     if field is None:
         raise _build_error("content", "has a malformed header line")
@@ -77,9 +85,12 @@ def _parse_field(text: str) -> tuple[str, str]:
     if name.lower() in WORKER_HEADERS:
         raise _build_error("content", f"must not have a {name} header")
     # HTTP providers are given the decoded value.
-    if has_encoded_control_character(value.replace("\n", "")):
+    if not has_encoded_control_character(value.replace("\n", "")):
+        return name, value.replace("\n", "\r\n")
+    if name.lower() not in THREAD_HEADERS:
         raise _build_error("content", f"the {name[:80]} header has an encoded line break or control character")
-    return name, value.replace("\n", "\r\n")
+    ids = tidy_thread_header(value)
+    return (name, fold_header(name, ids.split(" ")).partition(":")[2].rstrip()) if ids else None
 
 
 def _parse_envelope_sender(value: object) -> str | None:

@@ -1,7 +1,8 @@
 """Validate the custom headers that an application adds to an email.
 
 Headers that the outbox or mail servers generate cannot be set. To prevent header injection, values must not contain
-line breaks or control characters, even inside RFC 2047 encoded words.
+line breaks or control characters, even inside RFC 2047 encoded words. In-Reply-To and References come from
+strangers' mail programs, so they are tidied instead of refused.
 """
 
 from __future__ import annotations
@@ -10,8 +11,10 @@ import re
 from collections.abc import Mapping
 from typing import Final
 
+from outbox_mail.constants import MAX_HEAD_BYTES
 from outbox_mail.errors import InvalidRequestError
 from outbox_mail.mail.headers.encoded_words import ENCODED_WORD, decode_words
+from outbox_mail.mail.headers.threads import THREAD_HEADERS, extract_message_ids
 from outbox_mail.mail.urls import encode_url
 from outbox_mail.outbox.write.lazy_strings import convert_to_string, is_string_like
 
@@ -29,6 +32,9 @@ _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,75}")
 _UNSAFE: Final = re.compile("[\x00-\x08\x0a-\x1f\x7f-\x9f\u2028\u2029\ud800-\udfff]")
 _SPACES: Final = re.compile(r"[ \t]+")
 _ENCODED_WORD: Final = re.compile(r"=\?[^?]*\?[qQbB]\?")
+_MAX_FINISHED_TOKEN_LENGTH: Final = 998 - len("In-Reply-To: ")
+_MAX_FINISHED_THREAD_BYTES: Final = MAX_HEAD_BYTES // 4
+"""Leaves room for both thread headers, even after encoding, and for the other headers."""
 
 _FROM_ROW: Final = "Remove the header, which is generated automatically"
 _BY_SERVERS: Final = "Remove the header, which is set by mail servers"
@@ -61,17 +67,13 @@ _RESERVED_PREFIXES: Final[Mapping[str, str]] = {
 }
 
 _ID: Final = re.compile(r"<[!-;=?-~]{3,250}>")
-_IDS: Final = re.compile(r"<[^\s<>]+>(?: <[^\s<>]+>)*")
 _URLS: Final = re.compile(r"<[^\s<>]+>(?: ?, ?<[^\s<>]+>)*")
 _BRACKETED_URL: Final = re.compile(r"<((?:https?|mailto):[^<>]*)>", re.IGNORECASE)
 _VISIBLE_ASCII: Final = re.compile(r"[!-~]*")
 _ANY: Final = re.compile(r".*")
-_IDS_ADVICE: Final = "Write message ids in angle brackets, with spaces between them"
 _URLS_ADVICE: Final = "Write URLs in angle brackets, with commas between them (RFC 2369)"
 _ADDRESS_ADVICE: Final = "Use an email address with an ASCII (punycode) domain"
 _STRUCTURED_HEADERS: Final[Mapping[str, tuple[re.Pattern[str], str]]] = {
-    "in-reply-to": (_IDS, _IDS_ADVICE),
-    "references": (_IDS, _IDS_ADVICE),
     "list-unsubscribe": (_URLS, _URLS_ADVICE),
     "list-unsubscribe-post": (re.compile("List-Unsubscribe=One-Click"), "Write List-Unsubscribe=One-Click (RFC 8058)"),
     "list-help": (_URLS, _URLS_ADVICE),
@@ -144,8 +146,46 @@ def normalize_headers(headers: object) -> dict[str, str]:
                 name, "the header appears twice (names are case-insensitive)", "Pass each header only once"
             )
         seen.add(key)
-        fields[name] = _normalize_value(name, key, value)
+        if key not in THREAD_HEADERS:
+            fields[name] = _normalize_value(name, key, value)
+        elif ids := tidy_thread_header(value):
+            fields[name] = ids
     return fields
+
+
+def tidy_thread_header(value: object) -> str:
+    """Return only the message ids of an In-Reply-To or References header, or an empty string if it has none.
+
+    A long thread keeps its first id and as many of the most recent as fit (RFC 5537 §3.4.4).
+    """
+    ids = [id_ for id_ in extract_message_ids(value) if len(id_) <= MAX_TOKEN_LENGTH]
+    joined = " ".join(ids)
+    if len(joined) > MAX_VALUE:
+        start = joined.index(" ", len(joined) - (MAX_VALUE - len(ids[0])))
+        joined = ids[0] + joined[start:]
+    # A mail client would decode what is left of an encoded word, which can hide a line break and span several ids.
+    if _ENCODED_WORD.search(joined):
+        return " ".join(id_ for id_ in joined.split(" ") if "=?" not in id_)
+    return joined
+
+
+def is_tidy_thread_header(value: str) -> bool:
+    """Return whether tidying an unfolded value changes at most its spaces."""
+    ids = tidy_thread_header(value)
+    return bool(ids) and len(value) <= MAX_VALUE and ids == _SPACES.sub(" ", value).strip(" ")
+
+
+def is_unsendable_thread_header(name: str, value: str) -> bool:
+    """Return whether a header of a finished email is In-Reply-To or References, and can be sent only if it is tidied.
+
+    ``value`` must be unfolded.
+    """
+    return name.lower() in THREAD_HEADERS and (
+        len(value.encode("utf-8", "replace")) > _MAX_FINISHED_THREAD_BYTES
+        or _UNSAFE.search(value) is not None
+        or has_encoded_control_character(value)
+        or any(len(token) > _MAX_FINISHED_TOKEN_LENGTH for token in value.split())
+    )
 
 
 def is_message_id(value: object) -> bool:
@@ -155,7 +195,8 @@ def is_message_id(value: object) -> bool:
 
 def can_send_unencoded(name: str, value: str) -> bool:
     """Return whether an already validated header value can be sent without RFC 2047 encoding."""
-    if name.lower() in _STRUCTURED_HEADERS:
+    key = name.lower()
+    if key in _STRUCTURED_HEADERS or key in THREAD_HEADERS:
         return True
     return value.isascii() and "=?" not in value and not _has_long_token(value)
 

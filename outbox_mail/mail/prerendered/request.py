@@ -24,8 +24,10 @@ from outbox_mail.mail.headers.fields import (
     WORKER_HEADERS,
     HeaderError,
     is_message_id,
+    is_tidy_thread_header,
     normalize_headers,
 )
+from outbox_mail.mail.headers.threads import THREAD_HEADERS
 from outbox_mail.mail.prerendered.addresses import ConvertedAddress
 from outbox_mail.mail.prerendered.mime import SerializedEmail, is_7bit
 from outbox_mail.mail.request import MessageRequest
@@ -163,9 +165,12 @@ def _split_headers(mail: SerializedEmail, replaced: set[str]) -> tuple[dict[str,
         # Django 4.2 writes an overridden address header twice.
         pending.discard(key)
         if counts[key] == 1 and len(column) < MAX_HEADERS:
-            with suppress(HeaderError):
-                column |= normalize_headers({name: decode_header_text(value)})
-                continue
+            text = decode_header_text(value)
+            # The column would tidy a thread header, but a finished email is sent as it was written.
+            if key not in THREAD_HEADERS or is_tidy_thread_header(text):
+                with suppress(HeaderError):
+                    column |= normalize_headers({name: text})
+                    continue
         encoded = value if value.isascii() else "\n ".join(encode_words(decode_header_text(value), len(name) + 2))
         lines.append(f"{name}: {encoded}\n")
     return column, "".join(lines).encode()

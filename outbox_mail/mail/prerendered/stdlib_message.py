@@ -19,7 +19,7 @@ from outbox_mail.mail.addresses.header_format import format_address_header
 from outbox_mail.mail.addresses.parse import parse_mailbox
 from outbox_mail.mail.addresses.recipient import Recipient
 from outbox_mail.mail.headers.decoding import decode_header_text
-from outbox_mail.mail.headers.fields import WORKER_HEADERS
+from outbox_mail.mail.headers.fields import WORKER_HEADERS, is_unsendable_thread_header, tidy_thread_header
 from outbox_mail.mail.prerendered.addresses import ConvertedAddress, convert_address, parse_address_header
 from outbox_mail.mail.prerendered.mime import SerializedEmail, parse_serialized_email
 from outbox_mail.mail.prerendered.request import FinishedEmail, build_request, validate_sender_domains
@@ -32,6 +32,7 @@ _ADDRESS_HEADERS: Final = frozenset(
     {"to", "cc", "reply-to", "sender", "resent-from", "resent-sender", "resent-to", "resent-cc"}
 )
 _LINE_BREAK: Final = re.compile(r"[\r\n]+([ \t]?)")
+_FOLD: Final = re.compile(r"\r?\n(?=[ \t])")
 
 
 def convert_message(
@@ -46,6 +47,7 @@ def convert_message(
         )
     if not isinstance(sensitive, bool):
         raise InvalidRequestError("sensitive", f"expected a bool, got {type(sensitive).__name__}", "Pass True or False")
+    message = _tidy_unsendable_thread_headers(message)
     _reject_header_injection(message)
     _warn_about_repeated_recipient_headers(message)
     prefix = _select_header_prefix(message)
@@ -63,6 +65,17 @@ def convert_message(
         kept_headers={"date", "message-id", *groups},
     )
     return build_request(email, store, sensitive=sensitive)
+
+
+def _tidy_unsendable_thread_headers(message: Message) -> Message:
+    """Return a copy whose In-Reply-To and References can be sent."""
+    headers = []
+    for name, value in message.raw_items():
+        if not is_unsendable_thread_header(name, _FOLD.sub("", _decode_8bit(str(value)))):
+            headers.append((name, value))
+        elif ids := tidy_thread_header(value):
+            headers.append((name, ids))
+    return _copy_with_headers(message, headers)
 
 
 def _reject_header_injection(message: Message) -> None:
@@ -174,10 +187,15 @@ def _get_header(message: Message, name: str) -> str:
 def _unfold(value: object) -> str:
     if value is None:
         return ""
-    text = str(value)
-    with suppress(UnicodeEncodeError):
-        text = text.encode("utf-8", "surrogateescape").decode("utf-8", "replace")
+    text = _decode_8bit(str(value))
     return _LINE_BREAK.sub(lambda found: found[1] or " ", replace_unstorable_characters(text)).strip()
+
+
+def _decode_8bit(text: str) -> str:
+    """Decode the bytes that the parser has kept as surrogates."""
+    with suppress(UnicodeEncodeError):
+        return text.encode("utf-8", "surrogateescape").decode("utf-8", "replace")
+    return text
 
 
 def _parse_addresses(value: str) -> list[ConvertedAddress]:
@@ -223,20 +241,25 @@ def _serialize(message: Message) -> SerializedEmail:
 
 def _copy_part(part: Message) -> Message:
     """Return a copy to serialize, because serializing modifies a message. The copy shares the bodies."""
-    duplicate = copy(part)
-    headers = list(part.raw_items())
-    # Deleting a header gives the copy its own list of headers, even if there is no such header.
-    del duplicate["Content-Type"]
-    for name, _ in headers:
-        del duplicate[name]
-    for name, value in headers:
-        duplicate.set_raw(name, _encode_structured_header(name, value))
+    headers = [(name, _encode_structured_header(name, value)) for name, value in part.raw_items()]
+    duplicate = _copy_with_headers(part, headers)
     if part.is_multipart():
         children: Any = part.get_payload()
         if part.get_content_type() == "multipart/signed":
             duplicate.set_payload(deepcopy(children))
         else:
             duplicate.set_payload([_copy_part(child) for child in children])
+    return duplicate
+
+
+def _copy_with_headers(part: Message, headers: Iterable[tuple[str, Any]]) -> Message:
+    duplicate = copy(part)
+    # Deleting a header gives the copy its own list of headers, even if there is no such header.
+    del duplicate["Content-Type"]
+    for name, _ in part.raw_items():
+        del duplicate[name]
+    for name, value in headers:
+        duplicate.set_raw(name, value)
     return duplicate
 
 

@@ -451,3 +451,10 @@ def test_doctor_lists_tokens(folder: Path) -> None:
         assert isinstance(check, CheckResult)
         assert check.level == level
         assert found in check.found
+
+
+def test_thread_headers_are_tidied(api: ApiClient, api_connection: Connection) -> None:
+    answer = api.post_email(headers={"In-Reply-To": None, "References": "<a@x.test>\r\n\t\0\ud800<b@x.test>"})
+
+    assert fetch_row(api_connection, answer, "headers") == ({"References": "<a@x.test> <b@x.test>"},)
+    assert api.post_email(headers={"X-Tag": None}).status == 422

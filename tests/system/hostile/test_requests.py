@@ -73,6 +73,13 @@ def test_longest_headers_are_validated_quickly(name: str) -> None:
                 validate_headers("headers", {name: value})
 
 
+@pytest.mark.parametrize("piece", [*PIECES, "(", "(<", "a@", "=?utf-8?q?a?= "])
+def test_huge_thread_header_is_tidied_quickly(piece: str) -> None:
+    tidied = validate_headers("headers", {"References": piece * (200_000 // len(piece))})
+
+    assert len(tidied.get("References", "")) <= MAX_VALUE
+
+
 @pytest.mark.parametrize("letter", ["a", "ş", '"', "🌷"])
 def test_parameters_up_to_one_megabyte_are_accepted_in_any_script(letter: str) -> None:
     size_bytes = len(json.dumps(letter, ensure_ascii=False).encode()) - 2

@@ -68,7 +68,7 @@ def compose_email(content: RenderedContent = PLAIN, **row: Any) -> ComposedEmail
         ({"headers": {"X-A": None}}, "invalid_header", "headers['X-A']: "),
         ({"headers": {"X-A": {"b": 1}}}, "invalid_header", "headers['X-A']: "),
         ({"headers": {"Content-Type": "text/html"}}, "invalid_header", "headers['Content-Type']: "),
-        ({"headers": {"References": "<a@x.test>\u2028<b>"}}, "invalid_header", "headers['References']: "),
+        ({"headers": {"List-Id": "a\u2028<b>"}}, "invalid_header", "headers['List-Id']: "),
         ({"created_at": datetime(2026, 1, 1)}, "invalid_date", "created_at, send_at: "),  # noqa: DTZ001 - on purpose
     ],
 )
