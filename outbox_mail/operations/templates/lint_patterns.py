@@ -9,16 +9,17 @@ from outbox_mail.mail.templates.inspection.analysis import TemplateAnalysis
 from outbox_mail.mail.templates.jinja.allowlist import FilterValueError
 from outbox_mail.mail.templates.jinja.date_attributes import DATE_FILTERS
 from outbox_mail.mail.templates.translation.locale_filters import LocaleFilters, resolve_locale
-from outbox_mail.mail.templates.translation.patterns import is_ambiguous_date_pattern, is_ambiguous_number_pattern
+from outbox_mail.mail.templates.translation.patterns import find_date_pattern_advice, is_ambiguous_number_pattern
 from outbox_mail.operations.templates.lint_findings import LintFinding
 
-_ANY_MOMENT: Final = "2025-12-30T09:30:00Z"
-"""Whether a pattern is valid does not depend on the value. On this day, Y differs from y, and D from d."""
+_ANY_MOMENT: Final = "2025-12-30T14:30:00Z"
+"""Whether a pattern is valid does not depend on the value. At this time, Y differs from y, D from d, and H from h."""
 _ANY_NUMBER: Final = 1234
+_NUMBER_ADVICE: Final = 'Unless that is intended, write a CLDR pattern such as "#,##0"'
 
 
 def check_patterns(name: str, analysis: TemplateAnalysis, locale: str) -> Iterator[LintFinding]:
-    """Report each literal pattern that its filter refuses, and warn about one that other libraries read differently."""
+    """Report each literal pattern that its filter refuses, and warn about one that is probably a mistake."""
     filters = LocaleFilters(resolve_locale(locale)).get_filters()
     for use in analysis.filters:
         if use.pattern is None:
@@ -37,17 +38,15 @@ def check_patterns(name: str, analysis: TemplateAnalysis, locale: str) -> Iterat
             )
             continue
         if use.name in DATE_FILTERS:
-            is_ambiguous = is_ambiguous_date_pattern(use.pattern)
-            value, example = "30 December 2025 at 09:30", "d MMM y 'at' HH:mm"
+            value, advice = "30 December 2025 at 14:30", find_date_pattern_advice(use.pattern)
         else:
-            is_ambiguous = is_ambiguous_number_pattern(use.pattern)
-            value, example = str(_ANY_NUMBER), "#,##0"
-        if is_ambiguous:
+            value, advice = str(_ANY_NUMBER), _NUMBER_ADVICE if is_ambiguous_number_pattern(use.pattern) else None
+        if advice is not None:
             yield LintFinding(
                 name,
                 "pattern_ambiguous",
                 f"the pattern {use.pattern!r} prints {value} as {printed!r}",
-                f'Unless that is intended, write a CLDR pattern such as "{example}"',
+                advice,
                 error=False,
                 locale=locale,
                 file=use.file,

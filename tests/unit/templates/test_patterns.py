@@ -8,7 +8,7 @@ import pytest
 from babel import Locale, dates
 
 from outbox_mail.errors import TemplateError
-from outbox_mail.mail.templates.translation.patterns import is_ambiguous_date_pattern, normalize_date_pattern
+from outbox_mail.mail.templates.translation.patterns import find_date_pattern_advice, normalize_date_pattern
 from outbox_mail.operations.templates.lint import check_templates
 from tests.support.memory_templates import build_templates
 
@@ -95,7 +95,7 @@ def test_no_pattern_of_cldr_is_refused_changed_or_reported(language):
         # Recent versions of CLDR write an ordinal day as ddd, which Babel prints as 015.
         if "ddd" not in pattern:
             assert normalize_date_pattern("datetime", pattern).lower() == pattern.lower()
-            assert not is_ambiguous_date_pattern(pattern), pattern
+            assert find_date_pattern_advice(pattern) is None, pattern
 
 
 @pytest.mark.parametrize("name", ["date", "time", "datetime"])
@@ -216,3 +216,49 @@ def test_check_shows_what_an_ambiguous_number_pattern_prints():
     [finding] = check("{{ total | decimal('N0') }}")
 
     assert (finding.code, finding.problem) == ("pattern_ambiguous", "the pattern 'N0' prints 1234 as 'N1234'")
+
+
+@pytest.mark.parametrize(
+    ("pattern", "printed", "advice"),
+    [
+        ("hh:mm", "02:30", "12-hour"),
+        ("K:mm 'Uhr'", "2:30 Uhr", "12-hour"),
+        ("h:mm 'a'", "2:30 a", "12-hour"),
+        ("yyyy-MM-dd hh:mm:ss", "2025-12-30 02:30:00", "12-hour"),
+        ("HH:mm a", "14:30 PM", "24-hour"),
+        ("d MMM a k:mm", "30 Dec PM 14:30", "24-hour"),
+        ("h am", "2 PM30", "single quotes"),
+        ("HH:mm PM", "14:30 P12", "single quotes"),
+        ("d MMM às HH:mm", "30 Dec à0 14:30", "single quotes"),
+        ("HH:mm hs", "14:30 20", "single quotes"),
+        ("d MMM ab h:mm", "30 Dec PMafternoon 2:30", "single quotes"),
+        ("HH:mm MEZ", "14:30 12Tue+0000", "single quotes"),
+    ],
+)
+def test_check_warns_about_a_wrong_hour_or_an_unquoted_word(pattern, printed, advice):
+    [finding] = check(f'{{{{ at | datetime("{pattern}", timezone="UTC") }}}}')
+
+    assert (finding.code, finding.error, finding.advisory) == ("pattern_ambiguous", False, True)
+    assert finding.problem.endswith(f"at 14:30 as {printed!r}")
+    assert advice in finding.advice
+    assert render("at | datetime(pattern)", at="2025-12-30T14:30:00Z", pattern=pattern) == printed
+
+
+@pytest.mark.parametrize(
+    "pattern",
+    [
+        *("h:mm a", "hh:mma", "ha", "ah:mm", "K:mm a", "h:mm B", "h b", "h:mmaz", "HH:mm", "kk:mm", "mm:ss", "a"),
+        *(
+            "HH:mm 'Uhr'",
+            "d MMMM 'at' h:mm a",
+            "HH'h'mm",
+            "h 'o''clock' a",
+            "d MMM à HH:mm",
+            "H時m分s秒",
+            "Gy年M月d日E",
+        ),
+        *("yyyyMMddTHHmmssZ", "y-M-dTH:m:sX", "d.MM.yr.", "ddMMMyy", "short", "full"),
+    ],
+)
+def test_check_accepts_a_correct_pattern(pattern):
+    assert check(f'{{{{ at | datetime("{pattern}", timezone="UTC") }}}}') == []

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import re
 from functools import lru_cache
+from itertools import pairwise
 from typing import Final
 
 from outbox_mail.mail.templates.jinja.allowlist import FilterValueError
@@ -98,6 +99,18 @@ _DATE_SUSPICIONS: Final = re.compile(
 )
 _UNITS: Final = ("yYu", "ML", "d", "Eec", "HhKk", "m", "s", "Qq", "w")
 """The fields that print the same unit."""
+_AMBIGUOUS_ADVICE: Final = "Unless that is intended, write a CLDR pattern such as \"d MMM y 'at' HH:mm\""
+_LATIN_PAIR: Final = re.compile(r"[A-Za-zÀ-ÖØ-öø-\u024f\u1e00-\u1eff]{2}")
+_ADJACENT_FIELDS: Final = re.compile(
+    r"""
+    [HhKkms][abB] | [msa][XZxz]  # a time, followed by its marker or zone
+    | [abBv][HhKk] | [Ev][aB] | dE  # Chinese, which has no spaces and starts a time with its marker
+    | G[yMd] | yG  # an era
+    | dT | TH | yr  # the T of ISO 8601, and the Polish "2027r."
+    """,
+    re.VERBOSE,
+)
+"""The pairs of single letters that are not a word."""
 
 _NUMBER_MISTAKES: Final = re.compile(
     r"""
@@ -137,16 +150,29 @@ def normalize_date_pattern(name: str, pattern: str) -> str:
     return "'".join(parts)
 
 
-def is_ambiguous_date_pattern(pattern: str) -> bool:
-    """Return whether a pattern that is not refused may have been meant to print something else."""
+def find_date_pattern_advice(pattern: str) -> str | None:
+    """Return what to write instead, if a pattern that is not refused may have been meant to print something else."""
     if pattern in _DATE_STYLES:
-        return False
+        return None
     fields = _extract_fields(normalize_date_pattern("datetime", pattern))
-    repeats_a_unit = any(len(re.findall(rf"([{unit}])\1*", fields)) > 1 for unit in _UNITS)
-    # Fields that are written without a separator repeat their letters, as in yyyyMMdd, unlike MEZ or MSK.
-    words = [word for word in re.findall("[A-Z]{3,}", fields) if len(set(word)) == len(word)]
-    has_word_with_field = any(re.search(_FIELD, word) for word in words)
-    return repeats_a_unit or has_word_with_field or _DATE_SUSPICIONS.search(fields) is not None
+    if _has_word_with_field(fields):
+        return _QUOTE_ADVICE
+    if any(len(re.findall(rf"([{unit}])\1*", fields)) > 1 for unit in _UNITS) or _DATE_SUSPICIONS.search(fields):
+        return _AMBIGUOUS_ADVICE
+    if re.search("[hK]", fields) and not re.search("[abB]", fields):
+        return 'h and K are the 12-hour clock. Write "HH:mm", or add AM and PM as in "h:mm a"'
+    if re.search("[Hk]", fields) and "a" in fields:
+        return 'H and k are the 24-hour clock, and a is AM or PM. Write "HH:mm" or "h:mm a"'
+    return None
+
+
+def _has_word_with_field(fields: str) -> bool:
+    # Fields that are written without a separator repeat their letters, as in yyyyMMdd, unlike "às", PM or MEZ.
+    single_letters = re.sub(r"(.)\1+", " ", fields)
+    return any(
+        _LATIN_PAIR.fullmatch(pair) and re.search(_FIELD, pair) and not _ADJACENT_FIELDS.fullmatch(pair)
+        for pair in map("".join, pairwise(single_letters))
+    )
 
 
 def is_ambiguous_number_pattern(pattern: str) -> bool:
