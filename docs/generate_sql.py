@@ -49,7 +49,7 @@ def build_statements() -> dict[str, str]:
             f"{outbox.name}/poll": _build_take_due_rows_sql(
                 outbox, with_backlogs=True, with_lanes=True, records_waits=not is_mail
             ),
-            f"{outbox.name}/claim": _build_claim_sql(outbox, wait_for_lock=False),
+            f"{outbox.name}/claim": _build_claim_sql(outbox, wait_for_lock=False, keeps_recipient_order=is_mail),
             f"{outbox.name}/accept": _build_mark_sent_sql(
                 outbox, wait_for_lock=False, with_secrets=is_mail, with_ids=not is_mail
             ),
@@ -57,6 +57,9 @@ def build_statements() -> dict[str, str]:
             f"{outbox.name}/reap": _build_reap_sql(outbox),
             f"{outbox.name}/cancel": _build_cancel_sql(outbox),
         }
+    statements["mail/claim_in_order"] = _build_claim_sql(
+        MAIL, wait_for_lock=False, with_related=True, keeps_recipient_order=True
+    )
     statements["events/claim_related"] = _build_claim_sql(EVENTS, wait_for_lock=False, with_related=True)
     return statements
 

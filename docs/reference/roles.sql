@@ -30,7 +30,7 @@ BEGIN
 
 -- After a rollback, keep the privileges on the newer schema. The statements below would revoke those on new columns.
 IF to_regclass('outbox_alembic_version') IS NOT NULL AND has_table_privilege('outbox_worker', 'email_messages', 'SELECT') THEN
-    IF EXISTS (SELECT FROM outbox_alembic_version WHERE version_num > '0021') THEN
+    IF EXISTS (SELECT FROM outbox_alembic_version WHERE version_num > '0022') THEN
         RAISE NOTICE 'A newer release has migrated the outbox, so the privileges of the roles were left as they are.';
         RETURN;
     END IF;

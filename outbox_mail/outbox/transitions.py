@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from functools import cache
+from functools import cache, partial
 from typing import Any, Final
 from uuid import UUID
 
@@ -41,6 +41,7 @@ from outbox_mail.outbox.holds.conditions import (
     build_provider_holds_sql,
     build_seconds_until_maintenance_sql,
 )
+from outbox_mail.outbox.recipient_order import build_earlier_message_sql, build_has_other_kind_sql
 from outbox_mail.outbox.records import (
     CLAIMED_COLUMNS,
     HAS_ACCEPTED_RECIPIENT,
@@ -68,13 +69,25 @@ def _build_claimable_sql(outbox: Outbox, holds: str = "batch_holds") -> str:
 
 
 @cache
-def _build_claim_sql(outbox: Outbox, *, wait_for_lock: bool, isolated: bool = False, with_related: bool = False) -> str:
+def _build_claim_sql(
+    outbox: Outbox,
+    *,
+    wait_for_lock: bool,
+    isolated: bool = False,
+    with_related: bool = False,
+    keeps_recipient_order: bool = False,
+) -> str:
+    """Return the claim. Without ``with_related``, it skips the messages that other messages may have to precede."""
     columns = [f'm."{column}"' for column in (*CLAIMED_COLUMNS, outbox.kind, *outbox.claimed)]
     claimable = _build_claimable_sql(outbox)
     if outbox.related and with_related:
         columns.append(outbox.related.claimed_expression)
     elif outbox.related:
         claimable = f"{_build_claimable_sql(replace(outbox, related=None))} AND NOT ({outbox.related.has_related})"
+    if keeps_recipient_order and with_related:
+        claimable += f" AND {build_earlier_message_sql(outbox)} IS NULL"
+    elif keeps_recipient_order:
+        claimable += f" AND NOT {build_has_other_kind_sql(outbox)}"
     lease = ""
     if outbox.tracks_calls:
         lease = f", lease_seconds = (%(leases)s::jsonb ->> m.{outbox.route})::float8"
@@ -115,6 +128,8 @@ def claim_messages(
     wait_for_lock: bool = False,
     isolated: bool = True,
     lease_seconds_by_provider: Mapping[str, float] | None = None,
+    keeps_recipient_order: bool = False,
+    passed_ids: Sequence[UUID] = (),
 ) -> dict[UUID, dict[str, Any]]:
     """Claim the given messages for this worker by marking them SENDING. Return the claimed rows, keyed by id.
 
@@ -125,6 +140,9 @@ def claim_messages(
     ``provider`` is the name of the only provider, if there is just one. Otherwise, ``providers`` lists those that the
     messages may use. The rows carry the holds and failures of these providers only. If each row names its provider, it
     carries that provider's, and is skipped if ``providers`` is given and does not list it.
+
+    With ``keeps_recipient_order``, a message is also skipped if it must wait for an earlier one that is not in
+    ``passed_ids``. See ``recipient_order.py``.
     """
     if provider and not outbox.route:
         providers = [provider]
@@ -135,14 +153,20 @@ def claim_messages(
         "at_most_once": list(at_most_once),
         "staging": staging,
         "leases": Jsonb(lease_seconds_by_provider or {}),
+        "passed_ids": format_uuid_array(passed_ids),
     }
+    build_sql = partial(
+        _build_claim_sql,
+        outbox,
+        wait_for_lock=wait_for_lock,
+        isolated=isolated,
+        keeps_recipient_order=keeps_recipient_order,
+    )
     with connection.cursor(row_factory=dict_row) as cursor:
-        sql = _build_claim_sql(outbox, wait_for_lock=wait_for_lock, isolated=isolated)
-        rows = cursor.execute(sql, parameters).fetchall()
+        rows = cursor.execute(build_sql(), parameters).fetchall()
         # The lookups for related messages slow a statement down even if no row needs them, so they have their own.
-        if outbox.related and len(rows) < len(ids):
-            sql = _build_claim_sql(outbox, wait_for_lock=wait_for_lock, isolated=isolated, with_related=True)
-            rows += cursor.execute(sql, parameters).fetchall()
+        if (outbox.related or keeps_recipient_order) and len(rows) < len(ids):
+            rows += cursor.execute(build_sql(with_related=True), parameters).fetchall()
     return {row["id"]: row for row in rows}
 
 

@@ -112,6 +112,66 @@ WHERE
         ELSE false
       END
   )
+  -- If this person has a due email with another template, mail/claim_in_order.sql decides which of them goes first.
+  AND NOT EXISTS (
+    SELECT
+    FROM
+      (
+        SELECT
+          hashtextextended(
+            (coalesce(m.account, '') || ' ') || lower(
+              btrim(
+                split_part(coalesce(m."to"[1], m.cc[1], m.bcc[1]), '<', '-1'::integer), '> '
+              ) COLLATE "C"
+            ),
+            m.priority
+          ) AS recipient,
+          m.id,
+          m.template AS kind,
+          greatest(m.created_at, m.send_at) AS first_due_at
+      ) later
+    WHERE
+      (
+        SELECT true
+        FROM email_messages m
+        WHERE
+          hashtextextended(
+            (coalesce(m.account, '') || ' ') || lower(
+              btrim(
+                split_part(coalesce(m."to"[1], m.cc[1], m.bcc[1]), '<', '-1'::integer), '> '
+              ) COLLATE "C"
+            ),
+            m.priority
+          )
+          = later.recipient
+          AND m.status IN ('PENDING', 'SENDING')
+          AND coalesce(m."to"[1], m.cc[1], m.bcc[1]) IS NOT NULL
+          AND m.due_at <= now()
+          AND m.template < later.kind
+        ORDER BY m.template DESC, m.due_at DESC
+        LIMIT 1
+      )
+      OR (
+        SELECT true
+        FROM email_messages m
+        WHERE
+          hashtextextended(
+            (coalesce(m.account, '') || ' ') || lower(
+              btrim(
+                split_part(coalesce(m."to"[1], m.cc[1], m.bcc[1]), '<', '-1'::integer), '> '
+              ) COLLATE "C"
+            ),
+            m.priority
+          )
+          = later.recipient
+          AND m.status IN ('PENDING', 'SENDING')
+          AND coalesce(m."to"[1], m.cc[1], m.bcc[1]) IS NOT NULL
+          AND m.due_at <= now()
+          AND m.template > later.kind
+        ORDER BY m.template DESC, m.due_at DESC
+        LIMIT 1
+      )
+  )
   -- A message whose lease has expired twice, with no attempt finished since, may be crashing workers. It is claimed
   -- only in isolation, so that another crash can be blamed on it. The last four codes mean that the message was
   -- postponed without a counted attempt, so they do not clear the suspicion.

@@ -18,6 +18,7 @@ from outbox_mail.outbox.accounts import IS_ACCOUNT_PROVIDER_HOLD, split_provider
 from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.deliver.claimed_row import ClaimedMessage
 from outbox_mail.outbox.deliver.group_commit import GroupCommit
+from outbox_mail.outbox.deliver.job import DeliveryJob
 from outbox_mail.outbox.holds import circuit_breaker, provider_records
 from outbox_mail.outbox.holds.conditions import (
     IS_DUE_FOR_PROBE,
@@ -34,6 +35,7 @@ from outbox_mail.outbox.policy.model import (
     PolicyUpdate,
     ProbePolicy,
 )
+from outbox_mail.outbox.recipient_order import release_earlier_message
 from outbox_mail.outbox.records import AttemptFailure, Outbox, format_uuid_array
 from outbox_mail.outbox.signals import Signals
 
@@ -90,14 +92,26 @@ class CircuitBreakers:
         rows = self._database.write_with_retries(lambda connection: connection.execute(sql).fetchall())
         return [name for (name,) in rows if name not in configured]
 
-    def admit_probe_message(self, provider: str, attempt: DeliveryAttempt) -> bool:
-        """Return whether the message may be sent to test a provider whose circuit breaker is open."""
+    def admit_probe_message(self, provider: str, attempt: DeliveryAttempt, job: DeliveryJob | None = None) -> bool:
+        """Return whether the message may be sent to test a provider whose circuit breaker is open.
+
+        Pass the ``job`` of a message that is about to be sent. If an earlier message to the same recipient is waiting,
+        that one is admitted instead.
+        """
 
         def try_admit_probe(locked: LockedProviderRecord) -> bool:
             admitted = self._policy.try_admit_message(attempt, locked.record, locked.now)
-            if admitted:
-                locked.apply_update(attempt.message_id, PolicyUpdate(admitted))
-            return admitted is not None
+            if admitted is None:
+                return False
+            earlier_id = None
+            if job and not job.is_isolated:
+                earlier_id = release_earlier_message(
+                    locked.connection, self._outbox, job.id, provider=provider, passed_ids=job.passed_ids
+                )
+            if earlier_id and admitted.circuit:
+                admitted = replace(admitted, circuit=admitted.circuit._replace(probe_id=str(earlier_id)))
+            locked.apply_update(attempt.message_id, PolicyUpdate(admitted))
+            return earlier_id is None
 
         try:
             is_admitted, _ = self._update_provider_record(provider, try_admit_probe)

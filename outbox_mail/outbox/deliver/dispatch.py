@@ -187,7 +187,7 @@ class Dispatcher:
         for index, name in enumerate(order):
             hold = holds.get(name)
             # Several workers may have seen that a probe is due. The breaker decides between them under its lock.
-            if hold and not (hold.may_probe and self.breakers.admit_probe_message(name, build_attempt(name))):
+            if hold and not (hold.may_probe and self.breakers.admit_probe_message(name, build_attempt(name), job)):
                 result = _build_provider_held_result(hold)
             else:
                 # A provider that cannot be reached must leave time for its fallbacks.

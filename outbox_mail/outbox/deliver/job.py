@@ -9,6 +9,7 @@ from uuid import UUID
 
 from outbox_mail.constants import Priority
 from outbox_mail.outbox.limits.rate_limiter import Slot
+from outbox_mail.outbox.recipient_order import EarlierMessage
 from outbox_mail.outbox.records import ProviderCall
 from outbox_mail.outbox.signals import Signal
 
@@ -27,6 +28,10 @@ class NotClaimed(NamedTuple):
     reason: str
 
 
+ClaimResult = Claim | NotClaimed | EarlierMessage
+"""The result of a claim. After an ``EarlierMessage``, the caller must queue the job's message again."""
+
+
 @dataclass(slots=True)
 class DeliveryJob:
     """One try to deliver one message. Each step of ``DeliveryPipeline.run_job()`` fills in more fields."""
@@ -38,7 +43,9 @@ class DeliveryJob:
     """The providers that the message is expected to use, or none if they were not looked up before the claim."""
     slot: Slot | None = None
     """The permission of the rate limiter, obtained before the claim."""
-    claim: Claim | NotClaimed | None = None
+    passed_ids: Sequence[UUID] = ()
+    """The earlier messages to the same recipient that could not start in time, and that this one may pass."""
+    claim: ClaimResult | None = None
     """The result of the claim. A job may already have been claimed when the thread recorded its previous job."""
     reserve_next_job: Callable[[], DeliveryJob | None] | None = None
     """Returns the thread's next job if one can start now, so that one write records this job and claims that one."""

@@ -58,6 +58,14 @@ def get_common_lane(pipeline: DeliveryPipeline) -> Lane | None:
     return None
 
 
+def find_lane(pipeline: DeliveryPipeline, id_: UUID) -> Placement:
+    """Return where one message waits. This takes no query if all messages share a lane."""
+    lane = get_common_lane(pipeline)
+    if lane is UNKNOWN_LANE:
+        return find_lanes(pipeline, [id_]).get(id_) or Placement()
+    return Placement(lane, lane.providers if lane else ())
+
+
 def find_lanes(pipeline: DeliveryPipeline, ids: Sequence[UUID]) -> Mapping[UUID, Placement]:
     """Find the lane of each message, and park those whose providers are all paused.
 

@@ -10,6 +10,9 @@ arrived.
 An account with its own provider has its own line. When the threads that such accounts share are all busy, their
 messages wait in one line, because a thousand lines would each keep a backlog and ask for the same threads.
 
+A message that waits for an earlier one to the same recipient is kept out of its lane's line, which it would block. The
+messages that wait for the same one have their own line.
+
 ``docs/reference/glossary.md`` defines *lane*, *line*, *slot* and *park*.
 """
 
@@ -46,6 +49,13 @@ _MOVING_PER_SECOND: Final = 4.0
 _ARRIVALS: Final = count()
 
 
+class EarlierWait(NamedTuple):
+    """The wait of a message for an earlier one to the same recipient."""
+
+    id: UUID
+    started_at: float
+
+
 @dataclass(slots=True)
 class QueuedMessage:
     """A message id that waits in a worker process. ``lane`` is None if no limit applies before the claim."""
@@ -62,6 +72,10 @@ class QueuedMessage:
     account: str | None = None
     shared_lane: Lane | None = None
     """The lane in whose line the message waits instead, if it needs one of the threads that accounts share."""
+    earlier_wait: EarlierWait | None = None
+    """The message's latest wait for an earlier one, which continues if the next claim finds the same one."""
+    follows_id: UUID | None = None
+    """The earlier message in whose line this one is queued."""
 
     @property
     def id(self) -> UUID:
@@ -72,6 +86,7 @@ class QueuedMessage:
 class _LineKey(NamedTuple):
     priority: Priority
     lane: Lane | None
+    follows_id: UUID | None = None
 
 
 @dataclass(slots=True)
@@ -87,6 +102,8 @@ class _Line:
 
 
 def _get_key(message: QueuedMessage) -> _LineKey:
+    if message.follows_id:
+        return _LineKey(message.priority, None, message.follows_id)
     return _LineKey(message.priority, message.shared_lane or message.lane)
 
 
@@ -145,14 +162,37 @@ class MessageQueue:
         for key in mixed:
             self._lines[key].messages = _arrange_turns(self._lines[key].messages)
 
+    def add_first(self, message: QueuedMessage) -> None:
+        """Put a message at the front of its line."""
+        self._lines[_get_key(message)].messages.appendleft(message)
+
+    def add_follower(self, message: QueuedMessage, earlier_id: UUID, retry_at: float) -> None:
+        """Keep a message until ``retry_at``, or until ``release_followers()`` is called for the earlier message."""
+        message.follows_id = earlier_id
+        line = self._lines[_get_key(message)]
+        # This message has just found the earlier one unfinished, so the others need not ask.
+        line.retry_at = retry_at
+        line.messages.append(message)
+
+    def release_followers(self, earlier: QueuedMessage) -> bool:
+        """Let the messages that wait for this one try again. Return whether there are any."""
+        line = self._lines.get(_LineKey(earlier.priority, None, earlier.id))
+        if line:
+            line.retry_at = 0.0
+        return line is not None
+
     def is_at_limit(self, now: float) -> bool:
         """Return whether any line has recently found no free slot, and lets its messages wait here."""
         return self._max_wait_seconds > 0 and now - self._denied_at <= _LIMITED_SECONDS
 
     def get_room(self, priority: Priority, now: float) -> int:
-        """Return how many more messages fit. Less urgent messages, and lines at a limit, take no room."""
+        """Return how many more messages fit. Less urgent messages, followers and lines at a limit take no room."""
         since = now - _LIMITED_SECONDS
-        lines = (line for key, line in self._lines.items() if key.priority <= priority and line.denied_at < since)
+        lines = (
+            line
+            for key, line in self._lines.items()
+            if key.priority <= priority and line.denied_at < since and key.follows_id is None
+        )
         return max(0, self._capacity - sum(len(line.messages) for line in lines))
 
     def list_limited(self, now: float) -> list[QueuedMessage]:
@@ -168,13 +208,15 @@ class MessageQueue:
 
     def peek(self, now: float, *, after: QueuedMessage | None = None) -> QueuedMessage | None:
         """Return the message to try next. ``after`` is the message that the caller has just sent."""
-        best = freed = own_line = None
+        best = freed = own_line = followers = None
         if after:
             freed = after.job.slot
             own_line = self._lines.get(_get_key(after))
+            followers = self._lines.get(_LineKey(after.priority, None, after.id))
         for line in self._lines.values():
             # A thread that has just sent need not wait for retry_at, because it may have freed what the line needs.
-            if line.retry_at <= now or line is own_line or (freed and freed.covers(line.waits_for)):
+            is_freed = line is own_line or line is followers or (freed and freed.covers(line.waits_for))
+            if line.retry_at <= now or is_freed:
                 head = line.messages[0]
                 if best is None or _get_rank(head) < _get_rank(best):
                     best = head
@@ -185,7 +227,8 @@ class MessageQueue:
         key = _get_key(message)
         line = self._lines[key]
         line.messages.popleft()
-        self._started[key].add(1, now)
+        message.follows_id = None
+        self._started[_get_key(message)].add(1, now)
         if line.interval_seconds:
             line.retry_at = min(max(line.retry_at, now - _CATCH_UP_SECONDS), now) + line.interval_seconds
         if not line.messages:

@@ -7,6 +7,7 @@ ARGS="capacity"``).
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -20,14 +21,14 @@ from psycopg import Connection
 
 from outbox_mail.constants import Priority
 from outbox_mail.errors import DatabaseUnavailableError, DeliveryError, ErrorClass
-from outbox_mail.outbox import relay_queries, transitions
+from outbox_mail.outbox import recipient_order, relay_queries, transitions
 from outbox_mail.outbox.accounts import split_provider_name
 from outbox_mail.outbox.call_history import record_late_call
 from outbox_mail.outbox.cancellation_marks import find_mark
 from outbox_mail.outbox.db.pool import WRITE_TIMEOUT_SECONDS, Database
 from outbox_mail.outbox.deliver.claimed_row import ClaimedMessage
 from outbox_mail.outbox.deliver.group_commit import GroupCommit
-from outbox_mail.outbox.deliver.job import Claim, DeliveryJob, NotClaimed
+from outbox_mail.outbox.deliver.job import Claim, ClaimResult, DeliveryJob, NotClaimed
 from outbox_mail.outbox.deliver.row_locks import LockAwareWriter, RowLockedError
 from outbox_mail.outbox.holds.parking import reserve_next_in_order
 from outbox_mail.outbox.partial_delivery import (
@@ -37,6 +38,7 @@ from outbox_mail.outbox.partial_delivery import (
     finalize_partial_deliveries,
     has_accepted_recipient,
 )
+from outbox_mail.outbox.recipient_order import EarlierMessage
 from outbox_mail.outbox.records import AttemptFailure, Outbox, ProviderAcceptance, format_uuid_array
 from outbox_mail.outbox.signals import (
     Accepted,
@@ -57,6 +59,8 @@ T = TypeVar("T")
 
 _CLAIM_TIMEOUT_SECONDS: Final = 60.0
 """How long to retry claiming a message while the database is unavailable. The relay later republishes the message."""
+_INDEX_CHECK_SECONDS: Final = 5.0
+"""How often a busy worker checks for the recipient index, so that it needs no restart after the migration."""
 
 
 class RetryScheduler(Protocol):
@@ -80,7 +84,7 @@ class _WriteRequest(NamedTuple):
 
 class _WriteResult(NamedTuple):
     accepted: bool
-    claim: Claim | NotClaimed | None
+    claim: ClaimResult | None
     next_in_order: tuple[Priority, UUID] | None
 
 
@@ -107,14 +111,14 @@ def _find_finished_ids(connection: Connection[Any], outbox: Outbox, ids: set[UUI
     """Return the ids whose messages are SENT or FAILED, such as those of a cancelled campaign."""
     if not ids:
         return set()
-    try:
-        rows = connection.execute(
-            f"SELECT m.id, m.status FROM {outbox.table} m WHERE m.id = ANY (%s::uuid[])", [format_uuid_array(list(ids))]
-        )
-    except psycopg.Error:
-        # The batch's claims are committed, and must not be lost. Each thread then looks up its own message.
-        return set()
+    rows = connection.execute(
+        f"SELECT m.id, m.status FROM {outbox.table} m WHERE m.id = ANY (%s::uuid[])", [format_uuid_array(list(ids))]
+    )
     return {id_ for id_, status in rows if status in {Status.SENT, Status.FAILED}}
+
+
+def _list_passed_ids(jobs: Sequence[DeliveryJob]) -> list[UUID]:
+    return [id_ for job in jobs for id_ in job.passed_ids]
 
 
 def mark_at_most_once(connection: Connection[Any], outbox: Outbox, message: ClaimedMessage) -> ClaimedMessage:
@@ -171,9 +175,10 @@ class DeliveryStateWriter:
         self._remove_secrets = remove_secrets
         self._lease_seconds_by_provider = lease_seconds_by_provider or {}
         self._add_jitter = add_jitter
+        self._has_recipient_index, self._index_checked_at = False, -math.inf
         self._group_commit: GroupCommit[_WriteRequest, _WriteResult] = GroupCommit(self._write_batch)
 
-    def claim_message(self, job: DeliveryJob, list_at_most_once: Callable[[], Sequence[str]]) -> Claim | NotClaimed:
+    def claim_message(self, job: DeliveryJob, list_at_most_once: Callable[[], Sequence[str]]) -> ClaimResult:
         """Claim the job's message for this worker, unless that was done when the previous job was recorded.
 
         Raises ``DatabaseUnavailableError`` if the database stays unavailable.
@@ -190,6 +195,8 @@ class DeliveryStateWriter:
                 job.claim = written.claim
             else:
                 job.claim = self._claim_without_batching(job)
+        if isinstance(job.claim, EarlierMessage):
+            return job.claim
         if isinstance(job.claim, NotClaimed):
             withdrawn = Withdrawn(job.id, job.claim.reason)
             self._signals.emit(withdrawn)
@@ -436,7 +443,10 @@ class DeliveryStateWriter:
             accepted = transitions.mark_messages_sent(connection, self._outbox, acceptances) if acceptances else set()
             successors = reserve_next_in_order(connection, self._outbox, keys) if keys else {}
             claims = self._claim_messages(connection, jobs) if jobs else {}
-            finished = _find_finished_ids(connection, self._outbox, {job.id for job in jobs} - claims.keys())
+            unclaimed: dict[UUID, ClaimResult] = {}
+            # The batch's claims are committed, and must not be lost. Each thread then looks up its own message.
+            with suppress(psycopg.Error):
+                unclaimed = self._explain_failed_claims(connection, [job for job in jobs if job.id not in claims])
         # A successor that was just claimed need not be queued again.
         successors = {key: (priority, id_) for key, (priority, id_) in successors.items() if id_ not in claims}
         written = []
@@ -446,18 +456,45 @@ class DeliveryStateWriter:
             if acceptance and acceptance.id in accepted:
                 accepted.remove(acceptance.id)
                 is_accepted = True
-            claim: Claim | NotClaimed | None = claims.pop(job.id, None) if job else None
-            if job and job.id in finished:
-                claim = NotClaimed("finished")
+            claim = (claims.pop(job.id, None) or unclaimed.get(job.id)) if job else None
             successor = successors.pop(key, None) if key is not None else None
             written.append(_WriteResult(is_accepted, claim, successor))
         return written
 
-    def _claim_without_batching(self, job: DeliveryJob) -> Claim | NotClaimed:
-        def try_claim(connection: Connection[Any]) -> Claim | NotClaimed:
+    def _explain_failed_claims(
+        self, connection: Connection[Any], jobs: Sequence[DeliveryJob]
+    ) -> dict[UUID, ClaimResult]:
+        """Return the results of the failed claims that need no further write."""
+        finished = _find_finished_ids(connection, self._outbox, {job.id for job in jobs})
+        earlier = self._find_earlier_messages(connection, [job for job in jobs if job.id not in finished])
+        return {**dict.fromkeys(finished, NotClaimed("finished")), **earlier}
+
+    def _find_earlier_messages(
+        self, connection: Connection[Any], jobs: Sequence[DeliveryJob]
+    ) -> dict[UUID, EarlierMessage]:
+        if not jobs or not self._keeps_recipient_order(connection, jobs):
+            return {}
+        ids = [job.id for job in jobs]
+        return recipient_order.find_earlier_messages(connection, self._outbox, ids, passed_ids=_list_passed_ids(jobs))
+
+    def _keeps_recipient_order(self, connection: Connection[Any], jobs: Sequence[DeliveryJob]) -> bool:
+        """Return whether these jobs wait for earlier messages. An isolated one cannot, because nothing else runs."""
+        if self._outbox.recipient_index is None or all(job.is_isolated for job in jobs):
+            return False
+        # Two threads may both pass this check, which only repeats the query.
+        if time.monotonic() >= self._index_checked_at + _INDEX_CHECK_SECONDS:
+            self._has_recipient_index = recipient_order.has_recipient_index(connection, self._outbox)
+            self._index_checked_at = time.monotonic()
+        return self._has_recipient_index
+
+    def _claim_without_batching(self, job: DeliveryJob) -> ClaimResult:
+        def try_claim(connection: Connection[Any]) -> ClaimResult:
             claims = self._claim_messages(connection, [job], wait_for_lock=True)
             if job.id in claims:
                 return claims[job.id]
+            earlier = self._find_earlier_messages(connection, [job])
+            if job.id in earlier:
+                return earlier[job.id]
             reason = transitions.resolve_failed_claim(connection, self._outbox, job.id, provider=self._only_provider)
             return NotClaimed(reason)
 
@@ -496,6 +533,8 @@ class DeliveryStateWriter:
             wait_for_lock=wait_for_lock,
             isolated=all(job.is_isolated for job in jobs),
             lease_seconds_by_provider=leases,
+            keeps_recipient_order=self._keeps_recipient_order(connection, jobs),
+            passed_ids=_list_passed_ids(jobs),
         )
         return {id_: Claim(row, claimed_at) for id_, row in rows.items()}
 

@@ -6,7 +6,8 @@ takes these steps:
 1. ``submit()`` queues its id. If its lane is unknown, ``_assign_lanes()`` looks it up and queues the message again.
 2. ``_reserve_slot()`` asks the limiter for a slot. Without one, the message returns to its line or is parked.
 3. ``_deliver_message()`` has the pipeline claim, send and record it. If the claim finds a suspected poison message, it
-   joins the *suspects* instead, and waits for the schedule in ``poison_isolation.py``.
+   joins the *suspects* instead, and waits for the schedule in ``poison_isolation.py``. If the claim finds an earlier
+   message to the same recipient, ``_give_turn()`` queues that one first.
 4. Before the pipeline records an acceptance, it calls ``_reserve_next_job()``, so that the same write can claim the
    thread's next message.
 
@@ -58,12 +59,14 @@ from outbox_mail.outbox.deliver import lanes
 from outbox_mail.outbox.deliver.batch import DeliveryBatch, Outcome
 from outbox_mail.outbox.deliver.channel_queue import ChannelQueue, Failure
 from outbox_mail.outbox.deliver.delivery import DeliveryPipeline
+from outbox_mail.outbox.deliver.earlier_messages import plan_reordering
 from outbox_mail.outbox.deliver.job import Claim, DeliveryJob
 from outbox_mail.outbox.deliver.message_queue import UNKNOWN_LANE, MessageQueue, QueuedMessage
 from outbox_mail.outbox.deliver.poison_isolation import IsolationSchedule
 from outbox_mail.outbox.deliver.pre_send_errors import describe_exception
 from outbox_mail.outbox.limits.byte_budget import limit_malloc_retention
 from outbox_mail.outbox.limits.rate_limiter import Lane, Slot
+from outbox_mail.outbox.recipient_order import EarlierMessage
 
 _log = logging.getLogger(__name__)
 
@@ -134,6 +137,20 @@ def _make_messages(
     now = time.monotonic()
     providers = lane.providers if lane else ()
     return [QueuedMessage(pipeline, DeliveryJob(id_, providers=providers), priority, batch, lane, now) for id_ in ids]
+
+
+def _move_to_front(queue: MessageQueue, message: QueuedMessage, batch: DeliveryBatch | None) -> bool:
+    """Make a message the next of its line. The caller must hold the pool's lock.
+
+    If the message is already queued, it stays in its own batch. Otherwise it joins ``batch``, and False is returned if
+    that is full or closed.
+    """
+    copies = queue.remove(lambda each: each.id == message.id)
+    if not copies and batch and not batch.add_successor(message.id):
+        return False
+    for owner in [each.batch for each in copies] or [batch]:
+        queue.add_first(replace(message, job=replace(message.job), batch=owner))
+    return True
 
 
 @dataclass(slots=True, eq=False)
@@ -413,15 +430,13 @@ class DeliveryThreadPool:
             if job.needs_isolation and self._queue_for_isolation(worker.channel, message):
                 # The batch gets its outcome from the isolated delivery.
                 return
+            if isinstance(job.claim, EarlierMessage):
+                # The batch gets its outcome from the next try.
+                self._give_turn(worker, message, job.claim)
+                return
             if job.is_postponed:
                 fallback = Outcome("deferred", "locked")
-            if job.next_in_order:
-                # An ordering key stays with one destination.
-                lane = message.lane if pipeline.channel.outbox.has_destinations else None
-                priority, id_ = job.next_in_order
-                self._queue_successor(message, priority, id_, lane)
-            for priority, id_ in job.resumed:
-                self._queue_successor(message, priority, id_)
+            self._queue_follow_ups(message, worker)
         except DatabaseUnavailableError as error:
             # The message is not lost: its row remains, and the relay republishes it.
             _log.warning("delivery_deferred", extra={"message_id": str(job.id), "error": get_error_class_name(error)})
@@ -591,6 +606,36 @@ class DeliveryThreadPool:
                 return channel.suspects.setdefault(message.id, suspect) is suspect
         message.pipeline.unpublish([message.id])
         return False
+
+    def _give_turn(self, worker: _Worker, message: QueuedMessage, earlier: EarlierMessage) -> None:
+        """Queue a message again behind an earlier one to the same recipient, which goes to the front of its line."""
+        queue = worker.channel.queue
+        first, later, retry_at = plan_reordering(message, earlier)
+        with self._lock:
+            if not self._stopping and (first is None or _move_to_front(queue, first, later.batch)):
+                queue.add_follower(later, earlier.id, retry_at)
+                # This thread looks at the queue next, and continues the chain itself.
+                return
+        if first:
+            message.pipeline.unpublish([first.id])
+        self._refuse_messages(message.pipeline, [later])
+
+    def _queue_follow_ups(self, finished: QueuedMessage, worker: _Worker) -> None:
+        """Queue or release the messages that have been waiting for this one."""
+        job = finished.job
+        # A message that got no further than its claim may still be due, and its followers would keep giving it turns.
+        if job.provider_called:
+            with self._lock:
+                # A thread without a next message is about to look at the queue itself.
+                if worker.channel.queue.release_followers(finished) and worker.next_message:
+                    self._wake_thread(worker.channel)
+        if job.next_in_order:
+            # An ordering key stays with one destination.
+            lane = finished.lane if finished.pipeline.channel.outbox.has_destinations else None
+            priority, id_ = job.next_in_order
+            self._queue_successor(finished, priority, id_, lane)
+        for priority, id_ in job.resumed:
+            self._queue_successor(finished, priority, id_)
 
     def _queue_successor(
         self, previous: QueuedMessage, priority: Priority, id_: UUID, lane: Lane | None = None

@@ -103,7 +103,7 @@ class LockedProviderRecord:
     """
 
     def __init__(self, connection: Connection[Any], outbox: Outbox, provider: str) -> None:
-        self._connection = connection
+        self.connection = connection
         self._outbox = outbox
         self._provider = provider
         self.record, self.now = lock_provider_record(connection, outbox, provider)
@@ -120,7 +120,7 @@ class LockedProviderRecord:
 
         ``cause`` is the error if the send failed.
         """
-        connection, outbox, provider = self._connection, self._outbox, self._provider
+        connection, outbox, provider = self.connection, self._outbox, self._provider
         before, after = self.record.circuit, update.record.circuit
         if before and (after is None or after.opened_at != before.opened_at):
             circuit_breaker.close_circuit(connection, outbox, provider, before, self.now)
@@ -152,7 +152,7 @@ class LockedProviderRecord:
         """
         if self.record == self._original and self._cause is None:
             return None
-        connection, outbox, provider = self._connection, self._outbox, self._provider
+        connection, outbox, provider = self.connection, self._outbox, self._provider
         save_provider_record(connection, outbox, provider, self.record)
         if self._histories:
             save_failure_histories(connection, outbox, provider, self._histories)

@@ -8,6 +8,7 @@ from uuid import UUID
 
 import psycopg
 import pytest
+from psycopg.sql import SQL
 
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
@@ -15,6 +16,8 @@ from outbox_mail.outbox import transitions
 from outbox_mail.outbox.holds import circuit_breaker, provider_records
 from outbox_mail.outbox.policy.model import FailureHistory, ProbeCandidate
 from outbox_mail.outbox.records import AttemptFailure
+from tests.support.emails import insert_email, insert_emails
+from tests.support.query_plans import count_rows_read
 
 Connection = psycopg.Connection[Any]
 
@@ -83,6 +86,36 @@ def test_updates_by_id_use_primary_key(populated_db: Connection, statement: str)
     indexes = {index for relation, index in used if index.startswith("email_messages")}
     assert "email_messages_pkey" in indexes
     assert indexes <= {"email_messages_pkey", "email_messages_turn"}
+
+
+@pytest.mark.parametrize("is_generic", [False, True])
+@pytest.mark.parametrize("others", ["live", "dead"])
+def test_claim_reads_few_emails_of_a_busy_address(
+    populated_db: Connection, database_url: str, others: str, is_generic: bool
+) -> None:
+    """Live emails of any template end the search after 21 rows, and those of the claimed template are skipped."""
+    if is_generic:
+        populated_db.prepare_threshold = 0
+        populated_db.execute("SET plan_cache_mode = force_generic_plan")
+    with psycopg.connect(database_url) as long_transaction:
+        long_transaction.execute("SELECT pg_current_xact_id()")
+        if others == "live":
+            insert_emails(populated_db, 2000, template=SQL("'ALERT_' || n % 3"))
+        else:
+            insert_emails(populated_db, 2000, template="ALERT_1")
+            populated_db.execute("DELETE FROM email_messages WHERE template = 'ALERT_1'")
+        id_ = insert_email(populated_db, template="ALERT_1")
+        count_entries = "SELECT pg_stat_get_xact_tuples_returned('email_messages_recipient'::regclass)"
+
+        with populated_db.transaction():
+            rows_before = count_rows_read(populated_db)
+            [(entries_before,)] = populated_db.execute(count_entries)
+            claimed = transitions.claim_messages(populated_db, MAIL, [id_], provider="x", keeps_recipient_order=True)
+            [(entries_after,)] = populated_db.execute(count_entries)
+
+            assert list(claimed) == [id_]
+            assert count_rows_read(populated_db) - rows_before < 100
+            assert entries_after - entries_before < 30
 
 
 def test_event_claim_finds_failed_calls_through_the_partial_index(populated_db: Connection) -> None:

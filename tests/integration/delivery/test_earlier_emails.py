@@ -1,0 +1,270 @@
+"""An email does not start before an earlier due email to the same person."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime, timedelta
+
+import psycopg
+import pytest
+
+from outbox_mail import enqueue
+from outbox_mail.constants import Priority
+from outbox_mail.mail.outbox import MAIL
+from outbox_mail.mail.routes import ProviderRoutes
+from outbox_mail.operations.migrate import migrate
+from outbox_mail.outbox import recipient_order, transitions
+from outbox_mail.outbox.deliver import recorder
+from outbox_mail.outbox.holds import parking
+from outbox_mail.outbox.limits.rate_limits import RateLimits, SendLimit
+from outbox_mail.outbox.records import AttemptFailure
+from outbox_mail.testing.waiting import wait_until
+from tests.support.circuits import open_circuit
+from tests.support.downgrades import downgrade
+from tests.support.emails import insert_email, insert_emails
+from tests.support.thread_pools import BlockingProvider, submit_batch, wait_for_summary
+
+HOUR = timedelta(hours=1)
+
+
+@pytest.fixture(autouse=True)
+def templates(harness):
+    for name in ("INVITED", "CANCELLED"):
+        harness.write_template(name, body=name)
+
+
+def enqueue_pair(harness, **earlier_options):
+    return harness.enqueue(template="INVITED", **earlier_options), harness.enqueue(template="CANCELLED")
+
+
+def list_sent(harness):
+    return [signal.message_id for signal in harness.signals if type(signal).__name__ == "Accepted"]
+
+
+def can_claim(connection, id_):
+    with connection.transaction(force_rollback=True):
+        return id_ in transitions.claim_messages(connection, MAIL, [id_], provider="memory", keeps_recipient_order=True)
+
+
+@pytest.mark.quick
+def test_earlier_emails_take_the_turn_of_a_later_one(harness, start):
+    ids = [harness.enqueue(template=each) for each in ("INVITED", "INVITED", "HELLO", "CANCELLED")]
+    stranger = harness.enqueue(template="INVITED", to="other@example.com")
+    throttle = parking.get_or_create_throttle(harness.connection, MAIL, "memory")
+    parking.put_messages_on_hold(harness.connection, MAIL, [ids[0], stranger], throttle)
+
+    summary = wait_for_summary(submit_batch(start(1), harness.delivery, ids[-1]))
+
+    assert list_sent(harness) == ids
+    assert summary == {"sent": [str(id_) for id_ in ids]}
+    assert "Withdrawn" not in harness.list_signal_names()
+    assert [state.claims for state in harness.fetch_states(*ids, stranger)] == [1, 1, 1, 1, 0]
+
+
+def test_earlier_email_that_is_already_queued_is_reported_to_its_own_batch(harness, start):
+    gate, pool = BlockingProvider(harness.provider), start(1)
+    stranger = harness.enqueue(to="other@example.com")
+    earlier, later = enqueue_pair(harness)
+    first_batch = submit_batch(pool, harness.delivery, stranger, later)
+    wait_until(lambda: gate.asked)
+    second_batch = submit_batch(pool, harness.delivery, earlier)
+
+    gate.places.release(3)
+
+    assert wait_for_summary(first_batch) == {"sent": [str(stranger), str(later)]}
+    assert wait_for_summary(second_batch) == {"sent": [str(earlier)]}
+    assert gate.asked == [stranger, earlier, later]
+
+
+def test_waiting_emails_occupy_no_thread_and_no_room(harness, start):
+    earlier = insert_email(harness.connection, "SENDING", since=HOUR, to=["ayse@example.com"])
+    waiting = [harness.enqueue() for _ in range(5)]
+    stranger, pool = harness.enqueue(to="other@example.com"), start(1)
+    batch = submit_batch(pool, harness.delivery, *waiting)
+
+    assert wait_for_summary(submit_batch(pool, harness.delivery, stranger)) == {"sent": [str(stranger)]}
+    assert list_sent(harness) == [stranger]
+
+    harness.connection.execute("DELETE FROM email_messages WHERE id = %s", [earlier])
+    assert set(wait_for_summary(batch)["sent"]) == set(map(str, waiting))
+
+
+def test_email_that_hangs_is_passed_after_a_second(harness, start):
+    gate = BlockingProvider(harness.provider)
+    earlier, later = enqueue_pair(harness)
+    batch = submit_batch(start(2), harness.delivery, earlier, later)
+
+    wait_until(lambda: len(gate.asked) == 2)
+
+    assert harness.fetch_row(later)["locked_at"] - harness.fetch_row(earlier)["locked_at"] >= timedelta(seconds=1)
+    gate.places.release(2)
+    assert len(wait_for_summary(batch)["sent"]) == 2
+
+
+def test_email_that_an_open_transaction_has_locked_is_passed(harness, start, database_url):
+    earlier, later = enqueue_pair(harness)
+    with psycopg.connect(database_url) as application:
+        application.execute("SELECT FROM email_messages WHERE id = %s FOR UPDATE", [earlier])
+
+        assert wait_for_summary(submit_batch(start(1), harness.delivery, later)) == {"sent": [str(later)]}
+
+
+def test_email_that_waits_for_a_limit_of_its_own_is_passed(harness, start):
+    limits = RateLimits(domains={"slow.example": SendLimit(rate_per_second=1 / 3600)})
+    harness.use_limits(limits, ProviderRoutes(("main",)))
+    harness.deliver(harness.enqueue(to="first@slow.example"))
+    earlier, later = enqueue_pair(harness, cc=["archive@slow.example"])
+
+    submit_batch(start(2), harness.delivery, later)
+
+    wait_until(lambda: later in list_sent(harness))
+    assert harness.fetch_row(earlier)["claims"] == 0
+
+
+def test_email_that_shares_a_slow_limit_is_not_passed(harness, start):
+    harness.use_limits(RateLimits({"main": SendLimit(rate_per_second=0.6)}), ProviderRoutes(("main",)))
+    stranger = harness.enqueue(to="other@example.com")
+    earlier, later = enqueue_pair(harness)
+
+    wait_for_summary(submit_batch(start(2), harness.delivery, stranger, later))
+
+    assert list_sent(harness)[1:] == [earlier, later]
+
+
+def test_shutdown_returns_a_waiting_email_to_the_relay(harness, start):
+    insert_email(harness.connection, "SENDING", since=HOUR, to=["ayse@example.com"])
+    later = insert_email(harness.connection, to=["ayse@example.com"], template="HELLO", published_at=timedelta(0))
+    pool = start(1)
+    batch = submit_batch(pool, harness.delivery, later, harness.enqueue(to="other@example.com"))
+    wait_until(lambda: list_sent(harness))
+
+    pool.shutdown()
+
+    assert wait_for_summary(batch)["deferred"] == {"shutdown": [str(later)]}
+    wait_until(lambda: harness.fetch_row(later)["published_at"] is None)
+
+
+def test_earlier_email_that_is_paused_but_not_yet_parked_stays_unsent(harness, start):
+    earlier, later = enqueue_pair(harness)
+    harness.connection.execute(
+        "INSERT INTO outbox_holds (scope, value, reason, held_by) VALUES ('template', 'INVITED', 'typo', 'test')"
+    )
+
+    summary = wait_for_summary(submit_batch(start(1), harness.delivery, later))
+
+    assert summary == {"deferred": {"held": [str(earlier)]}, "sent": [str(later)]}
+
+
+@pytest.mark.parametrize("is_slowed", [False, True])
+@pytest.mark.parametrize("was_rejected", [False, True])
+def test_probe_goes_to_an_earlier_email_unless_that_was_rejected(harness, start, is_slowed, was_rejected):
+    connection = harness.connection
+    earlier, later = enqueue_pair(harness)
+    hold_id = open_circuit(connection, MAIL, "memory", AttemptFailure("unavailable", "smtp_421", "down"))
+    connection.execute(
+        "INSERT INTO outbox_provider_records (channel, provider, failed_at) VALUES ('mail', 'memory', now())"
+    )
+    connection.execute(
+        """UPDATE outbox_holds SET probe_at = now(), probe_id = CASE WHEN NOT %(is_slowed)s THEN %(later)s END,
+            early_probe_at = CASE WHEN %(is_slowed)s THEN now() + interval '1 hour' END""",
+        {"is_slowed": is_slowed, "later": later},
+    )
+    parking.put_messages_on_hold(connection, MAIL, [earlier], hold_id)
+    if was_rejected:
+        connection.execute("UPDATE email_messages SET failure_history = '{}' WHERE id = %s", [earlier])
+    pool = start(1)
+
+    for id_ in (later, earlier):
+        wait_for_summary(submit_batch(pool, harness.delivery, id_))
+
+    assert list_sent(harness) == [later if was_rejected else earlier]
+
+
+def test_worker_keeps_the_order_once_the_migration_has_run(harness, start, database_url, monkeypatch):
+    monkeypatch.setattr(recorder, "_INDEX_CHECK_SECONDS", 0)
+    downgrade(database_url, "0021")
+    pool = start(1)
+    earlier, later = enqueue_pair(harness)
+    wait_for_summary(submit_batch(pool, harness.delivery, later))
+    assert list_sent(harness) == [later]
+
+    migrate(database_url)
+    last = harness.enqueue()
+    wait_for_summary(submit_batch(pool, harness.delivery, last))
+
+    assert list_sent(harness) == [later, earlier, last]
+
+
+@pytest.mark.parametrize(
+    ("columns", "is_ahead"),
+    [
+        ({}, True),
+        ({"to": ['"Example, Ada <x>" <ADA@Example.com>', "other@example.com"]}, True),
+        ({"to": [], "bcc": [" ada@example.com "]}, True),
+        ({"to": ["other@example.com", "ada@example.com"]}, False),
+        ({"to": ["other@example.com"], "cc": ["ada@example.com"]}, False),
+        ({"account": "acme"}, False),
+        ({"priority": Priority.BULK}, False),
+        ({"template": "LATER"}, False),
+        ({"send_at": HOUR, "due_at": HOUR}, False),
+        ({"send_at": HOUR}, False),
+        ({"attempt_count": 1, "due_at": HOUR}, False),
+        ({"attempt_count": 1, "due_at": timedelta(0)}, True),
+        ({"expires_at": -HOUR}, False),
+        ({"reap_count": 2}, False),
+        ({"hold_id": 404}, True),
+        ({"status": "SENDING", "since": HOUR}, True),
+        ({"status": "SENDING", "since": timedelta(seconds=-1)}, False),
+        ({"status": "SENT"}, False),
+        ({"status": "FAILED"}, False),
+    ],
+    ids=str,
+)
+def test_which_emails_are_ahead(connection, columns, is_ahead):
+    insert_email(connection, created_at=-2 * HOUR, **columns)
+    later = insert_email(connection, template="LATER", created_at=-HOUR)
+
+    assert can_claim(connection, later) is not is_ahead
+
+
+def test_scheduled_email_takes_its_place_when_it_becomes_due(connection):
+    reminder = insert_email(connection, template="REMINDER", created_at=-3 * HOUR, send_at=-HOUR, due_at=-HOUR)
+    notice = insert_email(connection, template="MOVED", created_at=-2 * HOUR)
+
+    assert can_claim(connection, notice)
+    assert not can_claim(connection, reminder)
+
+
+def test_email_behind_a_scheduled_one_with_its_ordering_key_is_not_ahead(connection):
+    common = {"to": "ada@example.com", "ordering_key": "appointment-7"}
+    enqueue(connection, template="REMINDER", send_at=datetime.now(UTC) + HOUR, **common)
+    with pytest.warns(UserWarning, match="ordering_key"):
+        enqueue(connection, template="MOVED", **common)
+
+    assert can_claim(connection, insert_email(connection))
+
+
+def test_ordering_key_outranks_the_time_of_creation(connection):
+    first = insert_email(connection, template="INVITED", ordering_key="appointment-7")
+    insert_email(connection, template="CANCELLED", ordering_key="appointment-7", created_at=-HOUR)
+
+    assert can_claim(connection, first)
+
+
+@pytest.mark.parametrize(("due_emails", "keeps_order"), [(20, True), (21, False)])
+def test_address_with_over_twenty_due_emails_keeps_no_order(connection, due_emails, keeps_order):
+    insert_emails(connection, due_emails - 1)
+    insert_emails(connection, 30, send_at=HOUR, due_at=HOUR)
+
+    assert can_claim(connection, insert_email(connection, template="LATER")) is not keeps_order
+
+
+def test_emails_of_one_sql_statement_keep_the_order_of_its_rows(connection):
+    rows = connection.execute(
+        """INSERT INTO email_messages ("to", template)
+            SELECT ARRAY['ada@example.com'], 'STEP_' || 10 - n FROM generate_series(1, 10) n RETURNING id"""
+    )
+    ids = [id_ for (id_,) in rows]
+
+    found = recipient_order.find_earlier_messages(connection, MAIL, ids, passed_ids=ids[:4])
+
+    assert {id_: earlier.id for id_, earlier in found.items()} == dict.fromkeys(ids[5:], ids[4])
