@@ -28,6 +28,8 @@ FORMAT_15_RELEASE: Final = "cd5ea5c6a51d34b36f302b8d573b915e9bb19a81"
 """Version 0.5.0."""
 FORMAT_17_RELEASE: Final = "fd3a97e933834888a16f20fb6436d1dcd383760a"
 """Version 0.6.0."""
+FORMAT_19_RELEASE: Final = "a9bf992e84bace61b0d842292c35a5d0b52544ab"
+"""Version 0.7.0."""
 
 
 @pytest.fixture(scope="session")
@@ -70,6 +72,12 @@ def format_15_release(root: Path, tmp_path_factory: pytest.TempPathFactory) -> P
 def format_17_release(root: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A checkout of the release with database format 17, which stores attachments in the database."""
     return _check_out(root, FORMAT_17_RELEASE, tmp_path_factory)
+
+
+@pytest.fixture(scope="session")
+def format_19_release(root: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A checkout of the release with database format 19, in which messages can belong to accounts."""
+    return _check_out(root, FORMAT_19_RELEASE, tmp_path_factory)
 
 
 @pytest.fixture

@@ -1,4 +1,4 @@
-"""Version 0.4.0 never sends a cancelled email, and the current version runs on its schema."""
+"""Cancellation works across upgrades, and the current version runs on the schemas of earlier releases."""
 
 from __future__ import annotations
 
@@ -100,9 +100,36 @@ def test_0_5_0_adopts_tables_from_the_current_metadata(root: Path, format_15_rel
         assert connection.execute("SELECT FROM outbox_cancel_emails(idempotency_key => 'k')").fetchall() == []
 
 
+def test_0_7_0_cancels_emails_before_and_after_the_migration(format_19_release: Path, empty_url: str) -> None:
+    with (
+        open_shell(format_19_release, {"OUTBOX_MAIL_DATABASE_URL": empty_url, "USER": "ayse"}) as shell,
+        psycopg.connect(empty_url, autocommit=True) as connection,
+    ):
+        shell.run("migrate")
+        connection.execute(shell.run("migrate --roles").encode())
+        email = {"to": "ada@example.com", "template": "HELLO"}
+        before, after, original = (shell.call("enqueue", **email) for _ in range(3))
+        connection.execute("UPDATE email_messages SET status = 'SENT', sent_at = now() WHERE id = %s", [original])
+        shell.run(f"resend {original} --reason lost")
+        [(copy,)] = connection.execute(
+            "SELECT id::text FROM email_messages WHERE id <> ALL (%s::uuid[])", [[before, after, original]]
+        )
+        assert shell.call("cancel", "outbox_producer", id=before) == [before]
+
+        assert migrate(empty_url)[0].id == "0022"
+
+        assert shell.call("cancel", "outbox_producer", id=after) == [after]
+        assert shell.call("cancel", "outbox_producer", id=original) == [copy]
+
+
 @pytest.mark.parametrize(
     ("release", "first_revision"),
-    [("format_13_release", "0016"), ("format_15_release", "0018"), ("format_17_release", "0020")],
+    [
+        ("format_13_release", "0016"),
+        ("format_15_release", "0018"),
+        ("format_17_release", "0020"),
+        ("format_19_release", "0022"),
+    ],
 )
 def test_tables_from_the_metadata_of_a_release_are_upgraded(
     request: pytest.FixtureRequest, empty_url: str, release: str, first_revision: str

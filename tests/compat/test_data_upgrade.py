@@ -82,6 +82,7 @@ class OldOutbox:
     deployment: Deployment
     shell: Shell
     destinations: list[str]
+    has_accounts: bool
     emails: dict[str, str] = field(default_factory=dict)
     events: dict[str, str] = field(default_factory=dict)
 
@@ -89,12 +90,17 @@ class OldOutbox:
     def has_feedback(self) -> bool:
         return "crm" in self.destinations
 
+    @property
+    def account(self) -> dict[str, str]:
+        """The option that gives a message to an account, if the release has accounts."""
+        return {"account": "acme"} if self.has_accounts else {}
+
     def enqueue(self, name: str, **options: Any) -> None:
         message = {"to": f"{name}@example.com", "template": "HELLO", "parameters": {"name": name}}
         self.emails[name] = self.shell.call("enqueue", **message | options)
 
-    def emit(self, name: str, type_: str = "order.paid", order: str | None = None) -> None:
-        self.events[name] = self.shell.call("emit", type_, order or name, idempotency_key=name)
+    def emit(self, name: str, type_: str = "order.paid", order: str | None = None, **options: Any) -> None:
+        self.events[name] = self.shell.call("emit", type_, order or name, idempotency_key=name, **options)
 
     def wait_for_email(self, name: str, condition: str) -> None:
         query = f"SELECT FROM email_messages WHERE id = %s AND {condition}"
@@ -177,7 +183,8 @@ def old(new: Deployment, each_data_release: Path, hello: Path, tmp_path: Path) -
         )
         deployment.start_relay()
         deployment.start("celery", "-A", "tasks", "worker")
-        yield OldOutbox(deployment, shell, list(functions))
+        has_accounts = (each_data_release / "docs/how-to/send-for-many-accounts.md").exists()
+        yield OldOutbox(deployment, shell, list(functions), has_accounts)
 
 
 def kill_processes(deployment: Deployment) -> None:
@@ -187,12 +194,12 @@ def kill_processes(deployment: Deployment) -> None:
 
 
 def fill_archive(old: OldOutbox) -> None:
-    old.enqueue("archived")
+    old.enqueue("archived", **old.account)
     old.enqueue("refused_archived")
     old.wait_for_email("archived", "status = 'SENT'")
     old.wait_for_email("refused_archived", "status = 'FAILED'")
     if old.destinations:
-        old.emit("archived")
+        old.emit("archived", **old.account)
         old.wait_for_deliveries(SENT=len(old.destinations))
     old.shell.call("run_retention")
     assert old.deployment.query("SELECT count(*) FROM email_messages_archive") == [(2,)]
@@ -201,9 +208,9 @@ def fill_archive(old: OldOutbox) -> None:
 def fill_events(old: OldOutbox) -> None:
     """Leave events that are sent, failed, skipped, blocked by a failure, paused and being sent."""
     others = len(old.destinations) - 1
-    old.emit("sent")
-    old.emit("failed", "order.refused")
-    old.emit("blocked", order="failed")
+    old.emit("sent", **old.account)
+    old.emit("failed", "order.refused", **old.account)
+    old.emit("blocked", order="failed", **old.account)
     old.emit("skipped", "order.refused")
     old.wait_for_deliveries(SENT=4 * others + 1, FAILED=2, PENDING=1)
     old.shell.run("events skip --entity order:skipped --reason obsolete --yes")
@@ -215,7 +222,7 @@ def fill_events(old: OldOutbox) -> None:
 def fill_emails(old: OldOutbox) -> None:
     """Leave emails that are sent, failed, cancelled, scheduled, paused, retrying, being sent and held by a breaker."""
     behaviour = old.deployment.sink.behaviour
-    old.enqueue("sent", cc="bounced@example.com", idempotency_key="sent", entity=("order", 7))
+    old.enqueue("sent", cc="bounced@example.com", idempotency_key="sent", entity=("order", 7), **old.account)
     old.enqueue("refused")
     old.wait_for_email("sent", "status = 'SENT'")
     old.wait_for_email("refused", "status = 'FAILED'")
@@ -225,6 +232,10 @@ def fill_emails(old: OldOutbox) -> None:
     for name in ("scheduled", "cancelled"):
         old.enqueue(name, send_at="2099-01-01T00:00+00:00")
     old.shell.run(f"cancel {old.emails['cancelled']} --reason mistake --yes")
+    if old.has_accounts:
+        old.shell.run("pause account bolt --reason unpaid")
+        old.enqueue("suspended", account="bolt")
+        old.wait_for_email("suspended", "hold_id > 0")
     old.shell.run("pause tag later --reason waiting")
     store = old.deployment.environment["OUTBOX_MAIL_ATTACHMENT_STORES"]
     encrypted = {"sensitive": ["name"]} if old.destinations else {}
@@ -234,7 +245,7 @@ def fill_emails(old: OldOutbox) -> None:
     old.enqueue("sending")
     old.deployment.wait_until(lambda: behaviour.faults[0].struck)
     behaviour.replies = {"retrying@example.com": b"452 4.2.2 mailbox full\r\n"}
-    old.enqueue("retrying")
+    old.enqueue("retrying", **old.account)
     old.wait_for_email("retrying", "error_code IS NOT NULL")
     behaviour.faults = [Fault(SmtpStep.MAIL, FaultAction.REPLY_AND_CLOSE, b"421 4.3.2 down\r\n", times=None)]
     for name in WAITING_FOR_PROVIDER:
@@ -242,6 +253,19 @@ def fill_emails(old: OldOutbox) -> None:
     old.deployment.wait_until(lambda: old.deployment.query("SELECT FROM outbox_holds WHERE scope = 'provider'"))
     old.enqueue("held")
     old.wait_for_email("held", "hold_id > 0")
+
+
+def assert_accounts_open(old: OldOutbox, shell: Shell) -> None:
+    def list_emails(account: str) -> set[str]:
+        output = shell.run(f"list --account {account} --json")
+        return {name for name, id_ in old.emails.items() if id_ in output}
+
+    assert list_emails("acme") == {"sent", "retrying"}
+    assert list_emails("bolt") == {"suspended"}
+    assert shell.read_json(f"show {old.emails['archived']}")["account"] == "acme"
+    events = {name for name, id_ in old.events.items() if '"acme"' in shell.run(f"events show {id_} --json")}
+    assert events == {"archived", "sent", "failed", "blocked"}
+    assert "unpaid" in shell.run("status")
 
 
 def assert_opens_whole(old: OldOutbox, shell: Shell, new: Deployment, shown: dict[str, Any]) -> None:
@@ -259,6 +283,8 @@ def assert_opens_whole(old: OldOutbox, shell: Shell, new: Deployment, shown: dic
         assert "hard_bounce" in shell.run(f"show {old.emails['sent']} --json")
         assert {"blocked", "bounced"} <= set(re.findall(r"(\w+)@", shell.run("suppressions list")))
         assert set(old.destinations) <= set(re.findall(r"\w+", shell.run("events routes")))
+    if old.has_accounts:
+        assert_accounts_open(old, shell)
 
     paths = ["/", "/messages", "/failures", "/holds", "/providers", "/events", "/journal", "/charts", "/templates"]
     paths += [f"/messages/{id_}" for id_ in old.emails.values()] + [f"/events/{id_}" for id_ in old.events.values()]
@@ -269,13 +295,18 @@ def assert_opens_whole(old: OldOutbox, shell: Shell, new: Deployment, shown: dic
 
 def assert_emails_finish(old: OldOutbox, shell: Shell, new: Deployment) -> None:
     message = {"template": "HELLO", "parameters": {"name": "again"}}
-    assert shell.call("enqueue", to="sent@example.com", idempotency_key="sent", **message) == old.emails["sent"]
+    repeated = shell.call("enqueue", to="sent@example.com", idempotency_key="sent", **message, **old.account)
+    assert repeated == old.emails["sent"]
     if old.has_feedback:
         shell.call("enqueue", to=["blocked@example.com", "bounced@example.com"], **message)
     running = ["archived", "sent", "sending", "retrying", "held", *WAITING_FOR_PROVIDER]
-    counts = {"SENT": len(running) - 1, "PENDING": 3, "FAILED": 2 + old.has_feedback}
+    counts = {"SENT": len(running) - 1, "PENDING": 3 + old.has_accounts, "FAILED": 2 + old.has_feedback}
     # If the restored heartbeats are over 30 s old, the reaper first waits 20 s for their workers to reconnect.
     new.wait_until(lambda: new.count_by_status() == counts)
+    if old.has_accounts:
+        shell.run("resume account bolt")
+        running.append("suspended")
+        new.wait_until(lambda: new.count_by_status() == counts | {"SENT": len(running) - 1, "PENDING": 3}, 30)
     shell.run("resume tag later")
     new.wait_until(lambda: new.count_by_status() == counts | {"SENT": len(running) + 1, "PENDING": 1}, 30)
 
@@ -287,8 +318,8 @@ def assert_emails_finish(old: OldOutbox, shell: Shell, new: Deployment) -> None:
 
 
 def assert_events_finish(old: OldOutbox, shell: Shell, new: Deployment) -> None:
-    assert shell.call("emit", "order.paid", "sent", idempotency_key="sent") == old.events["sent"]
-    events = old.events | {"next": shell.call("emit", "order.paid", "sent")}
+    assert shell.call("emit", "order.paid", "sent", idempotency_key="sent", **old.account) == old.events["sent"]
+    events = old.events | {"next": shell.call("emit", "order.paid", "sent", **old.account)}
     count = 6 * len(old.destinations)
     new.wait_until(lambda: count_deliveries(new) == {"SENT": count - 5, "FAILED": 2, "PENDING": 3}, 30)
     shell.run("events resume destination bus")

@@ -1,4 +1,4 @@
-"""Every component works under the previous release's database roles, both before and after ``migrate``."""
+"""Every component works under a recent release's database roles, both before and after ``migrate``."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.support.commands import InProcessRunner
 from tests.support.empty_database import empty_url
 from tests.support.fixtures.console import Browser
 from tests.support.logins import build_role_url
-from tests.support.releases import open_shell
+from tests.support.releases import PREVIOUS_VERSION, RELEASES, open_shell
 
 __all__ = ["empty_url"]
 
@@ -41,9 +41,10 @@ def receive(event, connection):
 TOKENS = f'[tokens.shop]\nhashes = ["{hash_token("of shop")}"]\ntemplates = ["*"]\nevents = ["*"]'
 
 
-@pytest.fixture
-def new(deployment: Deployment, previous_release: Path, empty_url: str, tmp_path: Path) -> Iterator[Deployment]:
-    """A deployment of this version, on a database that the previous release has set up."""
+@pytest.fixture(params=["0.6.0", PREVIOUS_VERSION])
+def new(request: pytest.FixtureRequest, deployment: Deployment, empty_url: str, tmp_path: Path) -> Iterator[Deployment]:
+    """A deployment of this version, on a database that an earlier release has set up."""
+    release = request.getfixturevalue(RELEASES[request.param])
     (tmp_path / "erp.py").write_text(RECEIVER)
     (tmp_path / "destinations.toml").write_text('[destinations.erp]\npython = "erp:receive"\nevents = ["order.*"]')
     (tmp_path / "files").mkdir()
@@ -54,7 +55,7 @@ def new(deployment: Deployment, previous_release: Path, empty_url: str, tmp_path
         "PYTHONPATH": str(tmp_path),
         "RECEIVER_URL": build_role_url("producer", empty_url),
     }
-    with open_shell(previous_release, environment) as shell, psycopg.connect(empty_url, autocommit=True) as owner:
+    with open_shell(release, environment) as shell, psycopg.connect(empty_url, autocommit=True) as owner:
         shell.run("migrate")
         owner.execute(shell.run("migrate --roles").encode())
     new = type(deployment)(deployment.root, tmp_path, environment, empty_url, deployment.sink)

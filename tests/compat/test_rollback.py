@@ -105,7 +105,11 @@ def test_rollback_to_this_release_needs_no_change_to_the_entry_point(
 @pytest.mark.parametrize(
     ("older", "migrate_exit_code"),
     # The guide says to remove the migrate command of 0.4.0 and earlier, because it fails.
-    [pytest.param("0.3.0", 1, marks=pytest.mark.release), (PREVIOUS_VERSION, 0)],
+    [
+        pytest.param("0.3.0", 1, marks=pytest.mark.release),
+        pytest.param("0.6.0", 0, marks=pytest.mark.release),
+        (PREVIOUS_VERSION, 0),
+    ],
     indirect=["older"],
 )
 def test_rollback_and_forward_again(
