@@ -15,7 +15,7 @@ import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final
 
@@ -45,6 +45,12 @@ TARGETS: Final[Mapping[str, Target]] = {
     "postgres_ratio": AtMost(1.5),
     "per_process": AtMost(50),
 }
+_SCENARIO_TARGETS: Final[Mapping[str, Mapping[str, Target]]] = {
+    "listed_recipient": {"probe_seconds": AtMost(3)},
+    "listed_recipient_limited": {"probe_seconds": AtMost(3)},
+}
+"""The targets that replace those in ``TARGETS``. These probes take longer, because another email must go first."""
+_DOMAIN: Final = "example.com"
 _PROBE_INTERVAL_SECONDS: Final = 0.5
 _ORDERS_PER_ROW: Final = 0.3
 _FEW: Final = 10
@@ -53,6 +59,7 @@ _MAX_THREADS: Final = 7000
 _ROWS_READ_SQL: Final = """
     SELECT (SELECT sum(seq_tup_read) FROM pg_stat_user_tables) + (SELECT sum(idx_tup_read) FROM pg_stat_user_indexes)"""
 _UNFINISHED_SQL: Final = "status IN ('PENDING', 'SENDING')"
+_NEWSLETTERS_SQL: Final = f"SELECT count(*) FROM email_messages WHERE template = '{NEWSLETTER}' AND {_UNFINISHED_SQL}"
 _DELIVERIES_SQL: Final = "SELECT count(*) FROM outbox_event_deliveries"
 
 Start = Callable[..., AbstractContextManager[Deployment]]
@@ -70,19 +77,22 @@ class Size:
 
 
 def find_slowest(delays: Sequence[float], *, waiting: int, rows: int) -> float:
-    """Return the longest delay, or NaN if fewer than half of the backlog's rows were still waiting afterwards."""
+    """Return the longest delay, or NaN if any delay is NaN or fewer than half of the backlog's rows still wait."""
     print(f"  delays: {' '.join(f'{each:.2f}' for each in delays)} s; {waiting} of {rows} rows still wait")
-    return max(delays) if 2 * waiting >= rows else math.nan
+    # max() ignores a NaN unless it comes first.
+    return max(delays) if 2 * waiting >= rows and not any(map(math.isnan, delays)) else math.nan
 
 
-def _send_probes(deployment: Deployment, send: Callable[[], str], size: Size) -> list[float]:
-    """Return the probes' delays. No probe waits for the one before, so a stall cannot reduce their number."""
+def _send_probes(deployment: Deployment, send: Callable[[], str], size: Size) -> dict[str, float]:
+    """Map each probe's name to its delay. No probe waits for the one before, so a stall cannot reduce their number."""
     sent_at = {}
     for _ in range(size.probes):
         now = time.time()
         sent_at[send()] = now
         _wait_for_next_probe()
-    return [deployment.wait_for_arrival(name, until=at + size.timeout_seconds) - at for name, at in sent_at.items()]
+    return {
+        name: deployment.wait_for_arrival(name, until=at + size.timeout_seconds) - at for name, at in sent_at.items()
+    }
 
 
 def _wait_for_next_probe() -> None:
@@ -96,7 +106,7 @@ def measure_email_backlog(
     *,
     pause: tuple[str, str] | None = None,
     tags: Sequence[str] = (),
-    domain: str = "example.com",
+    domain: str = _DOMAIN,
     ordering_key: str | None = None,
     **configuration: int,
 ) -> Figures:
@@ -105,10 +115,25 @@ def measure_email_backlog(
         if pause:
             deployment.pause(*pause)
         deployment.add_emails(size.rows, domain=domain, tags=tags, ordering_key=ordering_key)
-        delays = _send_probes(deployment, deployment.send_email, size)
-        waiting = deployment.read_number(
-            f"SELECT count(*) FROM email_messages WHERE template = '{NEWSLETTER}' AND {_UNFINISHED_SQL}"
+        delays = list(_send_probes(deployment, deployment.send_email, size).values())
+        waiting = deployment.read_number(_NEWSLETTERS_SQL)
+    return {"probe_seconds": find_slowest(delays, waiting=waiting, rows=size.rows)}
+
+
+def measure_listed_recipient(start: Start, size: Size, **configuration: int) -> Figures:
+    """Time receipts to people whose newsletter is in the backlog. A receipt that passes it is reported as NaN."""
+    # The readers are evenly spaced and taken from front to back, to stay ahead of the newsletters that are being sent.
+    probes = min(size.probes, size.rows)
+    readers = (size.rows * number // probes for number in range(1, probes + 1))
+    with start(**configuration) as deployment:
+        deployment.add_emails(size.rows, domain=_DOMAIN, tags=(), ordering_key=None)
+        receipts = _send_probes(
+            deployment,
+            lambda: deployment.send_email_to_reader(next(readers), domain=_DOMAIN),
+            replace(size, probes=probes),
         )
+        delays = [math.nan if deployment.has_passed_newsletter(name) else delay for name, delay in receipts.items()]
+        waiting = deployment.read_number(_NEWSLETTERS_SQL)
     return {"probe_seconds": find_slowest(delays, waiting=waiting, rows=size.rows)}
 
 
@@ -117,7 +142,7 @@ def measure_offline_destination(start: Start, size: Size) -> Figures:
     with start() as deployment:
         deployment.add_events("product", range(size.rows))
         routing_seconds = deployment.wait_until_routed()
-        delays = _send_probes(deployment, deployment.send_event, size)
+        delays = list(_send_probes(deployment, deployment.send_event, size).values())
         waiting = deployment.read_number(f"{_DELIVERIES_SQL} WHERE destination = 'offline' AND {_UNFINISHED_SQL}")
     return {"routing_seconds": routing_seconds, "probe_seconds": find_slowest(delays, waiting=waiting, rows=size.rows)}
 
@@ -226,6 +251,8 @@ SCENARIOS: Final[Mapping[str, Callable[[Start, Size], Figures]]] = {
     "newsletter": partial(measure_email_backlog, providers=1),
     "two_providers": measure_email_backlog,
     "limited_provider": partial(measure_email_backlog, providers=1, limited_provider=True),
+    "listed_recipient": partial(measure_listed_recipient, providers=1),
+    "listed_recipient_limited": partial(measure_listed_recipient, providers=1, limited_provider=True),
     "paused_template": partial(measure_email_backlog, pause=("template", NEWSLETTER)),
     "paused_provider": partial(measure_email_backlog, tags=[BULK_PROVIDER], pause=("provider", BULK_PROVIDER)),
     "broken_provider": partial(measure_email_backlog, tags=[BULK_PROVIDER], broken_provider=True),
@@ -250,7 +277,7 @@ def measure(
             if version is not versions[0]:
                 key = f"commit_{key}"
             elif name in TARGETS:
-                targets[key] = TARGETS[name]
+                targets[key] = _SCENARIO_TARGETS.get(scenario, {}).get(name, TARGETS[name])
             figures[key] = value
     return figures, targets
 

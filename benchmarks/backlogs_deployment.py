@@ -69,6 +69,17 @@ class Deployment:
             enqueue(self.connection, **service.mail(address))
         return address
 
+    def send_email_to_reader(self, number: int, *, domain: str) -> str:
+        """Commit an email to the recipient of a backlog's row, counting from 1, and return its name.
+
+        The sink records only addresses, so a capital letter tells this email from that person's newsletter, whose
+        name is in lower case. Workers ignore case when they compare recipients.
+        """
+        address = f"Reader{number}@{domain}"
+        with self.connection.transaction():
+            enqueue(self.connection, **service.mail(address))
+        return address
+
     def send_event(self) -> str:
         """Commit an event for the healthy destination, and return its name."""
         number = next(self._numbers)
@@ -88,6 +99,10 @@ class Deployment:
             wait_until(has_arrived, max(0, until - time.time()), every_seconds=0.02)
         arrived_at = self._arrivals.get(name, math.inf)
         return arrived_at if arrived_at < until else math.inf
+
+    def has_passed_newsletter(self, name: str) -> bool:
+        """Return whether an email from ``send_email_to_reader()`` was seen to arrive before its reader's newsletter."""
+        return self._arrivals.get(name, math.inf) < self._arrivals.get(name.lower(), math.inf)
 
     def require_arrival(self, name: str) -> float:
         """Return the Unix time at which a sink accepted the message. Raise ``TimeoutError`` if it does not arrive."""
