@@ -34,7 +34,7 @@ NAMES = (
     "suppression",
     "throttling",
 )
-_COMPARABLE = ("application", "backlogs", "ceiling", "events", "send", "snapshot", "steady")
+_COMPARABLE = ("application", "backlogs", "ceiling", "enqueue", "events", "send", "snapshot", "steady")
 _MODULES = {"people": "operator_queries", "servers": "postgres_builds"}
 
 

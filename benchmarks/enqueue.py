@@ -5,6 +5,9 @@ variants are interleaved. A variant's cost is its median wall time minus that of
 
 The baselines validate nothing, and use the same JSON library and time-ordered ids as ``enqueue``. Every email has a
 different recipient, so the cache of normalized addresses never helps.
+
+With ``--against``, each version writes to its own server through psycopg, and the two take turns. A transaction then
+contains nothing but the call. The ratios are the working tree's rates relative to the commit's.
 """
 
 from __future__ import annotations
@@ -12,11 +15,13 @@ from __future__ import annotations
 import gc
 import itertools
 import math
+import os
 import random
 import statistics
 import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
 from functools import partial
 from typing import Any, Final
 
@@ -40,6 +45,7 @@ from uuid_utils import compat, uuid7
 
 from benchmarks.harness import AtLeast, AtMost, Target, build_parser, compute_median_ratio, report
 from benchmarks.infrastructure import Testbed, start_testbed
+from benchmarks.version_comparison import prepare_versions, report_comparison
 from outbox_mail import MessageRequest, Priority, enqueue, enqueue_many
 from outbox_mail.mail.tables import email_messages
 from outbox_mail.outbox import relay_state
@@ -55,6 +61,8 @@ PARAMETERS: Final = {"order_number": "A-1", "customer": "Ayşe Yılmaz", "lines"
 _WARMUP_ROUNDS: Final = 20
 """Unmeasured rounds that prepare statements and fill caches."""
 
+_CALLS_PER_TURN: Final = 5
+"""The transactions that one version commits before the other takes over, with ``--against``."""
 _NOISE: Final = 0.03
 """Differences below this fraction of the base transaction are treated as noise."""
 
@@ -221,6 +229,36 @@ def measure_bulk(testbed: Testbed, count: int, rounds: int) -> dict[str, float]:
     return {"many_vs_copy": compare_bulk_writes(testbed, writes, count, rounds)}
 
 
+def compare_with_commit(commit: str, turns: int, count: int, rounds: int) -> dict[str, float]:
+    """Return the rates of ``enqueue`` and ``enqueue_many`` relative to the commit's."""
+    messages = map(build_message, itertools.count())
+    with prepare_versions(commit) as versions, ExitStack() as running:
+        producers, connections = [], []
+        for version in versions:
+            url = running.enter_context(start_testbed(migrated=False)).postgres.url
+            environment = {**os.environ, **version.environment, "OUTBOX_MAIL_DATABASE_URL": url}
+            version.migrate(environment)
+            producers.append(running.enter_context(version.start_timed_producer(environment)))
+            connections.append(running.enter_context(psycopg.connect(url, autocommit=True)))
+
+        def time_turn(number: int, function_name: str, size: int) -> tuple[float, float]:
+            """Return the commit's time and the working tree's. They take turns at going first."""
+            requests = list(itertools.islice(messages, size))
+            seconds = {index: producers[index](function_name, requests) for index in (number % 2, 1 - number % 2)}
+            return seconds[1], seconds[0]
+
+        single = [time_turn(number, "enqueue", _CALLS_PER_TURN) for number in range(_WARMUP_ROUNDS + turns)]
+        bulk = []
+        for number in range(rounds):
+            for connection in connections:
+                connection.execute("TRUNCATE email_messages CASCADE")
+                connection.execute("CHECKPOINT")
+            bulk.append(time_turn(number, "enqueue_many", count))
+        for version in versions:
+            version.check_imports(uses_celery=False, uses_relay=False)
+    return {"vs_commit": compute_median_ratio(single[_WARMUP_ROUNDS:]), "many_vs_commit": compute_median_ratio(bulk)}
+
+
 def main(arguments: list[str] | None = None) -> int:
     """Run the benchmark. Return 1 if it finds a regression."""
     options = build_parser("enqueue", "Measure the time that enqueue adds to a transaction.")
@@ -229,7 +267,11 @@ def main(arguments: list[str] | None = None) -> int:
         "--rows", type=int, default=MANY, help="rows per enqueue_many call; the target needs at least the default"
     )
     options.add_argument("--rounds", type=int, default=4, help="number of enqueue_many calls")
+    options.add_argument("--against", metavar="COMMIT", help="only compare the working tree with this commit")
     args = options.parse_args(arguments)
+    if args.against is not None:
+        compare = partial(compare_with_commit, args.against, args.turns, args.rows, args.rounds)
+        return report_comparison("enqueue", compare, as_json=args.json, full_size=args.rows >= MANY)
     with start_testbed() as testbed:
         ratios = measure_single(testbed, args.turns) | measure_bulk(testbed, args.rows, args.rounds)
     return report("enqueue", ratios, TARGETS, as_json=args.json, full_size=args.rows >= MANY)

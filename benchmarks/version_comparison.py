@@ -30,6 +30,8 @@ _SCRIPTS: Final = Path(__file__).with_name("other_version")
 _PACKAGES: Final = frozenset({"outbox_mail", "relay", "tasks"})
 """The packages that the producer, relay and workers must have imported between them."""
 
+TimedProducer = Callable[[str, Sequence[object]], float]
+
 
 class ComparisonError(Exception):
     """A version cannot be found or does not run its own code."""
@@ -86,6 +88,24 @@ class Version:
             assert process.stdin is not None
             yield partial(pickle.dump, file=process.stdin)
 
+    @contextmanager
+    def start_timed_producer(self, environment: Environment) -> Iterator[TimedProducer]:
+        """Yield a function that writes requests with this version's ``enqueue`` or ``enqueue_many``, and times that."""
+        command = [sys.executable, str(_SCRIPTS / "producer.py"), "time"]
+        pipe = subprocess.PIPE
+        with subprocess.Popen(command, stdin=pipe, stdout=pipe, env=environment, cwd=ROOT) as process:
+
+            def write(function_name: str, requests: Sequence[object]) -> float:
+                assert process.stdin is not None
+                assert process.stdout is not None
+                pickle.dump((function_name, requests), process.stdin)
+                process.stdin.flush()
+                if not (line := process.stdout.readline()):
+                    raise ComparisonError(f"{self.name} could not run {function_name}.")
+                return float(line)
+
+            yield write
+
     def build_contender(self, workload: Workload) -> Contender:
         """Describe the workload's service so that all its processes import this version."""
 
@@ -97,13 +117,17 @@ class Version:
         environment = {**workload.contender.environment, **self.environment}
         return replace(workload.contender, name=self.name, fill=fill, environment=environment, runs_migrations=True)
 
-    def check_imports(self, *, uses_celery: bool = True) -> None:
+    def check_imports(self, *, uses_celery: bool = True, uses_relay: bool = True) -> None:
         """Raise ``ComparisonError`` unless every process imported the service from this version's folder."""
         imports = [line.split(" ", 1) for line in self.import_log.read_text(encoding="utf-8").splitlines()]
         for name, origin in imports:
             if not Path(origin).resolve().is_relative_to(self.folder.resolve()):
                 raise ComparisonError(f"{self.name} imported {name} from {origin}, which is not its own code.")
-        expected = _PACKAGES if uses_celery else _PACKAGES - {"tasks"}
+        expected = set(_PACKAGES)
+        if not uses_celery:
+            expected.remove("tasks")
+        if not uses_relay:
+            expected.remove("relay")
         if missing := expected - {name for name, _ in imports}:
             raise ComparisonError(f"{self.name} recorded no import of {', '.join(sorted(missing))}.")
 

@@ -1,7 +1,7 @@
 """Write the pickled requests on standard input with whichever version of the package is on ``PYTHONPATH``.
 
-The arguments are either a bulk function and its table, or just ``enqueue``. This script uses only the public API,
-because internal names differ between versions.
+The arguments are either a bulk function and its table, or just ``enqueue`` or ``time``. This script uses only the
+public API, because internal names differ between versions.
 """
 
 from __future__ import annotations
@@ -25,6 +25,22 @@ def enqueue_each() -> None:
             connection.commit()
 
 
+def time_each_turn() -> None:
+    """Read a function's name with a list of requests, write them, and print the time in seconds. Repeat."""
+    with psycopg.connect(os.environ["OUTBOX_MAIL_DATABASE_URL"]) as connection:
+        while sys.stdin.buffer.peek(1):
+            function_name, requests = pickle.load(sys.stdin.buffer)
+            began = time.perf_counter()
+            if function_name == "enqueue":
+                for request in requests:
+                    outbox_mail.enqueue(connection, **request)
+                    connection.commit()
+            else:
+                outbox_mail.enqueue_many(connection, requests)
+                connection.commit()
+            print(time.perf_counter() - began, flush=True)
+
+
 def fill_backlog(function_name: str, table: str) -> None:
     """Write a list of requests, print the time in seconds and update the table's statistics."""
     write, requests = getattr(outbox_mail, function_name), pickle.load(sys.stdin.buffer)
@@ -38,5 +54,7 @@ def fill_backlog(function_name: str, table: str) -> None:
 if __name__ == "__main__":
     if sys.argv[1:] == ["enqueue"]:
         enqueue_each()
+    elif sys.argv[1:] == ["time"]:
+        time_each_turn()
     else:
         fill_backlog(*sys.argv[1:])
