@@ -66,12 +66,13 @@ _FEEDBACK: Final = f"""
         FROM ({build_email_feedback_sql(f"{_FEEDBACK_COLUMNS}, occurred_at, received_at")}) stored
         WHERE NOT {IS_AUTOMATIC_REPLY_SQL}) f"""
 
-# Producers may not read ordering_seq. The time of creation gives the same order unless the transactions overlapped.
+# Producers may not read ordering_seq. Ids are time-ordered, so they give the order of the calls, whereas created_at is
+# the start of a transaction. Calls that race for the key's lock, and ids that a producer chose, may be out of order.
 _BLOCKED_UNTIL: Final = f"""
     SELECT max(e.send_at) AT TIME ZONE 'UTC'
-    FROM ({build_unfinished_of_key_sql(MAIL.table, "m.ordering_key", "e.id, e.created_at, e.send_at")}) e
+    FROM ({build_unfinished_of_key_sql(MAIL.table, "m.ordering_key", "e.id, e.send_at")}) e
     WHERE m.status = '{Status.PENDING}' AND m.ordering_key IS NOT NULL
-        AND (e.created_at, e.id) < (m.created_at, m.id) AND e.send_at > greatest(m.send_at, statement_timestamp())"""
+        AND e.id < m.id AND e.send_at > greatest(m.send_at, statement_timestamp())"""
 
 # A role may lack these privileges until the role script has run, and a refused query would abort its transaction.
 _CAN_READ_ACCEPTANCES: Final = f"""SELECT has_column_privilege('{MAIL.table}', 'outcomes', 'SELECT')

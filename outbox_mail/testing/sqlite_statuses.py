@@ -61,7 +61,7 @@ def _find_blocked_until(row: StoredRow, emails: Sequence[StoredRow]) -> datetime
         return None
     now = datetime.now(UTC)
     due_at = max(now, parse_time(row["send_at"]) or now)
-    earlier = list_scheduled(emails[: emails.index(row)])
+    earlier = list_scheduled(email for email in emails if email["id"] < row["id"])
     return max((at for key, at in earlier if key == row["ordering_key"] and at > due_at), default=None)
 
 

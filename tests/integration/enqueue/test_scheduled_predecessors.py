@@ -147,6 +147,15 @@ def test_reminder_that_commits_while_the_key_is_locked_is_seen(connection, produ
         thread.join()
 
 
+@pytest.mark.parametrize(("first", "second", "expected"), [(REMINDER, NOTICE, SEND_AT), (NOTICE, REMINDER, None)])
+def test_order_does_not_depend_on_which_transaction_began_first(producer, producer_url, first, second, expected):
+    with psycopg.connect(producer_url) as older, collect_warnings():
+        older.execute("SELECT")
+        ids = [enqueue(producer, **first), enqueue(older, **second)]
+
+    assert read_blocked_until(producer, ids) == [None, expected]
+
+
 @pytest.mark.parametrize("readable", ["id", "id, ordering_key, status", "id, status, send_at"])
 def test_role_that_cannot_read_the_emails_still_enqueues(connection, readable):
     with connection.transaction(force_rollback=True):
