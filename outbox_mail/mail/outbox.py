@@ -7,6 +7,7 @@ from typing import Final
 
 from outbox_mail.constants import APPLICATION_CANCELLING_CODE, PRERENDERED_NAMES
 from outbox_mail.mail.cancel_function import read_statement
+from outbox_mail.mail.copies import build_has_unsent_copy_sql
 from outbox_mail.mail.recipient_index import RECIPIENT_INDEX
 from outbox_mail.outbox.limits.byte_budget import SMALL_MESSAGE_BYTES
 from outbox_mail.outbox.records import HAS_ACCEPTED_RECIPIENT, MAIL_FAILED, FailureEventSql, Outbox
@@ -59,6 +60,8 @@ MAIL: Final = Outbox(
     noun="email",
     receives_feedback=True,
     recipient_index=RECIPIENT_INDEX,
+    # Only the original has the application's key, through which cancel() finds the copy.
+    is_still_needed_sql=build_has_unsent_copy_sql("m.id"),
     failure_event=FailureEventSql(
         type=MAIL_FAILED,
         # In the same transaction, a partly delivered email becomes SENT, and a marked one is cancelled.

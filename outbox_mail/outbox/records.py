@@ -113,6 +113,9 @@ class Outbox:
     failure_event: FailureEventSql | None = None
     """The event that reports a final failure to the destinations that subscribe to it, if the channel has one."""
 
+    is_still_needed_sql: str | None = None
+    """The SQL condition under which retention keeps the finished message ``m``, if the channel has one."""
+
     @property
     def plural_noun(self) -> str:
         """The plural of ``noun``."""

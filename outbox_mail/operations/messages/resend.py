@@ -25,6 +25,7 @@ from outbox_mail.errors import (
 from outbox_mail.mail.addresses import MailboxError, parse_mailbox
 from outbox_mail.mail.attachments.database_store import DatabaseStore
 from outbox_mail.mail.attachments.stores import AttachmentStores
+from outbox_mail.mail.copies import build_copy_key
 from outbox_mail.mail.enqueue import EMAIL_MESSAGES
 from outbox_mail.mail.feedback.model import FeedbackKind, normalize_recipient
 from outbox_mail.mail.message import ESSENTIAL_TAG, is_erased_mailbox
@@ -163,7 +164,7 @@ def _compute_copy_key(id_: UUID, idempotency_key: str, recipients: dict[str, lis
     """Return the copy's idempotency key, which is the same if the request is repeated."""
     request = f"{validate_text('idempotency_key', idempotency_key)} {recipients}"
     digest = hashlib.sha256(request.encode()).hexdigest()
-    return f"resend:{id_}:{digest[:32]}"
+    return build_copy_key(id_, digest[:32])
 
 
 def _require_resendable(row: Mapping[str, Any], to: str | None, templates: TemplateCache) -> None:

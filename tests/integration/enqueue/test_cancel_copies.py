@@ -15,20 +15,26 @@ import pytest
 from outbox_mail import CancelResult, cancel, enqueue, get_email_statuses
 from outbox_mail.errors import RefusedError
 from outbox_mail.mail.outbox import MAIL
+from outbox_mail.mail.retention import apply_template_retention
 from outbox_mail.operations.messages.actions import CANCEL, REQUEUE, apply_action
 from outbox_mail.operations.messages.resend import resend_email
 from outbox_mail.operations.migrate import migrate
 from outbox_mail.operations.schema.role_script import build_roles_sql
 from outbox_mail.outbox import audit_log
+from outbox_mail.outbox.retention import apply_retention, erase_finished_messages
+from outbox_mail.outbox.signals import Signals
+from outbox_mail.outbox.status import Status
 from outbox_mail.settings import load_settings
 from outbox_mail.testing.waiting import wait_until
 from tests.support.downgrades import downgrade
+from tests.support.emails import insert_email
 from tests.support.leases import claim_message
 from tests.support.logins import build_role_url
 from tests.support.sample_emails import SHIPPED
 
 Connection = psycopg.Connection[Any]
 Resend = Callable[..., UUID]
+Retain = Callable[[], int]
 KEY, ENTITY = "reminder-7", ("appointment", 7)
 OPERATOR = {"by": "ayse", "reason": "ticket 7"}
 
@@ -120,12 +126,95 @@ def test_copy_in_flight_is_not_retried(connection: Connection, original: UUID, c
     assert row == ("cancelling_by_application",)
 
 
-def test_copy_is_cancelled_after_retention_has_removed_the_original(
-    connection: Connection, original: UUID, copy: UUID
-) -> None:
+def test_copy_is_cancelled_by_the_id_of_a_deleted_original(connection: Connection, original: UUID, copy: UUID) -> None:
     connection.execute("DELETE FROM email_messages WHERE id = %s", [original])
 
     assert cancel(connection, id=original).cancelled == [copy]
+
+
+@pytest.fixture(params=["delete", "archive", "keep_days"])
+def retain(request: pytest.FixtureRequest, database_url: str) -> Retain:
+    """Run retention as a worker, with a period of 30 days, and return the number of removed emails."""
+    ages = {Status.SENT: 60, Status.FAILED: 90}
+
+    def retain() -> int:
+        with psycopg.connect(build_role_url("worker", database_url), autocommit=True) as worker:
+            if request.param == "keep_days":
+                return apply_template_retention(worker, {"ORDER_SHIPPED": 30}, Signals(), ages=ages, batch_size=1)
+            archive = request.param == "archive"
+            return sum(
+                apply_retention(worker, MAIL, Signals(), status=each, older_than_days=30, batch_size=1, archive=archive)
+                for each in ages
+            )
+
+    return retain
+
+
+def age_finished_emails(connection: Connection) -> None:
+    connection.execute(
+        "UPDATE email_messages SET sent_at = sent_at - interval '31 days', failed_at = failed_at - interval '31 days'"
+    )
+
+
+@pytest.mark.parametrize("is_sent", [False, True])
+def test_retention_keeps_an_email_so_that_its_key_finds_the_unsent_copy(
+    connection: Connection, original: UUID, resend: Resend, retain: Retain, is_sent: bool
+) -> None:
+    if is_sent:
+        mark_sent(connection, original)
+    else:
+        apply_action(connection, CANCEL, original, **OPERATOR)
+    copy = resend(original)
+    insert_email(connection, "SENT" if is_sent else "FAILED", template="ORDER_SHIPPED")
+    age_finished_emails(connection)
+
+    assert [retain(), retain()] == [1, 0]
+    assert copy in cancel(connection, idempotency_key=KEY, free_sent_keys=False).cancelled
+
+
+def test_retention_removes_the_email_once_its_copy_is_sent(connection: Connection, copy: UUID, retain: Retain) -> None:
+    age_finished_emails(connection)
+    assert retain() == 0
+
+    mark_sent(connection, copy)
+
+    assert retain() == 1
+    assert connection.execute("SELECT id FROM email_messages").fetchall() == [(copy,)]
+    assert not connection.execute("SELECT FROM email_template_retention WHERE place LIKE 'kept%'").rowcount
+
+
+def test_retention_keeps_an_email_whose_copy_was_corrected_again(
+    connection: Connection, copy: UUID, resend: Resend, retain: Retain
+) -> None:
+    apply_action(connection, CANCEL, copy, **OPERATOR)
+    second = resend(copy, "ada@example.org")
+    age_finished_emails(connection)
+
+    assert retain() == 0
+    assert second in cancel(connection, idempotency_key=KEY, free_sent_keys=False).cancelled
+
+
+def test_retention_removes_the_email_after_its_failed_copy(connection: Connection, copy: UUID, retain: Retain) -> None:
+    apply_action(connection, CANCEL, copy, **OPERATOR)
+    age_finished_emails(connection)
+
+    assert retain() + retain() == 2
+
+
+def test_requeued_email_is_not_removed_when_its_copy_is_sent(
+    connection: Connection, original: UUID, copy: UUID, retain: Retain
+) -> None:
+    age_finished_emails(connection)
+    retain()
+    apply_action(connection, REQUEUE, original, **OPERATOR)
+    mark_sent(connection, copy)
+
+    assert retain() == 0
+
+
+@pytest.mark.usefixtures("copy")
+def test_erasure_deletes_an_email_whose_copy_is_unsent(connection: Connection, original: UUID) -> None:
+    assert erase_finished_messages(connection, MAIL, [original]) == {original}
 
 
 def test_copy_that_was_left_before_the_migration_is_cancelled_by_a_second_call(
