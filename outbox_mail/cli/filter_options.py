@@ -11,7 +11,7 @@ import typer
 
 from outbox_mail.cli import options
 from outbox_mail.cli.parsing import parse_recipients, parse_time_range
-from outbox_mail.constants import PARTLY_SENT_CODE
+from outbox_mail.constants import DISMISSED_CODES, PARTLY_SENT_CODE
 from outbox_mail.errors import UsageError
 from outbox_mail.mail.feedback.model import FeedbackGroup
 from outbox_mail.operations.filter_fields import FILTER_FIELDS
@@ -134,6 +134,11 @@ def _filter_by_code(criteria: MessageFilter, state: str, code: str) -> MessageFi
     """Add the error code of a state to a filter. An email that the application cancelled has a code of its own."""
     from outbox_mail.operations.filters import CANCELLED_CODES
 
+    if code == PARTLY_SENT_CODE and criteria.outbox.has_multiple_recipients:
+        # A partly sent email is SENT, or FAILED if it was then dismissed. The codes let the search use their index.
+        codes = (PARTLY_SENT_CODE, *DISMISSED_CODES)
+        if criteria.error_code in {None, *codes}:
+            return replace(criteria, status=None, is_partly_sent=True, error_codes=codes)
     if code in CANCELLED_CODES and criteria.error_code in {None, *CANCELLED_CODES}:
         return replace(criteria, error_codes=CANCELLED_CODES)
     if criteria.error_code not in {None, code}:

@@ -9,10 +9,10 @@ from datetime import datetime, timedelta
 from typing import Any, Final
 from uuid import UUID
 
-from outbox_mail.constants import APPLICATION_CANCEL_CODE, REPLACED_CODE
+from outbox_mail.constants import APPLICATION_CANCEL_CODE, DISMISSED_CODES, REPLACED_CODE
 from outbox_mail.errors import UsageError
 from outbox_mail.mail.addresses import MailboxError, parse_mailbox
-from outbox_mail.mail.feedback.conditions import build_latest_report_sql
+from outbox_mail.mail.feedback.conditions import IS_PARTLY_SENT_SQL, build_latest_report_sql
 from outbox_mail.mail.feedback.model import FeedbackGroup
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.search.subject_terms import build_subject_tsquery
@@ -26,7 +26,7 @@ from outbox_mail.mail.search.terms import (
 from outbox_mail.operations.filter_fields import FILTER_FIELDS
 from outbox_mail.operations.search_terms import parse_entity
 from outbox_mail.outbox.accounts import ACCOUNT_PATTERN
-from outbox_mail.outbox.records import Outbox
+from outbox_mail.outbox.records import HAS_ACCEPTED_RECIPIENT, Outbox
 from outbox_mail.outbox.status import Status
 
 MAX_TEXT_CHARS: Final = 1000
@@ -96,6 +96,8 @@ class MessageFilter:
     matches_partial_recipients: bool | None = field(default=None, kw_only=True)
     """If True, an action matches a name, a domain or part of an address as a list does. Erasure never does."""
     account: str | None = field(default=None, kw_only=True)
+    is_partly_sent: bool | None = field(default=None, kw_only=True)
+    """If True, select only emails whose state is ``partly_sent``. They are SENT or FAILED, and no action takes this."""
 
     def __post_init__(self) -> None:
         text_fields = {
@@ -245,6 +247,12 @@ class MessageFilter:
             yield "m.provider IS NOT NULL", {}
         elif self.has_provider is not None:
             yield "m.provider IS NULL", {}
+        if self.is_partly_sent:
+            is_dismissed = "m.status = 'FAILED' AND m.error_code = ANY (%(dismissed)s)"
+            yield (
+                f"({IS_PARTLY_SENT_SQL} OR {is_dismissed} AND {HAS_ACCEPTED_RECIPIENT})",
+                {"dismissed": list(DISMISSED_CODES)},
+            )
         if self.feedback:
             yield from self._build_feedback_conditions(FeedbackGroup(self.feedback))
         if self.tag is not None:

@@ -93,6 +93,11 @@ def build_matching_ids_sql(action: MessageAction, criteria: MessageFilter) -> tu
 
     The oldest messages come first. The caller must add a ``limit`` query parameter.
     """
+    if criteria.is_partly_sent:
+        # A requeue that is meant for refused recipients would instead send the emails that were stopped on purpose.
+        raise UsageError(
+            "status", "partly_sent includes SENT emails, which no action changes", "Pass ids, or use --status cancelled"
+        )
     if criteria.implied_status not in {None, action.status}:
         advice = f"Remove the filter that selects {criteria.implied_status} ones"
         raise UsageError("status", action.describe_eligibility(criteria.outbox), advice)

@@ -298,3 +298,56 @@ def test_email_that_a_recipient_accepted_is_shown_as_partly_sent(
             FROM moved"""
     )
     assert run("show", str(id_), "--json").json["state"] == "partly_sent"
+
+
+@pytest.fixture
+def partly_sent(connection: Connection) -> list[UUID]:
+    """The partly sent emails, newest first. Others were sent, failed, or were cancelled before any acceptance."""
+    ids = [insert_email(connection, "SENT", error_code="some_recipients_refused")]
+    for code in ("cancelled", APPLICATION_CANCEL_CODE, "discarded"):
+        insert_email(connection, "FAILED", error_code=code)
+        ids.append(insert_email(connection, "FAILED", error_code=code))
+    for id_ in (*ids, insert_email(connection, "SENT"), insert_email(connection, "FAILED"), insert_email(connection)):
+        accept_first_recipient(connection, id_)
+    return ids[::-1]
+
+
+@pytest.mark.parametrize(
+    ("options", "rows"),
+    [
+        ((), slice(4)),
+        (("--to", "bob@example.com"), slice(4)),
+        (("--template", "NOTE"), slice(4)),
+        (("--failed-since", "1h"), slice(3)),
+        (("--sent-since", "1h"), slice(3, 4)),
+        (("--error-code", "some_recipients_refused"), slice(3, 4)),
+    ],
+)
+def test_list_finds_every_email_that_it_shows_as_partly_sent(
+    run: InProcessRunner, partly_sent: list[UUID], options: tuple[str, ...], rows: slice
+) -> None:
+    listed = run("list", "--status", "partly_sent", *options, "--json").json["messages"]
+
+    assert [UUID(row["id"]) for row in listed] == partly_sent[rows]
+    assert {row["state"] for row in listed} == {"partly_sent"}
+
+
+@pytest.mark.usefixtures("partly_sent")
+def test_cancelled_filter_includes_the_partly_sent_emails(run: InProcessRunner) -> None:
+    listed = run("list", "--status", "cancelled", "--json").json["messages"]
+
+    assert sorted(row["state"] for row in listed) == ["cancelled", "cancelled", "partly_sent", "partly_sent"]
+
+
+@pytest.mark.usefixtures("partly_sent")
+@pytest.mark.parametrize("options", [(), ("--failed-since", "1h")])
+@pytest.mark.parametrize("command", ["requeue", "discard", "cancel", "retry"])
+def test_actions_refuse_the_partly_sent_filter(
+    connection: Connection, run: InProcessRunner, command: str, options: tuple[str, ...]
+) -> None:
+    before = read_rows(connection)
+
+    result = run(command, "--status", "partly_sent", *options, *CONFIRMED)
+
+    assert result.code == 2
+    assert read_rows(connection) == before
