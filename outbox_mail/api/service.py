@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, Final
 from uuid import UUID
@@ -138,15 +138,7 @@ class ApiService:
                 if caller.tag in found["tags"]:
                     states = fetch_delivery_states(connection, [UUID(id_)])
                     state = fetch_message_states(connection, MAIL, [found])[found["id"]]
-                    if found.get("account") and state is MessageState.HELD:
-                        for status in fetch_email_statuses(connection, build_email_status_query(ids=[id_])):
-                            found = {**found, "error_code": status.error_code, "error_message": status.error}
-                    if state is MessageState.PARTLY_SENT and found["sent_at"] is None:
-                        for status in fetch_email_statuses(connection, build_email_status_query(ids=[id_])):
-                            found = {**found, "sent_at": status.sent_at}
-                    if found["ordering_key"] is not None:
-                        for status in fetch_email_statuses(connection, build_email_status_query(ids=[id_])):
-                            found = {**found, "blocked_until": status.blocked_until}
+                    found = {**found, **_fetch_status_fields(connection, found, state)}
                     return {**found, "state": state, "recipient_states": states.get(UUID(id_), [])}
             except (NotFoundError, ValueError):
                 pass
@@ -264,3 +256,20 @@ def build_service_unavailable_error(reason: str) -> ApiProblem:
         f"{reason}. Send the request again, with the same idempotency key",
         retry_after_seconds=RETRY_AFTER_SECONDS,
     )
+
+
+def _fetch_status_fields(
+    connection: psycopg.Connection[Any], row: Mapping[str, Any], state: MessageState
+) -> dict[str, Any]:
+    """Return the fields of an email that only its status provides. Most emails have none, and need no query."""
+    attributes: dict[str, str] = {}
+    if row.get("account") and state is MessageState.HELD:
+        attributes.update(error_code="error_code", error_message="error")
+    if state is MessageState.PARTLY_SENT and row["sent_at"] is None:
+        attributes.update(sent_at="sent_at")
+    if row["ordering_key"] is not None:
+        attributes.update(blocked_until="blocked_until")
+    if not attributes:
+        return {}
+    statuses = fetch_email_statuses(connection, build_email_status_query(ids=[row["id"]]))
+    return {field: getattr(status, name) for status in statuses for field, name in attributes.items()}
