@@ -13,7 +13,7 @@ from django.conf import settings
 from django.core import checks, mail
 from django.db import connections, router
 
-from outbox_mail.config.django_project import UNREAD_SETTINGS_ADVICE, describe_unread_settings
+from outbox_mail.config.django_project import UNREAD_SETTINGS_ADVICE, UNREAD_SETTINGS_CHECK_ID, describe_unread_settings
 from outbox_mail.config.environment import clean_environment_value
 from outbox_mail.django.anymail import validate_send_defaults
 from outbox_mail.django.database import get_outbox_alias
@@ -64,7 +64,12 @@ def check_database(alias: str, setting: str = "OUTBOX_MAIL_DATABASE") -> list[ch
 
 def _check_unread_settings() -> Iterator[checks.CheckMessage]:
     if problem := describe_unread_settings():
-        yield checks.Warning(f"{problem}.", f"{UNREAD_SETTINGS_ADVICE}.", id="outbox_mail.W008")
+        yield checks.Warning(
+            f"{problem}.",
+            f"{UNREAD_SETTINGS_ADVICE}. If the project uses these settings itself, add {UNREAD_SETTINGS_CHECK_ID!r} to "
+            "SILENCED_SYSTEM_CHECKS.",
+            id=UNREAD_SETTINGS_CHECK_ID,
+        )
 
 
 def _check_mailers() -> Iterator[checks.CheckMessage]:
@@ -143,36 +148,50 @@ def _check_template_formats() -> Iterator[checks.CheckMessage]:
     # The variable overrides every template's language, and states which formats the project wants.
     if clean_environment_value(os.environ.get("OUTBOX_MAIL_DEFAULT_LOCALE", "")) or not _has_outbox_templates():
         return
-    language = settings.LANGUAGE_CODE
-    others = sorted(locale for locale in _find_template_locales() if not _have_same_formats(locale, language))
+    code = settings.LANGUAGE_CODE
+    others = [
+        _describe_templates(names, language)
+        for language, names in _group_templates_by_language().items()
+        if not _have_same_formats(language or _FALLBACK_LOCALE, code)
+    ]
     if others:
         yield checks.Warning(
-            f"LANGUAGE_CODE is {language!r}, but outbox-mail templates format dates and numbers for "
-            f"{', '.join(map(repr, others))}. A template uses the language in its {FILE_NAME}, or else 'en'. "
-            "'en' is American English, in which 1 July 2027 is 7/1/27.",
-            f"Set the environment variable OUTBOX_MAIL_DEFAULT_LOCALE={language} for this project and its workers. "
-            "To keep the templates' formats, add 'outbox_mail.W007' to SILENCED_SYSTEM_CHECKS.",
+            f"LANGUAGE_CODE is {code!r}, but these outbox-mail templates use other formats for dates and numbers: "
+            f"{'; '.join(others)}.",
+            "If their formats are intended, add 'outbox_mail.W007' to SILENCED_SYSTEM_CHECKS. Otherwise, set the "
+            f"language in each one's {FILE_NAME}. The environment variable OUTBOX_MAIL_DEFAULT_LOCALE={code} would "
+            f"give {code!r} formats to every template, whatever its language, when an email has no locale.",
             id="outbox_mail.W007",
         )
 
 
-def _find_template_locales() -> set[str]:
-    """Return the locales that the templates use for an email without one.
+def _describe_templates(names: list[str], language: str | None) -> str:
+    if not names:
+        return f"any without a language in {FILE_NAME} (American English, in which 1 July 2027 is 7/1/27)"
+    formats = f"language {language!r}" if language else "no language, so American English"
+    return f"{', '.join(names)} ({formats})"
 
-    Templates that are not in one folder count as having no language, because a check must not need the database.
+
+def _group_templates_by_language() -> dict[str | None, list[str]]:
+    """Return the names of the templates that declare each language, or none.
+
+    Templates that are not in one folder have no known name or language, because a check must not need the database.
     """
     root = Path(clean_environment_value(os.environ.get("OUTBOX_MAIL_TEMPLATES", "")) or "templates")
     try:
-        subjects = list(root.rglob(SUBJECT))
+        folders = {path.parent for path in root.rglob(SUBJECT)}
         languages = {path.parent: parse_manifest(path.read_text("utf-8")).language for path in root.rglob(FILE_NAME)}
     except (OSError, ValueError):
-        return {_FALLBACK_LOCALE}
-    locales = set()
-    for subject in subjects:
+        return {None: []}
+    templates = set()
+    for folder in folders:
         # A translation's subject is in a subfolder of its template.
-        language = next((languages[folder] for folder in subject.parents if folder in languages), None)
-        locales.add(language or _FALLBACK_LOCALE)
-    return locales or {_FALLBACK_LOCALE}
+        without_manifest = folder.parent if folder.parent in folders else folder
+        templates.add(next((each for each in (folder, *folder.parents) if each in languages), without_manifest))
+    groups: dict[str | None, list[str]] = {}
+    for template in sorted(templates):
+        groups.setdefault(languages.get(template), []).append(template.relative_to(root).as_posix())
+    return groups or {None: []}
 
 
 def _have_same_formats(first: str, second: str) -> bool:

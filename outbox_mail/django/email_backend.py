@@ -25,9 +25,8 @@ from outbox_mail.django.error_reports import can_commit_separately, commit_separ
 from outbox_mail.django.failure_log import log_enqueue_failure, warn_ignored, warn_without_raising
 from outbox_mail.django.options import (
     KEYS_AND_TIMES,
-    KEYS_AND_TIMES_ADVICE,
     DefaultOptions,
-    EmailOptions,
+    MessageOptions,
     get_block_options,
     merge_options,
     reject_keys_and_times,
@@ -95,12 +94,12 @@ class EmailBackend(BaseEmailBackend):
         if not self.fail_silently:
             self._reject_another_host()
 
-    def resolve_options(self, message: EmailMessage | None = None) -> EmailOptions:
+    def resolve_options(self, message: EmailMessage | None = None) -> MessageOptions:
         """Return the options that apply to a message. Raises ``InvalidRequestError`` if one is invalid."""
         self._reject_another_host()
         block_options: Mapping[str, object] = get_block_options()
         if block_options and is_error_report():
-            # The block's keys and times are meant for the email that it sends, and would delay or drop the report.
+            # The block's key and times are meant for the email that it sends, and would delay or drop the report.
             block_options = {name: value for name, value in block_options.items() if name not in KEYS_AND_TIMES}
         return merge_options(
             reject_keys_and_times(getattr(settings, "OUTBOX_MAIL_OPTIONS", {})),
@@ -134,7 +133,7 @@ class EmailBackend(BaseEmailBackend):
         if not emails:
             return 0
         for name in self._ignored_arguments:
-            warn_ignored(name, KEYS_AND_TIMES_ADVICE if name in KEYS_AND_TIMES else _CONNECTION_ADVICE)
+            warn_ignored(name, KEYS_AND_TIMES.get(name, _CONNECTION_ADVICE))
         try:
             if _is_database_access_allowed():
                 self._write_in_this_thread(emails)

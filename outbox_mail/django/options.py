@@ -27,17 +27,27 @@ class DefaultOptions(TypedDict, total=False):
 
 
 class EmailOptions(DefaultOptions, total=False):
-    """The options of a Django email. ``sensitive`` applies to the whole content; the others are as in ``enqueue()``."""
+    """The options of ``email_options()``. ``sensitive`` covers the whole content; the rest are as in ``enqueue()``."""
 
     send_at: datetime | None
     expires_at: datetime | None
-    idempotency_key: str | None
     ordering_key: str | None
 
 
-KEYS_AND_TIMES: Final = frozenset(EmailOptions.__annotations__.keys() - DefaultOptions.__annotations__.keys())
-"""The options that describe particular emails. As defaults, they would delay or drop unrelated email."""
-KEYS_AND_TIMES_ADVICE: Final = "Pass it to email_options(), or in a message's outbox_options"
+class MessageOptions(EmailOptions, total=False):
+    """The options of one message, in its ``outbox_options`` attribute."""
+
+    idempotency_key: str | None
+
+
+_BLOCK_OR_MESSAGE_ADVICE: Final = "Pass it to email_options(), or in a message's outbox_options"
+KEYS_AND_TIMES: Final[Mapping[str, str]] = {
+    "send_at": _BLOCK_OR_MESSAGE_ADVICE,
+    "expires_at": _BLOCK_OR_MESSAGE_ADVICE,
+    "ordering_key": _BLOCK_OR_MESSAGE_ADVICE,
+    "idempotency_key": "Pass it in a message's outbox_options",
+}
+"""The options that would delay or drop unrelated email if they were defaults, and where to pass each instead."""
 
 _Function = TypeVar("_Function", bound=Callable[..., Any])
 _block_options: ContextVar[EmailOptions] = ContextVar("block_options")
@@ -50,6 +60,14 @@ class OptionsBlock:
         self._options = options
 
     def __enter__(self) -> None:
+        if "idempotency_key" in self._options:
+            # A block also covers email that its author cannot see, such as a signal handler's, which would be dropped.
+            raise InvalidRequestError(
+                "idempotency_key",
+                "identifies one email, but a block may send several",
+                KEYS_AND_TIMES["idempotency_key"],
+            )
+        validate_arguments(self._options, EmailOptions.__annotations__, ())
         self._token = _block_options.set(merge_options(get_block_options(), self._options))
 
     def __exit__(self, *_: object) -> None:
@@ -81,7 +99,6 @@ def _email_options_signature(  # type: ignore[empty-body]
     tags: Collection[str] | None = None,
     send_at: datetime | None = None,
     expires_at: datetime | None = None,
-    idempotency_key: str | None = None,
     ordering_key: str | None = None,
 ) -> OptionsBlock: ...
 
@@ -101,7 +118,6 @@ def email_options(**options: Unpack[EmailOptions]) -> OptionsBlock:
         tags: Labels to add to the email's other tags.
         send_at: As in ``enqueue()``.
         expires_at: As in ``enqueue()``.
-        idempotency_key: As in ``enqueue_message()``. A key identifies one email, so send only one in the block.
         ordering_key: As in ``enqueue()``.
     """
     return OptionsBlock(options)
@@ -115,11 +131,11 @@ def get_block_options() -> EmailOptions:
 def reject_keys_and_times(defaults: object) -> object:
     """Return the project's default options. Raises ``InvalidRequestError`` if they include a key or a time."""
     if isinstance(defaults, Mapping) and (names := [name for name in KEYS_AND_TIMES if defaults.get(name) is not None]):
-        raise InvalidRequestError(min(names), "cannot be a default for all email", KEYS_AND_TIMES_ADVICE)
+        raise InvalidRequestError(names[0], "cannot be a default for all email", KEYS_AND_TIMES[names[0]])
     return defaults
 
 
-def merge_options(*layers: object) -> EmailOptions:
+def merge_options(*layers: object) -> MessageOptions:
     """Combine dicts of options. A later value replaces an earlier one, unless it is None. Tags are merged.
 
     Raises ``InvalidRequestError`` for an unknown option or an invalid value.
@@ -130,14 +146,14 @@ def merge_options(*layers: object) -> EmailOptions:
             raise InvalidRequestError(
                 "options", f"expected a dict, got {type(layer).__name__}", 'Pass a dict such as {"essential": True}'
             )
-        values = validate_arguments(layer, EmailOptions.__annotations__, ())
+        values = validate_arguments(layer, MessageOptions.__annotations__, ())
         if "tags" in values:
             values["tags"] = _add_tags(options.get("tags", []), values["tags"])
         options |= values
     if not isinstance(sensitive := options.get("sensitive", True), bool):
         raise InvalidRequestError("sensitive", f"expected a bool, got {type(sensitive).__name__}", "Pass True or False")
     build_email_option_columns(options)
-    return cast("EmailOptions", options)
+    return cast("MessageOptions", options)
 
 
 def _add_tags(earlier: list[object], tags: object) -> list[object]:

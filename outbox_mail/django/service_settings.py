@@ -9,7 +9,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from outbox_mail.config.django_project import UNREAD_SETTINGS_ADVICE, describe_unread_settings
+from outbox_mail.config.django_project import UNREAD_SETTINGS_ADVICE, UNREAD_SETTINGS_CHECK_ID, describe_unread_settings
 from outbox_mail.config.environment import PREFIX, clean_environment_value
 
 if TYPE_CHECKING:
@@ -38,6 +38,10 @@ def load_application_settings() -> Settings:
 @cache
 def report_unread_settings() -> None:
     """Write the Django settings that have no effect to stderr, once in each process."""
+    from django.conf import settings
+
+    if UNREAD_SETTINGS_CHECK_ID in settings.SILENCED_SYSTEM_CHECKS:
+        return
     # The project's log handlers may write to a command's stdout, or send email before the apps are ready.
     if problem := describe_unread_settings():
         print(f"Warning: {problem}. {UNREAD_SETTINGS_ADVICE}.", file=sys.stderr)  # noqa: T201

@@ -173,7 +173,7 @@ def send(subject: str, *to: str) -> int:
 def test_every_option_of_enqueue_is_accepted() -> None:
     content = {"to", "cc", "bcc", "sender", "reply_to", "headers", "subject", "text", "html", "attachments"}
     template = {"template", "parameters", "locale", "schema_version", "manifests"}
-    accepted = inspect.signature(email_options).parameters.keys()
+    accepted = inspect.signature(email_options).parameters.keys() | {"idempotency_key"}
 
     assert inspect.signature(enqueue).parameters.keys() - content - template - {"handle"} == accepted
     assert accepted <= inspect.signature(enqueue_message).parameters.keys()
@@ -211,20 +211,39 @@ def test_a_block_schedules_email(connection: Connection) -> None:
 
 @pytest.mark.usefixtures("backends")
 def test_a_repeated_idempotency_key_writes_nothing(connection: Connection) -> None:
-    with email_options(idempotency_key="order-42"):
-        assert [send("Order 42", "ada@example.com", "nobody@-example.com") for _ in range(2)] == [1, 1]
-        with pytest.raises(IdempotencyKeyError):
-            send("Order 42", "grace@example.com", "nobody@-example.com")
+    def send_once(to: str) -> int:
+        message = build_message(to=[to, "nobody@-example.com"])
+        message.outbox_options = {"idempotency_key": "order-42"}
+        return EmailBackend().send_messages([message])
+
+    assert [send_once("ada@example.com") for _ in range(2)] == [1, 1]
+    with pytest.raises(IdempotencyKeyError):
+        send_once("grace@example.com")
 
     keys = connection.execute("SELECT idempotency_key FROM email_messages ORDER BY id").fetchall()
     assert keys == [("order-42",), (None,)]
+
+
+def test_a_block_refuses_an_idempotency_key() -> None:
+    with pytest.raises(InvalidRequestError) as raised, email_options(idempotency_key="order-42"):  # type: ignore[call-arg]
+        pass
+
+    assert raised.value.field == "idempotency_key"
+    assert "outbox_options" in raised.value.advice
+
+
+def test_a_block_does_not_suggest_an_idempotency_key() -> None:
+    with pytest.raises(InvalidRequestError) as raised, email_options(key="order-42"):  # type: ignore[call-arg]
+        pass
+
+    assert "idempotency_key" not in raised.value.advice
 
 
 @pytest.mark.usefixtures("backends")
 def test_a_key_cannot_be_a_default_for_all_email(connection: Connection) -> None:
     with override_settings(OUTBOX_MAIL_OPTIONS={"idempotency_key": "shop"}), pytest.raises(InvalidRequestError):
         send("Order 42")
-    with pytest.warns(UserWarning, match=r"idempotency_key.*email_options"):
+    with pytest.warns(UserWarning, match=r"idempotency_key.*Pass it in a message's outbox_options"):
         EmailBackend(idempotency_key="shop").send_messages([build_message()])
 
     assert connection.execute("SELECT idempotency_key FROM email_messages").fetchall() == [(None,)]
@@ -237,10 +256,10 @@ def test_an_error_report_ignores_the_keys_and_times_of_a_block(connection: Conne
             send("Error", "ops@example.com")
 
     later = datetime.now(UTC) + timedelta(days=1)
-    with transaction.atomic(), email_options(ordering_key="7", idempotency_key="7", send_at=later):
+    with transaction.atomic(), email_options(ordering_key="7", send_at=later):
         send("Reminder")
         Handler().handle(logging.makeLogRecord({}))
         transaction.set_rollback(True)
 
-    rows = connection.execute('SELECT "to", ordering_key, idempotency_key, send_at FROM email_messages').fetchall()
-    assert rows == [(["ops@example.com"], None, None, None)]
+    rows = connection.execute('SELECT "to", ordering_key, send_at FROM email_messages').fetchall()
+    assert rows == [(["ops@example.com"], None, None)]

@@ -254,6 +254,30 @@ def test_check_reports_a_template_language_with_other_formats(
     assert [repr(language) in message for message in messages] == [True] * is_reported
 
 
+@pytest.mark.parametrize(
+    ("language_code", "expected"),
+    [("en-us", "reminder, shop/invoice (language 'de')."), ("de", "ticket (no language, so American English).")],
+)
+def test_check_names_the_templates_with_other_formats(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, language_code: str, expected: str
+) -> None:
+    for name in ("reminder", "shop/invoice", "ticket"):
+        (tmp_path / name / "fr").mkdir(parents=True)
+        (tmp_path / name / "subject.txt").write_text("Hallo")
+        (tmp_path / name / "fr/subject.txt").write_text("Bonjour")
+    for name in ("reminder", "shop/invoice"):
+        (tmp_path / name / "template.toml").write_text('language = "de"')
+    monkeypatch.setenv("OUTBOX_MAIL_TEMPLATES", str(tmp_path))
+
+    with override_settings(LANGUAGE_CODE=language_code):
+        [warning] = [each for each in check_settings() if each.id == "outbox_mail.W007"]
+
+    hint = str(warning.hint)
+    assert warning.msg.endswith(f": {expected}")
+    assert hint.index("SILENCED_SYSTEM_CHECKS") < hint.index("OUTBOX_MAIL_DEFAULT_LOCALE")
+    assert "every template" in hint
+
+
 @pytest.mark.parametrize(("use_tz", "expected"), [(True, "Jan 1, 2027"), (False, "Dec 31, 2026")])
 def test_a_declared_datetime_follows_the_time_zone_setting(
     connection: Connection, tmp_path: Path, use_tz: bool, expected: str

@@ -229,6 +229,12 @@ OUTBOX_MAIL_DATABASE, OUTBOX_MAIL_OPTIONS, OUTBOX_MAIL_ATTACHMENT_STORE = "defau
         assert "hunter2" not in result.stderr
 
 
+def test_silencing_unread_settings_also_silences_the_startup_line(manage: ManageCommand) -> None:
+    manage.add_settings("OUTBOX_MAIL_BANNER, SILENCED_SYSTEM_CHECKS = 'Staging', ['outbox_mail.W008']")
+
+    assert "OUTBOX_MAIL_BANNER" not in manage("check", "--fail-level=WARNING")
+
+
 def test_run_delivers_email_with_the_project_settings(manage: ManageCommand, tmp_path: Path) -> None:
     for folder in ("files", "other", "project/templates/HELLO"):
         (tmp_path / folder).mkdir(parents=True)
