@@ -15,9 +15,9 @@ def build_has_unsent_copy_sql(id_sql: str) -> str:
 
     A FAILED copy counts, because an operator can requeue or resend it.
     """
-    # Retention asks this for every row, and one probe of the keys' B-tree is cheaper than one of the audit log's GIN
-    # index. LIKE could not use the index, but "g" sorts after the hexadecimal digits. ORDER BY and IS TRUE keep the
-    # planner on that index.
+    # Retention asks this for every FAILED row, and one probe of the keys' B-tree is cheaper than one of the audit
+    # log's GIN index. LIKE could not use the index, but "g" sorts after the hexadecimal digits. ORDER BY and IS TRUE
+    # keep the planner on that index.
     prefix = f"'resend:' || {id_sql}::text || ':'"
     return f"""((SELECT true FROM email_messages c
         WHERE c.idempotency_key > ({prefix}) AND c.idempotency_key < ({prefix} || 'g') AND (c.status <> 'SENT') IS TRUE

@@ -19,7 +19,6 @@ from outbox_mail.mail.attachments.cleanup import (
     remove_unreferenced_files,
 )
 from outbox_mail.mail.attachments.stores import AttachmentStores
-from outbox_mail.mail.copies import build_has_unsent_copy_sql
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.storage.snapshots import delete_unused_snapshots
@@ -31,8 +30,6 @@ _log = logging.getLogger(__name__)
 
 _PROGRESS: Final = "email_template_retention"
 _ARCHIVE: Final = "archive"
-_KEPT: Final = "kept:"
-"""The start of the ``place`` that marks an email with an unsent copy, because the scan never returns to it."""
 
 # Scanned rows are never read again, so a batch costs the same for rare and frequent templates. The DELETE tests the
 # timestamp, which is NULL if the row was requeued concurrently. Testing the status instead could make the planner scan
@@ -44,16 +41,9 @@ _REMOVE: Final[Mapping[Status, str]] = {
             WHERE m.status = '{status}' AND m.{stamp} > %(after)s::timestamptz
                 AND m.{stamp} < now() - make_interval(secs => %(older_than_seconds)s)
             ORDER BY m.{stamp} FETCH FIRST (%(limit)s) ROWS WITH TIES),
-        expired AS MATERIALIZED (
-            SELECT s.*, {build_has_unsent_copy_sql("s.id")} AS is_kept
-            FROM seen s WHERE s.template = ANY (%(templates)s)),
-        kept AS (
-            INSERT INTO {_PROGRESS} (template, place, passed_at, passed_id)
-            SELECT e.template, '{_KEPT}' || e.id::text, e.ended_at, e.id FROM expired e WHERE e.is_kept
-            ON CONFLICT (template, place) DO UPDATE SET passed_at = excluded.passed_at),
         removed AS (
             DELETE FROM {MAIL.table} m
-            WHERE m.id = ANY (ARRAY(SELECT e.id FROM expired e WHERE NOT e.is_kept))
+            WHERE m.id = ANY (ARRAY(SELECT s.id FROM seen s WHERE s.template = ANY (%(templates)s)))
                 AND m.{stamp} IS NOT NULL
             RETURNING m.attachments),
         {RECORD_WITH_ROWS.sql},
@@ -67,22 +57,6 @@ _REMOVE: Final[Mapping[Status, str]] = {
     for status, stamp in STATUS_TIMESTAMPS.items()
     if status in {Status.SENT, Status.FAILED}
 }
-
-# A requeued email has no timestamp or a later one, so it is left to the scan.
-_REMOVE_KEPT: Final = f"""
-    WITH released AS (
-        DELETE FROM {_PROGRESS} p USING unnest(%(templates)s::text[], %(seconds)s::float8[]) t (name, seconds)
-        WHERE p.template = t.name AND starts_with(p.place, '{_KEPT}')
-            AND p.passed_at < now() - make_interval(secs => t.seconds)
-            AND NOT {build_has_unsent_copy_sql("p.passed_id")}
-        RETURNING p.passed_id AS id, p.passed_at AS ended_at),
-    removed AS (
-        DELETE FROM {MAIL.table} m
-        WHERE m.id = ANY (ARRAY(SELECT r.id FROM released r))
-            AND coalesce(m.sent_at, m.failed_at) = (SELECT r.ended_at FROM released r WHERE r.id = m.id)
-        RETURNING m.status, m.attachments),
-    {RECORD_WITH_ROWS.sql}
-    SELECT status, count(*) FROM removed GROUP BY status"""
 
 _REMOVE_ARCHIVED: Final = f"""
     WITH seen AS MATERIALIZED (
@@ -141,7 +115,6 @@ def apply_template_retention(
     ``keep_days`` gives the retention period for each template, and ``ages`` gives the global retention period for
     each status, both in days. A template's period applies only if it is shorter than the global period.
 
-    An email is kept while a copy of it is unsent.
     Each run resumes where the previous run stopped. The archive is scanned only once a day.
     """
     if not keep_days:
@@ -174,12 +147,9 @@ def apply_template_retention(
             if removed := delete_in_batches(_REMOVE[status], parameters, after):
                 signals.emit(Retained(status, removed, archived=False, channel=MAIL.name))
                 total += removed
-    periods = {"templates": [*keep_days], "seconds": [days * DAY_SECONDS for days in keep_days.values()]}
-    for name, removed in connection.execute(_REMOVE_KEPT, periods).fetchall():
-        signals.emit(Retained(Status(name), removed, archived=False, channel=MAIL.name))
-        total += removed
     if (begin := connection.execute(_ARCHIVE_PROGRESS).fetchone()) is not None:
-        total += delete_in_batches(_REMOVE_ARCHIVED, periods, begin[0])
+        parameters = {"templates": [*keep_days], "seconds": [days * DAY_SECONDS for days in keep_days.values()]}
+        total += delete_in_batches(_REMOVE_ARCHIVED, parameters, begin[0])
     return total
 
 

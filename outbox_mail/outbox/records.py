@@ -112,9 +112,8 @@ class Outbox:
     """The index with which one recipient's messages are kept in order, if the channel does that."""
     failure_event: FailureEventSql | None = None
     """The event that reports a final failure to the destinations that subscribe to it, if the channel has one."""
-
     is_still_needed_sql: str | None = None
-    """The SQL condition under which retention keeps the finished message ``m``, if the channel has one."""
+    """The SQL condition under which retention keeps the FAILED message ``m``, if the channel has one."""
 
     @property
     def plural_noun(self) -> str:

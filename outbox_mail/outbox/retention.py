@@ -63,7 +63,7 @@ def _build_delete_batch_sql(
     if outbox.blocks and status is Status.FAILED:
         # An operator must resolve a blocking dead letter, because deleting it would release the later messages.
         conditions += " AND NOT m.blocks"
-    if outbox.is_still_needed_sql:
+    if outbox.is_still_needed_sql and status is Status.FAILED:
         conditions += f" AND NOT {outbox.is_still_needed_sql}"
     if archived is None:
         # Return as few columns as possible: the whole batch is buffered until the statement ends.
@@ -184,8 +184,8 @@ def apply_retention(
     """Delete the SENT or FAILED messages whose retention period has ended, and return the number deleted.
 
     If ``archive`` is true, the messages are first copied to the archive table. A FAILED message is kept if it blocks
-    later messages with the same ordering key, and an email is kept while a copy of it is unsent. ``error_code`` limits
-    the run to the messages with that code. Concurrent calls are safe.
+    later messages with the same ordering key, or while a copy of it is unsent. ``error_code`` limits the run to the
+    messages with that code. Concurrent calls are safe.
 
     Raises ``UsageError`` if ``status`` is not SENT or FAILED, and ``OutboxMailError`` if the archive table lacks a
     column.

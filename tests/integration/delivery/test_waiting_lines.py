@@ -361,7 +361,7 @@ def test_templates_take_turns_at_a_limit(harness: DeliveryHarness, start: Any, m
     harness.use_limits(RateLimits({"memory": ONE_AT_A_TIME}), routes)
     gate, pool = BlockingProvider(harness.delivery.dispatch.providers["memory"]), start(2)
     newsletter = submit_batch(pool, harness.delivery, *enqueue_published(harness, 12))
-    receipt = harness.enqueue(template=None, subject="Receipt", text="Thank you")
+    receipt = harness.enqueue(to="buyer@example.com", template=None, subject="Receipt", text="Thank you")
 
     def list_ids_at_the_limit() -> list[UUID]:
         with pool._lock:

@@ -15,7 +15,6 @@ import pytest
 from outbox_mail import CancelResult, cancel, enqueue, get_email_statuses
 from outbox_mail.errors import RefusedError
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.mail.retention import apply_template_retention
 from outbox_mail.operations.messages.actions import CANCEL, REQUEUE, apply_action
 from outbox_mail.operations.messages.resend import resend_email
 from outbox_mail.operations.migrate import migrate
@@ -132,19 +131,16 @@ def test_copy_is_cancelled_by_the_id_of_a_deleted_original(connection: Connectio
     assert cancel(connection, id=original).cancelled == [copy]
 
 
-@pytest.fixture(params=["delete", "archive", "keep_days"])
+@pytest.fixture(params=["delete", "archive"])
 def retain(request: pytest.FixtureRequest, database_url: str) -> Retain:
     """Run retention as a worker, with a period of 30 days, and return the number of removed emails."""
-    ages = {Status.SENT: 60, Status.FAILED: 90}
 
     def retain() -> int:
         with psycopg.connect(build_role_url("worker", database_url), autocommit=True) as worker:
-            if request.param == "keep_days":
-                return apply_template_retention(worker, {"ORDER_SHIPPED": 30}, Signals(), ages=ages, batch_size=1)
             archive = request.param == "archive"
             return sum(
                 apply_retention(worker, MAIL, Signals(), status=each, older_than_days=30, batch_size=1, archive=archive)
-                for each in ages
+                for each in (Status.SENT, Status.FAILED)
             )
 
     return retain
@@ -156,16 +152,10 @@ def age_finished_emails(connection: Connection) -> None:
     )
 
 
-@pytest.mark.parametrize("is_sent", [False, True])
 def test_retention_keeps_an_email_so_that_its_key_finds_the_unsent_copy(
-    connection: Connection, original: UUID, resend: Resend, retain: Retain, is_sent: bool
+    connection: Connection, copy: UUID, retain: Retain
 ) -> None:
-    if is_sent:
-        mark_sent(connection, original)
-    else:
-        apply_action(connection, CANCEL, original, **OPERATOR)
-    copy = resend(original)
-    insert_email(connection, "SENT" if is_sent else "FAILED", template="ORDER_SHIPPED")
+    insert_email(connection, "FAILED", template="ORDER_SHIPPED")
     age_finished_emails(connection)
 
     assert [retain(), retain()] == [1, 0]
@@ -180,7 +170,6 @@ def test_retention_removes_the_email_once_its_copy_is_sent(connection: Connectio
 
     assert retain() == 1
     assert connection.execute("SELECT id FROM email_messages").fetchall() == [(copy,)]
-    assert not connection.execute("SELECT FROM email_template_retention WHERE place LIKE 'kept%'").rowcount
 
 
 def test_retention_keeps_an_email_whose_copy_was_corrected_again(
@@ -199,17 +188,6 @@ def test_retention_removes_the_email_after_its_failed_copy(connection: Connectio
     age_finished_emails(connection)
 
     assert retain() + retain() == 2
-
-
-def test_requeued_email_is_not_removed_when_its_copy_is_sent(
-    connection: Connection, original: UUID, copy: UUID, retain: Retain
-) -> None:
-    age_finished_emails(connection)
-    retain()
-    apply_action(connection, REQUEUE, original, **OPERATOR)
-    mark_sent(connection, copy)
-
-    assert retain() == 0
 
 
 @pytest.mark.usefixtures("copy")

@@ -10,7 +10,7 @@ import pytest
 
 from outbox_mail.mail.attachments import cleanup
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.mail.retention import _REMOVE, _REMOVE_KEPT
+from outbox_mail.mail.retention import _REMOVE
 from outbox_mail.mail.secrets import bulk_update
 from outbox_mail.outbox import retention
 from outbox_mail.outbox.status import REMOVABLE_STATUSES, STATUS_TIMESTAMPS, Status
@@ -63,9 +63,9 @@ def test_batch_reads_as_many_rows_as_it_removes(db_with_files: Connection, statu
     assert f"{MAIL.table}_{STATUS_TIMESTAMPS[status].removesuffix('_at')}" in indexes
     assert indexes <= {f"{MAIL.table}_{name}" for name in ("sent", "failed", "pkey", "archive_pkey", "idempotency_key")}
     assert [node["Actual Rows"] for node in scans if node["Alias"] != "c"] == [BATCH, BATCH]
-    [copies] = [node for node in scans if node["Alias"] == "c"]
-    assert "resend:" in copies["Index Cond"]
-    assert copies["Actual Loops"] == BATCH
+    copies = [node for node in scans if node["Alias"] == "c"]
+    assert [node["Actual Loops"] for node in copies] == ([BATCH] if status is Status.FAILED else [])
+    assert all("resend:" in node["Index Cond"] for node in copies)
     assert sum(node.get("Rows Removed by Filter", 0) for node in found) == 0
 
 
@@ -80,17 +80,9 @@ def test_per_template_retention_reads_one_batch(db_with_files: Connection, statu
     assert {node["Index Name"] for node in scans if "Index Name" in node} <= {
         f"{MAIL.table}_{STATUS_TIMESTAMPS[status].removesuffix('_at')}",
         f"{MAIL.table}_pkey",
-        f"{MAIL.table}_idempotency_key",
     }
     # One extra row is read to check for a tie with the last timestamp.
     assert max(node["Actual Rows"] for node in scans) <= BATCH + 1
-
-
-def test_kept_emails_are_found_by_id(populated_db: Connection) -> None:
-    found = explain_analyze(populated_db, _REMOVE_KEPT, {"templates": ["T"], "seconds": [60]})
-
-    indexes = {node["Index Name"] for node in found if node.get("Index Name", "").startswith(MAIL.table)}
-    assert indexes == {f"{MAIL.table}_pkey", f"{MAIL.table}_idempotency_key"}
 
 
 @pytest.mark.parametrize("include_expired", [False, True])
