@@ -34,6 +34,16 @@ class EarlierMessage(NamedTuple):
     id: UUID
     sending_seconds: float | None
     """The time since a worker claimed it, or None if it is PENDING."""
+    admitted_by: str | None = None
+    """The provider whose open circuit breaker has admitted the later message, and so admits this one."""
+
+
+class EarlierMessageError(Exception):
+    """A claimed message must not be sent yet, because an earlier one takes its place at a circuit breaker."""
+
+    def __init__(self, earlier: EarlierMessage) -> None:
+        super().__init__()
+        self.earlier = earlier
 
 
 def has_recipient_index(connection: Connection[Any], outbox: Outbox) -> bool:
@@ -138,14 +148,14 @@ def reserve_earlier_message(connection: Connection[Any], outbox: Outbox, id_: UU
     return reserved.rowcount == 1
 
 
-def release_earlier_message(
+def find_earlier_probe(
     connection: Connection[Any], outbox: Outbox, id_: UUID, *, provider: str, passed_ids: Collection[UUID]
 ) -> UUID | None:
     """Return the message that must precede one that a provider's open circuit breaker is about to let through.
 
-    The claim ignores the messages that are parked under the breaker, but here they count, and the one that is returned
-    is released. A message that the provider has rejected still does not count, because it may be the cause of the
-    failures. A failed connection leaves no history.
+    The claim ignores the messages that are parked under the breaker, but here they count. A message that the
+    provider has rejected still does not, because it may be the cause of the failures. A failed connection leaves no
+    history.
     """
     if outbox.recipient_index is None or not has_recipient_index(connection, outbox):
         return None
@@ -156,11 +166,4 @@ def release_earlier_message(
             FROM {outbox.table} m WHERE m.id = %(id)s""",
         {"id": id_, "provider": provider, "passed_ids": format_uuid_array(passed_ids)},
     ).fetchall()
-    if earlier_id is None:
-        return None
-    connection.execute(
-        f"""UPDATE {outbox.table} SET hold_id = NULL
-            WHERE id = (SELECT n.id FROM {outbox.table} n WHERE n.id = %s FOR UPDATE SKIP LOCKED)""",
-        [earlier_id],
-    )
-    return cast("UUID", earlier_id)
+    return cast("UUID | None", earlier_id)

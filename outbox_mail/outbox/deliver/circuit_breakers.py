@@ -35,7 +35,7 @@ from outbox_mail.outbox.policy.model import (
     PolicyUpdate,
     ProbePolicy,
 )
-from outbox_mail.outbox.recipient_order import release_earlier_message
+from outbox_mail.outbox.recipient_order import EarlierMessage, EarlierMessageError, find_earlier_probe
 from outbox_mail.outbox.records import AttemptFailure, Outbox, format_uuid_array
 from outbox_mail.outbox.signals import Signals
 
@@ -96,30 +96,34 @@ class CircuitBreakers:
         """Return whether the message may be sent to test a provider whose circuit breaker is open.
 
         Pass the ``job`` of a message that is about to be sent. If an earlier message to the same recipient is waiting,
-        that one is admitted instead.
+        that one is admitted instead, and ``EarlierMessageError`` is raised.
         """
 
-        def try_admit_probe(locked: LockedProviderRecord) -> bool:
+        def try_admit_probe(locked: LockedProviderRecord) -> bool | EarlierMessage:
             admitted = self._policy.try_admit_message(attempt, locked.record, locked.now)
             if admitted is None:
                 return False
             earlier_id = None
-            if job and not job.is_isolated:
-                earlier_id = release_earlier_message(
+            # Once a message has failed over, it has already started.
+            if job and not job.is_isolated and not job.provider_called:
+                earlier_id = find_earlier_probe(
                     locked.connection, self._outbox, job.id, provider=provider, passed_ids=job.passed_ids
                 )
-            if earlier_id and admitted.circuit:
-                admitted = replace(admitted, circuit=admitted.circuit._replace(probe_id=str(earlier_id)))
+            circuit = admitted.circuit
+            if earlier_id and circuit and circuit.probe_id == attempt.message_id:
+                admitted = replace(admitted, circuit=circuit._replace(probe_id=str(earlier_id)))
             locked.apply_update(attempt.message_id, PolicyUpdate(admitted))
-            return earlier_id is None
+            return EarlierMessage(earlier_id, sending_seconds=None, admitted_by=provider) if earlier_id else True
 
         try:
-            is_admitted, _ = self._update_provider_record(provider, try_admit_probe)
+            result, _ = self._update_provider_record(provider, try_admit_probe)
         except Exception as error:
             # Nothing has been sent, so this must not be reported as an unknown outcome.
             text = f"could not check the circuit breaker of {provider} ({type(error).__name__}). Run outbox-mail doctor"
             raise DeliveryError("internal_error", text, error_class=ErrorClass.UNAVAILABLE) from error
-        return is_admitted
+        if isinstance(result, EarlierMessage):
+            raise EarlierMessageError(result)
+        return result
 
     def record_failure(
         self,

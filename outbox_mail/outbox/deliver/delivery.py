@@ -45,6 +45,7 @@ from outbox_mail.outbox.holds.provider_records import parse_failure_history
 from outbox_mail.outbox.limits.byte_budget import BudgetExceededError, BudgetRequest, ByteBudget
 from outbox_mail.outbox.policy.failures import decide_message_specific_failure
 from outbox_mail.outbox.policy.model import DeliveryAttempt, FailureAction, FailureDecision
+from outbox_mail.outbox.recipient_order import EarlierMessage, EarlierMessageError
 from outbox_mail.outbox.records import AttemptFailure, ProviderAcceptance
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.outbox.transitions import was_requeued_before_expiry
@@ -196,6 +197,9 @@ class DeliveryPipeline:
         except BudgetExceededError as exceeded:
             self._postpone_large_message(job, message, exceeded)
             return
+        except EarlierMessageError as error:
+            self._postpone_later_message(job, message, error.earlier)
+            return
         except Exception as error:  # noqa: BLE001 - the row must not stay SENDING, whatever a component raises
             self._handle_error(job, message, error, sending=started_at is not None)
             return
@@ -342,6 +346,13 @@ class DeliveryPipeline:
         self._recorder.release_claim(job, message, failure, delay_seconds=None)
         if message.priority == Priority.HIGH:
             job.resumed = [(Priority.HIGH, message.id)]
+
+    def _postpone_later_message(self, job: DeliveryJob, message: ClaimedMessage, earlier: EarlierMessage) -> None:
+        """Release a message whose admission has passed to an earlier one. It is not parked, because it may be next."""
+        text = "An earlier email to the same recipient is tried first"
+        failure = AttemptFailure(ErrorClass.TRANSIENT, "provider_held", text, earlier.admitted_by)
+        self._recorder.release_claim(job, message, failure, delay_seconds=None)
+        job.earlier = earlier
 
     def _postpone_large_message(self, job: DeliveryJob, message: ClaimedMessage, exceeded: BudgetExceededError) -> None:
         failure = AttemptFailure(ErrorClass.TRANSIENT, "limit_reached", str(exceeded))

@@ -173,7 +173,7 @@ class Dispatcher:
 
         Returns the result that determines what happens to the message next.
         """
-        job, message, prepared, build_attempt = request
+        job, message, prepared, _ = request
         order = self._select_providers(message, prepared)
         if job.slot and job.slot.busy_providers:
             # Providers that had no slot go last, because trying one gives up the reserved slot. The sort is stable.
@@ -186,8 +186,7 @@ class Dispatcher:
         decisions: list[FailureDecision] = []
         for index, name in enumerate(order):
             hold = holds.get(name)
-            # Several workers may have seen that a probe is due. The breaker decides between them under its lock.
-            if hold and not (hold.may_probe and self.breakers.admit_probe_message(name, build_attempt(name), job)):
+            if hold and not self._may_pass_hold(hold, request):
                 result = _build_provider_held_result(hold)
             else:
                 # A provider that cannot be reached must leave time for its fallbacks.
@@ -277,6 +276,14 @@ class Dispatcher:
             provider.close()
         if self.accounts:
             self.accounts.close()
+
+    def _may_pass_hold(self, hold: ProviderHold, request: SendRequest) -> bool:
+        if not hold.may_probe:
+            return False
+        if request.job.admitted_by == hold.provider:
+            return True
+        # Several workers may have seen that a probe is due. The breaker decides between them under its lock.
+        return self.breakers.admit_probe_message(hold.provider, request.build_attempt(hold.provider), request.job)
 
     def _select_providers(self, message: ClaimedMessage, prepared: PreparedMessage) -> Sequence[str]:
         if message.bound_to is not None and message.bound_to in self.providers:

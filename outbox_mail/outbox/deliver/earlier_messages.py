@@ -1,4 +1,4 @@
-"""Decides what a worker does with a message whose claim found an earlier message to the same recipient.
+"""Decides what a worker does with a message that must wait for an earlier message to the same recipient.
 
 If the earlier message is PENDING, it gets the later one's turn. Either way, the later one returns to the queue, where
 it occupies no thread. It is tried again as soon as this process has sent the earlier one, or else after a short delay,
@@ -7,22 +7,26 @@ because another process may be sending it.
 
 from __future__ import annotations
 
+import math
 import time
 from dataclasses import replace
 from typing import Final, NamedTuple
-from uuid import UUID
 
 from outbox_mail.outbox import recipient_order
 from outbox_mail.outbox.deliver import lanes
 from outbox_mail.outbox.deliver.job import DeliveryJob
 from outbox_mail.outbox.deliver.message_queue import EarlierWait, QueuedMessage
+from outbox_mail.outbox.limits.rate_limiter import Lane
 from outbox_mail.outbox.recipient_order import MAX_WAIT_SECONDS, EarlierMessage
 
 _FIRST_DELAY_SECONDS: Final = 0.05
+_NO_WAIT_SECONDS: Final = 5.0
+"""The time without waiting after a wait was in vain. A limit or a lock may affect thousands of messages, and a second
+for each of them would delay unrelated ones."""
 
 
 class Reordering(NamedTuple):
-    """The messages to queue in place of one that could not be claimed."""
+    """The messages to queue in place of one that has to wait."""
 
     earlier: QueuedMessage | None
     """The message that gets the turn, or None if it is already being sent or cannot start."""
@@ -31,23 +35,54 @@ class Reordering(NamedTuple):
     """The time at which to try the later message again."""
 
 
-def plan_reordering(message: QueuedMessage, earlier: EarlierMessage) -> Reordering:
-    """Reserve the earlier message if it is PENDING, and decide when to try ``message`` again."""
-    now, passed_ids = time.monotonic(), message.job.passed_ids
-    wait = message.earlier_wait
-    if wait is None or wait.id != earlier.id:
-        wait = EarlierWait(earlier.id, started_at=now)
-    if earlier.sending_seconds is not None:
-        # The claim ends this wait, by the database's clock.
-        pulled, delay_seconds = None, _choose_delay_seconds(earlier.sending_seconds)
-    else:
-        pulled, delay_seconds = _reserve_message(message, earlier.id), _choose_delay_seconds(now - wait.started_at)
+class ReorderingPlanner:
+    """Plans the waits of a process's messages. It is thread-safe, because it changes its dict by single operations."""
+
+    def __init__(self) -> None:
+        self._gave_up_at: dict[Lane | None, float] = {}
+        """When a wait last ended in vain, by the earlier message's lane. None stands for a locked message."""
+
+    def plan(self, message: QueuedMessage, earlier: EarlierMessage) -> Reordering:
+        """Reserve the earlier message if it is PENDING, and decide when to try ``message`` again."""
+        now = time.monotonic()
+        wait = message.earlier_wait
+        if wait is None or wait.id != earlier.id:
+            wait = EarlierWait(earlier.id, started_at=now)
+        if earlier.admitted_by:
+            wait = wait._replace(admitted_by=earlier.admitted_by)
+        job = DeliveryJob(message.id, providers=message.job.providers, passed_ids=message.job.passed_ids)
+        later = replace(message, job=job, earlier_wait=wait)
+        if earlier.sending_seconds is not None:
+            # The claim ends this wait, by the database's clock.
+            return Reordering(None, later, now + _choose_delay_seconds(earlier.sending_seconds))
+
+        # The later message's own lane may be outdated, for example if its account's provider has become known since.
+        placement, own_placement = lanes.list_placements(message.pipeline, [wait.id, message.id])
+        waited_seconds = now - wait.started_at
         # In the same lane, the earlier message can use any slot that the later one gets, so passing would gain nothing.
-        can_use_turn = pulled is not None and pulled.lane == message.lane
-        if not can_use_turn and now - wait.started_at >= MAX_WAIT_SECONDS:
-            passed_ids, delay_seconds = (*passed_ids, earlier.id), 0.0
-    job = DeliveryJob(message.id, providers=message.job.providers, passed_ids=passed_ids)
-    return Reordering(pulled, replace(message, job=job, earlier_wait=wait), now + delay_seconds)
+        is_other_lane = placement.lane != own_placement.lane
+        pulled = None
+        if is_other_lane and self._was_in_vain(placement.lane, now):
+            is_passed = True
+        elif pulled := _reserve_message(message, wait, placement):
+            is_passed = is_other_lane and self._give_up_if_late(placement.lane, waited_seconds, now)
+        else:
+            # The first delay is always granted, because the relay and other workers lock rows for a few milliseconds.
+            is_hopeless = waited_seconds >= _FIRST_DELAY_SECONDS and self._was_in_vain(None, now)
+            is_passed = is_hopeless or self._give_up_if_late(None, waited_seconds, now)
+        if is_passed:
+            job.passed_ids = (*job.passed_ids, earlier.id)
+            return Reordering(pulled, later, now)
+        return Reordering(pulled, later, now + _choose_delay_seconds(waited_seconds))
+
+    def _was_in_vain(self, obstacle: Lane | None, now: float) -> bool:
+        return now - self._gave_up_at.get(obstacle, -math.inf) < _NO_WAIT_SECONDS
+
+    def _give_up_if_late(self, obstacle: Lane | None, waited_seconds: float, now: float) -> bool:
+        is_late = waited_seconds >= MAX_WAIT_SECONDS
+        if is_late:
+            self._gave_up_at[obstacle] = now
+        return is_late
 
 
 def _choose_delay_seconds(waited_seconds: float) -> float:
@@ -58,18 +93,17 @@ def _choose_delay_seconds(waited_seconds: float) -> float:
     return min(max(waited_seconds, _FIRST_DELAY_SECONDS), remaining_seconds)
 
 
-def _reserve_message(later: QueuedMessage, id_: UUID) -> QueuedMessage | None:
+def _reserve_message(later: QueuedMessage, wait: EarlierWait, placement: lanes.Placement) -> QueuedMessage | None:
     """Return the earlier message with the later one's rank in the queue, or None if it is locked or paused."""
-    pipeline = later.pipeline
-    with pipeline.database.connection() as connection:
-        if not recipient_order.reserve_earlier_message(connection, pipeline.channel.outbox, id_):
-            return None
-    placement = lanes.find_lane(pipeline, id_)
     if placement.is_parked:
         return None
+    pipeline = later.pipeline
+    with pipeline.database.connection() as connection:
+        if not recipient_order.reserve_earlier_message(connection, pipeline.channel.outbox, wait.id):
+            return None
     return QueuedMessage(
         pipeline,
-        DeliveryJob(id_, providers=placement.providers),
+        DeliveryJob(wait.id, providers=placement.providers, admitted_by=wait.admitted_by),
         later.priority,
         batch=None,
         lane=placement.lane,

@@ -29,7 +29,6 @@ class NotClaimed(NamedTuple):
 
 
 ClaimResult = Claim | NotClaimed | EarlierMessage
-"""The result of a claim. After an ``EarlierMessage``, the caller must queue the job's message again."""
 
 
 @dataclass(slots=True)
@@ -45,6 +44,8 @@ class DeliveryJob:
     """The permission of the rate limiter, obtained before the claim."""
     passed_ids: Sequence[UUID] = ()
     """The earlier messages to the same recipient that could not start in time, and that this one may pass."""
+    admitted_by: str | None = None
+    """The provider whose open circuit breaker lets this message through in place of a later one."""
     claim: ClaimResult | None = None
     """The result of the claim. A job may already have been claimed when the thread recorded its previous job."""
     reserve_next_job: Callable[[], DeliveryJob | None] | None = None
@@ -61,6 +62,8 @@ class DeliveryJob:
     """The recorded outcome. It is set even if a later step raises an exception."""
     is_postponed: bool = False
     """Whether another thread will record the outcome, because the message was locked."""
+    earlier: EarlierMessage | None = None
+    """The message that this one must wait for. The caller must queue both."""
     next_in_order: tuple[Priority, UUID] | None = None
     """The next message with the same ordering key, which the caller must queue."""
     resumed: Sequence[tuple[Priority, UUID]] = ()

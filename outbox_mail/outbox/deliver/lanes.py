@@ -58,12 +58,13 @@ def get_common_lane(pipeline: DeliveryPipeline) -> Lane | None:
     return None
 
 
-def find_lane(pipeline: DeliveryPipeline, id_: UUID) -> Placement:
-    """Return where one message waits. This takes no query if all messages share a lane."""
+def list_placements(pipeline: DeliveryPipeline, ids: Sequence[UUID]) -> list[Placement]:
+    """Return where each of the messages waits. This takes no query if all messages share a lane."""
     lane = get_common_lane(pipeline)
     if lane is UNKNOWN_LANE:
-        return find_lanes(pipeline, [id_]).get(id_) or Placement()
-    return Placement(lane, lane.providers if lane else ())
+        found = find_lanes(pipeline, ids)
+        return [found.get(id_) or Placement() for id_ in ids]
+    return [Placement(lane, lane.providers if lane else ())] * len(ids)
 
 
 def find_lanes(pipeline: DeliveryPipeline, ids: Sequence[UUID]) -> Mapping[UUID, Placement]:

@@ -54,6 +54,7 @@ class EarlierWait(NamedTuple):
 
     id: UUID
     started_at: float
+    admitted_by: str | None = None
 
 
 @dataclass(slots=True)
@@ -76,6 +77,8 @@ class QueuedMessage:
     """The message's latest wait for an earlier one, which continues if the next claim finds the same one."""
     follows_id: UUID | None = None
     """The earlier message in whose line this one is queued."""
+    followed_id: UUID | None = None
+    """The value that ``follows_id`` had when the message last left the queue."""
 
     @property
     def id(self) -> UUID:
@@ -167,12 +170,22 @@ class MessageQueue:
         self._lines[_get_key(message)].messages.appendleft(message)
 
     def add_follower(self, message: QueuedMessage, earlier_id: UUID, retry_at: float) -> None:
-        """Keep a message until ``retry_at``, or until ``release_followers()`` is called for the earlier message."""
-        message.follows_id = earlier_id
-        line = self._lines[_get_key(message)]
+        """Keep a message until ``retry_at``, or until ``release_followers()`` is called for the earlier message.
+
+        If the message has just waited for another, the rest of that line moves with it, which spares each of them a
+        claim. All then lose their rank, so that one person's long series does not outrank new messages.
+        """
+        followers = [message]
+        if message.followed_id not in {None, earlier_id}:
+            followers += self._lines.pop(_LineKey(message.priority, None, message.followed_id), _Line()).messages
+            for each in followers:
+                each.arrival = next(_ARRIVALS)
+        line = self._lines[_LineKey(message.priority, None, earlier_id)]
         # This message has just found the earlier one unfinished, so the others need not ask.
         line.retry_at = retry_at
-        line.messages.append(message)
+        for each in followers:
+            each.follows_id = earlier_id
+            line.messages.append(each)
 
     def release_followers(self, earlier: QueuedMessage) -> bool:
         """Let the messages that wait for this one try again. Return whether there are any."""
@@ -227,7 +240,7 @@ class MessageQueue:
         key = _get_key(message)
         line = self._lines[key]
         line.messages.popleft()
-        message.follows_id = None
+        message.followed_id, message.follows_id = message.follows_id, None
         self._started[_get_key(message)].add(1, now)
         if line.interval_seconds:
             line.retry_at = min(max(line.retry_at, now - _CATCH_UP_SECONDS), now) + line.interval_seconds

@@ -196,6 +196,7 @@ class DeliveryStateWriter:
             else:
                 job.claim = self._claim_without_batching(job)
         if isinstance(job.claim, EarlierMessage):
+            job.earlier = job.claim
             return job.claim
         if isinstance(job.claim, NotClaimed):
             withdrawn = Withdrawn(job.id, job.claim.reason)

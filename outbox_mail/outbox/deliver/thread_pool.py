@@ -59,7 +59,7 @@ from outbox_mail.outbox.deliver import lanes
 from outbox_mail.outbox.deliver.batch import DeliveryBatch, Outcome
 from outbox_mail.outbox.deliver.channel_queue import ChannelQueue, Failure
 from outbox_mail.outbox.deliver.delivery import DeliveryPipeline
-from outbox_mail.outbox.deliver.earlier_messages import plan_reordering
+from outbox_mail.outbox.deliver.earlier_messages import ReorderingPlanner
 from outbox_mail.outbox.deliver.job import Claim, DeliveryJob
 from outbox_mail.outbox.deliver.message_queue import UNKNOWN_LANE, MessageQueue, QueuedMessage
 from outbox_mail.outbox.deliver.poison_isolation import IsolationSchedule
@@ -187,6 +187,7 @@ class DeliveryThreadPool:
         self._lock = threading.Lock()
         self._stopping = False
         self._schedule = IsolationSchedule(lease_seconds)
+        self._reordering = ReorderingPlanner()
         self._channels: Final[dict[int, ChannelQueue]] = {}
         """The channels in use, keyed by the ``id()`` of their ``DeliveryPipeline``."""
         self._workers: Final[dict[_Worker, threading.Thread]] = {}
@@ -430,9 +431,9 @@ class DeliveryThreadPool:
             if job.needs_isolation and self._queue_for_isolation(worker.channel, message):
                 # The batch gets its outcome from the isolated delivery.
                 return
-            if isinstance(job.claim, EarlierMessage):
+            if job.earlier:
                 # The batch gets its outcome from the next try.
-                self._give_turn(worker, message, job.claim)
+                self._give_turn(worker, message, job.earlier)
                 return
             if job.is_postponed:
                 fallback = Outcome("deferred", "locked")
@@ -610,7 +611,7 @@ class DeliveryThreadPool:
     def _give_turn(self, worker: _Worker, message: QueuedMessage, earlier: EarlierMessage) -> None:
         """Queue a message again behind an earlier one to the same recipient, which goes to the front of its line."""
         queue = worker.channel.queue
-        first, later, retry_at = plan_reordering(message, earlier)
+        first, later, retry_at = self._reordering.plan(message, earlier)
         with self._lock:
             if not self._stopping and (first is None or _move_to_front(queue, first, later.batch)):
                 queue.add_follower(later, earlier.id, retry_at)

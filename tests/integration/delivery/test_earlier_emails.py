@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
+from unittest.mock import Mock
 
 import psycopg
 import pytest
 
 from outbox_mail import enqueue
 from outbox_mail.constants import Priority
+from outbox_mail.errors import ErrorClass, FailureScope, ProviderError
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.routes import ProviderRoutes
 from outbox_mail.operations.migrate import migrate
 from outbox_mail.outbox import recipient_order, transitions
-from outbox_mail.outbox.deliver import recorder
+from outbox_mail.outbox.deliver import earlier_messages, recorder
 from outbox_mail.outbox.holds import parking
 from outbox_mail.outbox.limits.rate_limits import RateLimits, SendLimit
 from outbox_mail.outbox.records import AttemptFailure
@@ -108,16 +110,23 @@ def test_email_that_an_open_transaction_has_locked_is_passed(harness, start, dat
         assert wait_for_summary(submit_batch(start(1), harness.delivery, later)) == {"sent": [str(later)]}
 
 
-def test_email_that_waits_for_a_limit_of_its_own_is_passed(harness, start):
+def test_emails_that_wait_for_a_limit_of_their_own_are_passed(harness, start, monkeypatch):
+    monkeypatch.setattr(earlier_messages, "_NO_WAIT_SECONDS", 3600)
     limits = RateLimits(domains={"slow.example": SendLimit(rate_per_second=1 / 3600)})
     harness.use_limits(limits, ProviderRoutes(("main",)))
     harness.deliver(harness.enqueue(to="first@slow.example"))
     earlier, later = enqueue_pair(harness, cc=["archive@slow.example"])
+    pool = start(2)
 
-    submit_batch(start(2), harness.delivery, later)
+    submit_batch(pool, harness.delivery, later)
 
     wait_until(lambda: later in list_sent(harness))
     assert harness.fetch_row(earlier)["claims"] == 0
+    # That wait was in vain, so the next person's email does not wait at all.
+    monkeypatch.setattr(earlier_messages, "MAX_WAIT_SECONDS", 3600)
+    harness.enqueue(template="INVITED", to="bo@example.com", cc=["archive@slow.example"])
+    next_later = harness.enqueue(to="bo@example.com")
+    assert wait_for_summary(submit_batch(pool, harness.delivery, next_later)) == {"sent": [str(next_later)]}
 
 
 def test_email_that_shares_a_slow_limit_is_not_passed(harness, start):
@@ -171,12 +180,59 @@ def test_probe_goes_to_an_earlier_email_unless_that_was_rejected(harness, start,
     parking.put_messages_on_hold(connection, MAIL, [earlier], hold_id)
     if was_rejected:
         connection.execute("UPDATE email_messages SET failure_history = '{}' WHERE id = %s", [earlier])
+
+    wait_for_summary(submit_batch(start(1), harness.delivery, later))
+
+    assert list_sent(harness) == ([later] if was_rejected else [earlier, later])
+
+
+def test_receipt_follows_a_newsletter_that_the_provider_rejects(harness, start):
+    send = harness.provider.send
+
+    def reject_invitations(prepared, deadline):
+        if prepared.id in invitations:
+            raise ProviderError(
+                "http_400", "bad content", error_class=ErrorClass.PERMANENT, reach=FailureScope.PERHAPS_ALL
+            )
+        return send(prepared, deadline)
+
+    invitations = [harness.enqueue(template="INVITED", to=f"reader{number}@example.com") for number in range(10)]
+    harness.provider.send, pool = reject_invitations, start(1)
+    wait_for_summary(submit_batch(pool, harness.delivery, *invitations))
+    parked = harness.fetch_row(invitations[-1])
+    assert parked["hold_id"]
+    assert parked["failure_history"] is None
+    receipt = harness.enqueue(to=parked["to"])
+
+    summary = wait_for_summary(submit_batch(pool, harness.delivery, receipt))
+
+    assert summary["sent"] == [str(receipt)]
+    assert harness.fetch_row(parked["id"])["failure_history"]
+
+
+def test_series_for_one_person_costs_a_few_claims_for_each_email(harness, start, monkeypatch):
+    monkeypatch.setattr(earlier_messages, "_FIRST_DELAY_SECONDS", 1)
+    ids = [harness.enqueue(template=each) for each in 10 * ["INVITED", "CANCELLED"]]
+    claim_messages = Mock(wraps=transitions.claim_messages)
+    monkeypatch.setattr(transitions, "claim_messages", claim_messages)
+
+    wait_for_summary(submit_batch(start(4), harness.delivery, *reversed(ids)))
+
+    assert set(list_sent(harness)) == set(ids)
+    assert sum(len(call.args[2]) for call in claim_messages.call_args_list) < 7 * len(ids)
+
+
+def test_emails_stop_waiting_for_a_lock_once_a_wait_was_in_vain(harness, start, database_url, monkeypatch):
+    monkeypatch.setattr(earlier_messages, "_NO_WAIT_SECONDS", 3600)
     pool = start(1)
+    invitations = [harness.enqueue(template="INVITED", to=each) for each in ("ada@example.com", "bo@example.com")]
+    first, second = (harness.enqueue(to=each) for each in ("ada@example.com", "bo@example.com"))
+    with psycopg.connect(database_url) as application:
+        application.execute("SELECT FROM email_messages WHERE id = ANY (%s) FOR UPDATE", [invitations])
+        wait_for_summary(submit_batch(pool, harness.delivery, first))
+        monkeypatch.setattr(earlier_messages, "MAX_WAIT_SECONDS", 3600)
 
-    for id_ in (later, earlier):
-        wait_for_summary(submit_batch(pool, harness.delivery, id_))
-
-    assert list_sent(harness) == [later if was_rejected else earlier]
+        assert wait_for_summary(submit_batch(pool, harness.delivery, second)) == {"sent": [str(second)]}
 
 
 def test_worker_keeps_the_order_once_the_migration_has_run(harness, start, database_url, monkeypatch):

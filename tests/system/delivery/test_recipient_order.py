@@ -24,6 +24,8 @@ ACCOUNTS = (None, "acme", "bolt")
 PEOPLE_PER_PHASE = 25
 OTHER_READERS = 80
 LONGEST_WAIT_SECONDS = 1
+LONGEST_COMMIT_SECONDS = 0.5
+"""A change is logged with the time at which its transaction began, and becomes visible later."""
 APPLICATION = """
 from outbox_mail import SmtpAccount
 
@@ -175,21 +177,31 @@ def read_first_attempts(connection, servers):
 
 def find_reversed_pairs(histories, attempted_at):
     """Return the pairs of one person's emails whose order is promised, and those of them that were reversed."""
-    query = "SELECT id, array_agg(changed_at) FROM change_log WHERE status = 'SENDING' GROUP BY 1"
-    claims = dict(histories.connection.execute(query).fetchall())
-    started_at = {id_: max(each for each in claims[id_] if each <= at) for id_, at in attempted_at.items()}
+    claims = defaultdict(list)
+    for id_, status, began_at, ended_at in histories.connection.execute(
+        "SELECT id, status, changed_at, lead(changed_at) OVER (PARTITION BY id ORDER BY changed_at) FROM change_log"
+    ):
+        if status == "SENDING":
+            claims[id_].append((began_at, ended_at))
+
+    def has_outlasted_wait(earlier, later):
+        """On a busy machine, the earlier email may still be claimed when the later one stops waiting."""
+        started_at = max(began_at for began_at, _ in claims[later.id] if began_at <= attempted_at[later.id])
+        return any(
+            began_at + LONGEST_WAIT_SECONDS <= started_at <= ended_at + LONGEST_COMMIT_SECONDS
+            for began_at, ended_at in claims[earlier.id]
+        )
+
     pairs = [
         (earlier, later)
         for emails in histories.emails.values()
         for earlier, later in itertools.combinations(emails, 2)
         if earlier.template != later.template
     ]
-    # On a busy machine, an earlier email may outlast the wait of the later one.
     return pairs, [
         (earlier, later)
         for earlier, later in pairs
-        if attempted_at[later.id] < attempted_at[earlier.id]
-        and started_at[later.id] < started_at[earlier.id] + LONGEST_WAIT_SECONDS
+        if attempted_at[later.id] < attempted_at[earlier.id] and not has_outlasted_wait(earlier, later)
     ]
 
 
