@@ -130,8 +130,8 @@ def _run_search(
     if is_email and criteria.excluded_error_codes and not may_stop_early:
         # If there is nothing to leave out, the page need not be cut short.
         criteria = replace(criteria, excluded_error_codes=_select_used_codes(cursor, criteria.excluded_error_codes))
-    lists_failures = is_email and order is BY_STATUS[Status.FAILED] and not criteria.recipients
-    if lists_failures or (criteria.is_partly_sent and not criteria.recipients):
+    lists_failures = is_email and order is BY_STATUS[Status.FAILED]
+    if (lists_failures or criteria.is_partly_sent) and not criteria.recipients:
         rare_failures = search_rare_failures(cursor, criteria, order, position, limit)
         if rare_failures is not None:
             return FoundRows(rare_failures)
