@@ -51,7 +51,7 @@ class ReorderingPlanner:
         if earlier.admitted_by:
             wait = wait._replace(admitted_by=earlier.admitted_by)
         job = DeliveryJob(message.id, providers=message.job.providers, passed_ids=message.job.passed_ids)
-        later = replace(message, job=job, earlier_wait=wait)
+        later = replace(message, job=job, earlier_wait=wait._replace(locked_since=None))
         if earlier.sending_seconds is not None:
             # The claim ends this wait, by the database's clock.
             return Reordering(None, later, now + _choose_delay_seconds(earlier.sending_seconds))
@@ -67,7 +67,9 @@ class ReorderingPlanner:
         elif pulled := _reserve_message(message, wait, placement):
             is_passed = is_other_lane and self._give_up_if_late(placement.lane, waited_seconds, now)
         else:
-            # The first delay is always granted, because the relay and other workers lock rows for a few milliseconds.
+            # The relay and other workers lock rows briefly, so a lock has its own clock and always gets one delay.
+            locked_since = now if wait.locked_since is None else wait.locked_since
+            later.earlier_wait, waited_seconds = wait._replace(locked_since=locked_since), now - locked_since
             is_hopeless = waited_seconds >= _FIRST_DELAY_SECONDS and self._was_in_vain(None, now)
             is_passed = is_hopeless or self._give_up_if_late(None, waited_seconds, now)
         if is_passed:

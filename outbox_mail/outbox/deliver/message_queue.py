@@ -55,6 +55,8 @@ class EarlierWait(NamedTuple):
     id: UUID
     started_at: float
     admitted_by: str | None = None
+    locked_since: float | None = None
+    """The time since which every try has found the earlier message locked."""
 
 
 @dataclass(slots=True)

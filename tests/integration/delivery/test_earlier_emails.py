@@ -15,9 +15,12 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.routes import ProviderRoutes
 from outbox_mail.operations.migrate import migrate
 from outbox_mail.outbox import recipient_order, transitions
-from outbox_mail.outbox.deliver import earlier_messages, recorder
+from outbox_mail.outbox.deliver import earlier_messages, lanes, recorder
+from outbox_mail.outbox.deliver.job import DeliveryJob
+from outbox_mail.outbox.deliver.message_queue import QueuedMessage
 from outbox_mail.outbox.holds import parking
 from outbox_mail.outbox.limits.rate_limits import RateLimits, SendLimit
+from outbox_mail.outbox.recipient_order import EarlierMessage
 from outbox_mail.outbox.records import AttemptFailure
 from outbox_mail.testing.waiting import wait_until
 from tests.support.circuits import open_circuit
@@ -324,3 +327,22 @@ def test_emails_of_one_sql_statement_keep_the_order_of_its_rows(connection):
     found = recipient_order.find_earlier_messages(connection, MAIL, ids, passed_ids=ids[:4])
 
     assert {id_: earlier.id for id_, earlier in found.items()} == dict.fromkeys(ids[5:], ids[4])
+
+
+def test_brief_lock_after_a_long_wait_for_a_slot_is_not_passed(harness, database_url, monkeypatch):
+    earlier, later = enqueue_pair(harness)
+    clock = Mock(return_value=0.0)
+    monkeypatch.setattr(earlier_messages, "time", Mock(monotonic=clock))
+    lane = lanes.get_common_lane(harness.delivery)
+    message = QueuedMessage(harness.delivery, DeliveryJob(later), Priority.NORMAL, None, lane, queued_at=0.0)
+    planner, found = earlier_messages.ReorderingPlanner(), EarlierMessage(earlier, sending_seconds=None)
+    message = planner.plan(message, found).later
+
+    with psycopg.connect(database_url) as relay:
+        relay.execute("SELECT FROM email_messages WHERE id = %s FOR UPDATE", [earlier])
+        clock.return_value = 60.0
+        message = planner.plan(message, found).later
+        assert not message.job.passed_ids
+
+        clock.return_value = 61.0
+        assert planner.plan(message, found).later.job.passed_ids == (earlier,)

@@ -221,6 +221,8 @@ SETUPS = ("run", "workers", "prefork", "pooler")
 CASES_OF_CI = {("run", 1), ("run", 2), ("workers", 1), ("workers", 2)}
 
 
+# A relay that is short of CPU time can keep an email locked for over a second, after which later ones may pass it.
+@pytest.mark.alone
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize(
     ("setup", "seed"),
