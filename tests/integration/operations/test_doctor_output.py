@@ -31,6 +31,7 @@ def test_skipped_checks_keep_their_released_names(database_url: str, monkeypatch
             "account lookups",
             "account provider",
             "account setting",
+            "django settings",
             "held accounts",
             "feedback",
             "files table",
