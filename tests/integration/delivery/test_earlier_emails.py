@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
 from unittest.mock import Mock
+from uuid import uuid4
 
 import psycopg
 import pytest
@@ -17,7 +18,7 @@ from outbox_mail.operations.migrate import migrate
 from outbox_mail.outbox import recipient_order, transitions
 from outbox_mail.outbox.deliver import earlier_messages, lanes, recorder
 from outbox_mail.outbox.deliver.job import DeliveryJob
-from outbox_mail.outbox.deliver.message_queue import QueuedMessage
+from outbox_mail.outbox.deliver.message_queue import MessageQueue, QueuedMessage
 from outbox_mail.outbox.holds import parking
 from outbox_mail.outbox.limits.rate_limits import RateLimits, SendLimit
 from outbox_mail.outbox.recipient_order import EarlierMessage
@@ -214,15 +215,32 @@ def test_receipt_follows_a_newsletter_that_the_provider_rejects(harness, start):
 
 
 def test_series_for_one_person_costs_a_few_claims_for_each_email(harness, start, monkeypatch):
-    monkeypatch.setattr(earlier_messages, "_FIRST_DELAY_SECONDS", 1)
+    # With one thread and no timers, the number of claims does not depend on the machine's speed.
+    monkeypatch.setattr(earlier_messages, "_choose_delay_seconds", lambda _: 3600)
     ids = [harness.enqueue(template=each) for each in 10 * ["INVITED", "CANCELLED"]]
     claim_messages = Mock(wraps=transitions.claim_messages)
     monkeypatch.setattr(transitions, "claim_messages", claim_messages)
 
-    wait_for_summary(submit_batch(start(4), harness.delivery, *reversed(ids)))
+    wait_for_summary(submit_batch(start(1), harness.delivery, *reversed(ids)))
 
-    assert set(list_sent(harness)) == set(ids)
-    assert sum(len(call.args[2]) for call in claim_messages.call_args_list) < 7 * len(ids)
+    assert list_sent(harness) == ids
+    assert sum(len(call.args[2]) for call in claim_messages.call_args_list) <= 2 * len(ids)
+
+
+def test_one_claim_moves_all_followers_to_the_next_earlier_email():
+    first, second, *followers = (
+        QueuedMessage(None, DeliveryJob(uuid4()), Priority.NORMAL, None, None, queued_at=0.0) for _ in range(5)
+    )
+    queue = MessageQueue(10, 5.0)
+    for each in followers:
+        queue.add_follower(each, first.id, retry_at=60.0)
+    queue.release_followers(first)
+    queue.pop(followers[0], 0.0)
+
+    queue.add_follower(followers[0], second.id, retry_at=60.0)
+
+    assert queue.peek(0.0) is None
+    assert [each.follows_id for each in queue] == 3 * [second.id]
 
 
 def test_emails_stop_waiting_for_a_lock_once_a_wait_was_in_vain(harness, start, database_url, monkeypatch):
