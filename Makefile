@@ -83,7 +83,7 @@ alone: .venv/.installed-dev
 
 # Hypothesis marks the property tests, which the other tiers run with a fifth of their examples.
 nightly: .venv/.installed-dev
-	@$(TESTS) --numprocesses=3 --hypothesis-profile=full -m '(release or hypothesis) and not matrix' $(ARGS)
+	@$(TESTS) --numprocesses=3 --hypothesis-profile=full -m '(release or hypothesis) and not matrix and not alone' $(ARGS)
 
 # These are not prerequisites, because make --jobs would run them concurrently.
 test-all:

@@ -52,7 +52,7 @@ def list_test_targets(result: subprocess.CompletedProcess[str]) -> list[str]:
 
 @pytest.mark.parametrize(
     ("script", "targets"),
-    [("run", ["test", "slow", "alone", "test"]), ("release-check", ["nightly", "matrix", "test"])],
+    [("run", ["test", "slow", "alone", "test"]), ("release-check", ["nightly", "alone", "matrix", "test"])],
 )
 def test_script_runs_its_tests_with_strict_skips(script: str, targets: list[str], tmp_path: Path) -> None:
     result = run_script(script, tmp_path)
