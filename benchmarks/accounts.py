@@ -3,6 +3,14 @@
 Each case starts its own deployment at default settings, and inserts the backlogs with SQL. Healthy accounts send probes
 in turn from the moment that the backlogs are committed, or routed if they consist of events. A phase with an
 undelivered probe is reported as infinity, and one that could not be measured as NaN. Both miss their target.
+
+The large backlog is the campaign of the ``bulk`` account. Its rate is compared between three cases, and
+``measure_case()`` runs any one of them:
+
+- ``broken``: the campaign has its own provider, beside the broken accounts.
+- ``healthy``: the same, without the broken accounts.
+- ``shared``: like ``healthy``, but the campaign uses a shared provider or destination with ``concurrency = 4``. The
+  probes keep their own providers, so they cost the same and take none of the campaign's four slots.
 """
 
 from __future__ import annotations
@@ -16,7 +24,7 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, replace
-from typing import Final
+from typing import Final, Literal
 
 import psycopg
 
@@ -24,7 +32,7 @@ from benchmarks import service
 from benchmarks.accounts_server import CA_FILE
 from benchmarks.backlogs_deployment import DEPLOYMENTS, Deployment
 from benchmarks.deployments import start_service
-from benchmarks.harness import AtMost, Target, build_parser, report
+from benchmarks.harness import AtLeast, AtMost, Target, build_parser, report
 from benchmarks.infrastructure import start_testbed
 from benchmarks.peers.sample_event import EVENT
 from benchmarks.process_stats import count_threads, list_process_tree, peak_rss_bytes
@@ -39,7 +47,10 @@ TARGETS: Final[Mapping[str, Target]] = {
     "p99_seconds": AtMost(2),
     "memory_mb": AtMost(300),
     "threads": AtMost(300),
+    "campaign_ratio": AtLeast(0.7),
+    "shared_ratio": AtLeast(0.9),
 }
+CaseName = Literal["broken", "healthy", "shared"]
 _OUTBOXES: Final = {"email": MAIL, "events": EVENTS}
 _PROBE_INTERVAL_SECONDS: Final = 0.06
 _LATENCY_MS: Final = 10
@@ -53,6 +64,22 @@ events = ["order.*"]
 call = "benchmarks.accounts_app:send_event"
 per_account = true
 """
+_SHARED_DESTINATION: Final = """
+[destinations.shared]
+url = "https://127.0.0.1:{port}"
+allow = ["127.0.0.1"]
+events = ["shared.*"]
+call = "benchmarks.accounts_app:send_event"
+concurrency = 4
+"""
+_SHARED_PROVIDER: Final = """
+[providers.shared]
+url = "smtp://bulk:secret-of-bulk@127.0.0.1:{port}?tls=required"
+concurrency = 4
+
+[[routes]]
+providers = ["shared"]
+"""
 _ROWS_SQL: Final = "generate_series(1, %(count)s::int) n, unnest(%(accounts)s::text[]) account"
 _EMAILS_SQL: Final = f"""
     INSERT INTO email_messages (id, "to", template, parameters, account)
@@ -63,7 +90,7 @@ _EVENTS_SQL: Final = f"""
         INSERT INTO outbox_event_entities (entity_type, entity_id, last_seq)
         SELECT 'order', account || '-' || n, 1 FROM {_ROWS_SQL} ORDER BY n RETURNING *)
     INSERT INTO outbox_events (id, type, entity_type, entity_id, seq, data, account)
-    SELECT uuidv7(), 'order.saved', entity_type, entity_id, 1, %(data)s, split_part(entity_id, '-', 1) FROM entities"""
+    SELECT uuidv7(), %(type)s, entity_type, entity_id, 1, %(data)s, split_part(entity_id, '-', 1) FROM entities"""
 
 
 @dataclass(frozen=True)
@@ -87,14 +114,15 @@ class Size:
 class Case:
     """The backlogs and probes of one channel in a running deployment."""
 
-    def __init__(self, deployment: Deployment, channel: str, size: Size) -> None:
+    def __init__(self, deployment: Deployment, channel: str, size: Size, *, is_shared: bool = False) -> None:
         self._deployment, self._connection, self._size = deployment, deployment.connection, size
         self._outbox = _OUTBOXES[channel]
+        self._backlog_event_type = "shared.saved" if is_shared else "order.saved"
         self._numbers = itertools.count()
         self._threads = 0
 
-    def measure(self) -> dict[str, float]:
-        """Return the figures."""
+    def measure(self, warm_up_seconds: float = 0) -> dict[str, float]:
+        """Return the figures. The p99 and the campaign's rate are measured after the holds and the warm-up."""
         deployment, size = self._deployment, self._size
         # The memory should include whatever a worker keeps for every account that it has served.
         for name in [self._send_message() for _ in range(size.healthy)]:
@@ -103,23 +131,33 @@ class Case:
         self._add_backlogs(["bulk"], size.rows)
         self._add_backlogs(size.list_broken_accounts(), size.broken_rows)
         early_probes, held_seconds = self._probe_until_held()
+        warm_at = time.monotonic() + warm_up_seconds
+        while time.monotonic() < warm_at:
+            early_probes.append(self._send_probe())
+        started_at, sent_before = time.monotonic(), self._count_campaign("SENT")
         late_probes = [self._send_probe() for _ in range(size.probes)]
+        seconds, sent = time.monotonic() - started_at, self._count_campaign("SENT") - sent_before
         before, after = self._wait_for_delays(early_probes), self._wait_for_delays(late_probes)
-        waiting = deployment.read_number(
-            f"SELECT count(*) FROM {self._outbox.table} WHERE account = 'bulk' AND status = 'PENDING'"
-        )
+        waiting = self._count_campaign("PENDING")
         print(f"  {len(before)} probes before the holds; {waiting} of {size.rows} rows still wait")
         print(f"  after the holds: median {after[len(after) // 2]:.2f} s, slowest {after[-1]:.2f} s")
+        print(f"  the campaign sent {sent} messages in {seconds:.1f} s", flush=True)
         return {
             "held_seconds": held_seconds,
             "longest_wait_seconds": before[-1],
             "p99_seconds": compute_p99(after, waiting=waiting, held_seconds=held_seconds),
             "memory_mb": max(map(peak_rss_bytes, deployment.pids)) / 1e6,
             "threads": self._threads,
+            "campaign_per_second": sent / seconds if waiting and math.isfinite(held_seconds) else math.nan,
         }
 
+    def _count_campaign(self, status: str) -> int:
+        return self._deployment.read_number(
+            f"SELECT count(*) FROM {self._outbox.table} WHERE account = 'bulk' AND status = '{status}'"
+        )
+
     def _add_backlogs(self, accounts: list[str], count: int) -> None:
-        values = {"accounts": accounts, "count": count, "data": json.dumps(EVENT)}
+        values = {"accounts": accounts, "count": count, "type": self._backlog_event_type, "data": json.dumps(EVENT)}
         self._connection.execute(_EMAILS_SQL if self._outbox is MAIL else _EVENTS_SQL, values)
         self._connection.execute(NOTIFY_SQL)
         self._deployment.wait_until_routed()
@@ -172,7 +210,7 @@ def compute_p99(delays: Sequence[float], *, waiting: int, held_seconds: float) -
 
 
 @contextmanager
-def start_deployment(name: str, channel: str) -> Iterator[Deployment]:
+def start_deployment(name: str, channel: str, *, is_shared: bool = False) -> Iterator[Deployment]:
     """Start one of ``DEPLOYMENTS`` and the accounts' server. The result's ``pids`` are all the workers' processes."""
     with (
         start_testbed() as testbed,
@@ -180,15 +218,55 @@ def start_deployment(name: str, channel: str) -> Iterator[Deployment]:
         psycopg.connect(testbed.postgres.url, autocommit=True) as connection,
     ):
         environment = service.environment(testbed, server.port, SSL_CERT_FILE=str(testbed.folder / CA_FILE))
-        if channel == "email":
+        if channel == "email" and is_shared:
+            providers = testbed.folder / "providers.toml"
+            providers.write_text(_SHARED_PROVIDER.format(port=server.port))
+            del environment["OUTBOX_MAIL_PROVIDER_URL"]
+            environment["OUTBOX_MAIL_PROVIDERS"] = str(providers)
+            environment["OUTBOX_MAIL_ACCOUNT_PROVIDER"] = "benchmarks.accounts_app:find_provider_unless_bulk"
+        elif channel == "email":
             environment["OUTBOX_MAIL_ACCOUNT_PROVIDER"] = "benchmarks.accounts_app:find_provider"
         else:
             destinations = testbed.folder / "destinations.toml"
-            destinations.write_text(_DESTINATIONS.format(port=server.port))
+            tables = _DESTINATIONS + _SHARED_DESTINATION if is_shared else _DESTINATIONS
+            destinations.write_text(tables.format(port=server.port))
             environment["OUTBOX_MAIL_DESTINATIONS"] = str(destinations)
         with start_service(testbed, DEPLOYMENTS[name], environment) as components:
             pids = [each for pid in components["workers"] for each in list_process_tree(pid)]
             yield Deployment(connection, environment, [server.journal], pids, testbed.postgres.pid)
+
+
+def measure_case(
+    case: CaseName, deployment_name: str, channel: str, size: Size, *, warm_up_seconds: float = 0
+) -> dict[str, float]:
+    """Run one case in a new deployment, and return its figures."""
+    print(f"{channel}, {deployment_name}, {case}", flush=True)
+    if case != "broken":
+        size = replace(size, hanging=0, rejected=0, throttled=0)
+    is_shared = case == "shared"
+    with start_deployment(deployment_name, channel, is_shared=is_shared) as deployment:
+        return Case(deployment, channel, size, is_shared=is_shared).measure(warm_up_seconds)
+
+
+def compare_cases(deployment_name: str, channel: str, size: Size) -> dict[str, float]:
+    """Return the figures of the ``broken`` case, with the campaign's rates in the other two and the ratios."""
+    figures = measure_case("broken", deployment_name, channel, size)
+    broken = figures["campaign_per_second"]
+
+    def measure_reference(case: CaseName) -> float:
+        if math.isnan(broken):
+            return math.nan
+        # A new backlog causes work such as parking and indexing, so all cases measure a campaign of the same age.
+        reference = measure_case(case, deployment_name, channel, size, warm_up_seconds=figures["held_seconds"])
+        return reference["campaign_per_second"]
+
+    healthy, shared = measure_reference("healthy"), measure_reference("shared")
+    return figures | {
+        "healthy_campaign_per_second": healthy,
+        "shared_campaign_per_second": shared,
+        "campaign_ratio": broken / healthy if healthy else math.nan,
+        "shared_ratio": healthy / shared if shared else math.nan,
+    }
 
 
 def main(arguments: list[str] | None = None) -> int:
@@ -210,11 +288,13 @@ def main(arguments: list[str] | None = None) -> int:
         options.error("--healthy, --rows, --broken-rows and --probes must be positive")
     figures, targets = {}, {}
     for name, channel in itertools.product(args.deployment or DEPLOYMENTS, args.channel or _OUTBOXES):
-        print(f"{channel}, {name}", flush=True)
-        with start_deployment(name, channel) as deployment:
-            measured = Case(deployment, channel, size).measure()
+        measured = compare_cases(name, channel, size)
         figures |= {f"{name}_{channel}_{key}": value for key, value in measured.items()}
         targets |= {f"{name}_{channel}_{key}": target for key, target in TARGETS.items()}
+    ratios = [value for key, value in figures.items() if key.endswith("_campaign_ratio")]
+    # min() ignores a NaN unless it comes first.
+    figures["campaign_ratio"] = math.nan if any(map(math.isnan, ratios)) else min(ratios)
+    targets["campaign_ratio"] = TARGETS["campaign_ratio"]
     full_size = all(getattr(size, name) >= value for name, value in asdict(full).items())
     return report("accounts", figures, targets, as_json=args.json, full_size=full_size)
 

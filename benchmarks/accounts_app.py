@@ -20,6 +20,11 @@ def find_provider(account: str) -> SmtpAccount:
     )
 
 
+def find_provider_unless_bulk(account: str) -> SmtpAccount | None:
+    """Return the account's SMTP login, but leave the campaign to the shared provider."""
+    return None if account == "bulk" else find_provider(account)
+
+
 def send_event(event: Any, client: Any) -> None:
     """Post the event with its account's token."""
     headers = {"Authorization": f"Bearer {_get_secret(event.account)}"}

@@ -8,19 +8,53 @@ import math
 import pytest
 
 from benchmarks import accounts
+from outbox_mail.testing.waiting import wait_until
 
 
 @pytest.mark.parametrize("channel", ["email", "events"])
-def test_probes_arrive_and_a_rejected_account_is_held(channel: str, capsys: pytest.CaptureFixture[str]) -> None:
-    size = ["--healthy=2", "--hanging=0", "--rejected=1", "--throttled=0", "--rows=20", "--probes=1"]
-    code = accounts.main([f"--channel={channel}", "--deployment=run", "--json", *size])
+def test_probes_arrive_and_a_rejected_account_is_held(channel: str) -> None:
+    size = accounts.Size(healthy=2, hanging=0, rejected=1, throttled=0, rows=20, probes=1)
 
-    result = json.loads(capsys.readouterr().out.splitlines()[-1])
+    figures = accounts.measure_case("broken", "run", channel, size)
+
     for name in ("held_seconds", "longest_wait_seconds", "memory_mb", "threads"):
-        assert result["ratios"][f"run_{channel}_{name}"] > 0
-    assert result["targets"][f"run_{channel}_p99_seconds"] == {"at_most": 2}
-    # A backlog this small usually runs out, and the p99 then counts as unmeasured.
-    assert code == (1 if result["ratios"][f"run_{channel}_p99_seconds"] is None else 0)
+        assert 0 < figures[name] < math.inf
+
+
+@pytest.mark.parametrize(("channel", "table"), [("email", "email_messages"), ("events", "outbox_event_deliveries")])
+def test_only_the_campaign_uses_the_shared_provider(channel: str, table: str) -> None:
+    size = accounts.Size(healthy=1, hanging=0, rejected=0, throttled=0, rows=5, probes=1)
+    with accounts.start_deployment("run", channel, is_shared=True) as deployment:
+        accounts.Case(deployment, channel, size, is_shared=True).measure()
+        unsent = f"SELECT count(*) FROM {table} WHERE status <> 'SENT'"
+        wait_until(lambda: not deployment.read_number(unsent), 90, "the campaign")
+
+        shared = deployment.connection.execute(f"SELECT account FROM {table} WHERE provider = 'shared'".encode())
+        assert shared.fetchall() == [("bulk",)] * 5
+
+
+@pytest.mark.parametrize(
+    ("broken", "healthy", "worst", "code"), [(20, 100, 0.2, 0), (math.nan, 100, None, 1), (20, 0, None, 1)]
+)
+def test_campaign_ratio_is_the_worst_of_the_deployments(broken, healthy, worst, code, monkeypatch, capsys):
+    rates = {
+        "run": {"broken": 80, "healthy": 100, "shared": 200},
+        "celery": {"broken": broken, "healthy": healthy, "shared": 200},
+    }
+    warm_ups = {}
+
+    def measure_case(case, deployment, _channel, _size, warm_up_seconds=0):
+        warm_ups[case] = warm_up_seconds
+        return dict.fromkeys(accounts.TARGETS, 1) | {"held_seconds": 45, "campaign_per_second": rates[deployment][case]}
+
+    monkeypatch.setattr(accounts, "measure_case", measure_case)
+
+    assert accounts.main(["--channel=email", "--probes=1", "--json"]) == code
+    figures = json.loads(capsys.readouterr().out.splitlines()[-1])["ratios"]
+    assert figures["run_email_campaign_ratio"] == 0.8
+    assert figures["run_email_shared_ratio"] == 0.5
+    assert figures["campaign_ratio"] == worst
+    assert warm_ups == {"broken": 0, "healthy": 45, "shared": 45}
 
 
 @pytest.mark.parametrize(
