@@ -42,7 +42,7 @@ help:
 	@echo 'make nightly  run further seeds and examples, volume tests and the programs of older releases'
 	@echo 'make coverage  report the line and branch coverage of test and slow   TIERS=test for the first alone'
 	@echo 'make matrix  test on other Python versions, and on the minimum and newest dependency versions'
-	@echo 'make release-check  install the servers and other Pythons, and run nightly and matrix (needs root)'
+	@echo 'make release-check  install the servers and other Pythons, run nightly and matrix, and compare speed with the last release (needs root)'
 	@echo 'make simulate  check failures and delays in new random scenarios  ARGS="--seconds 60 --seed 7"'
 	@echo 'make soak    inject random faults under email and event load   ARGS="--seconds 60 --seed 7 --json"'
 	@echo 'make bench   benchmark against comparable projects   ARGS="relay --json"; names: ARGS=--help'

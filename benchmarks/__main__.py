@@ -1,4 +1,4 @@
-"""Run one benchmark: ``python -m benchmarks NAME [--json]``. The exit code is 1 if it finds a regression."""
+"""Run one benchmark: ``python -m benchmarks NAME [--json]``. The exit code is 1 if it fails."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ NAMES = (
     "suppression",
     "throttling",
 )
-_COMPARABLE = ("application", "backlogs", "ceiling", "enqueue", "events", "send", "snapshot", "steady")
+_COMPARABLE = ("application", "backlogs", "ceiling", "enqueue", "events", "relay", "send", "snapshot", "steady")
 _MODULES = {"people": "operator_queries", "servers": "postgres_builds"}
 
 

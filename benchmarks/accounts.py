@@ -95,7 +95,7 @@ _EVENTS_SQL: Final = f"""
 
 @dataclass(frozen=True)
 class Size:
-    """The size of a run. The floors apply to the defaults."""
+    """The size of a run. The goals apply to the defaults."""
 
     healthy: int = 939
     hanging: int = 20
@@ -270,7 +270,7 @@ def compare_cases(deployment_name: str, channel: str, size: Size) -> dict[str, f
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Run the benchmark. Return 1 if it finds a regression."""
+    """Run the benchmark, and return its exit code."""
     full = Size()
     options = build_parser("accounts", "Measure how broken and busy accounts affect the healthy ones.")
     options.add_argument("--channel", nargs="+", action="extend", choices=_OUTBOXES, help="default: both")

@@ -26,7 +26,14 @@ from benchmarks.infrastructure import start_testbed
 from benchmarks.interleaved_runner import prepare_runner, race
 from benchmarks.process_stats import kill
 from benchmarks.send import LATENCY_MS, print_result
-from benchmarks.version_comparison import ComparisonError, Version, Workload, prepare_versions, report_comparison
+from benchmarks.version_comparison import (
+    MAX_COST,
+    ComparisonError,
+    Version,
+    Workload,
+    prepare_versions,
+    report_comparison,
+)
 from outbox_mail.testing.waiting import wait_until
 
 APPLICATION: Final = replace(
@@ -139,7 +146,7 @@ def measure_task_waits(commit: str, scale: float, latency_ms: int) -> dict[str, 
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Run the benchmark. Return 1 if it finds a regression, or 2 if the versions cannot be compared."""
+    """Run the benchmark. Return 1 if it fails, or 2 if the versions cannot be compared."""
     options = build_parser("application", "Measure sending in an application's prefork worker.")
     options.add_argument("--scale", type=float, default=1.0, help="backlog size factor; below 1 for a quick run")
     options.add_argument("--latency-ms", type=int, default=LATENCY_MS, help="provider latency (default: %(default)s)")
@@ -147,7 +154,8 @@ def main(arguments: list[str] | None = None) -> int:
     args = options.parse_args(arguments)
     if args.against is not None:
         compare = partial(measure_task_waits, args.against, args.scale, args.latency_ms)
-        return report_comparison("application", compare, as_json=args.json, full_size=args.scale >= 1)
+        limits = {"task_wait_vs_commit": MAX_COST}
+        return report_comparison("application", compare, limits, as_json=args.json, full_size=args.scale >= 1)
     ratios = measure_throughput(args.scale, args.latency_ms)
     try:
         ratios |= measure_task_waits(BASELINE_COMMIT, args.scale, args.latency_ms)

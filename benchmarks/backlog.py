@@ -230,18 +230,18 @@ def measure_open_transaction(testbed: Testbed, open_seconds: float) -> dict[str,
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Run the benchmark. Return 1 if it finds a regression."""
+    """Run the benchmark, and return its exit code."""
     options = build_parser(
         "backlog", "Measure the cost of millions of inactive rows and of a long-running transaction."
     )
     options.add_argument(
-        "--millions", type=float, default=MILLIONS, help="millions of SENT rows; floors need at least the default"
+        "--millions", type=float, default=MILLIONS, help="millions of SENT rows; goals need at least the default"
     )
     options.add_argument(
         "--open-seconds",
         type=float,
         default=OPEN_SECONDS,
-        help="duration of the transaction, at least 20; floors need at least the default",
+        help="duration of the transaction, at least 20; goals need at least the default",
     )
     options.add_argument("--rounds", type=int, default=60, help=f"of {_BATCH} rows")
     args = options.parse_args(arguments)

@@ -14,7 +14,7 @@ import statistics
 import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final
@@ -32,7 +32,14 @@ from benchmarks.harness import AtMost, Target, build_parser, report
 from benchmarks.http_sink import REJECTED_DATA
 from benchmarks.peers.sample_event import EVENT
 from benchmarks.process_stats import cpu_seconds
-from benchmarks.version_comparison import ComparisonError, Version, prepare_versions, prepare_working_tree
+from benchmarks.version_comparison import (
+    MAX_COST,
+    ComparisonError,
+    Version,
+    prepare_versions,
+    prepare_working_tree,
+    repeat_comparison,
+)
 from outbox_mail import emit
 from outbox_mail.constants import ORDERING_HOLD_ID
 from outbox_mail.testing.waiting import wait_until
@@ -68,7 +75,7 @@ Figures = dict[str, float]
 
 @dataclass(frozen=True)
 class Size:
-    """The size of a run. The floors apply to the defaults."""
+    """The size of a run. The goals apply to the defaults."""
 
     rows: int = 100_000
     configured: int = 1000
@@ -282,8 +289,21 @@ def measure(
     return figures, targets
 
 
+def compare_with_commit(commit: str, deployments: Sequence[str], scenarios: Sequence[str], size: Size) -> Figures:
+    """Return both versions' figures, and ours relative to the commit's or to the goal, whichever is higher.
+
+    Within its goal, the slowest of ten probes varies by far more than 10% between runs of the same code.
+    """
+    with prepare_versions(commit) as versions:
+        figures, targets = measure(versions, deployments, scenarios, size)
+    for key, goal in targets.items():
+        other = figures[f"commit_{key}"]
+        figures[f"{key}_vs_commit"] = figures[key] / (max(other, goal.limit) if math.isfinite(other) else goal.limit)
+    return figures
+
+
 def main(arguments: list[str] | None = None) -> int:
-    """Run the benchmark. Return 1 if it finds a regression, and 2 if a version cannot run."""
+    """Run the benchmark. Return 1 if it fails, and 2 if a version cannot run."""
     full = Size()
     options = build_parser("backlogs", "Measure how backlogs and large configurations affect unrelated messages.")
     options.add_argument("--scenario", nargs="+", action="extend", choices=SCENARIOS, help="default: all")
@@ -292,23 +312,25 @@ def main(arguments: list[str] | None = None) -> int:
     options.add_argument("--configured", type=int, default=full.configured, help="number of providers or destinations")
     options.add_argument("--probes", type=int, default=full.probes, help="probes for each backlog, two a second")
     options.add_argument("--timeout", type=float, default=full.timeout_seconds, help="seconds to wait for a probe")
-    options.add_argument("--against", metavar="COMMIT", help="also measure this commit")
+    options.add_argument("--against", metavar="COMMIT", help="compare the working tree with this commit")
     args = options.parse_args(arguments)
     if min(args.rows, args.configured) < _FEW or args.probes < 1 or not args.timeout > 0:
         options.error(f"--rows and --configured must be at least {_FEW}, and --probes and --timeout must be positive")
     size = Size(args.rows, args.configured, args.probes, args.timeout)
+    deployments, scenarios = args.deployment or [*DEPLOYMENTS], args.scenario or [*SCENARIOS]
     try:
-        with ExitStack() as stack:
-            if args.against is None:
-                versions = [stack.enter_context(prepare_working_tree())]
-            else:
-                versions = list(stack.enter_context(prepare_versions(args.against)))
-            figures, targets = measure(versions, args.deployment or [*DEPLOYMENTS], args.scenario or [*SCENARIOS], size)
+        if args.against is None:
+            with prepare_working_tree() as version:
+                figures, targets = measure([version], deployments, scenarios, size)
+        else:
+            figures = repeat_comparison(partial(compare_with_commit, args.against, deployments, scenarios, size))
+            targets = {}
     except ComparisonError as error:
         print(error, file=sys.stderr)
         return 2
     full_size = size.rows >= full.rows and size.configured >= full.configured and size.probes >= full.probes
-    return report("backlogs", figures, targets, as_json=args.json, full_size=full_size)
+    limits = {key: MAX_COST for key in figures if key.endswith("_vs_commit")}
+    return report("backlogs", figures, targets, as_json=args.json, full_size=full_size, limits=limits)
 
 
 if __name__ == "__main__":

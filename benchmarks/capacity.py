@@ -99,7 +99,7 @@ def _query_number(connection: psycopg.Connection, sql: str) -> float:
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Run the benchmark. Return 1 if it finds a regression."""
+    """Run the benchmark, and return its exit code."""
     options = build_parser("capacity", "Measure each component's cost per email.")
     options.add_argument("--mails", type=int, default=MAILS)
     options.add_argument("--workers", type=int, nargs="+", default=[1, 2])

@@ -28,10 +28,10 @@ from pydantic import SecretStr
 from benchmarks import service
 from benchmarks.ceiling_drivers import BATCH_SIZE_KEY, SENT_KEY
 from benchmarks.contenders import build_message_requests
-from benchmarks.harness import AtMost, build_parser, compute_median_ratio, report
+from benchmarks.harness import AtMost, Target, build_parser, compute_median_ratio, report
 from benchmarks.infrastructure import Testbed, start_testbed
 from benchmarks.process_stats import cpu_seconds
-from benchmarks.version_comparison import Version, prepare_versions, report_comparison
+from benchmarks.version_comparison import MAX_COST, MIN_RATE, Version, prepare_versions, report_comparison
 from outbox_mail import enqueue, enqueue_many
 from outbox_mail.mail.attachments.stores import AttachmentStores
 from outbox_mail.outbox.db.pool import Database
@@ -231,7 +231,7 @@ def compare_with_commit(commit: str, batched: Workload, single: Workload, rounds
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Run the benchmark. Return 1 if it finds a regression."""
+    """Run the benchmark, and return its exit code."""
     options = build_parser("ceiling", "Measure PostgreSQL's throughput and lock contention.")
     options.add_argument("--scale", type=float, default=1.0, help="size factor of a round; below 1 for a quick run")
     options.add_argument("--rounds", type=int, default=ROUNDS)
@@ -241,7 +241,10 @@ def main(arguments: list[str] | None = None) -> int:
     full_size = args.scale >= 1 and args.rounds >= ROUNDS
     if args.against is not None:
         compare = partial(compare_with_commit, args.against, batched, single, args.rounds)
-        return report_comparison("ceiling", compare, as_json=args.json, full_size=full_size)
+        limits: dict[str, Target] = {}
+        for name in ("batched_one", "batched_many", "single_one", "single_many"):
+            limits |= {f"{name}_vs_commit": MIN_RATE, f"{name}_cpu_vs_commit": MAX_COST}
+        return report_comparison("ceiling", compare, limits, as_json=args.json, full_size=full_size)
 
     periodic = measure_periodic_jobs(batched)
     rounds: defaultdict[str, list[Cost]] = defaultdict(list)

@@ -101,7 +101,7 @@ def measure(mails: int) -> dict[str, float]:
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Run the benchmark. Return 1 if it finds a regression."""
+    """Run the benchmark, and return its exit code."""
     options = build_parser("commits", "Measure a prefork worker's sending of emails committed one at a time.")
     options.add_argument("--scale", type=float, default=1.0, help="email count factor; below 1 for a quick run")
     args = options.parse_args(arguments)

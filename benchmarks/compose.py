@@ -160,7 +160,7 @@ def measure(case: Case, rounds: int = ROUNDS) -> list[tuple[float, float, float]
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Run the benchmark. Return 1 if it finds a regression."""
+    """Run the benchmark, and return its exit code."""
     options = build_parser("compose", "Composing against the standard library.").parse_args(arguments)
     ratios, targets = {}, {}
     print(f"{'µs per email':<18}{'ours':>14}{'EmailMessage':>14}{'email.mime':>14}")

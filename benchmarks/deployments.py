@@ -168,7 +168,7 @@ def measure(deployments: Sequence[Deployment], seconds: float) -> dict[str, floa
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Run the benchmark. Return 1 if it finds a regression."""
+    """Run the benchmark, and return its exit code."""
     options = build_parser("deployments", "Compare the CPU time of steady traffic in each deployment and plain Celery.")
     options.add_argument("--seconds", type=float, default=SECONDS, help="duration (default: %(default)g)")
     args = options.parse_args(arguments)

@@ -84,7 +84,7 @@ def measure_bulk(testbed: Testbed, count: int, rounds: int) -> dict[str, float]:
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Run the benchmark. Return 1 if it finds a regression."""
+    """Run the benchmark, and return its exit code."""
     options = build_parser("emit", "Measure the time that emit adds to a transaction.")
     options.add_argument("--turns", type=int, default=2000)
     options.add_argument("--rows", type=int, default=MANY, help="rows per emit_many call")

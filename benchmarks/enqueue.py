@@ -45,7 +45,7 @@ from uuid_utils import compat, uuid7
 
 from benchmarks.harness import AtLeast, AtMost, Target, build_parser, compute_median_ratio, report
 from benchmarks.infrastructure import Testbed, start_testbed
-from benchmarks.version_comparison import prepare_versions, report_comparison
+from benchmarks.version_comparison import MIN_RATE, prepare_versions, report_comparison
 from outbox_mail import MessageRequest, Priority, enqueue, enqueue_many
 from outbox_mail.mail.tables import email_messages
 from outbox_mail.outbox import relay_state
@@ -260,7 +260,7 @@ def compare_with_commit(commit: str, turns: int, count: int, rounds: int) -> dic
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Run the benchmark. Return 1 if it finds a regression."""
+    """Run the benchmark, and return its exit code."""
     options = build_parser("enqueue", "Measure the time that enqueue adds to a transaction.")
     options.add_argument("--turns", type=int, default=2000)
     options.add_argument(
@@ -271,7 +271,8 @@ def main(arguments: list[str] | None = None) -> int:
     args = options.parse_args(arguments)
     if args.against is not None:
         compare = partial(compare_with_commit, args.against, args.turns, args.rows, args.rounds)
-        return report_comparison("enqueue", compare, as_json=args.json, full_size=args.rows >= MANY)
+        limits = {"vs_commit": MIN_RATE, "many_vs_commit": MIN_RATE}
+        return report_comparison("enqueue", compare, limits, as_json=args.json, full_size=args.rows >= MANY)
     with start_testbed() as testbed:
         ratios = measure_single(testbed, args.turns) | measure_bulk(testbed, args.rows, args.rounds)
     return report("enqueue", ratios, TARGETS, as_json=args.json, full_size=args.rows >= MANY)

@@ -33,7 +33,7 @@ def print_result(measured: Runner) -> None:
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Run the benchmark. Return 1 if it finds a regression."""
+    """Run the benchmark, and return its exit code."""
     options = build_parser("events", "Compare end-to-end event delivery with Celery and requests.")
     options.add_argument("--scale", type=float, default=1.0, help="backlog size factor; below 1 for a quick run")
     mode = options.add_mutually_exclusive_group()

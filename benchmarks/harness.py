@@ -1,4 +1,4 @@
-"""Options, floors, goals and reporting shared by all benchmarks."""
+"""Options, goals, limits and reporting shared by all benchmarks."""
 
 from __future__ import annotations
 
@@ -6,13 +6,8 @@ import argparse
 import json
 import math
 import statistics
-import tomllib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from pathlib import Path
-from typing import Final
-
-FLOORS_PATH: Final = Path(__file__).with_name("floors.toml")
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +49,6 @@ class AtMost:
 
 
 Target = AtLeast | AtMost
-_BOUNDS: Final[Mapping[str, type[Target]]] = {"at_least": AtLeast, "at_most": AtMost}
 
 
 def build_parser(name: str, description: str) -> argparse.ArgumentParser:
@@ -69,38 +63,37 @@ def compute_median_ratio(rounds: Sequence[tuple[float, float]]) -> float:
     return statistics.median(first / second for first, second in rounds)
 
 
-def load_floors(name: str) -> dict[str, Target]:
-    """Return the floors of a benchmark's figures."""
-    table = tomllib.loads(FLOORS_PATH.read_text()).get(name, {})
-    return {key: _BOUNDS[kind](limit) for key, bound in table.items() for kind, limit in bound.items()}
-
-
 def report(
-    name: str, ratios: Mapping[str, float], targets: Mapping[str, Target], *, as_json: bool, full_size: bool = True
+    name: str,
+    ratios: Mapping[str, float],
+    targets: Mapping[str, Target],
+    *,
+    as_json: bool,
+    full_size: bool = True,
+    limits: Mapping[str, Target] | None = None,
 ) -> int:
-    """Print each figure with its floor and its goal. Return 1 if a figure is worse than its floor, otherwise 0.
+    """Print each figure with its limit and its goal. Return 1 if a figure breaks its limit, otherwise 0.
 
-    ``targets`` has the goals. A goal is also the floor of a figure that ``floors.toml`` does not list. A figure that
-    could not be measured is not finite (null in JSON). That is the only way for a run below full size to fail.
+    ``targets`` has the goals, which depend on the machine and are only printed. A figure with a goal or a limit also
+    fails if it could not be measured. It is then missing or not finite (null in JSON).
     """
-    floors = {**targets, **{key: floor for key, floor in load_floors(name).items() if key in ratios}}
-    figures = {**ratios, **{key: math.nan for key in floors if key not in ratios}}
-    unmeasured = [key for key in floors if not math.isfinite(figures[key])]
-    if not full_size:
-        floors = {}
+    limits = limits or {}
+    required = {**targets, **limits}
+    figures = {**ratios, **{key: math.nan for key in required if key not in ratios}}
+    unmeasured = [key for key in required if not math.isfinite(figures[key])]
     width = max([28, *map(len, figures)])
     for key, figure in figures.items():
-        print(f"{key:<{width}}{figure:>9.2f}  {_describe_result(figure, floors.get(key), targets.get(key))}")
-    ok = not unmeasured and all(floor.met(figures[key]) for key, floor in floors.items())
+        print(f"{key:<{width}}{figure:>9.2f}  {_describe_result(figure, limits.get(key), targets.get(key))}")
+    ok = not unmeasured and all(limit.met(figures[key]) for key, limit in limits.items())
     if unmeasured:
         print(f"These figures could not be measured: {', '.join(unmeasured)}")
     if not full_size:
-        print("This run was shortened, so it was not checked for regressions.")
+        print("This run was shortened, so its figures are only a rough guide.")
     if as_json:
         result = {
             "name": name,
             "ratios": {key: round(figure, 3) if math.isfinite(figure) else None for key, figure in figures.items()},
-            "floors": {key: floor.plain() for key, floor in floors.items()},
+            "limits": {key: limit.plain() for key, limit in limits.items()},
             "targets": {key: target.plain() for key, target in targets.items()},
             "ok": None if ok and not full_size else ok,
         }
@@ -108,10 +101,10 @@ def report(
     return 0 if ok else 1
 
 
-def _describe_result(figure: float, floor: Target | None, goal: Target | None) -> str:
+def _describe_result(figure: float, limit: Target | None, goal: Target | None) -> str:
     parts = []
-    if floor:
-        parts.append(f"floor {floor}: {'ok' if floor.met(figure) else 'REGRESSION'}")
+    if limit:
+        parts.append(f"limit {limit}: {'ok' if limit.met(figure) else 'FAILED'}")
     if goal:
         parts.append(f"goal {goal}: {'met' if goal.met(figure) else 'not met'}")
     return "; ".join(parts) or "for information"

@@ -170,9 +170,9 @@ def measure(current: Version, reference: Version, seconds: float) -> dict[str, f
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Run the benchmark. Return 1 if it finds a regression, or 2 if the comparison is not possible."""
+    """Run the benchmark. Return 1 if it fails, or 2 if the comparison is not possible."""
     options = build_parser("idle", "Compare the load of an idle installation with plain Celery and another commit.")
-    options.add_argument("--seconds", type=float, default=SECONDS, help="duration; floors need %(default)g or more")
+    options.add_argument("--seconds", type=float, default=SECONDS, help="duration; goals need %(default)g or more")
     args = options.parse_args(arguments)
     if not args.seconds >= 2:
         options.error("--seconds must be at least 2")

@@ -216,7 +216,7 @@ def print_latencies(name: str, times: Times) -> None:
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Run the benchmark. Return 1 if it finds a regression."""
+    """Run the benchmark, and return its exit code."""
     options = build_parser("isolation", "Measure how a down or slow destination affects other traffic.")
     options.add_argument("--scale", type=float, default=1.0, help="backlog size factor; below 1 for a quick run")
     options.add_argument("--turns", type=int, default=TURNS, help="time slices per deployment")

@@ -37,6 +37,8 @@ TARGETS: Final[Mapping[str, Target]] = {
     "idle_p99_vs_celery": AtMost(2),
     "urgent_p99_vs_idle": AtMost(4),
 }
+LIMITS: Final = {"urgent_max_ms": AtMost(2000)}
+"""The README promises that a high-priority email starts sending within 2 s."""
 MAILS: Final = 500
 BULK: Final = 100_000
 POOLS: Final = (("solo", 1), ("threads", 2), ("prefork", 2))
@@ -226,10 +228,10 @@ def plain_celery(testbed: Testbed, smtp_port: int, journal: Journal, python: str
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Run the benchmark. Return 1 if it finds a regression."""
+    """Run the benchmark, and return its exit code."""
     options = build_parser("latency", "Compare delivery latency with plain Celery.")
     options.add_argument(
-        "--mails", type=int, default=MAILS, help="emails of each kind; floors need at least the default"
+        "--mails", type=int, default=MAILS, help="emails of each kind; goals need at least the default"
     )
     options.add_argument("--bulk", type=int, default=BULK, help="size of the bulk backlog")
     args = options.parse_args(arguments)
@@ -257,7 +259,7 @@ def main(arguments: list[str] | None = None) -> int:
                 print(format_percentiles("urgent behind bulk", urgent_times))
     ratios = latency_ratios(commits, broker, idle["ours"], idle["celery"], urgent_times)
     full_size = args.mails >= MAILS and args.bulk >= BULK
-    return report("latency", ratios, TARGETS, as_json=args.json, full_size=full_size)
+    return report("latency", ratios, TARGETS, as_json=args.json, full_size=full_size, limits=LIMITS)
 
 
 def latency_ratios(
@@ -274,6 +276,7 @@ def latency_ratios(
         "idle_p99_vs_celery": percentile(ours_, 0.99) / percentile(celery, 0.99),
         "urgent_p99_vs_idle": percentile(urgent_times, 0.99) / percentile(ours_, 0.99),
         "urgent_p99_ms": 1000 * percentile(urgent_times, 0.99),
+        "urgent_max_ms": 1000 * max(urgent_times),
         "idle_p99_ms": 1000 * percentile(ours_, 0.99),
         "celery_p99_ms": 1000 * percentile(celery, 0.99),
         "urgent_p50_vs_idle": statistics.median(urgent_times) / statistics.median(ours_),

@@ -124,10 +124,10 @@ def measure(testbed: Testbed, *, rate: float, seconds: float, workers: int) -> d
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Run the benchmark. Return 1 if it finds a regression."""
+    """Run the benchmark, and return its exit code."""
     options = build_parser("limits", "Check that a rate limit holds across workers and delays no other provider.")
     options.add_argument("--rate", type=float, default=RATE, help="emails per second")
-    options.add_argument("--seconds", type=float, default=SECONDS, help="duration; floors need at least the default")
+    options.add_argument("--seconds", type=float, default=SECONDS, help="duration; goals need at least the default")
     options.add_argument("--workers", type=int, default=WORKERS, help="number of workers")
     args = options.parse_args(arguments)
     with start_testbed() as testbed:

@@ -263,9 +263,9 @@ def measure_indexing_ms(testbed: Testbed) -> float:
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Run the benchmark. Return 1 if it finds a regression."""
+    """Run the benchmark, and return its exit code."""
     options = build_parser("people", "Measure searches and console pages on a large table.")
-    options.add_argument("--rows", type=int, default=ROWS, help="table size; floors need at least the default")
+    options.add_argument("--rows", type=int, default=ROWS, help="table size; goals need at least the default")
     options.add_argument("--rounds", type=int, default=ROUNDS)
     options.add_argument(
         "--pairs", type=int, default=PAIRS, help="pairs of time slices, with and without console users"

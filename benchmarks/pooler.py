@@ -77,7 +77,7 @@ def measure(mails: int) -> dict[str, float]:
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Run the benchmark. Return 1 if it finds a regression."""
+    """Run the benchmark, and return its exit code."""
     options = build_parser("pooler", "Compare PostgreSQL's CPU time per email with and without PgBouncer.")
     options.add_argument("--scale", type=float, default=1.0, help="backlog size factor; below 1 for a quick run")
     args = options.parse_args(arguments)

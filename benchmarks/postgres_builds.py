@@ -44,7 +44,7 @@ def time_demo(orders: int, programs: str | None) -> float:
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Run the benchmark. Return 1 if it finds a regression, or 2 if no other server is configured."""
+    """Run the benchmark. Return 1 if it fails, or 2 if no other server is configured."""
     options = build_parser(
         "servers", f"The demo on the PostgreSQL that {POSTGRES_OVERRIDE} names, against the embedded one."
     )

@@ -4,6 +4,8 @@ Each round runs all of them on the same PostgreSQL (with fsync) and Redis, and t
 relays are timed from the first message in Redis to the last, which excludes startup. Rates are in ids per second:
 our relay batches ids into messages, while the others publish one id per message. That accounts for most of the
 difference, so the loop is also measured with batches of the same size, although it still reads no database.
+
+With ``--against``, each version fills and publishes a backlog on its own servers, and their rounds alternate.
 """
 
 from __future__ import annotations
@@ -15,6 +17,8 @@ import subprocess
 import sys
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
+from functools import partial
 from typing import Any, Final
 
 import psycopg
@@ -22,13 +26,14 @@ import redis
 
 from benchmarks.harness import AtLeast, build_parser, compute_median_ratio, report
 from benchmarks.infrastructure import PEERS, Testbed, peers_python, start_testbed
-from outbox_mail import enqueue_many
+from benchmarks.version_comparison import MIN_RATE, Version, prepare_versions, prepare_working_tree, report_comparison
 from outbox_mail.constants import QUEUES, Priority
 from outbox_mail.outbox.process_registry import THREADS, record_heartbeat
 from outbox_mail.settings import Settings
 from outbox_mail.testing.waiting import wait_until
 
 TARGETS: Final = {"vs_apply_async": AtLeast(20), "vs_django_celery_outbox": AtLeast(20)}
+ROWS: Final = 40_000
 PEER_OPTIONS: Final = ("--batch-size=500", "--publish-concurrency=1")
 """The fastest options for django-celery-outbox's relay on two cores."""
 _IDS_PER_TASK: Final = Settings.model_fields["relay_ids_per_task"].default
@@ -66,19 +71,38 @@ def _count_ids(message: bytes | str) -> int:
     return len(_ID.findall(json.loads(message)["headers"]["argsrepr"]))
 
 
-def measure_our_relay(
-    testbed: Testbed, connection: psycopg.Connection[Any], client: redis.Redis, rows: int
-) -> tuple[float, int]:
+def measure_our_relay(testbed: Testbed, version: Version, rows: int) -> tuple[float, int]:
     """Return our relay's ids per second and its number of messages."""
-    client.flushall()
-    connection.execute("TRUNCATE email_messages CASCADE")
-    enqueue_many(connection, [{"to": "a@example.com", "template": "HELLO", "parameters": {"n": 1}}] * rows)
-    connection.execute("ANALYZE email_messages")
-    # No worker is running, so a heartbeat must report enough threads for the queue to hold the whole backlog.
-    record_heartbeat(connection, "worker", "idle", {THREADS: rows}, started=True)
-    environment = testbed.environment(OUTBOX_MAIL_RELAY_WINDOW=str(2 * rows))
-    with testbed.running([sys.executable, "-m", "relay"], environment):
-        return measure_publish_rate(client, _QUEUE, rows)
+    environment = testbed.environment(OUTBOX_MAIL_RELAY_WINDOW=str(2 * rows)) | version.environment
+    with (
+        psycopg.connect(testbed.postgres.url, autocommit=True) as connection,
+        redis.Redis.from_url(testbed.broker.url) as client,
+    ):
+        client.flushall()
+        connection.execute("TRUNCATE email_messages CASCADE")
+        requests = [{"to": "a@example.com", "template": "HELLO", "parameters": {"n": 1}}] * rows
+        version.fill_backlog(environment, "enqueue_many", "email_messages", requests)
+        # No worker is running, so a heartbeat must report enough threads for the queue to hold the whole backlog.
+        record_heartbeat(connection, "worker", "idle", {THREADS: rows}, started=True)
+        with testbed.running([sys.executable, "-m", "relay"], environment):
+            return measure_publish_rate(client, _QUEUE, rows)
+
+
+def compare_with_commit(commit: str, rows: int, rounds: int) -> dict[str, float]:
+    """Return the relay's rate relative to the commit's. The versions take turns at going first."""
+    with prepare_versions(commit) as versions, ExitStack() as running:
+        testbeds = {version: running.enter_context(start_testbed(migrated=False)) for version in versions}
+        for version, testbed in testbeds.items():
+            version.migrate(testbed.environment() | version.environment)
+        pairs = []
+        for number in range(rounds):
+            order = reversed(versions) if number % 2 else versions
+            rates = {version: measure_our_relay(testbeds[version], version, rows)[0] for version in order}
+            print(", ".join(f"{version.name} {rates[version]:.0f}/s" for version in versions), flush=True)
+            pairs.append((rates[versions[0]], rates[versions[1]]))
+        for version in versions:
+            version.check_imports(uses_celery=False)
+    return {"vs_commit": compute_median_ratio(pairs)}
 
 
 def django_celery_outbox(
@@ -107,25 +131,31 @@ def peer_environment(testbed: Testbed) -> Mapping[str, str]:
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Run the benchmark. Return 1 if it finds a regression."""
+    """Run the benchmark, and return its exit code."""
     options = build_parser("relay", "The relay against apply_async and django-celery-outbox.")
     options.add_argument("--rounds", type=int, default=5)
-    options.add_argument("--rows", type=int, default=40_000, help="backlog size for our relay")
+    options.add_argument("--rows", type=int, default=ROWS, help="backlog size for our relay")
     options.add_argument("--peer-rows", type=int, default=3000)
+    options.add_argument("--against", metavar="COMMIT", help="only compare the working tree with this commit")
     args = options.parse_args(arguments)
+    if args.against is not None:
+        compare = partial(compare_with_commit, args.against, args.rows, args.rounds)
+        limits = {"vs_commit": MIN_RATE}
+        return report_comparison("relay", compare, limits, as_json=args.json, full_size=args.rows >= ROWS)
     python = str(peers_python())
     command = [python, str(PEERS / "celery_outbox.py")]
     loops: list[tuple[float, float]] = []
     batched_loops: list[tuple[float, float]] = []
     relays: list[tuple[float, float]] = []
     with (
+        prepare_working_tree() as version,
         start_testbed() as testbed,
         psycopg.connect(testbed.postgres.url, autocommit=True) as connection,
         redis.Redis.from_url(testbed.broker.url) as client,
     ):
         subprocess.run([*command, "migrate", "--verbosity=0"], check=True, env=peer_environment(testbed))
         for number in range(args.rounds):
-            mine, messages = measure_our_relay(testbed, connection, client, args.rows)
+            mine, messages = measure_our_relay(testbed, version, args.rows)
             loops.append((mine, apply_async(testbed, client, python, args.peer_rows)))
             batched_loops.append(
                 (mine, apply_async(testbed, client, python, args.rows // _IDS_PER_TASK, _IDS_PER_TASK))

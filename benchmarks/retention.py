@@ -156,9 +156,9 @@ def _has_ended(thread: threading.Thread) -> bool:
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Run the benchmark. Return 1 if it finds a regression."""
+    """Run the benchmark, and return its exit code."""
     options = build_parser("retention", "Retention against a raw batched DELETE, and claims meanwhile.")
-    options.add_argument("--rows", type=int, default=SLICE, help="rows per slice; floors need at least the default")
+    options.add_argument("--rows", type=int, default=SLICE, help="rows per slice; goals need at least the default")
     options.add_argument("--rounds", type=int, default=ROUNDS)
     args = options.parse_args(arguments)
     with start_testbed() as testbed, psycopg.connect(testbed.postgres.url, autocommit=True) as connection:

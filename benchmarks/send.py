@@ -152,7 +152,7 @@ def measure(names: Collection[str], scale: float) -> dict[str, float]:
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Run the benchmark. Return 1 if it finds a regression."""
+    """Run the benchmark, and return its exit code."""
     options = build_parser("send", "Compare email throughput with plain Celery and other outboxes.")
     options.add_argument("--scale", type=float, default=1.0, help="backlog size factor; below 1 for a quick run")
     mode = options.add_mutually_exclusive_group()

@@ -44,7 +44,7 @@ def measure(events: int) -> dict[str, float]:
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Run the benchmark. Return 1 if it finds a regression."""
+    """Run the benchmark, and return its exit code."""
     options = build_parser("slots", "Compare a destination that has a concurrency limit with one that has none.")
     options.add_argument("--scale", type=float, default=1.0, help="backlog size factor; below 1 for a quick run")
     args = options.parse_args(arguments)

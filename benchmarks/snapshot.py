@@ -21,7 +21,7 @@ from benchmarks.contenders import Contender, Environment
 from benchmarks.harness import AtLeast, Target, build_parser, report
 from benchmarks.infrastructure import Testbed
 from benchmarks.interleaved_runner import TURN_SECONDS, Runner, prepare_runner
-from benchmarks.version_comparison import Workload, prepare_versions, report_comparison
+from benchmarks.version_comparison import MIN_RATE, Workload, prepare_versions, report_comparison
 
 TARGETS: Final[dict[str, Target]] = {"last_tenth_with_snapshot": AtLeast(0.9)}
 MAILS: Final = 100_000
@@ -92,7 +92,7 @@ def compare_with_commit(commit: str, mails: int) -> dict[str, float]:
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Run the benchmark. Return 1 if it finds a regression."""
+    """Run the benchmark, and return its exit code."""
     options = build_parser("snapshot", "Compare email throughput with and without a long transaction.")
     options.add_argument("--scale", type=float, default=1.0, help="backlog size factor; below 1 for a quick run")
     options.add_argument("--against", metavar="COMMIT", help="only compare the working tree with this commit")
@@ -100,7 +100,8 @@ def main(arguments: list[str] | None = None) -> int:
     mails = round(MAILS * args.scale)
     if args.against is not None:
         compare = partial(compare_with_commit, args.against, mails)
-        return report_comparison("snapshot", compare, as_json=args.json, full_size=args.scale >= 1)
+        limits = {"last_tenth_vs_commit": MIN_RATE}
+        return report_comparison("snapshot", compare, limits, as_json=args.json, full_size=args.scale >= 1)
     return report("snapshot", measure(mails), TARGETS, as_json=args.json, full_size=args.scale >= 1)
 
 

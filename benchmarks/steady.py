@@ -23,7 +23,7 @@ from benchmarks.contenders import build_message_requests
 from benchmarks.harness import AtLeast, Target, build_parser, report
 from benchmarks.infrastructure import start_testbed
 from benchmarks.process_stats import cpu_seconds
-from benchmarks.version_comparison import ComparisonError, Version, prepare_versions
+from benchmarks.version_comparison import MAX_COST, ComparisonError, Version, prepare_versions, report_comparison
 from outbox_mail.testing.waiting import wait_until
 
 REFERENCE: Final = "619e609a"
@@ -144,24 +144,35 @@ def measure_limited(versions: Sequence[Version], seconds: float) -> Reading:
         return divide_usage("limited", "email", deployments, usage) | {"limited_rate_vs_limit": rate / LIMIT_PER_SECOND}
 
 
+def compare_with_commit(commit: str, seconds: float) -> Reading:
+    """Return the working tree's CPU times relative to the commit's."""
+    with prepare_versions(commit) as versions:
+        ratios = measure_idle_and_steady(versions, seconds) | measure_limited(versions, seconds)
+        for version in versions:
+            version.check_imports()
+    return ratios
+
+
 def main(arguments: list[str] | None = None) -> int:
-    """Run the benchmark. Return 1 if it finds a regression, or 2 if the comparison is not possible."""
+    """Run the benchmark. Return 1 if it fails, or 2 if the comparison is not possible."""
     options = build_parser("steady", "Compare the CPU time of everyday traffic with that of another commit.")
-    options.add_argument("--seconds", type=float, default=SECONDS, help="duration; floors need %(default)g or more")
+    options.add_argument("--seconds", type=float, default=SECONDS, help="duration; goals need %(default)g or more")
     options.add_argument("--against", metavar="COMMIT", help=f"compare with this commit instead of {REFERENCE}")
     args = options.parse_args(arguments)
     if not args.seconds >= 1:
         options.error("--seconds must be at least 1")
+    full_size = args.seconds >= SECONDS
+    if args.against is not None:
+        compare = partial(compare_with_commit, args.against, args.seconds)
+        # An idle service uses too few clock ticks to show a difference of 10%.
+        limits = {"steady_total_cpu": MAX_COST, "limited_total_cpu": MAX_COST}
+        return report_comparison("steady", compare, limits, as_json=args.json, full_size=full_size)
     try:
-        with prepare_versions(REFERENCE if args.against is None else args.against) as versions:
-            ratios = measure_idle_and_steady(versions, args.seconds) | measure_limited(versions, args.seconds)
-            for version in versions:
-                version.check_imports()
+        ratios = compare_with_commit(REFERENCE, args.seconds)
     except ComparisonError as error:
         print(f"steady: {error}", file=sys.stderr)
         return 2
-    targets = TARGETS if args.against is None else {}
-    return report("steady", ratios, targets, as_json=args.json, full_size=args.seconds >= SECONDS)
+    return report("steady", ratios, TARGETS, as_json=args.json, full_size=full_size)
 
 
 if __name__ == "__main__":

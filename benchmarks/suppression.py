@@ -60,7 +60,7 @@ def measure(scale: float) -> dict[str, float]:
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Run the benchmark. Return 1 if it finds a regression."""
+    """Run the benchmark, and return its exit code."""
     options = build_parser("suppression", "Compare email throughput with and without a large suppression list.")
     options.add_argument("--scale", type=float, default=1.0, help="size factor; below 1 for a quick run")
     args = options.parse_args(arguments)

@@ -39,7 +39,7 @@ RECOVERY_FACTOR: Final = 4
 """The rate has recovered when it is this multiple of the former limit."""
 EVENTS: Final = 500
 _RECOVERY_TIMEOUT_SECONDS: Final = 90
-"""This exceeds the goal, so that a run that misses the goal can still be compared with its floor."""
+"""This exceeds the goal, so that a run that misses the goal is still measured."""
 _TIMELINE_STEP_SECONDS: Final = 2
 _RELAY: Final = (sys.executable, "-m", "relay")
 _APPLICATION: Final = (sys.executable, "-m", "celery", "-A", "benchmarks.application_app", "worker", "--concurrency=4")
@@ -192,7 +192,7 @@ def measure(
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Run the benchmark. Return 1 if it finds a regression, or 2 if the commit cannot be used."""
+    """Run the benchmark. Return 1 if it fails, or 2 if the commit cannot be used."""
     options = build_parser("throttling", "Measure sending at default settings to a provider that throttles.")
     options.add_argument("--provider", choices=[*PROVIDERS, "webhook"], default="ses", help="default: %(default)s")
     options.add_argument("--deployment", choices=SETUPS, default="run", help="default: %(default)s")
@@ -216,7 +216,6 @@ def main(arguments: list[str] | None = None) -> int:
             print(version.name)
         ratios = measure(args.provider, setup, settings, args.seconds, args.logs, lift=args.lift)
     print(f"{args.provider}, {args.deployment}, {args.seconds} s, load average {os.getloadavg()[0]:.1f}")
-    # Each combination has its own floors.
     prefix = f"{args.provider}_{args.deployment}_"
     figures = {prefix + key: ratio for key, ratio in ratios.items()}
     targets = {prefix + key: target for key, target in build_targets(args.provider, setup, lift=args.lift).items()}

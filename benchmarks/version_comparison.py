@@ -1,4 +1,4 @@
-"""Compare the working tree with another commit in one interleaved run (``--against COMMIT``).
+"""Compare the working tree with another commit in three interleaved runs (``--against COMMIT``).
 
 Each version runs its own migrations, producer, relay and workers. Both use the working tree's workload, sinks and
 installed dependencies, so the ratios show only the effect of the service's code.
@@ -7,13 +7,15 @@ installed dependencies, so the ratios show only the effect of the service's code
 from __future__ import annotations
 
 import io
+import math
 import os
 import pickle
+import statistics
 import subprocess
 import sys
 import tarfile
 import tempfile
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
@@ -21,11 +23,16 @@ from pathlib import Path
 from typing import Final
 
 from benchmarks.contenders import Contender, Environment
-from benchmarks.harness import report
+from benchmarks.harness import AtLeast, AtMost, Target, report
 from benchmarks.infrastructure import ROOT, Testbed
 from benchmarks.interleaved_runner import TURN_SECONDS, Runner, prepare_runner, race
 from benchmarks.service import WORKER
 
+RUNS: Final = 3
+MIN_RATE: Final = AtLeast(0.9)
+"""The limit of a rate, relative to the commit's."""
+MAX_COST: Final = AtMost(1.1)
+"""The limit of a CPU time or a delay, relative to the commit's."""
 _SCRIPTS: Final = Path(__file__).with_name("other_version")
 _PACKAGES: Final = frozenset({"outbox_mail", "relay", "tasks"})
 """The packages that the producer, relay and workers must have imported between them."""
@@ -192,14 +199,27 @@ def compare_versions(
 ) -> int:
     """Compare the versions' throughput, and return the exit code of ``report_comparison()``."""
     compare = partial(measure, workload, commit, print_result)
-    return report_comparison(name, compare, as_json=as_json, full_size=scale >= 1)
+    limits: dict[str, Target] = {"vs_commit": MIN_RATE, "cpu_vs_commit": MAX_COST}
+    return report_comparison(name, compare, limits, as_json=as_json, full_size=scale >= 1)
 
 
-def report_comparison(name: str, compare: Callable[[], dict[str, float]], *, as_json: bool, full_size: bool) -> int:
-    """Print the comparison. Return 2 if it is not possible, and otherwise 0."""
+def repeat_comparison(compare: Callable[[], dict[str, float]]) -> dict[str, float]:
+    """Return each figure's median over ``RUNS`` runs, or NaN if any run could not measure it."""
+    runs = []
+    for number in range(1, RUNS + 1):
+        runs.append(compare())
+        print(f"run {number} of {RUNS}: {', '.join(f'{key} {each:.3f}' for key, each in runs[-1].items())}", flush=True)
+    values = {key: [run[key] for run in runs] for key in runs[0]}
+    return {key: statistics.median(each) if all(map(math.isfinite, each)) else math.nan for key, each in values.items()}
+
+
+def report_comparison(
+    name: str, compare: Callable[[], dict[str, float]], limits: Mapping[str, Target], *, as_json: bool, full_size: bool
+) -> int:
+    """Repeat the comparison, and print the medians. Return 1 if one breaks its limit, or 2 if a version cannot run."""
     try:
-        ratios = compare()
+        ratios = repeat_comparison(compare)
     except ComparisonError as error:
         print(f"--against: {error}", file=sys.stderr)
         return 2
-    return report(name, ratios, {}, as_json=as_json, full_size=full_size)
+    return report(name, ratios, {}, as_json=as_json, full_size=full_size, limits=limits)

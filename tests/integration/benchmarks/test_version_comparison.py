@@ -21,5 +21,5 @@ def test_import_from_another_version_is_rejected(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("option", [["--against", "HEAD"], ["--against=HEAD"]])
 def test_other_benchmarks_name_the_supported_ones(option: list[str], capsys: pytest.CaptureFixture[str]) -> None:
-    assert command.main(["relay", *option]) == 2
-    assert "events, send" in capsys.readouterr().err
+    assert command.main(["compose", *option]) == 2
+    assert "events, relay, send" in capsys.readouterr().err

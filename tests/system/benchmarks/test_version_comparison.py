@@ -34,7 +34,7 @@ def test_release_runs_its_own_code(tmp_path: Path) -> None:
     assert str(tmp_path / "source") in version.import_log.read_text()
 
 
-@pytest.mark.parametrize("name", ["send", "events", "enqueue", "ceiling", "snapshot", "application"])
+@pytest.mark.parametrize("name", ["send", "events", "enqueue", "ceiling", "snapshot", "application", "relay"])
 @pytest.mark.parametrize("commit", ["no-such-commit", ""])
 def test_unknown_commit_is_a_usage_error(name: str, commit: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert command.main([name, "--against", commit]) == 2

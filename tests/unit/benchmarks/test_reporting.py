@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import json
 import math
-import tomllib
+from contextlib import nullcontext
+from unittest.mock import Mock
 
 import pytest
 
 from benchmarks import __main__ as command
-from benchmarks import harness
+from benchmarks import backlogs, latency
 from benchmarks.commits import SECONDS, compute_rate
 from benchmarks.enqueue import added_ratios
 from benchmarks.harness import AtLeast, AtMost, compute_median_ratio, report
@@ -31,49 +32,68 @@ def test_met_targets_exit_zero_and_print_json(capsys: pytest.CaptureFixture[str]
     assert last_line(capsys) == {
         "name": "n",
         "ratios": {"a": 20.0, "b": 1.5},
-        "floors": {"a": {"at_least": 20}, "b": {"at_most": 1.5}},
+        "limits": {},
         "targets": {"a": {"at_least": 20}, "b": {"at_most": 1.5}},
         "ok": True,
     }
 
 
-@pytest.mark.parametrize(
-    "ratios",
-    [{"a": 19.9999, "b": 1.0}, {"a": 21.0, "b": 1.5001}, {"a": 21.0}, {"a": math.nan, "b": 1.0}],
-    ids=["too slow", "too dear, though it rounds to the limit", "not measured", "not a number"],
-)
-def test_goal_is_the_floor_of_a_figure_without_one(
-    ratios: dict[str, float], capsys: pytest.CaptureFixture[str]
-) -> None:
-    assert report("n", ratios, {"a": AtLeast(20), "b": AtMost(1.5)}, as_json=True) == 1
-    assert last_line(capsys)["ok"] is False
+def test_missed_goal_is_only_printed(capsys):
+    assert report("n", {"a": 1}, {"a": AtLeast(20)}, as_json=False) == 0
+    assert "goal >= 20: not met" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(("slowest_seconds", "code"), [(2, 0), (2.001, 1)])
+def test_promise_for_urgent_email_decides_the_exit_code(slowest_seconds, code):
+    figures = latency.latency_ratios([1], [1], [1], [1], [0.1] * 499 + [slowest_seconds])
+
+    assert report("latency", figures, latency.TARGETS, as_json=False, limits=latency.LIMITS) == code
 
 
 @pytest.mark.parametrize(
-    ("figure", "code", "verdict"),
+    ("name", "function", "rates", "costs"),
     [
-        (20, 0, "floor >= 10: ok; goal >= 20: met"),
-        (10, 0, "floor >= 10: ok; goal >= 20: not met"),
-        (9.999, 1, "floor >= 10: REGRESSION; goal >= 20: not met"),
+        ("send", "version_comparison.measure", ["vs_commit"], ["cpu_vs_commit"]),
+        ("events", "version_comparison.measure", ["vs_commit"], ["cpu_vs_commit"]),
+        ("enqueue", "enqueue.compare_with_commit", ["vs_commit", "many_vs_commit"], []),
+        ("relay", "relay.compare_with_commit", ["vs_commit"], []),
+        ("snapshot", "snapshot.compare_with_commit", ["last_tenth_vs_commit"], []),
+        ("steady", "steady.compare_with_commit", [], ["steady_total_cpu", "limited_total_cpu"]),
+        ("application", "application.measure_task_waits", [], ["task_wait_vs_commit"]),
+        (
+            "ceiling",
+            "ceiling.compare_with_commit",
+            [f"{load}_{size}_vs_commit" for load in ("batched", "single") for size in ("one", "many")],
+            [f"{load}_{size}_cpu_vs_commit" for load in ("batched", "single") for size in ("one", "many")],
+        ),
     ],
 )
-def test_floor_decides_the_exit_code(figure, code, verdict, tmp_path, monkeypatch, capsys):
-    floors = tmp_path / "floors.toml"
-    floors.write_text("[n]\na.at_least = 10\nnot_selected.at_most = 1")
-    monkeypatch.setattr(harness, "FLOORS_PATH", floors)
+@pytest.mark.parametrize(
+    ("losses", "code"),
+    [([0.9, 0.1, 0], 0), ([-0.5, -0.5, -0.5], 0), ([0.101, -0.5, 0.101], 1), ([0, 0, math.nan], 1)],
+    ids=["one_bad_run", "better", "two_bad_runs", "unmeasured"],
+)
+def test_comparison_fails_if_a_median_is_over_a_tenth_worse(name, function, rates, costs, losses, code, monkeypatch):
+    for key in rates + costs:
+        runs = [dict.fromkeys(rates + costs, 1) | {key: 1 - loss if key in rates else 1 + loss} for loss in losses]
+        monkeypatch.setattr(f"benchmarks.{function}", Mock(side_effect=runs))
 
-    assert report("n", {"a": figure}, {"a": AtLeast(20)}, as_json=False) == code
-    assert verdict in capsys.readouterr().out
-
-
-def test_floors_file_names_only_benchmarks():
-    names = tomllib.loads(harness.FLOORS_PATH.read_text())
-
-    assert set(names) <= set(command.NAMES)
-    assert all(harness.load_floors(name) for name in names)
+        assert command.main([name, "--against=main"]) == code, key
 
 
-def test_shortened_run_is_not_judged(capsys: pytest.CaptureFixture[str]) -> None:
+@pytest.mark.parametrize(
+    ("current", "commit", "code"),
+    [(0.4, 0.2, 0), (3, 0.2, 1), (3, 3, 0), (4, 3, 1), (1, math.nan, 0), (math.inf, 1, 1)],
+)
+def test_backlogs_compares_delays_beyond_the_goal(current, commit, code, monkeypatch):
+    monkeypatch.setattr(backlogs, "prepare_versions", lambda _: nullcontext([Mock(), Mock()]))
+    scenario = Mock(side_effect=[{"probe_seconds": current}, {"probe_seconds": commit}] * 3)
+    monkeypatch.setitem(backlogs.SCENARIOS, "newsletter", scenario)
+
+    assert backlogs.main(["--scenario=newsletter", "--deployment=run", "--against=main"]) == code
+
+
+def test_shortened_run_does_not_report_success(capsys: pytest.CaptureFixture[str]) -> None:
     assert report("n", {"a": 1.0}, {"a": AtLeast(20)}, as_json=True, full_size=False) == 0
     assert last_line(capsys)["ok"] is None
 

@@ -11,6 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.releases import PREVIOUS_VERSION
+
 CI_FOLDER = Path(__file__).parents[3] / ".ci"
 OTHER_FILES = {"apt", "audit.py", "common", "release-check", "run"}
 INSTALLERS = sorted({path.name for path in CI_FOLDER.iterdir() if path.is_file()} - OTHER_FILES)
@@ -32,9 +34,10 @@ def test_known_failure(): assert False
 def run_script(
     name: str, folder: Path, failing: str | None = None, failure: str = "echo no such package; exit 1"
 ) -> subprocess.CompletedProcess[str]:
-    """Run a script of ``.ci`` with stand-ins for make and the installers, of which one may fail."""
+    """Run a script of ``.ci`` with stand-ins for make and the installers. One target or installer may fail."""
     scripts = {f".ci/{each}": failure if each == failing else "" for each in INSTALLERS}
-    for file, body in (scripts | {".venv/bin/python": "", "make": 'echo "$@"'}).items():
+    make = f'echo "$@"; test "$1" != "{failing}"'
+    for file, body in (scripts | {".venv/bin/python": "", "make": make}).items():
         path = folder / file
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(f"#!/bin/sh\n{body}\n")
@@ -59,6 +62,19 @@ def test_script_runs_its_tests_with_strict_skips(script: str, targets: list[str]
 
     assert result.returncode == 0
     assert list_test_targets(result) == targets
+
+
+def test_release_check_compares_with_the_last_release(root: Path, tmp_path: Path) -> None:
+    [commit] = re.findall(rf"\| {re.escape(PREVIOUS_VERSION)} \(`(\w+)`\)", (root / "CONTRIBUTING.md").read_text())
+
+    result = run_script("release-check", tmp_path)
+
+    benchmarks = re.findall(r"^bench ARGS=(.*)", result.stdout, re.MULTILINE)
+    assert benchmarks == [f"{name} --against {commit}" for name in ("send", "events", "enqueue")]
+
+
+def test_failed_benchmark_fails_the_release_check(tmp_path: Path) -> None:
+    assert run_script("release-check", tmp_path, "bench").returncode == 1
 
 
 @pytest.mark.parametrize("failing", INSTALLERS)
