@@ -46,9 +46,7 @@ def build_statements() -> dict[str, str]:
     for outbox in (MAIL, EVENTS):
         is_mail = outbox is MAIL
         statements |= {
-            f"{outbox.name}/poll": _build_take_due_rows_sql(
-                outbox, with_backlogs=True, with_lanes=True, records_waits=not is_mail
-            ),
+            f"{outbox.name}/poll": _build_take_due_rows_sql(outbox, with_backlogs=True, with_lanes=True),
             f"{outbox.name}/claim": _build_claim_sql(outbox, wait_for_lock=False, keeps_recipient_order=is_mail),
             f"{outbox.name}/accept": _build_mark_sent_sql(
                 outbox, wait_for_lock=False, with_secrets=is_mail, with_ids=not is_mail

@@ -120,13 +120,13 @@ class Waker:
     ``wake()`` checks only the messages whose wait may just have ended. ``sweep()`` pages through all of them, to find
     what that missed. The sweep is slow for events, except for one pass after any sign of a missed wake-up.
 
-    It is always fast without ``waits_for``, and so for email: an application can cancel an email in a transaction that
+    It is always fast for email, which has no ``waits_for``: an application can cancel an email in a transaction that
     commits long after the timestamp by which ``wake()`` would find it.
     """
 
     def __init__(self, outbox: Outbox, publish: Callable[[], None]) -> None:
         self._outbox, self._publish = outbox, publish
-        self.records_waits = False
+        self._records_waits = outbox.related is not None
         self._woken_until: datetime | None = None
         self._queue = waits.WakeQueue()
         self._throttle = ScanThrottle()
@@ -137,7 +137,7 @@ class Waker:
 
     @property
     def _is_sweep_slow(self) -> bool:
-        return self.records_waits and not self._fast_passes
+        return self._records_waits and not self._fast_passes
 
     def wake(self, connection: Connection[Any]) -> float:
         """Check the messages that waited for one that has finished, and the deliveries that were just parked."""
@@ -149,7 +149,7 @@ class Waker:
             self._hurry_sweep()
         ids = set(finished.next_ids)
         unchecked = []
-        if self.records_waits:
+        if self._records_waits:
             self._queue.add_keys(connection, finished.keys)
             unchecked = waits.find_unchecked_deliveries(connection, limit=KEYS_PER_BATCH)
             ids.update(unchecked, self._queue.take_page(connection, limit=KEYS_PER_BATCH))
@@ -166,8 +166,7 @@ class Waker:
 
     def sweep(self, connection: Connection[Any]) -> float:
         """Check the first parked message of each ordering key in the next page."""
-        self.records_waits = self._outbox.related is not None and waits.can_record_waits(connection)
-        if self.records_waits:
+        if self._records_waits:
             interventions = waits.list_interventions(connection)
             if interventions - self._interventions:
                 self._hurry_sweep()
@@ -178,7 +177,7 @@ class Waker:
             self._outbox,
             keys=SLOW_SWEEP_KEYS if is_slow else KEYS_PER_BATCH,
             after=self._swept_key,
-            release_sql=waits.SWEEP_SQL if self.records_waits else None,
+            release_sql=waits.SWEEP_SQL if self._records_waits else None,
         )
         if self._swept_key is None and self._fast_passes:
             self._fast_passes -= 1
@@ -206,13 +205,13 @@ class Waker:
 
     def _recheck(self, connection: Connection[Any], ids: set[UUID]) -> bool:
         """Release the messages or raise their blockers, and return whether there is anything new to publish."""
-        release_sql = waits.RECHECK_SQL if self.records_waits else None
+        release_sql = waits.RECHECK_SQL if self._records_waits else None
         try:
             changed = parking.recheck_messages(connection, self._outbox, ids, release_sql=release_sql)
         except psycopg.Error:
             self._hurry_sweep()  # These messages will not be woken again.
             raise
-        if self.records_waits and changed < len(ids):
+        if self._records_waits and changed < len(ids):
             changed += pass_on_priorities(connection, ids)
         return changed > 0
 

@@ -125,7 +125,6 @@ class ChannelPoller:
                 allowances=allowances,
                 lanes=lanes,
                 max_ages=self.floors.start_poll(polled_at),
-                records_waits=self.housekeeping.waker.records_waits,
             )
             poll_seconds = time.monotonic() - polled_at
             if batch.at and admission.apply_head_start(connection, capacity) != capacity:

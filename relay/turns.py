@@ -5,7 +5,7 @@ leaves messages behind in a range, the relay looks up that range's lanes. The fo
 those lanes, until none has a due message. New messages form one range, and so does each backlog of parked messages.
 
 The provider cannot be a lane, because workers choose it. Nor can the recipient's domain, because the relay cannot read
-addresses. Until a migration has added the lane index, the search finds no lanes and polls read oldest first.
+addresses.
 """
 
 from __future__ import annotations

@@ -288,7 +288,7 @@ GRANT SELECT, INSERT ON email_template_versions, email_template_files, email_tem
 GRANT SELECT ON outbox_journal TO outbox_author;
 GRANT INSERT (channel, action, done_by, reason, about, messages, message_ids) ON outbox_journal TO outbox_author;
 
--- These columns exist from migration 0017, and the services also run without them.
+-- These columns exist from migration 0017, and producers also work without them.
 IF EXISTS (SELECT FROM pg_attribute WHERE attname = 'replaced_types'
     AND attrelid IN ('outbox_events'::regclass, 'outbox_event_deliveries'::regclass)) THEN
 GRANT INSERT (required_entities, replaced_types) ON outbox_events TO outbox_producer;
@@ -310,7 +310,7 @@ GRANT SELECT (is_replacing) ON outbox_event_deliveries_archive TO outbox_support
 GRANT SELECT (required_entities, replaced_types) ON outbox_events TO outbox_support;
 END IF;
 
--- These columns exist from migration 0019, and the services also run without them.
+-- These columns exist from migration 0019, and producers also work without them.
 IF EXISTS (SELECT FROM pg_attribute WHERE attname = 'retried_types'
     AND attrelid IN ('outbox_events'::regclass, 'outbox_event_deliveries'::regclass)) THEN
 GRANT INSERT (retried_types) ON outbox_events TO outbox_producer;
@@ -322,7 +322,7 @@ GRANT INSERT (retried_types) ON outbox_events TO outbox_worker;
 GRANT SELECT (retried_types) ON outbox_events TO outbox_support;
 END IF;
 
--- These columns exist from migration 0021, and the services also run without them.
+-- These columns exist from migration 0021, and producers also work without them.
 IF EXISTS (SELECT FROM pg_attribute WHERE attname = 'waits_for'
     AND attrelid IN ('outbox_events'::regclass, 'outbox_event_deliveries'::regclass)) THEN
 GRANT INSERT (account) ON email_messages TO outbox_producer;
@@ -354,7 +354,7 @@ GRANT SELECT (account, waits_for) ON outbox_event_deliveries_archive TO outbox_s
 GRANT SELECT (account) ON outbox_events TO outbox_support;
 END IF;
 
--- This table exists from migration 0018, and the services also run without it.
+-- This table exists from migration 0018, and producers also work without it.
 IF EXISTS (SELECT FROM pg_class optional JOIN pg_class messages USING (relnamespace)
     WHERE optional.oid = to_regclass('email_outbox_files') AND messages.oid = 'email_messages'::regclass) THEN
 REVOKE ALL ON email_outbox_files FROM outbox_producer, outbox_api, outbox_relay, outbox_worker, outbox_beat,

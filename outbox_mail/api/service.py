@@ -31,6 +31,7 @@ from outbox_mail.errors import (
     DatabaseUnavailableError,
     IdempotencyKeyError,
     InvalidRequestError,
+    MigrationError,
     NotFoundError,
     TemplateError,
     get_error_class_name,
@@ -54,6 +55,7 @@ from outbox_mail.operations.feedback.delivery_state import fetch_delivery_states
 from outbox_mail.operations.feedback.recording import SUPPRESSION_MISMATCH, RecordedFeedback, record_feedback
 from outbox_mail.operations.messages.queries import fetch_message
 from outbox_mail.operations.messages.state import fetch_message_states
+from outbox_mail.operations.schema.version_check import refuse_outdated_schema
 from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.db.timeouts import set_transaction_parameters
 from outbox_mail.outbox.message_state import MessageState
@@ -85,6 +87,7 @@ class ApiService:
     ) -> None:
         self._database, self._templates = database, templates
         self._suppression, self._feedback_events = suppression, feedback_events
+        self._is_schema_supported = False
 
     def enqueue(self, caller: ApiCaller, payload: Any) -> list[UUID]:
         """Enqueue a message or a batch, commit, and return the ids."""
@@ -122,7 +125,7 @@ class ApiService:
 
     def record_feedback(self, provider: str, feedback: Sequence[Feedback]) -> RecordedFeedback:
         """Store a provider's delivery feedback and commit."""
-        with _translate_errors(), self._database.connection() as connection:
+        with _translate_errors(), self._connect_to_supported_schema() as connection:
             would_suppress = any(each.kind in {FeedbackKind.HARD_BOUNCE, FeedbackKind.COMPLAINT} for each in feedback)
             if would_suppress and not self._suppression and has_suppressing_worker(connection):
                 _log.warning("feedback_not_suppressed", extra={"advice": SUPPRESSION_MISMATCH})
@@ -132,7 +135,7 @@ class ApiService:
 
     def get_message(self, caller: ApiCaller, id_: str) -> dict[str, Any]:
         """Return the message with this id. Raises ``ApiProblem`` (404) if this API client did not enqueue it."""
-        with _translate_errors(), self._database.connection() as connection:
+        with _translate_errors(), self._connect_to_supported_schema() as connection:
             try:
                 found = fetch_message(connection, UUID(id_))
                 if caller.tag in found["tags"]:
@@ -149,14 +152,14 @@ class ApiService:
 
     def get_event(self, caller: ApiCaller, id_: str) -> dict[str, Any]:
         """Return the event with this id. Raises ``ApiProblem`` (404) if this API client may not emit its type."""
-        with _translate_errors(), self._database.connection() as connection:
+        with _translate_errors(), self._connect_to_supported_schema() as connection:
             try:
                 found = fetch_event(connection, UUID(id_))
                 if "type" in found and matches_any_pattern(caller.events, found["type"]):
                     states = fetch_message_states(connection, EVENTS, found["deliveries"])
                     deliveries = [{**row, "state": states[row["id"]]} for row in found["deliveries"]]
                     held = {row["destination"]: row for row in deliveries if row["state"] is MessageState.HELD}
-                    if found.get("account") and held:
+                    if found["account"] and held:
                         for status in fetch_event_statuses(connection, build_event_status_query(ids=[found["id"]])):
                             if status.destination in held:
                                 held[status.destination]["error_code"] = status.error_code
@@ -223,6 +226,15 @@ class ApiService:
                 "template", f"there is no template {name!r}", "Check the spelling of the template name"
             ) from None
 
+    @contextmanager
+    def _connect_to_supported_schema(self) -> Iterator[psycopg.Connection[Any]]:
+        """Yield a connection for a route that needs more than the producer functions, which accept older schemas."""
+        with self._database.connection() as connection:
+            if not self._is_schema_supported:
+                refuse_outdated_schema(connection)
+                self._is_schema_supported = True
+            yield connection
+
 
 @contextmanager
 def _translate_errors() -> Iterator[None]:
@@ -233,6 +245,8 @@ def _translate_errors() -> Iterator[None]:
         raise ApiProblem(422, str(error), field=error.field, earlier_id=error.earlier_id) from None
     except InvalidRequestError as error:
         raise ApiProblem(422, str(error), field=error.field) from None
+    except MigrationError as error:
+        raise build_service_unavailable_error(str(error)) from None
     except AttachmentError:
         raise build_service_unavailable_error("The attachment store is not writable") from None
     except DatabaseUnavailableError as error:
@@ -263,7 +277,7 @@ def _fetch_status_fields(
 ) -> dict[str, Any]:
     """Return the fields of an email that only its status provides. Most emails have none, and need no query."""
     attributes: dict[str, str] = {}
-    if row.get("account") and state is MessageState.HELD:
+    if row["account"] and state is MessageState.HELD:
         attributes.update(error_code="error_code", error_message="error")
     if state is MessageState.PARTLY_SENT and row["sent_at"] is None:
         attributes.update(sent_at="sent_at")

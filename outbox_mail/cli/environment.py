@@ -96,11 +96,15 @@ def read_default_locale() -> str:
 
 
 @contextmanager
-def connect_database(*, response_timeout_seconds: float | None = None) -> Iterator[Connection[Any]]:
+def connect_database(
+    *, response_timeout_seconds: float | None = None, allow_outdated: bool = False
+) -> Iterator[Connection[Any]]:
     """Open an autocommit connection that also works behind a transaction pooler.
 
-    An unresponsive server causes an error after ``response_timeout_seconds`` (default: one minute).
+    An unresponsive server causes an error after ``response_timeout_seconds`` (default: one minute). Raises
+    ``MigrationError`` if the schema is too old for this release, unless ``allow_outdated`` is true.
     """
+    from outbox_mail.operations.schema.version_check import refuse_outdated_schema
     from outbox_mail.outbox.db.connections import open_session
 
     with open_session(
@@ -109,6 +113,8 @@ def connect_database(*, response_timeout_seconds: float | None = None) -> Iterat
         connect_seconds=_CONNECT_SECONDS,
         response_timeout_seconds=response_timeout_seconds,
     ) as connection:
+        if not allow_outdated:
+            refuse_outdated_schema(connection)
         yield connection
 
 

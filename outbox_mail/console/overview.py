@@ -23,6 +23,7 @@ from outbox_mail.operations.health import HealthSummary, assess_health
 from outbox_mail.operations.holds.listing import Hold, describe_hold_target, list_holds, redact_personal_data_in_hold
 from outbox_mail.operations.messages.actions import DISCARDED, DISMISSED_CODES
 from outbox_mail.operations.messages.queries import list_messages
+from outbox_mail.operations.schema.version_check import refuse_outdated_schema
 from outbox_mail.operations.status.failure_labels import FailureLabel, read_failure_labels
 from outbox_mail.operations.status.overview import FailedMessage, Overview, list_recent_failures, read_overview
 from outbox_mail.operations.status.processes import ProcessRecord
@@ -165,6 +166,7 @@ class OverviewReader:
 def _read_overview_state(
     connection: Connection[Any], settings: Settings, outbox: Outbox, mail_viewer_url: str = ""
 ) -> OverviewState:
+    refuse_outdated_schema(connection)
     health = assess_health(connection, settings)
     found = read_overview(connection, outbox)
     destinations = [replace(status, reason=redact_text(status.reason)) for status in found.destinations]

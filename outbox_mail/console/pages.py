@@ -27,7 +27,7 @@ from outbox_mail.console.overview import DeliveryMode, OverviewReader
 from outbox_mail.console.template_watcher import TemplateWatcher
 from outbox_mail.console.token_store import TokenStore
 from outbox_mail.constants import APPLICATION_CANCEL_CODE, DISMISSED_CODES
-from outbox_mail.errors import OutboxMailError
+from outbox_mail.errors import MigrationError, OutboxMailError
 from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.storage.database_source import DatabaseSource
 from outbox_mail.mail.templates.storage.sources import open_template_sources
@@ -169,6 +169,7 @@ class Console:
         """Set only under ``outbox-mail dev``."""
         self.runs = BulkJobRunner(settings.database_url.get_secret_value())
         self._navigation = [link for link in NAVIGATION if settings.suppression or link.path != "/suppressions"]
+        self._is_schema_supported = False
         self._pages = Environment(
             loader=FileSystemLoader(FOLDER),
             autoescape=True,
@@ -238,6 +239,7 @@ class Console:
                 )
                 return request.render_page("problem.html", 403, problem=problem, again={})
             try:
+                self._refuse_outdated_schema()
                 return view(request)
             except (OutboxMailError, psycopg.Error) as error:
                 status, problem = get_http_status(error), describe_error(error)
@@ -273,6 +275,18 @@ class Console:
             **values,
         )
         return HTMLResponse(html, request.refused.status if request.refused.problem else status)
+
+    def _refuse_outdated_schema(self) -> None:
+        """Raise ``MigrationError`` until the schema is new enough. The overview, which every page reads, checks it."""
+        if self._is_schema_supported:
+            return
+        try:
+            self.read(_MODE_SECONDS)
+        except MigrationError:
+            raise
+        except (OutboxMailError, psycopg.Error):
+            return  # Some pages work without the database.
+        self._is_schema_supported = True
 
     def _read_delivery_mode(self) -> DeliveryMode | None:
         """Return the delivery mode (production or staging), or None if the database is unavailable."""

@@ -44,7 +44,7 @@ from outbox_mail.operations.messages.action_registry import (
 )
 from outbox_mail.operations.messages.delivery_report import UNNAMED_RECIPIENT, get_state_label
 from outbox_mail.operations.search_terms import SUBJECT_NOTICE
-from outbox_mail.outbox.accounts import ACCOUNT_PATTERN, ACCOUNT_SQL
+from outbox_mail.outbox.accounts import ACCOUNT_PATTERN
 from outbox_mail.outbox.message_state import Tone
 from outbox_mail.outbox.status import Status
 
@@ -116,7 +116,7 @@ class FeedbackFilter(admin.SimpleListFilter):
 
 
 class AccountFilter(admin.SimpleListFilter):
-    """The filter that an email's page links to. The model has no such field, so that it works before the migration."""
+    """The filter that an email's page links to. The model has no field for this column."""
 
     title = "account"
     parameter_name = "account"
@@ -131,7 +131,7 @@ class AccountFilter(admin.SimpleListFilter):
             return queryset
         if not re.fullmatch(ACCOUNT_PATTERN, self.value()):
             return queryset.none()
-        return queryset.extra(where=[f"{ACCOUNT_SQL} = %s"], params=[self.value()])  # noqa: S610 - a bound parameter
+        return queryset.extra(where=["account = %s"], params=[self.value()])
 
 
 def _has_invalid_filter(request: Any) -> bool:

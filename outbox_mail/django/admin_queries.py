@@ -25,8 +25,8 @@ from outbox_mail.operations.filters import CANCELLED_CODES, MessageFilter, split
 from outbox_mail.operations.messages.delivery_report import RecipientDelivery, list_recipient_deliveries
 from outbox_mail.operations.messages.search import find_rows, require_feedback_access
 from outbox_mail.operations.messages.state import fetch_current_hold, read_message_states
+from outbox_mail.operations.schema.version import REQUIRED_VERSION, read_table_revision
 from outbox_mail.operations.search_terms import find_entities, may_be_subject
-from outbox_mail.outbox.accounts import ACCOUNT_SQL
 from outbox_mail.outbox.db.qualified_names import qualify_sql
 from outbox_mail.outbox.db.schema_location import describe_outbox_elsewhere
 from outbox_mail.outbox.message_state import MessageState, derive_state
@@ -49,9 +49,9 @@ _SUBJECT_SQL: Final = f"""CASE
     WHEN template IN ('{PLAIN}', '{PRERENDERED_READABLE}') AND parameters -> '{SECRETS}' -> 'subject' IS NULL
     THEN parameters ->> 'subject' END"""
 # Select JSON as text, because Django configures the two drivers to decode it differently.
-_DETAILS_SQL: Final = f"""SELECT id, status, error_code, error_message, "to", cc, bcc, outcomes::text,
-    entity_type || ':' || entity_id AS entity, {{subject}} AS subject, {ACCOUNT_SQL} AS account
-    FROM {{table}} WHERE id = ANY (%s)"""
+_DETAILS_SQL: Final = """SELECT id, status, error_code, error_message, "to", cc, bcc, outcomes::text,
+    entity_type || ':' || entity_id AS entity, {subject} AS subject, account
+    FROM {table} WHERE id = ANY (%s)"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,6 +86,11 @@ def find_database_problem() -> str | None:
         if elsewhere := describe_outbox_elsewhere(partial(fetch_column, database)):
             return f"The outbox was not found: {elsewhere}."
         return f"These tables are missing: {', '.join(missing_tables)}. Run manage.py migrate --database {alias}."
+    if read_table_revision(lambda query: fetch_column(database, _qualify_sql(query, database))) < REQUIRED_VERSION:
+        return (
+            f"This release requires revision {REQUIRED_VERSION} of the outbox tables. "
+            f"Run outbox-mail migrate, or manage.py migrate --database {alias}."
+        )
     return None
 
 

@@ -19,7 +19,6 @@ from outbox_mail.events.event import OutgoingEvent
 from outbox_mail.events.missing_destinations import ERROR_CODE
 from outbox_mail.events.outbox import EVENTS, REPLAY_TAG
 from outbox_mail.events.remote_ids import StoredRemoteId, choose_remote_id
-from outbox_mail.outbox.accounts import ACCOUNT_SQL
 from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.deliver.channel import DeliveryPolicy, MessageRoute
 from outbox_mail.outbox.deliver.claimed_row import ClaimedMessage
@@ -172,7 +171,7 @@ class EventChannel:
     def find_routes(self, connection: Connection[Any], routes: Any, ids: Sequence[UUID]) -> list[MessageRoute]:  # noqa: ARG002
         """Return the destination of each delivery, which its row names."""
         rows = connection.execute(
-            f"SELECT id, destination, {ACCOUNT_SQL} FROM outbox_event_deliveries WHERE id = ANY (%s::uuid[])",
+            "SELECT id, destination, account FROM outbox_event_deliveries WHERE id = ANY (%s::uuid[])",
             [format_uuid_array(ids)],
         )
         return [MessageRoute(id_, (destination,), account=account) for id_, destination, account in rows]

@@ -17,7 +17,7 @@ from outbox_mail.events.ordering.stuck_waits import count_stuck_entities
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.remote_ids import STALE_CODE, URL_CHANGED_CODE
 from outbox_mail.events.upcast import VERSION_ERROR_CODE
-from outbox_mail.outbox.accounts import ACCOUNT_SQL, IS_ACCOUNT_HOLD
+from outbox_mail.outbox.accounts import IS_ACCOUNT_HOLD
 from outbox_mail.outbox.claim_conditions import build_is_first_of_key_sql
 from outbox_mail.outbox.holds.audit_entries import IS_PAUSE_END
 from outbox_mail.outbox.holds.conditions import IS_REPORTED, build_hold_is_active_sql
@@ -163,7 +163,7 @@ _STATUSES: Final = f"""
             count(*) FILTER (WHERE m.hold_id = {ORDERING_HOLD_ID} AND m.has_related_entities
                 AND {build_is_first_of_key_sql(EVENTS)}) AS related
         FROM (SELECT m.error_code, m.hold_id, m.has_related_entities, m.ordering_key, m.ordering_seq,
-                {ACCOUNT_SQL} AS account
+                m.account
             FROM {EVENTS.table} m
             WHERE m.destination = n.name AND {_IS_WAITING} LIMIT {MAX_COUNTED_ROWS + 1}) m) backlog
     ORDER BY n.name"""

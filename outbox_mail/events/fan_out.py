@@ -15,7 +15,6 @@ from outbox_mail.constants import Priority
 from outbox_mail.events.destinations.config import DestinationConfig
 from outbox_mail.events.destinations.patterns import build_is_subscribed_sql, to_like_pattern
 from outbox_mail.events.ordering.replacement import HAS_REPLACEMENTS_SQL, ReplacementSweep, replace_deliveries
-from outbox_mail.events.recent_columns import RECENT_COLUMN_DEFAULTS_SQL, resolve_account_column
 from outbox_mail.events.routes import (
     GAP_PREFIX,
     ROUTES_CHECKSUM_SQL,
@@ -24,7 +23,6 @@ from outbox_mail.events.routes import (
     list_routes,
     merge_routes,
 )
-from outbox_mail.outbox.accounts import ACCOUNT_SQL
 from outbox_mail.outbox.db.locks import AdvisoryLock
 from outbox_mail.outbox.holds.conditions import build_hold_is_active_sql
 from outbox_mail.outbox.holds.kinds import IS_THROTTLE
@@ -82,12 +80,11 @@ _SUBSCRIPTIONS: Final = f"""
 _IS_SUBSCRIBED: Final = build_is_subscribed_sql("b", "string_to_array(d.patterns, ' ')")
 
 # The types select the subscriptions that are passed to _ROUTE, so it must take no event that committed in between.
-# For the same reason, it cannot meet an account that this query has not seen, even if a migration commits.
 # Unlike a poll, this query has no floor (see relay/floors.py), because skipping an event that commits late could
 # reorder its entity's events. During a long transaction, it therefore reads a dead entry for every event routed since.
 _FIND_WORK: Final = f"""
-    SELECT array_agg(e.position)::text, array_agg(DISTINCT e.type), count(e.account) > 0, {HAS_REPLACEMENTS_SQL}
-    FROM (SELECT position, type, {ACCOUNT_SQL} AS account FROM outbox_events
+    SELECT array_agg(e.position)::text, array_agg(DISTINCT e.type), {HAS_REPLACEMENTS_SQL}
+    FROM (SELECT position, type FROM outbox_events
         WHERE routed_at IS NULL ORDER BY position LIMIT %s) e"""
 
 # With IN, the planner may expect a small batch, and read all of it again for each inserted row.
@@ -101,22 +98,19 @@ _ROUTE: Final = f"""
     WITH wanted AS MATERIALIZED ({_SUBSCRIPTIONS}),
     routes AS MATERIALIZED (SELECT {ROUTES_CHECKSUM_SQL} = %(checksum)s AS are_current),
     batch AS MATERIALIZED (
-        SELECT e.* FROM {RECENT_COLUMN_DEFAULTS_SQL} defaults CROSS JOIN LATERAL (
-            SELECT e.id, e.position, e.type, e.priority, e.entity_type, e.entity_id, e.seq, e.trace_context,
-                e.created_at, e.related_entities IS NOT NULL AS has_related_entities, replaced_types, retried_types
-                [, account]
-            FROM outbox_events e
-            WHERE e.routed_at IS NULL AND e.position = ANY (%(positions)s::bigint[])
-                AND (SELECT are_current FROM routes)
-            ORDER BY e.position LIMIT %(limit)s) e),
+        SELECT e.id, e.position, e.type, e.priority, e.entity_type, e.entity_id, e.seq, e.trace_context, e.created_at,
+            e.related_entities IS NOT NULL AS has_related_entities, e.replaced_types, e.retried_types, e.account
+        FROM outbox_events e
+        WHERE e.routed_at IS NULL AND e.position = ANY (%(positions)s::bigint[]) AND (SELECT are_current FROM routes)
+        ORDER BY e.position LIMIT %(limit)s),
     inserted AS (
         INSERT INTO outbox_event_deliveries (id, event_id, destination, type, priority, entity_type, entity_id,
-            ordering_key, ordering_seq, trace_context, blocks, created_at, due_at, hold_id, has_related_entities
-            [, account])
+            ordering_key, ordering_seq, trace_context, blocks, created_at, due_at, hold_id, has_related_entities,
+            account)
         SELECT {build_delivery_id_sql("b")}, b.id, d.name, b.type, b.priority, b.entity_type, b.entity_id,
             {build_ordering_key_sql("d.name", "b")}, b.seq, b.trace_context, d.blocks,
             greatest('2000-01-01', least(b.created_at, now())), least(b.created_at, now()), d.hold_id,
-            b.has_related_entities[, account]
+            b.has_related_entities, b.account
         FROM batch b JOIN wanted d ON {_IS_SUBSCRIBED}
         WHERE d.seq IS NULL OR (b.entity_type, b.entity_id, b.seq) <= (d.entity_type, d.entity_id, d.seq)
         ORDER BY b.position
@@ -132,10 +126,9 @@ _ROUTE: Final = f"""
 _BACKFILL: Final = f"""
     WITH wanted AS MATERIALIZED ({_SUBSCRIPTIONS}),
     batch AS MATERIALIZED (
-        SELECT e.* FROM wanted d CROSS JOIN {RECENT_COLUMN_DEFAULTS_SQL} defaults CROSS JOIN LATERAL (
+        SELECT e.* FROM wanted d CROSS JOIN LATERAL (
             SELECT e.id, e.type, e.priority, e.entity_type, e.entity_id, e.seq, e.trace_context, e.routed_at,
-                e.related_entities IS NOT NULL AS has_related_entities, replaced_types, retried_types
-                [, account]
+                e.related_entities IS NOT NULL AS has_related_entities, e.replaced_types, e.retried_types, e.account
             FROM outbox_events e WHERE (e.entity_type, e.entity_id, e.seq) > (d.entity_type, d.entity_id, d.seq)
             ORDER BY e.entity_type, e.entity_id, e.seq LIMIT %(limit)s) e),
     erased AS (
@@ -156,20 +149,16 @@ _BACKFILL: Final = f"""
                 AND c.error_code = 'cancelled' AND c.failed_at >= b.gap_started_at))),
     inserted AS (
         INSERT INTO outbox_event_deliveries (id, event_id, destination, type, priority, entity_type, entity_id,
-            ordering_key, ordering_seq, trace_context, blocks, tags, hold_id, has_related_entities
-            [, account])
+            ordering_key, ordering_seq, trace_context, blocks, tags, hold_id, has_related_entities, account)
         SELECT {build_delivery_id_sql("b")}, b.id, d.name, b.type,
             CASE WHEN b.routed_at < d.registered_at THEN {Priority.BULK.value} ELSE b.priority END,
             b.entity_type, b.entity_id, {build_ordering_key_sql("d.name", "b")}, b.seq, b.trace_context, d.blocks,
             CASE WHEN b.routed_at < d.registered_at THEN ARRAY['backfill'] ELSE '{{}}' END, d.hold_id,
-            b.has_related_entities[, account]
+            b.has_related_entities, b.account
         FROM candidates b CROSS JOIN wanted d WHERE b.routed_at >= b.gap_started_at
         ON CONFLICT (event_id, destination) DO NOTHING RETURNING id, event_id)
     SELECT (SELECT json_build_array(b.entity_type, b.entity_id, b.seq) FROM batch b
         ORDER BY b.entity_type, b.entity_id, b.seq OFFSET %(limit)s - 1), {_REPLACEMENT_IDS}"""
-
-_FIND_ACCOUNT_COLUMN: Final = """
-    SELECT FROM pg_attribute WHERE attrelid = 'outbox_events'::regclass AND attname = 'account'"""
 
 _ADVANCE_CURSORS: Final = """
     UPDATE outbox_event_routes SET backfill_cursor = %(cursor)s
@@ -193,7 +182,7 @@ def route_events(
     so no worker sees a replacement before it has taken its place. ``sweep`` revisits earlier replacements if it is due.
     ``table`` keeps the routes between calls, so that they are registered and read only after a change.
     """
-    [(positions, types, has_accounts, has_replacements)] = connection.execute(_FIND_WORK, [limit]).fetchall()
+    [(positions, types, has_replacements)] = connection.execute(_FIND_WORK, [limit]).fetchall()
     sweep = sweep or ReplacementSweep()
     needs_sweep = has_replacements and sweep.is_due
     if not (types or needs_sweep):
@@ -209,8 +198,7 @@ def route_events(
         if table.subscriptions and types:
             parameters = _build_routing_parameters(table.find_candidates(types), limit)
             parameters |= {"checksum": table.checksum, "positions": positions}
-            sql = resolve_account_column(_ROUTE, is_needed=has_accounts)
-            [(routed, replacement_ids, is_current)] = connection.execute(sql, parameters).fetchall()
+            [(routed, replacement_ids, is_current)] = connection.execute(_ROUTE, parameters).fetchall()
             if not is_current:
                 table.checksum = None
         if replacement_ids:
@@ -233,12 +221,9 @@ def create_backfill_deliveries(connection: Connection[Any], *, limit: int = BATC
         if not _try_acquire_routing_lock(connection):
             return False
         for name, subscription in merge_routes(list_routes(connection, only_backfilling=True)).items():
-            # A backfill copies only routed events. None can be routed while this transaction has the routing lock, so
-            # a migration that commits after this check cannot add an account to them.
-            sql = resolve_account_column(_BACKFILL, is_needed=connection.execute(_FIND_ACCOUNT_COLUMN).rowcount > 0)
             # The statement returns the last event of a full batch, and NULL at the end of the table.
             parameters = _build_routing_parameters({name: subscription}, limit)
-            [(cursor, replacement_ids)] = connection.execute(sql, parameters).fetchall()
+            [(cursor, replacement_ids)] = connection.execute(_BACKFILL, parameters).fetchall()
             if replacement_ids:
                 replace_deliveries(connection, replacement_ids)
             connection.execute(_ADVANCE_CURSORS, {"cursor": cursor and Jsonb(cursor), "destination": name})

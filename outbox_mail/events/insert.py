@@ -14,6 +14,7 @@ from typing import Final
 from uuid import UUID
 
 from outbox_mail.outbox.write.bulk_copy import build_copy_sql, iter_copy_chunks
+from outbox_mail.outbox.write.column_lookup import build_has_column_sql
 from outbox_mail.outbox.write.drivers import CopyStatement, Rows, Statement
 from outbox_mail.outbox.write.idempotency import require_distinct_keys, require_same_request
 from outbox_mail.outbox.write.insert import NOTIFY_SQL, build_find_existing_sql, build_notify_sql, encode_rows
@@ -64,8 +65,11 @@ _LOCK_SQL: Final = f"""
         INSERT INTO outbox_event_entities AS e (entity_type, entity_id, last_seq)
         SELECT entity_type, entity_id, 0 FROM ({_ENTITIES}) requested
         ON CONFLICT (entity_type, entity_id) DO UPDATE SET last_seq = e.last_seq WHERE false)
-    {SERIALIZABLE_TRANSACTION_SQL}"""
-"""SQL that locks the entity rows without modifying them, and returns the id of a SERIALIZABLE transaction."""
+    {SERIALIZABLE_TRANSACTION_SQL}, {build_has_column_sql("outbox_events", "account")}"""
+"""SQL that locks the entity rows without modifying them.
+
+It returns the id of a SERIALIZABLE transaction, and whether events have the ``account`` column.
+"""
 
 _INCREMENT_SQL: Final = f"""
     INSERT INTO outbox_event_entities AS e (entity_type, entity_id, last_seq) {_ENTITIES}
@@ -128,7 +132,8 @@ def write_events(rows: Sequence[Row], *, use_copy: bool = False, use_savepoint: 
         require_distinct_keys(OUTBOX_EVENTS, rows)
         # Lock in a separate statement, so that the next snapshot includes rows committed during the wait. Per-key locks
         # would exhaust server memory and are unnecessary, because a duplicate has the same entity.
-        [(transaction_id,)] = yield Statement(_LOCK_SQL, {"entities": _encode_entity_counts(_count_by_entity(rows)[0])})
+        entities = _encode_entity_counts(_count_by_entity(rows)[0])
+        [(transaction_id, has_account_column)] = yield Statement(_LOCK_SQL, {"entities": entities})
         if transaction_id and use_savepoint:
             ids, new_rows = _deduplicate(rows, {})
             sql = _build_insert_many_sql(OUTBOX_EVENTS.find_omitted_columns(new_rows))
@@ -139,18 +144,27 @@ def write_events(rows: Sequence[Row], *, use_copy: bool = False, use_savepoint: 
         written = yield Statement(_build_insert_event_sql(tuple(rows[0])), rows[0], returns_rows=bool(keys))
         if written or not keys:
             return [UUID(rows[0]["id"])]
-    found = (yield Statement(build_find_existing_sql(OUTBOX_EVENTS), {"keys": encode_json(keys)})) if keys else ()
-    by_key = {key: (id_, earlier) for key, id_, earlier in found}
-    for index, row in enumerate(rows):
-        if (key := row.get("idempotency_key")) in by_key:
-            require_same_request(OUTBOX_EVENTS, rows, index, UUID(by_key[key][0]), by_key[key][1])
-    ids, new_rows = _deduplicate(rows, {key: id_ for key, (id_, _) in by_key.items()})
+    existing = (yield from _find_existing_ids(rows, keys, has_account_column=has_account_column)) if keys else {}
+    ids, new_rows = _deduplicate(rows, existing)
     if new_rows and use_copy:
         yield from _insert_rows_with_copy(new_rows)
     elif new_rows:
         sql = _build_insert_many_sql(OUTBOX_EVENTS.find_omitted_columns(new_rows))
         yield Statement(sql, _build_batch_parameters(new_rows), returns_rows=False)
     return ids
+
+
+def _find_existing_ids(
+    rows: Sequence[Row], keys: list[str], *, has_account_column: bool
+) -> Generator[Statement, Rows, dict[str, str]]:
+    """Return the event id of each key in use. Raises ``IdempotencyKeyError`` if one belongs to a different request."""
+    sql = build_find_existing_sql(OUTBOX_EVENTS, has_account_column=has_account_column)
+    found = yield Statement(sql, {"keys": encode_json(keys)})
+    by_key = {key: (id_, earlier) for key, id_, earlier in found}
+    for index, row in enumerate(rows):
+        if (key := row.get("idempotency_key")) in by_key:
+            require_same_request(OUTBOX_EVENTS, rows, index, UUID(by_key[key][0]), by_key[key][1])
+    return {key: id_ for key, (id_, _) in by_key.items()}
 
 
 def _deduplicate(rows: Sequence[Row], existing: Mapping[str, str]) -> tuple[list[UUID], list[Row]]:

@@ -16,8 +16,7 @@ REPLAY_TAG: Final = "replay"
 MAX_FAILURES_EXAMINED: Final = 500
 """The number of an entity's failed deliveries that a claim reads. Beyond those, it assumes that one made a call."""
 
-# The ordering key matches the partial index of failed deliveries, and the entity matches an index that exists before
-# migration 0017.
+# The ordering key matches the partial index of failed deliveries. Long keys are cut, so two entities may share one.
 _LAST_FAILED_CALL: Final = f"""
     SELECT failure.ordering_seq FROM (
         SELECT f.ordering_seq, f.claims > coalesce(f.unsent_claims, 0) AS was_called,

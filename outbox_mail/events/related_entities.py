@@ -12,20 +12,12 @@ from __future__ import annotations
 from typing import Final
 
 from outbox_mail.events.destinations.patterns import build_is_subscribed_sql
-from outbox_mail.events.recent_columns import RECENT_COLUMN_DEFAULTS_SQL
 from outbox_mail.events.remote_ids import STORED_ID_SQL
 from outbox_mail.outbox.status import Status
 
 ENTITY_TYPE_SQL: Final = "split_part(related.entity, ':', 1)"
 ENTITY_ID_SQL: Final = "substr(related.entity, strpos(related.entity, ':') + 1)"
 _ENTITY: Final = f"({ENTITY_TYPE_SQL}, {ENTITY_ID_SQL})"
-
-# The concatenation decompresses a large array once, instead of once for each related entity.
-_OWN_EVENT: Final = f"""
-    SELECT e.* FROM {RECENT_COLUMN_DEFAULTS_SQL} defaults CROSS JOIN LATERAL (
-        SELECT e.position, e.entity_type || ':' || e.entity_id AS entity, e.related_entities,
-            required_entities || '{{}}'::text[] AS required_entities
-        FROM outbox_events e WHERE e.id = m.event_id OFFSET 0) e"""
 
 # The conditions of these two queries match the partial indexes on the ordering key.
 _DELIVERIES: Final = """
@@ -112,15 +104,27 @@ _IS_MISSING: Final = f"""CASE
     WHEN {_NEEDS_NO_CREATION} THEN false
     ELSE {_WAS_TOLD} END"""
 
-BLOCKERS_SQL: Final = f"""
+
+def build_blockers_sql(*, has_requires_column: bool) -> str:
+    """Return ``BLOCKERS_SQL``, or its form for a producer whose database lacks ``required_entities``."""
+    # The concatenation decompresses a large array once, instead of once for each related entity.
+    required = "e.required_entities || '{}'::text[]" if has_requires_column else "NULL::text[]"
+    own_event = f"""
+        SELECT e.position, e.entity_type || ':' || e.entity_id AS entity, e.related_entities,
+            {required} AS required_entities
+        FROM outbox_events e WHERE e.id = m.event_id OFFSET 0"""
+    return f"""
     SELECT related.entity, related.is_required, blocker.id, blocker.event_id, blocker.status, blocker.error_code
-    FROM ({_OWN_EVENT}) own CROSS JOIN LATERAL (
+    FROM ({own_event}) own CROSS JOIN LATERAL (
         SELECT related.* FROM (
             SELECT entity, (entity = ANY (own.required_entities) AND entity <> own.entity) IS TRUE AS is_required
             FROM unnest(own.related_entities) AS entity OFFSET 0) related
         WHERE CASE WHEN related.is_required THEN {_IS_MISSING} ELSE true END OFFSET 0) related
     CROSS JOIN LATERAL ({_BLOCKER}) blocker
     WHERE (related.is_required OR {_POSITION_IN_LINE} < own.position)"""
+
+
+BLOCKERS_SQL: Final = build_blockers_sql(has_requires_column=True)
 """A query for the delivery that ``m`` waits for in each related entity.
 
 That is the entity's first unfinished delivery or, if a required entity has none, its last rejected one.

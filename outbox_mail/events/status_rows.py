@@ -12,9 +12,8 @@ from typing import Final
 
 from outbox_mail.events.error_details import DETAIL_ACCESS_SQL
 from outbox_mail.events.outbox import EVENTS
-from outbox_mail.events.related_entities import AWAITING_BACKFILL_SQL, BLOCKERS_SQL
+from outbox_mail.events.related_entities import AWAITING_BACKFILL_SQL, build_blockers_sql
 from outbox_mail.events.remote_ids import URL_CHANGED_CODE
-from outbox_mail.outbox.accounts import ACCOUNT_SQL
 from outbox_mail.outbox.claim_conditions import build_first_unfinished_sql
 from outbox_mail.outbox.status import Status
 from outbox_mail.outbox.status_queries import ENTITIES_SQL, build_is_requested_entity_sql, build_outcome_columns_sql
@@ -48,10 +47,10 @@ _WAITS: Final = f"""
                 SELECT s.event_id, s.destination UNION ALL
                 SELECT head.event_id, s.destination WHERE head.ordering_seq < s.seq AND head.status = '{Status.PENDING}'
             ) m CROSS JOIN LATERAL (
-                SELECT b.entity, b.event_id FROM ({BLOCKERS_SQL} OFFSET 0) b
+                SELECT b.entity, b.event_id FROM ({{blockers}} OFFSET 0) b
                 UNION ALL SELECT b.entity, NULL FROM ({AWAITING_BACKFILL_SQL} OFFSET 0) b) related) causes
         LEFT JOIN LATERAL (
-            SELECT m.id, {build_outcome_columns_sql(EVENTS)} FROM {EVENTS.table} m
+            SELECT m.id, {{outcome_columns}} FROM {EVENTS.table} m
             WHERE m.event_id = causes.event_id AND m.destination = s.destination LIMIT 1) delivery ON true) w"""
 
 # Only a worker knows the destination's URL, so its error is the only sign that the id belongs to another system.
@@ -61,7 +60,9 @@ _REMOTE_ID: Final = f"""
         AND NOT r.stale AND (head.status = '{Status.PENDING}' AND head.error_code = '{URL_CHANGED_CODE}') IS NOT TRUE"""
 
 
-def build_event_statuses_sql(parameter_names: Collection[str], *, latest: bool) -> str:
+def build_event_statuses_sql(
+    parameter_names: Collection[str], *, latest: bool, has_account_column: bool, has_requires_column: bool
+) -> str:
     """Return a query for the rows that match all the named parameters.
 
     With ``latest``, the rows include the newest event at each destination, and may include a few older ones.
@@ -70,22 +71,26 @@ def build_event_statuses_sql(parameter_names: Collection[str], *, latest: bool) 
     sources = [_build_deliveries_sql(names, latest=latest), _build_awaited_events_sql(names, latest=latest)]
     if "ids" not in names:
         sources.append(_build_remote_ids_sql(names))
+    account = "e.account" if has_account_column else "NULL::text"
+    outcome_columns = build_outcome_columns_sql(EVENTS, has_account_column=has_account_column)
+    blockers = build_blockers_sql(has_requires_column=has_requires_column)
+    waits = _WAITS.format(blockers=blockers, outcome_columns=outcome_columns)
     return f"""
         SELECT s.source, s.event_id, s.entity_type, s.entity_id, coalesce(event.seq, s.seq) AS seq, s.destination,
-            s.patterns, event.type, event.created_at, event.is_routed, event.event_account AS account,
+            s.patterns, event.type, event.created_at, event.is_routed, event.account,
             to_json(delivery) AS delivery,
             ({_REMOTE_ID}) AS remote_id, {DETAIL_ACCESS_SQL} AS detail_access,
-            CASE WHEN s.source = 'event' OR delivery.status = '{Status.PENDING}' THEN ({_WAITS}) END AS waits
+            CASE WHEN s.source = 'event' OR delivery.status = '{Status.PENDING}' THEN ({waits}) END AS waits
         FROM unnest(ARRAY(SELECT to_json(u) FROM ({" UNION ALL ".join(sources)}) u)) AS chosen (fields)
         CROSS JOIN LATERAL json_to_record(chosen.fields) AS s (
             source text, event_id uuid, entity_type text, entity_id text, seq bigint, destination text, patterns json)
         LEFT JOIN LATERAL (
             SELECT e.type, e.seq, e.created_at AT TIME ZONE 'UTC' AS created_at, e.routed_at IS NOT NULL AS is_routed,
-                {ACCOUNT_SQL} AS event_account
+                {account} AS account
             FROM outbox_events e WHERE e.id = s.event_id LIMIT 1) event ON true
         LEFT JOIN LATERAL (
             SELECT m.id, m.sent_at AT TIME ZONE 'UTC' AS sent_at, m.failed_at AT TIME ZONE 'UTC' AS failed_at,
-                {build_outcome_columns_sql(EVENTS)}
+                {outcome_columns}
             FROM {EVENTS.table} m WHERE m.event_id = s.event_id AND m.destination = s.destination LIMIT 1
         ) delivery ON true
         LEFT JOIN LATERAL ({_FIRST_UNFINISHED}) head ON true"""

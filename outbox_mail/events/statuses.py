@@ -29,6 +29,7 @@ from outbox_mail.outbox.status_queries import (
     validate_entities,
     validate_ids,
 )
+from outbox_mail.outbox.write.column_lookup import look_up_columns
 from outbox_mail.outbox.write.drivers import CopyStatement, Rows, Statement
 from outbox_mail.outbox.write.statements import run_statements, run_statements_async
 from outbox_mail.outbox.write.text_encoding import encode_array, validate_single_line
@@ -120,10 +121,10 @@ def get_event_statuses(
 ) -> list[EventStatus]:
     """Return the state of the matching events at each destination, oldest first for each entity.
 
-    Runs one query, or two if an error is masked, in the current transaction of ``handle``, and so sees its events. It
-    never flushes, commits or locks. An event that the relay has not yet routed is ``"waiting"`` at each destination
-    that subscribes to it. Once routed, an event without a subscriber has no status. An empty list matches nothing.
-    If an account is held, two more queries read the reason.
+    Runs a catalog lookup and one query, or two if an error is masked, in the current transaction of ``handle``, and so
+    sees its events. It never flushes, commits or locks. An event that the relay has not yet routed is ``"waiting"`` at
+    each destination that subscribes to it. Once routed, an event without a subscriber has no status. An empty list
+    matches nothing. If an account is held, two more queries read the reason.
 
     Args:
         handle: As in ``enqueue()``.
@@ -196,7 +197,12 @@ def _read_statuses(query: EventStatusQuery) -> Generator[Statement | CopyStateme
     if any(selector is not None and not selector for selector in (query.entities, query.ids)):
         return []
     parameters = _encode_parameters(query)
-    rows = yield from select_json_rows(build_event_statuses_sql(parameters, latest=query.latest), parameters)
+    # The migration adds the account to the deliveries before it adds it to the events.
+    has_account, has_requires = yield from look_up_columns("outbox_events", "account", "required_entities")
+    sql = build_event_statuses_sql(
+        parameters, latest=query.latest, has_account_column=has_account, has_requires_column=has_requires
+    )
+    rows = yield from select_json_rows(sql, parameters)
     statuses = _select_statuses(rows, query)
     if not statuses:
         return []

@@ -44,7 +44,6 @@ from outbox_mail.mail.templates.html.missing_images import find_missing_images
 from outbox_mail.mail.templates.manifest import Manifest
 from outbox_mail.mail.templates.placeholders import build_placeholder, build_placeholders
 from outbox_mail.mail.templates.sent_templates import SentTemplate, load_sent_template
-from outbox_mail.outbox.accounts import ACCOUNT_SQL
 from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.deliver.channel import MessageRoute
 from outbox_mail.outbox.limits.byte_budget import SMALL_MESSAGE_BYTES, BudgetRequest, ByteBudget
@@ -57,7 +56,7 @@ _NO_POLICY: Final = TemplatePolicy()
 _MAX_CACHED_SNAPSHOTS: Final = 20
 # Loads messages without their potentially large columns.
 _SUMMARY_SQL: Final = f"""SELECT id, claims, attempt_count, created_at, priority, tags, "to", cc, bcc, template,
-        sender, schema_version, NULL AS parameters, NULL AS attachments, {ACCOUNT_SQL} AS account,
+        sender, schema_version, NULL AS parameters, NULL AS attachments, account,
         CASE WHEN bound_until > now() THEN provider END AS bound_to
     FROM {MAIL.table} WHERE id = ANY (%s::uuid[])"""
 # A late acceptance ends the claim and replaces the content with a placeholder, which must never be sent.

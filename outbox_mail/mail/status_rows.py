@@ -15,7 +15,6 @@ from outbox_mail.mail.feedback.recipient_states import (
 )
 from outbox_mail.mail.feedback.references import build_email_feedback_sql
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.outbox.accounts import ACCOUNT_SQL
 from outbox_mail.outbox.message_state import derive_state
 from outbox_mail.outbox.records import HAS_ACCEPTED_RECIPIENT
 from outbox_mail.outbox.status import Status
@@ -89,7 +88,7 @@ _PARTIAL_ACCEPTANCES: Final = f"""
         FROM {MAIL.table} m WHERE m.id = requested.id AND {HAS_ACCEPTED_RECIPIENT} OFFSET 0) m"""
 
 
-def build_email_statuses_sql(parameter_names: Collection[str], *, latest: bool) -> str:
+def build_email_statuses_sql(parameter_names: Collection[str], *, latest: bool, has_account_column: bool) -> str:
     """Return a query for the emails that match all the named parameters, oldest first."""
     source = next(name for name in _SOURCES if name in parameter_names)
     filters = [sql for name, sql in _FILTERS.items() if name in parameter_names and name != source]
@@ -106,7 +105,8 @@ def build_email_statuses_sql(parameter_names: Collection[str], *, latest: bool) 
             SELECT m.id, m.entity_type, m.entity_id, m.template, m.idempotency_key, {_AGE} AS age,
                 m.created_at AT TIME ZONE 'UTC' AS created_at, m.send_at AT TIME ZONE 'UTC' AS send_at,
                 m.sent_at AT TIME ZONE 'UTC' AS sent_at, m.failed_at AT TIME ZONE 'UTC' AS failed_at,
-                {ACCOUNT_SQL} AS account, {build_outcome_columns_sql(MAIL)}, ({_BLOCKED_UNTIL}) AS blocked_until,
+                {build_outcome_columns_sql(MAIL, has_account_column=has_account_column)},
+                ({_BLOCKED_UNTIL}) AS blocked_until,
                 CASE WHEN m.status = '{Status.SENT}' THEN ({_FEEDBACK}) END AS feedback
             FROM {MAIL.table} m WHERE m.id = chosen.id OFFSET 0) m
         ORDER BY m.age, m.id"""

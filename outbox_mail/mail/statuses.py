@@ -26,6 +26,7 @@ from outbox_mail.outbox.status_queries import (
     validate_ids,
     validate_list,
 )
+from outbox_mail.outbox.write.column_lookup import look_up_columns
 from outbox_mail.outbox.write.drivers import CopyStatement, Rows, Statement
 from outbox_mail.outbox.write.statements import run_statements, run_statements_async
 from outbox_mail.outbox.write.text_encoding import encode_array, validate_single_line
@@ -93,10 +94,10 @@ def get_email_statuses(
 ) -> list[EmailStatus]:
     """Return the state of the emails that match all the given arguments, oldest first for each entity.
 
-    Runs one query in the current transaction of ``handle``, and so sees that transaction's own emails. It never
-    flushes, commits or locks. Emails that retention has removed or archived are not returned. An empty list
-    matches nothing. If an account is held, two more queries read the reason. If emails were cancelled, one more reads
-    whether they had been accepted for a recipient.
+    Runs a catalog lookup and one query in the current transaction of ``handle``, and so sees that transaction's own
+    emails. It never flushes, commits or locks. Emails that retention has removed or archived are not returned. An empty
+    list matches nothing. If an account is held, two more queries read the reason. If emails were cancelled, one more
+    reads whether they had been accepted for a recipient.
 
     Args:
         handle: As in ``enqueue()``.
@@ -180,7 +181,9 @@ def _read_statuses(query: EmailStatusQuery) -> Generator[Statement | CopyStateme
     if any(selector is not None and not selector for selector in (query.entities, query.ids, query.idempotency_keys)):
         return []
     parameters = _encode_parameters(query)
-    rows = yield from select_json_rows(build_email_statuses_sql(parameters, latest=query.latest), parameters)
+    [has_account_column] = yield from look_up_columns(MAIL.table, "account")
+    sql = build_email_statuses_sql(parameters, latest=query.latest, has_account_column=has_account_column)
+    rows = yield from select_json_rows(sql, parameters)
     yield from add_hold_reasons(MAIL, rows)
     yield from add_partial_acceptances(rows)
     sort_by_requested_entity(rows, query.entities)

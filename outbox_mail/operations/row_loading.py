@@ -14,7 +14,6 @@ from psycopg.rows import RowFactory, dict_row
 from psycopg.types.datetime import TimestamptzLoader
 from psycopg.types.json import set_json_loads
 
-from outbox_mail.errors import RefusedError
 from outbox_mail.outbox.db.json import from_json
 
 FAR_FUTURE: Final = datetime.max.replace(tzinfo=UTC)
@@ -44,18 +43,6 @@ def read_column_privileges(cursor: Cursor[dict[str, Any]], table: str) -> dict[s
         [table],
     )
     return {row["attname"]: row["readable"] for row in rows}
-
-
-def has_account_column(connection: Connection[Any], table: str) -> bool:
-    """Return whether the migration that adds accounts has reached ``table``."""
-    with open_dict_cursor(connection) as cursor:
-        return "account" in read_column_privileges(cursor, table)
-
-
-def require_account_column(connection: Connection[Any], table: str) -> None:
-    """Raise ``RefusedError`` if the migration that adds accounts has not reached ``table``."""
-    if not has_account_column(connection, table):
-        raise RefusedError("account: the database does not support accounts yet. Run outbox-mail migrate")
 
 
 def open_dict_cursor(connection: Connection[Any]) -> Cursor[dict[str, Any]]:

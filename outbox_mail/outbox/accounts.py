@@ -16,11 +16,6 @@ OWN_EMAIL_PROVIDER: Final = "account"
 """The first part of the full name of an account's own email provider, whatever its type."""
 DEFAULT_ACCOUNT_CONCURRENCY: Final = 4
 
-# PostgreSQL reads a name as a table alias only if no enclosing query has a column of that name. It parses a prepared
-# statement again after a migration, so a running worker cannot overlook an account.
-ACCOUNT_SQL: Final = "(SELECT account FROM coalesce(NULL::text) AS account (missing))"
-"""The ``account`` column of the nearest enclosing query that has one, or NULL before the migration that adds it."""
-
 IS_ACCOUNT_PROVIDER_HOLD: Final = "(h.scope = 'provider' AND split_part(h.value, '/', 2) <> '')"
 """The SQL condition that the hold aliased as ``h`` is the circuit breaker or throttle of one account's provider."""
 IS_ACCOUNT_HOLD: Final = f"(h.scope = 'account' OR {IS_ACCOUNT_PROVIDER_HOLD})"
@@ -38,10 +33,10 @@ def split_provider_name(name: str) -> tuple[str, str | None]:
     return provider, account or None
 
 
-def build_full_name_sql(route: str | None) -> str:
+def build_full_name_sql(route: str | None, account: str = "m.account") -> str:
     """Return the SQL for the full name of the own provider of the message ``m``. It is NULL without an account."""
     provider = f"m.{route}" if route else f"'{OWN_EMAIL_PROVIDER}'"
-    return f"({provider} || '/' || {ACCOUNT_SQL})"
+    return f"({provider} || '/' || {account})"
 
 
 def get_hold_account(scope: str, value: str) -> str | None:

@@ -62,7 +62,7 @@ def build_predecessors_finished_sql(outbox: Outbox) -> str:
 
     These are the earlier messages with the same ordering key, and those of an event's related entities.
     """
-    return f"({build_is_first_of_key_sql(outbox)} AND NOT {build_waits_for_related_sql(outbox)})"
+    return f"({build_is_first_of_key_sql(outbox)} {build_related_filter_sql(outbox)})"
 
 
 def build_is_first_of_key_sql(outbox: Outbox) -> str:
@@ -73,9 +73,9 @@ def build_is_first_of_key_sql(outbox: Outbox) -> str:
           AND e.ordering_key IS NOT NULL AND {build_is_unfinished_sql(outbox, "e")}))"""
 
 
-def build_waits_for_related_sql(outbox: Outbox) -> str:
-    """Return a SQL condition that is true if the message ``m`` must wait for the events of a related entity."""
-    return outbox.related.is_waiting if outbox.related else "false"
+def build_related_filter_sql(outbox: Outbox) -> str:
+    """Return an ``AND`` clause that excludes ``m`` while it waits for a related entity, if the channel has those."""
+    return f"AND NOT {outbox.related.is_waiting}" if outbox.related else ""
 
 
 def build_first_unfinished_sql(outbox: Outbox, ordering_key: str, columns: str = "e.id") -> str:

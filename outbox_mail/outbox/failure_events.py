@@ -11,7 +11,6 @@ from typing import Any, Final
 import psycopg
 from psycopg import Connection
 
-from outbox_mail.outbox.accounts import ACCOUNT_SQL
 from outbox_mail.outbox.records import FAILURE_ENTITY_TYPE, FOLLOWS_FAILURE_KEY, Outbox
 from outbox_mail.outbox.write.insert import build_notify_sql
 
@@ -63,8 +62,8 @@ def build_emission_sql(outbox: Outbox, failed: str, *, emits: bool) -> tuple[str
             'idempotency_key', CASE WHEN NOT {event.idempotency_key} {_HAS_ADDRESS} THEN {event.idempotency_key} END,
             'error_code', m.error_code"""
     columns = f""", m.priority, CASE WHEN {is_reported} THEN
-            CASE WHEN {ACCOUNT_SQL} IS NULL THEN json_build_object({fields})
-                ELSE json_build_object({fields}, 'account', {ACCOUNT_SQL}) END END AS failure_data"""
+            CASE WHEN m.account IS NULL THEN json_build_object({fields})
+                ELSE json_build_object({fields}, 'account', m.account) END END AS failure_data"""
     # Each event is an entity of its own, so it needs no sequence counter and waits for no other event.
     ctes = f""",
         failures AS MATERIALIZED (

@@ -22,7 +22,7 @@ IS_IN_LANE_INDEX: Final = f"""m.status = '{Status.PENDING}' AND m.published_at I
     AND coalesce(m.hold_id, 0::bigint) = coalesce(q.hold_id, 0) AND m.priority = q.priority"""
 """The condition that the message ``m`` is in the range ``q``, in the form that only the lane index can answer."""
 LANE_ACCOUNT: Final = "coalesce(m.account, '')"
-"""The account as the lane index has it. The column may not exist unless that index does."""
+"""The account as the lane index has it."""
 
 
 class DueLanes(NamedTuple):
@@ -61,17 +61,8 @@ def _build_find_due_lanes_sql(outbox: Outbox) -> str:
             ORDER BY m.due_at DESC LIMIT 1)"""
 
 
-def _has_lane_index(connection: Connection[Any], outbox: Outbox) -> bool:
-    query = f"""SELECT FROM pg_index i JOIN pg_class c ON c.oid = i.indexrelid
-        WHERE i.indrelid = '{outbox.table}'::regclass AND c.relname = '{outbox.table}_lane' AND i.indisvalid"""
-    return connection.execute(query).rowcount > 0
-
-
 def find_due_lanes(connection: Connection[Any], outbox: Outbox, ranges: Sequence[IndexRange]) -> DueLanes:
-    """Return the lanes that have a due message in each range. Finds none if the table has no lane index."""
-    # This is a separate statement, because the search cannot be parsed before the migration that adds the account.
-    if not _has_lane_index(connection, outbox):
-        return DueLanes({}, 0.0)
+    """Return the lanes that have a due message in each range."""
     records = [{"position": position, **range_._asdict()} for position, range_ in enumerate(ranges)]
     [(found, seconds)] = connection.execute(_build_find_due_lanes_sql(outbox), {"ranges": Jsonb(records)}).fetchall()
     names: dict[IndexRange, dict[str, list[str]]] = {}

@@ -21,7 +21,7 @@ from psycopg import Connection
 from psycopg.types.json import Jsonb
 
 from outbox_mail.constants import ORDERING_HOLD_ID, Priority
-from outbox_mail.outbox.accounts import ACCOUNT_SQL, join_provider_name
+from outbox_mail.outbox.accounts import join_provider_name
 from outbox_mail.outbox.claim_conditions import (
     build_first_unfinished_sql,
     build_match_ids_sql,
@@ -138,7 +138,7 @@ def _build_read_range_sql(outbox: Outbox, is_in_whole_range: str, *, with_lanes:
     """Return a query that locks the oldest rows of the range ``q``, which is either one lane or all of them."""
     # The relay's role may read only some columns. These are the ones that decide a row's fate.
     columns = f"""m.id, m.priority, m.trace_context, m.hold_id, m.due_at, m.expires_at, m.error_code, m.tags,
-        m.ordering_key, m.ordering_seq, m.{outbox.kind}, m.{outbox.provider_column}, {ACCOUNT_SQL} AS account"""
+        m.ordering_key, m.ordering_seq, m.{outbox.kind}, m.{outbox.provider_column}, m.account"""
     if outbox.related:
         columns += ", m.event_id, m.has_related_entities"
     floor = "coalesce(now() - make_interval(secs => q.max_age), '-infinity')"
@@ -155,7 +155,7 @@ def _build_read_range_sql(outbox: Outbox, is_in_whole_range: str, *, with_lanes:
         SELECT * FROM (
             SELECT {columns} FROM {outbox.table} m
             WHERE q.lane IS NOT NULL AND {IS_IN_LANE_INDEX} AND m.{outbox.lane_column} = q.lane
-                AND {LANE_ACCOUNT} = q.lane_account AND m.due_at BETWEEN {floor} AND now()
+                AND {LANE_ACCOUNT} = q.account AND m.due_at BETWEEN {floor} AND now()
             ORDER BY m.due_at LIMIT q.share FOR UPDATE OF m SKIP LOCKED) one_lane"""
 
 
@@ -171,9 +171,7 @@ def _build_record_wait_sql(outbox: Outbox) -> str:
 
 
 @cache
-def _build_take_due_rows_sql(
-    outbox: Outbox, *, with_backlogs: bool = False, with_lanes: bool = False, records_waits: bool = False
-) -> str:
+def _build_take_due_rows_sql(outbox: Outbox, *, with_backlogs: bool = False, with_lanes: bool = False) -> str:
     hold = build_blocking_hold_sql(outbox)
     route = f"m.{outbox.route}" if outbox.route else "NULL::text"
     is_new = f"{_PENDING} AND m.published_at IS NULL AND m.hold_id IS NULL AND m.due_at <= now()"
@@ -186,7 +184,7 @@ def _build_take_due_rows_sql(
         "'held'": f"hold_id = ({hold})",
         "'out_of_turn'": f"hold_id = {ORDERING_HOLD_ID}",
     }
-    if records_waits:
+    if outbox.related:
         fates["'out_of_turn'"] += f", {_build_record_wait_sql(outbox)}"
     if with_backlogs:
         parked_rows = _build_read_range_sql(outbox, "m.hold_id = q.hold_id", with_lanes=with_lanes)
@@ -226,7 +224,7 @@ def _build_take_due_rows_sql(
             FROM jsonb_to_recordset(%(room)s) r (priority smallint, places int, backlog_places int)),
         ranges AS MATERIALIZED (
             SELECT * FROM jsonb_to_recordset(%(ranges)s)
-                q (position int, hold_id bigint, priority smallint, lane text, lane_account text, share int,
+                q (position int, hold_id bigint, priority smallint, lane text, account text, share int,
                     max_age float8)),
         selected AS MATERIALIZED (
             SELECT m.position, m.id, m.priority, m.trace_context, {route} AS route, m.hold_id, m.account,
@@ -255,7 +253,6 @@ def take_due_rows(
     allowances: Allowances = Allowances(),  # noqa: B008 - immutable
     lanes: Lanes = MappingProxyType({}),
     max_ages: Mapping[IndexRange, float] = MappingProxyType({}),
-    records_waits: bool = False,
 ) -> DueBatch:
     """Select up to ``limit`` due messages in priority order, mark them as published and return them.
 
@@ -263,7 +260,6 @@ def take_due_rows(
     delivered yet, for example because of a pause, or that exceed their provider's allowance, are parked instead.
     A range that has an entry in ``lanes`` shares its places among those lanes, and any other is read oldest first.
     The poll skips rows that have been due for more seconds than ``max_ages`` gives for their range.
-    ``records_waits`` says whether the poll may write the ``waits_for`` column.
 
     The transaction turns off ``synchronous_commit`` to reduce latency. At worst, a database crash causes a message
     id to be published twice.
@@ -272,9 +268,7 @@ def take_due_rows(
     if not plan.places:
         return DueBatch(rows=(), at=None, total=0, expired=0)
     found = connection.execute(
-        _build_take_due_rows_sql(
-            outbox, with_backlogs=bool(allowances.backlogs), with_lanes=any(lanes.values()), records_waits=records_waits
-        ),
+        _build_take_due_rows_sql(outbox, with_backlogs=bool(allowances.backlogs), with_lanes=any(lanes.values())),
         {"only_provider": provider, **_build_capacity_parameters(plan, allowances, max_ages)},
         binary=True,
     ).fetchall()
@@ -325,8 +319,7 @@ def _build_capacity_parameters(
             "hold_id": range_.hold_id,
             "priority": range_.priority,
             "lane": range_.lane,
-            # ACCOUNT_SQL would read a column named "account" before the migration.
-            "lane_account": range_.account,
+            "account": range_.account,
             "share": share,
             "max_age": max_ages.get(range_),
         }

@@ -121,11 +121,12 @@ def build_is_requested_entity_sql(row: str) -> str:
     return f"(({row}.entity_type, {row}.entity_id) IN ({ENTITIES_SQL})) IS TRUE"
 
 
-def build_outcome_columns_sql(outbox: Outbox) -> str:
+def build_outcome_columns_sql(outbox: Outbox, *, has_account_column: bool) -> str:
     """Return the columns of the message ``m`` that ``read_outcome()`` needs."""
-    return f"""m.status, m.error_code, m.error_message, m.due_at > now() AS is_postponed,
-        {build_full_name_sql(outbox.route)} AS own_provider,
-        CASE WHEN m.status = '{Status.PENDING}' THEN {build_pending_state_sql(outbox)} END AS pending_state"""
+    account = "m.account" if has_account_column else "NULL::text"
+    return f"""m.status, m.error_code, m.error_message, m.due_at > now() AS is_postponed, {account} AS account,
+        {build_full_name_sql(outbox.route, account)} AS own_provider,
+        CASE WHEN m.status = '{Status.PENDING}' THEN {build_pending_state_sql(outbox, account)} END AS pending_state"""
 
 
 def select_json_rows(sql: str, parameters: Mapping[str, str]) -> JsonRows:

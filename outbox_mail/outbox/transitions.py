@@ -21,7 +21,6 @@ from psycopg.rows import dict_row
 from psycopg.types.json import Jsonb
 
 from outbox_mail.outbox import status
-from outbox_mail.outbox.accounts import ACCOUNT_SQL
 from outbox_mail.outbox.call_history import IS_ERASED, build_failure_assignments_sql, build_history_assignment_sql
 from outbox_mail.outbox.cancellation_marks import IS_MARKED, CancellationMark
 from outbox_mail.outbox.claim_conditions import (
@@ -107,7 +106,7 @@ def _build_claim_sql(
         RETURNING {", ".join([*columns, *outbox.claimed_expressions])},
           extract(epoch FROM now() - greatest(m.due_at, m.created_at))::float8 AS waited_seconds,
           extract(epoch FROM now() - greatest(m.created_at, m.send_at))::float8 AS age_seconds,
-          {ACCOUNT_SQL} AS account,
+          m.account,
           m.expires_at IS NOT NULL AS expires,
           CASE WHEN m.bound_until > now() THEN m.provider END AS bound_to,
           {build_seconds_until_maintenance_sql(outbox)} AS held_in_seconds,

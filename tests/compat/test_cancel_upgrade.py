@@ -76,7 +76,7 @@ def test_0_4_0_does_not_send_a_cancelled_email_that_its_operator_requeues(
 
 def test_services_are_healthy_before_the_migration(deployment: Deployment, connection: Connection) -> None:
     outbox_mail = InProcessRunner(OUTBOX_MAIL_DATABASE_URL=deployment.database_url)
-    downgrade(deployment.database_url, "0015")
+    downgrade(deployment.database_url, "0021")
     enqueue(connection, to="ada@example.com", template="HELLO", parameters={"name": "Ada"})
 
     deployment.start_relay()

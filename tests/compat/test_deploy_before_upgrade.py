@@ -1,4 +1,4 @@
-"""Every component works under a recent release's database roles, both before and after ``migrate``."""
+"""Every component works under a recent release's database roles. Services wait if its schema is too old."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def receive(event, connection):
 TOKENS = f'[tokens.shop]\nhashes = ["{hash_token("of shop")}"]\ntemplates = ["*"]\nevents = ["*"]'
 
 
-@pytest.fixture(params=["0.6.0", PREVIOUS_VERSION])
+@pytest.fixture
 def new(request: pytest.FixtureRequest, deployment: Deployment, empty_url: str, tmp_path: Path) -> Iterator[Deployment]:
     """A deployment of this version, on a database that an earlier release has set up."""
     release = request.getfixturevalue(RELEASES[request.param])
@@ -134,7 +134,9 @@ def check_periodic_jobs(new: Deployment, templates: Path) -> None:
 
 
 @pytest.mark.release
-@pytest.mark.parametrize("is_migrated", [False, True])
+@pytest.mark.parametrize(
+    ("new", "is_migrated"), [("0.6.0", True), (PREVIOUS_VERSION, False), (PREVIOUS_VERSION, True)], indirect=["new"]
+)
 def test_every_component_works(new: Deployment, hello: Path, is_migrated: bool) -> None:
     if is_migrated:
         migrate(new.database_url)
@@ -154,3 +156,25 @@ def test_every_component_works(new: Deployment, hello: Path, is_migrated: bool) 
     assert len(new.sink.accepted) == 2
     for error in ("InsufficientPrivilege", "UndefinedColumn", "UndefinedFunction", "UndefinedTable"):
         assert error not in logs
+
+
+@pytest.mark.parametrize("new", ["0.6.0"], indirect=True)
+@pytest.mark.parametrize("runner", ["run", "celery"])
+def test_services_wait_for_the_migration_and_lose_nothing(new: Deployment, runner: str) -> None:
+    order = ("order", 1)
+    services = [new.start("relay.standalone")] if runner == "run" else [new.start_relay(), new.start_worker()]
+    with psycopg.connect(build_role_url("producer", new.database_url), autocommit=True) as producer:
+
+        def read_states() -> list[str]:
+            emails = get_email_statuses(producer, entities=[order])
+            return [status.state for status in [*emails, *get_event_statuses(producer, entities=[order])]]
+
+        enqueue_many(producer, [EMAIL | {"entity": order, "idempotency_key": key} for key in "abc"])
+        emit(producer, "order.placed", {}, entity=order, idempotency_key="a")
+        new.wait_until(lambda: all("Run outbox-mail migrate" in new.log(service) for service in services))
+        assert read_states() == ["waiting"] * 4
+
+        migrate(new.database_url)
+
+        new.wait_until(lambda: read_states() == ["sent"] * 4)
+    assert len(new.sink.accepted) == 3

@@ -243,13 +243,9 @@ def test_producers_cancel_at_every_step(old_shell: Shell, connection: Connection
 
 
 @pytest.mark.usefixtures("old_shell")
-@pytest.mark.parametrize("is_migrated", [False, True])
-def test_services_run_with_the_grants_of_0_5_0(
-    deployment: Deployment, connection: Connection, is_migrated: bool
-) -> None:
+def test_services_run_with_the_grants_of_0_5_0(deployment: Deployment, connection: Connection) -> None:
     outbox_mail = InProcessRunner(OUTBOX_MAIL_DATABASE_URL=deployment.database_url)
-    if is_migrated:
-        migrate(deployment.database_url)
+    migrate(deployment.database_url)
     enqueue(connection, **EMAIL)
 
     deployment.start_relay()

@@ -1,4 +1,4 @@
-"""Corrections work with the roles of 0.5.0, both before and after migration 0019 adds the column for ``retries``."""
+"""Corrections work with the roles of 0.5.0, after migration 0019 adds the column for ``retries``."""
 
 from __future__ import annotations
 
@@ -62,15 +62,14 @@ def assert_order_is_corrected(shop: Shop, producer: Connection, number: int) -> 
     assert shop.drain() == [correction, paid]
 
 
-def test_corrections_work_before_and_after_the_migration(shop: Shop, producer: Connection, database_url: str) -> None:
-    assert_order_is_corrected(shop, producer, 1)
+def test_corrections_work_after_the_migration(shop: Shop, producer: Connection, database_url: str) -> None:
     migrate(database_url)
-    assert_order_is_corrected(shop, producer, 2)
+    assert_order_is_corrected(shop, producer, 1)
 
 
 def test_retries_needs_only_the_migration(shop: Shop, producer: Connection, database_url: str) -> None:
-    paid = shop.reject("order.paid")
     migrate(database_url)
+    paid = shop.reject("order.paid")
 
     change = emit(producer, "order.changed", {}, entity=ORDER, retries=["order.paid"])
 
@@ -92,5 +91,6 @@ def test_relay_asks_for_the_roles_if_0_5_0_revoked_the_column(shop: Shop, old_ro
     # Without this record, the script cannot tell that the schema is newer.
     shop.connection.execute("UPDATE outbox_alembic_version SET version_num = '0017'")
     shop.connection.execute(old_roles_sql)
+    shop.connection.execute("UPDATE outbox_alembic_version SET version_num = '0021'")
 
     assert "migrate --roles" in find_schema_problem(shop.relay)

@@ -19,18 +19,7 @@ WITH
           h.scope <> 'provider'
           OR h.value = ANY (
             ARRAY(
-              SELECT
-                unnest(
-                  ARRAY[
-                    m.destination,
-                    concat(
-                      m.destination,
-                      '/',
-                      -- This is m.account, or NULL before its migration. See outbox/accounts.py.
-                      (SELECT account FROM coalesce(NULL::text) AS account (missing))
-                    )
-                  ]
-                )
+              SELECT unnest(ARRAY[m.destination, concat(m.destination, '/', m.account)])
               FROM outbox_event_deliveries m
               WHERE m.id = ANY (%(ids)s::uuid[])
             )
@@ -91,8 +80,6 @@ WHERE
           AND (e.status IN ('PENDING', 'SENDING') OR e.status = 'FAILED' AND e.blocks)
       )
     )
-    -- A placeholder: only events/claim_related.sql checks related entities here.
-    AND NOT false
   )
   -- No hold that is in effect may cover the message. One may have begun since the relay published the id.
   AND NOT EXISTS (
@@ -118,15 +105,9 @@ WHERE
         WHEN 'ordering_key'
         THEN h.value = m.ordering_key
         WHEN 'account'
-        -- This is m.account, or NULL before its migration. See outbox/accounts.py.
-        THEN h.value = (SELECT account FROM coalesce(NULL::text) AS account (missing))
+        THEN h.value = m.account
         WHEN 'provider'
-        THEN
-          h.value IN (
-            m.destination,
-            -- This is m.account, or NULL before its migration. See outbox/accounts.py.
-            concat(m.destination, '/', (SELECT account FROM coalesce(NULL::text) AS account (missing)))
-          )
+        THEN h.value IN (m.destination, concat(m.destination, '/', m.account))
         ELSE false
       END
   )
@@ -254,8 +235,7 @@ RETURNING
   ) AS stored_id,
   extract(epoch FROM now() - greatest(m.due_at, m.created_at))::float8 AS waited_seconds,
   extract(epoch FROM now() - greatest(m.created_at, m.send_at))::float8 AS age_seconds,
-  -- This is m.account, or NULL before its migration. See outbox/accounts.py.
-  (SELECT account FROM coalesce(NULL::text) AS account (missing)) AS account,
+  m.account,
   m.expires_at IS NOT NULL AS expires,
   -- After an unknown outcome, only the same provider can deduplicate the retry.
   CASE WHEN m.bound_until > now() THEN m.provider END AS bound_to,
@@ -275,13 +255,7 @@ RETURNING
     FROM outbox_provider_records r
     WHERE
       r.channel = 'events'
-      AND r.provider = ANY (
-        ARRAY[
-          m.destination,
-          -- This is m.account, or NULL before its migration. See outbox/accounts.py.
-          concat(m.destination, '/', (SELECT account FROM coalesce(NULL::text) AS account (missing)))
-        ]
-      )
+      AND r.provider = ANY (ARRAY[m.destination, concat(m.destination, '/', m.account)])
       AND r.failed_at IS NOT NULL
   ) AS provider_failures,
   (
@@ -311,9 +285,5 @@ RETURNING
       h.scope = 'provider'
       AND (h.starts_at IS NULL OR h.starts_at <= now())
       AND (h.until IS NULL OR h.until > now())
-      AND h.value IN (
-        m.destination,
-        -- This is m.account, or NULL before its migration. See outbox/accounts.py.
-        concat(m.destination, '/', (SELECT account FROM coalesce(NULL::text) AS account (missing)))
-      )
+      AND h.value IN (m.destination, concat(m.destination, '/', m.account))
   ) AS provider_holds;

@@ -18,12 +18,7 @@ WITH
         WHEN
           h.scope <> 'provider'
           OR h.value = ANY (
-            ARRAY(
-              -- This is m.account, or NULL before its migration. See outbox/accounts.py.
-              SELECT unnest(ARRAY[m.destination, concat(m.destination, '/', (SELECT account FROM coalesce(NULL::text) AS account (missing)))])
-              FROM outbox_event_deliveries m
-              WHERE m.id = ANY (%(ids)s::uuid[])
-            )
+            ARRAY(SELECT unnest(ARRAY[m.destination, concat(m.destination, '/', m.account)]) FROM outbox_event_deliveries m WHERE m.id = ANY (%(ids)s::uuid[]))
           )
           -- A message that was chosen to test a provider needs that hold, even if its route no longer has the
           -- provider.
@@ -88,26 +83,12 @@ WHERE
           SELECT related.entity, related.is_required, blocker.id, blocker.event_id, blocker.status, blocker.error_code
           FROM
             (
-              SELECT e.*
-              FROM
-                (
-                  -- These values stand in for columns whose migration has not been applied yet.
-                  SELECT NULL::text[] AS required_entities, NULL::text[] AS replaced_types, NULL::text[] AS retried_types, NULL::boolean AS is_replacing
-                ) defaults
-              CROSS JOIN
-                LATERAL (
-                  SELECT
-                    e.position,
-                    e.entity_type || ':' || e.entity_id AS entity,
-                    e.related_entities,
-                    -- The concatenation decompresses a large array once.
-                    required_entities || '{}'::text[] AS required_entities
-                  FROM outbox_events e
-                  -- OFFSET 0 keeps the subquery separate, so that it is not evaluated again for each related
-                  -- entity.
-                  WHERE e.id = m.event_id
-                  OFFSET 0
-                ) e
+              -- The concatenation decompresses a large array once.
+              SELECT e.position, e.entity_type || ':' || e.entity_id AS entity, e.related_entities, e.required_entities || '{}'::text[] AS required_entities
+              FROM outbox_events e
+              -- OFFSET 0 keeps the subquery separate, so that it is not evaluated again for each related entity.
+              WHERE e.id = m.event_id
+              OFFSET 0
             ) own
           CROSS JOIN
             LATERAL (
@@ -489,11 +470,9 @@ WHERE
         WHEN 'ordering_key'
         THEN h.value = m.ordering_key
         WHEN 'account'
-        -- This is m.account, or NULL before its migration. See outbox/accounts.py.
-        THEN h.value = (SELECT account FROM coalesce(NULL::text) AS account (missing))
+        THEN h.value = m.account
         WHEN 'provider'
-        -- This is m.account, or NULL before its migration. See outbox/accounts.py.
-        THEN h.value IN (m.destination, concat(m.destination, '/', (SELECT account FROM coalesce(NULL::text) AS account (missing))))
+        THEN h.value IN (m.destination, concat(m.destination, '/', m.account))
         ELSE false
       END
   )
@@ -635,8 +614,7 @@ RETURNING
   ) AS stored_id,
   extract(epoch FROM now() - greatest(m.due_at, m.created_at))::float8 AS waited_seconds,
   extract(epoch FROM now() - greatest(m.created_at, m.send_at))::float8 AS age_seconds,
-  -- This is m.account, or NULL before its migration. See outbox/accounts.py.
-  (SELECT account FROM coalesce(NULL::text) AS account (missing)) AS account,
+  m.account,
   m.expires_at IS NOT NULL AS expires,
   -- After an unknown outcome, only the same provider can deduplicate the retry.
   CASE WHEN m.bound_until > now() THEN m.provider END AS bound_to,
@@ -650,11 +628,7 @@ RETURNING
     -- The providers' failures and holds are read here, so that choosing a provider needs no further statement.
     SELECT jsonb_object_agg(r.provider, r.failed_at)
     FROM outbox_provider_records r
-    WHERE
-      r.channel = 'events'
-      -- This is m.account, or NULL before its migration. See outbox/accounts.py.
-      AND r.provider = ANY (ARRAY[m.destination, concat(m.destination, '/', (SELECT account FROM coalesce(NULL::text) AS account (missing)))])
-      AND r.failed_at IS NOT NULL
+    WHERE r.channel = 'events' AND r.provider = ANY (ARRAY[m.destination, concat(m.destination, '/', m.account)]) AND r.failed_at IS NOT NULL
   ) AS provider_failures,
   (
     SELECT
@@ -677,6 +651,5 @@ RETURNING
       h.scope = 'provider'
       AND (h.starts_at IS NULL OR h.starts_at <= now())
       AND (h.until IS NULL OR h.until > now())
-      -- This is m.account, or NULL before its migration. See outbox/accounts.py.
-      AND h.value IN (m.destination, concat(m.destination, '/', (SELECT account FROM coalesce(NULL::text) AS account (missing))))
+      AND h.value IN (m.destination, concat(m.destination, '/', m.account))
   ) AS provider_holds;

@@ -16,7 +16,7 @@ WITH
   room AS (SELECT set_config('synchronous_commit', 'off', true), r.* FROM jsonb_to_recordset(%(room)s) r (priority smallint, places int, backlog_places int)),
   -- The index ranges (q) to read, from outbox/poll_plan.py. A lane is a template or destination of one account.
   ranges AS MATERIALIZED (
-    SELECT * FROM jsonb_to_recordset(%(ranges)s) q (position int, hold_id bigint, priority smallint, lane text, lane_account text, share int, max_age float8)
+    SELECT * FROM jsonb_to_recordset(%(ranges)s) q (position int, hold_id bigint, priority smallint, lane text, account text, share int, max_age float8)
   ),
   -- Nothing sorts the candidates. They arrive in the order of the ranges, so each LIMIT also stops the locking.
   selected AS MATERIALIZED (
@@ -53,19 +53,8 @@ WITH
             FROM active h
             WHERE
               -- Compare the message with each hold only if a binary search finds one of its values among theirs.
-              (SELECT jsonb_object(array_agg(a.value), array_agg(''::text)) FROM active a) ?| (
-                ARRAY[
-                  '',
-                  m.type,
-                  m.ordering_key,
-                  -- This is m.account, or NULL before its migration. See outbox/accounts.py.
-                  (SELECT account FROM coalesce(NULL::text) AS account (missing)),
-                  m.destination,
-                  -- This is m.account, or NULL before its migration. See outbox/accounts.py.
-                  concat(m.destination, '/', (SELECT account FROM coalesce(NULL::text) AS account (missing)))
-                ]::text[]
-                || m.tags
-              )
+              (SELECT jsonb_object(array_agg(a.value), array_agg(''::text)) FROM active a)
+              ?| (ARRAY['', m.type, m.ordering_key, m.account, m.destination, concat(m.destination, '/', m.account)]::text[] || m.tags)
               AND (h.starts_at IS NULL OR h.starts_at <= now())
               AND (h.until IS NULL OR h.until > now())
               AND (h.kind IN ('pause', 'breaker', 'maintenance')) IS TRUE
@@ -85,11 +74,9 @@ WITH
                 WHEN 'ordering_key'
                 THEN h.value = m.ordering_key
                 WHEN 'account'
-                -- This is m.account, or NULL before its migration. See outbox/accounts.py.
-                THEN h.value = (SELECT account FROM coalesce(NULL::text) AS account (missing))
+                THEN h.value = m.account
                 WHEN 'provider'
-                -- This is m.account, or NULL before its migration. See outbox/accounts.py.
-                THEN h.value IN (m.destination, concat(m.destination, '/', (SELECT account FROM coalesce(NULL::text) AS account (missing))))
+                THEN h.value IN (m.destination, concat(m.destination, '/', m.account))
                 ELSE false
               END
             HAVING count(*) > 0
@@ -122,30 +109,17 @@ WITH
                   SELECT related.entity, related.is_required, blocker.id, blocker.event_id, blocker.status, blocker.error_code
                   FROM
                     (
-                      SELECT e.*
-                      FROM
-                        (
-                          SELECT
-                            -- These values stand in for columns whose migration has not been applied yet.
-                            NULL::text[] AS required_entities,
-                            NULL::text[] AS replaced_types,
-                            NULL::text[] AS retried_types,
-                            NULL::boolean AS is_replacing
-                        ) defaults
-                      CROSS JOIN
-                        LATERAL (
-                          SELECT
-                            e.position,
-                            e.entity_type || ':' || e.entity_id AS entity,
-                            e.related_entities,
-                            -- The concatenation decompresses a large array once.
-                            required_entities || '{}'::text[] AS required_entities
-                          FROM outbox_events e
-                          -- OFFSET 0 keeps the subquery separate, so that it is not evaluated again for each
-                          -- related entity.
-                          WHERE e.id = m.event_id
-                          OFFSET 0
-                        ) e
+                      SELECT
+                        e.position,
+                        e.entity_type || ':' || e.entity_id AS entity,
+                        e.related_entities,
+                        -- The concatenation decompresses a large array once.
+                        e.required_entities || '{}'::text[] AS required_entities
+                      FROM outbox_events e
+                      -- OFFSET 0 keeps the subquery separate, so that it is not evaluated again for each related
+                      -- entity.
+                      WHERE e.id = m.event_id
+                      OFFSET 0
                     ) own
                   CROSS JOIN
                     LATERAL (
@@ -573,8 +547,7 @@ WITH
                     m.ordering_seq,
                     m.type,
                     m.destination,
-                    -- This is m.account, or NULL before its migration. See outbox/accounts.py.
-                    (SELECT account FROM coalesce(NULL::text) AS account (missing)) AS account,
+                    m.account,
                     m.event_id,
                     m.has_related_entities
                   FROM outbox_event_deliveries m
@@ -607,8 +580,7 @@ WITH
                     m.ordering_seq,
                     m.type,
                     m.destination,
-                    -- This is m.account, or NULL before its migration. See outbox/accounts.py.
-                    (SELECT account FROM coalesce(NULL::text) AS account (missing)) AS account,
+                    m.account,
                     m.event_id,
                     m.has_related_entities
                   FROM outbox_event_deliveries m
@@ -621,7 +593,7 @@ WITH
                     AND coalesce(m.hold_id, 0::bigint) = coalesce(q.hold_id, 0)
                     AND m.priority = q.priority
                     AND m.destination = q.lane
-                    AND coalesce(m.account, '') = q.lane_account
+                    AND coalesce(m.account, '') = q.account
                     AND m.due_at BETWEEN coalesce(now() - make_interval(secs => q.max_age), '-infinity') AND now()
                   ORDER BY m.due_at
                   LIMIT q.share
@@ -666,8 +638,7 @@ WITH
                   m.ordering_seq,
                   m.type,
                   m.destination,
-                  -- This is m.account, or NULL before its migration. See outbox/accounts.py.
-                  (SELECT account FROM coalesce(NULL::text) AS account (missing)) AS account,
+                  m.account,
                   m.event_id,
                   m.has_related_entities
                 FROM outbox_event_deliveries m
@@ -703,8 +674,7 @@ WITH
                   m.ordering_seq,
                   m.type,
                   m.destination,
-                  -- This is m.account, or NULL before its migration. See outbox/accounts.py.
-                  (SELECT account FROM coalesce(NULL::text) AS account (missing)) AS account,
+                  m.account,
                   m.event_id,
                   m.has_related_entities
                 FROM outbox_event_deliveries m
@@ -717,7 +687,7 @@ WITH
                   AND coalesce(m.hold_id, 0::bigint) = coalesce(q.hold_id, 0)
                   AND m.priority = q.priority
                   AND m.destination = q.lane
-                  AND coalesce(m.account, '') = q.lane_account
+                  AND coalesce(m.account, '') = q.account
                   AND m.due_at BETWEEN coalesce(now() - make_interval(secs => q.max_age), '-infinity') AND now()
                 ORDER BY m.due_at
                 LIMIT q.share
@@ -790,19 +760,8 @@ WITH
         FROM active h
         WHERE
           -- Compare the message with each hold only if a binary search finds one of its values among theirs.
-          (SELECT jsonb_object(array_agg(a.value), array_agg(''::text)) FROM active a) ?| (
-            ARRAY[
-              '',
-              m.type,
-              m.ordering_key,
-              -- This is m.account, or NULL before its migration. See outbox/accounts.py.
-              (SELECT account FROM coalesce(NULL::text) AS account (missing)),
-              m.destination,
-              -- This is m.account, or NULL before its migration. See outbox/accounts.py.
-              concat(m.destination, '/', (SELECT account FROM coalesce(NULL::text) AS account (missing)))
-            ]::text[]
-            || m.tags
-          )
+          (SELECT jsonb_object(array_agg(a.value), array_agg(''::text)) FROM active a)
+          ?| (ARRAY['', m.type, m.ordering_key, m.account, m.destination, concat(m.destination, '/', m.account)]::text[] || m.tags)
           AND (h.starts_at IS NULL OR h.starts_at <= now())
           AND (h.until IS NULL OR h.until > now())
           AND (h.kind IN ('pause', 'breaker', 'maintenance')) IS TRUE
@@ -822,11 +781,9 @@ WITH
             WHEN 'ordering_key'
             THEN h.value = m.ordering_key
             WHEN 'account'
-            -- This is m.account, or NULL before its migration. See outbox/accounts.py.
-            THEN h.value = (SELECT account FROM coalesce(NULL::text) AS account (missing))
+            THEN h.value = m.account
             WHEN 'provider'
-            -- This is m.account, or NULL before its migration. See outbox/accounts.py.
-            THEN h.value IN (m.destination, concat(m.destination, '/', (SELECT account FROM coalesce(NULL::text) AS account (missing))))
+            THEN h.value IN (m.destination, concat(m.destination, '/', m.account))
             ELSE false
           END
         HAVING count(*) > 0

@@ -69,8 +69,6 @@ WHERE
           AND e.status IN ('PENDING', 'SENDING')
       )
     )
-    -- A placeholder: only events/claim_related.sql checks related entities here.
-    AND NOT false
   )
   -- No hold that is in effect may cover the message. One may have begun since the relay published the id.
   AND NOT EXISTS (
@@ -99,16 +97,10 @@ WHERE
         WHEN 'ordering_key'
         THEN h.value = m.ordering_key
         WHEN 'account'
-        -- This is m.account, or NULL before its migration. See outbox/accounts.py.
-        THEN h.value = (SELECT account FROM coalesce(NULL::text) AS account (missing))
+        THEN h.value = m.account
         -- With several providers, the parameter is NULL and nothing matches, because the email may fail over.
         WHEN 'provider'
-        THEN
-          h.value IN (
-            %(only_provider)s,
-            -- This is m.account, or NULL before its migration. See outbox/accounts.py.
-            'account/' || (SELECT account FROM coalesce(NULL::text) AS account (missing))
-          )
+        THEN h.value IN (%(only_provider)s, 'account/' || m.account)
         ELSE false
       END
   )
@@ -223,8 +215,7 @@ RETURNING
   END AS deferred_bytes,
   extract(epoch FROM now() - greatest(m.due_at, m.created_at))::float8 AS waited_seconds,
   extract(epoch FROM now() - greatest(m.created_at, m.send_at))::float8 AS age_seconds,
-  -- This is m.account, or NULL before its migration. See outbox/accounts.py.
-  (SELECT account FROM coalesce(NULL::text) AS account (missing)) AS account,
+  m.account,
   m.expires_at IS NOT NULL AS expires,
   -- After an unknown outcome, only the same provider can deduplicate the retry.
   CASE WHEN m.bound_until > now() THEN m.provider END AS bound_to,

@@ -52,7 +52,6 @@ WHERE
           AND e.status IN ('PENDING', 'SENDING')
       )
     )
-    AND NOT false
   )
   AND NOT EXISTS (
     SELECT
@@ -76,13 +75,9 @@ WHERE
         WHEN 'ordering_key'
         THEN h.value = m.ordering_key
         WHEN 'account'
-        THEN h.value = (SELECT account FROM coalesce(NULL::text) AS account (missing))
+        THEN h.value = m.account
         WHEN 'provider'
-        THEN
-          h.value IN (
-            %(only_provider)s,
-            'account/' || (SELECT account FROM coalesce(NULL::text) AS account (missing))
-          )
+        THEN h.value IN (%(only_provider)s, 'account/' || m.account)
         ELSE false
       END
   )
@@ -285,7 +280,7 @@ RETURNING
   END AS deferred_bytes,
   extract(epoch FROM now() - greatest(m.due_at, m.created_at))::float8 AS waited_seconds,
   extract(epoch FROM now() - greatest(m.created_at, m.send_at))::float8 AS age_seconds,
-  (SELECT account FROM coalesce(NULL::text) AS account (missing)) AS account,
+  m.account,
   m.expires_at IS NOT NULL AS expires,
   CASE WHEN m.bound_until > now() THEN m.provider END AS bound_to,
   NULL::float8 AS held_in_seconds,

@@ -23,15 +23,7 @@ WITH
     FROM
       jsonb_to_recordset(
         %(ranges)s
-      ) q (
-        position int,
-        hold_id bigint,
-        priority smallint,
-        lane text,
-        lane_account text,
-        share int,
-        max_age float8
-      )
+      ) q (position int, hold_id bigint, priority smallint, lane text, account text, share int, max_age float8)
   ),
   -- Nothing sorts the candidates. They arrive in the order of the ranges, so each LIMIT also stops the locking.
   selected AS MATERIALIZED (
@@ -87,11 +79,9 @@ WITH
                   '',
                   m.template,
                   m.ordering_key,
-                  -- This is m.account, or NULL before its migration. See outbox/accounts.py.
-                  (SELECT account FROM coalesce(NULL::text) AS account (missing)),
+                  m.account,
                   %(only_provider)s,
-                  -- This is m.account, or NULL before its migration. See outbox/accounts.py.
-                  'account/' || (SELECT account FROM coalesce(NULL::text) AS account (missing)),
+                  'account/' || m.account,
                   'outbox_mail/ready_made'
                 ]::text[]
                 || m.tags
@@ -119,17 +109,11 @@ WITH
                 WHEN 'ordering_key'
                 THEN h.value = m.ordering_key
                 WHEN 'account'
-                -- This is m.account, or NULL before its migration. See outbox/accounts.py.
-                THEN h.value = (SELECT account FROM coalesce(NULL::text) AS account (missing))
+                THEN h.value = m.account
                 -- With several providers, the parameter is NULL and nothing matches, because the email may fail
                 -- over.
                 WHEN 'provider'
-                THEN
-                  h.value IN (
-                    %(only_provider)s,
-                    -- This is m.account, or NULL before its migration. See outbox/accounts.py.
-                    'account/' || (SELECT account FROM coalesce(NULL::text) AS account (missing))
-                  )
+                THEN h.value IN (%(only_provider)s, 'account/' || m.account)
                 ELSE false
               END
             HAVING count(*) > 0
@@ -152,8 +136,6 @@ WITH
                   AND e.status IN ('PENDING', 'SENDING')
               )
             )
-            -- A placeholder: only events/claim_related.sql checks related entities here.
-            AND NOT false
           )
         THEN 'out_of_turn'
         ELSE 'published'
@@ -182,8 +164,7 @@ WITH
                     m.ordering_seq,
                     m.template,
                     m.provider,
-                    -- This is m.account, or NULL before its migration. See outbox/accounts.py.
-                    (SELECT account FROM coalesce(NULL::text) AS account (missing)) AS account
+                    m.account
                   FROM email_messages m
                   WHERE
                     -- Read all lanes together, oldest first. max_age skips the part of the index that earlier polls
@@ -215,8 +196,7 @@ WITH
                     m.ordering_seq,
                     m.template,
                     m.provider,
-                    -- This is m.account, or NULL before its migration. See outbox/accounts.py.
-                    (SELECT account FROM coalesce(NULL::text) AS account (missing)) AS account
+                    m.account
                   FROM email_messages m
                   WHERE
                     -- Read one lane. Only the lane index can answer the conditions in this form.
@@ -227,7 +207,7 @@ WITH
                     AND coalesce(m.hold_id, 0::bigint) = coalesce(q.hold_id, 0)
                     AND m.priority = q.priority
                     AND m.template = q.lane
-                    AND coalesce(m.account, '') = q.lane_account
+                    AND coalesce(m.account, '') = q.account
                     AND m.due_at BETWEEN coalesce(
                       now() - make_interval(secs => q.max_age), '-infinity'
                     ) AND now()
@@ -274,8 +254,7 @@ WITH
                   m.ordering_seq,
                   m.template,
                   m.provider,
-                  -- This is m.account, or NULL before its migration. See outbox/accounts.py.
-                  (SELECT account FROM coalesce(NULL::text) AS account (missing)) AS account
+                  m.account
                 FROM email_messages m
                 WHERE
                   -- Read all lanes together, oldest first. max_age skips the part of the index that earlier polls
@@ -309,8 +288,7 @@ WITH
                   m.ordering_seq,
                   m.template,
                   m.provider,
-                  -- This is m.account, or NULL before its migration. See outbox/accounts.py.
-                  (SELECT account FROM coalesce(NULL::text) AS account (missing)) AS account
+                  m.account
                 FROM email_messages m
                 WHERE
                   -- Read one lane. Only the lane index can answer the conditions in this form.
@@ -321,7 +299,7 @@ WITH
                   AND coalesce(m.hold_id, 0::bigint) = coalesce(q.hold_id, 0)
                   AND m.priority = q.priority
                   AND m.template = q.lane
-                  AND coalesce(m.account, '') = q.lane_account
+                  AND coalesce(m.account, '') = q.account
                   AND m.due_at
                   BETWEEN coalesce(now() - make_interval(secs => q.max_age), '-infinity') AND now(
                   )
@@ -383,11 +361,9 @@ WITH
               '',
               m.template,
               m.ordering_key,
-              -- This is m.account, or NULL before its migration. See outbox/accounts.py.
-              (SELECT account FROM coalesce(NULL::text) AS account (missing)),
+              m.account,
               %(only_provider)s,
-              -- This is m.account, or NULL before its migration. See outbox/accounts.py.
-              'account/' || (SELECT account FROM coalesce(NULL::text) AS account (missing)),
+              'account/' || m.account,
               'outbox_mail/ready_made'
             ]::text[]
             || m.tags
@@ -414,16 +390,10 @@ WITH
             WHEN 'ordering_key'
             THEN h.value = m.ordering_key
             WHEN 'account'
-            -- This is m.account, or NULL before its migration. See outbox/accounts.py.
-            THEN h.value = (SELECT account FROM coalesce(NULL::text) AS account (missing))
+            THEN h.value = m.account
             -- With several providers, the parameter is NULL and nothing matches, because the email may fail over.
             WHEN 'provider'
-            THEN
-              h.value IN (
-                %(only_provider)s,
-                -- This is m.account, or NULL before its migration. See outbox/accounts.py.
-                'account/' || (SELECT account FROM coalesce(NULL::text) AS account (missing))
-              )
+            THEN h.value IN (%(only_provider)s, 'account/' || m.account)
             ELSE false
           END
         HAVING count(*) > 0

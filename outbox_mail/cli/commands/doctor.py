@@ -118,7 +118,7 @@ def health(
         stale_seconds = load_settings().health_stale_seconds
     required_kinds = [kind.value for kind in kinds or ProcessKind]
     host = socket.gethostname() if here else None
-    with connect_database(response_timeout_seconds=_HEALTH_TIMEOUT_SECONDS) as connection:
+    with connect_database(response_timeout_seconds=_HEALTH_TIMEOUT_SECONDS, allow_outdated=True) as connection:
         state = processes.read_process_health(connection, stale_seconds=stale_seconds, host=host)
         schema_problem = find_schema_problem(connection)
     # A process that is waiting for a migration must not look healthy because of the previous release's heartbeats.

@@ -94,7 +94,7 @@ def _check_migrations(schema: str, *, json: bool) -> None:
         if pending_ids and OPTIONAL_FEATURES.keys() >= set(pending_ids):
             typer.echo(f"{describe_optional_revisions(pending_ids)}.")
         if state.pending:
-            with connect_database() as connection:
+            with connect_database(allow_outdated=True) as connection:
                 run_query = migrations.make_query_runner(connection)
                 advice = describe_outbox_elsewhere(run_query) or format_upgrade_advice(run_query, state.pending)
                 typer.echo(escape_control_characters(f"→ {advice}"))
@@ -117,7 +117,7 @@ def _apply_migrations(schema: str, *, json: bool) -> None:
         _print_notice(notice)
     if json:
         return
-    with connect_database() as connection:
+    with connect_database(allow_outdated=True) as connection:
         run_query = migrations.make_query_runner(connection)
         if applied and is_managed_by_application(run_query):
             typer.echo(

@@ -96,7 +96,7 @@ def find_inheritable_priorities(connection: Connection[Any]) -> list[Priority]:
 
 
 def pass_on_priorities(connection: Connection[Any], ids: Collection[UUID]) -> int:
-    """Raise what these parked deliveries wait for, and return the number raised. Requires migration 0021."""
+    """Raise what these parked deliveries wait for, and return the number raised."""
     return sum(_raise_for_ids(connection, priority, ids) for priority in find_inheritable_priorities(connection))
 
 
@@ -119,7 +119,7 @@ def raise_sampled_blockers(
 ) -> tuple[int, Cursor]:
     """Work as ``raise_blocker_priorities()`` does, but skip the other deliveries with the cursor's due time.
 
-    A whole batch can share a due time, and paging within it reads all of it for each page. Requires migration 0021.
+    A whole batch can share a due time, and paging within it reads all of it for each page.
     """
     page = connection.execute(
         f"""SELECT m.due_at::text, m.id FROM {EVENTS.table} m

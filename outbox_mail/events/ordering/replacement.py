@@ -18,7 +18,6 @@ from outbox_mail.events.ordering.replacement_lines import IN_LINE_SQL, Selection
 from outbox_mail.events.ordering.replacement_plan import Plan, plan_replacements
 from outbox_mail.events.ordering.waits import wake_deliveries
 from outbox_mail.events.outbox import EVENTS
-from outbox_mail.events.recent_columns import RECENT_COLUMN_DEFAULTS_SQL
 from outbox_mail.outbox.db.timeouts import INDEX_SCAN_SETTINGS, set_transaction_parameters
 from outbox_mail.outbox.records import format_uuid_array
 from outbox_mail.outbox.status import CANCEL, REQUEUE, Status
@@ -27,9 +26,7 @@ from outbox_mail.outbox.transition_sql import build_set_clause
 SWEEP_PAGE_SIZE: Final = 250
 
 # The ORDER BY selects the partial index, whatever the statistics say.
-HAS_REPLACEMENTS_SQL: Final = f"""(
-    SELECT (SELECT true FROM {EVENTS.table} d WHERE is_replacing ORDER BY d.id LIMIT 1)
-    FROM {RECENT_COLUMN_DEFAULTS_SQL} defaults) IS TRUE"""
+HAS_REPLACEMENTS_SQL: Final = f"(SELECT true FROM {EVENTS.table} d WHERE d.is_replacing ORDER BY d.id LIMIT 1) IS TRUE"
 """The condition that some delivery has yet to replace all that it can."""
 
 _FLAG: Final = f"UPDATE {EVENTS.table} SET is_replacing = true WHERE id = ANY (%s::uuid[])"

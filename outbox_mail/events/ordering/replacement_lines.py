@@ -16,9 +16,7 @@ from outbox_mail.constants import REPLACED_CODE
 from outbox_mail.events.ordering.rejections import find_rejected
 from outbox_mail.events.ordering.replacement_plan import Delivery, Line
 from outbox_mail.events.outbox import EVENTS, REPLAY_TAG
-from outbox_mail.events.recent_columns import RECENT_COLUMN_DEFAULTS_SQL
 from outbox_mail.events.related_entities import HAS_OWN_ENTITY_SQL, IS_WAITING_SQL
-from outbox_mail.outbox.accounts import ACCOUNT_SQL
 from outbox_mail.outbox.claim_conditions import build_is_unfinished_sql
 from outbox_mail.outbox.records import format_uuid_array
 from outbox_mail.outbox.status import Status
@@ -31,11 +29,12 @@ IN_LINE_SQL: Final = f"""{EVENTS.table} d
 """The FROM and WHERE clauses for the unfinished deliveries ``d`` in the line of ``m``."""
 
 # A producer that uses SQL may store a nested array, which unnest() flattens.
-_OPTIONS: Final = f"""
+_OPTIONS: Final = """
     SELECT coalesce(e.seq, m.ordering_seq) AS seq, ARRAY(SELECT unnest(e.replaced_types)) AS replaced_types,
         ARRAY(SELECT unnest(e.retried_types)) AS retried_types
-    FROM {RECENT_COLUMN_DEFAULTS_SQL} defaults LEFT JOIN LATERAL (
-        SELECT e.seq, replaced_types, retried_types FROM outbox_events e WHERE e.id = m.event_id LIMIT 1) e ON true"""
+    FROM (SELECT) one LEFT JOIN LATERAL (
+        SELECT e.seq, e.replaced_types, e.retried_types FROM outbox_events e WHERE e.id = m.event_id LIMIT 1
+    ) e ON true"""
 
 # This statement is slow to plan, so it runs only for deliveries that have related entities.
 _FIND_WAITING: Final = f"SELECT m.id FROM {EVENTS.table} m WHERE m.id = ANY (%s::uuid[]) AND {IS_WAITING_SQL}"
@@ -87,7 +86,7 @@ _READ: Final = f"""
         m.priority, m.status, m.error_code, m.at_most_once, {_IS_UNFINISHED} AS is_unfinished, own.*,
         m.is_replacing IS TRUE AS is_replacing, m.has_related_entities IS TRUE AS has_related_entities,
         m.expires_at IS NOT NULL OR '{REPLAY_TAG}' = ANY (m.tags) OR m.error_code IS NOT DISTINCT FROM 'cancelled'
-            AS has_rejoined_line, {ACCOUNT_SQL} AS account
+            AS has_rejoined_line, m.account
     FROM {EVENTS.table} m CROSS JOIN LATERAL ({_OPTIONS}) own
     WHERE m.id = ANY (%s::uuid[]) ORDER BY m.ordering_seq, own.seq"""
 

@@ -26,14 +26,6 @@ from outbox_mail.outbox.claim_conditions import build_is_first_of_key_sql
 _MAX_MARKED_PER_KEY: Final = 100
 """The number of deliveries that ``wake_deliveries()`` updates for a key. The relay finds the others."""
 
-# The column is added before the migration commits, and the index gets its name in it.
-_CAN_RECORD: Final = f"""
-    SELECT FROM pg_attribute WHERE attrelid = '{EVENTS.table}'::regclass AND attname = 'waits_for'
-        AND has_column_privilege(attrelid, attnum, 'SELECT') AND has_column_privilege(attrelid, attnum, 'UPDATE')
-        AND EXISTS (
-            SELECT FROM pg_index i JOIN pg_class c ON c.oid = i.indexrelid
-            WHERE i.indrelid = attrelid AND c.relname = '{EVENTS.table}_waits_for')"""
-
 # The related entity is recorded even if an earlier event of the same entity blocks the delivery too. The worker that
 # delivers that event unparks the delivery, and the poll parks it again without clearing the column.
 _CHECK: Final = f"""
@@ -95,6 +87,9 @@ _READ_PAGES: Final = f"""
             AND (m.waits_for, m.priority, m.due_at, m.id) > (hashtextextended(k.key, 0), k.priority, k.due_at, k.id)
         ORDER BY m.waits_for, m.priority, m.due_at, m.id LIMIT %s) m"""
 
+# An operator may run a command with the worker's role, which lacks this privilege. The sweep then ends the waits.
+_MAY_MARK: Final = f"SELECT WHERE has_column_privilege('{EVENTS.table}', 'waits_for', 'UPDATE')"
+
 _MARK_UNCHECKED: Final = f"""
     UPDATE {EVENTS.table} SET waits_for = NULL WHERE id = ANY (ARRAY(
         SELECT locked.id FROM unnest(%s::text[]) k (key) CROSS JOIN LATERAL (
@@ -114,11 +109,6 @@ _LIST_INTERVENTIONS: Final = f"""
     FROM outbox_event_routes r WHERE r.retired_at IS NULL"""
 
 
-def can_record_waits(connection: Connection[Any]) -> bool:
-    """Return whether migration 0021 has run, and the current role may use its column."""
-    return connection.execute(_CAN_RECORD).rowcount == 1
-
-
 def find_unchecked_deliveries(connection: Connection[Any], *, limit: int) -> list[UUID]:
     """Return parked deliveries without ``waits_for``. The newest come first, so that a backlog does not delay them."""
     return [id_ for (id_,) in connection.execute(_FIND_UNCHECKED, {"limit": limit})]
@@ -129,7 +119,7 @@ def wake_deliveries(connection: Connection[Any], keys: Collection[str]) -> None:
 
     Call this after a change that may end a wait without setting ``sent_at`` or ``failed_at``, which the relay watches.
     """
-    if keys and can_record_waits(connection):
+    if keys and connection.execute(_MAY_MARK).rowcount:
         connection.execute(_MARK_UNCHECKED, [list(keys)])
 
 

@@ -7,13 +7,12 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from uuid import UUID
 
 from outbox_mail.mail.search.terms import normalize_provider_id
-from outbox_mail.outbox.accounts import ACCOUNT_SQL
 
 if TYPE_CHECKING:
     from psycopg import Cursor
 
 EMAILS_SQL: Final = " UNION ALL ".join(
-    f"SELECT id, provider_message_id, entity_type, entity_id, {ACCOUNT_SQL} AS account FROM {table}"
+    f"SELECT id, provider_message_id, entity_type, entity_id, account FROM {table}"
     for table in ("email_messages", "email_messages_archive")
 )
 """A query for the identifiers of all live and archived emails."""

@@ -88,9 +88,7 @@ def check_leftover_files(connection: Connection[Any], settings: Settings) -> lis
 
 def check_files_table(connection: Connection[Any], _settings: Settings) -> list[CheckResult]:
     """Report the disk space that the attachments in the database use."""
-    [(size_bytes,)] = connection.execute("SELECT pg_total_relation_size(to_regclass('email_outbox_files'))").fetchall()
-    if size_bytes is None:
-        return []
+    [(size_bytes,)] = connection.execute("SELECT pg_total_relation_size('email_outbox_files'::regclass)").fetchall()
     return [report_ok("files table", f"email_outbox_files uses {format_size(size_bytes)}")]
 
 

@@ -9,10 +9,8 @@ from psycopg import Connection
 from outbox_mail.operations.doctor.finding import CheckResult, report_problem, report_warning
 from outbox_mail.operations.schema.grants import DATABASE_ROLES, list_granted_tables
 from outbox_mail.operations.schema.public_access import find_public_access
-from outbox_mail.operations.schema.version import OPTIONAL_TABLES
 from outbox_mail.operations.schema.version_check import has_outdated_grants
 
-# A column that a pending migration adds has no attnum yet, so its privileges do not count as missing.
 _MISSING_PRIVILEGES_SQL: Final = """
     SELECT DISTINCT privilege || ' ON ' || table_name
     FROM unnest(%s::text[], %s::text[], %s::text[]) needed (privilege, table_name, column_name)
@@ -47,7 +45,7 @@ def check_privileges(connection: Connection[Any]) -> list[CheckResult]:
     if len(missing) > _LISTED_PRIVILEGES:
         listed += f" and {len(missing) - _LISTED_PRIVILEGES} more"
     task = "run a worker"
-    if all(privilege.partition(" ON ")[2] in OPTIONAL_TABLES for privilege in missing):
+    if all(privilege.partition(" ON ")[2] == "email_outbox_files" for privilege in missing):
         task = "handle attachments without a store"
     return [
         report_warning(

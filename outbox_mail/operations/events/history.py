@@ -16,12 +16,11 @@ from outbox_mail.operations.messages.missing import build_not_found_error
 from outbox_mail.operations.messages.queries import HIDDEN
 from outbox_mail.operations.messages.related_waits import list_related_waits
 from outbox_mail.operations.row_loading import open_dict_cursor, read_column_privileges
-from outbox_mail.outbox.accounts import ACCOUNT_SQL
 from outbox_mail.outbox.holds.conditions import build_hold_is_active_sql
 
-_EVENT_SQL: Final = f"""
+_EVENT_SQL: Final = """
     SELECT e.id, e.type, e.version, e.entity_type, e.entity_id, e.seq, e.occurred_at, e.created_at, e.routed_at,
-        e.priority, e.idempotency_key, e.related_entities, {{data}} AS data, {ACCOUNT_SQL} AS account
+        e.priority, e.idempotency_key, e.related_entities, {data} AS data, e.account
     FROM outbox_events e WHERE e.id = %s"""
 
 
@@ -42,7 +41,7 @@ _HISTORY_KEYS: Final = (
 def _build_deliveries_sql(table: str, archived_at: str) -> str:
     return f"""SELECT m.id, m.destination, m.status, m.created_at, m.due_at, m.locked_at, m.sent_at, m.failed_at,
             m.attempt_count, m.error_code, m.error_message, m.blocks, m.provider_message_id, {archived_at}, m.hold_id,
-            {{history}} AS history, {ACCOUNT_SQL} AS account
+            {{history}} AS history, m.account
         FROM {table} m WHERE m.event_id = %(id)s"""
 
 
@@ -111,7 +110,7 @@ def fetch_event(connection: Connection[Any], id_: UUID, *, data: bool = False) -
 
 
 def fetch_event_options(connection: Connection[Any], event_id: UUID) -> dict[str, list[str] | None]:
-    """Return those of an event's ``requires``, ``replaces`` and ``retries`` whose optional columns can be read."""
+    """Return those of an event's ``requires``, ``replaces`` and ``retries`` that the current role may read."""
     columns = {"requires": "required_entities", "replaces": "replaced_types", "retries": "retried_types"}
     with open_dict_cursor(connection) as cursor:
         readable = read_column_privileges(cursor, "outbox_events")

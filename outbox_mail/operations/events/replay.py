@@ -18,7 +18,6 @@ from outbox_mail.events.destinations.patterns import build_is_subscribed_sql, to
 from outbox_mail.events.fan_out import build_delivery_id_sql, build_ordering_key_sql
 from outbox_mail.events.ordering.replacement import flag_replacements
 from outbox_mail.events.outbox import EVENTS, REPLAY_TAG
-from outbox_mail.events.recent_columns import RECENT_COLUMN_DEFAULTS_SQL, resolve_account_column
 from outbox_mail.events.routes import list_routes, merge_routes
 from outbox_mail.operations.actor_validation import validate_actor, validate_reason
 from outbox_mail.operations.audit_log import redact_filter
@@ -35,7 +34,6 @@ from outbox_mail.operations.filters import (
 )
 from outbox_mail.operations.messages.queries import TIMEOUT_SECONDS
 from outbox_mail.outbox import audit_log
-from outbox_mail.outbox.accounts import ACCOUNT_SQL
 from outbox_mail.outbox.call_history import build_append_entry_sql
 from outbox_mail.outbox.db.connections import extend_timeout
 from outbox_mail.outbox.db.timeouts import INDEX_SCAN_SETTINGS, set_transaction_parameters
@@ -68,10 +66,8 @@ _SINCE_SQL: Final = f"""e.id IN (
             AND d.status = '{Status.SENT}' AND d.sent_at < {build_timestamp_sql("since")}))"""
 
 _PLACES_SQL: Final = f"""
-    SELECT e.id::text, {STORED_PLACE_SQL}, e.is_replacement, e.account
-    FROM {RECENT_COLUMN_DEFAULTS_SQL} defaults CROSS JOIN LATERAL (
-        SELECT e.id, coalesce(replaced_types, retried_types) IS NOT NULL AS is_replacement, {ACCOUNT_SQL} AS account
-        FROM outbox_events e WHERE e.id = ANY (%(ids)s) OFFSET 0) e"""
+    SELECT e.id::text, {STORED_PLACE_SQL}, coalesce(e.replaced_types, e.retried_types) IS NOT NULL
+    FROM outbox_events e WHERE e.id = ANY (%(ids)s)"""
 
 # A delivery that an older release sent has no history, so its acceptance becomes the first entry.
 _DELETE_SENT_SQL: Final = f"""
@@ -87,14 +83,14 @@ _CONTINUED_HISTORY_SQL: Final = build_append_entry_sql(
 
 _INSERT_DELIVERIES_SQL: Final = f"""
     INSERT INTO {EVENTS.table} (id, event_id, destination, type, priority, entity_type, entity_id, ordering_key,
-        ordering_seq, trace_context, blocks, has_related_entities, tags, history, error_message, due_at[, account])
+        ordering_seq, trace_context, blocks, has_related_entities, tags, history, error_message, due_at, account)
     SELECT {build_delivery_id_sql("e")}, e.id, %(destination)s, e.type, {Priority.BULK.value},
         e.entity_type, e.entity_id,
         {build_ordering_key_sql("%(destination)s::text", "e")},
         coalesce((%(places)s::jsonb ->> e.id::text)::bigint, e.seq), e.trace_context, %(blocks)s,
         e.related_entities IS NOT NULL, ARRAY['{REPLAY_TAG}'], {_CONTINUED_HISTORY_SQL},
         %(note)s, now() + make_interval(secs => coalesce(
-            (%(before)s + row_number() OVER (ORDER BY e.position) - 1) / %(rate)s::float8, 0))[, account]
+            (%(before)s + row_number() OVER (ORDER BY e.position) - 1) / %(rate)s::float8, 0)), e.account
     FROM outbox_events e WHERE e.id = ANY (%(ids)s) AND e.data IS NOT NULL ORDER BY e.position
     ON CONFLICT (event_id, destination) DO NOTHING RETURNING event_id, id"""
 
@@ -280,14 +276,13 @@ def _queue_batch(connection: Connection[Any], parameters: Mapping[str, Any]) -> 
     with connection.transaction():
         set_transaction_parameters(connection, INDEX_SCAN_SETTINGS)
         rows = connection.execute(_PLACES_SQL, parameters).fetchall()
-        places = {event_id: place for event_id, place, *_ in rows}
+        places = {event_id: place for event_id, place, _ in rows}
         histories = dict(connection.execute(_DELETE_SENT_SQL, parameters).fetchall())
-        sql = resolve_account_column(_INSERT_DELIVERIES_SQL, is_needed=any(account for *_, account in rows))
         inserted = connection.execute(
-            sql, {**parameters, "places": Jsonb(places), "histories": Jsonb(histories)}
+            _INSERT_DELIVERIES_SQL, {**parameters, "places": Jsonb(places), "histories": Jsonb(histories)}
         ).fetchall()
         # If no delivery recorded a replacement's place, the relay finds one, as it does for a new event.
-        unplaced = {event_id for event_id, place, is_replacement, _ in rows if is_replacement and place is None}
+        unplaced = {event_id for event_id, place, is_replacement in rows if is_replacement and place is None}
         flag_replacements(connection, [id_ for event_id, id_ in inserted if str(event_id) in unplaced])
     return [event_id for event_id, _ in inserted]
 

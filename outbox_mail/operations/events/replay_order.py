@@ -12,7 +12,6 @@ from psycopg import Connection
 
 from outbox_mail.constants import REPLACED_CODE
 from outbox_mail.events.outbox import EVENTS
-from outbox_mail.events.recent_columns import RECENT_COLUMN_DEFAULTS_SQL
 from outbox_mail.outbox.records import format_uuid_array
 from outbox_mail.outbox.status import Status
 
@@ -38,11 +37,11 @@ _REPLACEMENTS_SQL: Final = f"""
                 SELECT FROM (SELECT passed.id) e CROSS JOIN LATERAL ({_DELIVERIES_SQL}) moved
                 WHERE moved.error_code IS DISTINCT FROM '{REPLACED_CODE}'
                     AND moved.ordering_seq NOT BETWEEN d.ordering_seq AND passed.seq))
-    FROM ({_ENTITIES_SQL}) k CROSS JOIN {RECENT_COLUMN_DEFAULTS_SQL} defaults
+    FROM ({_ENTITIES_SQL}) k
     CROSS JOIN LATERAL (
-        SELECT e.id, e.seq, replaced_types FROM outbox_events e
+        SELECT e.id, e.seq, e.replaced_types FROM outbox_events e
         WHERE e.entity_type = k.entity_type AND e.entity_id = k.entity_id
-            AND coalesce(replaced_types, retried_types) IS NOT NULL OFFSET 0) e
+            AND coalesce(e.replaced_types, e.retried_types) IS NOT NULL OFFSET 0) e
     CROSS JOIN LATERAL ({_DELIVERIES_SQL} LIMIT 1) d
     CROSS JOIN LATERAL (
         SELECT p.id, p.seq, p.type, p.position FROM outbox_events p

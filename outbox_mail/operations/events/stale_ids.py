@@ -17,7 +17,6 @@ from outbox_mail.events.remote_ids import IS_NOT_DELETED_SQL
 from outbox_mail.operations.events.remote_ids import build_lock_sql
 from outbox_mail.operations.events.replay_order import PLACE_SQL
 from outbox_mail.operations.filters import Moment, build_timestamp_parameters, build_timestamp_sql
-from outbox_mail.outbox.accounts import ACCOUNT_SQL
 from outbox_mail.outbox.records import format_uuid_array
 from outbox_mail.outbox.status import Status
 
@@ -46,7 +45,7 @@ _FIND_SQL: Final = f"""
             AND d.destination = r.destination AND d.provider_message_id = r.remote_id) first_call
     CROSS JOIN LATERAL (
         SELECT count(*) > 0 AS is_stored, bool_or(e.type LIKE %(event_type)s
-            AND (%(account)s::text IS NULL OR {ACCOUNT_SQL} = %(account)s)
+            AND (%(account)s::text IS NULL OR e.account = %(account)s)
             AND e.created_at < coalesce({build_timestamp_sql("until")}, 'infinity')) AS matches
         FROM outbox_events e WHERE e.entity_type = r.entity_type AND e.entity_id = r.entity_id) entity
     WHERE r.destination = %(destination)s AND (p.seqs IS NOT NULL OR r.assigned_at >= {build_timestamp_sql("since")})

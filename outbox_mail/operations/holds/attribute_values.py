@@ -11,7 +11,6 @@ from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.operations.messages.pagination import BY_STATUS
 from outbox_mail.operations.messages.search import list_error_codes
 from outbox_mail.operations.row_loading import open_dict_cursor
-from outbox_mail.outbox.accounts import ACCOUNT_SQL
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status
 
@@ -69,7 +68,7 @@ def _build_attribute_array_sql(scope: str, outbox: Outbox) -> str | None:
         outbox.kind: outbox.kind,
         HoldScope.ORDERING_KEY: "ordering_key",
         HoldScope.PROVIDER: outbox.provider_column,
-        HoldScope.ACCOUNT: ACCOUNT_SQL,
+        HoldScope.ACCOUNT: "account",
         ERROR_CODE: "error_code",
     }
     if scope not in columns:

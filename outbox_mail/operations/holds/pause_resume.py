@@ -38,7 +38,7 @@ from outbox_mail.operations.holds.release import release_messages_from_hold
 from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.operations.messages.action_registry import format_rows
 from outbox_mail.operations.messages.actions import validate_actor, validate_reason
-from outbox_mail.operations.row_loading import open_tolerant_cursor, require_account_column
+from outbox_mail.operations.row_loading import open_tolerant_cursor
 from outbox_mail.outbox import audit_log
 from outbox_mail.outbox.accounts import split_provider_name
 from outbox_mail.outbox.holds.circuit_breaker import reroute_waiting_messages
@@ -92,8 +92,6 @@ def pause(
     Raises ``RefusedError`` if the messages are already paused, and ``UsageError`` if the schedule is invalid.
     """
     validate_pause_target(scope, value, outbox)
-    if scope == HoldScope.ACCOUNT:
-        require_account_column(connection, outbox.table)
     if repeat is not None:
         if starts is not None or until is not None:
             raise UsageError("repeat", "cannot be combined with a start or end time", "Omit --from and --until")

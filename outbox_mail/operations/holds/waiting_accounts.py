@@ -12,7 +12,7 @@ from psycopg.rows import class_row, tuple_row
 from outbox_mail.constants import ORDERING_HOLD_ID
 from outbox_mail.operations.holds.listing import HOLD_COLUMNS, Hold
 from outbox_mail.operations.messages.queries import TIMEOUT_SECONDS
-from outbox_mail.operations.row_loading import has_account_column, open_tolerant_cursor
+from outbox_mail.operations.row_loading import open_tolerant_cursor
 from outbox_mail.outbox.db.timeouts import begin_read_only_transaction
 from outbox_mail.outbox.holds.conditions import IS_REPORTED, build_hold_is_active_sql
 from outbox_mail.outbox.holds.kinds import IS_THROTTLE, HoldKind
@@ -42,8 +42,6 @@ class WaitingAccount:
 
 def list_waiting_accounts(connection: Connection[Any], outbox: Outbox) -> list[WaitingAccount]:
     """Return the accounts that are held or have waiting messages. This reads every PENDING message once."""
-    if not has_account_column(connection, outbox.table):
-        return []
     with begin_read_only_transaction(connection, TIMEOUT_SECONDS, advice="Filter the message list by account instead"):
         holds = _read_holds(connection, outbox)
         counts = _count_waiting_messages(connection, outbox)

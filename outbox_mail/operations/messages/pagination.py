@@ -10,7 +10,6 @@ from typing import Any, Final, NamedTuple
 from uuid import UUID
 
 from outbox_mail.errors import UsageError
-from outbox_mail.outbox.accounts import ACCOUNT_SQL
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status
 
@@ -115,7 +114,7 @@ def build_searchable_columns_sql(outbox: Outbox) -> str:
     Subqueries select these columns instead of ``*``, because some database roles may not read the message content.
     """
     names = get_message_list_columns(outbox) + _FILTER_COLUMNS.get(outbox.name, ())
-    return ", ".join(f'"{name}"' for name in names) + f", {ACCOUNT_SQL} AS account"
+    return ", ".join(f'"{name}"' for name in (*names, "account"))
 
 
 def build_select_list_sql(outbox: Outbox, order: SortOrder) -> str:
@@ -124,7 +123,7 @@ def build_select_list_sql(outbox: Outbox, order: SortOrder) -> str:
     An extra column named ``place`` contains the sort key, which is used to build the pagination cursor.
     """
     columns = [f'm."{name}"' for name in get_message_list_columns(outbox)]
-    columns.append(f"{ACCOUNT_SQL} AS account")
+    columns.append("m.account")
     columns.append(f"m.{order.column}::text AS place")
     return ", ".join(columns)
 

@@ -28,7 +28,7 @@ from outbox_mail.operations.messages.pagination import (
 )
 from outbox_mail.operations.messages.search import choose_sort_order, find_rows
 from outbox_mail.operations.messages.state import read_message_states
-from outbox_mail.operations.row_loading import open_dict_cursor, read_column_privileges, require_account_column
+from outbox_mail.operations.row_loading import open_dict_cursor, read_column_privileges
 from outbox_mail.outbox.db.timeouts import begin_read_only_transaction
 from outbox_mail.outbox.holds.conditions import build_hold_is_active_sql
 from outbox_mail.outbox.records import Outbox
@@ -91,8 +91,6 @@ def list_messages(
             begin_read_only_transaction(connection, TIMEOUT_SECONDS, advice="Filter by status, or use a later --since"),
             open_dict_cursor(connection) as cursor,
         ):
-            if criteria.account is not None:
-                require_account_column(connection, criteria.outbox.table)
             rows, complete, scan_cursor = find_rows(
                 cursor, criteria, position, limit + 1, may_stop_early=may_stop_early
             )
@@ -164,7 +162,7 @@ def fetch_message(
         row["parameters"] = {}
     hidden_names = hidden(row[outbox.kind]) if parameters else None
     _hide_parameters(row, hidden_names)
-    account = row.pop("account", None)
+    account = row.pop("account")
     return {**row, "attempts": attempts, "hold": hold, "account": account}
 
 

@@ -127,9 +127,7 @@ def resend_email(
         changes["sender"] = template.sender
     with connection.transaction():
         rows = _build_copy(connection, row, changes)
-        # The database may not have the column yet.
-        omitted = frozenset(() if row.get("account") else ["account"])
-        sql = build_insert_sql(EMAIL_MESSAGES, keyed=True, ordered=row["ordering_key"] is not None, omitted=omitted)
+        sql = build_insert_sql(EMAIL_MESSAGES, keyed=True, ordered=row["ordering_key"] is not None)
         connection.execute(sql, {"rows": rows})
         # Only a new statement can see the message that a concurrent request has just committed.
         [(copy, send_at)] = connection.execute(

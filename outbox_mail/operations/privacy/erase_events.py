@@ -13,7 +13,6 @@ from psycopg import Connection
 
 from outbox_mail.config.environment import clean_environment_value
 from outbox_mail.events.outbox import EVENTS
-from outbox_mail.events.recent_columns import RECENT_COLUMN_DEFAULTS_SQL
 from outbox_mail.events.routes import HEARTBEAT_KEY, IS_RUNNING_SQL
 from outbox_mail.operations.actor_validation import validate_actor, validate_reason
 from outbox_mail.operations.filters import validate_text
@@ -76,10 +75,6 @@ _ERASE_SQL: Final = f"""
         UPDATE {EVENTS.archive} d SET {_ERASED_RESPONSES}
         WHERE d.event_id IN (SELECT f.id FROM forgotten f))
     SELECT f.id FROM forgotten f"""
-
-_REQUIRING_EVENTS_SQL: Final = f"""
-    SELECT found.id FROM {RECENT_COLUMN_DEFAULTS_SQL} defaults,
-        LATERAL (SELECT e.id FROM outbox_events e WHERE e.id = ANY (%s) AND required_entities IS NOT NULL) found"""
 
 # Starting from the few undelivered events avoids a scan of all events.
 _UNDELIVERED_DEPENDENTS_SQL: Final = f"""
@@ -336,11 +331,9 @@ def _erase_addresses_in_keys(connection: Connection[Any], condition: str, parame
 def update_requiring_events(
     connection: Connection[Any], ids: Sequence[UUID], assignment: str, **parameters: str
 ) -> None:
-    """Apply a SQL assignment to those of the events that have ``required_entities``, which may not exist yet."""
-    requiring = [id_ for (id_,) in connection.execute(_REQUIRING_EVENTS_SQL, [list(ids)])]
-    if requiring:
-        query = f"UPDATE outbox_events SET {assignment} WHERE id = ANY (%(ids)s)"
-        connection.execute(query, {"ids": requiring, **parameters})
+    """Apply a SQL assignment to those of the events that have ``required_entities``."""
+    query = f"UPDATE outbox_events SET {assignment} WHERE id = ANY (%(ids)s) AND required_entities IS NOT NULL"
+    connection.execute(query, {"ids": list(ids), **parameters})
 
 
 def _rename_erased_entity(connection: Connection[Any], parameters: Mapping[str, str]) -> None:

@@ -10,7 +10,6 @@ from uuid import UUID
 from psycopg import Connection
 
 from outbox_mail.events.outbox import EVENTS
-from outbox_mail.events.recent_columns import RECENT_COLUMNS
 from outbox_mail.mail.feedback.matching import is_table_unused
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.privacy.address_matcher import AddressMatcher
@@ -140,11 +139,9 @@ def find_mentions(connection: Connection[Any], address: str) -> list[Mention]:
     """Return every row that contains ``address``. This reads all messages and events, without locking them."""
     matcher = load_address_matcher(connection, address)
     mentions: list[Mention] = []
-    for table, names in {**SEARCHED_COLUMNS, **IMMUTABLE_COLUMNS}.items():
+    for table, columns in {**SEARCHED_COLUMNS, **IMMUTABLE_COLUMNS}.items():
         if table in FEEDBACK_COLUMNS and is_table_unused(connection, table):
             continue
-        existing = fetch_column_types(connection, table, names)
-        columns = [name for name in names if name in existing or name not in RECENT_COLUMNS]
         query = build_candidates_sql(table, _OWNER_ID_SQL.get(table, "NULL"), columns)
         if table == "email_search":
             query += f" AND {_IS_ORPHAN}"

@@ -33,7 +33,6 @@ from outbox_mail.operations.privacy.feedback_data import export_feedback, export
 from outbox_mail.operations.privacy.mentions import find_mentions
 from outbox_mail.operations.privacy.ownership import NONE, MismatchHandler, find_ownership
 from outbox_mail.operations.row_loading import open_dict_cursor
-from outbox_mail.outbox.accounts import ACCOUNT_SQL
 from outbox_mail.settings import Settings
 from outbox_mail.text import format_quantity
 
@@ -154,7 +153,7 @@ def _export_events(connection: Connection[Any], ids: list[UUID]) -> list[dict[st
     with open_dict_cursor(connection) as cursor:
         return cursor.execute(
             f"""SELECT id, type, version, entity_type, entity_id, seq, occurred_at, idempotency_key, data,
-                related_entities, {ACCOUNT_SQL} AS account, (
+                related_entities, account, (
                     SELECT coalesce(jsonb_agg(d ORDER BY d.destination), '[]') FROM (
                         SELECT destination, history FROM {EVENTS.table} WHERE event_id = e.id
                         UNION ALL SELECT destination, history FROM {EVENTS.archive} WHERE event_id = e.id) d

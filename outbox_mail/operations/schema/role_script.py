@@ -12,7 +12,6 @@ from outbox_mail.constants import VERSION_TABLE
 from outbox_mail.errors import UsageError
 from outbox_mail.events.error_details import build_error_details_function_sql
 from outbox_mail.events.outbox import EVENTS
-from outbox_mail.events.recent_columns import COLUMNS_BY_REVISION, RECENT_COLUMNS
 from outbox_mail.mail.cancel_function import build_grant_function_sql
 from outbox_mail.mail.feedback.secrecy import FUNCTION_NAME, build_without_secrets_sql
 from outbox_mail.mail.outbox import MAIL
@@ -23,6 +22,14 @@ from outbox_mail.outbox.db.locks import AdvisoryLock
 from outbox_mail.outbox.holds.account_errors import build_account_errors_function_sql
 
 _MAX_PREFIX_CHARS: Final = 40
+
+_COLUMNS_BY_REVISION: Final = {
+    "0017": ("replaced_types", "required_entities", "is_replacing"),
+    "0019": ("retried_types",),
+    "0021": ("waits_for", "account"),
+}
+"""The columns that are granted only if they exist, because producers also use the roles on an older schema."""
+_RECENT_COLUMNS: Final = frozenset(column for columns in _COLUMNS_BY_REVISION.values() for column in columns)
 
 _HEADER_SQL: Final = """\
 -- Least-privilege roles for the components of outbox-mail. Run this as the owner of the tables, who must be allowed
@@ -45,14 +52,14 @@ IF to_regclass('{version_table}') IS NOT NULL AND has_table_privilege('{prefix}w
 END IF;"""
 
 _RECENT_GRANTS_SQL: Final = """\
--- These columns exist from migration {version}, and the services also run without them.
+-- These columns exist from migration {version}, and producers also work without them.
 IF EXISTS (SELECT FROM pg_attribute WHERE attname = '{column}'
     AND attrelid IN ('outbox_events'::regclass, 'outbox_event_deliveries'::regclass)) THEN
 {grants}
 END IF;"""
 
 _OPTIONAL_TABLE_SQL: Final = """\
--- This table exists from migration {version}, and the services also run without it.
+-- This table exists from migration {version}, and producers also work without it.
 IF EXISTS (SELECT FROM pg_class optional JOIN pg_class messages USING (relnamespace)
     WHERE optional.oid = to_regclass('{table}') AND messages.oid = 'email_messages'::regclass) THEN
 {statements}
@@ -133,11 +140,11 @@ def _generate_role_statements(schema: str, prefix: str) -> Iterator[str]:
             if grant.tables[0] in OPTIONAL_TABLES:
                 optional_statements[grant.tables[0]].append(_build_grant_sql(grant, role))
                 continue
-            older_columns = tuple(column for column in grant.columns if column not in RECENT_COLUMNS)
+            older_columns = tuple(column for column in grant.columns if column not in _RECENT_COLUMNS)
             if older_columns or not grant.columns:
                 lines.append(_build_grant_sql(grant._replace(columns=older_columns), role))
         yield "\n".join(lines)
-    for version in COLUMNS_BY_REVISION:
+    for version in _COLUMNS_BY_REVISION:
         yield _build_recent_grants_sql(version, prefix)
     for table, statements in optional_statements.items():
         yield _OPTIONAL_TABLE_SQL.format(version=OPTIONAL_TABLES[table], table=table, statements="\n".join(statements))
@@ -151,8 +158,8 @@ def _generate_role_statements(schema: str, prefix: str) -> Iterator[str]:
 
 
 def _build_recent_grants_sql(version: str, prefix: str) -> str:
-    """Return the SQL that grants the columns of an optional revision, if the database has them."""
-    added_columns = COLUMNS_BY_REVISION[version]
+    """Return the SQL that grants the columns of a revision, if the database has them."""
+    added_columns = _COLUMNS_BY_REVISION[version]
     grants = []
     for name, definition in DATABASE_ROLES.items():
         for grant in definition.grants:

@@ -29,55 +29,34 @@ _MARKERS: Final = {
 Every table has the system column ``ctid``, so a pair with that column only tests whether the table exists.
 """
 
-REQUIRED_VERSION: Final = max(_MARKERS)
 TABLES_VERSION: Final = "0015"
-"""The first revision at which dropped tables can be recreated, because later ones accept the latest tables.
-
-It changes only comments, so no process requires it.
-"""
+"""The first revision at which dropped tables can be recreated, because later ones accept the latest tables."""
 _CANCEL_VERSION: Final = "0016"
-"""The revision that adds the function behind ``cancel()``. No process requires it."""
+"""The revision that adds the function behind ``cancel()``."""
 _REPLACES_VERSION: Final = "0017"
-"""The revision that adds the columns behind ``requires`` and ``replaces``. No process requires it."""
+"""The revision that adds the columns behind ``requires`` and ``replaces``."""
 _ATTACHMENTS_VERSION: Final = "0018"
-"""The revision that adds the attachments table and ``free_sent_keys``. No process requires it."""
+"""The revision that adds the attachments table and ``free_sent_keys``."""
 _RETRIES_VERSION: Final = "0019"
-"""The revision that adds the column behind ``retries``. No process requires it."""
+"""The revision that adds the column behind ``retries``."""
 _IN_FLIGHT_CANCEL_VERSION: Final = "0020"
-"""The revision from which ``cancel()`` also marks the emails that are being sent. No process requires it."""
+"""The revision from which ``cancel()`` also marks the emails that are being sent."""
 _LANES_VERSION: Final = "0021"
-"""The revision that adds the lane indexes, ``account`` and ``waits_for``. No process requires it."""
+"""The revision that adds the lane indexes, ``account`` and ``waits_for``."""
 _RECIPIENT_ORDER_VERSION: Final = "0022"
-"""The revision from which one person's emails keep their order, and ``cancel()`` finds copies. No process needs it."""
+"""The revision from which one person's emails keep their order, and ``cancel()`` finds copies."""
+REQUIRED_VERSION: Final = _LANES_VERSION
+"""The oldest revision that services and commands support, which is the last one of the previous release."""
 OPTIONAL_FEATURES: Final = {
-    _CANCEL_VERSION: "cancel()",
-    _REPLACES_VERSION: "emit(requires=..., replaces=...)",
-    _ATTACHMENTS_VERSION: "cancel(free_sent_keys=...) or attachments without a store",
-    _RETRIES_VERSION: "emit(retries=...)",
-    _IN_FLIGHT_CANCEL_VERSION: "cancel() on an email that is being sent",
-    _LANES_VERSION: "accounts or fair scheduling of templates and destinations",
     _RECIPIENT_ORDER_VERSION: "ordered delivery of one person's emails or cancel() on the copies of an email",
 }
 """Maps each revision that no process requires to the feature that does."""
 OPTIONAL_OBJECTS: Final = {
-    _REPLACES_VERSION: (
-        "outbox_event_deliveries_replacing",
-        "outbox_event_deliveries_unreplaced",
-        "outbox_event_deliveries_unsent",
-        "outbox_events_required_entities_check",
-    ),
-    _LANES_VERSION: (
-        "email_messages_account_check",
-        "email_messages_lane",
-        "outbox_event_deliveries_lane",
-        "outbox_event_deliveries_waits_for",
-        "outbox_events_account_check",
-    ),
     _RECIPIENT_ORDER_VERSION: ("email_messages_recipient",),
 }
 """Maps each optional revision to the indexes and CHECK constraints that it creates."""
 OPTIONAL_TABLES: Final = {"email_outbox_files": _ATTACHMENTS_VERSION}
-"""Maps each table that no process requires to the revision that creates it."""
+"""Maps each table that is newer than ``TABLES_VERSION`` to the revision that creates it."""
 LATEST_VERSION: Final = max(REQUIRED_VERSION, *OPTIONAL_FEATURES)
 """The last revision that this release contains."""
 
@@ -128,9 +107,9 @@ def read_current_revisions(run_query: QueryRunner) -> list[str]:
     A restore of selected tables leaves out the functions behind ``cancel()``. Their revisions and the later ones,
     which can safely run again, then count as not applied.
     """
-    if any(run_query(f"SELECT has_table_privilege(to_regclass('{VERSION_TABLE}'), 'SELECT')")):
-        recorded = list(run_query(f"SELECT version_num FROM {VERSION_TABLE}"))
-        if len(recorded) == 1 and recorded[0] in OPTIONAL_FEATURES:
+    recorded = _read_recorded_revisions(run_query)
+    if recorded is not None:
+        if len(recorded) == 1 and _CANCEL_VERSION <= recorded[0] <= LATEST_VERSION:
             return [_find_intact_revision(run_query, recorded[0])]
         return recorded
     markers = ", ".join(f"('{version}', '{table}', '{column}')" for version, (table, column) in _MARKERS.items())
@@ -141,11 +120,38 @@ def read_current_revisions(run_query: QueryRunner) -> list[str]:
     if min(_MARKERS) not in marked:
         return []
     if max(marked) == "0014" and any(run_query("SELECT obj_description(to_regclass('outbox_events'), 'pg_class')")):
-        return [_find_optional_revision(run_query)]
+        return [_find_later_revision(run_query)]
     return [max(marked)]
 
 
-def _find_optional_revision(run_query: QueryRunner) -> str:
+def read_table_revision(run_query: QueryRunner) -> str:
+    """Return the revision to compare with ``REQUIRED_VERSION``, or an empty string if no migration has run.
+
+    It disregards the functions behind ``cancel()``, so that a restore without them does not stop delivery.
+    """
+    recorded = _read_recorded_revisions(run_query)
+    if recorded is None and all(run_query(_HAS_LANES_SQL)):
+        return _LANES_VERSION
+    return max(recorded or read_current_revisions(run_query), default="")
+
+
+def describe_outdated_schema(revision: str) -> str:
+    """Return the error message for a database that has not reached ``REQUIRED_VERSION``."""
+    state = f"the schema is at revision {revision}" if revision else "the outbox tables are missing"
+    return (
+        f"database: {state}, and this release requires revision {REQUIRED_VERSION}. "
+        "Run outbox-mail migrate, or your Django or Alembic migrations if they manage these tables"
+    )
+
+
+def _read_recorded_revisions(run_query: QueryRunner) -> list[str] | None:
+    """Return the contents of the version table, or None if it is missing or unreadable."""
+    if any(run_query(f"SELECT has_table_privilege(to_regclass('{VERSION_TABLE}'), 'SELECT')")):
+        return list(run_query(f"SELECT version_num FROM {VERSION_TABLE}"))
+    return None
+
+
+def _find_later_revision(run_query: QueryRunner) -> str:
     """Return the revision of a schema that has reached ``TABLES_VERSION``."""
     if not _has_function(run_query, FUNCTION_SIGNATURE):
         return TABLES_VERSION

@@ -5,12 +5,17 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import psycopg
 
 from outbox_mail.errors import MigrationError
-from outbox_mail.operations.schema.version import REQUIRED_VERSION, read_current_revisions
+from outbox_mail.operations.schema.version import (
+    REQUIRED_VERSION,
+    describe_outdated_schema,
+    read_table_revision,
+)
 from outbox_mail.outbox.db.connections import open_session
 from outbox_mail.outbox.db.schema_location import describe_outbox_elsewhere
 from outbox_mail.outbox.signals import DatabaseUnavailable, Signals
@@ -21,20 +26,21 @@ if TYPE_CHECKING:
 _POLL_SECONDS: Final = 1.0
 _LOG_INTERVAL_SECONDS: Final = 30.0
 
-# Every role that publishes messages may unblock deliveries, and read the routes, the optional columns and whether a
+# Every role that publishes messages may unblock deliveries, and read the routes, is_replacing and whether a
 # remote id exists. Every role that claims messages may also read the remote ids, unless its grants are from an earlier
-# release. Only workers update the provider records.
+# release. Only workers update the provider records. A role that replaces deliveries also records what they wait for.
 # A role that writes an email's parameters also writes their types.
 _HAS_OUTDATED_GRANTS: Final = """
     SELECT has_column_privilege(to_regclass('email_messages'), 'published_at', 'UPDATE') AND (
         NOT has_table_privilege(to_regclass('outbox_event_routes'), 'SELECT')
         OR NOT has_column_privilege(to_regclass('outbox_event_deliveries'), 'blocks', 'UPDATE')
         OR NOT has_any_column_privilege(to_regclass('outbox_event_remote_ids'), 'SELECT')
-        OR EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass('outbox_event_deliveries')
-            AND attname = 'is_replacing' AND NOT has_column_privilege(attrelid, attnum, 'SELECT'))
-        OR EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass('outbox_events')
-            AND attname = 'retried_types' AND NOT has_column_privilege(attrelid, attnum, 'SELECT')
-            AND has_column_privilege(attrelid, 'routed_at', 'UPDATE'))
+        OR NOT has_column_privilege(to_regclass('outbox_event_deliveries'), 'is_replacing', 'SELECT')
+        OR has_column_privilege(to_regclass('outbox_events'), 'routed_at', 'UPDATE')
+            AND NOT has_column_privilege(to_regclass('outbox_events'), 'retried_types', 'SELECT')
+        OR has_column_privilege(to_regclass('outbox_event_deliveries'), 'is_replacing', 'UPDATE') AND NOT (
+            has_column_privilege(to_regclass('outbox_event_deliveries'), 'waits_for', 'SELECT')
+            AND has_column_privilege(to_regclass('outbox_event_deliveries'), 'waits_for', 'UPDATE'))
         OR has_table_privilege(to_regclass('outbox_provider_records'), 'UPDATE')
             AND NOT has_table_privilege(to_regclass('outbox_oauth_tokens'), 'SELECT')
         OR has_column_privilege(to_regclass('email_messages'), 'claims', 'UPDATE')
@@ -56,12 +62,8 @@ def find_schema_problem(connection: psycopg.Connection[Any]) -> str | None:
 
     A newer schema is accepted, so that processes of this release can restart during a rolling upgrade.
     """
-
-    def run_query(query: str) -> list[Any]:
-        return [row[0] for row in connection.execute(query.encode())]
-
-    applied = read_current_revisions(run_query)
-    version = max(applied, default="")
+    run_query = partial(_fetch_column, connection)
+    version = read_table_revision(run_query)
     if version >= REQUIRED_VERSION:
         if has_outdated_grants(connection):
             return (
@@ -71,11 +73,18 @@ def find_schema_problem(connection: psycopg.Connection[Any]) -> str | None:
         return None
     if elsewhere := describe_outbox_elsewhere(run_query):
         return f"database: {elsewhere}"
-    state = f"the schema is at revision {version}" if version else "the outbox tables are missing"
-    return (
-        f"database: {state}, and this release requires revision {REQUIRED_VERSION}. "
-        "Run outbox-mail migrate, or your Django or Alembic migrations if they manage these tables"
-    )
+    return describe_outdated_schema(version)
+
+
+def refuse_outdated_schema(connection: psycopg.Connection[Any]) -> None:
+    """Raise ``MigrationError`` if the outbox is too old. The caller's queries report missing tables and privileges."""
+    version = read_table_revision(partial(_fetch_column, connection))
+    if version and version < REQUIRED_VERSION:
+        raise MigrationError(describe_outdated_schema(version))
+
+
+def _fetch_column(connection: psycopg.Connection[Any], query: str) -> list[Any]:
+    return [row[0] for row in connection.execute(query.encode())]
 
 
 def require_migrated_schema(settings: Settings, *, process: str) -> None:

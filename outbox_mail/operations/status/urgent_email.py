@@ -33,7 +33,7 @@ _REORDERING_SECONDS: Final = 5
 _IS_URGENT: Final = f"m.priority = {Priority.HIGH.value}"
 _COLUMNS: Final = """m.id, m.status, m.priority, m.created_at, m.send_at, m.due_at, m.published_at, m.expires_at,
     m.sent_at, m.template, m.tags, m.ordering_key, m.ordering_seq, m.claims, m.attempt_count, m.reap_count, m.provider,
-    m.error_code, m.failure_history"""
+    m.error_code, m.failure_history, m.account"""
 # A failed lookup keeps the provider of an earlier attempt, but is the operator's problem.
 _OLDEST: Final = f"""{_IS_URGENT} AND NOT {build_is_delayed_sql(MAIL)}
     AND (NOT {USED_OWN_PROVIDER} OR m.error_code = 'account_lookup_failed') ORDER BY m.due_at LIMIT {_MAX_CANDIDATES}"""

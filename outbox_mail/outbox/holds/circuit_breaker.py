@@ -11,7 +11,7 @@ from psycopg import Connection
 from outbox_mail.constants import Priority
 from outbox_mail.outbox import audit_log
 from outbox_mail.outbox.accounts import IS_ACCOUNT_PROVIDER_HOLD
-from outbox_mail.outbox.claim_conditions import build_first_unfinished_sql, build_waits_for_related_sql
+from outbox_mail.outbox.claim_conditions import build_first_unfinished_sql, build_related_filter_sql
 from outbox_mail.outbox.holds.conditions import IS_REPORTED, ON_HOLD_CONFLICT, build_hold_is_active_sql
 from outbox_mail.outbox.holds.kinds import IS_BREAKER, STOPS_MESSAGES, HoldKind
 from outbox_mail.outbox.policy.failures import choose_message_to_retry, choose_probe_message
@@ -253,4 +253,4 @@ def _build_probe_candidates_sql(outbox: Outbox, condition: str) -> str:
             FROM {outbox.table} m
             WHERE m.hold_id IS NOT DISTINCT FROM %(hold_id)s AND m.id = CASE WHEN p.ordering_key IS NULL THEN p.id
                 ELSE ({build_first_unfinished_sql(outbox, "p.ordering_key")}) END
-                AND NOT {build_waits_for_related_sql(outbox)} LIMIT 1 FOR UPDATE OF m SKIP LOCKED) f"""
+                {build_related_filter_sql(outbox)} LIMIT 1 FOR UPDATE OF m SKIP LOCKED) f"""

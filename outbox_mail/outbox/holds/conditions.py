@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from outbox_mail.outbox.accounts import ACCOUNT_SQL, IS_ACCOUNT_PROVIDER_HOLD, OWN_EMAIL_PROVIDER
+from outbox_mail.outbox.accounts import IS_ACCOUNT_PROVIDER_HOLD, OWN_EMAIL_PROVIDER
 from outbox_mail.outbox.holds.kinds import IS_BREAKER, STOPS_MESSAGES, HoldKind
 from outbox_mail.outbox.records import Outbox
 
@@ -42,18 +42,19 @@ def build_active_hold_ids_sql(outbox: Outbox) -> str:
     return f"ARRAY(SELECT h.id FROM {outbox.holds} h WHERE {STOPS_MESSAGES} AND {build_hold_is_active_sql('h')})"
 
 
-def _build_provider_names_sql(outbox: Outbox) -> str:
+def _build_provider_names_sql(outbox: Outbox, account: str = "m.account") -> str:
     """Return two SQL expressions for the message ``m``: its shared provider, and the full name of its account's."""
     if outbox.route:
-        return f"m.{outbox.route}, concat(m.{outbox.route}, '/', {ACCOUNT_SQL})"
-    return f"%(only_provider)s, '{OWN_EMAIL_PROVIDER}/' || {ACCOUNT_SQL}"
+        return f"m.{outbox.route}, concat(m.{outbox.route}, '/', {account})"
+    return f"%(only_provider)s, '{OWN_EMAIL_PROVIDER}/' || {account}"
 
 
-def build_hold_matches_sql(outbox: Outbox) -> str:
+def build_hold_matches_sql(outbox: Outbox, account: str = "m.account") -> str:
     """Return a SQL condition that is true if a hold, such as a pause, blocks a message.
 
     The query must alias the hold as ``h`` and the message as ``m``. If messages have no provider column, the
     ``only_provider`` parameter supplies the name. It must be NULL if several providers are configured.
+    ``account`` is the SQL for the message's account.
 
     An open circuit breaker matches only if it stops the provider, and never matches the message that was chosen
     to test the provider.
@@ -65,8 +66,8 @@ def build_hold_matches_sql(outbox: Outbox) -> str:
         WHEN '{outbox.kind}' THEN h.value = m.{outbox.kind}{parents}
         WHEN 'tag' THEN h.value = ANY (m.tags)
         WHEN 'ordering_key' THEN h.value = m.ordering_key
-        WHEN 'account' THEN h.value = {ACCOUNT_SQL}
-        WHEN 'provider' THEN h.value IN ({_build_provider_names_sql(outbox)})
+        WHEN 'account' THEN h.value = {account}
+        WHEN 'provider' THEN h.value IN ({_build_provider_names_sql(outbox, account)})
         ELSE false END"""
 
 
@@ -86,7 +87,7 @@ def build_blocking_hold_sql(outbox: Outbox) -> str:
             WHERE {STOPS_MESSAGES} AND {build_hold_is_active_sql("h")} {provider_filter})
         SELECT min(h.id) AS id FROM active h
         WHERE (SELECT jsonb_object(array_agg(a.value), array_agg(''::text)) FROM active a)
-                ?| (ARRAY['', m.{outbox.kind}, m.ordering_key, {ACCOUNT_SQL}, {providers}{parents}]::text[] || m.tags)
+                ?| (ARRAY['', m.{outbox.kind}, m.ordering_key, m.account, {providers}{parents}]::text[] || m.tags)
             AND {build_hold_matches_sql(outbox)}
         HAVING count(*) > 0"""
 

@@ -20,7 +20,7 @@ from outbox_mail.outbox.claim_conditions import (
     build_first_unfinished_sql,
     build_is_first_of_key_sql,
     build_match_ids_sql,
-    build_waits_for_related_sql,
+    build_related_filter_sql,
 )
 from outbox_mail.outbox.holds.conditions import ON_HOLD_CONFLICT, build_active_hold_ids_sql, build_hold_is_active_sql
 from outbox_mail.outbox.holds.kinds import IS_THROTTLE, STOPS_MESSAGES, HoldKind
@@ -130,7 +130,7 @@ def _build_release_sql(outbox: Outbox) -> str:
         WHERE {is_still_parked} AND m.status = '{Status.PENDING}' AND m.id = ANY (ARRAY(
             SELECT c.id FROM (SELECT m.id FROM waiting m WHERE {is_first_of_key}) w CROSS JOIN LATERAL (
                 SELECT m.id FROM {outbox.table} m WHERE m.id = w.id AND {is_still_parked}
-                    AND NOT {build_waits_for_related_sql(outbox)}
+                    {build_related_filter_sql(outbox)}
                 FOR UPDATE OF m SKIP LOCKED) c))"""
 
 

@@ -7,7 +7,7 @@ from typing import Any, Final
 from psycopg import Connection
 
 from outbox_mail.constants import RECENT_MINUTES
-from outbox_mail.outbox.accounts import ACCOUNT_SQL, IS_ACCOUNT_HOLD, build_full_name_sql
+from outbox_mail.outbox.accounts import IS_ACCOUNT_HOLD, build_full_name_sql
 from outbox_mail.outbox.holds.conditions import IS_REPORTED, build_hold_is_active_sql
 from outbox_mail.outbox.holds.kinds import STOPS_MESSAGES
 from outbox_mail.outbox.records import Outbox
@@ -58,4 +58,4 @@ def find_account_delays(connection: Connection[Any], outbox: Outbox) -> dict[str
 def build_is_delayed_sql(outbox: Outbox) -> str:
     """Return the SQL condition that one of the holds from ``find_account_delays()`` applies to the message ``m``."""
     names = "(SELECT unnest(%(delay_names)s::text[]))"
-    return f"({ACCOUNT_SQL} IN {names} OR {build_full_name_sql(outbox.route)} IN {names}) IS TRUE"
+    return f"(m.account IN {names} OR {build_full_name_sql(outbox.route)} IN {names}) IS TRUE"

@@ -9,7 +9,6 @@ from typing import Any, Final
 from uuid import UUID
 
 from outbox_mail.errors import IdempotencyKeyError
-from outbox_mail.outbox.accounts import ACCOUNT_SQL
 from outbox_mail.outbox.write.table_spec import RequestIdentity, Row, TableSpec
 
 HAS_NONE: Final = re.compile("None(?![a-z])")
@@ -19,7 +18,7 @@ Conflicts = dict[int, IdempotencyKeyError]
 """The errors of the rows that were skipped because their key belongs to a different request, by row index."""
 
 
-def build_request_identity_sql(table: TableSpec, row: str) -> str:
+def build_request_identity_sql(table: TableSpec, row: str, *, has_account_column: bool) -> str:
     """Return a SQL expression for the columns that are compared when two requests have the same idempotency key.
 
     ``row`` is the alias of the query's only table. The expression yields a JSON array as text, which ends with the
@@ -28,7 +27,8 @@ def build_request_identity_sql(table: TableSpec, row: str) -> str:
     if table.identity is None:
         return "NULL"
     columns = ", ".join(f'{row}."{column}"' for column in table.identity.columns)
-    return f"json_build_array({columns}, {ACCOUNT_SQL})::text"
+    account = f"{row}.account" if has_account_column else "NULL"
+    return f"json_build_array({columns}, {account})::text"
 
 
 def require_distinct_keys(table: TableSpec, rows: Sequence[Row]) -> None:

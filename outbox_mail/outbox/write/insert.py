@@ -14,8 +14,8 @@ from functools import lru_cache
 from typing import Final
 
 from outbox_mail.constants import NOTIFY_CHANNEL, ORDERING_SEQUENCE
-from outbox_mail.outbox.accounts import ACCOUNT_SQL
 from outbox_mail.outbox.db.locks import AdvisoryLock
+from outbox_mail.outbox.write.column_lookup import build_has_column_sql
 from outbox_mail.outbox.write.idempotency import build_request_identity_sql
 from outbox_mail.outbox.write.scheduled_predecessors import build_can_check_sql
 from outbox_mail.outbox.write.table_spec import Row, TableSpec
@@ -48,15 +48,17 @@ def build_insert_sql(
     keyed: bool,
     ordered: bool,
     lookup: bool = True,
+    has_account_column: bool = True,
     omitted: frozenset[str] = frozenset(),
     related_sql: str = "",
 ) -> str:
     """Return an INSERT statement for multiple messages. Build its ``rows`` parameter with ``encode_rows()``.
 
     Pass ``keyed=True`` if any row has an idempotency key. The statement then returns each row's index, its message
-    id (NULL after a conflict) and the existing request with that key. Nothing is inserted if a key belongs to a
-    different request. With ``lookup=False``, the rows with unused keys are inserted regardless, and an existing message
-    is read only after a conflict, so that unrelated SERIALIZABLE transactions do not depend on each other.
+    id (NULL after a conflict) and whether the table has the ``account`` column. Nothing is inserted if a key belongs
+    to a different request, and only this check depends on ``has_account_column``. With ``lookup=False``, the rows with
+    unused keys are inserted regardless, and no existing message is read, so that unrelated SERIALIZABLE transactions
+    do not depend on each other.
 
     Pass ``ordered=True`` if any row has an ordering key. The statement then locks those keys, so that sequence
     numbers are assigned in commit order. Each result row then ends with the value of ``build_can_check_sql()``.
@@ -86,11 +88,13 @@ def build_insert_sql(
     result = f"SELECT {notify}{can_check}"
     if keyed:
         if lookup:
-            unless = _build_no_reused_key_sql(table, has_accounts="account" in types)
+            unless = _build_no_reused_key_sql(
+                table, has_accounts="account" in types, has_account_column=has_account_column
+            )
         conflict = (
             "ON CONFLICT (idempotency_key) WHERE idempotency_key IS NOT NULL DO NOTHING RETURNING id, idempotency_key"
         )
-        result = _build_keyed_result_sql(table, notify, can_check, lookup=lookup)
+        result = _build_keyed_result_sql(table, notify, can_check)
 
     related_cte = f", related AS ({related_sql})" if related_sql else ""
     return f"""
@@ -112,31 +116,26 @@ def _build_value_sql(table: TableSpec, row: str, column: str) -> str:
     return value
 
 
-def _build_no_reused_key_sql(table: TableSpec, *, has_accounts: bool) -> str:
+def _build_no_reused_key_sql(table: TableSpec, *, has_accounts: bool, has_account_column: bool) -> str:
     """Return a WHERE clause that rejects all rows if one of their keys belongs to a different request."""
     if table.identity is None or not table.identity.columns:
         return ""
     differences = [f'e."{column}" <> {_build_value_sql(table, "a", column)}' for column in table.identity.columns]
-    differences.append("e.account IS DISTINCT FROM a.account" if has_accounts else f"{ACCOUNT_SQL} IS NOT NULL")
+    if has_accounts:
+        differences.append("e.account IS DISTINCT FROM a.account")
+    elif has_account_column:
+        differences.append("e.account IS NOT NULL")
     return f"""WHERE NOT EXISTS (SELECT FROM requested a JOIN {table.name} e
             ON e.idempotency_key = a.idempotency_key AND e.idempotency_key IS NOT NULL
             WHERE {" OR ".join(differences)})"""
 
 
-def _build_keyed_result_sql(table: TableSpec, notify: str, can_check: str, *, lookup: bool) -> str:
-    existing = f"""SELECT e.id, e.idempotency_key, {build_request_identity_sql(table, "e")}::text AS request
-        FROM {table.name} e WHERE e.idempotency_key IS NOT NULL"""
-    if lookup:
-        earlier = f"({existing}) earlier ON earlier.idempotency_key = requested.idempotency_key"
-    else:
-        # OFFSET 0 keeps the planner from reading the table before it knows that the row was not inserted.
-        earlier = f"""LATERAL ({existing} AND e.idempotency_key = requested.idempotency_key
-            AND by_key.id IS NULL OFFSET 0) earlier ON true"""
-    return f"""SELECT requested.n, coalesce(by_id.id, by_key.id, earlier.id)::text, {notify}, earlier.request{can_check}
+def _build_keyed_result_sql(table: TableSpec, notify: str, can_check: str) -> str:
+    return f"""SELECT requested.n, coalesce(by_id.id, by_key.id)::text, {notify},
+            {build_has_column_sql(table.name, "account")}{can_check}
         FROM requested
         LEFT JOIN inserted by_id ON by_id.id = requested.id
-        LEFT JOIN inserted by_key ON by_key.idempotency_key = requested.idempotency_key
-        LEFT JOIN {earlier}"""
+        LEFT JOIN inserted by_key ON by_key.idempotency_key = requested.idempotency_key"""
 
 
 def encode_rows(json_columns: Container[str], rows: Iterable[Row]) -> str:
@@ -161,12 +160,13 @@ def build_insert_one_sql(table: TableSpec, columns: tuple[str, ...]) -> str:
     return f"INSERT INTO {table.name} ({names}) SELECT {values} WHERE {build_notify_sql(table.name)} >= 0"
 
 
-def build_find_existing_sql(table: TableSpec) -> str:
+def build_find_existing_sql(table: TableSpec, *, has_account_column: bool) -> str:
     """Return a query that finds existing messages by idempotency key. Its ``keys`` parameter is a JSON array.
 
     Each result row contains the key, the message id and the columns needed to compare the message with a new
     request.
     """
+    identity = build_request_identity_sql(table, table.name, has_account_column=has_account_column)
     return f"""
-        SELECT idempotency_key, id::text, {build_request_identity_sql(table, table.name)} FROM {table.name}
+        SELECT idempotency_key, id::text, {identity} FROM {table.name}
         WHERE idempotency_key IN (SELECT * FROM json_array_elements_text(CAST(%(keys)s AS json)))"""

@@ -15,6 +15,7 @@ from outbox_mail.errors import InvalidRequestError, OutboxMailError
 from outbox_mail.outbox.db.locks import AdvisoryLock
 from outbox_mail.outbox.write.bulk_copy import build_copy_sql, iter_copy_chunks
 from outbox_mail.outbox.write.caller_warnings import warn_if_unflushed
+from outbox_mail.outbox.write.column_lookup import look_up_columns
 from outbox_mail.outbox.write.drivers import CopyStatement, Rows, Statement, can_copy, is_autocommit_pipeline
 from outbox_mail.outbox.write.idempotency import (
     Conflicts,
@@ -172,13 +173,20 @@ def _check_skipped_rows(
 
 
 def _build_insert(
-    table: TableSpec, rows: Sequence[Row], related: RelatedRows | None, *, keyed: bool, lookup: bool
+    table: TableSpec,
+    rows: Sequence[Row],
+    related: RelatedRows | None,
+    *,
+    keyed: bool,
+    lookup: bool,
+    has_account_column: bool = True,
 ) -> Statement:
     sql = build_insert_sql(
         table,
         keyed=keyed,
         ordered=any("ordering_key" in row for row in rows),
         lookup=lookup,
+        has_account_column=has_account_column,
         omitted=table.find_omitted_columns(rows),
         related_sql="" if related is None else related.insert_sql,
     )
@@ -197,20 +205,31 @@ def _insert_keyed_rows(
     """
     # The lookup makes a reused key reject all the rows of a batch. A single row needs no such protection.
     lookup = len(rows) > 1 and conflicts is None
+    has_account_column = any("account" in row for row in rows)
+    if lookup and not has_account_column:
+        [has_account_column] = yield from look_up_columns(table.name, "account")
     ids: dict[int, UUID] = {}
     can_check_keys = False
     for _ in range(_MAX_ATTEMPTS):
         missing = [index for index in range(len(rows)) if index not in ids]
-        written = yield _build_insert(table, [rows[index] for index in missing], related, keyed=True, lookup=lookup)
-        for position, id_, _notified, earlier, *can_check in written:
+        written = yield _build_insert(
+            table,
+            [rows[index] for index in missing],
+            related,
+            keyed=True,
+            lookup=lookup,
+            has_account_column=has_account_column,
+        )
+        for position, id_, _notified, has_column, *can_check in written:
+            has_account_column |= has_column
             can_check_keys |= any(can_check)
             if id_:
-                index = missing[position]
-                ids[index] = UUID(id_)
-                require_same_request(table, rows, index, ids[index], earlier, conflicts)
+                ids[missing[position]] = UUID(id_)
         if len(ids) < len(rows):
-            # Another transaction committed the key during the INSERT, so only a new statement can see it.
-            existing_ids = yield from _find_existing_ids(table, rows, _get_unresolved_keys(rows, ids), conflicts)
+            # Only a new statement sees a key that another transaction committed during the INSERT.
+            existing_ids = yield from _find_existing_ids(
+                table, rows, _get_unresolved_keys(rows, ids), conflicts, has_account_column=has_account_column
+            )
             ids.update(existing_ids)
         if len(ids) == len(rows):
             return [ids[index] for index in range(len(rows))], can_check_keys
@@ -229,10 +248,16 @@ def _get_unresolved_keys(rows: Sequence[Row], ids: Mapping[int, UUID]) -> dict[i
 
 
 def _find_existing_ids(
-    table: TableSpec, rows: Sequence[Row], keys: Mapping[int, str], conflicts: Conflicts | None
+    table: TableSpec,
+    rows: Sequence[Row],
+    keys: Mapping[int, str],
+    conflicts: Conflicts | None,
+    *,
+    has_account_column: bool,
 ) -> Generator[Statement, Rows, dict[int, UUID]]:
     """Return the ids of the existing messages that have the given keys, by row index."""
-    found = yield Statement(build_find_existing_sql(table), {"keys": encode_json(list(keys.values()))})
+    sql = build_find_existing_sql(table, has_account_column=has_account_column)
+    found = yield Statement(sql, {"keys": encode_json(list(keys.values()))})
     by_key = {key: (UUID(id_), earlier) for key, id_, earlier in found}
     ids = {}
     for index, key in keys.items():

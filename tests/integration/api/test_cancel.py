@@ -16,11 +16,13 @@ from outbox_mail import cancel, enqueue
 from outbox_mail.api.openapi import MAX_WARNINGS
 from outbox_mail.mail.cancel_function import FUNCTION_NAME, read_statement
 from outbox_mail.mail.outbox import MAIL
+from outbox_mail.operations.migrate import migrate
 from outbox_mail.outbox.transitions import reap_expired_leases
 from outbox_mail.outbox.write.caller_warnings import collect_warnings, warn_caller
 from outbox_mail.testing.waiting import wait_until
 from tests.support.api_client import ApiClient, ApiResponse
 from tests.support.api_thread import run_api_in_thread
+from tests.support.downgrades import downgrade
 from tests.support.leases import claim_message
 from tests.support.logins import build_role_url
 from tests.support.sample_emails import accept_first_recipient
@@ -301,3 +303,23 @@ def test_warnings_of_another_thread_are_not_collected() -> None:
         warn_in_both_threads()
 
     assert collected == ["ours"]
+
+
+def test_only_the_producer_routes_work_on_an_older_schema(
+    database_url: str, folder: Path, api_settings: dict[str, str]
+) -> None:
+    url = build_role_url("api", database_url)
+    downgrade(database_url)
+    with run_api_in_thread(url, folder, **api_settings) as api:
+        id_ = api.post_email(entity=["order", 1]).json["id"]
+        assert post_cancel(api, id=id_).status == 200
+        for path in ("/messages?entity=order:1", "/events?entity=order:1", "/health"):
+            assert api("GET", path).status == 200, path
+        for path in (f"/messages/{id_}", f"/events/{id_}"):
+            response = api("GET", path)
+            assert response.status == 503
+            assert "Run outbox-mail migrate" in response.text
+
+        migrate(database_url)
+
+        assert api("GET", f"/messages/{id_}").status == 200

@@ -10,7 +10,7 @@ import pytest
 
 from outbox_mail import emit
 from outbox_mail.console import accounts
-from outbox_mail.errors import RefusedError, UsageError
+from outbox_mail.errors import UsageError
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.events.replay import RegisteredDestination, ReplayFilter, plan_replay
@@ -18,8 +18,10 @@ from outbox_mail.operations.filters import MessageFilter
 from outbox_mail.operations.holds.pause_resume import list_holds, pause, resume
 from outbox_mail.operations.messages import search
 from outbox_mail.operations.messages.queries import list_messages
+from outbox_mail.operations.migrate import migrate
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status
+from outbox_mail.testing.waiting import wait_until
 from tests.support.commands import InProcessRunner
 from tests.support.downgrades import downgrade
 from tests.support.emails import Connection, insert_email
@@ -95,20 +97,18 @@ def test_pause_refuses_an_impossible_account(connection: Connection) -> None:
         pause(connection, "account", "ada@example.com", by="ayse", reason="unpaid")
 
 
-def test_accounts_need_the_migration(
-    connection: Connection, database_url: str, browse: Browse, run: InProcessRunner
-) -> None:
-    downgrade(database_url, "0020")
-    id_ = insert_email(connection)
-    event_id = emit(connection, type="order.placed", entity=("order", 1), data={})
+def test_console_asks_for_the_migration_until_it_has_run(database_url: str, browse: Browse) -> None:
+    downgrade(database_url)
     console = browse()
 
-    for path in ("/accounts", "/messages?template=A", "/events", f"/messages/{id_}", f"/events/{event_id}"):
-        assert console.get(path).status_code == 200, path
-    for command in (["list"], ["events", "list"], ["cancel", "--reason", "x", "--yes"]):
-        assert "outbox-mail migrate" in run(*command, "--account", "acme").err
-    with pytest.raises(RefusedError, match="outbox-mail migrate"):
-        pause(connection, "account", "acme", by="ayse", reason="unpaid")
+    for path in ("/", "/status.json", "/accounts", "/messages", "/suppressions"):
+        response = console.get(path)
+        assert response.status_code == 503, path
+        assert "Run outbox-mail migrate" in response.text, path
+
+    migrate(database_url)
+
+    wait_until(lambda: console.get("/accounts").status_code == 200)
 
 
 def test_backlog_of_others_does_not_hide_waiting_events(

@@ -285,7 +285,7 @@ def test_locked_attempt_is_not_reported_as_the_last(harness, database_url, monke
     assert "will not be retried" not in result.warning
 
 
-def test_worker_with_the_privileges_of_the_previous_release_frees_the_key(harness, database_url, monkeypatch, request):
+def test_worker_with_the_privileges_of_0_6_0_frees_the_key(harness, database_url, monkeypatch, request):
     downgrade(database_url, "0019")
     harness.connection.execute(build_roles_sql().encode())
     harness.connection.execute("REVOKE UPDATE (idempotency_key) ON email_messages FROM outbox_worker")
@@ -294,9 +294,6 @@ def test_worker_with_the_privileges_of_the_previous_release_frees_the_key(harnes
     harness.delivery = make_delivery(worker_url, harness.provider, harness.folder, Signals())
     request.addfinalizer(harness.delivery.database.close)
 
-    before = deliver_with_cancellation(harness, monkeypatch, cancel_as_operator, ErrorClass.TRANSIENT)
-    assert harness.fetch_row(before)["error_code"] == "cancelled"
-    harness.connection.execute("DELETE FROM email_messages")
     migrate(database_url)
     after = deliver_with_cancellation(harness, monkeypatch, cancel_as_application, ErrorClass.TRANSIENT)
 

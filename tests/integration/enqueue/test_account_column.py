@@ -93,7 +93,6 @@ def test_running_roles_use_accounts_as_soon_as_the_migration_commits(connection:
         register_routes(relay, ERP)
         enqueue_many(producer, [EMAIL, EMAIL | {"idempotency_key": "a"}])
         ids = [emit(producer, **EVENT)]
-        route_events(relay, ERP)
         with pytest.raises(psycopg.errors.UndefinedColumn, match="run outbox-mail migrate"):
             enqueue(producer, **EMAIL, account="acme")
 
@@ -114,16 +113,13 @@ def test_running_roles_use_accounts_as_soon_as_the_migration_commits(connection:
         assert read_accounts(connection, DELIVERIES) == ["acme", None]
 
 
-@pytest.mark.parametrize("state", ["stored", "archived", "not migrated"])
+@pytest.mark.parametrize("state", ["stored", "archived"])
 def test_resend_and_feedback_keep_the_account(connection: Connection, database_url: str, state: str) -> None:
-    account = None if state == "not migrated" else "acme"
-    id_ = enqueue(connection, **EMAIL, account=account)
+    id_ = enqueue(connection, **EMAIL, account="acme")
     connection.execute("UPDATE email_messages SET status = 'SENT', sent_at = now() - interval '2 days'")
     if state == "archived":
         apply_retention(connection, MAIL, Signals(), status=Status.SENT, batch_size=9, older_than_days=1, archive=True)
         assert read_accounts(connection, MAIL.archive) == ["acme"]
-    elif state == "not migrated":
-        downgrade(database_url, "0020")
     settings = load_settings(database_url=database_url, templates="database:")
     bounce = Feedback(event_key="1", kind=FeedbackKind.HARD_BOUNCE, recipient=EMAIL["to"], message_id=id_)
 
@@ -132,8 +128,8 @@ def test_resend_and_feedback_keep_the_account(connection: Connection, database_u
 
     [(row,)] = connection.execute("SELECT to_json(m) FROM email_messages m WHERE id = %s", [copy.id])
     [(data,)] = connection.execute("SELECT data FROM outbox_events")
-    assert row.get("account") == account
-    assert data.get("account", "absent") == (account or "absent")
+    assert row["account"] == "acme"
+    assert data["account"] == "acme"
 
 
 def test_an_event_replaces_only_those_of_its_account(connection: Connection) -> None:

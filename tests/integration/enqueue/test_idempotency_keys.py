@@ -189,4 +189,4 @@ def test_a_new_key_costs_no_further_statement(connection: Connection, monkeypatc
 
     seen.clear()
     enqueue(connection, to="ayse@example.com", template="T", **KEY)
-    assert len(seen) == 3, "A repeat also checks its privileges, and whether the original was cancelled"
+    assert len(seen) == 4, "A repeat also reads the original, and checks its privileges and whether it was cancelled"

@@ -14,13 +14,11 @@ from outbox_mail import Priority, emit_many
 from outbox_mail.events.ordering import waits
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.operations.migrate import migrate
 from outbox_mail.outbox import audit_log, transitions
 from outbox_mail.outbox.relay_queries import take_due_rows
 from relay import housekeeping
 from relay.housekeeping import IDLE_SECONDS, Waker
 from tests.support.correcting_shop import REJECTION, Shop, Start, shop, start
-from tests.support.downgrades import downgrade
 from tests.support.emails import insert_emails
 from tests.support.event_worker import ORDER, Connection
 
@@ -32,8 +30,7 @@ PRODUCT = ("product", "8")
 
 def poll(shop: Shop) -> None:
     with shop.relay.transaction():
-        capacity, records_waits = dict.fromkeys(Priority, 100), waits.can_record_waits(shop.relay)
-        take_due_rows(shop.relay, EVENTS, capacity, limit=100, provider=None, records_waits=records_waits)
+        take_due_rows(shop.relay, EVENTS, dict.fromkeys(Priority, 100), limit=100, provider=None)
 
 
 def park(shop: Shop) -> Waker:
@@ -269,32 +266,14 @@ def test_sweep_speeds_up_after_a_sign_of_missed_wake_ups(shop: Shop, sign: str, 
 
 
 @pytest.mark.usefixtures("small_pages")
-@pytest.mark.parametrize("lacks", ["migration", "privilege"])
-def test_sweep_stays_fast_without_the_column(shop: Shop, database_url: str, lacks: str) -> None:
-    if lacks == "migration":
-        downgrade(database_url, "0020")
-    else:
-        shop.connection.execute(f"REVOKE ALL (waits_for) ON {EVENTS.table} FROM outbox_relay, outbox_console")
+def test_sweep_ends_the_waits_if_the_operator_may_not_mark_them(shop: Shop) -> None:
+    shop.connection.execute(f"REVOKE ALL (waits_for) ON {EVENTS.table} FROM outbox_console")
     customer = reject_long_ago(shop)
     place_orders(shop, range(4), after=[CUSTOMER])
     waker = park(shop)
 
     assert shop.operate("skip", customer).code == 0
     waker.sweep(shop.relay)
-
-    assert count_parked(shop.relay) == 0
-
-
-def test_running_relay_uses_the_column_once_it_is_migrated(shop: Shop, database_url: str) -> None:
-    downgrade(database_url, "0020")
-    customer = shop.emit("customer.saved", CUSTOMER)
-    shop.emit("order.placed", requires=[CUSTOMER])
-    waker = park(shop)
-    migrate(database_url)
-    waker.sweep(shop.relay)
-
-    shop.worker.deliver(customer)
-    waker.wake(shop.relay)
 
     assert count_parked(shop.relay) == 0
 

@@ -56,7 +56,7 @@ def test_function_of_the_previous_release_is_detected_without_a_version_table(
     downgrade(database_url, "0019")
     connection.execute("DROP TABLE outbox_alembic_version")
 
-    assert "an email that is being sent" in check_migrations(connection).found
+    assert "not applied: 0020" in check_migrations(connection).found
     assert migrate(database_url)[0].id == "0020"
     query = "SELECT prosrc, prosecdef FROM pg_proc WHERE proname = 'outbox_cancel_emails'"
     [(source, runs_as_owner)] = connection.execute(query)
@@ -97,18 +97,16 @@ def test_command_restores_a_missing_function(connection: Connection, database_ur
     assert_function_is_current(connection)
 
 
-def test_services_start_and_doctor_only_warns_before_the_migration(connection: Connection, database_url: str) -> None:
-    downgrade(database_url, "0015")
-
-    result = check_migrations(connection)
+@pytest.mark.parametrize("loss", ["", "DROP TABLE outbox_alembic_version"])
+def test_services_start_without_the_function_and_doctor_reports_it(connection: Connection, loss: str) -> None:
+    connection.execute(f"DROP FUNCTION outbox_cancel_emails; {loss}".encode())
 
     assert find_schema_problem(connection) is None
-    assert (result.level, result.advice) == (Severity.WARNING, "Run outbox-mail migrate")
-    assert "0016" in result.found
+    assert "0016" in check_migrations(connection).found
 
 
 def test_doctor_reports_a_missing_table_before_the_migration(connection: Connection, database_url: str) -> None:
-    downgrade(database_url, "0015")
+    downgrade(database_url, "0021")
     connection.execute("DROP TABLE email_suppressions")
 
     assert check_migrations(connection).level is Severity.PROBLEM
@@ -124,7 +122,7 @@ def test_repair_at_an_earlier_revision_adds_nothing_of_a_later_one(connection: C
 
     assert connection.execute("SELECT FROM outbox_cancel_emails(idempotency_key => 'k')").fetchall() == []
     assert connection.execute("SELECT to_regclass('email_outbox_files')").fetchone() == (None,)
-    assert check_migrations(connection).level is Severity.WARNING
+    assert check_migrations(connection).found.startswith("not applied: 0018")
 
 
 def test_each_outbox_in_a_database_has_its_own_function(connection: Connection, database_url: str) -> None:

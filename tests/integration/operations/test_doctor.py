@@ -270,7 +270,7 @@ def test_pending_optional_migration_is_only_a_warning(
 def test_pending_migration_excuses_no_other_missing_index(
     settings: Settings, heartbeats: None, database_url: str, connection: Connection
 ) -> None:
-    downgrade(database_url, "0016")
+    downgrade(database_url, "0021")
     connection.execute("DROP INDEX email_messages_idempotency_key")
 
     result = run_doctor(settings)["schema"]

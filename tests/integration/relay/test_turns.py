@@ -156,22 +156,6 @@ def test_relay_rests_if_only_locked_email_remains(make_relay, rows, database_url
         assert relay.wait_seconds > 0
 
 
-def test_relay_publishes_oldest_first_until_the_migration_adds_the_index(make_relay, rows, connection):
-    create_index = rows.value("SELECT pg_get_indexdef('email_messages_lane'::regclass)")
-    connection.execute("DROP INDEX email_messages_lane")
-    connection.execute("ALTER TABLE email_messages RENAME account TO not_added_yet")
-    newsletter = rows.add(200, template="NEWS", due_in=-60)
-    (receipt,) = rows.add(template="RECEIPT")
-    relay = make_relay()
-    assert relay.poll(8) == newsletter[:80]
-
-    connection.execute("ALTER TABLE email_messages RENAME not_added_yet TO account")
-    assert relay.poll() == newsletter[80:90]
-    connection.execute(create_index)
-
-    assert receipt in relay.poll()
-
-
 def test_two_relays_keep_the_order_of_keys_that_span_templates(relays, broker, rows, connection):
     rows.add(300, template="NEWS", due_in=-60)
     keys = {

@@ -18,16 +18,7 @@ Connection = psycopg.Connection[Any]
 
 
 def test_every_migration_is_required_unless_it_only_changes_comments_or_adds_a_feature() -> None:
-    assert {revision.id for revision in list_revisions_after([REQUIRED_VERSION])} <= {
-        "0015",
-        "0016",
-        "0017",
-        "0018",
-        "0019",
-        "0020",
-        "0021",
-        "0022",
-    }
+    assert {revision.id for revision in list_revisions_after([REQUIRED_VERSION])} <= {"0022"}
 
 
 @pytest.mark.parametrize("role", ["worker", "relay"])
@@ -41,13 +32,10 @@ def test_roles_wait_for_their_grants_after_a_migration(connection: Connection, d
         assert find_schema_problem(restricted) is None
 
 
-def test_relay_waits_for_its_grant_on_the_columns_of_an_optional_migration(
-    connection: Connection, database_url: str
-) -> None:
+def test_relay_waits_for_its_grant_on_the_columns_of_a_migration(connection: Connection, database_url: str) -> None:
     with psycopg.connect(build_role_url("relay", database_url), autocommit=True) as relay:
         downgrade(database_url, "0016")
         connection.execute(build_roles_sql().encode())
-        assert find_schema_problem(relay) is None
 
         migrate(database_url)
 
@@ -77,3 +65,20 @@ def test_newer_and_unversioned_schemas_are_accepted(connection: Connection, data
 
         connection.execute("DROP SCHEMA public CASCADE")
         assert find_schema_problem(restricted) is not None
+
+
+def test_relay_waits_for_the_privilege_to_record_waits(connection: Connection, database_url: str) -> None:
+    with psycopg.connect(build_role_url("relay", database_url), autocommit=True) as relay:
+        connection.execute("REVOKE UPDATE (waits_for) ON outbox_event_deliveries FROM outbox_relay")
+
+        assert "migrate --roles" in (find_schema_problem(relay) or "")
+
+
+@pytest.mark.parametrize("role", ["worker", "relay", "beat"])
+def test_services_accept_the_previous_schema_and_nothing_older(database_url: str, role: str) -> None:
+    with psycopg.connect(build_role_url(role, database_url), autocommit=True) as restricted:
+        downgrade(database_url, "0021")
+        assert find_schema_problem(restricted) is None
+
+        downgrade(database_url, "0020")
+        assert "Run outbox-mail migrate" in (find_schema_problem(restricted) or "")

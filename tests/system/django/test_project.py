@@ -459,3 +459,19 @@ call_command("migrate")
 print(find_database_problem())""")
 
     assert printed.count("Set OUTBOX_MAIL_SCHEMA=order ") == 2
+
+
+def test_backend_works_and_admin_asks_for_the_migration_on_an_older_schema(manage: ManageCommand) -> None:
+    manage("migrate", "outbox_mail", "0021")
+
+    printed = manage.run_code("""
+from django.core.mail import send_mail
+from outbox_mail.django.admin_queries import find_database_problem
+from outbox_mail.django.models import Message
+send_mail("Hello", "Hello", "shop@example.com", ["ada@example.com"])
+assert Message.objects.count() == 1
+print(find_database_problem())
+call_command("migrate")
+assert find_database_problem() is None""")
+
+    assert "Run outbox-mail migrate" in printed

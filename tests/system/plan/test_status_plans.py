@@ -105,7 +105,7 @@ def test_error_details_read_only_the_masked_deliveries(populated_db, plans) -> N
 
     events = get_event_statuses(populated_db, entities=PAGE)
 
-    [_, plan] = plans
+    [_, _, plan] = plans
     assert {event.error_detail for event in events} == {"no tea"}
     assert count_rows_read(plan) == len(PAGE)
     assert plan["Total Cost"] < JIT_ABOVE_COST / 2
