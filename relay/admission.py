@@ -27,7 +27,7 @@ from psycopg import Connection
 
 from outbox_mail.constants import Priority
 from outbox_mail.outbox import relay_queries
-from outbox_mail.outbox.accounts import OWN_EMAIL_PROVIDER, join_provider_name, split_provider_name
+from outbox_mail.outbox.accounts import OWN_EMAIL_PROVIDER, format_full_name, parse_provider_name
 from outbox_mail.outbox.holds import parking
 from outbox_mail.outbox.poll_plan import IndexRange
 from outbox_mail.outbox.recent_count import RecentCount
@@ -114,17 +114,17 @@ class _Lane:
         recent = {id_: at for id_, at in self.published_at.items() if now - at < _FORGET_SECONDS}
         self.taken.add(sum(id_ not in unclaimed for id_ in recent), now)
         # An account's own limit says nothing about what the accounts share, nor the reverse.
-        throttles = filter(None, map(unclaimed.get, recent))
-        if any(_is_full_name(name) == self.is_of_one_account for name in throttles):
+        throttles = map(parse_provider_name, filter(None, map(unclaimed.get, recent)))
+        if self.is_of_one_account:
+            has_reached_limit = any(not throttle.is_shared for throttle in throttles)
+        else:
+            has_reached_limit = any(throttle.is_shared for throttle in throttles)
+        if has_reached_limit:
             self.returned_at = now
         self.published_at = {id_: at for id_, at in recent.items() if id_ in unclaimed and not unclaimed[id_]}
         self.checked_at = now
         oldest_at = min(self.published_at.values(), default=now)
         self.is_supplied = now - oldest_at > 2 * _SUPPLIED_SECONDS
-
-
-def _is_full_name(name: str) -> bool:
-    return "/" in name
 
 
 class Admission:
@@ -181,7 +181,7 @@ class Admission:
                 account_rooms[name, priority] = lane.compute_account_rooms(self._extra, priority, now)
                 if isinstance(name, str):
                     for account, room in account_rooms[name, priority].items():
-                        routes[join_provider_name(name, account), priority] = room
+                        routes[format_full_name(name, account), priority] = room
         return Allowances(
             backlogs=self._allot_backlogs(capacity, limit, rooms | routes),
             routes=routes,
@@ -199,14 +199,15 @@ class Admission:
                 order[range_.hold_id] = order.pop(range_.hold_id)
         for row in batch.rows:
             backlog = self.backlogs.get(row.hold_id or 0) or ""
+            is_own_backlog = bool(backlog) and not parse_provider_name(backlog).is_shared
             account = row.account or ""
             if row.route:
                 lane = self._lanes[row.route, row.priority]
                 # The events without an account count as one account once workers have given them their own throttle.
-                has_own_allowance = bool(account) or account in lane.accounts or _is_full_name(backlog)
+                has_own_allowance = bool(account) or account in lane.accounts or is_own_backlog
             elif row.hold_id and backlog:
                 lane = self._lanes[row.hold_id, row.priority]
-                lane.is_of_one_account = _is_full_name(backlog)
+                lane.is_of_one_account = is_own_backlog
                 has_own_allowance = bool(account) and backlog == OWN_EMAIL_PROVIDER
             else:
                 continue
@@ -279,7 +280,7 @@ class Admission:
             # Like new messages, these must be sorted into their lanes, and a slow lane must not hold up the others.
             return MAX_ALLOWANCE
         if self._outbox.has_destinations:
-            destination, _ = split_provider_name(name)
+            destination = parse_provider_name(name).provider
             return min(rooms.get((each, priority), self._extra) for each in (name, destination))
         return rooms.get((hold_id, priority), self._extra)
 

@@ -17,7 +17,7 @@ from outbox_mail.events.ordering.stuck_waits import count_stuck_entities
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.remote_ids import STALE_CODE, URL_CHANGED_CODE
 from outbox_mail.events.upcast import VERSION_ERROR_CODE
-from outbox_mail.outbox.accounts import IS_ACCOUNT_HOLD
+from outbox_mail.outbox.accounts import IS_ACCOUNT_HOLD, build_is_full_name_of_sql, build_provider_part_sql
 from outbox_mail.outbox.claim_conditions import build_is_first_of_key_sql
 from outbox_mail.outbox.holds.audit_entries import IS_PAUSE_END
 from outbox_mail.outbox.holds.conditions import IS_REPORTED, build_hold_is_active_sql
@@ -173,7 +173,7 @@ _IS_REQUESTED: Final = "(h.early_probe_at IS NULL AND coalesce(h.error_code, '')
 
 # Maintenance windows and pauses take precedence over the circuit breaker: failures are expected during maintenance.
 _HOLDS: Final = f"""
-    SELECT * FROM (SELECT rtrim(h.value, '/'),
+    SELECT * FROM (SELECT {build_provider_part_sql("h.value")},
         CASE WHEN {IS_BREAKER} AND NOT {_IS_REQUESTED} THEN '{DestinationState.HELD}'
             WHEN {build_is_maintenance_sql("h")} THEN '{DestinationState.MAINTENANCE}'
             ELSE '{DestinationState.PAUSED}' END AS state,
@@ -196,7 +196,8 @@ _OUTAGE_CODE: Final = f"""
     WITH breakers AS (
         SELECT h.value AS name, h.error_code AS code, h.created_at AS since, {_IS_SERVER_ERROR} AS is_server_error
         FROM {EVENTS.holds} h
-        WHERE {IS_BREAKER} AND h.until IS NULL AND {IS_REPORTED} AND starts_with(h.value, %(destination)s || '/')),
+        WHERE {IS_BREAKER} AND h.until IS NULL AND {IS_REPORTED}
+            AND {build_is_full_name_of_sql("h.value", "%(destination)s")}),
     others AS (
         SELECT m.provider, min(m.error_code), min(m.created_at), false FROM (
             SELECT m.provider, m.error_code, m.created_at FROM {EVENTS.table} m

@@ -2,11 +2,14 @@
 
 Limits, threads and circuit breakers are keyed by a provider's name. A provider that belongs to one account therefore
 has the *full name* ``provider/account``, such as ``erp/acme``. A configured name never contains a slash.
+
+Tables, signals and plug-ins use that string. Only this module builds it or takes it apart, in Python and in SQL.
 """
 
 from __future__ import annotations
 
-from typing import Final
+from functools import lru_cache
+from typing import Final, NamedTuple
 
 MAX_ACCOUNT_CHARS: Final = 100
 ACCOUNT_PATTERN: Final = f"[A-Za-z0-9][A-Za-z0-9._-]{{0,{MAX_ACCOUNT_CHARS - 1}}}"
@@ -16,31 +19,75 @@ OWN_EMAIL_PROVIDER: Final = "account"
 """The first part of the full name of an account's own email provider, whatever its type."""
 DEFAULT_ACCOUNT_CONCURRENCY: Final = 4
 
-IS_ACCOUNT_PROVIDER_HOLD: Final = "(h.scope = 'provider' AND split_part(h.value, '/', 2) <> '')"
+_MAX_CACHED_NAMES: Final = 16_384
+
+
+class ProviderName(NamedTuple):
+    """A provider and its account.
+
+    ``erp`` is shared by all accounts, and ``erp/acme`` belongs to one. Where each account has its own provider, the
+    messages without an account have one too, which is ``erp/``.
+    """
+
+    provider: str
+    """The configured name."""
+    account: str | None
+    is_shared: bool
+    """Distinguishes ``erp`` from ``erp/``, neither of which has an account."""
+
+
+# Each send parses its provider's name several times.
+@lru_cache(maxsize=_MAX_CACHED_NAMES)
+def parse_provider_name(name: str) -> ProviderName:
+    """Return the provider and account of a configured or full name."""
+    provider, separator, account = name.partition("/")
+    return ProviderName(provider, account or None, is_shared=not separator)
+
+
+def format_full_name(provider: str, account: str | None) -> str:
+    """Return the full name of an account's provider, or of the provider for the messages without an account."""
+    return f"{provider}/{account or ''}"
+
+
+def build_full_name_sql(provider: str, account: str) -> str:
+    """Return the SQL equivalent of ``format_full_name()``. Both arguments are SQL expressions."""
+    return f"concat({provider}, '/', {account})"
+
+
+def build_own_provider_sql(route: str | None, account: str = "m.account") -> str:
+    """Return the SQL for the full name of the own provider of the message ``m``. It is NULL without an account."""
+    prefix = f"m.{route} || '/'" if route else f"'{OWN_EMAIL_PROVIDER}/'"
+    return f"({prefix} || {account})"
+
+
+def build_provider_part_sql(name: str) -> str:
+    """Return the SQL for the configured name within the SQL expression ``name``."""
+    return f"split_part({name}, '/', 1)"
+
+
+def build_account_part_sql(name: str) -> str:
+    """Return the SQL for the account within the SQL expression ``name``. It is empty if there is none."""
+    return f"split_part({name}, '/', 2)"
+
+
+def build_is_full_name_of_sql(name: str, provider: str) -> str:
+    """Return the SQL condition that ``name`` is a full name of ``provider``. Both arguments are SQL expressions."""
+    return f"starts_with({name}, {provider} || '/')"
+
+
+def build_renamed_provider_sql(name: str, provider: str) -> str:
+    """Return the SQL for ``name`` with another provider and the same account. Both arguments are SQL expressions."""
+    return f"({provider} || substr({name}, length({build_provider_part_sql(name)}) + 1))"
+
+
+IS_ACCOUNT_PROVIDER_HOLD: Final = f"(h.scope = 'provider' AND {build_account_part_sql('h.value')} <> '')"
 """The SQL condition that the hold aliased as ``h`` is the circuit breaker or throttle of one account's provider."""
 IS_ACCOUNT_HOLD: Final = f"(h.scope = 'account' OR {IS_ACCOUNT_PROVIDER_HOLD})"
 """The SQL condition that the hold aliased as ``h`` concerns one account only."""
 
 
-def join_provider_name(provider: str, account: str | None) -> str:
-    """Return the full name of an account's provider. The messages without an account share ``provider/``."""
-    return f"{provider}/{account or ''}"
-
-
-def split_provider_name(name: str) -> tuple[str, str | None]:
-    """Return the configured name of a provider, and the account to which it belongs, if any."""
-    provider, _, account = name.partition("/")
-    return provider, account or None
-
-
-def build_full_name_sql(route: str | None, account: str = "m.account") -> str:
-    """Return the SQL for the full name of the own provider of the message ``m``. It is NULL without an account."""
-    provider = f"m.{route}" if route else f"'{OWN_EMAIL_PROVIDER}'"
-    return f"({provider} || '/' || {account})"
-
-
 def get_hold_account(scope: str, value: str) -> str | None:
     """Return the only account that a hold concerns, or None if the hold is shared."""
     if scope == "provider":
-        return split_provider_name(value)[1]
+        return parse_provider_name(value).account
     return value if scope == "account" else None

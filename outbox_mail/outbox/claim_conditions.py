@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from outbox_mail.outbox.accounts import build_provider_part_sql
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import EXPIRE, Status
 from outbox_mail.outbox.transition_sql import build_guard_sql
@@ -95,7 +96,7 @@ def build_last_acceptance_time_sql(outbox: Outbox, *, only_confirmed: bool = Fal
     accepted = f"m.status = '{Status.SENT}'"
     if outbox.route:
         # Matches the predicate of the per-destination index. An account's full name starts with the destination.
-        accepted = f"""m.{outbox.route} = split_part(%(provider)s, '/', 1)
+        accepted = f"""m.{outbox.route} = {build_provider_part_sql("%(provider)s")}
             AND m.status <> '{Status.FAILED}' AND m.sent_at IS NOT NULL"""
     call_code = "m.history -> -1 ->> 'code'" if only_confirmed else "NULL"
     return f"""SELECT s.sent_at FROM (

@@ -21,7 +21,7 @@ from psycopg import Connection
 from psycopg.types.json import Jsonb
 
 from outbox_mail.constants import ORDERING_HOLD_ID, Priority
-from outbox_mail.outbox.accounts import join_provider_name
+from outbox_mail.outbox.accounts import build_full_name_sql, format_full_name
 from outbox_mail.outbox.claim_conditions import (
     build_first_unfinished_sql,
     build_match_ids_sql,
@@ -198,13 +198,15 @@ def _build_take_due_rows_sql(outbox: Outbox, *, with_backlogs: bool = False, wit
         fates["ANY ('{not_due,crowded}') AND l.hold_id IS NOT NULL"] = "hold_id = NULL"
     fate, selected = "l.fate", "selected"
     if outbox.has_destinations:
+        own_name = build_full_name_sql("l.route", "l.account")
+        default_name = build_full_name_sql("l.route", f"'{OTHER_ACCOUNTS}'")
         # An event must fit its account's allowance, and then its destination's, which the accounts fill in turn.
         selected = f"""(
             SELECT l.*, row_number() OVER (PARTITION BY l.route, l.priority, l.fate, l.account ORDER BY l.age DESC)
                     AS turn,
-                coalesce(%(routes)s::jsonb ->> concat(l.priority, ' ', l.route, '/', l.account),
+                coalesce(%(routes)s::jsonb ->> concat(l.priority, ' ', {own_name}),
                     CASE WHEN l.account IS NOT NULL
-                    THEN %(routes)s::jsonb ->> concat(l.priority, ' ', l.route, '/{OTHER_ACCOUNTS}') END)::int
+                    THEN %(routes)s::jsonb ->> concat(l.priority, ' ', {default_name}) END)::int
                     AS account_room
             FROM selected l)"""
         fate = """CASE WHEN l.fate = 'published' AND (l.turn > l.account_room
@@ -288,7 +290,7 @@ def take_due_rows(
             trace_context = trace if type(trace) is dict else None
             rows.append(DueRow(id_, _PRIORITIES[priority], age, trace_context, route, hold_id, range_.lane, account))
         elif fate == "crowded" and hold_id in throttles:
-            has_own_allowance = account or (join_provider_name(route, None), priority) in allowances.routes
+            has_own_allowance = account or (format_full_name(route, None), priority) in allowances.routes
             if has_own_allowance:
                 stayed[range_] += 1
     progress = plan.measure_progress(ages)

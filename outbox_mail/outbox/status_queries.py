@@ -21,7 +21,7 @@ from uuid import UUID
 
 from outbox_mail.constants import PARTLY_SENT_CODE
 from outbox_mail.errors import InvalidRequestError
-from outbox_mail.outbox.accounts import build_full_name_sql
+from outbox_mail.outbox.accounts import build_own_provider_sql
 from outbox_mail.outbox.holds.account_errors import build_account_errors_sql, build_error_access_sql
 from outbox_mail.outbox.message_state import (
     MessageState,
@@ -125,7 +125,7 @@ def build_outcome_columns_sql(outbox: Outbox, *, has_account_column: bool) -> st
     """Return the columns of the message ``m`` that ``read_outcome()`` needs."""
     account = "m.account" if has_account_column else "NULL::text"
     return f"""m.status, m.error_code, m.error_message, m.due_at > now() AS is_postponed, {account} AS account,
-        {build_full_name_sql(outbox.route, account)} AS own_provider,
+        {build_own_provider_sql(outbox.route, account)} AS own_provider,
         CASE WHEN m.status = '{Status.PENDING}' THEN {build_pending_state_sql(outbox, account)} END AS pending_state"""
 
 

@@ -12,7 +12,7 @@ from outbox_mail.events.destination_status import DestinationState, list_destina
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.feedback.counts import count_recent_feedback
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.outbox.accounts import IS_ACCOUNT_HOLD
+from outbox_mail.outbox.accounts import IS_ACCOUNT_HOLD, build_provider_part_sql
 from outbox_mail.outbox.db.timeouts import begin_read_only_transaction
 from outbox_mail.outbox.holds.conditions import IS_REPORTED, build_hold_is_active_sql
 from outbox_mail.outbox.holds.kinds import IS_BREAKER, IS_PAUSE, build_is_maintenance_sql
@@ -158,9 +158,10 @@ def _read_circuit_breakers(connection: Connection[Any], outbox: Outbox) -> dict[
     # A closed circuit breaker keeps its row and reports zero. So does an open one during a maintenance window.
     # The breakers "erp" and "erp/" share a label, so an open one comes last and wins.
     rows = connection.execute(
-        f"""SELECT rtrim(h.value, '/'), h.error_class, h.until IS NULL AND {IS_REPORTED} AND NOT EXISTS (
+        f"""SELECT {build_provider_part_sql("h.value")}, h.error_class,
+            h.until IS NULL AND {IS_REPORTED} AND NOT EXISTS (
                 SELECT FROM {outbox.holds} p
-                WHERE p.scope = 'provider' AND p.value = rtrim(h.value, '/')
+                WHERE p.scope = 'provider' AND p.value = {build_provider_part_sql("h.value")}
                     AND {_build_maintenance_condition_sql("p")})
             FROM {outbox.holds} h WHERE {IS_BREAKER} AND NOT {IS_ACCOUNT_HOLD} ORDER BY 3"""  # noqa: S608 - a constant
     ).fetchall()

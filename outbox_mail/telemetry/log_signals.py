@@ -12,7 +12,7 @@ from uuid import UUID
 
 from outbox_mail.errors import WAITING_FOR_TEMPLATE
 from outbox_mail.outbox import signals
-from outbox_mail.outbox.accounts import split_provider_name
+from outbox_mail.outbox.accounts import parse_provider_name
 from outbox_mail.outbox.signals import Signal
 
 LEVELS: Final[dict[type[Signal], int]] = {
@@ -108,7 +108,7 @@ def _choose_release_level(signal: signals.Released) -> int:
 
 def _choose_hold_level(signal: signals.ProviderHeld) -> int:
     # Errors page operators, who cannot correct an account's password.
-    _, account = split_provider_name(signal.provider)
+    account = parse_provider_name(signal.provider).account
     return logging.WARNING if account else LEVELS[signals.ProviderHeld]
 
 

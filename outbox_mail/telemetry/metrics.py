@@ -14,7 +14,7 @@ from prometheus_client.registry import Collector
 
 from outbox_mail.errors import ErrorClass
 from outbox_mail.outbox import signals
-from outbox_mail.outbox.accounts import split_provider_name
+from outbox_mail.outbox.accounts import parse_provider_name
 from outbox_mail.outbox.signals import Signal
 from outbox_mail.telemetry import metric_definitions
 from outbox_mail.telemetry.metric_definitions import Metric, MetricType
@@ -46,7 +46,7 @@ class _LabelLimiter:
 
     def limit_value(self, label: str, value: str) -> str:
         if label in {"provider", "destination"}:
-            value, _ = split_provider_name(str(value))
+            value = parse_provider_name(str(value)).provider
         value = str(value)[:MAX_LABEL_CHARS].encode("utf-8", "replace").decode()
         known = self._known.setdefault(label, set())
         if value in known:
@@ -209,7 +209,7 @@ class _ChannelMetrics:
         self._count_provider_error(signal)
 
     def _on_released(self, signal: signals.Released) -> None:
-        _, account = split_provider_name(signal.provider or "")
+        account = parse_provider_name(signal.provider or "").account
         # The class "operator" raises a critical alert, but only a tenant can fix its own provider.
         error_class = "account" if account and signal.error_class == ErrorClass.OPERATOR else signal.error_class
         self._increment_counter(metric_definitions.RELEASED, signal.error_code, error_class)

@@ -728,8 +728,8 @@ WITH
           l.*,
           row_number() OVER (PARTITION BY l.route, l.priority, l.fate, l.account ORDER BY l.age DESC) AS turn,
           coalesce(
-            %(routes)s::jsonb ->> concat(l.priority, ' ', l.route, '/', l.account),
-            CASE WHEN l.account IS NOT NULL THEN %(routes)s::jsonb ->> concat(l.priority, ' ', l.route, '/*') END
+            %(routes)s::jsonb ->> concat(l.priority, ' ', concat(l.route, '/', l.account)),
+            CASE WHEN l.account IS NOT NULL THEN %(routes)s::jsonb ->> concat(l.priority, ' ', concat(l.route, '/', '*')) END
           -- The allowance of the event's account, or NULL if only that of its destination applies.
           )::int AS account_room
         FROM selected l

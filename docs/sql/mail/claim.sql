@@ -100,7 +100,7 @@ WHERE
         THEN h.value = m.account
         -- With several providers, the parameter is NULL and nothing matches, because the email may fail over.
         WHEN 'provider'
-        THEN h.value IN (%(only_provider)s, 'account/' || m.account)
+        THEN h.value IN (%(only_provider)s, ('account/' || m.account))
         ELSE false
       END
   )

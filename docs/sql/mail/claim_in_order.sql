@@ -77,7 +77,7 @@ WHERE
         WHEN 'account'
         THEN h.value = m.account
         WHEN 'provider'
-        THEN h.value IN (%(only_provider)s, 'account/' || m.account)
+        THEN h.value IN (%(only_provider)s, ('account/' || m.account))
         ELSE false
       END
   )

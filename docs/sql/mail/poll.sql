@@ -81,7 +81,7 @@ WITH
                   m.ordering_key,
                   m.account,
                   %(only_provider)s,
-                  'account/' || m.account,
+                  ('account/' || m.account),
                   'outbox_mail/ready_made'
                 ]::text[]
                 || m.tags
@@ -113,7 +113,7 @@ WITH
                 -- With several providers, the parameter is NULL and nothing matches, because the email may fail
                 -- over.
                 WHEN 'provider'
-                THEN h.value IN (%(only_provider)s, 'account/' || m.account)
+                THEN h.value IN (%(only_provider)s, ('account/' || m.account))
                 ELSE false
               END
             HAVING count(*) > 0
@@ -363,7 +363,7 @@ WITH
               m.ordering_key,
               m.account,
               %(only_provider)s,
-              'account/' || m.account,
+              ('account/' || m.account),
               'outbox_mail/ready_made'
             ]::text[]
             || m.tags
@@ -393,7 +393,7 @@ WITH
             THEN h.value = m.account
             -- With several providers, the parameter is NULL and nothing matches, because the email may fail over.
             WHEN 'provider'
-            THEN h.value IN (%(only_provider)s, 'account/' || m.account)
+            THEN h.value IN (%(only_provider)s, ('account/' || m.account))
             ELSE false
           END
         HAVING count(*) > 0

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Final, NamedTuple, TypeVar
 
-from outbox_mail.outbox.accounts import join_provider_name, split_provider_name
+from outbox_mail.outbox.accounts import format_full_name, parse_provider_name
 from outbox_mail.outbox.deliver.account_providers import AccountProvider
 from outbox_mail.outbox.deliver.provider import Provider
 from outbox_mail.outbox.limits.rate_limits import SendLimit
@@ -41,11 +41,11 @@ class AccountDestinations:
 
     def predict_name(self, provider: str, account: str | None) -> str | None:
         """Return the account's full name at a destination, or None if accounts share that destination."""
-        return join_provider_name(provider, account) if provider in self._limits else None
+        return format_full_name(provider, account) if provider in self._limits else None
 
     def get_limit(self, name: str) -> SendLimit | None:
         """Return the destination's configured limits, which apply to each account separately."""
-        destination, _ = split_provider_name(name)
+        destination = parse_provider_name(name).provider
         limit = self._limits[destination]
         return None if limit == SendLimit() else limit
 

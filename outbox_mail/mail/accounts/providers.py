@@ -12,7 +12,7 @@ from typing import Final
 from outbox_mail.mail.accounts.client import AccountClient
 from outbox_mail.mail.accounts.lookups import AccountLookups
 from outbox_mail.mail.staging_safeguards import GuardedProvider, load_staging_restrictions
-from outbox_mail.outbox.accounts import OWN_EMAIL_PROVIDER, join_provider_name, split_provider_name
+from outbox_mail.outbox.accounts import OWN_EMAIL_PROVIDER, format_full_name, parse_provider_name
 from outbox_mail.outbox.deliver.account_providers import AccountProvider
 from outbox_mail.outbox.deliver.claimed_row import ClaimedMessage
 from outbox_mail.outbox.limits.rate_limits import SendLimit
@@ -48,18 +48,22 @@ class EmailAccountProviders:
         limits = self._lookups.limits
         if not account or (account in limits and limits[account] is None):
             return None
-        return join_provider_name(OWN_EMAIL_PROVIDER, account)
+        return format_full_name(OWN_EMAIL_PROVIDER, account)
 
     def get_limit(self, name: str) -> SendLimit | None:
         """Return the last known limits of the provider with this full name."""
-        provider, account = split_provider_name(name)
-        return self._lookups.limits.get(account) if account and provider == OWN_EMAIL_PROVIDER else None
+        parsed = parse_provider_name(name)
+        return (
+            self._lookups.limits.get(parsed.account)
+            if parsed.account and parsed.provider == OWN_EMAIL_PROVIDER
+            else None
+        )
 
     def use_provider(self, message: ClaimedMessage) -> AbstractContextManager[AccountProvider | None]:
         """Provide the claimed email's own provider. A probe gets fresh settings, which the tenant may have fixed."""
         if not message.account:
             return nullcontext()
-        hold = message.get_holds().get(join_provider_name(OWN_EMAIL_PROVIDER, message.account))
+        hold = message.get_holds().get(format_full_name(OWN_EMAIL_PROVIDER, message.account))
         return self.use_account(message.account, refresh=hold is not None and hold.may_probe)
 
     @contextmanager
@@ -82,7 +86,7 @@ class EmailAccountProviders:
         try:
             if self._connections > _MAX_CONNECTIONS:
                 self._disconnect_unused(_IDLE_SECONDS)
-            yield AccountProvider(join_provider_name(OWN_EMAIL_PROVIDER, account), provider, client.default_sender)
+            yield AccountProvider(format_full_name(OWN_EMAIL_PROVIDER, account), provider, client.default_sender)
         finally:
             with self._lock:
                 usage.senders -= 1

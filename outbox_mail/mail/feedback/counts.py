@@ -7,10 +7,11 @@ from typing import Any, Final
 from psycopg import Connection
 
 from outbox_mail.constants import RECENT_MINUTES
+from outbox_mail.outbox.accounts import build_provider_part_sql
 
 MAX_COUNTED_NOTIFICATIONS: Final = 100_000
-_COUNT_SQL: Final = """
-    SELECT split_part(provider, '/', 1), kind, count(*) FROM (
+_COUNT_SQL: Final = f"""
+    SELECT {build_provider_part_sql("provider")}, kind, count(*) FROM (
         SELECT provider, kind FROM email_feedback WHERE received_at > now() - make_interval(mins => %s)
         ORDER BY received_at DESC LIMIT %s) newest
     GROUP BY 1, 2"""

@@ -21,6 +21,7 @@ from outbox_mail.operations.actor_validation import validate_actor, validate_rea
 from outbox_mail.operations.events.rename_checks import require_idle_destinations, require_no_conflicts
 from outbox_mail.operations.holds.pause_resume import pause
 from outbox_mail.outbox import audit_log
+from outbox_mail.outbox.accounts import build_provider_part_sql, build_renamed_provider_sql
 from outbox_mail.outbox.db.connections import extend_timeout
 from outbox_mail.outbox.db.timeouts import set_transaction_parameters
 from outbox_mail.outbox.holds.kinds import HoldKind
@@ -70,14 +71,14 @@ _DELETE_BACKFILL: Final = f"""
 
 # The name of a provider may end in an account, as in erp/acme.
 _NEW_NAME: Final = f"""destination = %(new)s,
-    provider = CASE WHEN split_part(m.provider, '/', 1) = %(old)s
-        THEN %(new)s || substr(m.provider, length(%(old)s) + 1) ELSE m.provider END,
+    provider = CASE WHEN {build_provider_part_sql("m.provider")} = %(old)s
+        THEN {build_renamed_provider_sql("m.provider", "%(new)s")} ELSE m.provider END,
     ordering_key = coalesce({build_ordering_key_sql("%(new)s::text", "m")}, m.ordering_key)"""
 
 _MOVE_UNSENT: Final = f"""
     UPDATE {EVENTS.table} m SET {_NEW_NAME}, failure_history = CASE WHEN jsonb_typeof(m.failure_history) = 'object'
-        THEN (SELECT jsonb_object_agg(%(new)s || substr(f.key, length(%(old)s) + 1), f.value)
-            FROM jsonb_each(m.failure_history) f WHERE split_part(f.key, '/', 1) = %(old)s) END
+        THEN (SELECT jsonb_object_agg({build_renamed_provider_sql("f.key", "%(new)s")}, f.value)
+            FROM jsonb_each(m.failure_history) f WHERE {build_provider_part_sql("f.key")} = %(old)s) END
     WHERE m.destination = %(old)s AND {_IS_UNSENT}"""
 
 # Relays are still routing, so new copies may have appeared since the previous statement.
@@ -92,7 +93,7 @@ _MOVE_REMOTE_IDS: Final = (
     "UPDATE outbox_event_remote_ids SET destination = %(new)s WHERE destination = %(old)s",
 )
 
-_IS_OLD_HOLD: Final = """(o.scope = 'provider' AND split_part(o.value, '/', 1) = %(old)s
+_IS_OLD_HOLD: Final = f"""(o.scope = 'provider' AND {build_provider_part_sql("o.value")} = %(old)s
     OR o.scope = 'ordering_key' AND starts_with(o.value, %(old)s || ':'))"""
 _NEW_HOLD_VALUE: Final = "left(%(new)s || substr(o.value, length(%(old)s) + 1), 255)"
 

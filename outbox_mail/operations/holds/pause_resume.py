@@ -40,7 +40,7 @@ from outbox_mail.operations.messages.action_registry import format_rows
 from outbox_mail.operations.messages.actions import validate_actor, validate_reason
 from outbox_mail.operations.row_loading import open_tolerant_cursor
 from outbox_mail.outbox import audit_log
-from outbox_mail.outbox.accounts import split_provider_name
+from outbox_mail.outbox.accounts import parse_provider_name
 from outbox_mail.outbox.holds.circuit_breaker import reroute_waiting_messages
 from outbox_mail.outbox.holds.conditions import ON_HOLD_CONFLICT, build_hold_is_active_sql
 from outbox_mail.outbox.holds.kinds import IS_DELIBERATE, HoldKind
@@ -327,7 +327,7 @@ def lift_hold(
             {"id": id_},
         )
     # No message can fail over to the provider of one account.
-    if scope == HoldScope.PROVIDER and split_provider_name(value)[1] is None:
+    if scope == HoldScope.PROVIDER and parse_provider_name(value).account is None:
         reroute_waiting_messages(connection, outbox)
     if not cancelled:
         audit_log.complete_entry(connection, entry, freed)
@@ -340,7 +340,9 @@ def _build_resume_result(
     held = {(hold.scope, hold.value) for hold in list_holds(connection, outbox) if hold.active}
     still_held = (scope, value) in held or (HoldScope.ALL, "") in held
     if scope == HoldScope.ACCOUNT:
-        still_held |= any(each == HoldScope.PROVIDER and split_provider_name(name)[1] == value for each, name in held)
+        still_held |= any(
+            each == HoldScope.PROVIDER and parse_provider_name(name).account == value for each, name in held
+        )
     remaining = []
     if scope == HoldScope.ALL:
         remaining = [describe_hold_target(held_scope, held_value, outbox) for held_scope, held_value in sorted(held)]

@@ -14,7 +14,7 @@ from uuid import UUID
 from psycopg import Connection
 
 from outbox_mail.errors import DeliveryError, ErrorClass
-from outbox_mail.outbox.accounts import IS_ACCOUNT_PROVIDER_HOLD, split_provider_name
+from outbox_mail.outbox.accounts import IS_ACCOUNT_PROVIDER_HOLD, parse_provider_name
 from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.deliver.claimed_row import ClaimedMessage
 from outbox_mail.outbox.deliver.group_commit import GroupCommit
@@ -213,7 +213,7 @@ class CircuitBreakers:
         locked, results = self._database.write_with_retries(apply_changes)
         for signal in locked.signals:
             self._signals.emit(signal)
-        _, account = split_provider_name(provider)
+        account = parse_provider_name(provider).account
         # No message can fail over to an account's provider.
         if locked.has_closed and account is None:
             self.reroute_waiting_messages(include_paused=False)

@@ -36,6 +36,7 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from outbox_mail.constants import Priority
 from outbox_mail.errors import BusyError, DeliveryError, ErrorClass, HeldError, Overload, ProviderError
+from outbox_mail.outbox.accounts import parse_provider_name
 from outbox_mail.outbox.deliver.account_providers import AccountProvider, AccountProviders
 from outbox_mail.outbox.deliver.circuit_breakers import CircuitBreakers
 from outbox_mail.outbox.deliver.claimed_row import ClaimedMessage, ProviderHold
@@ -220,7 +221,7 @@ class Dispatcher:
         send a duplicate. Returns None if the provider does not deduplicate, or belongs to an account and so has no
         fallback.
         """
-        if self.accounts and "/" in provider:
+        if self.accounts and not parse_provider_name(provider).is_shared:
             return None
         seconds = self.providers[provider].capabilities.idempotency_seconds
         if not seconds:

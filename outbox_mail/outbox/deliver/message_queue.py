@@ -28,6 +28,7 @@ from uuid import UUID
 
 from outbox_mail.constants import Priority
 from outbox_mail.errors import BusyError
+from outbox_mail.outbox.accounts import parse_provider_name
 from outbox_mail.outbox.deliver.batch import DeliveryBatch
 from outbox_mail.outbox.deliver.delivery import DeliveryPipeline
 from outbox_mail.outbox.deliver.job import DeliveryJob
@@ -119,7 +120,9 @@ def _get_rank(message: QueuedMessage) -> tuple[Priority, bool, int]:
 
 def _shares_threads_of(lane: Lane | None, provider: str) -> bool:
     """Return whether the lane belongs to an account of the provider with this configured name."""
-    return lane is not None and any(name.startswith(f"{provider}/") for name in lane.providers)
+    return lane is not None and any(
+        name.provider == provider and not name.is_shared for name in map(parse_provider_name, lane.providers)
+    )
 
 
 def _interleave(groups: Iterable[Iterable[QueuedMessage]]) -> list[QueuedMessage]:

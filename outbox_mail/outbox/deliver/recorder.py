@@ -22,7 +22,7 @@ from psycopg import Connection
 from outbox_mail.constants import Priority
 from outbox_mail.errors import DatabaseUnavailableError, DeliveryError, ErrorClass
 from outbox_mail.outbox import recipient_order, relay_queries, transitions
-from outbox_mail.outbox.accounts import split_provider_name
+from outbox_mail.outbox.accounts import parse_provider_name
 from outbox_mail.outbox.call_history import record_late_call
 from outbox_mail.outbox.cancellation_marks import find_mark
 from outbox_mail.outbox.db.pool import WRITE_TIMEOUT_SECONDS, Database
@@ -514,7 +514,7 @@ class DeliveryStateWriter:
         if self._outbox.route and providers and not wait_for_lock and all(job.providers for job in jobs):
             # Send the settings of these destinations only. If one was renamed since the lookup, the claim skips its
             # messages, and each is then claimed alone with the settings of all destinations.
-            providers = list({destination for destination, _ in map(split_provider_name, providers)})
+            providers = list({parse_provider_name(name).provider for name in providers})
             at_most_once = {name for name in providers if any(name in job.at_most_once_kinds for job in jobs)}
             leases = {name: leases[name] for name in providers if name in leases}
         else:

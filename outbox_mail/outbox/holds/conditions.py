@@ -4,7 +4,11 @@ from __future__ import annotations
 
 from typing import Final
 
-from outbox_mail.outbox.accounts import IS_ACCOUNT_PROVIDER_HOLD, OWN_EMAIL_PROVIDER
+from outbox_mail.outbox.accounts import (
+    IS_ACCOUNT_PROVIDER_HOLD,
+    build_full_name_sql,
+    build_own_provider_sql,
+)
 from outbox_mail.outbox.holds.kinds import IS_BREAKER, STOPS_MESSAGES, HoldKind
 from outbox_mail.outbox.records import Outbox
 
@@ -45,8 +49,9 @@ def build_active_hold_ids_sql(outbox: Outbox) -> str:
 def _build_provider_names_sql(outbox: Outbox, account: str = "m.account") -> str:
     """Return two SQL expressions for the message ``m``: its shared provider, and the full name of its account's."""
     if outbox.route:
-        return f"m.{outbox.route}, concat(m.{outbox.route}, '/', {account})"
-    return f"%(only_provider)s, '{OWN_EMAIL_PROVIDER}/' || {account}"
+        provider = f"m.{outbox.route}"
+        return f"{provider}, {build_full_name_sql(provider, account)}"
+    return f"%(only_provider)s, {build_own_provider_sql(None, account)}"
 
 
 def build_hold_matches_sql(outbox: Outbox, account: str = "m.account") -> str:

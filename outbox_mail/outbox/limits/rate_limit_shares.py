@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from outbox_mail.errors import DatabaseUnavailableError
-from outbox_mail.outbox.accounts import split_provider_name
+from outbox_mail.outbox.accounts import parse_provider_name
 from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.limits.rate_limit_store import LimitShare
 from outbox_mail.outbox.process_registry import CONSUMED_QUEUES, LIMIT_KEYS, get_process_name, read_worker_details
@@ -55,7 +55,7 @@ class LimitShareCalculator:
         if self._queues.isdisjoint(details.get(CONSUMED_QUEUES, self._queues)):
             return False
         if LIMIT_KEYS in details:
-            configured_name, _ = split_provider_name(key)
+            configured_name = parse_provider_name(key).provider
             return not {key, configured_name}.isdisjoint(details[LIMIT_KEYS].get(self._channel, ()))
         # A worker of an earlier release takes a share of every limit.
         return True

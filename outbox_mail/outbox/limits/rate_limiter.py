@@ -43,7 +43,7 @@ from uuid import uuid4
 
 from outbox_mail.constants import Priority
 from outbox_mail.errors import BusyError, Overload
-from outbox_mail.outbox.accounts import DEFAULT_ACCOUNT_CONCURRENCY, split_provider_name
+from outbox_mail.outbox.accounts import DEFAULT_ACCOUNT_CONCURRENCY, parse_provider_name
 from outbox_mail.outbox.limits.connection_limit import ConnectionLimit
 from outbox_mail.outbox.limits.limit_learner import LimitLearner
 from outbox_mail.outbox.limits.rate_limit_store import (
@@ -90,7 +90,7 @@ class Slot:
         """Return whether the slot counts against the provider or recipient domain with this name."""
         if name is None:
             return False
-        shared_name, _ = split_provider_name(self.provider)
+        shared_name = parse_provider_name(self.provider).provider
         return name in {self.provider, shared_name} or any(name == limit.domain for limit in self.limits)
 
 
@@ -315,7 +315,7 @@ class RateLimiter:
 
     def _find_limits(self, provider: str, domains: Collection[str], priority: int) -> list[AppliedLimit]:
         configured = self._limits
-        if self._get_account_limit and "/" in provider:
+        if self._get_account_limit and not parse_provider_name(provider).is_shared:
             # A shared limit on a recipient domain would let one account delay another.
             own_limit = self._get_account_limit(provider)
             configured = RateLimits({provider: own_limit} if own_limit else {})
@@ -367,9 +367,9 @@ class RateLimiter:
 
     def _find_thread_limits(self, provider: str) -> dict[str, float]:
         """Return the limit of each name against which a thread of the provider counts, starting with its own."""
-        if not (self._get_account_limit and "/" in provider):
+        if not self._get_account_limit or parse_provider_name(provider).is_shared:
             return {provider: self._thread_limits.get(provider, math.inf)}
-        shared_name, _ = split_provider_name(provider)
+        shared_name = parse_provider_name(provider).provider
         shared_threads = self._thread_limits[shared_name]
         own_limit = self._get_account_limit(provider) or SendLimit()
         # Whatever its concurrency, one account leaves half of the threads to the others.

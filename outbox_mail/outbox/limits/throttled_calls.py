@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from outbox_mail.outbox.accounts import split_provider_name
+from outbox_mail.outbox.accounts import parse_provider_name
 
 _FIRST_BACKOFF_SECONDS: Final = 0.5
 """The wait if the provider states none. It doubles with each refusal of the same request."""
@@ -109,7 +109,7 @@ class ThrottledCalls:
             # The call has no progress to lose and nobody to overtake, so its message can wait in the queue.
             return False
         # One of the provider's threads stays free for a more urgent message, unless it has only one.
-        configured_name, _ = split_provider_name(call.provider)
+        configured_name = parse_provider_name(call.provider).provider
         most = max(1, self._thread_limits.get(configured_name, math.inf) - 1)
         return sum(other.priority <= call.priority for other in others) < most
 

@@ -7,13 +7,13 @@ from typing import Any, Final
 from psycopg import Connection
 
 from outbox_mail.constants import RECENT_MINUTES
-from outbox_mail.outbox.accounts import IS_ACCOUNT_HOLD, build_full_name_sql
+from outbox_mail.outbox.accounts import IS_ACCOUNT_HOLD, build_account_part_sql, build_own_provider_sql
 from outbox_mail.outbox.holds.conditions import IS_REPORTED, build_hold_is_active_sql
 from outbox_mail.outbox.holds.kinds import STOPS_MESSAGES
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status
 
-USED_OWN_PROVIDER: Final = "(split_part(m.provider, '/', 2) <> '') IS TRUE"
+USED_OWN_PROVIDER: Final = f"({build_account_part_sql('m.provider')} <> '') IS TRUE"
 """The SQL condition that the message ``m`` was last tried at its account's own provider."""
 
 _MAX_SENT_ROWS: Final = 10_000
@@ -28,7 +28,7 @@ def list_held_accounts(connection: Connection[Any], outbox: Outbox) -> list[str]
     """Return the sorted accounts whose own circuit breaker or pause has waiting messages."""
     # A probe is not parked, and may be its account's only message.
     rows = connection.execute(
-        f"""SELECT DISTINCT CASE h.scope WHEN 'account' THEN h.value ELSE split_part(h.value, '/', 2) END
+        f"""SELECT DISTINCT CASE h.scope WHEN 'account' THEN h.value ELSE {build_account_part_sql("h.value")} END
             FROM {outbox.holds} h
             WHERE {IS_ACCOUNT_HOLD} AND {STOPS_MESSAGES} AND {build_hold_is_active_sql("h")} AND {IS_REPORTED}
                 AND (h.probe_id IS NOT NULL OR {_build_has_parked_sql(outbox)})
@@ -58,4 +58,4 @@ def find_account_delays(connection: Connection[Any], outbox: Outbox) -> dict[str
 def build_is_delayed_sql(outbox: Outbox) -> str:
     """Return the SQL condition that one of the holds from ``find_account_delays()`` applies to the message ``m``."""
     names = "(SELECT unnest(%(delay_names)s::text[]))"
-    return f"(m.account IN {names} OR {build_full_name_sql(outbox.route)} IN {names}) IS TRUE"
+    return f"(m.account IN {names} OR {build_own_provider_sql(outbox.route)} IN {names}) IS TRUE"

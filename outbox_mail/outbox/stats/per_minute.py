@@ -14,7 +14,7 @@ from psycopg import Connection
 
 from outbox_mail.errors import DatabaseUnavailableError, get_error_class_name
 from outbox_mail.outbox import signals
-from outbox_mail.outbox.accounts import split_provider_name
+from outbox_mail.outbox.accounts import parse_provider_name
 from outbox_mail.outbox.heartbeat import HEARTBEAT_SECONDS
 from outbox_mail.outbox.signals import Signal
 
@@ -91,14 +91,14 @@ class MinuteStats:
     def _on_accepted(self, signal: signals.Accepted) -> None:
         waited_seconds = getattr(self._local, "waited_seconds", 0.0)
         with self._lock:
-            sums = self._sums[signal.channel, split_provider_name(signal.provider)[0]]
+            sums = self._sums[signal.channel, parse_provider_name(signal.provider).provider]
             sums[_SENT] += 1
             sums[_WAITED_SECONDS] += waited_seconds
             sums[_SEND_SECONDS] += signal.send_seconds
 
     def _increment_counter(self, signal: signals.Failed | signals.Retried | signals.Released, index: int) -> None:
         with self._lock:
-            self._sums[signal.channel, split_provider_name(signal.provider or "")[0]][index] += 1
+            self._sums[signal.channel, parse_provider_name(signal.provider or "").provider][index] += 1
 
 
 class MinuteStatsWriter(threading.Thread):

@@ -124,6 +124,6 @@ def test_scheduled_predecessors_are_found_among_few_rows(populated_db, plans, mo
     run_statements(populated_db, check_scheduled_predecessors(EMAIL_MESSAGES, [{"id": str(id_), "ordering_key": key}]))
     get_email_statuses(populated_db, ids=[id_])
 
-    assert len(plans) == 2
+    assert len(plans) == 3
     assert max(count_rows_read(plan) for plan in plans) < 110
     assert max(plan["Total Cost"] for plan in plans) < JIT_ABOVE_COST / 2
