@@ -1,5 +1,7 @@
 """Writes the service's configuration for a scenario."""
 
+import json
+
 from outbox_mail.settings import Settings
 from tests.system.simulation.network import PORTS
 from tests.system.simulation.scenarios import (
@@ -7,6 +9,8 @@ from tests.system.simulation.scenarios import (
     ERP,
     EVENT_TYPES,
     FALLBACK,
+    LISTED,
+    MARKET,
     MARKETING,
     PRIMARY,
     SMALL_DESTINATIONS,
@@ -34,11 +38,13 @@ def write_settings(scenario, database_url, folder):
     }
     if any(message.is_event for message in scenario.messages):
         values["destinations"] = str(destinations)
+    if any(message.account for message in scenario.messages):
+        values["account_provider"] = "tests.system.simulation.accounts:find_provider"
     return Settings(**values)
 
 
 def _format_table(header, **keys):
-    return f"{header}\n" + "".join(f"{key} = {value!r}\n" for key, value in keys.items() if value is not None)
+    return f"{header}\n" + "".join(f"{key} = {json.dumps(value)}\n" for key, value in keys.items() if value is not None)
 
 
 def _format_providers(scenario):
@@ -62,6 +68,10 @@ def _format_destinations(scenario):
     how = {"webhook": {"secrets": []}, "function": {"call": "tests.system.simulation.network:post_event"}}
     tables = {ERP: {"events": list(EVENT_TYPES), "concurrency": scenario.get_concurrency(ERP)}}
     tables |= {name: {"events": [kind]} for kind, name in SMALL_DESTINATIONS.items() if scenario.has_kind(kind)}
+    tables = {name: keys | how[scenario.event_protocol] for name, keys in tables.items()}
+    if scenario.has_kind(LISTED):
+        login = "tests.system.simulation.accounts:log_in"
+        tables[MARKET] = {"events": [LISTED], "per_account": True, "login": login, **how["function"]}
     return "".join(
         _format_table(
             f"[destinations.{name}]",
@@ -69,7 +79,7 @@ def _format_destinations(scenario):
             allow=["127.0.0.1"],
             rate_per_second=scenario.rate_per_second,
             delivery="at_most_once" if scenario.at_most_once_events else None,
-            **keys | how[scenario.event_protocol],
+            **keys,
         )
         for name, keys in tables.items()
     )

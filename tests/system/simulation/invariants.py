@@ -261,7 +261,7 @@ def check_no_claims_for_limits(run):
 
 
 def check_providers_are_independent(run):
-    """A message for a healthy provider never waits for another provider."""
+    """A message for a healthy provider never waits for another provider, such as that of a broken account."""
     for position, providers, tried_at in _list_first_tries_at_healthy_providers(run):
         since = run.scenario.messages[position].at
         busy = [(call.started_at, call.ended_at) for call in run.calls if call.provider in providers]
@@ -301,6 +301,15 @@ def check_throttled_urgent_email_is_next(run):
                 yield f"bulk email {call.message} overtook throttled urgent email {refused.message}"
 
 
+def check_own_server_and_credentials(run):
+    """A message goes only to its own providers, and only with the credentials that they issued."""
+    for call in run.calls:
+        if call.provider not in run.scenario.get_providers(run.scenario.messages[call.message]):
+            yield f"message {call.message} went to {call.provider}"
+        for issuer in sorted(call.issuers - {call.provider}):
+            yield f"message {call.message} went to {call.provider} with the credentials of {issuer or 'nobody'}"
+
+
 CHECKS = (
     check_urgent_email,
     check_isolation,
@@ -318,6 +327,7 @@ CHECKS = (
     check_providers_are_independent,
     check_priorities,
     check_throttled_urgent_email_is_next,
+    check_own_server_and_credentials,
 )
 
 

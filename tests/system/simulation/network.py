@@ -2,6 +2,7 @@
 
 import re
 import threading
+from base64 import b64decode
 from collections import Counter
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -10,12 +11,22 @@ from typing import NamedTuple
 
 from outbox_mail.events.destinations.api.destination import ApiDestination
 from outbox_mail.net.tcp import TcpConnectError
+from tests.system.simulation.accounts import Tenants
 from tests.system.simulation.clock import Killed
 from tests.system.simulation.limits import Limits
-from tests.system.simulation.replies import Reply
-from tests.system.simulation.scenarios import DESTINATIONS, FALLBACK, MARKETING, PRIMARY
+from tests.system.simulation.replies import REVOKED_TOKEN, WRONG_PASSWORD, Reply
+from tests.system.simulation.scenarios import (
+    DESTINATIONS,
+    FALLBACK,
+    MAIL_SERVERS,
+    MARKET,
+    MARKET_ACCOUNTS,
+    MARKETING,
+    PRIMARY,
+)
 
-PORTS = {name: port for port, name in enumerate((PRIMARY, FALLBACK, MARKETING, *DESTINATIONS), start=1)}
+_SERVERS = (PRIMARY, FALLBACK, MARKETING, *DESTINATIONS, MARKET, *MAIL_SERVERS.values())
+PORTS = {name: port for port, name in enumerate(_SERVERS, start=1)}
 LATENCY_SECONDS = 0.02
 _SLOW_SECONDS = 25
 
@@ -43,6 +54,8 @@ class Call:
     """Whether the provider refused the message only because of a ``Limit``."""
     reset_seconds: int = 0
     """The wait that the response's headers announced, if no requests remained."""
+    issuers: set[str] = field(default_factory=set)
+    """The providers that issued the passwords and tokens with which the call was made."""
 
     @property
     def is_confirmed(self):
@@ -63,11 +76,13 @@ class Network:
         self.scenario, self.clock, self.calls = scenario, clock, []
         self.refusals = []
         self.limits = Limits(scenario, clock)
+        self.tenants = Tenants(scenario, clock, PORTS)
         self._used = Counter()
         self._limited_connections = []
         self._thread = threading.local()
 
     def install(self, patch):
+        self.tenants.install(patch)
         for module in ("outbox_mail.mail.providers.smtp.transport", "outbox_mail.net.http.sockets"):
             patch.setattr(f"{module}.open_tcp_connection", self._connect)
             patch.setattr(f"{module}.DeadlineSocket", lambda connection: connection)
@@ -93,6 +108,19 @@ class Network:
             self.calls.append(calls[provider])
         calls[provider].ended_at = self.clock.now
         return calls[provider]
+
+    def get_market_account(self):
+        """Return the provider that stands for the current message's account at the market."""
+        return MARKET_ACCOUNTS[self.scenario.messages[self._thread.message].account]
+
+    def check_password(self, provider, password, rejection):
+        """Record the use of a password or token. Return the rejection unless it is the provider's current one."""
+        call = self.get_call(provider)
+        call.issuers.add(password.partition(".")[0])
+        if password == self.tenants.get_required_password(provider):
+            return None
+        call.reply, call.caused_by_provider = rejection, True
+        return rejection
 
     def find_fault(self, provider):
         now = self.clock.now
@@ -120,6 +148,8 @@ class Network:
 
     def _connect(self, host, port, _deadline, *_):
         [provider] = [name for name in PORTS if PORTS[name] == port]
+        if provider == MARKET:
+            return _MarketConnection(self, self.get_market_account())
         if provider != PRIMARY or not self.scenario.connection_limit:
             return self._open_connection(provider, host, port)
         self._limited_connections = [each for each in self._limited_connections if each.is_counted]
@@ -210,7 +240,8 @@ class _Connection:
             self._ready_at = self._clock.now + LATENCY_SECONDS
             return refusal
         failure = self._network.find_failure(self._provider, step, "LOST", "SLOW")
-        seconds = LATENCY_SECONDS if self._provider in DESTINATIONS else self._network.scenario.email_seconds
+        is_destination = self._provider in (*DESTINATIONS, *MARKET_ACCOUNTS.values())
+        seconds = LATENCY_SECONDS if is_destination else self._network.scenario.email_seconds
         self._ready_at = self._clock.now + (_SLOW_SECONDS if failure == Reply("SLOW") else seconds)
         if failure and failure.step == step:
             return failure
@@ -228,6 +259,7 @@ class _SmtpConnection(_Connection):
     def __init__(self, network, provider):
         super().__init__(network, provider)
         self._recipients, self._has_sender, self._in_body = [], False, False
+        self._password = ""
         self._answer(network.find_failure(provider, "GREETING"), "220 Ready")
 
     def _answer(self, failure, success):
@@ -246,7 +278,7 @@ class _SmtpConnection(_Connection):
             self._in_body = False
             self._answer(self._accept_or_fail("DATA", self._recipients), "250 2.0.0 Ok")
         elif command == "MAIL" and not self._hangs():
-            failure = self._network.find_failure(self._provider, "MAIL")
+            failure = self._check_login() or self._network.find_failure(self._provider, "MAIL")
             self._recipients, self._has_sender = [], not failure
             self._answer(failure, "250 Ok")
         elif command == "RCPT" and self._has_sender:
@@ -258,8 +290,27 @@ class _SmtpConnection(_Connection):
             self._in_body = command == "DATA" and bool(self._recipients)
             self._answer(None, "354 Go on" if self._in_body else "503 5.5.1 Out of sequence")
         elif command != "MAIL":
-            self._answer(None, "250-simulation\r\n250 PIPELINING" if command == "EHLO" else "250 Ok")
+            self._answer_session_command(command, line)
         return True
+
+    def _answer_session_command(self, command, line):
+        if command == "EHLO":
+            self._answer(None, "250-simulation\r\n250-AUTH PLAIN\r\n250 PIPELINING")
+        elif command == "AUTH":
+            self._password = b64decode(line.split()[-1]).decode().rpartition("\0")[2]
+            self._answer(self._check_login(), "235 2.7.0 Ok")
+        else:
+            self._answer(None, "250 Ok")
+
+    def _check_login(self):
+        if self._password or self._provider in MAIL_SERVERS.values():
+            return self._network.check_password(self._provider, self._password, WRONG_PASSWORD)
+        return None
+
+    def is_open_and_idle(self):
+        # A server ends its sessions when their password changes.
+        is_current = self._password in {"", self._network.tenants.get_required_password(self._provider)}
+        return is_current and super().is_open_and_idle()
 
 
 class _HttpConnection(_Connection):
@@ -271,7 +322,9 @@ class _HttpConnection(_Connection):
         if self._network.find_failure(self._provider, "STUCK"):
             fault = self._network.find_fault(self._provider)
             self._clock.sleep(fault.at + fault.seconds - self._clock.now)
-        reply = self._accept_or_fail("HTTP", ["to", "bcc"] if b'"bcc"' in body.lower() else ["to"])
+        reply = self._check_token(head) or self._accept_or_fail(
+            "HTTP", ["to", "bcc"] if b'"bcc"' in body.lower() else ["to"]
+        )
         reply = reply or Reply("HTTP", 200, '{"ErrorCode": 0, "MessageID": "accepted", "id": "accepted"}')
         headers = self._network.limits.get_headers(self._provider)
         if headers.get("ratelimit-remaining") == 0:
@@ -283,3 +336,19 @@ class _HttpConnection(_Connection):
             head = f"HTTP/1.1 {reply.code} Reply\r\n{header}Content-Length: {len(reply.text)}\r\n\r\n"
             self._output = (head + reply.text).encode()
         return False
+
+    def _check_token(self, _head):
+        return None
+
+
+class _MarketConnection(_HttpConnection):
+    """Accounts share the connections to the market, so each request may be for another of them."""
+
+    def send(self, data, remaining):
+        self._provider = self._network.get_market_account()
+        super().send(data, remaining)
+
+    def _check_token(self, head):
+        self._ready_at = self._clock.now + LATENCY_SECONDS
+        token = re.search(r"(?i)authorization: Bearer (\S+)", head.decode())
+        return self._network.check_password(self._provider, token[1] if token else "", REVOKED_TOKEN)

@@ -11,8 +11,8 @@ from outbox_mail.mail.providers.smtp.classify import ENHANCED_CODES, REPLY_PATTE
 class Reply(NamedTuple):
     """What a server does instead of accepting a message.
 
-    ``step`` is CONNECT, GREETING, MAIL, RCPT or DATA for SMTP, and CONNECT or HTTP for HTTP. It can also be LOST, to
-    accept the message and drop the connection, SLOW, to accept it after 25 s, or HANG, to accept no data. STUCK
+    ``step`` is CONNECT, GREETING, AUTH, MAIL, RCPT or DATA for SMTP, and CONNECT or HTTP for HTTP. It can also be LOST,
+    to accept the message and drop the connection, SLOW, to accept it after 25 s, or HANG, to accept no data. STUCK
     is an SDK call that ignores its deadline, and is accepted when the provider's fault ends.
     """
 
@@ -23,7 +23,7 @@ class Reply(NamedTuple):
 
     @property
     def is_connection_failure(self):
-        return self.step in {"CONNECT", "GREETING"}
+        return self.step in {"CONNECT", "GREETING", "AUTH"}
 
     @property
     def is_overload(self):
@@ -42,6 +42,8 @@ def parse_smtp_reply(step, line):
     return Reply(step, int(line[:3]), line[4:])
 
 
+WRONG_PASSWORD = parse_smtp_reply("AUTH", "535 5.7.8 Authentication credentials invalid")
+REVOKED_TOKEN = Reply("HTTP", 401, "the token was revoked")
 _UNKNOWN_WORDING = (
     "550 Kutu kapali",
     "554 5.7.1 Kontingent aufgebraucht",

@@ -3,7 +3,7 @@
 from random import Random
 from typing import NamedTuple
 
-from tests.system.simulation.replies import Reply, draw_connection_failure, draw_reply
+from tests.system.simulation.replies import REVOKED_TOKEN, WRONG_PASSWORD, Reply, draw_connection_failure, draw_reply
 
 HIGH, NORMAL, BULK = "high", "normal", "bulk"
 TEMPLATES = ("ORDER", "NEWS", "RESET", "ONCE")
@@ -21,6 +21,15 @@ SMALL_DESTINATIONS = {
 }
 """The destinations that have the default share of threads, by their only event type."""
 DESTINATIONS = (ERP, *SMALL_DESTINATIONS.values())
+ACCOUNTS = ("acme", "bolt", "fern")
+"""The accounts that have their own mail server and token. The email of any other uses the shared providers."""
+MARKET, LISTED = "market", "listing.changed"
+"""The destination with ``per_account = true``, and its only event type."""
+MAIL_SERVERS = {account: f"smtp-{account}" for account in ACCOUNTS}
+MARKET_ACCOUNTS = {account: f"market-{account}" for account in ACCOUNTS}
+ACCOUNT_PROVIDERS = (*MAIL_SERVERS.values(), *MARKET_ACCOUNTS.values())
+"""To faults, limits and invariants, each of these is a provider like any other."""
+ACCOUNT_CONCURRENCY = 4
 URGENT = "LOGIN"
 """The template of the trickle of urgent email."""
 THREADS = 4
@@ -46,10 +55,11 @@ class Message(NamedTuple):
     action: str | None = None
     """What an operator does with this message: "cancel", or "cancel and requeue"."""
     action_after_seconds: float = 0.0
+    account: str | None = None
 
     @property
     def is_event(self):
-        return self.kind in {*EVENT_TYPES, *SMALL_DESTINATIONS}
+        return self.kind in {*EVENT_TYPES, *SMALL_DESTINATIONS, LISTED}
 
 
 class Fault(NamedTuple):
@@ -117,15 +127,23 @@ class Scenario(NamedTuple):
     """The run also stops after this many calls, so that a service that floods a provider fails quickly."""
 
     def get_protocol(self, provider):
+        if provider in ACCOUNT_PROVIDERS:
+            return "smtp" if provider in MAIL_SERVERS.values() else "function"
         return self.event_protocol if provider in DESTINATIONS else self.email_protocol
 
     def get_providers(self, message):
+        if message.kind == LISTED:
+            return (MARKET_ACCOUNTS[message.account],)
         if message.is_event:
             return (SMALL_DESTINATIONS.get(message.kind, ERP),)
+        if message.account in MAIL_SERVERS:
+            return (MAIL_SERVERS[message.account],)
         return (MARKETING,) if message.kind == CAMPAIGN else (PRIMARY, FALLBACK)[: 1 + self.has_fallback]
 
     def get_concurrency(self, provider):
         """Return the most calls that a provider may have at once."""
+        if provider in ACCOUNT_PROVIDERS:
+            return ACCOUNT_CONCURRENCY
         if provider in SMALL_DESTINATIONS.values():
             return self.threads // 4
         limits = {PRIMARY: (self.concurrency, self.connection_limit), ERP: (self.concurrency,)}
@@ -173,6 +191,8 @@ def generate_scenario(seed):
     trickle = _generate_urgent_trickle(random, scenario)
     if scenario.messages and random.random() < 0.25:
         scenario = _add_throttling(random, scenario)
+    if random.random() < 0.4:
+        scenario = _add_accounts(random, scenario)
     messages = (*scenario.messages, *trickle)
     return scenario._replace(messages=tuple(sorted(messages, key=lambda message: message.at)))
 
@@ -187,6 +207,24 @@ def _generate_urgent_trickle(random, scenario):
     times = {0.4 + 7 * number for number in range(9)}
     times |= {moment + offset for moment in moments for offset in (0.1, 3.1)}
     return [Message(round(at, 2), URGENT, HIGH) for at in sorted(times)]
+
+
+def _add_accounts(random, scenario):
+    """Add the traffic of all accounts. In each channel, one of them has a backlog, and is broken for a while."""
+    messages, faults, limits = [], [], []
+    email, events = (TEMPLATES[0], MAIL_SERVERS, WRONG_PASSWORD), (LISTED, MARKET_ACCOUNTS, REVOKED_TOKEN)
+    for kind, providers, rejection in random.choice(([email], [events], [email, events])):
+        broken, at, seconds = random.choice(ACCOUNTS), random.choice((0, 6)), random.choice((3, 20, 70))
+        if reply := random.choice((rejection, Reply("HANG"), None)):
+            faults.append(Fault(providers[broken], at, seconds, reply))
+        else:
+            limits.append(Limit(providers[broken], WINDOW if kind == LISTED else BUCKET, 2, at, seconds))
+        messages += [Message(at + 0.5, kind, account=broken)] * random.choice((1, 12))
+        times = (0, at + 1, at + seconds / 2, at + seconds)
+        messages += [Message(each, kind, account=account) for account in ACCOUNTS for each in times]
+    return scenario._replace(
+        messages=(*scenario.messages, *messages), faults=(*scenario.faults, *faults), limits=(*scenario.limits, *limits)
+    )
 
 
 def _add_throttling(random, scenario):

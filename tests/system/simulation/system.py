@@ -364,7 +364,9 @@ class _Service(Broker):
         self._clock.advance_to(self._clock.now + 1e-5)
         if message.is_event:
             entity = ("customer" if message.kind == CUSTOMER_CHANGED else "order", message.key or position)
-            id_ = emit(self._connection, message.kind, {}, entity=entity, priority=message.priority)
+            id_ = emit(
+                self._connection, message.kind, {}, entity=entity, priority=message.priority, account=message.account
+            )
         else:
             seconds = message.expires_after_seconds
             id_ = enqueue(
@@ -375,6 +377,7 @@ class _Service(Broker):
                 template=message.kind,
                 priority=message.priority,
                 ordering_key=message.key,
+                account=message.account,
                 expires_at=seconds and datetime.fromtimestamp(self._clock.time() + seconds, UTC),
             )
         self._positions[id_] = position
