@@ -61,7 +61,7 @@ def main(arguments: list[str] | None = None) -> int:
         options.table.write_text(report.format_table() + "\n" + report.format_urgent_table(), "utf-8")
     for violation in report.violations:
         _log(f"VIOLATION {violation}")
-    for detail in (*report.emails.details, *report.events.details):
+    for detail in (*report.emails.details, *report.events.details, *report.accounts.details):
         _log(f"  {detail}")
     if options.json:
         sys.stdout.write(json.dumps(report.as_json()) + "\n")

@@ -28,6 +28,8 @@ from outbox_mail.testing.waiting import wait_until
 from tests.support.crash import KILL_PARENT_VARIABLE
 from tests.support.proxy import Proxy
 from tests.support.soak import consumer, poison
+from tests.support.soak.account_producer import AccountProducer
+from tests.support.soak.accounts import Accounts
 from tests.support.soak.configuration import (
     MAX_CONNECTIONS,
     PROCESSES,
@@ -53,6 +55,7 @@ _NOOP_SECONDS: Final = 0.3
 """Chosen so that some SMTP connections idle long enough to need a NOOP and others do not."""
 _EVENT_PRODUCERS: Final = 3
 _EVENTS_PER_EMAIL: Final = 0.4
+_ACCOUNT_EMAILS_PER_EMAIL: Final = 0.1
 _START_SECONDS: Final = 60.0
 _SHUTDOWN_SECONDS: Final = 15.0
 _PREFORK_EXIT_SECONDS: Final = 30.0
@@ -103,6 +106,7 @@ class Cluster:
         self.settings = dict(SETTINGS)
         """Environment variables for all processes. Change them before entering the context."""
         self.destinations = Destinations(self.postgres)
+        self.accounts = Accounts(folder / "tenants.json")
         self.emitted = EmittedEvents()
         self.proxies: dict[tuple[str, str], Proxy | ProxyProcess] = {}
         """Keyed by process kind and server name."""
@@ -124,6 +128,7 @@ class Cluster:
             stack.enter_context(self.sink)
             stack.enter_context(self.api)
             stack.enter_context(self.destinations)
+            stack.enter_context(self.accounts)
             self.proxies |= {("worker", name): proxy for name, proxy in self.destinations.proxies.items()}
             servers = {"postgres": self.postgres.url, "redis": self.redis.url, "smtp": self._enable_smtp_tls()}
             for kind in PROCESSES:
@@ -138,12 +143,18 @@ class Cluster:
                     self.launch(kind)
             self.emails = EmailProducer(self.postgres.url, self._seed, rate=self._rate)
             self.urgent = UrgentProducer(self.postgres.url, self._seed, enqueued=self.emails.enqueued)
+            self.account_traffic = AccountProducer(
+                self.postgres.url,
+                self._seed,
+                rate=self._rate * _ACCOUNT_EMAILS_PER_EMAIL,
+                enqueued=self.emails.enqueued,
+            )
             rate = self._rate * _EVENTS_PER_EMAIL / _EVENT_PRODUCERS
             event_producers = (
                 EventProducer(self.postgres.url, self._seed + number, rate=rate, emitted=self.emitted)
                 for number in range(_EVENT_PRODUCERS)
             )
-            self._producers = (self.emails, self.urgent, *event_producers)
+            self._producers = (self.emails, self.urgent, self.account_traffic, *event_producers)
             self.wait_until_ready()
             self.resume_traffic()
             for producer in self._producers:
@@ -166,7 +177,8 @@ class Cluster:
 
     def write_configuration(self) -> None:
         """Write the destinations file and the providers files, which processes read at startup."""
-        (self._folder / "destinations.toml").write_text(self.destinations.format_file(), "utf-8")
+        destinations = self.destinations.format_file() + self.accounts.format_destination()
+        (self._folder / "destinations.toml").write_text(destinations, "utf-8")
         for kind in PROCESSES:
             urls = {"smtp": self.proxies[kind, "smtp"].url, "api": f"postmark://{self.api.api.key}@?api={self.api.url}"}
             (self._folder / f"{kind}.toml").write_text(format_providers_file(urls, self.routes), "utf-8")
@@ -274,15 +286,16 @@ class Cluster:
 
     @property
     def accepted(self) -> dict[str, list[AcceptedEmail]]:
-        """The emails that each provider accepted, in order."""
+        """The emails that each provider accepted, in order. An account's server has the account's name."""
         by_api = [
             AcceptedEmail(email.message_id or "", "", tuple(email.recipients), 0.0, b"")
             for email in list(self.api.api.taken)
         ]
-        return {"smtp": self.sink.accepted, "api": by_api}
+        by_account = {account: tenant.sink.accepted for account, tenant in self.accounts.tenants.items()}
+        return {"smtp": self.sink.accepted, "api": by_api, **by_account}
 
     def count_duplicates(self) -> int:
-        """Return the number of duplicate emails so far, across both providers."""
+        """Return the number of duplicate emails so far, across all providers."""
         counts = count_deliveries([email for emails in self.accepted.values() for email in emails])
         return counts.total() - len(counts)
 
@@ -330,6 +343,7 @@ class Cluster:
     def _create_deployment(self, kind: str, templates: Path) -> Deployment:
         postgres, redis, smtp = (self.proxies[kind, server].url for server in ("postgres", "redis", "smtp"))
         environment = build_service_environment(postgres, redis, smtp, templates) | self.settings
+        environment |= self.accounts.environment
         environment["OUTBOX_MAIL_DESTINATIONS"] = str(self._folder / "destinations.toml")
         environment[consumer.DATABASE_VARIABLE] = urlsplit(postgres)._replace(path=f"/{consumer.NAME}").geturl()
         if not self._single_provider:

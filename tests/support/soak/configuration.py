@@ -16,7 +16,7 @@ MAX_REAPS: Final[int] = Settings.model_fields["max_reaps"].default
 MAX_IN_FLIGHT: Final = CONCURRENCY * sum(PROCESSES[kind] for kind in SENDING_KINDS)
 _CONSUMER_CONNECTIONS: Final = MAX_IN_FLIGHT // 4
 """A destination may use a quarter of each process's threads, and the consumer needs a connection for each."""
-_OUTBOX_CONNECTIONS: Final = 60
+_OUTBOX_CONNECTIONS: Final = 62
 """The connections of the processes, of their replacements and of the producers."""
 MAX_CONNECTIONS: Final = _OUTBOX_CONNECTIONS + _CONSUMER_CONNECTIONS
 """One PostgreSQL server holds both the outbox and the consumer's database."""

@@ -51,7 +51,7 @@ class Destinations:
         targets = {consumer.NAME: f'python = "{function}"'} | {
             name: f'url = "{proxy.url}"\nallow = ["{LOOPBACK}"]\nsecrets = []' for name, proxy in self.proxies.items()
         }
-        return "".join(f'[destinations.{name}]\n{target}\nevents = ["*"]\n' for name, target in targets.items())
+        return "".join(f'[destinations.{name}]\n{target}\nevents = ["order.*"]\n' for name, target in targets.items())
 
     def collect_logs(self) -> dict[str, DestinationLog]:
         """Return the events that each destination received."""

@@ -6,6 +6,7 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 from typing import Any
 
+from tests.support.soak.account_checks import AccountSummary
 from tests.support.soak.configuration import RECOVERY_LIMIT_SECONDS
 from tests.support.soak.email_checks import EmailSummary
 from tests.support.soak.event_checks import EventSummary
@@ -39,6 +40,7 @@ class Report:
     events: EventSummary = field(default_factory=EventSummary)
     urgent: dict[str, list[UrgentDelays]] = field(default_factory=dict)
     """The delays of urgent email in each run of a fault or pair, by its name."""
+    accounts: AccountSummary = field(default_factory=AccountSummary)
 
     @property
     def ok(self) -> bool:
@@ -59,6 +61,7 @@ class Report:
             "recovery_seconds_max": round(max((item.recovery_seconds for item in self.injections), default=0.0), 2),
             "breaches": self.violations,
             "events": self.events.as_json(),
+            "accounts": self.accounts.as_json(),
             "urgent": {name: summarize_delays(runs) for name, runs in sorted(self.urgent.items())},
         }
 

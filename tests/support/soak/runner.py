@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from typing import Final
@@ -14,6 +14,7 @@ import psycopg
 
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
+from tests.support.soak.account_checks import AccountSummary, check_accounts, check_healthy_delays
 from tests.support.soak.cluster import Cluster
 from tests.support.soak.configuration import RECOVERY_LIMIT_SECONDS
 from tests.support.soak.email_checks import EmailRow, EmailSummary, check_emails
@@ -39,11 +40,12 @@ _EMAILS_SQL: Final = """
     SELECT m.id, m."to"[1], m.status, m.error_code,
         (SELECT count(*) FROM email_attempts a WHERE a.message_id = m.id AND a.error_class = 'unknown')
     FROM email_messages m"""
+_EVENTS_SQL: Final = "SELECT id, entity_id::int, seq FROM outbox_events WHERE entity_type = %s"
 _DELIVERIES_SQL: Final = """
     SELECT d.event_id, d.destination, d.status,
         (SELECT count(*) FROM outbox_event_attempts a WHERE a.message_id = d.id AND a.error_class = 'unknown'),
         d.error_code, d.ordering_seq
-    FROM outbox_event_deliveries d"""
+    FROM outbox_event_deliveries d JOIN outbox_events e ON e.id = d.event_id WHERE e.entity_type = %s"""
 _LEASE_EXPIRED_SQL: Final = "SELECT id FROM email_messages WHERE id = ANY (%s) AND reap_count > 0"
 
 
@@ -106,7 +108,7 @@ def measure_urgent_email(cluster: Cluster, faults: Sequence[Fault], *, since: fl
     return measure_delays(emails, limit_seconds=limit_seconds, kill_times=cluster.kill_times)
 
 
-def reconcile(cluster: Cluster) -> tuple[EmailSummary, EventSummary]:
+def reconcile(cluster: Cluster) -> tuple[EmailSummary, EventSummary, AccountSummary]:
     """Pause the traffic, wait for the outbox to drain, and compare the tables with what was received."""
     cluster.pause_traffic()
     rows = _read_emails(cluster)
@@ -119,13 +121,13 @@ def reconcile(cluster: Cluster) -> tuple[EmailSummary, EventSummary]:
 
     with suppress(TimeoutError):  # the checks report whatever is left
         cluster.wait_until(is_drained, _TIMEOUT_SECONDS, "the outbox drains")
+    accounts = cluster.accounts
     return (
         check_emails(cluster.emails.enqueued, rows, cluster.accepted),
-        check_events(
-            cluster.emitted,
-            [EventRecord(*row) for row in cluster.query("SELECT id, entity_id::int, seq FROM outbox_events")],
-            [DeliveryRow(*row) for row in cluster.query(_DELIVERIES_SQL)],
-            cluster.destinations.collect_logs(),
+        check_events(cluster.emitted, *_read_events(cluster, "order"), cluster.destinations.collect_logs()),
+        check_accounts(
+            {account: tenant.token_owners for account, tenant in accounts.tenants.items()},
+            check_events(cluster.account_traffic.emitted, *_read_events(cluster, "invoice"), accounts.collect_logs()),
         ),
     )
 
@@ -148,6 +150,7 @@ def run_soak(
         try:
             # The previous fault may have replaced a process, and this one may stop the only other one of its kind.
             cluster.wait_until_ready()
+            cluster.accounts.healthy_delays_seconds.clear()
             injected_at = time.monotonic()
             result = inject(cluster, group, seconds=rng.uniform(0.5, _MAX_FAULT_SECONDS))
             result = _include_worker_recovery(cluster, result)
@@ -162,21 +165,28 @@ def run_soak(
             f"{time.monotonic() - started_at:6.1f} s  {name}: lasted {result.duration_seconds:.1f} s,"
             f" recovered in {result.recovery_seconds:.1f} s, {result.duplicates} duplicates,"
             f" urgent email waited up to {delays.ordinary.seconds:.1f} s"
+            + "".join(f", healthy accounts {each:.1f} s" for each in cluster.accounts.healthy_delays_seconds)
         )
         violations += [f"{name}: {violation}" for violation in delays.find_violations()]
-        if result.attempts and not result.attempts_allowed:
-            violations.append(f"{name}: {result.attempts} attempts were counted against healthy messages")
-        if result.recovery_seconds > RECOVERY_LIMIT_SECONDS:
-            violations.append(
-                f"{name}: recovery took {result.recovery_seconds:.1f} s (limit {RECOVERY_LIMIT_SECONDS:g} s)"
-            )
-    emails, events = reconcile(cluster)
+        violations += [f"{name}: {violation}" for violation in _check_injection(cluster, group, result)]
+    emails, events, accounts = reconcile(cluster)
     violations += [f"{name}: {count}" for name, count in emails.find_violations().items()]
     violations += [f"events: {name}: {count}" for name, count in events.find_violations().items()]
+    violations += [f"accounts: {name}: {count}" for name, count in accounts.find_violations().items()]
     max_duplicates = sum(result.max_duplicates for result in injections)
     if emails.copies > max_duplicates:
         violations.append(f"copies: {emails.copies} (limit {max_duplicates})")
-    return Report(seed, time.monotonic() - started_at, injections, emails, violations, events, urgent)
+    return Report(seed, time.monotonic() - started_at, injections, emails, violations, events, urgent, accounts)
+
+
+def _check_injection(cluster: Cluster, faults: Sequence[Fault], result: Injection) -> Iterator[str]:
+    if result.attempts and not result.attempts_allowed:
+        yield f"{result.attempts} attempts were counted against healthy messages"
+    if result.recovery_seconds > RECOVERY_LIMIT_SECONDS:
+        yield f"recovery took {result.recovery_seconds:.1f} s (limit {RECOVERY_LIMIT_SECONDS:g} s)"
+    # A second fault may delay every account. So may a hung send in a prefork worker, which has no urgent limit.
+    if len(faults) == 1 and faults[0].urgent_limit_seconds is not None:
+        yield from check_healthy_delays(cluster.accounts.healthy_delays_seconds)
 
 
 def _include_worker_recovery(cluster: Cluster, result: Injection) -> Injection:
@@ -194,6 +204,13 @@ def _read_emails(cluster: Cluster) -> dict[UUID, EmailRow]:
         id_: EmailRow(status, error_code, unknown, cluster.rejections[address])
         for id_, address, status, error_code, unknown in cluster.query(_EMAILS_SQL)
     }
+
+
+def _read_events(cluster: Cluster, entity_type: str) -> tuple[list[EventRecord], list[DeliveryRow]]:
+    return (
+        [EventRecord(*row) for row in cluster.query(_EVENTS_SQL, [entity_type])],
+        [DeliveryRow(*row) for row in cluster.query(_DELIVERIES_SQL, [entity_type])],
+    )
 
 
 def _find_unfinished_with_retry(cluster: Cluster) -> set[UUID]:

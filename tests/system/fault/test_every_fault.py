@@ -13,6 +13,7 @@ import pytest
 
 from tests.support.soak.cluster import Cluster
 from tests.support.soak.configuration import BACKLOG, RECOVERY_LIMIT_SECONDS
+from tests.support.soak.faults.accounts import ACCOUNT_FAULTS
 from tests.support.soak.faults.base import Fault
 from tests.support.soak.faults.catalog import EARLY_FAULTS, FAULTS
 from tests.support.soak.faults.processes import CUT_OFF_FAULT
@@ -105,7 +106,7 @@ def test_competing_processes_send_a_backlog_without_duplicates(root: Path, tmp_p
     with cluster:
         cluster.pause_traffic()
         cluster.emails.enqueue_batch(["bulk"] * BACKLOG)
-        emails, events = reconcile(cluster)
+        emails, events, _ = reconcile(cluster)
 
         assert emails.find_violations() == {}
         assert events.find_violations() == {}
@@ -142,7 +143,7 @@ def test_events_stay_in_order_when_receivers_fail_and_processes_die(cluster: Clu
     for first in random.Random(SEED).sample(every_third, len(every_third)):
         inject(cluster, [next(kills), *RECEIVER_FAULTS[first : first + 3]], seconds=2.0)
 
-    _, events = reconcile(cluster)
+    _, events, _ = reconcile(cluster)
     cluster.resume_traffic()
     assert events.find_violations() == {}, events.details
     assert events.orders > 0 < events.rolled_back
@@ -155,6 +156,17 @@ def test_events_stay_in_order_when_receivers_fail_and_processes_die(cluster: Clu
 def test_service_recovers_from_concurrent_faults(cluster: Cluster, names: Sequence[str]) -> None:
     faults = {fault.name: fault for fault in FAULTS}
     assert_recovers(cluster, [faults[name] for name in names])
+
+
+@pytest.mark.timeout(300)
+def test_healthy_accounts_send_while_others_are_broken_and_those_recover(cluster: Cluster) -> None:
+    assert_recovers(cluster, ACCOUNT_FAULTS)
+
+    emails, _, accounts = reconcile(cluster)
+    cluster.resume_traffic()
+    assert emails.find_violations() == {}, emails.details
+    assert accounts.find_violations() == {}, accounts.details
+    assert accounts.credentials_checked > accounts.events.accepted > 0
 
 
 def test_urgent_email_is_sent_and_measured_while_other_work_is_stuck(cluster: Cluster) -> None:

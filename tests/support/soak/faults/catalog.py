@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from typing import Final
 
 from tests.support.soak.cluster import Cluster
+from tests.support.soak.faults.accounts import ACCOUNT_FAULTS
 from tests.support.soak.faults.base import Fault, define_fault
 from tests.support.soak.faults.messages import POISON_FAULT, RECIPIENT_FAULTS
 from tests.support.soak.faults.processes import CUT_OFF_FAULT, PROCESS_FAULTS, SLOW_CALLS_FAULT
@@ -32,6 +33,7 @@ EARLY_FAULTS: Final = (
     POISON_FAULT,
     *URGENT_FAULTS,
     *THROTTLING_FAULTS,
+    *ACCOUNT_FAULTS,
     *RECIPIENT_FAULTS,
     *FAILOVER_FAULTS,
     *ROLLOUT_FAULTS,
@@ -59,6 +61,7 @@ _COMPONENTS: Final = (
     "run",
     "receiver",
     "bad recipients",
+    "account",
 )
 _EARLY_SHARE: Final = 0.4
 
@@ -81,4 +84,7 @@ def schedule_faults(rng: random.Random, faults: Sequence[Fault]) -> Iterator[lis
                 if _find_components(pair[0]) & _find_components(pair[1]):
                     continue
                 # A database fault comes last, because the other fault may have to commit a backlog.
-                yield sorted(pair, key=lambda fault: (fault.name.startswith("PostgreSQL"), not fault.needs_traffic))
+                # A crash comes first, because its time is not recorded while the other fault waits for messages.
+                yield sorted(
+                    pair, key=lambda each: (each.name.startswith("PostgreSQL"), not each.needs_traffic, not each.victim)
+                )
