@@ -3,6 +3,7 @@
 import pytest
 
 from outbox_mail.mail.accounts.lookups import AccountLookups
+from outbox_mail.mail.accounts.providers import EmailAccountProviders
 from tests.system.simulation.cases import measure_longest_delay, play, repeat
 from tests.system.simulation.invariants import (
     check_good_messages_are_sent,
@@ -69,11 +70,15 @@ def test_using_the_session_of_another_account_is_a_violation(simulator, monkeypa
 
 
 def test_waiting_for_the_threads_of_a_hanging_account_is_a_violation(simulator, monkeypatch):
-    monkeypatch.setattr("outbox_mail.runtime.wiring._ACCOUNT_THREADS_FACTOR", 0.25)
+    predict = EmailAccountProviders.predict_name
+    monkeypatch.setattr(EmailAccountProviders, "predict_name", lambda self, name, _: predict(self, name, "acme"))
+    scenario = break_acme("ORDER", Reply("HANG"))
+    scenario = scenario._replace(messages=(*scenario.messages[:BACKLOG], Message(3, account="bolt")), stop_at=8)
 
-    run = simulator.run(break_acme("ORDER", Reply("HANG"))._replace(stop_at=8))
+    broken, healthy = simulator.run(scenario), simulator.run(scenario._replace(faults=()))
 
-    assert check_providers_are_independent in find_violations(run)
+    assert check_providers_are_independent in find_violations(broken)
+    assert check_providers_are_independent not in find_violations(healthy)
 
 
 def test_keeping_a_rejected_password_is_a_violation(simulator, monkeypatch):
