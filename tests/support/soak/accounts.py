@@ -101,7 +101,7 @@ class Accounts:
             account_app.TENANTS_VARIABLE: str(file),
         }
         self.healthy_delays_seconds: list[float] = []
-        """For each time that an account was broken, how long the healthy accounts' messages took."""
+        """How long each batch of the healthy accounts took while another account was broken."""
         self._file = file
         self._api = _InvoicingServer(self.tenants)
         self._stack = ExitStack()

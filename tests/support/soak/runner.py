@@ -160,12 +160,13 @@ def run_soak(
             log(f"{name}: {error}")
             break
         injections.append(result)
+        healthy_delays = cluster.accounts.healthy_delays_seconds
         urgent.setdefault(name, []).append(delays)
         log(
             f"{time.monotonic() - started_at:6.1f} s  {name}: lasted {result.duration_seconds:.1f} s,"
             f" recovered in {result.recovery_seconds:.1f} s, {result.duplicates} duplicates,"
             f" urgent email waited up to {delays.ordinary.seconds:.1f} s"
-            + "".join(f", healthy accounts {each:.1f} s" for each in cluster.accounts.healthy_delays_seconds)
+            + (f", healthy accounts up to {max(healthy_delays):.1f} s" if healthy_delays else "")
         )
         violations += [f"{name}: {violation}" for violation in delays.find_violations()]
         violations += [f"{name}: {violation}" for violation in _check_injection(cluster, group, result)]

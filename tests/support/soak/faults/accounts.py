@@ -20,6 +20,8 @@ _BACKLOG: Final = 14
 """More than the threads that one account has in all processes together."""
 _RATE: Final = 10
 """A learned limit outlasts the fault, so a much lower rate would use up the time allowed for recovery."""
+_ROUNDS: Final = 10
+"""The healthy batches of a fault that runs alone. A single one may miss the processes that have the backlog."""
 _TIMEOUT_SECONDS: Final = 90.0
 _BREAKERS_SQL: Final = " UNION ALL ".join(
     f"SELECT value, id FROM {outbox.holds} WHERE kind = 'breaker' AND value = ANY (%(names)s)"
@@ -106,7 +108,8 @@ def _break_account(
             _TIMEOUT_SECONDS,
             f"an email and an event of the account {account} meet the fault",
         )
-        send_for_healthy_accounts(cluster, earlier_breakers)
+        for _ in range(_ROUNDS if cluster.active_faults == 1 else 1):
+            send_for_healthy_accounts(cluster, earlier_breakers)
         yield
 
 
