@@ -1,14 +1,14 @@
 """Decides how many waiting messages the relay may publish for each destination and from each backlog.
 
-A lane is an event destination, or the email that is parked under one throttle. At each priority, the relay counts how
-many messages the workers took from a lane in the last second. The lane may have that many messages, plus a few, that
+A flow is an event destination, or the email that is parked under one throttle. At each priority, the relay counts how
+many messages the workers took from a flow in the last second. The flow may have that many messages, plus a few, that
 are published but not yet claimed.
 
-A fast lane therefore doubles its share with each poll. A slow lane keeps only about a second of work in the workers, so
-it does not delay other lanes. The relay needs to know neither the limits nor the speed of any provider.
+A fast flow therefore doubles its share with each poll. A slow flow keeps only about a second of work in the workers, so
+it does not delay other flows. The relay needs to know neither the limits nor the speed of any provider.
 
-The accounts of a destination may have their own limits, so the same rule applies to each account within the lane, and
-they divide the few extra messages. However many of an account's messages wait, they use one place of the lane's
+The accounts of a destination may have their own limits, so the same rule applies to each account within the flow, and
+they divide the few extra messages. However many of an account's messages wait, they use one place of the flow's
 allowance, so a slow account cannot fill it. They use none once a worker has shown that the limit is the account's own.
 """
 
@@ -37,9 +37,9 @@ from outbox_mail.outbox.relay_queries import OTHER_ACCOUNTS, Allowances, DueBatc
 BACKLOG_POLL_SECONDS: Final = 0.1
 """The longest interval between polls while messages are parked behind a limit or an ended hold."""
 EXTRA_MESSAGES: Final = 32
-"""The messages that a lane may have beyond its recent throughput, which is also the allowance of an idle lane."""
+"""The messages that a flow may have beyond its recent throughput, which is also the allowance of an idle flow."""
 EXTRA_MESSAGES_WHEN_SLOW: Final = 2
-"""The same for a lane whose messages a worker has recently returned, because they waited too long."""
+"""The same for a flow whose messages a worker has recently returned, because they waited too long."""
 MAX_ALLOWANCE: Final = 1000
 _HEAD_START_SECONDS: Final = 0.5
 """The time for which only urgent email is published after its hold ends. The provider may accept just a few emails."""
@@ -47,20 +47,20 @@ _SLOW_SECONDS: Final = 30.0
 _FORGET_SECONDS: Final = 10.0
 """The age at which an unclaimed message stops counting, because a dead worker or a long broker queue may hold it."""
 _URGENT_FORGET_SECONDS: Final = 1.0
-"""The age at which an unclaimed urgent message stops using its lane's allowance."""
+"""The age at which an unclaimed urgent message stops using its flow's allowance."""
 _CHECK_SECONDS: Final = 0.02
 _CHECK_SECONDS_PER_MESSAGE: Final = 0.0001
 _SUPPLIED_SECONDS: Final = 0.2
-"""The interval between checks of a lane whose messages are waiting in workers. Fewer checks make larger tasks."""
+"""The interval between checks of a flow whose messages are waiting in workers. Fewer checks make larger tasks."""
 _IDLE_ACCOUNT_SECONDS: Final = 2.0
 """The time after which an account without unclaimed messages is forgotten. Each poll has a cost for each account."""
 
-_LaneKey = tuple[str | int, Priority]
+_FlowKey = tuple[str | int, Priority]
 """A destination's name or a throttle's id, and a priority."""
 
 
 @dataclass(slots=True)
-class _Lane:
+class _Flow:
     published_at: dict[str, float] = field(default_factory=dict)
     """The messages that are not yet known to have been claimed."""
     taken: RecentCount = field(default_factory=RecentCount)
@@ -68,11 +68,11 @@ class _Lane:
     checked_at: float = -math.inf
     is_supplied: bool = False
     is_of_one_account: bool = False
-    accounts: dict[str, _Lane] = field(default_factory=dict)
+    accounts: dict[str, _Flow] = field(default_factory=dict)
     """The same messages by account, if the accounts may have their own limits."""
 
     def is_slow(self, now: float) -> bool:
-        """Return whether a worker has recently returned messages because of this lane's limit."""
+        """Return whether a worker has recently returned messages because of this flow's limit."""
         return now - self.returned_at < _SLOW_SECONDS
 
     def count_used_places(self, priority: Priority, now: float) -> int:
@@ -105,7 +105,7 @@ class _Lane:
         return rooms | {OTHER_ACCOUNTS: share}
 
     def record_check(self, unclaimed: Mapping[str, str | None], now: float) -> None:
-        """Update the lane. ``unclaimed`` maps each id that no worker has taken to its throttle, if it is parked."""
+        """Update the flow. ``unclaimed`` maps each id that no worker has taken to its throttle, if it is parked."""
         for name, account in list(self.accounts.items()):
             if account.published_at:
                 account.record_check(unclaimed, now)
@@ -128,15 +128,15 @@ class _Lane:
 
 
 class Admission:
-    """Tracks how fast the workers take the messages of each lane of one channel."""
+    """Tracks how fast the workers take the messages of each flow of one channel."""
 
     def __init__(self, outbox: Outbox) -> None:
         self._outbox, self._extra = outbox, EXTRA_MESSAGES
         self._turns: Counter[Priority] = Counter()
         """The number of polls that had capacity at each priority."""
-        self._lanes: defaultdict[_LaneKey, _Lane] = defaultdict(_Lane)
+        self._flows: defaultdict[_FlowKey, _Flow] = defaultdict(_Flow)
         self.backlogs: dict[int, str | None] = {}
-        """The throttles and ended holds that have parked messages, each with its lane if it has only one."""
+        """The throttles and ended holds that have parked messages, each with its flow if it has only one."""
         self._account_holds: set[int] = set()
         self._account_backlogs: dict[Priority, dict[int, None]] = {priority: {} for priority in Priority}
         """An ordered set of the backlogs that belong to one account. The first is next."""
@@ -164,7 +164,7 @@ class Admission:
         return capacity
 
     def allow_maximum(self) -> None:
-        """Give every lane the largest allowance, because the relay will not run long enough to measure anything."""
+        """Give every flow the largest allowance, because the relay will not run long enough to measure anything."""
         self._extra = MAX_ALLOWANCE
 
     def compute_allowances(
@@ -172,13 +172,13 @@ class Admission:
     ) -> Allowances:
         """Return what the next poll may publish."""
         now = time.monotonic()
-        self._check_lanes(connection, now)
-        rooms = {key: self._get_room(key, now) for key in self._lanes}
+        self._check_flows(connection, now)
+        rooms = {key: self._get_room(key, now) for key in self._flows}
         routes = {(name, priority): room for (name, priority), room in rooms.items() if isinstance(name, str)}
         account_rooms = {}
-        for (name, priority), lane in self._lanes.items():
-            if lane.accounts:
-                account_rooms[name, priority] = lane.compute_account_rooms(self._extra, priority, now)
+        for (name, priority), flow in self._flows.items():
+            if flow.accounts:
+                account_rooms[name, priority] = flow.compute_account_rooms(self._extra, priority, now)
                 if isinstance(name, str):
                     for account, room in account_rooms[name, priority].items():
                         routes[format_full_name(name, account), priority] = room
@@ -190,7 +190,7 @@ class Admission:
         )
 
     def record_published(self, batch: DueBatch) -> None:
-        """Count the messages of a poll against their lanes, and end the turn of the backlogs that it read."""
+        """Count the messages of a poll against their flows, and end the turn of the backlogs that it read."""
         now = time.monotonic()
         self.backlogs.update(batch.throttles)
         for range_ in batch.progress:
@@ -202,24 +202,24 @@ class Admission:
             is_own_backlog = bool(backlog) and not parse_provider_name(backlog).is_shared
             account = row.account or ""
             if row.route:
-                lane = self._lanes[row.route, row.priority]
+                flow = self._flows[row.route, row.priority]
                 # The events without an account count as one account once workers have given them their own throttle.
-                has_own_allowance = bool(account) or account in lane.accounts or is_own_backlog
+                has_own_allowance = bool(account) or account in flow.accounts or is_own_backlog
             elif row.hold_id and backlog:
-                lane = self._lanes[row.hold_id, row.priority]
-                lane.is_of_one_account = is_own_backlog
+                flow = self._flows[row.hold_id, row.priority]
+                flow.is_of_one_account = is_own_backlog
                 has_own_allowance = bool(account) and backlog == OWN_EMAIL_PROVIDER
             else:
                 continue
-            lane.published_at[row.id] = now
+            flow.published_at[row.id] = now
             if has_own_allowance:
-                lane.accounts.setdefault(account, _Lane(is_of_one_account=True)).published_at[row.id] = now
+                flow.accounts.setdefault(account, _Flow(is_of_one_account=True)).published_at[row.id] = now
 
     def count_unclaimed(self) -> Counter[Priority]:
         """Return the number of messages at each priority that use an allowance, and may be waiting in workers."""
         counts: Counter[Priority] = Counter()
-        for (_, priority), lane in self._lanes.items():
-            counts[priority] += len(lane.published_at)
+        for (_, priority), flow in self._flows.items():
+            counts[priority] += len(flow.published_at)
         return counts
 
     def _check_holds(self, connection: Connection[Any]) -> None:
@@ -231,7 +231,7 @@ class Admission:
         self._active_holds = active
 
     def _allot_backlogs(
-        self, capacity: Mapping[Priority, int], limit: int, rooms: Mapping[_LaneKey, int]
+        self, capacity: Mapping[Priority, int], limit: int, rooms: Mapping[_FlowKey, int]
     ) -> list[tuple[int, Priority, int]]:
         """Return the hold id, priority and allowance of each backlog that the next poll serves, in order."""
         if not self.backlogs:
@@ -257,7 +257,7 @@ class Admission:
         return allotted
 
     def _allot_account_backlogs(
-        self, priority: Priority, places: int, rooms: Mapping[_LaneKey, int]
+        self, priority: Priority, places: int, rooms: Mapping[_FlowKey, int]
     ) -> list[tuple[int, int]]:
         """Divide the places among the next accounts that have room. Return their hold ids and allowances."""
         waiting = ((id_, self._get_backlog_room(id_, priority, rooms)) for id_ in self._account_backlogs[priority])
@@ -265,52 +265,52 @@ class Admission:
         return [(id_, min(room, math.ceil(places / len(served)))) for id_, room in served]
 
     def _get_account_room(
-        self, account_rooms: Mapping[_LaneKey, Mapping[str, int]], range_: IndexRange, account: str
+        self, account_rooms: Mapping[_FlowKey, Mapping[str, int]], range_: IndexRange, account: str
     ) -> int | None:
-        """Return how many messages an account may have from the backlog of a lane, or None for no limit."""
+        """Return how many messages an account may have from the backlog of a flow, or None for no limit."""
         name = self.backlogs.get(range_.hold_id or 0)
         if range_.hold_id is None or name is None:
             return None
         rooms = account_rooms.get((name if self._outbox.has_destinations else range_.hold_id, range_.priority), {})
         return rooms.get(account, rooms.get(OTHER_ACCOUNTS) if account else None)
 
-    def _get_backlog_room(self, hold_id: int, priority: Priority, rooms: Mapping[_LaneKey, int]) -> int:
+    def _get_backlog_room(self, hold_id: int, priority: Priority, rooms: Mapping[_FlowKey, int]) -> int:
         name = self.backlogs[hold_id]
         if name is None:
-            # Like new messages, these must be sorted into their lanes, and a slow lane must not hold up the others.
+            # Like new messages, these must be sorted into their flows, and a slow flow must not hold up the others.
             return MAX_ALLOWANCE
         if self._outbox.has_destinations:
             destination = parse_provider_name(name).provider
             return min(rooms.get((each, priority), self._extra) for each in (name, destination))
         return rooms.get((hold_id, priority), self._extra)
 
-    def _get_room(self, key: _LaneKey, now: float) -> int:
+    def _get_room(self, key: _FlowKey, now: float) -> int:
         _, priority = key
-        return self._lanes[key].compute_room(self._extra, priority, now)
+        return self._flows[key].compute_room(self._extra, priority, now)
 
-    def _check_lanes(self, connection: Connection[Any], now: float) -> None:
-        """Query which published messages the workers have taken, for the lanes that are due for a check."""
-        self._remove_idle_lanes(now)
-        due = [lane for key, lane in self._lanes.items() if self._is_check_due(key, now)]
+    def _check_flows(self, connection: Connection[Any], now: float) -> None:
+        """Query which published messages the workers have taken, for the flows that are due for a check."""
+        self._remove_idle_flows(now)
+        due = [flow for key, flow in self._flows.items() if self._is_check_due(key, now)]
         if not due:
             return
-        ids = [id_ for lane in due for id_ in lane.published_at]
+        ids = [id_ for flow in due for id_ in flow.published_at]
         unclaimed = relay_queries.find_unclaimed(connection, self._outbox, ids)
-        for lane in due:
-            lane.record_check(unclaimed, now)
+        for flow in due:
+            flow.record_check(unclaimed, now)
 
-    def _remove_idle_lanes(self, now: float) -> None:
-        for key, lane in list(self._lanes.items()):
-            if not lane.published_at and now - lane.checked_at > _SLOW_SECONDS:
-                del self._lanes[key]
+    def _remove_idle_flows(self, now: float) -> None:
+        for key, flow in list(self._flows.items()):
+            if not flow.published_at and now - flow.checked_at > _SLOW_SECONDS:
+                del self._flows[key]
 
-    def _is_check_due(self, key: _LaneKey, now: float) -> bool:
-        """Return whether a lane has used half of its allowance, or has not been checked for a long time."""
-        lane = self._lanes[key]
-        count = len(lane.published_at)
-        age_seconds = now - lane.checked_at
-        pause_seconds = _SUPPLIED_SECONDS if lane.is_supplied else _CHECK_SECONDS
+    def _is_check_due(self, key: _FlowKey, now: float) -> bool:
+        """Return whether a flow has used half of its allowance, or has not been checked for a long time."""
+        flow = self._flows[key]
+        count = len(flow.published_at)
+        age_seconds = now - flow.checked_at
+        pause_seconds = _SUPPLIED_SECONDS if flow.is_supplied else _CHECK_SECONDS
         if not count or age_seconds < pause_seconds + count * _CHECK_SECONDS_PER_MESSAGE:
             return False
-        # An account's allowance may be used up long before the lane's.
-        return bool(lane.accounts) or count >= self._get_room(key, now) or age_seconds > _FORGET_SECONDS
+        # An account's allowance may be used up long before the flow's.
+        return bool(flow.accounts) or count >= self._get_room(key, now) or age_seconds > _FORGET_SECONDS

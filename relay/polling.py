@@ -70,7 +70,7 @@ class RelayContext:
 
 
 class ChannelPoller:
-    """Publishes the due messages of one channel, within the limits of its window and its lanes."""
+    """Publishes the due messages of one channel, within the limits of its window and its flows."""
 
     def __init__(self, config: ChannelConfig, context: RelayContext, poll_now: Callable[[], None]) -> None:
         self.config, self._context, self._broker = config, context, context.broker

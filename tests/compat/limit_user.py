@@ -5,13 +5,14 @@ from __future__ import annotations
 import json
 import sys
 import time
+from types import SimpleNamespace
 from typing import Any
 
 import redis
 
 from outbox_mail.errors import BusyError, Overload
 from outbox_mail.outbox.deliver.rate_limit_store import FULL_SHARE
-from outbox_mail.outbox.deliver.rate_limiter import Lane, RateLimiter
+from outbox_mail.outbox.deliver.rate_limiter import RateLimiter
 from outbox_mail.outbox.deliver.rate_limits import RateLimits, SendLimit
 from tasks.rate_limit_store import RedisRateLimitStore
 
@@ -25,7 +26,7 @@ def use_limits(url: str, accepted: int) -> dict[str, Any]:
     busy = []
     for provider in LIMITS:
         try:
-            limiter.reserve_slot(Lane((provider,)))
+            limiter.reserve_slot(SimpleNamespace(providers=(provider,), domains=()))
         except BusyError:
             busy.append(provider)
     limiter.pause("pause", 600)

@@ -7,7 +7,7 @@ import weakref
 
 from outbox_mail.errors import BusyError
 from outbox_mail.outbox.limits.rate_limit_store import LocalRateLimitStore
-from outbox_mail.outbox.limits.rate_limiter import Lane, RateLimiter
+from outbox_mail.outbox.limits.rate_limiter import LimitGroup, RateLimiter
 from outbox_mail.outbox.limits.rate_limits import RateLimits
 
 
@@ -16,7 +16,7 @@ def test_denied_slot_creates_no_reference_cycle() -> None:
     gc.disable()
     try:
         try:
-            limiter.reserve_slot(Lane(("main",)))
+            limiter.reserve_slot(LimitGroup(("main",)))
         except BusyError as busy:
             reference = weakref.ref(busy)
         assert reference() is None

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from outbox_mail.errors import BusyError, ConfigurationError
 from outbox_mail.outbox.limits.rate_limit_store import FULL_SHARE, LimitShare, LocalRateLimitStore, compute_next_slot
-from outbox_mail.outbox.limits.rate_limiter import Lane, RateLimiter
+from outbox_mail.outbox.limits.rate_limiter import LimitGroup, RateLimiter
 from outbox_mail.outbox.limits.rate_limits import RateLimits, SendLimit, parse_domain_limits, parse_send_limit
 
 RARELY = 0.001
@@ -208,10 +208,10 @@ def test_shared_limit_is_divided_between_processes() -> None:
 @pytest.mark.parametrize("limit", [SendLimit(RARELY), SendLimit(concurrency=1)])
 def test_busy_error_tells_a_rate_limit_from_a_concurrency_limit(limit: SendLimit) -> None:
     limiter = make_limiter(RateLimits(providers={"ses": limit}))
-    limiter.reserve_slot(Lane(("ses",)))
+    limiter.reserve_slot(LimitGroup(("ses",)))
 
     with pytest.raises(BusyError) as caught:
-        limiter.reserve_slot(Lane(("ses",)))
+        limiter.reserve_slot(LimitGroup(("ses",)))
 
     assert caught.value.pace_per_second is not None
     assert caught.value.guessed is (limit.concurrency is not None)
@@ -219,21 +219,21 @@ def test_busy_error_tells_a_rate_limit_from_a_concurrency_limit(limit: SendLimit
 
 @pytest.mark.parametrize("share", [FULL_SHARE, LimitShare(0, 4)])
 def test_only_an_unused_slot_is_refunded(share: LimitShare) -> None:
-    limiter, lane = make_limiter(RateLimits({"ses": SendLimit(RARELY, concurrency=4)}), share), Lane(("ses",))
-    limiter.release_slot(limiter.reserve_slot(lane))
+    limiter, group = make_limiter(RateLimits({"ses": SendLimit(RARELY, concurrency=4)}), share), LimitGroup(("ses",))
+    limiter.release_slot(limiter.reserve_slot(group))
 
-    slot = limiter.reserve_slot(lane)
+    slot = limiter.reserve_slot(group)
     with limiter.acquire_slot("ses", [], timeout_seconds=0, reserved=slot):
         pass
     limiter.release_slot(slot)
 
     with pytest.raises(BusyError):
-        limiter.reserve_slot(lane)
+        limiter.reserve_slot(group)
 
 
 def test_failover_counts_against_the_threads_of_the_fallback() -> None:
     limiter = RateLimiter(RateLimits(), LocalRateLimitStore(lambda _: FULL_SHARE), {"ses": 2, "smtp": 1})
-    first, second = (limiter.reserve_slot(Lane(("ses", "smtp"))) for _ in range(2))
+    first, second = (limiter.reserve_slot(LimitGroup(("ses", "smtp"))) for _ in range(2))
 
     with (
         limiter.acquire_slot("smtp", [], timeout_seconds=0, reserved=first),
@@ -242,13 +242,13 @@ def test_failover_counts_against_the_threads_of_the_fallback() -> None:
     ):
         pass
 
-    assert limiter.reserve_slot(Lane(("smtp",))).provider == "smtp"
+    assert limiter.reserve_slot(LimitGroup(("smtp",))).provider == "smtp"
 
 
 def test_reservation_counts_each_recipient() -> None:
     limiter = make_limiter(RateLimits(providers={"ses": SendLimit(RARELY, rate_counts="recipients")}))
-    limiter.reserve_slot(limiter.make_lane(["ses"], ["a.de", "a.de", "b.de"]))
+    limiter.reserve_slot(limiter.make_group(["ses"], ["a.de", "a.de", "b.de"]))
 
     with pytest.raises(BusyError) as caught:
-        limiter.reserve_slot(limiter.make_lane(["ses"], ["a.de"]))
+        limiter.reserve_slot(limiter.make_group(["ses"], ["a.de"]))
     assert 2900 < caught.value.retry_after_seconds < 3300

@@ -103,11 +103,11 @@ class SlowEmails:
 
 def list_waiting_urgent_emails(connection: Connection[Any]) -> list[WaitingEmail]:
     """Return the high-priority emails that have waited longest, unless a hold or their ordering key blocks them."""
-    select = f"SELECT {_COLUMNS}, NULL::text AS lane, NULL::timestamptz AS held_until FROM {MAIL.table} m"
+    select = f"SELECT {_COLUMNS}, NULL::text AS flow, NULL::timestamptz AS held_until FROM {MAIL.table} m"
     with connection.cursor(row_factory=class_row(WaitingEmail)) as cursor:
         return cursor.execute(
             f"""WITH {_OPERATOR_ACTIONS}
-                SELECT r.ready_at, m.ordering_key, m.published_at IS NOT NULL AS is_published, m.lane AS limited_by,
+                SELECT r.ready_at, m.ordering_key, m.published_at IS NOT NULL AS is_published, m.flow AS limited_by,
                     extract(epoch FROM now() - r.ready_at)::float8 AS waited_seconds,
                     extract(epoch FROM now() - least(now(), greatest(m.due_at, r.ready_at)))::float8 AS due_seconds,
                     m.attempt_count, m.provider, m.error_code
@@ -120,7 +120,7 @@ def list_waiting_urgent_emails(connection: Connection[Any]) -> list[WaitingEmail
                     ({select} WHERE m.status = '{Status.SENDING}' AND m.claims > 1 AND m.error_code IS NOT NULL
                         AND {_OLDEST})
                     UNION ALL
-                    SELECT parked.*, b.lane, CASE WHEN b.until <= now() THEN b.until END
+                    SELECT parked.*, b.flow, CASE WHEN b.until <= now() THEN b.until END
                     FROM ({build_backlogs_sql(MAIL)}) b CROSS JOIN LATERAL (
                         SELECT {_COLUMNS} FROM {MAIL.table} m WHERE m.hold_id = b.id AND {_OLDEST}) parked
                     WHERE b.id <> ALL (%(delay_ids)s::bigint[])

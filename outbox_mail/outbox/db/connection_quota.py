@@ -20,34 +20,34 @@ class ConnectionQuota:
 
     def acquire(self, timeout_seconds: float, *, is_urgent: bool = False) -> bool:
         """Wait for a free connection. Return False if the timeout expires first."""
-        line = self._urgent if is_urgent else self._others
+        waiters = self._urgent if is_urgent else self._others
         with self._lock:
             if self._free:
                 self._free -= 1
                 return True
             turn = threading.Event()
-            line.append(turn)
+            waiters.append(turn)
         try:
             turn.wait(timeout_seconds)
         except BaseException:
             # A signal handler can raise here, as Celery's time limits do.
-            if self._stop_waiting(line, turn):
+            if self._stop_waiting(waiters, turn):
                 self.release()
             raise
-        return self._stop_waiting(line, turn)
+        return self._stop_waiting(waiters, turn)
 
     def release(self) -> None:
         """Pass a connection to the next waiting thread, or free it."""
         with self._lock:
-            line = self._urgent or self._others
-            if line:
-                line.popleft().set()
+            waiters = self._urgent or self._others
+            if waiters:
+                waiters.popleft().set()
             else:
                 self._free += 1
 
-    def _stop_waiting(self, line: deque[threading.Event], turn: threading.Event) -> bool:
-        """Leave the line, and return whether this thread was given a connection."""
+    def _stop_waiting(self, waiters: deque[threading.Event], turn: threading.Event) -> bool:
+        """Stop waiting, and return whether this thread was given a connection."""
         with self._lock:
             if not turn.is_set():
-                line.remove(turn)
+                waiters.remove(turn)
             return turn.is_set()

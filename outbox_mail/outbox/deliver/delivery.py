@@ -322,7 +322,7 @@ class DeliveryPipeline:
         failure = AttemptFailure(ErrorClass.TRANSIENT, "limit_reached", str(busy), busy.provider)
         is_own_limit = job.slot is not None and job.slot.provider == busy.provider
         if is_own_limit and (busy.is_learned or busy.pace_per_second is None or message.priority == Priority.HIGH):
-            self._return_to_line(job, message, failure)
+            self._release_without_delay(job, message, failure)
             return
         if busy.pace_per_second is None:
             self._recorder.release_claim(job, message, failure, busy.retry_after_seconds)
@@ -337,12 +337,12 @@ class DeliveryPipeline:
     ) -> None:
         throttled = replace(failure, error_class=ErrorClass.TRANSIENT, code="limit_reached")
         if decision.delay_seconds <= decision.pause_seconds:
-            self._return_to_line(job, message, throttled)
+            self._release_without_delay(job, message, throttled)
         else:
             self._recorder.release_claim(job, message, throttled, decision.delay_seconds)
 
-    def _return_to_line(self, job: DeliveryJob, message: ClaimedMessage, failure: AttemptFailure) -> None:
-        """Release a message that the limiter will hold back. It keeps its due time, and so its place in line."""
+    def _release_without_delay(self, job: DeliveryJob, message: ClaimedMessage, failure: AttemptFailure) -> None:
+        """Release a message that the limiter will hold back. It keeps its due time, and so its place."""
         self._recorder.release_claim(job, message, failure, delay_seconds=None)
         if message.priority == Priority.HIGH:
             job.resumed = [(Priority.HIGH, message.id)]

@@ -13,10 +13,10 @@ from dataclasses import replace
 from typing import Final, NamedTuple
 
 from outbox_mail.outbox import recipient_order
-from outbox_mail.outbox.deliver import lanes
+from outbox_mail.outbox.deliver import limit_groups
 from outbox_mail.outbox.deliver.job import DeliveryJob
 from outbox_mail.outbox.deliver.message_queue import EarlierWait, QueuedMessage
-from outbox_mail.outbox.limits.rate_limiter import Lane
+from outbox_mail.outbox.limits.rate_limiter import LimitGroup
 from outbox_mail.outbox.recipient_order import MAX_WAIT_SECONDS, EarlierMessage
 
 _FIRST_DELAY_SECONDS: Final = 0.05
@@ -39,8 +39,8 @@ class ReorderingPlanner:
     """Plans the waits of a process's messages. It is thread-safe, because it changes its dict by single operations."""
 
     def __init__(self) -> None:
-        self._gave_up_at: dict[Lane | None, float] = {}
-        """When a wait last ended in vain, by the earlier message's lane. None stands for a locked message."""
+        self._gave_up_at: dict[LimitGroup | None, float] = {}
+        """When a wait last ended in vain, by the earlier message's limit group. None stands for a locked message."""
 
     def plan(self, message: QueuedMessage, earlier: EarlierMessage) -> Reordering:
         """Reserve the earlier message if it is PENDING, and decide when to try ``message`` again."""
@@ -56,16 +56,16 @@ class ReorderingPlanner:
             # The claim ends this wait, by the database's clock.
             return Reordering(None, later, now + _choose_delay_seconds(earlier.sending_seconds))
 
-        # The later message's own lane may be outdated, for example if its account's provider has become known since.
-        placement, own_placement = lanes.list_placements(message.pipeline, [wait.id, message.id])
+        # The later message's group may be outdated, for example if its account's provider has become known since.
+        placement, own_placement = limit_groups.list_placements(message.pipeline, [wait.id, message.id])
         waited_seconds = now - wait.started_at
-        # In the same lane, the earlier message can use any slot that the later one gets, so passing would gain nothing.
-        is_other_lane = placement.lane != own_placement.lane
+        # In the same group, the earlier message can use any slot that the later one gets, so passing gains nothing.
+        is_other_group = placement.group != own_placement.group
         pulled = None
-        if is_other_lane and self._was_in_vain(placement.lane, now):
+        if is_other_group and self._was_in_vain(placement.group, now):
             is_passed = True
         elif pulled := _reserve_message(message, wait, placement):
-            is_passed = is_other_lane and self._give_up_if_late(placement.lane, waited_seconds, now)
+            is_passed = is_other_group and self._give_up_if_late(placement.group, waited_seconds, now)
         else:
             # The relay and other workers lock rows briefly, so a lock has its own clock and always gets one delay.
             locked_since = now if wait.locked_since is None else wait.locked_since
@@ -77,10 +77,10 @@ class ReorderingPlanner:
             return Reordering(pulled, later, now)
         return Reordering(pulled, later, now + _choose_delay_seconds(waited_seconds))
 
-    def _was_in_vain(self, obstacle: Lane | None, now: float) -> bool:
+    def _was_in_vain(self, obstacle: LimitGroup | None, now: float) -> bool:
         return now - self._gave_up_at.get(obstacle, -math.inf) < _NO_WAIT_SECONDS
 
-    def _give_up_if_late(self, obstacle: Lane | None, waited_seconds: float, now: float) -> bool:
+    def _give_up_if_late(self, obstacle: LimitGroup | None, waited_seconds: float, now: float) -> bool:
         is_late = waited_seconds >= MAX_WAIT_SECONDS
         if is_late:
             self._gave_up_at[obstacle] = now
@@ -95,7 +95,9 @@ def _choose_delay_seconds(waited_seconds: float) -> float:
     return min(max(waited_seconds, _FIRST_DELAY_SECONDS), remaining_seconds)
 
 
-def _reserve_message(later: QueuedMessage, wait: EarlierWait, placement: lanes.Placement) -> QueuedMessage | None:
+def _reserve_message(
+    later: QueuedMessage, wait: EarlierWait, placement: limit_groups.Placement
+) -> QueuedMessage | None:
     """Return the earlier message with the later one's rank in the queue, or None if it is locked or paused."""
     if placement.is_parked:
         return None
@@ -108,10 +110,10 @@ def _reserve_message(later: QueuedMessage, wait: EarlierWait, placement: lanes.P
         DeliveryJob(wait.id, providers=placement.providers, admitted_by=wait.admitted_by),
         later.priority,
         batch=None,
-        lane=placement.lane,
+        group=placement.group,
         queued_at=time.monotonic(),
         arrival=later.arrival,
         kind=placement.kind,
         account=placement.account,
-        shared_lane=later.shared_lane if placement.lane == later.lane else None,
+        shared_group=later.shared_group if placement.group == later.group else None,
     )

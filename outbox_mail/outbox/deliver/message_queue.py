@@ -1,19 +1,19 @@
-"""The messages that a worker process has received but not yet claimed, in one line per priority and lane.
+"""The messages that a worker process has received but not yet claimed, in one subqueue per priority and limit group.
 
-A line that has reached a limit is passed over until it is worth asking again, so it delays no other line. The caller
-supplies the current time and handles locking.
+``peek()`` sets the final order in which messages start. It passes over a subqueue that has reached a limit until it is
+worth asking again, so that subqueue delays no other. The caller supplies the current time and handles locking.
 
-Such a line fills up with a backlog, and parks its overflow. Accounts and templates therefore take turns within a line,
-as they do in the relay. Otherwise a receipt would join the end of a newsletter's line, and be parked every time that it
+Such a subqueue fills up with a backlog, and parks its overflow. Accounts and templates therefore take turns within a
+subqueue, as they do in the relay. Otherwise a receipt would queue behind a newsletter, and be parked every time that it
 arrived.
 
-An account with its own provider has its own line. When the threads that such accounts share are all busy, their
-messages wait in one line, because a thousand lines would each keep a backlog and ask for the same threads.
+An account with its own provider has its own subqueue. When the threads that such accounts share are all busy, their
+messages wait in one subqueue, because a thousand subqueues would each keep a backlog and ask for the same threads.
 
-A message that waits for an earlier one to the same recipient is kept out of its lane's line, which it would block. The
-messages that wait for the same one have their own line.
+A message that waits for an earlier one to the same recipient is kept out of its group's subqueue, which it would block.
+The messages that wait for the same one have their own subqueue.
 
-``docs/reference/glossary.md`` defines *lane*, *line*, *slot* and *park*.
+``docs/reference/glossary.md`` defines *limit group*, *subqueue*, *slot* and *park*.
 """
 
 from __future__ import annotations
@@ -32,20 +32,20 @@ from outbox_mail.outbox.accounts import parse_provider_name
 from outbox_mail.outbox.deliver.batch import DeliveryBatch
 from outbox_mail.outbox.deliver.delivery import DeliveryPipeline
 from outbox_mail.outbox.deliver.job import DeliveryJob
-from outbox_mail.outbox.limits.rate_limiter import Lane, Slot
+from outbox_mail.outbox.limits.rate_limiter import LimitGroup, Slot
 from outbox_mail.outbox.recent_count import RecentCount
 
-UNKNOWN_LANE: Final = Lane(())
-"""The lane of messages whose providers have not been looked up yet."""
+UNKNOWN_GROUP: Final = LimitGroup(())
+"""The limit group of messages whose providers have not been looked up yet."""
 _LONGEST_RETRY_SECONDS: Final = 0.5
 _LIMITED_SECONDS: Final = 2 * _LONGEST_RETRY_SECONDS
-"""The period after a denied slot in which a line counts as limited, and so takes no room in the queue."""
+"""The period after a denied slot in which a subqueue counts as limited, and so takes no room in the queue."""
 _CATCH_UP_SECONDS: Final = 0.01
-"""The longest wake-up delay that a line compensates for, so that late timers do not lower a high rate."""
+"""The longest wake-up delay that a subqueue compensates for, so that late timers do not lower a high rate."""
 _LEARNED_WAIT_SECONDS: Final = 0.3
 """The wait for a learned limit in a queue that keeps no other messages. The relay is too slow to fill slots."""
 _MOVING_LEARNED_WAIT_SECONDS: Final = 2.0
-"""The same in a line that moves quickly, and so should keep its connections."""
+"""The same in a subqueue that moves quickly, and so should keep its connections."""
 _MOVING_PER_SECOND: Final = 4.0
 _ARRIVALS: Final = count()
 
@@ -62,24 +62,24 @@ class EarlierWait(NamedTuple):
 
 @dataclass(slots=True)
 class QueuedMessage:
-    """A message id that waits in a worker process. ``lane`` is None if no limit applies before the claim."""
+    """A message id that waits in a worker process. ``limit group`` is None if no limit applies before the claim."""
 
     pipeline: DeliveryPipeline
     job: DeliveryJob
     priority: Priority
     batch: DeliveryBatch | None
-    lane: Lane | None
+    group: LimitGroup | None
     queued_at: float
     arrival: int = field(default_factory=_ARRIVALS.__next__)
     kind: str | None = None
-    """The template of an email whose lane has been looked up."""
+    """The template of an email whose limit group has been looked up."""
     account: str | None = None
-    shared_lane: Lane | None = None
-    """The lane in whose line the message waits instead, if it needs one of the threads that accounts share."""
+    shared_group: LimitGroup | None = None
+    """The group in whose subqueue the message waits instead, if it needs one of the threads that accounts share."""
     earlier_wait: EarlierWait | None = None
     """The message's latest wait for an earlier one, which continues if the next claim finds the same one."""
     follows_id: UUID | None = None
-    """The earlier message in whose line this one is queued."""
+    """The earlier message in whose subqueue this one is queued."""
     followed_id: UUID | None = None
     """The value that ``follows_id`` had when the message last left the queue."""
 
@@ -89,39 +89,39 @@ class QueuedMessage:
         return self.job.id
 
 
-class _LineKey(NamedTuple):
+class _SubqueueKey(NamedTuple):
     priority: Priority
-    lane: Lane | None
+    group: LimitGroup | None
     follows_id: UUID | None = None
 
 
 @dataclass(slots=True)
-class _Line:
+class _Subqueue:
     messages: deque[QueuedMessage] = field(default_factory=deque)
     denied_at: float = -math.inf
-    """When a message of the line last found no free slot."""
+    """When a message of the subqueue last found no free slot."""
     retry_at: float = 0.0
     interval_seconds: float = 0.0
     """The time between tries under a rate limit. It keeps idle threads from all asking for the same slot."""
     waits_for: str | None = None
-    """The provider or recipient domain whose concurrency limit the line has reached, if any."""
+    """The provider or recipient domain whose concurrency limit the subqueue has reached, if any."""
 
 
-def _get_key(message: QueuedMessage) -> _LineKey:
+def _get_key(message: QueuedMessage) -> _SubqueueKey:
     if message.follows_id:
-        return _LineKey(message.priority, None, message.follows_id)
-    return _LineKey(message.priority, message.shared_lane or message.lane)
+        return _SubqueueKey(message.priority, None, message.follows_id)
+    return _SubqueueKey(message.priority, message.shared_group or message.group)
 
 
 def _get_rank(message: QueuedMessage) -> tuple[Priority, bool, int]:
-    # A free thread goes to the line in which accounts take turns, or an account with a backlog would keep it.
-    return message.priority, message.shared_lane is None, message.arrival
+    # A free thread goes to the subqueue in which accounts take turns, or an account with a backlog would keep it.
+    return message.priority, message.shared_group is None, message.arrival
 
 
-def _shares_threads_of(lane: Lane | None, provider: str) -> bool:
-    """Return whether the lane belongs to an account of the provider with this configured name."""
-    return lane is not None and any(
-        name.provider == provider and not name.is_shared for name in map(parse_provider_name, lane.providers)
+def _shares_threads_of(group: LimitGroup | None, provider: str) -> bool:
+    """Return whether the limit group belongs to an account of the provider with this configured name."""
+    return group is not None and any(
+        name.provider == provider and not name.is_shared for name in map(parse_provider_name, group.providers)
     )
 
 
@@ -143,99 +143,106 @@ def _arrange_turns(messages: Iterable[QueuedMessage]) -> deque[QueuedMessage]:
 
 
 class MessageQueue:
-    """Orders queued messages by priority and then by arrival, skipping the lanes that are at a limit."""
+    """Orders queued messages by priority and then by arrival, skipping the limit groups that are at a limit."""
 
     def __init__(self, capacity: int, max_wait_seconds: float) -> None:
         """Create a queue that holds ``capacity`` messages, and lets them wait ``max_wait_seconds`` for a limit."""
         self._capacity, self._max_wait_seconds = capacity, max_wait_seconds
-        self._lines: defaultdict[_LineKey, _Line] = defaultdict(_Line)
-        """A line is deleted with its last message, because ``peek()`` and ``get_ready_at()`` assume that it has one."""
-        self._started: defaultdict[_LineKey, RecentCount] = defaultdict(lambda: RecentCount(_LIMITED_SECONDS))
+        self._subqueues: defaultdict[_SubqueueKey, _Subqueue] = defaultdict(_Subqueue)
+        """A subqueue is deleted with its last message, because ``peek()`` and ``get_ready_at()`` expect one."""
+        self._started: defaultdict[_SubqueueKey, RecentCount] = defaultdict(lambda: RecentCount(_LIMITED_SECONDS))
         self._denied_at = self._limited_since = -math.inf
 
     def __iter__(self) -> Iterator[QueuedMessage]:
         """Yield all queued messages, in no particular order."""
-        for line in self._lines.values():
-            yield from line.messages
+        for subqueue in self._subqueues.values():
+            yield from subqueue.messages
 
     def add(self, messages: Iterable[QueuedMessage]) -> None:
-        """Put each message in its line, behind the others of its kind."""
+        """Put each message in its subqueue, behind the others of its kind."""
         mixed = set()
         for message in messages:
             key = _get_key(message)
-            waiting = self._lines[key].messages
+            waiting = self._subqueues[key].messages
             if waiting and (waiting[-1].account, waiting[-1].kind) != (message.account, message.kind):
                 mixed.add(key)
             waiting.append(message)
         for key in mixed:
-            self._lines[key].messages = _arrange_turns(self._lines[key].messages)
+            self._subqueues[key].messages = _arrange_turns(self._subqueues[key].messages)
 
     def add_first(self, message: QueuedMessage) -> None:
-        """Put a message at the front of its line."""
-        self._lines[_get_key(message)].messages.appendleft(message)
+        """Put a message at the front of its subqueue."""
+        self._subqueues[_get_key(message)].messages.appendleft(message)
 
     def add_follower(self, message: QueuedMessage, earlier_id: UUID, retry_at: float) -> None:
         """Keep a message until ``retry_at``, or until ``release_followers()`` is called for the earlier message.
 
-        If the message has just waited for another, the rest of that line moves with it, which spares each of them a
+        If the message has just waited for another, the rest of that subqueue moves with it, which spares each of them a
         claim. All then lose their rank, so that one person's long series does not outrank new messages.
         """
         followers = [message]
         if message.followed_id not in {None, earlier_id}:
-            followers += self._lines.pop(_LineKey(message.priority, None, message.followed_id), _Line()).messages
+            followers += self._subqueues.pop(
+                _SubqueueKey(message.priority, None, message.followed_id), _Subqueue()
+            ).messages
             for each in followers:
                 each.arrival = next(_ARRIVALS)
-        line = self._lines[_LineKey(message.priority, None, earlier_id)]
+        subqueue = self._subqueues[_SubqueueKey(message.priority, None, earlier_id)]
         # This message has just found the earlier one unfinished, so the others need not ask.
-        line.retry_at = retry_at
+        subqueue.retry_at = retry_at
         for each in followers:
             each.follows_id = earlier_id
-            line.messages.append(each)
+            subqueue.messages.append(each)
 
     def release_followers(self, earlier: QueuedMessage) -> bool:
         """Let the messages that wait for this one try again. Return whether there are any."""
-        line = self._lines.get(_LineKey(earlier.priority, None, earlier.id))
-        if line:
-            line.retry_at = 0.0
-        return line is not None
+        subqueue = self._subqueues.get(_SubqueueKey(earlier.priority, None, earlier.id))
+        if subqueue:
+            subqueue.retry_at = 0.0
+        return subqueue is not None
 
     def is_at_limit(self, now: float) -> bool:
-        """Return whether any line has recently found no free slot, and lets its messages wait here."""
+        """Return whether any subqueue has recently found no free slot, and lets its messages wait here."""
         return self._max_wait_seconds > 0 and now - self._denied_at <= _LIMITED_SECONDS
 
     def get_room(self, priority: Priority, now: float) -> int:
-        """Return how many more messages fit. Less urgent messages, followers and lines at a limit take no room."""
+        """Return how many more messages fit. Less urgent messages, followers and subqueues at a limit take no room."""
         since = now - _LIMITED_SECONDS
-        lines = (
-            line
-            for key, line in self._lines.items()
-            if key.priority <= priority and line.denied_at < since and key.follows_id is None
+        subqueues = (
+            subqueue
+            for key, subqueue in self._subqueues.items()
+            if key.priority <= priority and subqueue.denied_at < since and key.follows_id is None
         )
-        return max(0, self._capacity - sum(len(line.messages) for line in lines))
+        return max(0, self._capacity - sum(len(subqueue.messages) for subqueue in subqueues))
 
     def list_limited(self, now: float) -> list[QueuedMessage]:
-        """Return the messages of the lines that are at a limit, unless they will stay only briefly."""
+        """Return the messages of the subqueues that are at a limit, unless they will stay only briefly."""
         if self._max_wait_seconds < 0:
             return []
         since = now - _LIMITED_SECONDS
-        return [message for line in self._lines.values() if line.denied_at >= since for message in line.messages]
+        return [
+            message
+            for subqueue in self._subqueues.values()
+            if subqueue.denied_at >= since
+            for message in subqueue.messages
+        ]
 
     def get_ready_at(self) -> float:
         """Return the time from which ``peek()`` finds a message, or infinity if the queue is empty."""
-        return min((line.retry_at for line in self._lines.values()), default=math.inf)
+        return min((subqueue.retry_at for subqueue in self._subqueues.values()), default=math.inf)
 
     def peek(self, now: float, *, after: QueuedMessage | None = None) -> QueuedMessage | None:
         """Return the message to try next. ``after`` is the message that the caller has just sent."""
-        best = freed = own_line = followers = None
+        best = freed = own_subqueue = followers = None
         if after:
             freed = after.job.slot
-            own_line = self._lines.get(_get_key(after))
-            followers = self._lines.get(_LineKey(after.priority, None, after.id))
-        for line in self._lines.values():
-            # A thread that has just sent need not wait for retry_at, because it may have freed what the line needs.
-            is_freed = line is own_line or line is followers or (freed and freed.covers(line.waits_for))
-            if line.retry_at <= now or is_freed:
-                head = line.messages[0]
+            own_subqueue = self._subqueues.get(_get_key(after))
+            followers = self._subqueues.get(_SubqueueKey(after.priority, None, after.id))
+        for subqueue in self._subqueues.values():
+            # A thread that has just sent need not wait for retry_at, because it may have freed what the subqueue needs.
+            is_freed = subqueue is own_subqueue or subqueue is followers or (freed and freed.covers(subqueue.waits_for))
+            if subqueue.retry_at <= now or is_freed:
+                head = subqueue.messages[0]
                 if best is None or _get_rank(head) < _get_rank(best):
                     best = head
         return best
@@ -243,35 +250,35 @@ class MessageQueue:
     def pop(self, message: QueuedMessage, now: float) -> None:
         """Remove the message that ``peek()`` returned."""
         key = _get_key(message)
-        line = self._lines[key]
-        line.messages.popleft()
+        subqueue = self._subqueues[key]
+        subqueue.messages.popleft()
         message.followed_id, message.follows_id = message.follows_id, None
         self._started[_get_key(message)].add(1, now)
-        if line.interval_seconds:
-            line.retry_at = min(max(line.retry_at, now - _CATCH_UP_SECONDS), now) + line.interval_seconds
-        if not line.messages:
-            del self._lines[key]
+        if subqueue.interval_seconds:
+            subqueue.retry_at = min(max(subqueue.retry_at, now - _CATCH_UP_SECONDS), now) + subqueue.interval_seconds
+        if not subqueue.messages:
+            del self._subqueues[key]
 
     def put_back(self, message: QueuedMessage, busy: BusyError, now: float) -> list[QueuedMessage]:
-        """Return a message that got no slot to the front of its line. Remove and return those that cannot wait here.
+        """Put a message that got no slot first in its subqueue. Remove and return those that cannot wait here.
 
-        A line keeps as many messages as it will start within the longest wait, and none once that wait is exceeded.
+        A subqueue keeps as many messages as it will start within the longest wait, and none once that wait is exceeded.
         """
         # pop() counted the message as started.
         self._started[_get_key(message)].add(-1, now)
-        self._join_line_at_limit(message, busy)
+        self._join_subqueue_at_limit(message, busy)
         key = _get_key(message)
-        line = self._lines[key]
-        line.denied_at = now
-        line.retry_at = now + min(busy.retry_after_seconds, _LONGEST_RETRY_SECONDS)
-        line.waits_for = None
-        line.interval_seconds = 0.0
+        subqueue = self._subqueues[key]
+        subqueue.denied_at = now
+        subqueue.retry_at = now + min(busy.retry_after_seconds, _LONGEST_RETRY_SECONDS)
+        subqueue.waits_for = None
+        subqueue.interval_seconds = 0.0
         if busy.guessed:
             # Nobody knows when a running send will end, so retry_now() ends the wait if one does in this process.
-            line.waits_for = busy.domain or busy.provider
-        elif busy.pace_per_second and message.lane is not None and len(message.lane.providers) == 1:
-            # Trying faster than the limit allows keeps the line marked as limited.
-            line.interval_seconds = min(0.8 / busy.pace_per_second, _LONGEST_RETRY_SECONDS)
+            subqueue.waits_for = busy.domain or busy.provider
+        elif busy.pace_per_second and message.group is not None and len(message.group.providers) == 1:
+            # Trying faster than the limit allows keeps the subqueue marked as limited.
+            subqueue.interval_seconds = min(0.8 / busy.pace_per_second, _LONGEST_RETRY_SECONDS)
         if now - self._denied_at > _LIMITED_SECONDS:
             # The process was stalled, or its threads were busy. That time was not spent waiting for a limit.
             self._limited_since = now
@@ -279,51 +286,51 @@ class MessageQueue:
         started_per_second = self._started[key].read(now)
         max_wait_seconds = self._get_max_wait_seconds(busy, started_per_second)
         if now - max(message.queued_at, self._limited_since) > max_wait_seconds:
-            return list(self._lines.pop(key).messages)
+            return list(self._subqueues.pop(key).messages)
         kept = max(self._capacity, int(started_per_second * max_wait_seconds))
-        return [line.messages.pop() for _ in range(len(line.messages) - kept)]
+        return [subqueue.messages.pop() for _ in range(len(subqueue.messages) - kept)]
 
     def retry_now(self, freed: Slot) -> None:
-        """Let the lines that may be able to use a released slot try again. An unused slot also frees its rate."""
-        for key, line in self._lines.items():
-            has_freed_rate = not freed.is_used and key.lane is not None and freed.provider in key.lane.providers
-            if has_freed_rate or freed.covers(line.waits_for):
-                line.retry_at = 0.0
+        """Let the subqueues that may be able to use a released slot try again. An unused slot also frees its rate."""
+        for key, subqueue in self._subqueues.items():
+            has_freed_rate = not freed.is_used and key.group is not None and freed.provider in key.group.providers
+            if has_freed_rate or freed.covers(subqueue.waits_for):
+                subqueue.retry_at = 0.0
 
     def remove(self, matches: Callable[[QueuedMessage], bool]) -> list[QueuedMessage]:
         """Remove the matching messages and return them."""
         removed: list[QueuedMessage] = []
-        for key, line in list(self._lines.items()):
-            removed += filter(matches, line.messages)
-            line.messages = deque(each for each in line.messages if not matches(each))
-            if not line.messages:
-                del self._lines[key]
+        for key, subqueue in list(self._subqueues.items()):
+            removed += filter(matches, subqueue.messages)
+            subqueue.messages = deque(each for each in subqueue.messages if not matches(each))
+            if not subqueue.messages:
+                del self._subqueues[key]
         return removed
 
-    def remove_line(self, message: QueuedMessage) -> list[QueuedMessage]:
-        """Remove and return the other messages of the line that ``message`` came from."""
-        line = self._lines.pop(_get_key(message), None)
-        if line is None:
+    def remove_subqueue(self, message: QueuedMessage) -> list[QueuedMessage]:
+        """Remove and return the other messages of the subqueue that ``message`` came from."""
+        subqueue = self._subqueues.pop(_get_key(message), None)
+        if subqueue is None:
             return []
-        return list(line.messages)
+        return list(subqueue.messages)
 
-    def _join_line_at_limit(self, message: QueuedMessage, busy: BusyError) -> None:
-        """Put a message that got no slot in the line of the limit that it has reached."""
-        was_in_shared_line = message.shared_lane is not None
-        needs_shared_thread = _shares_threads_of(message.lane, busy.provider)
-        if needs_shared_thread == was_in_shared_line:
-            self._lines[_get_key(message)].messages.appendleft(message)
+    def _join_subqueue_at_limit(self, message: QueuedMessage, busy: BusyError) -> None:
+        """Put a message that got no slot in the subqueue of the limit that it has reached."""
+        was_in_shared_subqueue = message.shared_group is not None
+        needs_shared_thread = _shares_threads_of(message.group, busy.provider)
+        if needs_shared_thread == was_in_shared_subqueue:
+            self._subqueues[_get_key(message)].messages.appendleft(message)
             return
         moved = [message]
         if needs_shared_thread:
             # The other accounts would follow one message at a time, and each would rearrange the turns.
-            for key, line in list(self._lines.items()):
-                is_waiting_for_own_limit = line.denied_at > -math.inf and key.lane != message.lane
-                is_alike = key.priority == message.priority and _shares_threads_of(key.lane, busy.provider)
+            for key, subqueue in list(self._subqueues.items()):
+                is_waiting_for_own_limit = subqueue.denied_at > -math.inf and key.group != message.group
+                is_alike = key.priority == message.priority and _shares_threads_of(key.group, busy.provider)
                 if is_alike and not is_waiting_for_own_limit:
-                    moved += self._lines.pop(key).messages
+                    moved += self._subqueues.pop(key).messages
         for each in moved:
-            each.shared_lane = Lane((busy.provider,)) if needs_shared_thread else None
+            each.shared_group = LimitGroup((busy.provider,)) if needs_shared_thread else None
         self.add(moved)
 
     def _get_max_wait_seconds(self, busy: BusyError, started_per_second: float) -> float:

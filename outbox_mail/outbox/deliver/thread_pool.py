@@ -1,10 +1,11 @@
 """The worker threads, which take queued messages and run them through their pipeline.
 
-Start at ``_run_worker_loop()``. ``docs/reference/glossary.md`` defines *lane*, *line*, *slot* and *park*. A message
-takes these steps:
+Start at ``_run_worker_loop()``. ``docs/reference/glossary.md`` defines *limit group*, *subqueue*, *slot* and *park*.
+A message takes these steps:
 
-1. ``submit()`` queues its id. If its lane is unknown, ``_assign_lanes()`` looks it up and queues the message again.
-2. ``_reserve_slot()`` asks the limiter for a slot. Without one, the message returns to its line or is parked.
+1. ``submit()`` queues its id. If its limit group is unknown, ``_assign_groups()`` looks it up and queues the message
+   again.
+2. ``_reserve_slot()`` asks the limiter for a slot. Without one, the message returns to its subqueue or is parked.
 3. ``_deliver_message()`` has the pipeline claim, send and record it. If the claim finds a suspected poison message, it
    joins the *suspects* instead, and waits for the schedule in ``poison_isolation.py``. If the claim finds an earlier
    message to the same recipient, ``_give_turn()`` queues that one first.
@@ -27,9 +28,9 @@ Invariants
     - A ``QueuedMessage`` is in one place: the queue, the suspects or a worker. The thread that removes it from the
       pool, or detaches it from its batch, reports its outcome. An id may be queued twice, in which case the claim
       decides which copy is sent.
-    - A message that waits in its line occupies no thread. One idle sender watches the clock for a channel's lines.
+    - A queued message occupies no thread. One idle sender watches the clock for a channel's subqueues.
     - Senders wake in a chain. A submitter calls ``_wake_thread()`` once, and a woken sender that takes a message calls
-      it again before it sends. The chain stops once every line is empty or waits for a limit.
+      it again before it sends. The chain stops once every subqueue is empty or waits for a limit.
     - The limiter decides how many senders a provider or priority may occupy. The pool only caps their sum.
     - A channel queues messages only once it has a sender, and keeps its last sender until shutdown. Its queue therefore
       drains even if the system refuses further threads, and a channel with one thread always uses the same one.
@@ -55,17 +56,17 @@ from uuid import UUID
 from outbox_mail.constants import Priority
 from outbox_mail.errors import BusyError, DatabaseUnavailableError, get_error_class_name
 from outbox_mail.outbox import relay_queries
-from outbox_mail.outbox.deliver import lanes
+from outbox_mail.outbox.deliver import limit_groups
 from outbox_mail.outbox.deliver.batch import DeliveryBatch, Outcome
 from outbox_mail.outbox.deliver.channel_queue import ChannelQueue, Failure
 from outbox_mail.outbox.deliver.delivery import DeliveryPipeline
 from outbox_mail.outbox.deliver.earlier_messages import ReorderingPlanner
 from outbox_mail.outbox.deliver.job import Claim, DeliveryJob
-from outbox_mail.outbox.deliver.message_queue import UNKNOWN_LANE, MessageQueue, QueuedMessage
+from outbox_mail.outbox.deliver.message_queue import UNKNOWN_GROUP, MessageQueue, QueuedMessage
 from outbox_mail.outbox.deliver.poison_isolation import IsolationSchedule
 from outbox_mail.outbox.deliver.pre_send_errors import describe_exception
 from outbox_mail.outbox.limits.byte_budget import limit_malloc_retention
-from outbox_mail.outbox.limits.rate_limiter import Lane, Slot
+from outbox_mail.outbox.limits.rate_limiter import LimitGroup, Slot
 from outbox_mail.outbox.recipient_order import EarlierMessage
 
 _log = logging.getLogger(__name__)
@@ -117,12 +118,12 @@ def _report_deferred(messages: Iterable[QueuedMessage], code: str) -> None:
             message.batch.defer([message.id], code)
 
 
-def _choose_first_lane(channel: ChannelQueue) -> Lane | None:
-    """Return the lane in which submitted messages start. The caller must hold the pool's lock."""
-    # At a limit, even messages that share one lane are looked up, because accounts and templates take turns.
+def _choose_first_group(channel: ChannelQueue) -> LimitGroup | None:
+    """Return the limit group in which submitted messages start. The caller must hold the pool's lock."""
+    # At a limit, even messages that share one limit group are looked up, because accounts and templates take turns.
     if channel.queue.is_at_limit(time.monotonic()):
-        return UNKNOWN_LANE
-    return lanes.get_common_lane(channel.pipeline)
+        return UNKNOWN_GROUP
+    return limit_groups.get_common_group(channel.pipeline)
 
 
 def _make_messages(
@@ -130,17 +131,17 @@ def _make_messages(
     priority: Priority,
     ids: Sequence[UUID],
     batch: DeliveryBatch | None,
-    lane: Lane | None = None,
+    group: LimitGroup | None = None,
 ) -> list[QueuedMessage]:
-    if lane is None:
-        lane = lanes.get_common_lane(pipeline)
+    if group is None:
+        group = limit_groups.get_common_group(pipeline)
     now = time.monotonic()
-    providers = lane.providers if lane else ()
-    return [QueuedMessage(pipeline, DeliveryJob(id_, providers=providers), priority, batch, lane, now) for id_ in ids]
+    providers = group.providers if group else ()
+    return [QueuedMessage(pipeline, DeliveryJob(id_, providers=providers), priority, batch, group, now) for id_ in ids]
 
 
 def _move_to_front(queue: MessageQueue, message: QueuedMessage, batch: DeliveryBatch | None) -> bool:
-    """Make a message the next of its line. The caller must hold the pool's lock.
+    """Make a message the next of its subqueue. The caller must hold the pool's lock.
 
     If the message is already queued, it stays in its own batch. Otherwise it joins ``batch``, and False is returned if
     that is full or closed.
@@ -162,7 +163,7 @@ class _Worker:
     message: QueuedMessage | None = None
     next_message: QueuedMessage | None = None
     """The message that was reserved, and possibly claimed, while the current one was being recorded."""
-    overflow: list[tuple[list[QueuedMessage], Lane]] = field(default_factory=list)
+    overflow: list[tuple[list[QueuedMessage], LimitGroup]] = field(default_factory=list)
     """The messages to park behind a limit once the current message is recorded."""
 
 
@@ -214,7 +215,7 @@ class DeliveryThreadPool:
         with self._lock:
             channel = self._get_channel(delivery)
             channel.wait_for_room(priority, self._timeout_seconds, lambda: self._stopping)
-            messages = _make_messages(delivery, priority, ids, batch, _choose_first_lane(channel))
+            messages = _make_messages(delivery, priority, ids, batch, _choose_first_group(channel))
             is_queued = self._queue_messages(channel, messages)
         if not is_queued:
             self._refuse_messages(delivery, messages)
@@ -227,8 +228,8 @@ class DeliveryThreadPool:
         To keep the queue bounded, call this only after checking ``get_capacity()``.
         """
         with self._lock:
-            lane = _choose_first_lane(self._get_channel(delivery))
-        self._queue_or_refuse(delivery, _make_messages(delivery, priority, ids, batch, lane))
+            group = _choose_first_group(self._get_channel(delivery))
+        self._queue_or_refuse(delivery, _make_messages(delivery, priority, ids, batch, group))
 
     def get_capacity(self, delivery: DeliveryPipeline) -> dict[Priority, int]:
         """Return the number of additional ids that the channel can queue at each priority."""
@@ -388,7 +389,7 @@ class DeliveryThreadPool:
         # In a prefork child, the application's functions do not expect to run concurrently.
         if self._number == 1 or not limiter.total_threads:
             return self._number
-        # The spare thread sorts new messages into lanes while every provider is busy.
+        # The spare thread sorts new messages into limit groups while every provider is busy.
         return limiter.total_threads + 1
 
     def _run_worker_loop(self, worker: _Worker) -> None:
@@ -407,8 +408,8 @@ class DeliveryThreadPool:
             self._schedule.started_at[worker] = time.monotonic()
             worker.message, worker.next_message = message, None
             try:
-                if message.lane is UNKNOWN_LANE:
-                    self._assign_lanes(channel, message)
+                if message.group is UNKNOWN_GROUP:
+                    self._assign_groups(channel, message)
                 elif self._reserve_slot(message, worker):
                     self._deliver_message(message, worker)
                 while worker.overflow:
@@ -464,14 +465,14 @@ class DeliveryThreadPool:
                 message = self._start_next_message(worker)
                 if message:
                     # Other messages wake the next thread once they have a slot, or all would ask for the same one.
-                    if message.lane in {None, UNKNOWN_LANE} or message.job.is_isolated:
+                    if message.group in {None, UNKNOWN_GROUP} or message.job.is_isolated:
                         self._wake_thread(channel)
                     return message
                 if self._is_isolating_poison_messages():
                     # The schedule depends on the time and on other channels' threads, and notifies nobody.
                     channel.wait_while_idle(worker.wakeup, _ISOLATION_POLL_SECONDS)
                 elif channel.needs_thread():
-                    # A line waits for a limit, and no other thread will wake in time to try it again.
+                    # A subqueue waits for a limit, and no other thread will wake in time to try it again.
                     channel.wait_until_ready(worker.wakeup)
                 elif time.monotonic() < ends_at:
                     channel.wait_while_idle(worker.wakeup, ends_at - time.monotonic())
@@ -512,8 +513,8 @@ class DeliveryThreadPool:
                 return None
             now = time.monotonic()
             head = worker.channel.queue.peek(now, after=worker.message)
-            # Looking up a lane takes a query, which would delay recording the acceptance.
-            if head is None or head.lane is UNKNOWN_LANE:
+            # Looking up a limit group takes a query, which would delay recording the acceptance.
+            if head is None or head.group is UNKNOWN_GROUP:
                 return None
             worker.channel.pop_message(head, now)
         if not self._reserve_slot(head, worker):
@@ -521,14 +522,16 @@ class DeliveryThreadPool:
         worker.next_message = head
         return head.job
 
-    def _assign_lanes(self, channel: ChannelQueue, message: QueuedMessage) -> None:
-        """Look up the lanes of a message and of those that are waiting behind it, and queue them again."""
+    def _assign_groups(self, channel: ChannelQueue, message: QueuedMessage) -> None:
+        """Look up the limit groups of a message and of those that are waiting behind it, and queue them again."""
         with self._lock:
-            messages = [message, *channel.queue.remove_line(message)]
-        found = lanes.find_lanes(message.pipeline, [each.id for each in messages])
+            messages = [message, *channel.queue.remove_subqueue(message)]
+        found = limit_groups.find_groups(message.pipeline, [each.id for each in messages])
         waiting = []
         for each in messages:
-            each.lane, each.job.providers, each.kind, each.account, is_parked = found.get(each.id) or lanes.Placement()
+            each.group, each.job.providers, each.kind, each.account, is_parked = (
+                found.get(each.id) or limit_groups.Placement()
+            )
             if is_parked:
                 _report_deferred([each], "provider_held")
             else:
@@ -537,20 +540,20 @@ class DeliveryThreadPool:
         self._queue_or_refuse(message.pipeline, waiting, wakes_thread=False)
 
     def _reserve_slot(self, message: QueuedMessage, worker: _Worker) -> bool:
-        """Give a message a slot if its lane needs one. Return False if it has to wait, and is back in the queue."""
+        """Give a message a slot if its group needs one. Return False if it has to wait, and is back in the queue."""
         pipeline, job, channel = message.pipeline, message.job, worker.channel
         limiter = pipeline.dispatch.limiter
         # A message from _reserve_next_job() passes here a second time, and must not take a second slot.
-        if job.slot or job.claim or message.lane is None:
+        if job.slot or job.claim or message.group is None:
             return True
         try:
             if job.is_isolated:
                 # Other deliveries were drained for this one, so a brief wait is better than losing its turn.
-                job.slot = limiter.wait_for_reservation(message.lane)
+                job.slot = limiter.wait_for_reservation(message.group)
             else:
-                job.slot = limiter.reserve_slot(message.lane, message.priority)
+                job.slot = limiter.reserve_slot(message.group, message.priority)
         except BusyError as busy:
-            # A message that is taken from a line runs beside others, so a suspect must be isolated anew.
+            # A message that is taken from a subqueue runs beside others, so a suspect must be isolated anew.
             job.is_isolated = False
             with self._lock:
                 # shutdown() empties the queue only once, and may have done so while the limiter was being asked.
@@ -559,8 +562,8 @@ class DeliveryThreadPool:
                     overflow = channel.queue.put_back(message, busy, time.monotonic())
                     if overflow:
                         # Parking is a database write. It must not hold the lock, or delay recording an acceptance.
-                        worker.overflow.append((overflow, message.shared_lane or message.lane))
-                    # The line now takes no room in the queue, and needs a thread to watch for its next try.
+                        worker.overflow.append((overflow, message.shared_group or message.group))
+                    # The subqueue now takes no room in the queue, and needs a thread to watch for its next try.
                     channel.not_full.notify_all()
                     self._wake_thread(channel)
             if is_stopping:
@@ -587,12 +590,12 @@ class DeliveryThreadPool:
         if not taken or taken.provider != freed.provider:
             worker.channel.pipeline.dispatch.hand_over_connection(freed)
 
-    def _park_messages(self, channel: ChannelQueue, messages: Sequence[QueuedMessage], lane: Lane) -> None:
+    def _park_messages(self, channel: ChannelQueue, messages: Sequence[QueuedMessage], group: LimitGroup) -> None:
         priority = messages[0].priority
         with self._lock:
             channel.parking_counts[priority] += len(messages)
         try:
-            lanes.park_behind_limit(channel.pipeline, [each.id for each in messages], lane)
+            limit_groups.park_behind_limit(channel.pipeline, [each.id for each in messages], group)
         finally:
             with self._lock:
                 channel.parking_counts[priority] -= len(messages)
@@ -609,7 +612,7 @@ class DeliveryThreadPool:
         return False
 
     def _give_turn(self, worker: _Worker, message: QueuedMessage, earlier: EarlierMessage) -> None:
-        """Queue a message again behind an earlier one to the same recipient, which goes to the front of its line."""
+        """Queue a message again behind an earlier one to the same recipient, which goes first in its subqueue."""
         queue = worker.channel.queue
         first, later, retry_at = self._reordering.plan(message, earlier)
         with self._lock:
@@ -632,14 +635,14 @@ class DeliveryThreadPool:
                     self._wake_thread(worker.channel)
         if job.next_in_order:
             # An ordering key stays with one destination.
-            lane = finished.lane if finished.pipeline.channel.outbox.has_destinations else None
+            group = finished.group if finished.pipeline.channel.outbox.has_destinations else None
             priority, id_ = job.next_in_order
-            self._queue_successor(finished, priority, id_, lane)
+            self._queue_successor(finished, priority, id_, group)
         for priority, id_ in job.resumed:
             self._queue_successor(finished, priority, id_)
 
     def _queue_successor(
-        self, previous: QueuedMessage, priority: Priority, id_: UUID, lane: Lane | None = None
+        self, previous: QueuedMessage, priority: Priority, id_: UUID, group: LimitGroup | None = None
     ) -> None:
         """Queue a follow-up message, such as the next one with the same ordering key.
 
@@ -648,7 +651,7 @@ class DeliveryThreadPool:
         pipeline, batch = previous.pipeline, previous.batch
         if batch is None or batch.add_successor(id_):
             # Queue it last, so that one busy ordering key cannot starve the others.
-            self._queue_or_refuse(pipeline, _make_messages(pipeline, priority, [id_], batch, lane))
+            self._queue_or_refuse(pipeline, _make_messages(pipeline, priority, [id_], batch, group))
             return
         is_published = pipeline.countdowns is not None and pipeline.countdowns.send(id_, priority, 0)
         if not is_published:
@@ -672,7 +675,7 @@ class DeliveryThreadPool:
             channel.failure = Failure(time.monotonic(), is_outage=False)
             return False
         channel.queue.add(messages)
-        # Messages take no room in a line that is at a limit.
+        # Messages take no room in a subqueue that is at a limit.
         channel.not_full.notify_all()
         if wakes_thread:
             self._wake_thread(channel)

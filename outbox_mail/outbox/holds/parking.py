@@ -67,16 +67,16 @@ def get_or_create_throttle(
 def build_backlogs_sql(outbox: Outbox) -> str:
     """Return a query for the throttles and ended holds under which messages are parked. It skips over the messages.
 
-    The columns are ``id``, ``lane``, ``is_throttle`` and ``until``. An ended hold may have been deleted.
+    The columns are ``id``, ``flow``, ``is_throttle`` and ``until``. An ended hold may have been deleted.
     """
-    is_lane = "h.scope = 'provider'" if outbox.has_destinations else IS_THROTTLE
+    is_flow = "h.scope = 'provider'" if outbox.has_destinations else IS_THROTTLE
     return f"""
         WITH RECURSIVE holds(id) AS (
             (SELECT m.hold_id FROM {outbox.table} m WHERE m.hold_id > {ORDERING_HOLD_ID} ORDER BY m.hold_id LIMIT 1)
             UNION ALL
             SELECT (SELECT m.hold_id FROM {outbox.table} m WHERE m.hold_id > holds.id ORDER BY m.hold_id LIMIT 1)
             FROM holds WHERE holds.id IS NOT NULL)
-        SELECT holds.id, CASE WHEN {is_lane} THEN h.value END AS lane,
+        SELECT holds.id, CASE WHEN {is_flow} THEN h.value END AS flow,
             ({IS_THROTTLE}) IS TRUE AS is_throttle, h.until
         FROM holds LEFT JOIN {outbox.holds} h USING (id)
         WHERE holds.id IS NOT NULL AND holds.id <> ALL ({build_active_hold_ids_sql(outbox)})"""
@@ -85,9 +85,9 @@ def build_backlogs_sql(outbox: Outbox) -> str:
 def find_backlogs(connection: Connection[Any], outbox: Outbox) -> dict[int, str | None]:
     """Return the id of each throttle and ended hold under which messages are parked.
 
-    Each id maps to the name of the messages' lane, or to None if they may belong to several lanes.
+    Each id maps to the name of the messages' flow, or to None if they may belong to several flows.
     """
-    return {id_: lane for id_, lane, _, _ in connection.execute(build_backlogs_sql(outbox)).fetchall()}
+    return {id_: flow for id_, flow, _, _ in connection.execute(build_backlogs_sql(outbox)).fetchall()}
 
 
 def find_account_backlogs(
@@ -245,7 +245,7 @@ def reserve_next_in_order(
 
     Returns a mapping from ordering key to the priority and id of the message. A key is omitted if its next message
     is not ready or is locked by another transaction. A message under a throttle is ready: it takes the place of its
-    predecessor in the lane.
+    predecessor in the flow.
     """
     rows = connection.execute(_build_reserve_next_in_order_sql(outbox), {"keys": list(keys)}).fetchall()
     return {key: (Priority(priority), id_) for key, priority, id_, _ in rows}

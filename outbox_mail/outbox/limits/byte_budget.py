@@ -80,7 +80,7 @@ class ByteBudget:
         """Reserve the requested bytes for the request's claim, or raise ``BudgetExceededError`` if they do not fit.
 
         Waiting requests that sort before this one count as reserved, so that small messages cannot starve a larger one.
-        A request larger than the whole budget is granted once it is first in line and nothing else is reserved.
+        A request larger than the whole budget is granted once it is the oldest and nothing else is reserved.
         """
         with self._lock:
             self._remove(request.id)

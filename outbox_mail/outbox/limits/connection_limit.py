@@ -16,7 +16,7 @@ from outbox_mail.errors import ErrorClass, Overload, ProviderError
 RETRY_SECONDS: Final = 0.5
 """The retry interval of a process that has no connection. It must be well below ``_YIELD_SECONDS``."""
 URGENT_DELAY_SECONDS: Final = 0.01
-"""The delay of a refused urgent message. Without any, it would stay first in line in the process that was refused."""
+"""The delay of a refused urgent message. Without any, it would stay first in the process that was refused."""
 _URGENT_RETRY_SECONDS: Final = 0.1
 """The retry interval for urgent messages. Each refusal passes one of them on to another worker."""
 _YIELD_SECONDS: Final = 1.5

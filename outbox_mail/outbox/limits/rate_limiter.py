@@ -1,6 +1,6 @@
 """Enforces the configured rate and concurrency limits, and those that it learns from the providers' refusals.
 
-``docs/reference/glossary.md`` defines *lane*, *line* and *slot*. A message normally meets the limiter twice:
+``docs/reference/glossary.md`` defines *limit group* and *slot*. A message normally meets the limiter twice:
 
 1. ``reserve_slot()`` runs before the claim and does not wait, so a message without a slot stays PENDING and occupies no
    thread.
@@ -65,8 +65,8 @@ _LEAD_SECONDS: Final = {Priority.HIGH: 0.25, Priority.NORMAL: 0.07, Priority.BUL
 _RESERVATION_TIMEOUT_SECONDS: Final = 1.0
 
 
-class Lane(NamedTuple):
-    """Identifies the messages that are subject to the same limits, and so wait in line together."""
+class LimitGroup(NamedTuple):
+    """Identifies the messages that are subject to the same limits, and so wait together."""
 
     providers: tuple[str, ...]
     """The providers that may send the messages, in order of preference."""
@@ -131,22 +131,22 @@ class RateLimiter:
         # A random token for each send would release the GIL for a system call, which forces a thread switch.
         self._token_prefix, self._token_numbers = uuid4().hex, itertools.count()
 
-    def make_lane(self, providers: Sequence[str], domains: Collection[str]) -> Lane:
-        """Return the lane of a message with these providers and recipient domains."""
+    def make_group(self, providers: Sequence[str], domains: Collection[str]) -> LimitGroup:
+        """Return the limit group of a message with these providers and recipient domains."""
         if not self.depends_on_recipients:
-            return Lane(tuple(providers))
+            return LimitGroup(tuple(providers))
         # A domain without a limit still counts as a recipient, but its name does not matter.
         limited = (name if name in self._limits.domains else "" for name in domains)
-        return Lane(tuple(providers), tuple(sorted(limited)))
+        return LimitGroup(tuple(providers), tuple(sorted(limited)))
 
-    def reserve_slot(self, lane: Lane, priority: Priority = Priority.NORMAL) -> Slot:
-        """Return a slot of the lane's first provider that has one, without waiting.
+    def reserve_slot(self, group: LimitGroup, priority: Priority = Priority.NORMAL) -> Slot:
+        """Return a slot of the limit group's first provider that has one, without waiting.
 
         Pass the slot to ``acquire_slot()`` or ``release_slot()``. Raises the ``BusyError`` of the provider that is
         worth asking again soonest.
         """
         errors: list[BusyError] = []
-        for provider in lane.providers:
+        for provider in group.providers:
             try:
                 self._add_thread(provider, priority)
             except BusyError as busy:
@@ -154,11 +154,11 @@ class RateLimiter:
                 errors.append(busy.with_traceback(None))
                 break
             try:
-                slot = self._reserve(provider, lane.domains, priority)
+                slot = self._reserve(provider, group.domains, priority)
             except BusyError as busy:
                 errors.append(busy.with_traceback(None))
             else:
-                slot.busy_providers = lane.providers[: len(errors)]
+                slot.busy_providers = group.providers[: len(errors)]
                 return slot
         try:
             raise min(errors, key=lambda busy: busy.retry_after_seconds)
@@ -166,12 +166,12 @@ class RateLimiter:
             # The traceback refers to this frame. That cycle would keep the callers' frames, and so their last message.
             errors.clear()
 
-    def wait_for_reservation(self, lane: Lane) -> Slot:
+    def wait_for_reservation(self, group: LimitGroup) -> Slot:
         """Return a slot as ``reserve_slot()`` does, but ahead of other messages and after waiting up to a second."""
         until = time.monotonic() + _RESERVATION_TIMEOUT_SECONDS
         while True:
             try:
-                return self.reserve_slot(lane, Priority.HIGH)
+                return self.reserve_slot(group, Priority.HIGH)
             except BusyError as busy:
                 if time.monotonic() + busy.retry_after_seconds > until:
                     raise

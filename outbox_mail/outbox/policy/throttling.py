@@ -33,7 +33,7 @@ _STANDSTILL_SECONDS: Final = 1.0
 
 class _Waits(NamedTuple):
     keep_place_seconds: float
-    """The time for which a refused urgent message stays first in line. A delay would let others pass it."""
+    """The time for which a refused urgent message stays first in the queue. A delay would let others pass it."""
     longest_urgent_seconds: float
     longest_seconds: float
 
@@ -91,7 +91,7 @@ def decide_throttled_retry(
 ) -> tuple[FailureDecision, ProviderRecord]:
     """Return the decision for a throttled message, and the provider's updated record.
 
-    The message keeps its place in line, or backs off. If its refusal is no evidence, it gives its rate slot back, so
+    The message keeps its due time, or backs off. If its refusal is no evidence, it gives its rate slot back, so
     that bad messages cannot use up a low rate.
     """
     is_evidence = is_provider_evidence(attempt, history, record)
@@ -103,10 +103,10 @@ def decide_throttled_retry(
         failing_seconds = max(failing_seconds, now - history.first_failed_at)
 
     if attempt.urgent:
-        line, longest_seconds = "urgent", waits.longest_urgent_seconds
+        urgency, longest_seconds = "urgent", waits.longest_urgent_seconds
         keeps_place = failing_seconds < waits.keep_place_seconds and not _is_suspect(history)
     else:
-        line, longest_seconds = "other", waits.longest_seconds
+        urgency, longest_seconds = "other", waits.longest_seconds
         keeps_place = is_evidence and record.throttled_messages == 1
     if keeps_place:
         return FailureDecision(FailureAction.THROTTLE, stated_seconds, fail_over=True), record
@@ -117,8 +117,8 @@ def decide_throttled_retry(
     if not refunds_rate:
         return FailureDecision(FailureAction.THROTTLE, seconds, fail_over=True), record
     # The rate does not space out refunded messages, so they back off faster and take turns.
-    turn_at = max(now, record.retries_booked_until.get(line, 0.0))
-    record = replace(record, retries_booked_until={**record.retries_booked_until, line: turn_at + _TURN_SECONDS})
+    turn_at = max(now, record.retries_booked_until.get(urgency, 0.0))
+    record = replace(record, retries_booked_until={**record.retries_booked_until, urgency: turn_at + _TURN_SECONDS})
     seconds += turn_at - now
     return FailureDecision(FailureAction.THROTTLE, seconds, fail_over=True, refunds_rate=True), record
 

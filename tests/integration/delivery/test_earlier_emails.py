@@ -16,7 +16,7 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.routes import ProviderRoutes
 from outbox_mail.operations.migrate import migrate
 from outbox_mail.outbox import recipient_order, transitions
-from outbox_mail.outbox.deliver import earlier_messages, lanes, recorder
+from outbox_mail.outbox.deliver import earlier_messages, limit_groups, recorder
 from outbox_mail.outbox.deliver.job import DeliveryJob
 from outbox_mail.outbox.deliver.message_queue import MessageQueue, QueuedMessage
 from outbox_mail.outbox.holds import parking
@@ -351,8 +351,8 @@ def test_brief_lock_after_a_long_wait_for_a_slot_is_not_passed(harness, database
     earlier, later = enqueue_pair(harness)
     clock = Mock(return_value=0.0)
     monkeypatch.setattr(earlier_messages, "time", Mock(monotonic=clock))
-    lane = lanes.get_common_lane(harness.delivery)
-    message = QueuedMessage(harness.delivery, DeliveryJob(later), Priority.NORMAL, None, lane, queued_at=0.0)
+    group = limit_groups.get_common_group(harness.delivery)
+    message = QueuedMessage(harness.delivery, DeliveryJob(later), Priority.NORMAL, None, group, queued_at=0.0)
     planner, found = earlier_messages.ReorderingPlanner(), EarlierMessage(earlier, sending_seconds=None)
     message = planner.plan(message, found).later
 

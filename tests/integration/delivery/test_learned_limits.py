@@ -15,14 +15,14 @@ from outbox_mail.constants import Priority
 from outbox_mail.errors import BusyError, Overload
 from outbox_mail.outbox.limits import limit_learner, rate_limit_store, rate_limiter
 from outbox_mail.outbox.limits.rate_limit_store import LocalRateLimitStore
-from outbox_mail.outbox.limits.rate_limiter import Lane, RateLimiter
+from outbox_mail.outbox.limits.rate_limiter import LimitGroup, RateLimiter
 from outbox_mail.outbox.limits.rate_limits import RateLimits, SendLimit
 from outbox_mail.outbox.policy.adaptive_limit import FORGET_SECONDS, LearnedLimit
 
 pytestmark = pytest.mark.quick
 
 ConnectStore = Callable[[], LocalRateLimitStore]
-SES = Lane(("ses",))
+SES = LimitGroup(("ses",))
 KEY = "outbox_mail:limit:ses:learned_rate:state"
 
 
@@ -49,11 +49,11 @@ def throttle(limiter: RateLimiter, clock: Clock, *, accepted: int = 0, kind: Ove
     limiter.record_overload("ses", kind, clock.now)
 
 
-def count_free_slots(limiter: RateLimiter, lane: Lane = SES, priority: Priority = Priority.BULK) -> int:
+def count_free_slots(limiter: RateLimiter, group: LimitGroup = SES, priority: Priority = Priority.BULK) -> int:
     slots = 0
     with suppress(BusyError):
         while slots < 20:
-            limiter.reserve_slot(lane, priority)
+            limiter.reserve_slot(group, priority)
             slots += 1
     return slots
 
@@ -67,7 +67,7 @@ def test_learned_rate_applies_only_to_its_provider(limiter: RateLimiter, clock: 
     throttle(limiter, clock, accepted=5)
 
     assert count_free_slots(limiter) == 1
-    assert count_free_slots(limiter, Lane(("other",))) == 20
+    assert count_free_slots(limiter, LimitGroup(("other",))) == 20
 
 
 def test_concurrency_starts_at_the_overlapping_sends_that_succeed(limiter: RateLimiter, clock: Clock) -> None:

@@ -16,9 +16,9 @@ from outbox_mail import Priority, cancel
 from outbox_mail.errors import ErrorClass, ProviderError
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.outbox import relay_queries
-from outbox_mail.outbox.deliver import lanes, row_locks
+from outbox_mail.outbox.deliver import limit_groups, row_locks
 from outbox_mail.outbox.holds import circuit_breaker, parking
-from outbox_mail.outbox.limits.rate_limiter import Lane
+from outbox_mail.outbox.limits.rate_limiter import LimitGroup
 from outbox_mail.testing.waiting import wait_until
 from tests.support.fixtures.delivery import SENT_AT_ONCE, UNCLAIMED, DeliveryHarness, MessageState
 from tests.support.thread_pools import submit_batch, wait_for_summary
@@ -146,7 +146,7 @@ def test_parking_behind_a_limit_skips_a_locked_email(harness: DeliveryHarness, a
     locked, other = enqueue_published(harness), enqueue_published(harness)
     cancel(application, id=locked)
 
-    lanes.park_behind_limit(harness.delivery, [locked, other], Lane(("memory",)))
+    limit_groups.park_behind_limit(harness.delivery, [locked, other], LimitGroup(("memory",)))
 
     assert harness.fetch_row(other)["hold_id"] is not None
     assert harness.list_signal_names() == []

@@ -10,7 +10,7 @@ import pytest
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.routes import ProviderRoutes, parse_provider_routes
 from outbox_mail.operations.holds import pause_resume
-from outbox_mail.outbox.deliver import lanes
+from outbox_mail.outbox.deliver import limit_groups
 from outbox_mail.outbox.deliver.circuit_breakers import CircuitBreakers
 from outbox_mail.outbox.deliver.job import DeliveryJob
 from outbox_mail.outbox.limits.rate_limits import RateLimits, SendLimit
@@ -60,7 +60,7 @@ def test_email_whose_providers_may_change_is_not_parked(harness: DeliveryHarness
         "UPDATE email_messages SET provider = 'first', bound_until = now() + interval '1 hour' WHERE id = %s", [bound]
     )
 
-    found = lanes.find_lanes(harness.delivery, [plain, bound, mixed])
+    found = limit_groups.find_groups(harness.delivery, [plain, bound, mixed])
 
     assert {id_: each.is_parked for id_, each in found.items()} == {plain: True, bound: False, mixed: False}
 
@@ -70,7 +70,7 @@ def test_email_that_may_become_a_probe_is_not_parked(harness: DeliveryHarness) -
     open_breakers(harness.connection, MAIL, ["second"])
     id_ = harness.enqueue()
 
-    assert not lanes.find_lanes(harness.delivery, [id_])[id_].is_parked
+    assert not limit_groups.find_groups(harness.delivery, [id_])[id_].is_parked
 
 
 def test_claim_reads_the_holds_of_the_whole_route(

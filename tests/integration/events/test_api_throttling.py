@@ -15,7 +15,7 @@ from outbox_mail.errors import BusyError
 from outbox_mail.events.destinations.config import read_destinations
 from outbox_mail.events.fan_out import route_events
 from outbox_mail.events.outbox import EVENTS
-from outbox_mail.outbox.limits.rate_limiter import Lane
+from outbox_mail.outbox.limits.rate_limiter import LimitGroup
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.runtime.wiring import build_database, build_event_delivery, build_thread_pool
 from outbox_mail.settings import Settings
@@ -185,7 +185,7 @@ def test_wait_pauses_the_destination_and_ends_at_shutdown(start, connection):
     id_ = worker.submit()
     wait_until(worker.limiter.get_learned_limits, 30)
     with pytest.raises(BusyError):
-        worker.limiter.reserve_slot(Lane(("erp",)))
+        worker.limiter.reserve_slot(LimitGroup(("erp",)))
 
     worker.pool.shutdown()
 

@@ -19,7 +19,7 @@ from outbox_mail.events.outbox import EVENTS
 from outbox_mail.operations.holds import pause_resume
 from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.outbox.holds.circuit_breaker import release_due_probes
-from outbox_mail.outbox.limits.rate_limiter import Lane
+from outbox_mail.outbox.limits.rate_limiter import LimitGroup
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.runtime.wiring import build_database, build_event_delivery
 from outbox_mail.settings import Settings
@@ -191,19 +191,19 @@ def test_hung_accounts_take_no_thread_from_other_accounts_or_destinations(market
 
 def test_account_has_one_thread_from_a_failure_until_its_next_acceptance(market):
     market.deploy()
-    limiter, lane = market.pipeline.dispatch.limiter, Lane(("market/acme",))
-    limiter.reserve_slot(lane)
+    limiter, group = market.pipeline.dispatch.limiter, LimitGroup(("market/acme",))
+    limiter.reserve_slot(group)
     market.replies["acme"] = Reply(500)
 
     market.deliver(market.emit("acme"))
 
     with pytest.raises(BusyError):
-        limiter.reserve_slot(lane)
+        limiter.reserve_slot(group)
     market.replies.clear()
     market.deliver(market.emit("acme"))
     market.replies["acme"] = Reply(422)
     market.deliver(market.emit("acme"))
-    assert limiter.reserve_slot(lane).provider == "market/acme"
+    assert limiter.reserve_slot(group).provider == "market/acme"
 
 
 @pytest.mark.parametrize("function", ["send", "log_in"])

@@ -1,4 +1,4 @@
-"""A lane may have as many messages published as workers recently took from it, plus a few."""
+"""A flow may have as many messages published as workers recently took from it, plus a few."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ def test_allowance_grows_with_what_workers_take(relay: Poller) -> None:
     assert 3 * EXTRA_MESSAGES < sizes[2] <= 4 * EXTRA_MESSAGES
 
 
-def test_lane_gets_no_more_while_workers_take_nothing(relay: Poller) -> None:
+def test_flow_gets_no_more_while_workers_take_nothing(relay: Poller) -> None:
     oldest = relay.add_throttled(EXTRA_MESSAGES, due_at="now() - interval '1 hour'")
     relay.add_throttled(5)
 
@@ -156,7 +156,7 @@ def test_slow_destination_does_not_block_others(connection: Connection, clock: S
     assert relay.read_holds(set(slow) - set(published)) == [relay.get_throttle()] * 10
 
 
-def test_events_under_an_ended_pause_are_sorted_into_their_lanes(connection: Connection, clock: StoppedClock) -> None:
+def test_events_under_an_ended_pause_are_sorted_into_their_flows(connection: Connection, clock: StoppedClock) -> None:
     relay = Poller(connection, EVENTS, clock)
     slow = relay.add(EXTRA_MESSAGES + 10, hold_id=ENDED_HOLD, due_at="now() - interval '1 hour'")
     others = relay.add(3, hold_id=ENDED_HOLD, destination="other")

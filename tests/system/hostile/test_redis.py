@@ -9,7 +9,7 @@ import pytest
 import redis
 
 from outbox_mail.outbox.limits.rate_limit_store import FULL_SHARE, AppliedLimit, LocalRateLimitStore
-from outbox_mail.outbox.limits.rate_limiter import Lane, RateLimiter
+from outbox_mail.outbox.limits.rate_limiter import LimitGroup, RateLimiter
 from outbox_mail.outbox.limits.rate_limits import RateLimits, SendLimit
 
 pytestmark = pytest.mark.bounds(cpu_seconds=2, memory_mb=150)
@@ -47,7 +47,7 @@ def test_corrupt_redis_values_cause_only_bounded_delay(redis_url: str, command: 
         client.execute_command(*command)
 
     limiter = RateLimiter(RateLimits(providers={"smtp": SendLimit(100, 1)}), connect_store(redis_url))
-    slot = limiter.reserve_slot(Lane(("smtp",)))
+    slot = limiter.reserve_slot(LimitGroup(("smtp",)))
     with limiter.acquire_slot("smtp", [], timeout_seconds=5, reserved=slot):
         pass
 

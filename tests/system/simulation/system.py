@@ -29,7 +29,7 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.holds import pause_resume
 from outbox_mail.operations.messages.actions import CANCEL, REQUEUE, apply_action
 from outbox_mail.outbox.cancellation_marks import IS_MARKED
-from outbox_mail.outbox.deliver import lanes, monitors
+from outbox_mail.outbox.deliver import limit_groups, monitors
 from outbox_mail.outbox.deliver.delivery import DeliveryPipeline
 from outbox_mail.outbox.deliver.job import Claim
 from outbox_mail.outbox.signals import Released, Signals
@@ -272,14 +272,14 @@ class _Service(Broker):
             self._renew_at = self._clock.now + _RENEWAL_SECONDS
 
     def _observe_worker(self, patch):
-        run_job, park = DeliveryPipeline.run_job, lanes.park_behind_limit
+        run_job, park = DeliveryPipeline.run_job, limit_groups.park_behind_limit
 
         def park_and_note(*arguments):
             park(*arguments)
             if not self._has_backlogs():
                 self._run_relay_in(_HOUSEKEEPING_SECONDS)
 
-        patch.setattr(lanes, "park_behind_limit", park_and_note)
+        patch.setattr(limit_groups, "park_behind_limit", park_and_note)
         patch.setattr(DeliveryPipeline, "run_job", lambda *arguments: self._observe_job(run_job, *arguments))
         # A worker thread only logs an unexpected exception.
         patch.setattr("outbox_mail.outbox.deliver.thread_pool.describe_exception", self._errors.append)

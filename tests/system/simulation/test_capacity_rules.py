@@ -5,7 +5,7 @@ from collections import deque
 import pytest
 
 from outbox_mail.constants import Priority
-from outbox_mail.outbox.deliver import lanes, message_queue, thread_pool
+from outbox_mail.outbox.deliver import limit_groups, message_queue, thread_pool
 from outbox_mail.outbox.deliver.poison_isolation import IsolationSchedule
 from outbox_mail.outbox.limits.rate_limit_store import LocalRateLimitStore, SlotRequestResult
 from outbox_mail.outbox.limits.rate_limiter import RateLimiter
@@ -46,7 +46,7 @@ def test_an_exceeded_limit_is_noticed(simulator, monkeypatch, limit):
 
 
 def test_a_claim_without_a_slot_is_noticed(simulator, monkeypatch):
-    monkeypatch.setattr(lanes, "get_common_lane", lambda _: None)
+    monkeypatch.setattr(limit_groups, "get_common_group", lambda _: None)
 
     assert invariants.check_no_claims_for_limits in get_checks_that_fail(simulator, AT_A_RATE_LIMIT)
 
@@ -58,7 +58,7 @@ def test_a_destination_that_takes_every_thread_is_noticed(simulator, monkeypatch
 
 
 def test_a_line_that_blocks_other_destinations_is_noticed(simulator, monkeypatch):
-    monkeypatch.setattr(message_queue, "_get_key", lambda _: message_queue._LineKey(0, None))
+    monkeypatch.setattr(message_queue, "_get_key", lambda _: message_queue._SubqueueKey(0, None))
     monkeypatch.setattr(message_queue.MessageQueue, "remove_line", lambda *_: [])
 
     assert invariants.check_providers_are_independent in get_checks_that_fail(simulator, BESIDE_A_SLOW_DESTINATION)
@@ -73,7 +73,7 @@ def test_a_backlog_that_overtakes_an_urgent_message_is_noticed(simulator, monkey
 
 
 def test_urgent_email_behind_a_newsletter_is_noticed(simulator, monkeypatch):
-    monkeypatch.setattr(message_queue, "_get_key", lambda message: message_queue._LineKey(0, message.lane))
+    monkeypatch.setattr(message_queue, "_get_key", lambda message: message_queue._LineKey(0, message.group))
     # The urgent email has another template, whose turn would make up for the missing priority.
     monkeypatch.setattr(message_queue, "_arrange_turns", deque)
     scenario = Scenario((*repeat(7, 0, priority=BULK), *trickle(1, 0)), concurrency=1, email_seconds=1, stop_at=10)

@@ -8,10 +8,10 @@ import pytest
 
 from outbox_mail.errors import BusyError
 from outbox_mail.outbox.limits.rate_limit_store import FULL_SHARE, LocalRateLimitStore
-from outbox_mail.outbox.limits.rate_limiter import Lane, RateLimiter
+from outbox_mail.outbox.limits.rate_limiter import LimitGroup, RateLimiter
 from outbox_mail.outbox.limits.rate_limits import RateLimits, SendLimit
 
-ERP = Lane(("erp",))
+ERP = LimitGroup(("erp",))
 RARELY = RateLimits({"erp": SendLimit(0.001)})
 
 

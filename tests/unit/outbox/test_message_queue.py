@@ -9,16 +9,17 @@ from outbox_mail.constants import Priority
 from outbox_mail.errors import BusyError
 from outbox_mail.outbox.deliver.job import DeliveryJob
 from outbox_mail.outbox.deliver.message_queue import MessageQueue, QueuedMessage
-from outbox_mail.outbox.limits.rate_limiter import Lane
+from outbox_mail.outbox.limits.rate_limiter import LimitGroup
 
 PIPELINE: Any = object()
 BUSY = BusyError("slow", None, retry_after_seconds=0.25)
 
 
 def add(queue: MessageQueue, count: int, provider: str = "slow", kind: str | None = None) -> list[QueuedMessage]:
-    lane = Lane((provider,))
+    group = LimitGroup((provider,))
     messages = [
-        QueuedMessage(PIPELINE, DeliveryJob(uuid4()), Priority.NORMAL, None, lane, 0.0, kind=kind) for _ in range(count)
+        QueuedMessage(PIPELINE, DeliveryJob(uuid4()), Priority.NORMAL, None, group, 0.0, kind=kind)
+        for _ in range(count)
     ]
     queue.add(messages)
     return messages
@@ -36,7 +37,7 @@ def deny(queue: MessageQueue, now: float) -> list[QueuedMessage]:
     return queue.put_back(take(queue, now), BUSY, now)
 
 
-def test_line_at_a_limit_is_passed_over_and_keeps_its_place() -> None:
+def test_subqueue_at_a_limit_is_passed_over_and_keeps_its_place() -> None:
     queue = MessageQueue(4, 5)
     slow, quick = add(queue, 2), add(queue, 2, "quick")
 
@@ -45,7 +46,7 @@ def test_line_at_a_limit_is_passed_over_and_keeps_its_place() -> None:
     assert [take(queue, now) for now in (0, 0.25, 0.25, 0.25)] == [quick[0], *slow, quick[1]]
 
 
-def test_line_takes_room_again_once_it_no_longer_meets_its_limit() -> None:
+def test_subqueue_takes_room_again_once_it_no_longer_meets_its_limit() -> None:
     queue = MessageQueue(4, 5)
     add(queue, 4)
 
@@ -54,7 +55,7 @@ def test_line_takes_room_again_once_it_no_longer_meets_its_limit() -> None:
     assert [queue.get_room(Priority.NORMAL, now) for now in (0, 0.5, 2)] == [4, 4, 0]
 
 
-def test_whole_line_is_parked_after_the_longest_wait() -> None:
+def test_whole_subqueue_is_parked_after_the_longest_wait() -> None:
     queue = MessageQueue(4, 5)
     messages = add(queue, 3)
 
@@ -63,7 +64,7 @@ def test_whole_line_is_parked_after_the_longest_wait() -> None:
     assert queue.peek(60) is None
 
 
-def test_stalled_process_keeps_a_line_that_was_moving() -> None:
+def test_stalled_process_keeps_a_subqueue_that_was_moving() -> None:
     queue = MessageQueue(4, 5)
     add(queue, 100)
     for _ in range(50):
@@ -73,7 +74,7 @@ def test_stalled_process_keeps_a_line_that_was_moving() -> None:
     assert deny(queue, 60) == []
 
 
-def test_line_keeps_what_it_will_start_within_the_longest_wait() -> None:
+def test_subqueue_keeps_what_it_will_start_within_the_longest_wait() -> None:
     queue = MessageQueue(4, 5)
     messages = add(queue, 100)
     for _ in range(10):
@@ -92,7 +93,7 @@ def test_denied_requests_do_not_count_as_throughput() -> None:
     assert len(deny(queue, 2.5)) == 6
 
 
-def test_templates_take_turns_in_a_line_and_the_longest_overflows() -> None:
+def test_templates_take_turns_in_a_subqueue_and_the_longest_overflows() -> None:
     queue = MessageQueue(5, 5)
     newsletter, receipts = add(queue, 6, kind="NEWS"), add(queue, 2, kind="RECEIPT")
 
@@ -101,9 +102,9 @@ def test_templates_take_turns_in_a_line_and_the_longest_overflows() -> None:
 
 
 def add_for_account(queue: MessageQueue, account: str, provider: str, kinds: str) -> None:
-    lane = Lane((provider,))
+    group = LimitGroup((provider,))
     queue.add(
-        QueuedMessage(PIPELINE, DeliveryJob(uuid4()), Priority.NORMAL, None, lane, 0.0, kind=kind, account=account)
+        QueuedMessage(PIPELINE, DeliveryJob(uuid4()), Priority.NORMAL, None, group, 0.0, kind=kind, account=account)
         for kind in kinds
     )
 
@@ -132,12 +133,12 @@ def test_accounts_take_turns_at_their_shared_threads_and_the_backlog_overflows()
 
     overflow = queue.put_back(take(queue, 0), BusyError("erp", None, retry_after_seconds=0.25), 0)
 
-    assert [(each.account, each.shared_lane) for each in overflow] == [("acme", Lane(("erp",)))] * 2
+    assert [(each.account, each.shared_group) for each in overflow] == [("acme", LimitGroup(("erp",)))] * 2
     assert queue.peek(0) is None
     assert [take(queue, 0.25).account for _ in range(4)] == ["acme", "bolt", "acme", "acme"]
 
 
-def test_account_at_its_own_limit_leaves_the_shared_line() -> None:
+def test_account_at_its_own_limit_leaves_the_shared_subqueue() -> None:
     queue = MessageQueue(4, 5)
     add_for_account(queue, "acme", "erp/acme", "A")
     add_for_account(queue, "bolt", "erp/bolt", "A")

@@ -21,11 +21,11 @@ from outbox_mail.errors import BusyError
 from outbox_mail.mail.routes import ProviderRoutes, parse_provider_routes
 from outbox_mail.operations.holds import pause_resume
 from outbox_mail.operations.holds.scope import HoldScope
-from outbox_mail.outbox.deliver import lanes
+from outbox_mail.outbox.deliver import limit_groups
 from outbox_mail.outbox.deliver.thread_pool import QUEUED_PER_THREAD
 from outbox_mail.outbox.limits import rate_limiter
 from outbox_mail.outbox.limits.rate_limit_store import LocalRateLimitStore
-from outbox_mail.outbox.limits.rate_limiter import Lane, RateLimiter
+from outbox_mail.outbox.limits.rate_limiter import LimitGroup, RateLimiter
 from outbox_mail.outbox.limits.rate_limits import RateLimits, SendLimit
 from outbox_mail.testing.waiting import wait_until
 from tests.support.event_worker import Worker
@@ -39,8 +39,8 @@ TWO_PROVIDERS = ProviderRoutes(("first", "second"))
 
 
 @pytest.fixture(autouse=True)
-def _keep_lines_in_the_worker(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Allow lines of any length, because their usual length depends on how fast the test runs."""
+def _keep_subqueues_in_the_worker(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Allow subqueues of any length, because their usual length depends on how fast the test runs."""
     monkeypatch.setattr("outbox_mail.outbox.recent_count.RecentCount.read", lambda *_: 1000.0)
 
 
@@ -83,7 +83,9 @@ def test_two_workers_claim_each_limited_email_once(
     assert harness.fetch_states(*ids) == [SENT_AT_ONCE] * len(ids)
 
 
-def test_line_at_a_limit_takes_neither_threads_nor_room_from_other_lines(harness: DeliveryHarness, start: Any) -> None:
+def test_subqueue_at_a_limit_takes_neither_threads_nor_room_from_other_subqueues(
+    harness: DeliveryHarness, start: Any
+) -> None:
     routes = parse_provider_routes([{"tags": ["bulk"], "providers": ["slow"]}], ("quick", "slow"))
     harness.use_limits(RateLimits({"slow": ONE_AT_A_TIME}), routes)
     gate, pool = BlockingProvider(harness.delivery.dispatch.providers["slow"]), start(2)
@@ -125,14 +127,14 @@ def test_blocked_submission_continues_when_the_queued_messages_meet_a_limit(
 def test_messages_take_room_until_they_are_parked(
     harness: DeliveryHarness, start: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    parking, may_park, park = Event(), Event(), lanes.park_behind_limit
+    parking, may_park, park = Event(), Event(), limit_groups.park_behind_limit
 
     def park_slowly(*arguments):
         parking.set()
         may_park.wait(60)
         park(*arguments)
 
-    monkeypatch.setattr(lanes, "park_behind_limit", park_slowly)
+    monkeypatch.setattr(limit_groups, "park_behind_limit", park_slowly)
     harness.use_limits(RateLimits({"memory": SendLimit(RARELY)}))
     pool = start(1, timeout_seconds=0, max_wait_seconds=-1)
     submit_batch(pool, harness.delivery, *enqueue_published(harness, 1 + QUEUED_PER_THREAD))
@@ -173,44 +175,44 @@ def test_more_urgent_email_reserves_a_send_time_ahead_of_other_workers(
     leads = rate_limiter._LEAD_SECONDS
     monkeypatch.setattr(rate_limiter, "_LEAD_SECONDS", {each: 1500 * leads[each] / leads[higher] for each in leads})
     busy, other = (RateLimiter(RateLimits({"ses": SendLimit(RARELY)}), connect_store()) for _ in range(2))
-    busy.reserve_slot(lane := Lane(("ses",)), lower)
+    busy.reserve_slot(group := LimitGroup(("ses",)), lower)
     with pytest.raises(BusyError):
-        busy.reserve_slot(lane, lower)
+        busy.reserve_slot(group, lower)
 
-    other.reserve_slot(lane, higher)
+    other.reserve_slot(group, higher)
 
     with pytest.raises(BusyError) as caught:
-        busy.reserve_slot(lane, lower)
+        busy.reserve_slot(group, lower)
     assert caught.value.retry_after_seconds > 1500
 
 
 def test_no_slot_is_kept_free_once_the_urgent_email_has_one(connect_store: Any) -> None:
     limiter = RateLimiter(RateLimits({"ses": SendLimit(concurrency=2)}), connect_store())
-    lane = Lane(("ses",))
-    slots = [limiter.reserve_slot(lane, Priority.BULK) for _ in range(2)]
+    group = LimitGroup(("ses",))
+    slots = [limiter.reserve_slot(group, Priority.BULK) for _ in range(2)]
     with pytest.raises(BusyError):
-        limiter.reserve_slot(lane, Priority.HIGH)
+        limiter.reserve_slot(group, Priority.HIGH)
     for slot in slots:
         limiter.release_slot(slot)
 
-    limiter.reserve_slot(lane, Priority.HIGH)
+    limiter.reserve_slot(group, Priority.HIGH)
 
-    assert limiter.reserve_slot(lane, Priority.BULK).provider == "ses"
+    assert limiter.reserve_slot(group, Priority.BULK).provider == "ses"
 
 
 def test_email_for_two_limited_domains_needs_a_slot_only_at_the_slower(connect_store: Any) -> None:
     limiter = RateLimiter(
         RateLimits(domains={"a.de": SendLimit(RARELY), "b.de": SendLimit(2 * RARELY)}), connect_store()
     )
-    limiter.reserve_slot(Lane(("ses",), ("b.de",)))
+    limiter.reserve_slot(LimitGroup(("ses",), ("b.de",)))
 
-    limiter.reserve_slot(Lane(("ses",), ("a.de", "b.de")))
+    limiter.reserve_slot(LimitGroup(("ses",), ("a.de", "b.de")))
 
     with pytest.raises(BusyError, match=r"a\.de"):
-        limiter.reserve_slot(Lane(("ses",), ("a.de",)))
+        limiter.reserve_slot(LimitGroup(("ses",), ("a.de",)))
 
 
-def test_lanes_that_reach_the_same_limit_are_parked_separately(harness: DeliveryHarness, start: Any) -> None:
+def test_groups_that_reach_the_same_limit_are_parked_separately(harness: DeliveryHarness, start: Any) -> None:
     harness.use_limits(RateLimits({"memory": SendLimit(RARELY)}, {"slow.example": RATE}))
     pool = start(2, max_wait_seconds=0)
     wait_for_summary(submit_batch(pool, harness.delivery, harness.enqueue()))
@@ -224,7 +226,7 @@ def test_lanes_that_reach_the_same_limit_are_parked_separately(harness: Delivery
 
 @pytest.mark.parametrize("template", ["HELLO", "MISSING"])
 @pytest.mark.usefixtures("_without_polling")
-def test_freed_slot_wakes_its_line_without_polling(harness: DeliveryHarness, start: Any, template: str) -> None:
+def test_freed_slot_wakes_its_subqueue_without_polling(harness: DeliveryHarness, start: Any, template: str) -> None:
     harness.use_limits(RateLimits({"memory": ONE_AT_A_TIME}))
     ids, pool = [harness.enqueue(template=template) for _ in range(30)], start(8)
 
@@ -234,7 +236,7 @@ def test_freed_slot_wakes_its_line_without_polling(harness: DeliveryHarness, sta
     assert {state.claims for state in harness.fetch_states(*ids)} == {1}
 
 
-def test_line_is_not_forgotten_while_the_thread_that_watched_it_is_busy(
+def test_subqueue_is_not_forgotten_while_the_thread_that_watched_it_is_busy(
     harness: DeliveryHarness, start: Any, connect_store: Any
 ) -> None:
     routes = parse_provider_routes([{"tags": ["bulk"], "providers": ["limited"]}], ("hung", "limited"))
@@ -252,7 +254,7 @@ def test_line_is_not_forgotten_while_the_thread_that_watched_it_is_busy(
 
 
 @pytest.mark.parametrize("code", ["shutdown", "worker_busy"])
-def test_waiting_line_returns_to_the_relay_unclaimed(harness: DeliveryHarness, start: Any, code: str) -> None:
+def test_waiting_subqueue_returns_to_the_relay_unclaimed(harness: DeliveryHarness, start: Any, code: str) -> None:
     harness.use_limits(RateLimits({"memory": SendLimit(RARELY)}))
     first, *waiting = enqueue_published(harness, 4)
     pool = start(2)
@@ -271,7 +273,7 @@ def test_waiting_line_returns_to_the_relay_unclaimed(harness: DeliveryHarness, s
     assert harness.fetch_states(*waiting) == [UNCLAIMED] * 3
 
 
-def test_claimed_message_never_goes_back_into_a_line(harness: DeliveryHarness, start: Any) -> None:
+def test_claimed_message_never_goes_back_into_a_subqueue(harness: DeliveryHarness, start: Any) -> None:
     requests = []
 
     class FailingOnce(LocalRateLimitStore):
@@ -367,7 +369,7 @@ def test_templates_take_turns_at_a_limit(harness: DeliveryHarness, start: Any, m
         with pool._lock:
             return [each.id for each in pool._get_channel(harness.delivery).queue.list_limited(0)]
 
-    # The receipt could otherwise take the only slot while the newsletter's lanes are being looked up.
+    # The receipt could otherwise take the only slot while the newsletter's limit groups are being looked up.
     wait_until(list_ids_at_the_limit)
 
     batch = submit_batch(pool, harness.delivery, receipt)

@@ -16,12 +16,12 @@ from outbox_mail.outbox import relay_queries
 from outbox_mail.outbox.deliver.account_providers import AccountProviders
 from outbox_mail.outbox.deliver.channel import MessageRoute
 from outbox_mail.outbox.deliver.delivery import DeliveryPipeline
-from outbox_mail.outbox.deliver.message_queue import UNKNOWN_LANE
+from outbox_mail.outbox.deliver.message_queue import UNKNOWN_GROUP
 from outbox_mail.outbox.deliver.row_locks import RowLockedError
 from outbox_mail.outbox.holds import parking
 from outbox_mail.outbox.holds.conditions import build_hold_is_active_sql
 from outbox_mail.outbox.holds.kinds import IS_DELIBERATE, STOPS_MESSAGES
-from outbox_mail.outbox.limits.rate_limiter import Lane
+from outbox_mail.outbox.limits.rate_limiter import LimitGroup
 from outbox_mail.outbox.records import Outbox
 
 _TIMEOUT_SECONDS: Final = 60.0
@@ -34,9 +34,9 @@ _log = logging.getLogger(__name__)
 class Placement(NamedTuple):
     """Where an unclaimed message waits."""
 
-    lane: Lane | None = None
+    group: LimitGroup | None = None
     providers: Sequence[str] = ()
-    """All providers of the message. Its lane leaves out those that are on hold."""
+    """All providers of the message. Its limit group leaves out those that are on hold."""
     kind: str | None = None
     account: str | None = None
     is_parked: bool = False
@@ -48,35 +48,35 @@ class _Pause(NamedTuple):
     id: int
 
 
-def get_common_lane(pipeline: DeliveryPipeline) -> Lane | None:
-    """Return the lane that all messages of a pipeline share, None if they need none, or else ``UNKNOWN_LANE``."""
+def get_common_group(pipeline: DeliveryPipeline) -> LimitGroup | None:
+    """Return the group that all messages of a pipeline share, None if they need none, or else ``UNKNOWN_GROUP``."""
     limiter, only_provider = pipeline.dispatch.limiter, pipeline.dispatch.only_provider_name
     if only_provider and not pipeline.channel.outbox.has_destinations and not limiter.depends_on_recipients:
-        return Lane((only_provider,))
+        return LimitGroup((only_provider,))
     if limiter.has_limits:
-        return UNKNOWN_LANE
+        return UNKNOWN_GROUP
     return None
 
 
 def list_placements(pipeline: DeliveryPipeline, ids: Sequence[UUID]) -> list[Placement]:
-    """Return where each of the messages waits. This takes no query if all messages share a lane."""
-    lane = get_common_lane(pipeline)
-    if lane is UNKNOWN_LANE:
-        found = find_lanes(pipeline, ids)
+    """Return where each of the messages waits. This takes no query if all messages share a limit group."""
+    group = get_common_group(pipeline)
+    if group is UNKNOWN_GROUP:
+        found = find_groups(pipeline, ids)
         return [found.get(id_) or Placement() for id_ in ids]
-    return [Placement(lane, lane.providers if lane else ())] * len(ids)
+    return [Placement(group, group.providers if group else ())] * len(ids)
 
 
-def find_lanes(pipeline: DeliveryPipeline, ids: Sequence[UUID]) -> Mapping[UUID, Placement]:
-    """Find the lane of each message, and park those whose providers are all paused.
+def find_groups(pipeline: DeliveryPipeline, ids: Sequence[UUID]) -> Mapping[UUID, Placement]:
+    """Find the limit group of each message, and park those whose providers are all paused.
 
-    A message without a lane is claimed at once, and meets its limits afterwards.
+    A message without a limit group is claimed at once, and meets its limits afterwards.
     """
     dispatch, outbox = pipeline.dispatch, pipeline.channel.outbox
     # Otherwise the relay knows each message's provider, and parks the message itself.
     can_fail_over = not outbox.has_destinations and dispatch.only_provider_name is None
 
-    def read_lanes(connection: Connection[Any]) -> dict[UUID, Placement]:
+    def read_groups(connection: Connection[Any]) -> dict[UUID, Placement]:
         routes = [each for each in pipeline.channel.find_routes(connection, dispatch.routes, ids) if each.providers]
         if dispatch.accounts:
             routes = [_apply_account(dispatch.accounts, route) for route in routes]
@@ -87,16 +87,18 @@ def find_lanes(pipeline: DeliveryPipeline, ids: Sequence[UUID]) -> Mapping[UUID,
             # A provider on hold has free slots, which would let its messages bypass the limits of their fallback.
             available = [name for name in route.providers if name not in held]
             # If all are on hold, the message may still be sent as a probe, or if its provider is only slowed.
-            lane = dispatch.limiter.make_lane(available or route.providers, route.domains)
-            found[route.id] = Placement(lane, route.providers, route.kind, route.account, route.id in parked)
+            group = dispatch.limiter.make_group(available or route.providers, route.domains)
+            found[route.id] = Placement(group, route.providers, route.kind, route.account, route.id in parked)
         return found
 
     try:
-        lanes, _ = pipeline.database.run_with_retries(read_lanes, timeout_seconds=_TIMEOUT_SECONDS, is_urgent=True)
+        placements, _ = pipeline.database.run_with_retries(
+            read_groups, timeout_seconds=_TIMEOUT_SECONDS, is_urgent=True
+        )
     except Exception as error:  # noqa: BLE001 - a malformed row must not keep the others from being claimed
         _log.warning("limit_lookup_failed", extra={"channel": outbox.name, "exception": type(error).__name__})
         return {}
-    return lanes
+    return placements
 
 
 def _apply_account(accounts: AccountProviders, route: MessageRoute) -> MessageRoute:
@@ -140,12 +142,12 @@ def _park_paused_messages(
     return parked
 
 
-def park_behind_limit(pipeline: DeliveryPipeline, ids: Sequence[UUID], lane: Lane) -> None:
-    """Park unclaimed messages under the throttle of their lane. The relay publishes them as fast as the lane moves."""
+def park_behind_limit(pipeline: DeliveryPipeline, ids: Sequence[UUID], group: LimitGroup) -> None:
+    """Park unclaimed messages under their group's throttle. The relay publishes them as fast as the group moves."""
     outbox = pipeline.channel.outbox
-    # Lanes must not share a throttle, or the faster would move at the speed of the slower.
-    providers = ", ".join(lane.providers)
-    domains = ", ".join(sorted({domain for domain in lane.domains if domain}))
+    # Limit groups must not share a throttle, or the faster would move at the speed of the slower.
+    providers = ", ".join(group.providers)
+    domains = ", ".join(sorted({domain for domain in group.domains if domain}))
     if domains and pipeline.dispatch.only_provider_name is None:
         domains += f" through {providers}"
 
