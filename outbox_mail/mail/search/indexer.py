@@ -30,6 +30,7 @@ from outbox_mail.mail.search.terms import (
     UNINDEXED_SEARCH_LIMIT,
 )
 from outbox_mail.mail.templates.names import PRERENDERED
+from outbox_mail.outbox.cooperative import iterate_cooperatively
 from outbox_mail.outbox.db.timeouts import INDEX_SCAN_SETTINGS, set_transaction_parameters
 from outbox_mail.outbox.retention import sleep
 from outbox_mail.outbox.status import Status
@@ -190,7 +191,7 @@ def _add_entries(connection: Connection[Any], ids: Sequence[UUID], render_subjec
         batch = list(ids[start : start + BATCH_SIZE])
         terms = dict.fromkeys(batch, "")
         if render_subjects is not None:
-            for id_, subject in render_subjects(batch).items():
+            for id_, subject in iterate_cooperatively(render_subjects(batch).items()):
                 terms[id_] = " ".join(build_subject_terms(subject))
         added += connection.execute(_ADD, {"ids": list(terms), "terms": list(terms.values())}).rowcount
     return added

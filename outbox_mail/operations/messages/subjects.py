@@ -28,6 +28,7 @@ from outbox_mail.mail.templates.sent_templates import build_templates_from_snaps
 from outbox_mail.mail.templates.storage import snapshots
 from outbox_mail.operations.preview import build_message_preview
 from outbox_mail.operations.row_loading import open_dict_cursor
+from outbox_mail.outbox.cooperative import iterate_cooperatively
 
 _MAX_PARAMETERS_BYTES: Final = 256 * 1024
 _MAX_CPU_SECONDS: Final = 1.0
@@ -98,18 +99,18 @@ class SubjectRenderer:
                 break
             chunk = list(ids[start : start + _INDEXING_CHUNK_SIZE])
             with self._connect() as connection, open_dict_cursor(connection) as cursor:
-                rows = cursor.execute(_CONTENT_SQL, [chunk]).fetchall()
                 stored = cursor.execute(_ALL_PRERENDERED_SQL, [chunk]).fetchall()
-            subjects |= dict.fromkeys(chunk, "")
-            subjects |= {row["id"]: row["subject"] for row in stored if row["subject"] is not None}
-            for row in rows:
-                subject = None
-                if time.thread_time() <= deadline:
-                    subject = self._render_row_for_index(row)
-                if subject is None:
-                    del subjects[row["id"]]
-                else:
-                    subjects[row["id"]] = subject
+                subjects |= dict.fromkeys(chunk, "")
+                subjects |= {row["id"]: row["subject"] for row in stored if row["subject"] is not None}
+                # Iterating decodes one row's parameters at a time, which takes as long as rendering its subject.
+                for row in iterate_cooperatively(cursor.execute(_CONTENT_SQL, [chunk])):
+                    subject = None
+                    if time.thread_time() <= deadline:
+                        subject = self._render_row_for_index(row)
+                    if subject is None:
+                        del subjects[row["id"]]
+                    else:
+                        subjects[row["id"]] = subject
         return subjects
 
     def _render_row_for_index(self, row: Mapping[str, Any]) -> str | None:
