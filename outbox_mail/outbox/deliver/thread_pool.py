@@ -564,8 +564,10 @@ class DeliveryThreadPool:
                         # Parking is a database write. It must not hold the lock, or delay recording an acceptance.
                         worker.overflow.append((overflow, message.shared_group or message.group))
                     # The subqueue now takes no room in the queue, and needs a thread to watch for its next try.
+                    # This thread looks at the queue next, unless it has a write to finish first.
                     channel.not_full.notify_all()
-                    self._wake_thread(channel)
+                    if overflow or message is not worker.message:
+                        self._wake_thread(channel)
             if is_stopping:
                 self._refuse_messages(pipeline, [message])
             return False
