@@ -112,8 +112,8 @@ class ChannelPoller:
             # Only a worker can tell whether an email uses the shared provider.
             provider = None
         capacity = admission.apply_head_start(connection, window.measure_capacity())
-        allowances = admission.compute_allowances(connection, capacity, limit)
         lanes = self._turns.list_lanes(connection, capacity)
+        allowances = admission.compute_allowances(connection, capacity, limit, lanes)
         with connection.transaction():
             polled_at = time.monotonic()
             batch = relay_queries.take_due_rows(

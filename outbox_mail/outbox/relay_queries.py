@@ -9,7 +9,7 @@ poll selects is published, put on hold or expired, so the next poll does not sca
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from datetime import datetime
 from functools import cache
 from operator import itemgetter
@@ -21,7 +21,7 @@ from psycopg import Connection
 from psycopg.types.json import Jsonb
 
 from outbox_mail.constants import ORDERING_HOLD_ID, Priority
-from outbox_mail.outbox.accounts import build_full_name_sql, format_full_name
+from outbox_mail.outbox.accounts import OWN_EMAIL_PROVIDER, build_full_name_sql, format_full_name
 from outbox_mail.outbox.claim_conditions import (
     build_first_unfinished_sql,
     build_match_ids_sql,
@@ -81,6 +81,8 @@ class Allowances(NamedTuple):
     other_routes: int | None = None
     """The allowance of a provider that is not in ``routes``, or None for no limit."""
     get_account_room: AccountRoom | None = None
+    crowded_lanes: Collection[IndexRange] = ()
+    """The lanes whose new emails are parked behind their account's own limit, instead of being published."""
 
 
 class DueBatch(NamedTuple):
@@ -214,6 +216,9 @@ def _build_take_due_rows_sql(outbox: Outbox, *, with_backlogs: bool = False, wit
                     ORDER BY (l.turn > l.account_room) IS TRUE, l.turn, l.position, l.age DESC)
                 > coalesce((%(routes)s::jsonb ->> (l.priority || ' ' || l.route))::int, %(other_routes)s::int))
             THEN 'crowded' ELSE l.fate END"""
+    elif with_lanes:
+        fate = """CASE WHEN l.fate = 'published' AND l.position IN (SELECT q.position FROM ranges q WHERE q.is_crowded)
+            THEN 'crowded' ELSE l.fate END"""
     updates = ",".join(
         f"""update_{number} AS (UPDATE {outbox.table} m SET {assignments}
             WHERE m.id = ANY (ARRAY(SELECT l.id FROM decided l WHERE l.fate = {matches})) AND {_PENDING})"""
@@ -227,7 +232,7 @@ def _build_take_due_rows_sql(outbox: Outbox, *, with_backlogs: bool = False, wit
         ranges AS MATERIALIZED (
             SELECT * FROM jsonb_to_recordset(%(ranges)s)
                 q (position int, hold_id bigint, priority smallint, lane text, account text, share int,
-                    max_age float8)),
+                    max_age float8, is_crowded boolean)),
         selected AS MATERIALIZED (
             SELECT m.position, m.id, m.priority, m.trace_context, {route} AS route, m.hold_id, m.account,
                 extract(epoch FROM now() - least(greatest(m.due_at, '{_EARLIEST}'), now()))::float8 AS age,
@@ -324,6 +329,7 @@ def _build_capacity_parameters(
             "account": range_.account,
             "share": share,
             "max_age": max_ages.get(range_),
+            "is_crowded": range_ in allowances.crowded_lanes,
         }
         for position, (range_, share) in enumerate(plan.shares.items())
     ]
@@ -339,9 +345,9 @@ def _build_capacity_parameters(
 def _park_crowded_rows(connection: Connection[Any], outbox: Outbox, found: Sequence[Any]) -> dict[int, str]:
     """Park the rows that exceed their provider's allowance. Return the id and provider of each throttle used."""
     crowded = defaultdict(list)
-    for fate, id_, _, _, _, route, *_ in found:
+    for fate, id_, _, _, _, route, _, _, account, _ in found:
         if fate == "crowded":
-            crowded[route].append(UUID(id_))
+            crowded[route or format_full_name(OWN_EMAIL_PROVIDER, account)].append(UUID(id_))
     throttles = {}
     # Sorted, so that two relays that create the same throttles cannot deadlock.
     for route, ids in sorted(crowded.items()):

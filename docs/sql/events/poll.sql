@@ -16,7 +16,8 @@ WITH
   room AS (SELECT set_config('synchronous_commit', 'off', true), r.* FROM jsonb_to_recordset(%(room)s) r (priority smallint, places int, backlog_places int)),
   -- The index ranges (q) to read, from outbox/poll_plan.py. A lane is a template or destination of one account.
   ranges AS MATERIALIZED (
-    SELECT * FROM jsonb_to_recordset(%(ranges)s) q (position int, hold_id bigint, priority smallint, lane text, account text, share int, max_age float8)
+    SELECT *
+    FROM jsonb_to_recordset(%(ranges)s) q (position int, hold_id bigint, priority smallint, lane text, account text, share int, max_age float8, is_crowded boolean)
   ),
   -- Nothing sorts the candidates. They arrive in the order of the ranges, so each LIMIT also stops the locking.
   selected AS MATERIALIZED (

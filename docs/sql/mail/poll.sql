@@ -23,7 +23,16 @@ WITH
     FROM
       jsonb_to_recordset(
         %(ranges)s
-      ) q (position int, hold_id bigint, priority smallint, lane text, account text, share int, max_age float8)
+      ) q (
+        position int,
+        hold_id bigint,
+        priority smallint,
+        lane text,
+        account text,
+        share int,
+        max_age float8,
+        is_crowded boolean
+      )
   ),
   -- Nothing sorts the candidates. They arrive in the order of the ranges, so each LIMIT also stops the locking.
   selected AS MATERIALIZED (
@@ -314,7 +323,21 @@ WITH
     LIMIT %(limit)s
   ),
   decided AS MATERIALIZED (
-    SELECT l.fate AS fate, l.id, l.priority, l.age, l.trace_context, l.route, l.hold_id, l.position, l.account
+    SELECT
+      CASE
+        -- The caller parks these emails, because their lane already waits for its account's limit.
+        WHEN l.fate = 'published' AND l.position IN (SELECT q.position FROM ranges q WHERE q.is_crowded)
+        THEN 'crowded'
+        ELSE l.fate
+      END AS fate,
+      l.id,
+      l.priority,
+      l.age,
+      l.trace_context,
+      l.route,
+      l.hold_id,
+      l.position,
+      l.account
     FROM selected l
   ),
   -- The caller publishes these ids before it commits, so a failure leaves them to the next poll.

@@ -220,6 +220,25 @@ def test_backlogs_of_accounts_take_turns_and_leave_room_for_a_shared_one(make_re
     assert published == {None: 20} | {f"a{number}": 1 for number in range(20)}
 
 
+@pytest.mark.parametrize(("limit", "is_parked"), [("account/acme", True), ("ses", False), ("account", False)])
+def test_campaign_joins_its_backlog_at_its_own_provider_without_a_worker(
+    make_relay, rows, connection, limit, is_parked
+):
+    throttle = get_or_create_throttle(connection, MAIL, limit)
+    rows.add(200, account="acme", template="NEWS", due_in=-90, hold_id=throttle)
+    new = rows.add(40, account="acme", template="NEWS", due_in=-60)
+    relay = make_relay()
+    rest = set(new).difference(relay.poll())
+    others = rows.add(account="acme", template="RECEIPT") + rows.add(account="other", template="NEWS")
+    others += rows.add(account="acme", template="NEWS", priority=Priority.HIGH)
+
+    published = set(relay.poll(12))
+
+    assert published.issuperset(others)
+    assert published & rest == (set() if is_parked else rest)
+    assert {rows.column("hold_id", id_) for id_ in rest} == {throttle if is_parked else None}
+
+
 @pytest.mark.parametrize(("hung", "are_returned"), [(1, False), (20, False), (60, True)])
 def test_hung_accounts_leave_the_allowance_to_a_healthy_one(make_relay, connection, monkeypatch, hung, are_returned):
     clock = StoppedClock(monkeypatch, "relay.admission")
