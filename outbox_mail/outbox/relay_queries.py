@@ -202,18 +202,18 @@ def _build_take_due_rows_sql(outbox: Outbox, *, with_backlogs: bool = False, wit
     if outbox.has_destinations:
         own_name = build_full_name_sql("l.route", "l.account")
         default_name = build_full_name_sql("l.route", f"'{OTHER_ACCOUNTS}'")
-        # An event must fit its account's allowance, and then its destination's, which the accounts fill in turn.
+        # An event must fit its account's allowance, and then its destination's.
         selected = f"""(
             SELECT l.*, row_number() OVER (PARTITION BY l.route, l.priority, l.fate, l.account ORDER BY l.age DESC)
-                    AS turn,
+                    AS number,
                 coalesce(%(routes)s::jsonb ->> concat(l.priority, ' ', {own_name}),
                     CASE WHEN l.account IS NOT NULL
                     THEN %(routes)s::jsonb ->> concat(l.priority, ' ', {default_name}) END)::int
                     AS account_room
             FROM selected l)"""
-        fate = """CASE WHEN l.fate = 'published' AND (l.turn > l.account_room
+        fate = """CASE WHEN l.fate = 'published' AND (l.number > l.account_room
             OR row_number() OVER (PARTITION BY l.route, l.priority, l.fate
-                    ORDER BY (l.turn > l.account_room) IS TRUE, l.turn, l.position, l.age DESC)
+                    ORDER BY (l.number > l.account_room) IS TRUE, l.position, l.age DESC)
                 > coalesce((%(routes)s::jsonb ->> (l.priority || ' ' || l.route))::int, %(other_routes)s::int))
             THEN 'crowded' ELSE l.fate END"""
     elif with_lanes:

@@ -706,10 +706,10 @@ WITH
         WHEN
           l.fate = 'published'
           AND (
-            l.turn > l.account_room
+            l.number > l.account_room
             -- The caller parks what exceeds a destination's allowance, so that one destination cannot fill the
             -- broker.
-            OR row_number() OVER (PARTITION BY l.route, l.priority, l.fate ORDER BY (l.turn > l.account_room) IS TRUE, l.turn, l.position, l.age DESC)
+            OR row_number() OVER (PARTITION BY l.route, l.priority, l.fate ORDER BY (l.number > l.account_room) IS TRUE, l.position, l.age DESC)
             > coalesce((%(routes)s::jsonb ->> (l.priority || ' ' || l.route))::int, %(other_routes)s::int)
           )
         THEN 'crowded'
@@ -727,7 +727,7 @@ WITH
       (
         SELECT
           l.*,
-          row_number() OVER (PARTITION BY l.route, l.priority, l.fate, l.account ORDER BY l.age DESC) AS turn,
+          row_number() OVER (PARTITION BY l.route, l.priority, l.fate, l.account ORDER BY l.age DESC) AS number,
           coalesce(
             %(routes)s::jsonb ->> concat(l.priority, ' ', concat(l.route, '/', l.account)),
             CASE WHEN l.account IS NOT NULL THEN %(routes)s::jsonb ->> concat(l.priority, ' ', concat(l.route, '/', '*')) END
