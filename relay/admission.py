@@ -17,7 +17,7 @@ from __future__ import annotations
 import math
 import time
 from collections import Counter, defaultdict
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
@@ -29,7 +29,7 @@ from outbox_mail.constants import Priority
 from outbox_mail.outbox import relay_queries
 from outbox_mail.outbox.accounts import OWN_EMAIL_PROVIDER, format_full_name, parse_provider_name
 from outbox_mail.outbox.holds import parking
-from outbox_mail.outbox.poll_plan import IndexRange, Lanes
+from outbox_mail.outbox.poll_plan import IndexRange
 from outbox_mail.outbox.recent_count import RecentCount
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.relay_queries import OTHER_ACCOUNTS, Allowances, DueBatch
@@ -168,7 +168,11 @@ class Admission:
         self._extra = MAX_ALLOWANCE
 
     def compute_allowances(
-        self, connection: Connection[Any], capacity: Mapping[Priority, int], limit: int, lanes: Lanes
+        self,
+        connection: Connection[Any],
+        capacity: Mapping[Priority, int],
+        limit: int,
+        long_lanes: Collection[IndexRange] = (),
     ) -> Allowances:
         """Return what the next poll may publish."""
         now = time.monotonic()
@@ -187,7 +191,7 @@ class Admission:
             routes=routes,
             other_routes=self._extra,
             get_account_room=partial(self._get_account_room, account_rooms),
-            crowded_lanes=self._find_crowded_lanes(lanes),
+            crowded_lanes=self._find_crowded_lanes(long_lanes),
         )
 
     def record_published(self, batch: DueBatch) -> None:
@@ -231,21 +235,16 @@ class Admission:
                 self._urgent_only_until = time.monotonic() + _HEAD_START_SECONDS
         self._active_holds = active
 
-    def _find_crowded_lanes(self, lanes: Lanes) -> set[IndexRange]:
-        """Return the lanes of new emails that already have a backlog behind their account's own limit.
+    def _find_crowded_lanes(self, long_lanes: Collection[IndexRange]) -> set[IndexRange]:
+        """Return those of the lanes whose account has a backlog of email behind its own limit.
 
-        A worker would only park these emails too. That cannot be known of a shared provider's backlog, because the
-        emails of one template may take different routes.
+        A worker would park the rest of such a lane too. That cannot be known of a shared provider's backlog, because
+        the emails of one template may take different routes.
         """
-        if self._outbox.has_destinations:
+        if self._outbox.has_destinations or not long_lanes:
             return set()
-        return {
-            IndexRange(None, range_.priority, template, account)
-            for range_, accounts in lanes.items()
-            for account, templates in accounts.items()
-            if range_.hold_id and self.backlogs.get(range_.hold_id) == format_full_name(OWN_EMAIL_PROVIDER, account)
-            for template in templates
-        }
+        throttles = set(self.backlogs.values())
+        return {lane for lane in long_lanes if format_full_name(OWN_EMAIL_PROVIDER, lane.account) in throttles}
 
     def _allot_backlogs(
         self, capacity: Mapping[Priority, int], limit: int, rooms: Mapping[_FlowKey, int]

@@ -113,7 +113,7 @@ class ChannelPoller:
             provider = None
         capacity = admission.apply_head_start(connection, window.measure_capacity())
         lanes = self._turns.list_lanes(connection, capacity)
-        allowances = admission.compute_allowances(connection, capacity, limit, lanes)
+        allowances = admission.compute_allowances(connection, capacity, limit, self._turns.list_long_lanes())
         with connection.transaction():
             polled_at = time.monotonic()
             batch = relay_queries.take_due_rows(
@@ -146,7 +146,7 @@ class ChannelPoller:
         if published:
             self._report_published_batch(published, time.monotonic() - started, batch)
         self.floors.finish_poll(batch, polled_at, poll_seconds)
-        self._turns.record_poll(batch.progress)
+        self._turns.record_poll(batch)
         window.record_published(batch)
         admission.record_published(batch)
         self.is_full = batch.total >= min(capacity.values())

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import math
 import time
+from collections import Counter
 from collections.abc import Mapping
 from typing import Any, Final
 
@@ -19,13 +20,16 @@ from psycopg import Connection
 
 from outbox_mail.constants import Priority
 from outbox_mail.outbox.lane_queries import find_due_lanes
-from outbox_mail.outbox.poll_plan import IndexRange, Lanes, RangeProgress
+from outbox_mail.outbox.poll_plan import IndexRange, Lanes
 from outbox_mail.outbox.records import Outbox
+from outbox_mail.outbox.relay_queries import DueBatch
 
 from .floors import ScanThrottle
 
 _MIN_SEARCH_DELAY_SECONDS: Final = 0.1
 """The shortest interval between searches for lanes, which keeps them rarer than the polls of a fast backlog."""
+_LONG_LANE_MESSAGES: Final = 1000
+"""The number of messages in a row after which a lane has more than a worker keeps for one limit."""
 
 
 class Turns:
@@ -33,8 +37,11 @@ class Turns:
 
     def __init__(self, outbox: Outbox) -> None:
         self._outbox = outbox
-        self._lanes: dict[IndexRange, dict[str, dict[str, None]]] = {}
-        """An ordered set of lanes by account, for each range in which a poll left messages. The first is next."""
+        self._lanes: dict[IndexRange, dict[str, dict[str, int]]] = {}
+        """The lanes by account, for each range in which a poll left messages. The first is next.
+
+        Each lane maps to the number of its messages that were published since it was last empty.
+        """
         self._search_at = -math.inf
         self._throttle = ScanThrottle()
 
@@ -46,16 +53,28 @@ class Turns:
             self._search_for_lanes(connection)
         return self._lanes
 
-    def record_poll(self, progress: Mapping[IndexRange, RangeProgress]) -> None:
+    def list_long_lanes(self) -> list[IndexRange]:
+        """Return the lanes of new messages that have supplied very many without becoming empty."""
+        return [
+            IndexRange(None, range_.priority, name, account)
+            for range_, accounts in self._lanes.items()
+            if range_.hold_id is None
+            for account, names in accounts.items()
+            for name, published in names.items()
+            if published >= _LONG_LANE_MESSAGES
+        ]
+
+    def record_poll(self, batch: DueBatch) -> None:
         """Move each account and lane that a poll served to the end, or remove it if it has nothing left."""
-        for range_, (_, has_more) in progress.items():
+        published = Counter((row.hold_id, row.priority, row.lane, row.account or "") for row in batch.rows)
+        for range_, (_, has_more) in batch.progress.items():
             whole_range = IndexRange(range_.hold_id, range_.priority)
             accounts = self._lanes.setdefault(whole_range, {})
             if range_.lane is not None:
                 names = accounts.pop(range_.account)
-                del names[range_.lane]
+                earlier = names.pop(range_.lane)
                 if has_more:
-                    names[range_.lane] = None
+                    names[range_.lane] = earlier + published[range_]
                 if names:
                     accounts[range_.account] = names
             if not accounts and not has_more:
@@ -67,7 +86,8 @@ class Turns:
         # New accounts and lanes join at the end, so that a stream of them cannot starve a backlog.
         for range_, accounts in found.names.items():
             for account, names in accounts.items():
-                self._lanes[range_].setdefault(account, {}).update(dict.fromkeys(names))
+                for name in names:
+                    self._lanes[range_].setdefault(account, {}).setdefault(name, 0)
         # A search reads an entry of every lane, and during a long transaction the dead entries of drained lanes.
         delay_seconds = max(_MIN_SEARCH_DELAY_SECONDS, self._throttle.record_scan(found.query_seconds))
         self._search_at = time.monotonic() + delay_seconds

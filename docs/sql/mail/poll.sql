@@ -325,7 +325,7 @@ WITH
   decided AS MATERIALIZED (
     SELECT
       CASE
-        -- The caller parks these emails, because their lane already waits for its account's limit.
+        -- The caller parks these emails, because their lane is long and its account is at its limit.
         WHEN l.fate = 'published' AND l.position IN (SELECT q.position FROM ranges q WHERE q.is_crowded)
         THEN 'crowded'
         ELSE l.fate

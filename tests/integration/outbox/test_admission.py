@@ -44,7 +44,7 @@ class Poller:
     def take(self, capacity: int = 1000) -> DueBatch:
         self.clock.advance(0.1)
         places = self.admission.apply_head_start(self.connection, dict.fromkeys(Priority, capacity))
-        allowances = self.admission.compute_allowances(self.connection, places, 1000, {})
+        allowances = self.admission.compute_allowances(self.connection, places, 1000)
         with self.connection.transaction():
             batch = relay_queries.take_due_rows(
                 self.connection, self.outbox, places, limit=1000, provider="smtp", allowances=allowances

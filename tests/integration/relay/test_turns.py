@@ -222,13 +222,14 @@ def test_backlogs_of_accounts_take_turns_and_leave_room_for_a_shared_one(make_re
 
 @pytest.mark.parametrize(("limit", "is_parked"), [("account/acme", True), ("ses", False), ("account", False)])
 def test_campaign_joins_its_backlog_at_its_own_provider_without_a_worker(
-    make_relay, rows, connection, limit, is_parked
+    make_relay, rows, connection, monkeypatch, limit, is_parked
 ):
+    monkeypatch.setattr("relay.turns._LONG_LANE_MESSAGES", 10)
     throttle = get_or_create_throttle(connection, MAIL, limit)
     rows.add(200, account="acme", template="NEWS", due_in=-90, hold_id=throttle)
     new = rows.add(40, account="acme", template="NEWS", due_in=-60)
     relay = make_relay()
-    rest = set(new).difference(relay.poll())
+    rest = set(new).difference(relay.poll(3))
     others = rows.add(account="acme", template="RECEIPT") + rows.add(account="other", template="NEWS")
     others += rows.add(account="acme", template="NEWS", priority=Priority.HIGH)
 
@@ -237,6 +238,18 @@ def test_campaign_joins_its_backlog_at_its_own_provider_without_a_worker(
     assert published.issuperset(others)
     assert published & rest == (set() if is_parked else rest)
     assert {rows.column("hold_id", id_) for id_ in rest} == {throttle if is_parked else None}
+
+
+def test_email_after_a_parked_campaign_is_published_even_with_the_same_template(make_relay, rows, connection):
+    """All emails without a template share a lane, so this one may be a receipt."""
+    rows.add(200, account="acme", due_in=-90, hold_id=get_or_create_throttle(connection, MAIL, "account/acme"))
+    rows.add(200, account="other", due_in=-60)
+    relay = make_relay()
+    relay.poll(2)
+
+    (receipt,) = rows.add(account="acme")
+
+    assert receipt in relay.poll(2)
 
 
 @pytest.mark.parametrize(("hung", "are_returned"), [(1, False), (20, False), (60, True)])
