@@ -16,9 +16,11 @@ from outbox_mail.operations.doctor import Severity
 from outbox_mail.operations.health import assess_health
 from outbox_mail.operations.holds.pause_resume import pause, resume
 from outbox_mail.operations.messages.actions import CANCEL, REQUEUE, apply_action
+from outbox_mail.operations.status import urgent_email
 from outbox_mail.outbox.holds.parking import get_or_create_throttle
 from outbox_mail.outbox.policy.adaptive_limit import LearnedLimit
 from outbox_mail.outbox.process_registry import FAILING, record_heartbeat
+from outbox_mail.outbox.stats.accounts import find_account_delays
 from outbox_mail.settings import Settings, load_settings
 from tests.support.emails import insert_email
 from tests.support.learned_limits import report_learned_limit
@@ -158,6 +160,21 @@ def test_only_the_end_of_its_own_pause_excuses_an_email(
     pause(connection, scope, value, by="ayse", reason="typo")
     resume(connection, scope, value, by="ayse", reason="fixed")
     assert assess_health(connection, settings).sentence == HEALTHY
+
+
+def test_email_is_not_late_if_its_account_is_paused_during_the_check(
+    connection: Connection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    add_urgent(connection, account="acme", ordering_key="paused", ordering_seq=1)
+    add_urgent(connection, account="bolt", ordering_key="late", ordering_seq=1)
+    # The delays are read by an earlier statement, so only the query's own hold check sees this pause.
+    delays = find_account_delays(connection, MAIL)
+    monkeypatch.setattr(urgent_email, "find_account_delays", lambda *_: delays)
+    pause(connection, "account", "acme", by="ayse", reason="unpaid invoice")
+
+    waiting = urgent_email.list_waiting_urgent_emails(connection)
+
+    assert [email.ordering_key for email in waiting] == ["late"]
 
 
 def test_wait_of_a_few_seconds_is_reported(connection: Connection, settings: Settings) -> None:
