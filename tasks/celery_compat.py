@@ -8,6 +8,10 @@ Acknowledging a running task and reporting its result:
 - ``celery.worker.request:Request.acknowledge``
 - ``celery.worker.request:Request.send_event``
 
+Capturing a task's exception:
+
+- ``celery.app.trace:ExceptionInfo``
+
 Queue consumption order:
 
 - ``kombu.utils.scheduling:priority_cycle.consume``
@@ -44,6 +48,7 @@ from __future__ import annotations
 
 import math
 import re
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -53,6 +58,7 @@ from typing import Any, ClassVar, Final
 import click
 import redis
 from celery import Celery
+from celery.app import trace
 from celery.bin.base import CLIContext
 from celery.bin.worker import detach, worker
 from celery.concurrency.prefork import TaskPool as Processes
@@ -90,6 +96,7 @@ _FRACTIONAL_TIMEOUT_REDIS_VERSION: Final = 6
 
 _task_thread: Final = threading.local()
 _start_kombu_fetch: Final = Channel._brpop_start  # noqa: SLF001 - listed above
+_CeleryExceptionInfo: Final = trace.ExceptionInfo  # type: ignore[attr-defined]
 
 
 class PriorityRoundRobin(priority_cycle):
@@ -141,6 +148,21 @@ def _supports_fractional_timeouts(channel: Channel) -> bool:
     except (redis.ResponseError, KeyError, ValueError):
         return False
     return major_version >= _FRACTIONAL_TIMEOUT_REDIS_VERSION
+
+
+def shorten_incomplete_tracebacks() -> None:
+    """Make Celery capture only the last frame of an ``IncompleteTaskError``, whose traceback nobody reads.
+
+    Celery copies the code of every frame twice, which takes a fifth of a worker's time while messages wait for limits.
+    """
+    trace.ExceptionInfo = _capture_exception  # type: ignore[attr-defined]
+
+
+def _capture_exception(exc_info: Any = None, **options: Any) -> Any:
+    error_type, error, traceback = exc_info or sys.exc_info()
+    while isinstance(error, IncompleteTaskError) and traceback and traceback.tb_next:
+        traceback = traceback.tb_next
+    return _CeleryExceptionInfo((error_type, error, traceback), **options)
 
 
 class ReportingRequest(Request):

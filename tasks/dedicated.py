@@ -23,7 +23,13 @@ from outbox_mail.telemetry.probes import get_worst_state
 from outbox_mail.telemetry.setup import configure_telemetry
 
 from . import process
-from .celery_compat import find_pool_problem, node_format, restrict_broker_input, skip_busy_queues
+from .celery_compat import (
+    find_pool_problem,
+    node_format,
+    restrict_broker_input,
+    shorten_incomplete_tracebacks,
+    skip_busy_queues,
+)
 from .heartbeat import HeartbeatStep, StartHeartbeatStep
 
 
@@ -86,6 +92,7 @@ def _initialize_worker(sender: Any, **_: Any) -> None:
     configure_telemetry(process.get_settings(), process.signals, port=port, health=health)
     process.signals.subscribe(process.minute_stats)
     optimize_python_for_threads()
+    shorten_incomplete_tracebacks()
     process.start_shutdown_thread()
 
 
