@@ -96,7 +96,7 @@ _FRACTIONAL_TIMEOUT_REDIS_VERSION: Final = 6
 
 _task_thread: Final = threading.local()
 _start_kombu_fetch: Final = Channel._brpop_start  # noqa: SLF001 - listed above
-_CeleryExceptionInfo: Final = trace.ExceptionInfo  # type: ignore[attr-defined]
+_CeleryExceptionInfo: Final = trace.ExceptionInfo
 
 
 class PriorityRoundRobin(priority_cycle):
@@ -155,7 +155,7 @@ def shorten_incomplete_tracebacks() -> None:
 
     Celery copies the code of every frame twice, which takes a fifth of a worker's time while messages wait for limits.
     """
-    trace.ExceptionInfo = _capture_exception  # type: ignore[attr-defined]
+    trace.ExceptionInfo = _capture_exception
 
 
 def _capture_exception(exc_info: Any = None, **options: Any) -> Any:
