@@ -23,7 +23,7 @@ from celery import Celery
 from benchmarks import contenders, service
 from benchmarks.harness import AtLeast, AtMost, Target, build_parser, report
 from benchmarks.infrastructure import start_testbed
-from benchmarks.interleaved_runner import prepare_runner, race
+from benchmarks.interleaved_runner import prepare_runner, race, start_alone
 from benchmarks.process_stats import kill
 from benchmarks.send import LATENCY_MS, print_result
 from benchmarks.version_comparison import (
@@ -86,7 +86,7 @@ def measure_throughput(scale: float, latency_ms: int) -> dict[str, float]:
             running.enter_context(prepare_runner(contender, round(mails * scale), latency_ms=latency_ms))
             for contender, mails in backlogs
         ]
-        runners = [start() for start in starters]
+        runners = [start_alone(each) for each in starters]
         race(runners)
         for each in runners:
             print_result(each)

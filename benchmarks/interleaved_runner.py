@@ -10,6 +10,7 @@ import subprocess
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from typing import Any, Final
 
 import psycopg
@@ -113,6 +114,10 @@ class Runner:
         return int(stats["total_commands_processed"])
 
 
+Starter = Callable[[], Callable[[], Runner]]
+"""A function that starts a contender's processes, and returns one that waits until it can be measured."""
+
+
 @contextmanager
 def _resumed(pid: int) -> Iterator[None]:
     resume([pid])
@@ -125,13 +130,28 @@ def _resumed(pid: int) -> Iterator[None]:
 @contextmanager
 def runner(contender: Contender, mails: int, *, latency_ms: int = 0) -> Iterator[Runner]:
     """Start a contender and suspend it after the first tenth of its backlog. Kill it on exit."""
-    with prepare_runner(contender, mails, latency_ms=latency_ms) as start_contender:
-        yield start_contender()
+    with prepare_runner(contender, mails, latency_ms=latency_ms) as starter:
+        yield start_alone(starter)
+
+
+def start_alone(starter: Starter) -> Runner:
+    """Start a contender, and suspend it after the first tenth of its backlog."""
+    return start_together([starter])[0]
+
+
+def start_together(starters: Sequence[Starter]) -> list[Runner]:
+    """Start the contenders at the same time, and suspend each after the first tenth of its backlog.
+
+    A service that is suspended for the whole of another's startup can be 13% slower afterwards, which would look
+    like a difference between versions. Their speeds must be similar, because a fast one keeps running meanwhile.
+    """
+    waits = [start() for start in starters]
+    return [wait() for wait in waits]
 
 
 @contextmanager
-def prepare_runner(contender: Contender, mails: int, *, latency_ms: int = 0) -> Iterator[Callable[[], Runner]]:
-    """Fill a contender's backlog, and yield a function that starts the contender as ``runner()`` does."""
+def prepare_runner(contender: Contender, mails: int, *, latency_ms: int = 0) -> Iterator[Starter]:
+    """Fill a contender's backlog, and yield its starter for ``start_together()``."""
     with (
         start_testbed(migrated=not contender.runs_migrations) as testbed,
         service.sink(testbed, contender.sink, latency_ms=latency_ms) as sink,
@@ -153,8 +173,10 @@ def prepare_runner(contender: Contender, mails: int, *, latency_ms: int = 0) -> 
                 running.callback(kill, pids[-1])
             return pids
 
-        def start_contender() -> Runner:
-            workers, relay = start(contender.workers), start(contender.more)
+        def start_contender() -> Callable[[], Runner]:
+            return partial(wait_for_first_tenth, start(contender.workers), start(contender.more))
+
+        def wait_for_first_tenth(workers: Sequence[int], relay: Sequence[int]) -> Runner:
             wait_until(lambda: sink.journal.poll() >= mails // 10, 60, f"{contender.name}: the first tenth")
             others = [*relay, sink.pid, testbed.postgres.pid, testbed.broker.pid]
             ready = Runner(contender, mails, producer_seconds, connection, sink, workers, others, testbed)

@@ -15,7 +15,7 @@ from benchmarks import contenders
 from benchmarks.events import TURN_SECONDS, print_result
 from benchmarks.harness import AtMost, Target, build_parser, report
 from benchmarks.infrastructure import ROOT
-from benchmarks.interleaved_runner import prepare_runner, race
+from benchmarks.interleaved_runner import prepare_runner, race, start_alone
 
 TARGETS: Final[dict[str, Target]] = {"cpu_vs_no_limit": AtMost(1.1)}
 EVENTS: Final = 7000
@@ -31,7 +31,7 @@ def measure(events: int) -> dict[str, float]:
     ]
     with ExitStack() as running:
         starters = [running.enter_context(prepare_runner(each, events)) for each in systems]
-        unlimited, limited = (start() for start in starters)
+        unlimited, limited = [start_alone(each) for each in starters]
         race([unlimited, limited], turn_seconds=TURN_SECONDS)
         print_result(unlimited)
         print_result(limited)

@@ -20,7 +20,7 @@ from benchmarks import contenders
 from benchmarks.contenders import Contender, Environment
 from benchmarks.harness import AtLeast, Target, build_parser, report
 from benchmarks.infrastructure import Testbed
-from benchmarks.interleaved_runner import TURN_SECONDS, Runner, prepare_runner
+from benchmarks.interleaved_runner import TURN_SECONDS, Runner, prepare_runner, start_alone
 from benchmarks.version_comparison import MIN_RATE, Workload, prepare_versions, report_comparison
 
 TARGETS: Final[dict[str, Target]] = {"last_tenth_with_snapshot": AtLeast(0.9)}
@@ -54,7 +54,7 @@ def _measure_last_tenth(systems: Sequence[Contender], mails: int) -> list[float]
     with ExitStack() as running:
         # Fill both backlogs first, because a relay that is suspended for that long publishes its ids again.
         starters = [running.enter_context(prepare_runner(each, backlog)) for each in systems]
-        runners = [start() for start in starters]
+        runners = [start_alone(each) for each in starters]
         _advance(runners, 0.9 * mails / backlog)
         starts = [(each.progress, each.seconds) for each in runners]
         _advance(runners, mails / backlog)

@@ -25,7 +25,7 @@ from typing import Final
 from benchmarks.contenders import Contender, Environment
 from benchmarks.harness import AtLeast, AtMost, Target, report
 from benchmarks.infrastructure import ROOT, Testbed
-from benchmarks.interleaved_runner import TURN_SECONDS, Runner, prepare_runner, race
+from benchmarks.interleaved_runner import TURN_SECONDS, Runner, prepare_runner, race, start_together
 from benchmarks.service import WORKER
 
 RUNS: Final = 3
@@ -183,7 +183,7 @@ def measure(workload: Workload, commit: str, print_result: Callable[[Runner], No
         starters = [
             running.enter_context(prepare_runner(each.build_contender(workload), workload.count)) for each in versions
         ]
-        runners = [start() for start in starters]
+        runners = start_together(starters)
         race(runners, turn_seconds=workload.turn_seconds)
         for version in versions:
             version.check_imports()
