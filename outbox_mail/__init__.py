@@ -15,8 +15,10 @@ from outbox_mail.mail.enqueue import aenqueue, aenqueue_many, aenqueue_message, 
 from outbox_mail.mail.request import MessageRequest
 from outbox_mail.mail.statuses import EmailStatus, aget_email_statuses, get_email_statuses
 from outbox_mail.outbox.message_state import MessageState
+from outbox_mail.outbox.own_names import Account, Shared
 
 __all__ = [
+    "Account",
     "AccountNotFoundError",
     "ApiAccount",
     "Attachment",
@@ -32,6 +34,7 @@ __all__ = [
     "OutboxMailError",
     "Priority",
     "Recipient",
+    "Shared",
     "SmtpAccount",
     "acancel",
     "aemit",

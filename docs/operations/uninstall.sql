@@ -20,6 +20,6 @@ DROP TABLE
     outbox_holds, outbox_inbox, outbox_journal, outbox_minutes, outbox_oauth_tokens, outbox_processes,
     outbox_provider_records, outbox_relay_state, outbox_turns;
 DROP TABLE IF EXISTS email_outbox_files;
-DROP FUNCTION IF EXISTS outbox_cancel_emails, outbox_cancel_emails_v2, outbox_journal_guard(),
+DROP FUNCTION IF EXISTS outbox_cancel_emails, outbox_cancel_emails_v2, outbox_cancel_emails_v3, outbox_journal_guard(),
     outbox_emails_without_secrets(uuid[]), outbox_event_error_details(uuid[]), outbox_account_errors;
 COMMIT;

@@ -223,6 +223,7 @@ GRANT UPDATE (error_message, outcomes, history, provider_message_id) ON outbox_e
     outbox_console;
 GRANT SELECT ON outbox_events TO outbox_console;
 GRANT UPDATE (data, trace_context, routed_at) ON outbox_events TO outbox_console;
+GRANT DELETE ON outbox_events TO outbox_console;
 GRANT UPDATE ON email_search_progress TO outbox_console;
 GRANT SELECT, INSERT, UPDATE, DELETE ON outbox_holds, outbox_event_holds TO outbox_console;
 GRANT SELECT ON outbox_event_routes TO outbox_console;
@@ -386,8 +387,10 @@ GRANT EXECUTE ON FUNCTION outbox_emails_without_secrets(uuid[]) TO outbox_api;
 DECLARE
     place regnamespace := (SELECT relnamespace FROM pg_class WHERE oid = 'email_messages'::regclass);
     target regprocedure := to_regprocedure(place || '.outbox_cancel_emails(uuid, text, text, text, text, text)');
-    wrapper regprocedure := to_regprocedure(
-        place || '.outbox_cancel_emails_v2(uuid, text, text, text, text, text, boolean)');
+    wrappers regprocedure[] := ARRAY[
+        to_regprocedure(place || '.outbox_cancel_emails_v2(uuid, text, text, text, text, text, boolean)'),
+        to_regprocedure(place || '.outbox_cancel_emails_v3(uuid, text, text, text, text, text[], boolean, text)')];
+    wrapper regprocedure;
     holder regrole;
 BEGIN
     IF target IS NOT NULL THEN
@@ -400,11 +403,11 @@ BEGIN
         EXECUTE format('GRANT EXECUTE ON FUNCTION %s TO outbox_producer, outbox_api', target);
         EXECUTE format('ALTER FUNCTION %s SECURITY DEFINER SET search_path = pg_catalog, %s, pg_temp', target, place);
     END IF;
-    -- The wrapper runs as its caller, who still needs the privilege on the function above.
-    IF wrapper IS NOT NULL THEN
+    -- A wrapper runs as its caller, who still needs the privilege on the function above.
+    FOREACH wrapper IN ARRAY array_remove(wrappers, NULL) LOOP
         EXECUTE format('GRANT EXECUTE ON FUNCTION %s TO PUBLIC', wrapper);
         EXECUTE format('ALTER FUNCTION %s SET search_path = pg_catalog, %s, pg_temp', wrapper, place);
-    END IF;
+    END LOOP;
 END;
 
 -- Applications read why an event was rejected through this function. It reveals no other response.

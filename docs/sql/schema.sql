@@ -160,6 +160,8 @@ CREATE TABLE email_messages (
  -- Free space allows HOT updates. A fixed vacuum threshold keeps the number of dead rows independent of the table's
  -- size.
  WITH (fillfactor = 80, autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 5000, autovacuum_vacuum_insert_scale_factor = 0.05, autovacuum_analyze_scale_factor = 0.02, autovacuum_vacuum_cost_delay = 0);
+CREATE INDEX email_messages_account ON email_messages (account, created_at, id)
+  WHERE account IS NOT NULL;
 CREATE INDEX email_messages_attachments ON email_messages USING gin (attachments jsonb_path_ops)
   WHERE attachments <> '[]'::jsonb;
 CREATE INDEX email_messages_created ON email_messages (created_at, id);
@@ -194,6 +196,8 @@ CREATE INDEX email_messages_recipient ON email_messages (hashtextextended((coale
   WHERE status IN ('PENDING', 'SENDING') AND coalesce("to"[1], cc[1], bcc[1]) IS NOT NULL;
 CREATE INDEX email_messages_sent ON email_messages (sent_at)
   WHERE status = 'SENT';
+CREATE INDEX email_messages_tags ON email_messages USING gin (tags)
+  WHERE tags <> '{}'::text[];
 -- The poll and the claim look for an unfinished message with the same ordering key.
 CREATE INDEX email_messages_turn ON email_messages (ordering_key, ordering_seq)
   WHERE ordering_key IS NOT NULL AND status IN ('PENDING', 'SENDING');
@@ -884,6 +888,8 @@ CREATE TABLE outbox_events (
  -- Free space allows HOT updates. A fixed vacuum threshold keeps the number of dead rows independent of the table's
  -- size.
  WITH (fillfactor = 80, autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 5000, autovacuum_vacuum_insert_scale_factor = 0.05, autovacuum_analyze_scale_factor = 0.02, autovacuum_vacuum_cost_delay = 0);
+CREATE INDEX outbox_events_account ON outbox_events (account, created_at, id)
+  WHERE account IS NOT NULL;
 CREATE UNIQUE INDEX outbox_events_entity ON outbox_events (entity_type, entity_id, seq);
 CREATE UNIQUE INDEX outbox_events_idempotency_key ON outbox_events (idempotency_key)
   WHERE idempotency_key IS NOT NULL;

@@ -1,4 +1,4 @@
-"""Send one person's emails in order, and cancel the copies of a cancelled email
+"""Send one person's emails in order, and find and cancel emails by account and tag
 
 Revision: 0022, after 0021
 """
@@ -18,6 +18,14 @@ RECIPIENT_INDEX = (
     """|| lower(btrim(split_part(coalesce("to"[1], cc[1], bcc[1]), '<', -1), '> ') COLLATE "C"), priority), """
     "template, due_at) "
     """WHERE status IN ('PENDING', 'SENDING') AND coalesce("to"[1], cc[1], bcc[1]) IS NOT NULL"""
+)
+
+ACCOUNT_INDEX = "(account, created_at, id) WHERE account IS NOT NULL"
+INDEXES = (
+    ("email_messages", "recipient", RECIPIENT_INDEX),
+    ("email_messages", "account", ACCOUNT_INDEX),
+    ("email_messages", "tags", "USING gin (tags) WHERE tags <> '{}'::text[]"),
+    ("outbox_events", "account", ACCOUNT_INDEX),
 )
 
 # The emails of one transaction have the same created_at, so their ids decide their order. This is a UUIDv7.
@@ -60,6 +68,9 @@ SET enable_seqscan = off SET jit = off AS $function$
 #variable_conflict use_variable
 DECLARE
     free_sent_keys boolean := nullif(current_setting('outbox_mail.cancel_free_sent_keys', true), '');
+    only_account text := nullif(current_setting('outbox_mail.cancel_account', true), '');
+    required_tags text[] := nullif(current_setting('outbox_mail.cancel_tags', true), '');
+    is_selected_by_tags boolean := id IS NULL AND idempotency_key IS NULL AND entity_id IS NULL;
     lock_count int := coalesce(nullif(current_setting('outbox_mail.cancel_locks', true), ''), '0');
     selected uuid[];
     copies uuid[] := '{}';
@@ -73,22 +84,30 @@ BEGIN
         RAISE insufficient_privilege USING MESSAGE = 'permission denied to cancel emails. As the owner of the tables, '
             'run the SQL from outbox-mail migrate --roles, and grant outbox_producer to this role';
     END IF;
-    IF id IS NULL AND idempotency_key IS NULL AND entity_id IS NULL OR (entity_type IS NULL) <> (entity_id IS NULL) THEN
+    IF is_selected_by_tags AND required_tags[1] IS NULL OR (entity_type IS NULL) <> (entity_id IS NULL) THEN
         RAISE invalid_parameter_value USING MESSAGE = 'Pass id, idempotency_key, or entity_type and entity_id';
+    END IF;
+    IF is_selected_by_tags THEN
+        free_sent_keys := coalesce(free_sent_keys, false);
     END IF;
 
     -- Concurrent moves take turns, so that each one cancels the replacement that the previous one enqueued.
     -- A transaction takes only its share of the lock table, which would otherwise overflow in a long loop.
     IF id IS NULL AND lock_count < current_setting('max_locks_per_transaction')::int THEN
         PERFORM pg_advisory_xact_lock(pg_catalog.hashtextextended(
-            pg_catalog.concat(tag, ' ', coalesce(entity_type || ' ' || entity_id, idempotency_key)),
+            pg_catalog.concat(tag, ' ', coalesce(
+                entity_type || ' ' || entity_id, idempotency_key, pg_catalog.concat(only_account, required_tags))),
             7035617));
         PERFORM set_config('outbox_mail.cancel_locks', (lock_count + 1)::text, true);
     END IF;
 
     -- An operator may commit a copy while the lock below is awaited. Its original is then discarded, so select again.
     FOR pass IN 1..2 LOOP
-        IF idempotency_key IS NOT NULL THEN
+        IF is_selected_by_tags THEN
+            selected := ARRAY(
+                SELECT m.id FROM email_messages m
+                WHERE m.tags OPERATOR(pg_catalog.@>) required_tags AND m.tags OPERATOR(pg_catalog.<>) '{}'::text[]);
+        ELSIF idempotency_key IS NOT NULL THEN
             selected := ARRAY(
                 SELECT m.id FROM email_messages m
                 WHERE m.idempotency_key = idempotency_key AND (id IS NULL OR m.id = id) IS TRUE);
@@ -128,6 +147,8 @@ BEGIN
                 AND (entity_id IS NULL OR m.entity_type = entity_type AND m.entity_id = entity_id) IS TRUE
                 AND (template IS NULL OR m.template = template
                     OR (template, m.template) = ('outbox_mail/ready_made', 'outbox_mail/ready_made_readable'))
+                AND (only_account IS NULL OR m.account = only_account) IS TRUE
+                AND (required_tags IS NULL OR m.tags OPERATOR(pg_catalog.@>) required_tags) IS TRUE
                 AND (tag IS NULL OR tag = ANY (m.tags)));
         IF selected[1] IS NULL THEN
             RETURN;
@@ -203,6 +224,25 @@ BEGIN
         FROM email_messages m WHERE m.id = ANY (selected) ORDER BY m.created_at + interval '0', m.id;
 END $function$"""
 
+V3_SIGNATURE = "outbox_cancel_emails_v3(uuid, text, text, text, text, text[], boolean, text)"
+V3_FUNCTION = """\
+CREATE OR REPLACE FUNCTION outbox_cancel_emails_v3(
+    id uuid DEFAULT NULL, idempotency_key text DEFAULT NULL, entity_type text DEFAULT NULL,
+    entity_id text DEFAULT NULL, template text DEFAULT NULL, tags text[] DEFAULT NULL,
+    free_sent_keys boolean DEFAULT NULL, account text DEFAULT NULL)
+RETURNS TABLE (message_id uuid, cancelled boolean) LANGUAGE plpgsql AS $function$
+BEGIN
+    IF account = '' THEN
+        RAISE invalid_parameter_value USING MESSAGE = 'account must not be empty';
+    END IF;
+    PERFORM set_config('outbox_mail.cancel_tags', coalesce(tags::text, ''), true);
+    PERFORM set_config('outbox_mail.cancel_account', coalesce(account, ''), true);
+    RETURN QUERY SELECT * FROM outbox_cancel_emails_v2(
+        id, idempotency_key, entity_type, entity_id, template, NULL, free_sent_keys);
+    PERFORM set_config('outbox_mail.cancel_tags', '', true);
+    PERFORM set_config('outbox_mail.cancel_account', '', true);
+END $function$"""
+
 
 def load_revision(name: str) -> dict:
     """Return the names that an earlier revision defines."""
@@ -218,13 +258,17 @@ def define_cancel_function(definition: str) -> None:
 def upgrade() -> None:
     """Apply the migration. No table is rewritten, and workers written for revision 0014 keep running."""
     define_cancel_function(FUNCTION)
+    load_revision("0018_store_attachments_and_free_keys")["define_function"](V3_SIGNATURE, V3_FUNCTION)
     op.execute(SET_ID_DEFAULT)
     add_index = load_revision("0021_index_lanes_and_waits")["ADD_INDEX"]
-    op.execute(add_index.format(table="email_messages", name="email_messages_recipient", definition=RECIPIENT_INDEX))
+    for table, suffix, definition in INDEXES:
+        op.execute(add_index.format(table=table, name=f"{table}_{suffix}", definition=definition))
 
 
 def downgrade() -> None:
     """Revert the migration."""
     define_cancel_function(load_revision("0020_cancel_emails_in_flight")["FUNCTION"])
-    op.drop_index("email_messages_recipient", "email_messages")
+    op.execute(f"DROP FUNCTION {V3_SIGNATURE}")
+    for table, suffix, _ in INDEXES:
+        op.drop_index(f"{table}_{suffix}", table)
     op.execute("ALTER TABLE email_messages ALTER COLUMN id SET DEFAULT gen_random_uuid()")

@@ -208,12 +208,12 @@ class _ApiEndpoints:
 
     async def list_messages(self, request: Request) -> Response:
         caller = self._authenticate(request)
-        query = parse_list_query(request.query_params, "template")
+        query = parse_list_query(request.query_params, ("template", "tag"))
         return _build_json_response(await self._run_in_thread(self._service.list_messages, caller, query))
 
     async def list_events(self, request: Request) -> Response:
         caller = self._authenticate(request)
-        query = parse_list_query(request.query_params, "destination")
+        query = parse_list_query(request.query_params, ("destination",))
         return _build_json_response(await self._run_in_thread(self._service.list_events, caller, query))
 
     async def check_health(self, _: Request) -> Response:

@@ -16,7 +16,7 @@ from pydantic.json_schema import models_json_schema
 from outbox_mail.api.json_body import MAX_BODY_BYTES
 from outbox_mail.api.request_models import Cancellation, Event, Message
 from outbox_mail.api.response_models import CancellationResult, EventStatus, Status
-from outbox_mail.api.status_lists import MAX_ENTITIES, EventList, MessageList
+from outbox_mail.api.status_lists import DEFAULT_PAGE_SIZE, MAX_ENTITIES, MAX_PAGE_SIZE, EventList, MessageList
 
 MAX_WARNINGS: Final = 10
 _WARNINGS_DESCRIPTION: Final = (
@@ -91,8 +91,8 @@ _KEY: Final = {
 _ENTITY: Final = {
     "name": "entity",
     "in": "query",
-    "required": True,
-    "description": f"An entity as `TYPE:ID`, such as `order:42`. Repeat it for up to {MAX_ENTITIES} entities.",
+    "description": f"An entity as `TYPE:ID`, such as `order:42`. Repeat it for up to {MAX_ENTITIES} entities. "
+    "Without it, the response is a page of an account's or a tag's newest items.",
     "schema": {"type": "array", "items": {"type": "string"}, "minItems": 1, "maxItems": MAX_ENTITIES},
 }
 _LATEST: Final = {
@@ -101,6 +101,26 @@ _LATEST: Final = {
     "description": "Whether to list only each entity's newest email, or its newest event at each destination.",
     "schema": {"type": "boolean", "default": False},
 }
+_ACCOUNT_AND_PAGE: Final = (
+    {
+        "name": "account",
+        "in": "query",
+        "description": "The id of the only account to list. `entity` then names that account's own entities.",
+        "schema": {"type": "string"},
+    },
+    {
+        "name": "limit",
+        "in": "query",
+        "description": f"The number of emails or events on a page, which is {DEFAULT_PAGE_SIZE} by default.",
+        "schema": {"type": "integer", "minimum": 1, "maximum": MAX_PAGE_SIZE},
+    },
+    {
+        "name": "before",
+        "in": "query",
+        "description": "The id of the last email or event on the previous page.",
+        "schema": {"type": "string", "format": "uuid"},
+    },
+)
 
 
 def _build_schema_ref(model: type[BaseModel]) -> dict[str, str]:
@@ -143,21 +163,24 @@ def _build_get_operation(operation_id: str, summary: str, model: type[BaseModel]
     }
 
 
-def _build_list_operation(operation_id: str, summary: str, model: type[BaseModel], filter_name: str) -> dict[str, Any]:
+def _build_list_operation(operation_id: str, summary: str, model: type[BaseModel], *filters: str) -> dict[str, Any]:
     success = {
         "description": "The current states. An unknown entity has none.",
         "content": {"application/json": {"schema": _build_schema_ref(model)}},
     }
-    name_filter = {
-        "name": filter_name,
-        "in": "query",
-        "description": f"The name of the only {filter_name} to list.",
-        "schema": {"type": "string"},
-    }
+    name_filters = [
+        {
+            "name": name,
+            "in": "query",
+            "description": f"The name of the only {name} to list.",
+            "schema": {"type": "string"},
+        }
+        for name in filters
+    ]
     return {
         "operationId": operation_id,
         "summary": summary,
-        "parameters": [_ENTITY, name_filter, _LATEST],
+        "parameters": [_ENTITY, *name_filters, _LATEST, *_ACCOUNT_AND_PAGE],
         "responses": {"200": success} | _build_error_responses(401, 403, 422, 429, 500, 503),
     }
 
@@ -224,13 +247,13 @@ def build_openapi_document() -> dict[str, Any]:
         "paths": {
             "/messages": {
                 "post": _build_post_operation("enqueueMessage", "Enqueue an email or a batch of emails", Message),
-                "get": _build_list_operation("listMessages", "List the emails of entities", MessageList, "template"),
+                "get": _build_list_operation("listMessages", "List emails", MessageList, "template", "tag"),
             },
             "/messages/cancel": {"post": _build_cancel_operation()},
             "/messages/{id}": {"get": _build_get_operation("getMessage", "Get a message's status", Status)},
             "/events": {
                 "post": _build_post_operation("emitEvent", "Emit an event or a batch of events", Event),
-                "get": _build_list_operation("listEvents", "List the events of entities", EventList, "destination"),
+                "get": _build_list_operation("listEvents", "List events", EventList, "destination"),
             },
             "/events/{id}": {"get": _build_get_operation("getEvent", "Get an event's status", EventStatus)},
             "/feedback/{provider}": {"post": _build_feedback_operation()},

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any, Final, cast
 
+from outbox_mail.api import request_models
 from outbox_mail.api.problem_details import ApiProblem
 from outbox_mail.api.request_models import Cancellation, Event, File, Mailbox, Message, validate_request
 from outbox_mail.errors import InvalidRequestError
@@ -20,6 +21,7 @@ from outbox_mail.mail.cancellation import EmailSelector, build_selector
 from outbox_mail.mail.request import MessageRequest
 from outbox_mail.mail.templates.names import PLAIN, RESERVED_NAMES
 from outbox_mail.operations.auth.api_tokens import ApiCaller
+from outbox_mail.outbox.own_names import Account, Shared
 
 _ADDRESSES: Final = ("to", "cc", "bcc", "reply_to")
 
@@ -49,6 +51,7 @@ def build_message_request(caller: ApiCaller, payload: Any, path: str) -> Message
         if isinstance(arguments.get(name), list):
             arguments[name] = [_convert_address(item) for item in arguments[name]]
     arguments["sender"] = _convert_address(message.sender)
+    arguments["account"] = _convert_account(message.account, path)
     arguments["tags"] = [*(message.tags or ()), caller.tag]
     arguments["idempotency_key"] = _prefix_idempotency_key(caller, message.idempotency_key)
     # An empty key stays empty, so that enqueue() rejects it.
@@ -73,6 +76,12 @@ def build_event_request(caller: ApiCaller, payload: Any, path: str) -> EventRequ
                 raise _build_forbidden_problem(caller, path, f"{field}[{index}]", type_, caller.events)
     arguments = _get_non_null_fields(event)
     arguments["idempotency_key"] = _prefix_idempotency_key(caller, event.idempotency_key)
+    arguments["account"] = _convert_account(event.account, path)
+    for name in arguments.keys() & {"requires", "after"}:
+        arguments[name] = [
+            Shared(*each.shared) if isinstance(each, request_models.SharedEntity) else each  # type: ignore[arg-type]
+            for each in arguments[name]
+        ]
     return cast("EventRequest", arguments)
 
 
@@ -81,9 +90,15 @@ def build_cancel_selector(caller: ApiCaller, payload: Any) -> EmailSelector:
     cancellation = validate_request(Cancellation, payload)
     key = _prefix_idempotency_key(caller, cancellation.idempotency_key)
     selector = build_selector(
-        cancellation.id, key, cancellation.entity, cancellation.template, cancellation.free_sent_keys
+        cancellation.id,
+        key,
+        cancellation.entity,
+        cancellation.template,
+        cancellation.free_sent_keys,
+        tag=cancellation.tag,
+        account=_convert_account(cancellation.account, ""),
     )
-    return replace(selector, tag=caller.tag)
+    return replace(selector, caller_tag=caller.tag)
 
 
 def _require_permission(caller: ApiCaller, message: Message, path: str) -> None:
@@ -119,6 +134,15 @@ def _build_forbidden_problem(
 def _prefix_idempotency_key(caller: ApiCaller, key: str | None) -> str | None:
     """Prefix an idempotency key with the name of the API client, so that keys from different clients cannot collide."""
     return None if key is None else f"{caller.tag}:{key}"
+
+
+def _convert_account(value: request_models.Account | str | int | None, path: str) -> Account | str | int | None:
+    if not isinstance(value, request_models.Account):
+        return value
+    try:
+        return Account(value.id)
+    except InvalidRequestError as error:
+        raise InvalidRequestError(f"{path}.account.id".removeprefix("."), error.problem, error.advice) from None
 
 
 def _convert_address(value: str | Mailbox | None) -> str | Recipient | None:

@@ -64,7 +64,6 @@ Timestamp = Annotated[
     datetime, PlainValidator(_parse_timestamp), WithJsonSchema({"type": "string", "format": "date-time"})
 ]
 Entity = Annotated[list[str | int], Field(min_length=2, max_length=2)]
-Account = str | int
 Priority = Annotated[
     int,
     Field(ge=1, le=3),
@@ -94,6 +93,22 @@ class Mailbox(_StrictModel):
     address: str
     name: str | None = None
 
+
+class Account(_StrictModel):
+    """A tenant of your application. Its entities, idempotency keys and ordering keys are its own."""
+
+    id: str | int = Field(description="The tenant's id or slug, such as `acme` or `42`.")
+
+
+class SharedEntity(_StrictModel):
+    """An entity that was emitted without an `Account`, such as a product in a catalogue that all tenants use."""
+
+    shared: Entity
+
+
+_ACCOUNT_DESCRIPTION: Final = (
+    'The tenant of your application, such as `{"id": "acme"}`. With a plain id, all tenants share entities and keys.'
+)
 
 Address = str | Mailbox
 Addresses = str | Mailbox | Annotated[list[str | Mailbox], Field(max_length=MAX_RECIPIENTS)]
@@ -165,7 +180,7 @@ class Message(_StrictModel):
         None, description="Labels for searching and filtering."
     )
     entity: Entity | None = Field(None, description='The related business entity, as type and id: `["order", 42]`.')
-    account: Account | None = Field(None, description="The tenant of your application, such as `acme` or `42`.")
+    account: Account | str | int | None = Field(None, description=_ACCOUNT_DESCRIPTION)
     idempotency_key: Key | None = Field(None, description="An alternative to the `Idempotency-Key` header.")
 
 
@@ -180,12 +195,12 @@ class Event(_StrictModel):
         description='The type and id of the business entity that the event is about, such as `["order", 42]`. '
         "Events for the same entity are delivered in order."
     )
-    requires: list[Entity] | None = Field(
+    requires: list[Entity | SharedEntity] | None = Field(
         None,
         description='Entities that the destination must have first, such as `[["customer", 7]]`. The event waits only '
         "while an entity's creation there is outstanding or rejected.",
     )
-    after: list[Entity] | None = Field(
+    after: list[Entity | SharedEntity] | None = Field(
         None,
         description='Related entities, such as `[["customer", 7]]`. At each destination, the event waits for the '
         "events that were emitted for them before it.",
@@ -207,16 +222,20 @@ class Event(_StrictModel):
     priority: Priority | None = Field(
         None, description="The delivery priority: `high` (1), `normal` (2) or `bulk` (3)."
     )
-    account: Account | None = Field(None, description="The tenant of your application, such as `acme` or `42`.")
+    account: Account | str | int | None = Field(None, description=_ACCOUNT_DESCRIPTION)
     idempotency_key: Key | None = Field(None, description="An alternative to the `Idempotency-Key` header.")
 
 
 class Cancellation(_StrictModel):
-    """The emails to cancel. Give `id`, `idempotency_key` or `entity`. An email must match all that you give."""
+    """The emails to cancel. Give `id`, `idempotency_key`, `entity` or `tag`. An email must match all you give."""
 
     id: str | None = Field(None, description="The id of the email.")
     idempotency_key: Key | None = Field(None, description="The key that the email was enqueued with.")
     entity: Entity | None = Field(None, description='The entity of the emails, as type and id: `["order", 42]`.')
+    tag: str | None = Field(None, description="One of the tags that the emails were enqueued with.")
+    account: Account | str | int | None = Field(
+        None, description="The value that the emails were enqueued with. No other email is selected, even by `id`."
+    )
     template: str | None = Field(
         None, description="The template's name. Without it, `entity` selects all of the entity's emails."
     )

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from typing import Any, Final
 from uuid import UUID
 
@@ -172,33 +173,40 @@ class ApiService:
         )
 
     def list_messages(self, caller: ApiCaller, query: ListQuery) -> MessageList:
-        """Return the states of the emails that this API client enqueued for the given entities."""
+        """Return the states of the emails that this API client enqueued."""
         with _translate_errors(), self._database.connection() as connection:
-            own_emails = build_email_status_query(
+            requested = build_email_status_query(
                 entities=query.entities,
-                template=query.filter_value,
+                template=query.filters.get("template"),
+                tag=query.filters.get("tag"),
+                account=query.account,
                 latest=query.latest,
-                tag=caller.tag,
-                limit=_LIST_LIMIT,
+                limit=query.fetch_limit,
+                before=query.before,
             )
+            limit_per_entity = None if requested.page else _LIST_LIMIT
+            own_emails = replace(requested, caller_tag=caller.tag, limit_per_entity=limit_per_entity)
             statuses = fetch_email_statuses(connection, own_emails)
-        messages = [build_message_summary(caller, status) for status in keep_newest(statuses)]
+        messages = [build_message_summary(caller, status) for status in keep_newest(statuses, query.limit)]
         return MessageList(messages=messages, truncated=len(messages) < len(statuses))
 
     def list_events(self, caller: ApiCaller, query: ListQuery) -> EventList:
-        """Return the states of the given entities' events, among the types that this API client may emit."""
+        """Return the states of the requested events, among the types that this API client may emit."""
         with _translate_errors(), self._database.connection() as connection:
-            permitted_events = build_event_status_query(
+            requested = build_event_status_query(
                 entities=query.entities,
-                destination=query.filter_value,
+                destination=query.filters.get("destination"),
+                account=query.account,
                 latest=query.latest,
-                type_patterns=caller.events,
-                limit=_LIST_LIMIT,
+                limit=query.fetch_limit,
+                before=query.before,
             )
+            limit_per_entity = None if requested.page else _LIST_LIMIT
+            permitted_events = replace(requested, type_patterns=caller.events, limit_per_entity=limit_per_entity)
             statuses = fetch_event_statuses(connection, permitted_events)
-            newest = keep_newest(statuses)
+            newest = keep_newest(statuses, query.limit)
             awaited_ids = {wait.event_id for status in newest for wait in status.waiting_for if wait.event_id}
-            awaited_events = build_event_status_query(ids=awaited_ids, type_patterns=caller.events)
+            awaited_events = replace(build_event_status_query(ids=awaited_ids), type_patterns=caller.events)
             visible_ids = {status.event_id for status in fetch_event_statuses(connection, awaited_events)}
         events = [build_event_summary(status, visible_ids) for status in newest]
         return EventList(events=events, truncated=len(events) < len(statuses))

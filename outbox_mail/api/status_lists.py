@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from datetime import datetime
 from typing import Final, TypeVar
@@ -19,13 +20,18 @@ from outbox_mail.events.statuses import EventStatus
 from outbox_mail.mail.statuses import EmailStatus
 from outbox_mail.operations.auth.api_tokens import ApiCaller
 from outbox_mail.operations.search_terms import parse_entity
+from outbox_mail.outbox.own_names import Account
 from outbox_mail.outbox.write.options import validate_entity
 
 MAX_ENTITIES: Final = 100
 MAX_ITEMS_PER_ENTITY: Final = 50
 MAX_WAITS: Final = 10
+DEFAULT_PAGE_SIZE: Final = 50
+MAX_PAGE_SIZE: Final = 100
 
-_TRUNCATED_DESCRIPTION: Final = f"Whether an entity has more than the {MAX_ITEMS_PER_ENTITY} newest items listed here."
+_TRUNCATED_DESCRIPTION: Final = (
+    f"Whether an entity has more than the {MAX_ITEMS_PER_ENTITY} newest items listed here, or another page follows."
+)
 
 StatusT = TypeVar("StatusT", EmailStatus, EventStatus)
 
@@ -34,17 +40,26 @@ StatusT = TypeVar("StatusT", EmailStatus, EventStatus)
 class ListQuery:
     """The parameters of ``GET /messages`` or ``GET /events``."""
 
-    entities: list[tuple[str, str]]
+    entities: list[tuple[str, str]] | None
     latest: bool
-    filter_value: str | None
-    """The template of the emails, or the destination of the events."""
+    filters: Mapping[str, str]
+    """The template and tag of the emails, or the destination of the events."""
+    account: Account | None
+    limit: int | None
+    """The size of a page, or None for a list of entities."""
+    before: str | None
+
+    @property
+    def fetch_limit(self) -> int | None:
+        """The size of a page with one extra item, which shows whether another page follows."""
+        return None if self.limit is None else self.limit + 1
 
 
 class MessageSummary(BaseModel):
     """The state of one email. `GET /messages/{id}` has more detail."""
 
     id: UUID
-    entity: list[str] = Field(description="The type and id of the entity. The id is always a string.")
+    entity: list[str] | None = Field(None, description="The entity's type and id, if any. The id is always a string.")
     template: str
     account: str | None = None
     idempotency_key: str | None = Field(None, description="Omitted if there is none, or a cancellation has freed it.")
@@ -59,9 +74,11 @@ class MessageSummary(BaseModel):
 
 
 class MessageList(BaseModel):
-    """The emails that this token enqueued for the given entities."""
+    """The emails that this token enqueued for the given entities, account or tag."""
 
-    messages: list[MessageSummary] = Field(description="The emails, oldest first for each entity.")
+    messages: list[MessageSummary] = Field(
+        description="The emails, oldest first for each entity, or newest first on a page."
+    )
     truncated: bool = Field(description=_TRUNCATED_DESCRIPTION)
 
 
@@ -98,30 +115,56 @@ class EventSummary(BaseModel):
 
 
 class EventList(BaseModel):
-    """The events of the given entities, among the types that this token may emit."""
+    """The events of the given entities or account, among the types that this token may emit."""
 
     events: list[EventSummary] = Field(
-        description="One item for each event and destination, oldest first for each entity."
+        description="One item for each event and destination, oldest first for each entity, or newest first on a page."
     )
     truncated: bool = Field(description=_TRUNCATED_DESCRIPTION)
 
 
-def parse_list_query(parameters: QueryParams, filter_name: str) -> ListQuery:
-    """Parse a query string whose optional filter is called ``filter_name``. Raises ``ApiProblem`` if it is invalid."""
+def parse_list_query(parameters: QueryParams, filter_names: Sequence[str]) -> ListQuery:
+    """Parse a query string that may have the named filters. Raises ``ApiProblem`` if it is invalid."""
+    known = ("entity", "latest", *filter_names, "account", "limit", "before")
     for name in parameters:
-        if name not in {"entity", "latest", filter_name}:
-            raise _build_problem(name[:100], f"there is no such parameter. Use entity, latest or {filter_name}")
+        if name not in known:
+            raise _build_problem(name[:100], f"there is no such parameter. Use {', '.join(known[:-1])} or {known[-1]}")
         if name != "entity" and len(parameters.getlist(name)) > 1:
             raise _build_problem(name, "the parameter appears twice. Remove the duplicate")
     latest = parameters.get("latest", "false").lower()
     if latest not in {"true", "false"}:
         raise _build_problem("latest", "must be true or false")
-    return ListQuery(_parse_entities(parameters.getlist("entity")), latest == "true", parameters.get(filter_name))
+    is_page = "entity" not in parameters and ("account" in parameters or "tag" in parameters)
+    return ListQuery(
+        entities=None if is_page else _parse_entities(parameters.getlist("entity")),
+        latest=latest == "true",
+        filters={name: parameters[name] for name in filter_names if name in parameters},
+        account=_parse_account(parameters.get("account")),
+        limit=_parse_limit(parameters.get("limit", str(DEFAULT_PAGE_SIZE) if is_page else None)),
+        before=parameters.get("before"),
+    )
+
+
+def _parse_account(text: str | None) -> Account | None:
+    try:
+        return None if text is None else Account(text)
+    except InvalidRequestError as error:
+        raise ApiProblem(422, str(error), field="account") from None
+
+
+def _parse_limit(text: str | None) -> int | None:
+    if text is None:
+        return None
+    if not re.fullmatch("[1-9][0-9]{0,2}", text) or int(text) > MAX_PAGE_SIZE:
+        raise _build_problem("limit", f"must be an integer from 1 to {MAX_PAGE_SIZE}")
+    return int(text)
 
 
 def _parse_entities(texts: Sequence[str]) -> list[tuple[str, str]]:
     if not texts:
-        raise _build_problem("entity", "is required. Pass it once for each entity, such as entity=order:42")
+        raise _build_problem(
+            "entity", "is required. Pass it once for each entity, such as entity=order:42, or pass account"
+        )
     if len(texts) > MAX_ENTITIES:
         raise _build_problem("entity", f"too many entities ({len(texts)}). Send at most {MAX_ENTITIES} per request")
     try:
@@ -134,8 +177,16 @@ def _build_problem(field: str, problem: str) -> ApiProblem:
     return ApiProblem(422, f"{field}: {problem}", field=field)
 
 
-def keep_newest(statuses: Sequence[StatusT]) -> list[StatusT]:
-    """Return the last ``MAX_ITEMS_PER_ENTITY`` statuses of each entity, in their original order."""
+def _get_message_id(status: EmailStatus | EventStatus) -> UUID | None:
+    return status.id if isinstance(status, EmailStatus) else status.event_id
+
+
+def keep_newest(statuses: Sequence[StatusT], page_size: int | None = None) -> list[StatusT]:
+    """Return the statuses on a page, or else the last ``MAX_ITEMS_PER_ENTITY`` of each entity, in their order."""
+    if page_size is not None:
+        ids = [_get_message_id(status) for status in statuses]
+        on_page = set(list(dict.fromkeys(ids))[:page_size])
+        return [status for id_, status in zip(ids, statuses, strict=True) if id_ in on_page]
     remaining = Counter(status.entity for status in statuses)
     kept = []
     for status in statuses:

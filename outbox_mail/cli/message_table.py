@@ -70,7 +70,7 @@ def render_subjects(
 def build_message_table(outbox: Outbox, messages: Sequence[Mapping[str, Any]], subjects: Mapping[UUID, str]) -> Table:
     """Build a table of messages. In a narrow terminal, each takes two lines, so that its id is never shortened."""
     rows = [_build_cells(outbox, message, subjects) for message in messages]
-    columns = [name for name in rows[0] if name != "staging" or any(row[name] for row in rows)]
+    columns = [name for name in rows[0] if name not in {"staging", "account"} or any(row[name] for row in rows)]
     if outbox.has_destinations:
         second_line = [outbox.kind, "to", "entity"]
     else:
@@ -81,7 +81,7 @@ def build_message_table(outbox: Outbox, messages: Sequence[Mapping[str, Any]], s
         right=("failed",),
         whole=("id", "status", "entity", "created (UTC)", "when", "staging"),
         shorten=("to", "subject", "error", outbox.kind),
-        optional=("when", "error", outbox.kind, "staging", "failed", "created (UTC)"),
+        optional=("when", "error", outbox.kind, "staging", "failed", "created (UTC)", "account"),
         second_line=second_line,
     )
 
@@ -99,6 +99,7 @@ def _build_cells(outbox: Outbox, message: Mapping[str, Any], subjects: Mapping[U
         "status": build_state_cell(message["status"], message["state"]),
         outbox.kind: message[outbox.kind],
         **target,
+        "account": message["account"] or "",
         "created (UTC)": format_time(message["created_at"]),
         "when": _build_time_cell(message),
         "failed": str(message["attempt_count"] or ""),

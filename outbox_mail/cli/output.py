@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from outbox_mail.cli.safe_output import get_unescaped_stream
 from outbox_mail.operations.formatting import format_age, format_json, format_time
+from outbox_mail.operations.visible_names import to_visible_value
 from outbox_mail.telemetry.escape import escape_control_characters
 
 if TYPE_CHECKING:
@@ -43,7 +44,7 @@ STYLES: Final = {
 
 def print_json(value: object) -> None:
     """Print ``value`` as one line of JSON. A command run with ``--json`` must print nothing else."""
-    sys.stdout.write(format_json(value) + "\n")
+    sys.stdout.write(format_json(to_visible_value(value)) + "\n")
 
 
 def create_console() -> Console:

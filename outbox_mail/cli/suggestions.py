@@ -11,6 +11,7 @@ from outbox_mail.cli.environment import open_template_sources
 from outbox_mail.cli.output import escape_control_characters
 from outbox_mail.errors import OutboxMailError
 from outbox_mail.operations.holds.scope import HoldScope
+from outbox_mail.outbox.own_names import to_visible_name
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -19,7 +20,16 @@ if TYPE_CHECKING:
 
     from outbox_mail.operations.filters import MessageFilter
     from outbox_mail.operations.messages.action_registry import MessageAction
+    from outbox_mail.operations.name_owners import NameOwners
     from outbox_mail.outbox.records import Outbox
+
+
+def check_owners(*found: NameOwners) -> None:
+    """Refuse a name that only accounts own. Warn if they own one beside the shared entity or key that is selected."""
+    for owners in found:
+        owners.require_shared()
+        if owners.notice:
+            sys.stderr.write(f"outbox-mail: {escape_control_characters(owners.notice)}\n")
 
 
 def warn_unknown_filter_names(connection: Connection[Any], criteria: MessageFilter) -> None:
@@ -59,7 +69,7 @@ def confirm_unknown_name(connection: Connection[Any], scope: str, value: str, ou
     if not explanation:
         return False
     typer.echo(escape_control_characters(explanation), err=True)
-    return typer.confirm(f"Use {value!r} anyway?", abort=True, err=True)
+    return typer.confirm(f"Use {to_visible_name(value)!r} anyway?", abort=True, err=True)
 
 
 def warn_unknown_name(connection: Connection[Any], scope: str, value: str, outbox: Outbox) -> bool:

@@ -29,6 +29,7 @@ from outbox_mail.operations.events.replay import (
 )
 from outbox_mail.operations.filters import parse_message_id
 from outbox_mail.operations.messages.actions import MAX_INTERACTIVE_MESSAGES, validate_reason
+from outbox_mail.operations.name_owners import find_entity_owners
 from outbox_mail.text import format_quantity
 
 _MAX_PREVIEWS: Final = 30
@@ -77,6 +78,8 @@ def _submit(previews: TokenStore[_ReplayPreview], request: PageRequest) -> Respo
     )
     with request.console.database.connection() as connection:
         destination = fetch_registered_destination(connection, request.path["name"])
+        if criteria.entity and criteria.account is None:
+            find_entity_owners(connection, criteria.entity, ["outbox_events"]).require_shared()
         plan = plan_replay(connection, destination, criteria, event_id=event_id, limit=MAX_INTERACTIVE_MESSAGES)
         if criteria.type and not plan.ids and "*" not in criteria.type:
             reject_misspelt_name(connection, EVENTS, EVENTS.kind, criteria.type, ())

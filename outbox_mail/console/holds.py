@@ -142,10 +142,16 @@ def list_configured_names(request: PageRequest) -> dict[str, Sequence[str]]:
     return found
 
 
+def _read_value(request: PageRequest, scope: str, outbox: Outbox) -> str:
+    value, account = (request.form.get(name, "").strip() for name in ("value", "account"))
+    return pause_resume.resolve_hold_value(outbox, scope, value, account or None)
+
+
 def _submit_pause(request: PageRequest) -> Response:
     form = request.form
     scope, outbox = _parse_scope(form.get("scope", ""))
-    value, zone, repeat = (form.get(name, "").strip() for name in ("value", "zone", "repeat"))
+    value = _read_value(request, scope, outbox)
+    zone, repeat = (form.get(name, "").strip() for name in ("zone", "repeat"))
     configured = _list_channel_names(request, outbox).get(scope, ())
     with request.console.database.connection() as connection:
         if "force" not in form:
@@ -192,7 +198,7 @@ def _submit_hold_change(request: PageRequest) -> Response:
         hold = pause_resume.change_hold(
             connection,
             scope,
-            form.get("value", "").strip(),
+            _read_value(request, scope, outbox),
             by=request.auth.user.name,
             reason=form.get("reason", ""),
             until=_parse_datetime("until", form.get("until", ""), form.get("zone", "")),
@@ -222,6 +228,9 @@ def _submit_resume(request: PageRequest) -> Response:
         )
         if "hold" in form and only is None:
             raise NotFoundError("This hold has changed since the page was loaded. Check the list and try again")
+        if only:
+            # The form does not contain the owner of an ordering key.
+            value = only.value
         lifted = pause_resume.lift_hold(
             connection,
             scope,

@@ -38,6 +38,7 @@ from outbox_mail.operations.messages.sent_content import SentContent, TemplateCa
 from outbox_mail.operations.messages.snapshot import begin_snapshot
 from outbox_mail.operations.messages.state import fetch_message_states
 from outbox_mail.operations.messages.timeline import build_timeline
+from outbox_mail.operations.visible_names import to_visible_record
 from outbox_mail.text import format_size
 
 
@@ -82,7 +83,7 @@ def _show_message(request: PageRequest, parameters: Mapping[str, str] | None = N
         "message.html",
         row={name: value for name, value in row.items() if name != "parameters"},
         state=state,
-        fields=select_displayed_fields(row | {"parameters": None}),
+        fields=to_visible_record(select_displayed_fields(row | {"parameters": None})),
         steps=steps,
         delivery=delivery,
         mail=mail,

@@ -102,10 +102,11 @@ def _show_list(listing: MessageList, request: PageRequest) -> Response:
     after = request.query.get("after")
     # A rejected search is shown again without its filters, which would otherwise select every message.
     is_search_rejected = bool(request.refused.problem) and request.url == listing.path
-    page, unknown_names = MessagePage([], None), ""
+    page, unknown_names, owners = MessagePage([], None), "", []
     if not is_search_rejected:
         with request.console.database.connection() as connection:
             page = list_messages(connection, criteria, limit=_PAGE_SIZE, after=after, may_stop_early=True)
+            owners = criteria.find_owners(connection)
             named = () if page.messages else list_filter_values(criteria)
             unknown_names = describe_unknown_names(request, connection, listing.outbox, named) if named else ""
     query = _read_list_query(request, fields)
@@ -124,6 +125,7 @@ def _show_list(listing: MessageList, request: PageRequest) -> Response:
         tabs={title: _build_tab_url(request, listing, query, selected) for title, selected in listing.tabs.items()},
         current_tab=current,
         unknown_names=unknown_names,
+        owner_notices=[each.notice for each in owners if each.notice],
         is_search_rejected=is_search_rejected,
         **listing.build_context(request, criteria, page),
     )

@@ -40,6 +40,7 @@ from outbox_mail.operations.status.processes import merge_run_records
 from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.holds.kinds import HoldKind
 from outbox_mail.outbox.message_state import derive_state
+from outbox_mail.outbox.own_names import describe_name, to_visible_name
 from outbox_mail.settings import Settings
 from outbox_mail.telemetry.escape import escape_control_characters
 from outbox_mail.text import redact_text
@@ -187,6 +188,8 @@ class Console:
         self._pages.globals |= {"list_actions": list_actions, "format_rows": format_rows}
         self._pages.globals["merge_run_records"] = merge_run_records
         self._pages.filters |= {
+            "visible_name": to_visible_name,
+            "name_with_account": describe_name,
             "ago": formatting.format_age,
             "when": formatting.format_time,
             "relative": formatting.format_relative_time,

@@ -17,8 +17,14 @@ from outbox_mail.console.search_filters import build_filter, encode_search, read
 from outbox_mail.errors import UsageError
 from outbox_mail.operations.auth.console_roles import Role
 from outbox_mail.operations.formatting import format_json
+from outbox_mail.operations.name_owners import NameOwners
 from outbox_mail.operations.privacy import personal_data
-from outbox_mail.operations.privacy.erasure_plan import ErasurePlan, apply_erasure, plan_erasure
+from outbox_mail.operations.privacy.erasure_plan import (
+    ErasurePlan,
+    apply_erasure,
+    find_person_entity_owners,
+    plan_erasure,
+)
 from outbox_mail.operations.privacy.erasure_reports import describe_preview, describe_receipt, describe_undecided
 from outbox_mail.operations.privacy.export_files import generate_export_files
 from outbox_mail.operations.privacy.final_check import find_occurrences
@@ -49,7 +55,7 @@ def _submit_search(request: PageRequest) -> Response:
     if not request.form.get("to", "").strip():
         raise UsageError("address", "is required", "Enter a full address, such as ada@example.com")
     return request.redirect(
-        "/person", **encode_search(request, {name: request.form.get(name, "") for name in ("to", "entity")})
+        "/person", **encode_search(request, {name: request.form.get(name, "") for name in ("to", "entity", "account")})
     )
 
 
@@ -70,14 +76,28 @@ def _read_owns(request: PageRequest, entity: tuple[str, str] | None) -> list[str
 
 
 def _build_plan(request: PageRequest, connection: Connection[Any], fields: Mapping[str, str]) -> ErasurePlan:
-    entity = build_filter(fields).entity
-    return plan_erasure(connection, fields["to"], entity, owns=_read_owns(request, entity), on_mismatch=refuse_mismatch)
+    criteria = build_filter(fields)
+    owns = _read_owns(request, criteria.entity)
+    return plan_erasure(
+        connection, fields["to"], criteria.entity, owns=owns, on_mismatch=refuse_mismatch, account=criteria.account
+    )
+
+
+def _find_owners(connection: Connection[Any], fields: Mapping[str, str]) -> NameOwners:
+    """Return the accounts whose own entity the search leaves out."""
+    criteria = build_filter(fields)
+    if criteria.entity is None or criteria.account is not None:
+        return NameOwners("")
+    return find_person_entity_owners(connection, criteria.entity)
 
 
 def _show_person(request: PageRequest) -> Response:
     fields = read_search_fields(request)
-    plan, has_data, mismatch = None, False, ""
+    plan, has_data, mismatch, owners = None, False, "", NameOwners("")
     if fields.get("to"):
+        with _open_connection(request) as connection:
+            owners = _find_owners(connection, fields)
+    if fields.get("to") and not owners.needs_account:
         with _open_connection(request) as connection:
             try:
                 plan = _build_plan(request, connection, fields)
@@ -89,15 +109,16 @@ def _show_person(request: PageRequest) -> Response:
                     plan.preview.ids
                     or plan.preview.mentions
                     or plan.entity
-                    or find_occurrences(connection, plan.address)
+                    or find_occurrences(connection, plan.address, plan.account)
                 )
     search = {name: request.query[name] for name in ("search", "confirmed") if name in request.query}
     return request.render_page(
         "person.html",
-        fields={"to": "", "entity": ""} | fields | request.refused.form,
+        fields={"to": "", "entity": "", "account": ""} | fields | request.refused.form,
         plan=plan,
         has_data=has_data,
         mismatch=mismatch,
+        owner_notice=owners.notice,
         notices=list(describe_preview(plan.preview)) if plan else [],
         question=describe_undecided(len(plan.ownership.candidates)) if plan else "",
         search=search,
@@ -125,9 +146,11 @@ def _build_zip_response(request: PageRequest, connection: Connection[Any], data:
 
 def _download_export(request: PageRequest) -> Response:
     fields = _read_required_search(request)
-    entity = build_filter(fields).entity
+    criteria = build_filter(fields)
+    entity = criteria.entity
     with _open_connection(request) as connection:
-        ids = personal_data.find_messages_for_person(connection, fields["to"], entity)
+        _find_owners(connection, fields).require_shared()
+        ids = personal_data.find_messages_for_person(connection, fields["to"], entity, criteria.account)
         data: Mapping[str, Any] = personal_data.export_personal_data(
             connection,
             fields["to"],
@@ -136,6 +159,7 @@ def _download_export(request: PageRequest) -> Response:
             entity=entity,
             owns=_read_owns(request, entity),
             on_mismatch=refuse_mismatch,
+            account=criteria.account,
         )
         if data["undecided"]:
             raise UsageError("export", describe_undecided(len(data["undecided"])), "Choose the person's records first")
@@ -152,6 +176,7 @@ def _download_export(request: PageRequest) -> Response:
 def _submit_erasure(request: PageRequest) -> Response:
     fields = _read_required_search(request)
     with _open_connection(request) as connection:
+        _find_owners(connection, fields).require_shared()
         plan = _build_plan(request, connection, fields)
         if request.form.get("plan", plan.fingerprint) != plan.fingerprint:
             raise UsageError("erasure", "the person's data has changed since the preview", "Review it and try again")

@@ -12,16 +12,17 @@ from outbox_mail.errors import NotFoundError, UsageError
 from outbox_mail.operations.auth.console_roles import Role
 from outbox_mail.operations.feedback.suppressions import (
     SuppressionKind,
+    build_lookup_key,
     list_suppressions,
     merge_suppressions,
     parse_suppression_entries,
-    remove_suppressions,
+    remove_entries,
 )
-from outbox_mail.operations.filters import split_addresses
+from outbox_mail.operations.filters import split_addresses, validate_account_name
+from outbox_mail.outbox.own_names import to_stored_name
 
 _PATH: Final = "/suppressions"
 _PAGE_SIZE: Final = 50
-_SELECTED: Final = "address:"
 
 
 def build_routes(console: Console) -> list[Route]:
@@ -51,7 +52,7 @@ def _show_list(request: PageRequest) -> Response:
         suppressions=found[:_PAGE_SIZE],
         text=text,
         search=token,
-        next=searches.put({"address": text, "after": found[_PAGE_SIZE - 1].address}) if has_more else "",
+        next=searches.put({"address": text, "after": found[_PAGE_SIZE - 1].key}) if has_more else "",
         is_enforced=request.console.settings.suppression,
     )
 
@@ -64,10 +65,17 @@ def _submit_search(request: PageRequest) -> Response:
 def _submit_addition(request: PageRequest) -> Response:
     addresses = split_addresses(request.form.get("addresses", ""))
     _validate_count(request, len(addresses))
+    account = request.form.get("account", "").strip() or None
+    validate_account_name(account)
     entries = parse_suppression_entries(addresses, SuppressionKind.MANUAL)
     with request.console.database.connection() as connection:
         added, strengthened = merge_suppressions(
-            connection, entries, source="operator", by=request.auth.user.name, reason=request.form.get("reason", "")
+            connection,
+            entries,
+            source="operator",
+            by=request.auth.user.name,
+            reason=request.form.get("reason", ""),
+            account=account,
         )
     notice = f"Added {added:,} of {_format_address_count(len(addresses))} to the list."
     if strengthened:
@@ -75,11 +83,25 @@ def _submit_addition(request: PageRequest) -> Response:
     return request.redirect(_PATH, notice)
 
 
+def _read_selected_keys(request: PageRequest) -> list[str]:
+    """Return the keys of the ticked entries, whose fields are ``address:ADDRESS`` or ``account:ACCOUNT:ADDRESS``."""
+    keys = []
+    for name in request.form:
+        prefix, _, rest = name.partition(":")
+        if prefix == "address":
+            keys.append(build_lookup_key(rest))
+        elif prefix == "account" and ":" in rest:
+            account, _, address = rest.partition(":")
+            validate_account_name(account)
+            keys.append(to_stored_name(account, build_lookup_key(address)))
+    return keys
+
+
 def _submit_removal(request: PageRequest) -> Response:
-    addresses = [name.removeprefix(_SELECTED) for name in request.form if name.startswith(_SELECTED)]
+    addresses = _read_selected_keys(request)
     _validate_count(request, len(addresses))
     with request.console.database.connection() as connection:
-        removed = remove_suppressions(
+        removed = remove_entries(
             connection, addresses, by=request.auth.user.name, reason=request.form.get("reason", "")
         )
     notice = f"Removed {removed:,} of {_format_address_count(len(addresses))}. Emails that failed are not sent again."

@@ -25,11 +25,13 @@ from outbox_mail.operations.filters import CANCELLED_CODES, MessageFilter, split
 from outbox_mail.operations.messages.delivery_report import RecipientDelivery, list_recipient_deliveries
 from outbox_mail.operations.messages.search import find_rows, require_feedback_access
 from outbox_mail.operations.messages.state import fetch_current_hold, read_message_states
+from outbox_mail.operations.name_owners import list_accounts
 from outbox_mail.operations.schema.version import REQUIRED_VERSION, read_table_revision
 from outbox_mail.operations.search_terms import find_entities, may_be_subject
 from outbox_mail.outbox.db.qualified_names import qualify_sql
 from outbox_mail.outbox.db.schema_location import describe_outbox_elsewhere
 from outbox_mail.outbox.message_state import MessageState, derive_state
+from outbox_mail.outbox.own_names import to_visible_name
 from outbox_mail.outbox.status import Status
 from outbox_mail.text import redact_text
 
@@ -113,7 +115,9 @@ def find_message_ids(
         return [id_] if not feedback or _matches(id_, criteria) else [], True
     by_recipient = replace(criteria, recipient=split_addresses(validate_text("search", term))) if term else criteria
     with _open_cursor() as cursor:
-        entities = find_entities(cursor, term, [MAIL.table]) if term else ()
+        entities = (
+            find_entities(cursor, term, [MAIL.table], list_accounts(cursor.connection, MAIL.table)) if term else ()
+        )
         searches = [*(replace(criteria, entity=entity) for entity in entities), by_recipient]
         if may_be_subject(term):
             searches.append(replace(criteria, subject=term))
@@ -158,7 +162,7 @@ def add_details(messages: Iterable[Message]) -> None:
             [prefix + mailbox for name, prefix in _PREFIXES.items() for mailbox in row[name] if mailbox],
             list_recipient_deliveries({**row, "outcomes": json.loads(row["outcomes"] or "{}")}, feedback.get(id_, [])),
             row["subject"],
-            row["entity"],
+            row["entity"] and to_visible_name(row["entity"]),
             row["account"],
         )
 

@@ -34,6 +34,7 @@ from outbox_mail.django.options import (
 from outbox_mail.errors import InvalidRequestError, OutboxMailError
 from outbox_mail.mail.enqueue import EMAIL_MESSAGES
 from outbox_mail.mail.prerendered.rows import build_email_rows
+from outbox_mail.outbox.own_names import Account
 from outbox_mail.outbox.write.rows import write_rows
 from outbox_mail.outbox.write.table_spec import Row
 
@@ -75,7 +76,7 @@ class EmailBackend(BaseEmailBackend):
         essential: bool | None = None,
         entity: tuple[str, str | int | UUID] | None = None,
         tags: Collection[str] | None = None,
-        account: str | int | UUID | None = None,
+        account: Account | str | int | UUID | None = None,
         **kwargs: Any,
     ) -> None:
         """Configure the backend. Sending is refused if ``host`` is another server. Other ``kwargs`` are ignored."""

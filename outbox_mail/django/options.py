@@ -12,6 +12,7 @@ from uuid import UUID
 from outbox_mail.constants import Priority
 from outbox_mail.errors import InvalidRequestError
 from outbox_mail.mail.request import build_email_option_columns
+from outbox_mail.outbox.own_names import Account
 from outbox_mail.outbox.write.options import validate_arguments, with_signature
 
 
@@ -21,7 +22,7 @@ class DefaultOptions(TypedDict, total=False):
     sensitive: bool | None
     essential: bool | None
     entity: tuple[str, str | int | UUID] | None
-    account: str | int | UUID | None
+    account: Account | str | int | UUID | None
     priority: Priority | str | None
     tags: Collection[str] | None
 
@@ -94,7 +95,7 @@ def _email_options_signature(  # type: ignore[empty-body]
     sensitive: bool | None = None,
     essential: bool | None = None,
     entity: tuple[str, str | int | UUID] | None = None,
-    account: str | int | UUID | None = None,
+    account: Account | str | int | UUID | None = None,
     priority: Priority | str | None = None,
     tags: Collection[str] | None = None,
     send_at: datetime | None = None,

@@ -24,6 +24,7 @@ from outbox_mail.outbox.deliver.channel import DeliveryPolicy, MessageRoute
 from outbox_mail.outbox.deliver.claimed_row import ClaimedMessage
 from outbox_mail.outbox.deliver.provider import Deadline, Provider, Sender, SendResult
 from outbox_mail.outbox.limits.byte_budget import BudgetRequest, ByteBudget
+from outbox_mail.outbox.own_names import find_owner, to_visible_name
 from outbox_mail.outbox.quoted_text import Redactor, build_redactor, iter_strings, mask_unfamiliar_words
 from outbox_mail.outbox.records import Outbox, format_uuid_array
 
@@ -119,7 +120,8 @@ class EventChannel:
                 source=self.source,
                 type=message.type,
                 version=event["version"],
-                entity=(event["entity_type"], event["entity_id"]),
+                entity=(event["entity_type"], to_visible_name(event["entity_id"])),
+                owner=find_owner(event["entity_id"]),
                 sequence=event["seq"],
                 occurred_at=datetime.fromisoformat(event["occurred_at"]),
                 data=data,
@@ -197,12 +199,12 @@ def _choose_related_remote_ids(message: EventMessage) -> dict[tuple[str, str], s
         except DeliveryError as error:
             raise DeliveryError(
                 error.code,
-                f"The event waits for its related entity {entity}. {error}",
+                f"The event waits for its related entity {to_visible_name(entity)}. {error}",
                 error_class=error.error_class,
                 retry_after_seconds=error.retry_after_seconds,
             ) from None
         if remote_id is not None:
-            remote_ids[entity_type, entity_id] = remote_id
+            remote_ids[entity_type, to_visible_name(entity_id)] = remote_id
     return remote_ids
 
 

@@ -31,25 +31,33 @@ def format_subject(entity: tuple[str, str]) -> str:
     return "/".join(quote(part, safe="") for part in entity)
 
 
+def format_partition_key(event: OutgoingEvent) -> str:
+    """Return the subject, preceded by the account if the entity is its own, as in ``acme/order/42``."""
+    subject = format_subject(event.entity)
+    return f"{event.owner}/{subject}" if event.owner else subject
+
+
 def serialize_cloudevent(event: OutgoingEvent) -> bytes:
     """Serialise the event as CloudEvents JSON.
 
     The same event always produces the same bytes, and its ``data`` is included exactly as it was emitted.
     """
-    subject = format_subject(event.entity)
     attributes = {
         "specversion": "1.0",
         "id": str(event.id),
         "source": event.source,
         "type": event.type,
         "time": event.occurred_at.astimezone(UTC).isoformat().replace("+00:00", "Z"),
-        "subject": subject,
-        "partitionkey": subject,
+        "subject": format_subject(event.entity),
+        "partitionkey": format_partition_key(event),
         # These are strings because CloudEvents integers are limited to 32 bits.
         "subjectsequence": str(event.sequence),
         "dataschemaversion": str(event.version),
         "datacontenttype": "application/json",
     }
+    # An event whose account is a plain id keeps the bytes that 0.7.0 sent, which a receiver may compare on a retry.
+    if event.owner:
+        attributes["account"] = event.owner
     head = _ENCODER.encode(attributes)
     return f'{head.removesuffix("}")},"data":{event.data}}}'.encode()
 
@@ -63,6 +71,7 @@ def parse_cloudevent(body: bytes) -> Event:
         raise EventFormatError("datacontenttype", "must be a JSON media type, such as application/json")
     if "data" not in attributes:
         raise EventFormatError("data", "is required")
+    account = attributes.get("account")
     return Event(
         id=_read_string_attribute(attributes, "id"),
         source=_read_string_attribute(attributes, "source"),
@@ -72,6 +81,7 @@ def parse_cloudevent(body: bytes) -> Event:
         sequence=_read_integer_attribute(attributes, "subjectsequence"),
         occurred_at=_parse_timestamp(_read_string_attribute(attributes, "time")),
         data=attributes["data"],
+        account=account if isinstance(account, str) else None,
     )
 
 

@@ -10,6 +10,7 @@ from uuid import UUID
 from outbox_mail.constants import Priority
 from outbox_mail.events.insert import write_events
 from outbox_mail.events.request import Data, EmitOptions, Entity, EventRequest, build_event_row
+from outbox_mail.outbox.own_names import Account
 from outbox_mail.outbox.write.caller_warnings import warn_if_unflushed
 from outbox_mail.outbox.write.drivers import can_copy, is_autocommit_pipeline
 from outbox_mail.outbox.write.options import build_rows, with_signature
@@ -32,7 +33,7 @@ def _emit_signature(  # type: ignore[empty-body]
     occurred_at: datetime | None = None,
     idempotency_key: str | None = None,
     priority: Priority | str = Priority.NORMAL,
-    account: str | int | UUID | None = None,
+    account: Account | str | int | UUID | None = None,
 ) -> UUID: ...
 
 
@@ -71,8 +72,8 @@ def emit(handle: Any, type: str, data: Data, *, entity: Entity, **details: Unpac
             different entities or in autocommit mode, one of them may fail with a unique violation.
         priority: Determines the delivery order when a destination has a backlog. The events of one entity stay in
             order.
-        account: The tenant that the event belongs to, as in ``enqueue()``. All accounts share entities, so include the
-            account in an entity id that is not unique.
+        account: The tenant that the event belongs to, as in ``enqueue()``. With an ``Account``, the entities in
+            ``requires`` and ``after`` are its own too, except for those that you pass as ``Shared``.
 
     Raises:
         InvalidRequestError: An argument is unknown or invalid. Nothing is written.
@@ -96,7 +97,7 @@ async def _aemit_signature(  # type: ignore[empty-body]
     occurred_at: datetime | None = None,
     idempotency_key: str | None = None,
     priority: Priority | str = Priority.NORMAL,
-    account: str | int | UUID | None = None,
+    account: Account | str | int | UUID | None = None,
 ) -> UUID: ...
 
 

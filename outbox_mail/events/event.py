@@ -9,6 +9,7 @@ from datetime import datetime
 from typing import Any
 from uuid import UUID
 
+from outbox_mail.outbox.own_names import to_stored_name
 from outbox_mail.outbox.records import FAILURE_ENTITY_TYPE, FOLLOWS_FAILURE_KEY
 
 
@@ -28,7 +29,7 @@ class Event:
     occurred_at: datetime
     data: Any
     account: str | None = None
-    """The value of ``emit(account=...)``. API functions and consumers receive it, but webhooks and brokers do not."""
+    """The id of the event's account. Webhooks and brokers receive it only if ``emit()`` was given an ``Account``."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, weakref_slot=True)
@@ -57,6 +58,13 @@ class OutgoingEvent:
     """The destination's ids for those of the entities in ``emit(after=...)`` that have one."""
     renewed_idempotency_key: str | None = None
     """The key that an API function receives instead of the id, once the API has rejected the event."""
+    owner: str | None = None
+    """The account, if the entity is its own. Other accounts can then have an entity with the same type and id."""
+
+    @property
+    def stored_entity(self) -> tuple[str, str]:
+        """The entity as it is stored, which is unique among all accounts. It is internal, and must not be shown."""
+        return self.entity[0], to_stored_name(self.owner, self.entity[1])
 
     @property
     def follows_failure(self) -> bool:
@@ -65,12 +73,12 @@ class OutgoingEvent:
 
     @property
     def recipients(self) -> Sequence[str]:
-        """A tuple containing only the event's entity, formatted as ``type/id``.
+        """A tuple containing only the event's entity, formatted as ``type/id`` or ``owner/type/id``.
 
         The delivery code treats the entity like an email recipient. This lets the circuit breaker tell whether a
         destination rejects the events of one entity or all events.
         """
-        return ("/".join(self.entity),)
+        return ("/".join((self.owner, *self.entity) if self.owner else self.entity),)
 
     @property
     def domains(self) -> Sequence[str]:

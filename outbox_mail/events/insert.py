@@ -13,6 +13,8 @@ from functools import lru_cache
 from typing import Final
 from uuid import UUID
 
+from outbox_mail.events.shared_entity_check import check_shared_entities
+from outbox_mail.outbox.own_names import to_visible_name
 from outbox_mail.outbox.write.bulk_copy import build_copy_sql, iter_copy_chunks
 from outbox_mail.outbox.write.column_lookup import build_has_column_sql
 from outbox_mail.outbox.write.drivers import CopyStatement, Rows, Statement
@@ -49,7 +51,7 @@ OUTBOX_EVENTS: Final = TableSpec(
         difference=lambda earlier, requested: (
             None if earlier == requested else "type" if earlier[1:] == requested[1:] else "entity"
         ),
-        describe=lambda event: f"{event[0]} of {event[1]} {event[2]}",
+        describe=lambda event: f"{event[0]} of {event[1]} {to_visible_name(event[2])}",
         list_argument="events",
     ),
     recent_columns=("related_entities", "required_entities", "replaced_types", "retried_types", "account"),
@@ -127,6 +129,12 @@ def write_events(rows: Sequence[Row], *, use_copy: bool = False, use_savepoint: 
     ``use_copy=True`` to insert with COPY, which is faster but requires a transaction. Pass
     ``use_savepoint=False`` if the connection cannot create a savepoint inside a transaction.
     """
+    ids = yield from _insert_events(rows, use_copy=use_copy, use_savepoint=use_savepoint)
+    yield from check_shared_entities(rows)
+    return ids
+
+
+def _insert_events(rows: Sequence[Row], *, use_copy: bool, use_savepoint: bool) -> Statements:
     keys = sorted({row["idempotency_key"] for row in rows if "idempotency_key" in row})
     if keys:
         require_distinct_keys(OUTBOX_EVENTS, rows)

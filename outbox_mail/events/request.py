@@ -10,6 +10,7 @@ from uuid import UUID
 from outbox_mail.constants import Priority
 from outbox_mail.errors import InvalidRequestError
 from outbox_mail.events.types import validate_event_against_declaration, validate_listed_type, validate_type_name
+from outbox_mail.outbox.own_names import Account, Shared, get_owner, to_visible_name
 from outbox_mail.outbox.records import FAILURE_ENTITY_TYPE
 from outbox_mail.outbox.write.containers import Dataclass
 from outbox_mail.outbox.write.json_object import encode_json_object
@@ -56,7 +57,7 @@ class EmitOptions(TypedDict, total=False):
     requires: Collection[Entity] | None
     replaces: Collection[str] | None
     retries: Collection[str] | None
-    account: str | int | UUID | None
+    account: Account | str | int | UUID | None
 
 
 class EventRequest(EmitOptions):
@@ -82,7 +83,8 @@ def build_event_row(request: Mapping[str, Any]) -> Row:
     )
     row["type"] = validate_type_name(request["type"])
     row["version"] = encode_version("version", given["version"]) if "version" in given else "1"
-    row["entity_type"], row["entity_id"] = _validate_event_entity("entity", request["entity"])
+    owner = get_owner(given.get("account"))
+    row["entity_type"], row["entity_id"] = _validate_event_entity("entity", request["entity"], owner)
     if row["entity_type"] == FAILURE_ENTITY_TYPE:
         raise InvalidRequestError(
             "entity[0]",
@@ -90,7 +92,7 @@ def build_event_row(request: Mapping[str, Any]) -> Row:
             "Use one of your own entities, such as the one in the failure event's data",
         )
     if "after" in given or "requires" in given:
-        row |= _build_related_columns(given, f"{row['entity_type']}:{row['entity_id']}")
+        row |= _build_related_columns(given, f"{row['entity_type']}:{row['entity_id']}", owner)
     for field, column in (("replaces", "replaced_types"), ("retries", "retried_types")):
         if field in given and (types := _validate_type_list(field, given[field], row["type"])):
             row[column] = encode_array(types)
@@ -102,23 +104,30 @@ def build_event_row(request: Mapping[str, Any]) -> Row:
     return row
 
 
-def _validate_event_entity(field: str, value: object) -> tuple[str, str]:
-    type_, id_ = validate_entity(value, *_MAX_ENTITY_LENGTHS, field=field)
+def _validate_event_entity(field: str, value: object, owner: str | None) -> tuple[str, str]:
+    type_, id_ = validate_entity(value, *_MAX_ENTITY_LENGTHS, field=field, owner=owner)
     if ":" in type_:
         raise InvalidRequestError(f"{field}[0]", "must not contain a colon", "Use a simple name, such as 'order'")
     return type_, id_
 
 
-def _build_related_columns(arguments: Mapping[str, Any], own_entity: str) -> Row:
+def _build_related_columns(arguments: Mapping[str, Any], own_entity: str, owner: str | None) -> Row:
     """Return the columns for ``after`` and ``requires``. An entity that is in both counts as ``after``."""
-    after = _validate_related_entities("after", arguments.get("after", ()))
-    requires = _validate_related_entities("requires", arguments.get("requires", ()))
+    after = _validate_related_entities("after", arguments.get("after", ()), owner)
+    requires = _validate_related_entities("requires", arguments.get("requires", ()), owner)
     related = list(dict.fromkeys(after + requires))
     if len(related) > MAX_RELATED_ENTITIES:
         raise InvalidRequestError(
             "requires",
             f"has more than {MAX_RELATED_ENTITIES} entities together with after",
             "Name only the entities that the destination may not know yet",
+        )
+    # An API function looks up a related entity's remote id by its type and id alone.
+    if owner and len(set(map(to_visible_name, related))) < len(related):
+        raise InvalidRequestError(
+            "requires" if requires else "after",
+            "names the same type and id as the account's own entity and as Shared",
+            "Name only one of them, or give shared entities their own type",
         )
     # An event already follows those of its own entity, so it could never be released by a later one of them.
     required = [entity for entity in related[len(after) :] if entity != own_entity]
@@ -146,7 +155,7 @@ def _validate_type_list(field: str, value: object, emitted_type: str) -> list[st
     return list(types)
 
 
-def _validate_related_entities(field: str, value: object) -> list[str]:
+def _validate_related_entities(field: str, value: object, owner: str | None) -> list[str]:
     """Return the distinct entities in ``after`` or ``requires``, each as ``type:id``."""
     if not isinstance(value, (list, tuple, set, frozenset)) or any(isinstance(each, str) for each in value):
         raise InvalidRequestError(field, "must be a list of entities", "Pass pairs, as in [('customer', 7)]")
@@ -158,7 +167,7 @@ def _validate_related_entities(field: str, value: object) -> list[str]:
                 "must not be None",
                 "Leave out an entity that does not exist. If the database assigns the id, call session.flush() first",
             )
-        type_, id_ = _validate_event_entity(f"{field}[{index}]", entity)
+        type_, id_ = _validate_event_entity(f"{field}[{index}]", entity, None if isinstance(entity, Shared) else owner)
         entities[f"{type_}:{id_}"] = None
         if len(entities) > MAX_RELATED_ENTITIES:
             raise InvalidRequestError(

@@ -15,7 +15,9 @@ from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.related_entities import AWAITING_BACKFILL_SQL, build_blockers_sql
 from outbox_mail.events.remote_ids import URL_CHANGED_CODE
 from outbox_mail.outbox.claim_conditions import build_first_unfinished_sql
+from outbox_mail.outbox.own_names import build_owner_sql
 from outbox_mail.outbox.status import Status
+from outbox_mail.outbox.status_pages import build_account_page_sql
 from outbox_mail.outbox.status_queries import ENTITIES_SQL, build_is_requested_entity_sql, build_outcome_columns_sql
 
 _RECENT_EVENTS: Final = 20
@@ -96,18 +98,27 @@ def build_event_statuses_sql(
         LEFT JOIN LATERAL ({_FIRST_UNFINISHED}) head ON true"""
 
 
+def build_event_page_sql(parameter_names: Collection[str]) -> str:
+    """Return a query for the ids on a page of an account's events, except for routed ones that have no status."""
+    has_delivery = f"""EXISTS (SELECT FROM {EVENTS.table} d
+        WHERE d.event_id = m.id AND {_match_destination(parameter_names, "d")} OFFSET 0)"""
+    condition = f"{_match_type(parameter_names, 'm.type')} AND (m.routed_at IS NULL OR {has_delivery})"
+    return build_account_page_sql("outbox_events", condition)
+
+
 def _build_deliveries_sql(names: Collection[str], *, latest: bool) -> str:
     columns = "e.event_id, e.entity_type, e.entity_id, e.ordering_seq, e.destination"
-    matches = f"{_match_type(names)} AND {_match_destination(names, 'e')}"
+    matches = f"{_match_event(names)} AND {_match_destination(names, 'e')}"
     of_event = f"SELECT {columns} FROM {EVENTS.table} e WHERE e.event_id = event.id AND {matches} OFFSET 0"
     of_entity = f"SELECT {columns} FROM {EVENTS.table} e WHERE {_OF_ENTITY} AND {matches}"
     if "ids" in names:
         rows = f"({_build_events_by_id_sql(names)}) event CROSS JOIN LATERAL ({of_event}) d"
     elif latest:
         # A replacement is sent ahead of older events, so its success must not hide that one of them is unfinished.
-        first_unfinished = build_first_unfinished_sql(EVENTS, _ORDERING_KEY, f"{columns}, e.type")
+        matched_columns = "e.type, e.account" if "account" in names else "e.type"
+        first_unfinished = build_first_unfinished_sql(EVENTS, _ORDERING_KEY, f"{columns}, {matched_columns}")
         overtaken = f"""SELECT {columns} FROM ({first_unfinished}) e
-            WHERE e.ordering_seq > s.ordering_seq AND {_match_type(names)}"""
+            WHERE e.ordering_seq > s.ordering_seq AND {_match_event(names)}"""
         # No index orders an entity's deliveries. They are all read only if a destination has none of the newest events.
         rows = f"""({ENTITIES_SQL}) requested CROSS JOIN LATERAL (
             WITH recent AS MATERIALIZED (
@@ -139,7 +150,7 @@ def _build_awaited_events_sql(names: Collection[str], *, latest: bool) -> str:
         events = f"""SELECT e.* FROM ({ENTITIES_SQL}) requested CROSS JOIN LATERAL (
             SELECT {"DISTINCT ON (e.type)" if latest else ""}
                 e.id, e.type, e.entity_type, e.entity_id, e.seq, e.routed_at
-            FROM outbox_events e WHERE {_OF_ENTITY} AND {_match_type(names)} AND e.seq > coalesce((
+            FROM outbox_events e WHERE {_OF_ENTITY} AND {_match_event(names)} AND e.seq > coalesce((
                 SELECT e.seq FROM outbox_events e WHERE {_OF_ENTITY} AND e.routed_at IS NOT NULL AND NOT {_HAS_BACKFILL}
                 ORDER BY e.seq DESC LIMIT 1), 0)
             ORDER BY {"e.type," if latest else ""} e.seq DESC OFFSET 0) e"""
@@ -156,24 +167,37 @@ def _build_awaited_events_sql(names: Collection[str], *, latest: bool) -> str:
 
 
 def _build_remote_ids_sql(names: Collection[str]) -> str:
-    # The type of an event that retention has deleted is unknown, so only the pattern for all types matches it.
+    # Once retention has deleted an event, only the pattern for all types matches it, and only the entity's owner.
+    account = f"coalesce(e.account, {build_owner_sql('r.entity_id')})"
+    columns = "e.id, e.type, e.account" if "account" in names else "e.id, e.type"
     return f"""SELECT 'remote_id', r.* FROM ({ENTITIES_SQL}) requested CROSS JOIN LATERAL (
         SELECT e.id, r.entity_type, r.entity_id, r.seq, r.destination, NULL::text[] FROM outbox_event_remote_ids r
         LEFT JOIN LATERAL (
-            SELECT e.id, e.type FROM outbox_events e WHERE {_OF_ENTITY} AND e.seq = r.seq LIMIT 1) e ON true
+            SELECT {columns} FROM outbox_events e WHERE {_OF_ENTITY} AND e.seq = r.seq LIMIT 1) e ON true
         WHERE r.entity_type = requested.entity_type AND r.entity_id = requested.entity_id
-            AND {_match_destination(names, "r")} AND {_match_type(names, "coalesce(e.type, '')")} OFFSET 0) r"""
+            AND {_match_destination(names, "r")} AND {_match_type(names, "coalesce(e.type, '')")}
+            AND {_match_account(names, account)} OFFSET 0) r"""
 
 
 def _build_events_by_id_sql(names: Collection[str]) -> str:
     of_entities = build_is_requested_entity_sql("e") if "entity_ids" in names else "true"
     return f"""SELECT e.* FROM unnest((SELECT %(ids)s::uuid[])) AS wanted (id) CROSS JOIN LATERAL (
             SELECT e.id, e.entity_type, e.entity_id, e.seq, e.routed_at FROM outbox_events e
-            WHERE e.id = wanted.id AND {_match_type(names)} OFFSET 0) e
+            WHERE e.id = wanted.id AND {_match_event(names)} OFFSET 0) e
         WHERE {of_entities}"""
 
 
-def _match_type(names: Collection[str], type_: str = "e.type") -> str:
+def _match_event(names: Collection[str]) -> str:
+    """Return the conditions on the type and account of the event or delivery ``e``."""
+    return f"{_match_type(names, 'e.type')} AND {_match_account(names, 'e.account')}"
+
+
+def _match_account(names: Collection[str], account: str) -> str:
+    # IS TRUE keeps the planner from reading all of the account's events.
+    return f"({account} = %(account)s) IS TRUE" if "account" in names else "true"
+
+
+def _match_type(names: Collection[str], type_: str) -> str:
     return f"{type_} LIKE ANY (%(types)s::text[])" if "types" in names else "true"
 
 

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Generator, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import datetime
+from operator import attrgetter
 from typing import Any
 from uuid import UUID
 
@@ -13,6 +14,8 @@ from outbox_mail.errors import InvalidRequestError
 from outbox_mail.events.destinations.patterns import is_subscribed, to_like_pattern
 from outbox_mail.events.error_details import ErrorDetails, read_error_details
 from outbox_mail.outbox.message_state import MessageState
+from outbox_mail.outbox.own_names import Account, Shared, find_owner, get_owner, validate_account
+from outbox_mail.outbox.status_pages import Page, read_page_ids, validate_page
 from outbox_mail.outbox.status_queries import (
     Entity,
     Outcome,
@@ -40,13 +43,16 @@ class EventWait:
     """An event that holds up another one at the same destination."""
 
     entity: Entity
-    """The ``(type, id)`` of the waiting event's own entity, or of one that it names in ``after`` or ``requires``."""
+    """The ``(type, id)`` of the waiting event's own entity, or of one that it names in ``after`` or ``requires``.
+
+    It is a ``Shared`` if an account's event waits for a shared entity.
+    """
     event_id: UUID | None
     """The entity's unfinished or rejected event, or None if the destination's backfill has not passed the entity."""
     state: MessageState
     """The state of that event, such as ``"retrying"`` or ``"failed"``."""
     error: str | None
-    """The text of the error that explains that state, or None."""
+    """The text of the error that explains that state, or None. With ``account``, another account's is left out."""
     error_detail: str | None = field(default=None, repr=False, compare=False)
     """As in ``EventStatus``."""
 
@@ -104,10 +110,12 @@ class EventStatusQuery:
     entities: RequestedEntities | None
     ids: Sequence[UUID] | None
     destination: str | None
+    account: str | None
     latest: bool
-    type_patterns: Sequence[str] | None
+    page: Page | None
+    type_patterns: Sequence[str] | None = None
     """Patterns such as ``order.*``, one of which an event's type must match. They apply before ``latest``."""
-    limit: int | None = None
+    limit_per_entity: int | None = None
     """The number of newest statuses needed per entity. The caller must drop older ones, which are incomplete."""
 
 
@@ -117,27 +125,35 @@ def get_event_statuses(
     entities: Iterable[Entity] | None = None,
     ids: Iterable[UUID | str] | None = None,
     destination: str | None = None,
+    account: Account | str | int | UUID | None = None,
     latest: bool = False,
+    limit: int | None = None,
+    before: UUID | str | None = None,
 ) -> list[EventStatus]:
     """Return the state of the matching events at each destination, oldest first for each entity.
 
     Runs a catalog lookup and one query, or two if an error is masked, in the current transaction of ``handle``, and so
     sees its events. It never flushes, commits or locks. An event that the relay has not yet routed is ``"waiting"`` at
     each destination that subscribes to it. Once routed, an event without a subscriber has no status. An empty list
-    matches nothing. If an account is held, two more queries read the reason.
+    matches nothing. If an account is held, two more queries read the reason. A page takes a few more.
 
     Args:
         handle: As in ``enqueue()``.
         entities: The entities that were passed to ``emit()``. The result follows their order.
         ids: The ids that ``emit()`` returned.
         destination: The name of a destination, which narrows the other arguments.
+        account: The value that was passed to ``emit()``. No other event is returned, even by id.
         latest: Whether to keep only each entity's newest matching event at each destination. If that event is a
             replacement that was sent ahead of older ones, the first of them that is unfinished is kept instead.
+        limit: The number of events on a page, up to 1,000. The call then lists the events of ``account``, newest first.
+        before: The last ``event_id`` on the previous page. After the last page, the result is empty.
 
     Raises:
-        InvalidRequestError: An argument is invalid, or neither ``entities`` nor ``ids`` is given.
+        InvalidRequestError: An argument is invalid, or none selects events. ``account`` alone needs a ``limit``.
     """
-    query = build_event_status_query(entities=entities, ids=ids, destination=destination, latest=latest)
+    query = build_event_status_query(
+        entities=entities, ids=ids, destination=destination, account=account, latest=latest, limit=limit, before=before
+    )
     return fetch_event_statuses(handle, query)
 
 
@@ -147,10 +163,15 @@ async def aget_event_statuses(
     entities: Iterable[Entity] | None = None,
     ids: Iterable[UUID | str] | None = None,
     destination: str | None = None,
+    account: Account | str | int | UUID | None = None,
     latest: bool = False,
+    limit: int | None = None,
+    before: UUID | str | None = None,
 ) -> list[EventStatus]:
     """Like ``get_event_statuses``, but for an asynchronous connection or session."""
-    query = build_event_status_query(entities=entities, ids=ids, destination=destination, latest=latest)
+    query = build_event_status_query(
+        entities=entities, ids=ids, destination=destination, account=account, latest=latest, limit=limit, before=before
+    )
     return await afetch_event_statuses(handle, query)
 
 
@@ -159,22 +180,25 @@ def build_event_status_query(
     entities: Iterable[Entity] | None = None,
     ids: Iterable[UUID | str] | None = None,
     destination: str | None = None,
+    account: Account | str | int | UUID | None = None,
     latest: bool = False,
-    type_patterns: Sequence[str] | None = None,
     limit: int | None = None,
+    before: UUID | str | None = None,
 ) -> EventStatusQuery:
     """Validate the arguments of ``get_event_statuses``. Raises ``InvalidRequestError`` if one is invalid."""
-    if entities is None and ids is None:
-        raise InvalidRequestError("entities", "no events are selected", "Pass entities or ids")
+    page = validate_page(limit, before, {"entities": entities is not None, "ids": ids is not None, "latest": latest})
+    lists_account = account is not None and page is not None
+    if entities is None and ids is None and not lists_account:
+        raise InvalidRequestError("entities", "no events are selected", "Pass entities or ids, or account with limit")
     if destination is not None:
         destination = validate_single_line("destination", destination, 255)
     return EventStatusQuery(
-        entities=validate_entities(entities),
+        entities=validate_entities(entities, get_owner(account)),
         ids=validate_ids(ids),
         destination=destination,
+        account=None if account is None else validate_account(account),
         latest=latest,
-        type_patterns=type_patterns,
-        limit=limit,
+        page=page,
     )
 
 
@@ -191,14 +215,41 @@ async def afetch_event_statuses(handle: Any, query: EventStatusQuery) -> list[Ev
 
 
 def _read_statuses(query: EventStatusQuery) -> Generator[Statement | CopyStatement, Rows, list[EventStatus]]:
+    if any(selector is not None and not selector for selector in (query.entities, query.ids)):
+        return []
+    # The migration adds the account to the deliveries before it adds it to the events.
+    has_account, has_requires = yield from look_up_columns("outbox_events", "account", "required_entities")
+    if query.account is not None and not has_account:
+        return []
+    if query.page:
+        return (yield from _read_page(query, query.page))
+    return (yield from _read_selected_statuses(query, has_account=has_account, has_requires=has_requires))
+
+
+def _read_page(query: EventStatusQuery, page: Page) -> Generator[Statement | CopyStatement, Rows, list[EventStatus]]:
+    from outbox_mail.events.status_rows import build_event_page_sql  # noqa: PLC0415 - loads the delivery code
+
+    parameters = _encode_parameters(query)
+    sql = build_event_page_sql(parameters)
+    statuses: list[EventStatus] = []
+    # An event that awaits routing may turn out to have no status, and a short page would look like the last one.
+    while page.size:
+        ids = yield from read_page_ids("outbox_events", sql, parameters, page)
+        found = yield from _read_selected_statuses(replace(query, ids=ids), has_account=True, has_requires=True)
+        statuses += sorted(found, key=attrgetter("created_at", "event_id"), reverse=True)
+        if len(ids) < page.size:
+            break
+        page = Page(page.size - len({status.event_id for status in found}), ids[-1])
+    return statuses
+
+
+def _read_selected_statuses(
+    query: EventStatusQuery, *, has_account: bool, has_requires: bool
+) -> Generator[Statement | CopyStatement, Rows, list[EventStatus]]:
     from outbox_mail.events.outbox import EVENTS  # noqa: PLC0415 - not needed to emit
     from outbox_mail.events.status_rows import build_event_statuses_sql  # noqa: PLC0415 - loads the delivery code
 
-    if any(selector is not None and not selector for selector in (query.entities, query.ids)):
-        return []
     parameters = _encode_parameters(query)
-    # The migration adds the account to the deliveries before it adds it to the events.
-    has_account, has_requires = yield from look_up_columns("outbox_events", "account", "required_entities")
     sql = build_event_statuses_sql(
         parameters, latest=query.latest, has_account_column=has_account, has_requires_column=has_requires
     )
@@ -210,7 +261,7 @@ def _read_statuses(query: EventStatusQuery) -> Generator[Statement | CopyStateme
     yield from add_hold_reasons(EVENTS, [row["delivery"] for row in statuses if row["delivery"]])
     errors = {row["id"]: read_outcome(row).error for row in _collect_deliveries(statuses)}
     details = yield from read_error_details(errors, statuses[0]["detail_access"])
-    return [_build_status(row, query.entities, details) for row in statuses]
+    return [_build_status(row, query, details) for row in statuses]
 
 
 def _select_statuses(rows: Sequence[dict[str, Any]], query: EventStatusQuery) -> list[dict[str, Any]]:
@@ -238,10 +289,12 @@ def _encode_parameters(query: EventStatusQuery) -> dict[str, str]:
         parameters["ids"] = encode_array([str(id_) for id_ in query.ids])
     if query.destination is not None:
         parameters["destination"] = query.destination
+    if query.account is not None:
+        parameters["account"] = query.account
     if query.type_patterns is not None:
         parameters["types"] = encode_array([to_like_pattern(pattern) for pattern in query.type_patterns])
-    if query.limit is not None and not query.latest:
-        parameters["limit"] = str(query.limit)
+    if query.limit_per_entity is not None and not query.latest:
+        parameters["limit"] = str(query.limit_per_entity)
     return parameters
 
 
@@ -284,7 +337,7 @@ def _get_sort_key(row: Mapping[str, Any]) -> tuple[str, str, int, str]:
     return row["entity_type"], row["entity_id"], row["seq"], row["destination"] or ""
 
 
-def _build_status(row: Mapping[str, Any], requested: RequestedEntities | None, details: ErrorDetails) -> EventStatus:
+def _build_status(row: Mapping[str, Any], query: EventStatusQuery, details: ErrorDetails) -> EventStatus:
     delivery = row["delivery"] or {}
     if delivery:
         outcome = read_outcome(delivery)
@@ -292,11 +345,12 @@ def _build_status(row: Mapping[str, Any], requested: RequestedEntities | None, d
         outcome = Outcome(MessageState.SENT)
     else:
         outcome = Outcome(MessageState.WAITING)
-    waits = [_build_wait(wait, requested, details) for wait in row["waits"] or ()]
+    owner = find_owner(row["entity_id"])
+    waits = [_build_wait(wait, owner, query, details) for wait in row["waits"] or ()]
     waits.sort(key=lambda wait: (wait.state is not MessageState.FAILED, wait.error is None, str(wait.entity)))
     return EventStatus(
         event_id=_parse_optional_id(row["event_id"]),
-        entity=restore_entity(requested, row["entity_type"], row["entity_id"]),
+        entity=restore_entity(query.entities, row["entity_type"], row["entity_id"]),
         type=row["type"],
         sequence=row["seq"],
         destination=row["destination"],
@@ -308,18 +362,22 @@ def _build_status(row: Mapping[str, Any], requested: RequestedEntities | None, d
         error_code=outcome.error_code,
         error=outcome.error,
         waiting_for=tuple(waits),
-        account=row["account"],
+        # A remote id outlives its event, and then only its entity names the account.
+        account=row["account"] or owner,
         error_detail=_get_error_detail(row, outcome.error, details),
     )
 
 
-def _build_wait(row: Mapping[str, Any], requested: RequestedEntities | None, details: ErrorDetails) -> EventWait:
+def _build_wait(row: Mapping[str, Any], owner: str | None, query: EventStatusQuery, details: ErrorDetails) -> EventWait:
     entity_type, _, entity_id = row["entity"].partition(":")
     outcome = Outcome(MessageState.WAITING)
     if row["delivery"] is not None:
         outcome = read_outcome(row["delivery"])
+        if query.account is not None and row["delivery"]["account"] not in {None, query.account}:
+            outcome = Outcome(outcome.state)
+    entity = restore_entity(query.entities, entity_type, entity_id)
     return EventWait(
-        entity=restore_entity(requested, entity_type, entity_id),
+        entity=Shared(*entity) if owner and not find_owner(entity_id) else entity,
         event_id=_parse_optional_id(row["event_id"]),
         state=outcome.state,
         error=outcome.error,

@@ -33,6 +33,7 @@ from outbox_mail.outbox.columns import (
     build_storage_options,
     define_account_check,
     define_account_column,
+    define_account_index,
     define_archive_table,
     define_attempts_table,
     define_holds_table,
@@ -123,6 +124,7 @@ outbox_events: Final = Table(
     **build_storage_options(**STORAGE_PARAMETERS),
 )
 """The table of emitted events. The relay creates a delivery for each destination that subscribes to an event."""
+define_account_index(outbox_events)
 
 outbox_event_entities: Final = Table(
     "outbox_event_entities",

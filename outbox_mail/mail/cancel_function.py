@@ -15,7 +15,9 @@ FUNCTION_NAME: Final = "outbox_cancel_emails"
 FUNCTION_SIGNATURE: Final = f"{FUNCTION_NAME}(uuid, text, text, text, text, text)"
 V2_FUNCTION_NAME: Final = "outbox_cancel_emails_v2"
 V2_FUNCTION_SIGNATURE: Final = f"{V2_FUNCTION_NAME}(uuid, text, text, text, text, text, boolean)"
-CANCEL_FUNCTIONS: Final = (FUNCTION_NAME, V2_FUNCTION_NAME)
+V3_FUNCTION_NAME: Final = "outbox_cancel_emails_v3"
+V3_FUNCTION_SIGNATURE: Final = f"{V3_FUNCTION_NAME}(uuid, text, text, text, text, text[], boolean, text)"
+CANCEL_FUNCTIONS: Final = (FUNCTION_NAME, V2_FUNCTION_NAME, V3_FUNCTION_NAME)
 GUESSED_SETTING: Final = "outbox_mail.cancel_guessed"
 """A setting that is ``true`` if the last call that returned rows needed ``free_sent_keys``, but lacked it."""
 
@@ -39,8 +41,10 @@ _GRANT_FUNCTION_SQL: Final = f"""\
 DECLARE
     place regnamespace := (SELECT relnamespace FROM pg_class WHERE oid = 'email_messages'::regclass);
     target regprocedure := to_regprocedure(place || '.{FUNCTION_SIGNATURE}');
-    wrapper regprocedure := to_regprocedure(
-        place || '.{V2_FUNCTION_SIGNATURE}');
+    wrappers regprocedure[] := ARRAY[
+        to_regprocedure(place || '.{V2_FUNCTION_SIGNATURE}'),
+        to_regprocedure(place || '.{V3_FUNCTION_SIGNATURE}')];
+    wrapper regprocedure;
     holder regrole;
 BEGIN
     IF target IS NOT NULL THEN
@@ -53,11 +57,11 @@ BEGIN
         EXECUTE format('GRANT EXECUTE ON FUNCTION %s TO {{roles}}', target);
         EXECUTE format('ALTER FUNCTION %s SECURITY DEFINER SET search_path = pg_catalog, %s, pg_temp', target, place);
     END IF;
-    -- The wrapper runs as its caller, who still needs the privilege on the function above.
-    IF wrapper IS NOT NULL THEN
+    -- A wrapper runs as its caller, who still needs the privilege on the function above.
+    FOREACH wrapper IN ARRAY array_remove(wrappers, NULL) LOOP
         EXECUTE format('GRANT EXECUTE ON FUNCTION %s TO PUBLIC', wrapper);
         EXECUTE format('ALTER FUNCTION %s SET search_path = pg_catalog, %s, pg_temp', wrapper, place);
-    END IF;
+    END LOOP;
 END;"""
 
 

@@ -9,7 +9,8 @@ from typing import Any
 from uuid import UUID
 
 from outbox_mail.errors import InvalidRequestError
-from outbox_mail.mail.cancel_function import FUNCTION_NAME, GUESSED_SETTING, V2_FUNCTION_NAME
+from outbox_mail.mail.cancel_function import FUNCTION_NAME, GUESSED_SETTING, V2_FUNCTION_NAME, V3_FUNCTION_NAME
+from outbox_mail.outbox.own_names import Account, get_owner, to_stored_name, validate_account
 from outbox_mail.outbox.write.drivers import Rows, Statement
 from outbox_mail.outbox.write.options import validate_entity
 from outbox_mail.outbox.write.statements import run_statements, run_statements_async
@@ -39,6 +40,9 @@ class EmailSelector:
     template: str | None = None
     tag: str | None = None
     free_sent_keys: bool | None = None
+    account: str | None = None
+    caller_tag: str | None = None
+    """The tag of the HTTP API's client, which narrows the selection."""
 
 
 def cancel(
@@ -47,14 +51,16 @@ def cancel(
     id: UUID | str | None = None,  # noqa: A002 - the usual name
     idempotency_key: str | None = None,
     entity: tuple[str, str | int | UUID] | None = None,
+    tag: str | None = None,
     template: str | None = None,
+    account: Account | str | int | UUID | None = None,
     free_sent_keys: bool | None = None,
 ) -> CancelResult:
     """Cancel emails within the caller's database transaction, and return which ones were cancelled in time.
 
     It never commits, flushes, connects or waits for a provider. After a rollback, the emails are sent as planned. Pass
-    at least one of ``id``, ``idempotency_key`` and ``entity``. An email must match all that you pass. The copies that
-    operators have made of it with ``resend`` are selected too, and are listed in the result.
+    at least one of ``id``, ``idempotency_key``, ``entity`` and ``tag``. An email must match all that you pass. The
+    copies that operators have made of it with ``resend`` are selected too, and are listed in the result.
 
     A cancelled email loses its parameters, and no operator can send it. This includes an email that had already failed,
     which keeps its error. Emails in the result's ``cancelled`` free their keys. For its ``too_late``, see
@@ -68,15 +74,19 @@ def cancel(
         id: The id that ``enqueue()`` returned.
         idempotency_key: The key that the email was enqueued with.
         entity: The entity that the emails were enqueued with.
+        tag: One of the tags that the emails were enqueued with. Without ``account``, it selects those of all accounts.
         template: A template name. Without it, ``entity`` selects all of the entity's emails.
+        account: The value that the emails were enqueued with. No other email is selected, even by ``id``.
         free_sent_keys: Whether the emails that are too late to cancel free their keys too. Pass True to move a
             reminder, and False to stop a newsletter that may be resumed. If it is omitted and such an email has a key,
-            the call guesses, and logs the warning ``free_sent_keys_omitted``.
+            the call guesses, and logs the warning ``free_sent_keys_omitted``. If only ``tag`` selects, it is False.
 
     Raises:
         InvalidRequestError: An argument is invalid, or none selects an email. Nothing is written.
     """
-    return cancel_emails(handle, build_selector(id, idempotency_key, entity, template, free_sent_keys))
+    return cancel_emails(
+        handle, build_selector(id, idempotency_key, entity, template, free_sent_keys, tag=tag, account=account)
+    )
 
 
 async def acancel(
@@ -85,11 +95,13 @@ async def acancel(
     id: UUID | str | None = None,  # noqa: A002 - the usual name
     idempotency_key: str | None = None,
     entity: tuple[str, str | int | UUID] | None = None,
+    tag: str | None = None,
     template: str | None = None,
+    account: Account | str | int | UUID | None = None,
     free_sent_keys: bool | None = None,
 ) -> CancelResult:
     """Cancel emails and return the result. This is the async version of ``cancel()``."""
-    selector = build_selector(id, idempotency_key, entity, template, free_sent_keys)
+    selector = build_selector(id, idempotency_key, entity, template, free_sent_keys, tag=tag, account=account)
     return await run_statements_async(handle, _generate_statements(selector))
 
 
@@ -99,22 +111,34 @@ def cancel_emails(handle: Any, selector: EmailSelector) -> CancelResult:
 
 
 def build_selector(
-    id_: object, idempotency_key: object, entity: object, template: object, free_sent_keys: object
+    id_: object,
+    idempotency_key: object,
+    entity: object,
+    template: object,
+    free_sent_keys: object,
+    *,
+    tag: object = None,
+    account: object = None,
 ) -> EmailSelector:
     """Validate the arguments of ``cancel()``. Raises ``InvalidRequestError`` if one is invalid or none selects."""
-    if id_ is None and idempotency_key is None and entity is None:
+    if id_ is None and idempotency_key is None and entity is None and tag is None:
         raise InvalidRequestError(
-            "entity", "no email is selected", "Pass id, idempotency_key or entity, with a value other than None"
+            "entity", "no email is selected", "Pass id, idempotency_key, entity or tag, with a value other than None"
         )
     if free_sent_keys is not None and not isinstance(free_sent_keys, bool):
         raise InvalidRequestError("free_sent_keys", "must be a boolean", "Pass True or False")
     fields = {}
+    owner = get_owner(account)
+    if account is not None:
+        fields["account"] = validate_account(account)
     if id_ is not None:
         fields["id"] = _validate_id(id_)
     if idempotency_key is not None:
-        fields["idempotency_key"] = validate_single_line("idempotency_key", idempotency_key, 255)
+        fields["idempotency_key"] = to_stored_name(owner, validate_single_line("idempotency_key", idempotency_key, 255))
     if entity is not None:
-        fields["entity_type"], fields["entity_id"] = validate_entity(entity, max_type_chars=100, max_id_chars=255)
+        fields["entity_type"], fields["entity_id"] = validate_entity(entity, 100, 255, owner=owner)
+    if tag is not None:
+        fields["tag"] = validate_single_line("tag", tag, 100)
     if template is not None:
         fields["template"] = validate_single_line("template", template, 200)
     return EmailSelector(**fields, free_sent_keys=free_sent_keys)
@@ -134,17 +158,20 @@ def log_omitted_free_sent_keys() -> None:
 
 
 def _build_cancel_sql(selector: EmailSelector) -> str:
-    arguments = "s.id, s.idempotency_key, s.entity_type, s.entity_id, s.template, s.tag"
-    # A call without free_sent_keys must also work before migration 0018.
-    if selector.free_sent_keys is None:
-        call = f"{FUNCTION_NAME}({arguments})"
+    arguments = "s.id, s.idempotency_key, s.entity_type, s.entity_id, s.template"
+    # Use the oldest function that has the arguments, so that the call works before the later ones' migrations.
+    if selector.account or selector.tag:
+        tags = "array_remove(ARRAY[s.tag, s.caller_tag], NULL)"
+        call = f"{V3_FUNCTION_NAME}({arguments}, {tags}, s.free_sent_keys, s.account)"
+    elif selector.free_sent_keys is not None:
+        call = f"{V2_FUNCTION_NAME}({arguments}, s.caller_tag, s.free_sent_keys)"
     else:
-        call = f"{V2_FUNCTION_NAME}({arguments}, s.free_sent_keys)"
+        call = f"{FUNCTION_NAME}({arguments}, s.caller_tag)"
     return f"""
         SELECT c.message_id::text, c.cancelled, current_setting('{GUESSED_SETTING}', true) = 'true'
         FROM json_to_record(CAST(%(selector)s AS json)) AS s (
                 id uuid, idempotency_key text, entity_type text, entity_id text, template text, tag text,
-                free_sent_keys boolean),
+                free_sent_keys boolean, account text, caller_tag text),
             {call} c"""
 
 

@@ -19,6 +19,7 @@ from outbox_mail.mail.attachments.pending_files import PendingFiles
 from outbox_mail.mail.attachments.reference import Attachment
 from outbox_mail.mail.idempotency import MAIL_IDENTITY
 from outbox_mail.mail.request import MessageRequest, build_message_row
+from outbox_mail.outbox.own_names import Account
 from outbox_mail.outbox.write.containers import Dataclass
 from outbox_mail.outbox.write.idempotency import Conflicts
 from outbox_mail.outbox.write.options import build_rows, with_signature
@@ -85,7 +86,7 @@ def _enqueue_signature(  # type: ignore[empty-body]
     essential: bool = False,
     tags: Iterable[str] = (),
     entity: tuple[str, str | int | UUID] | None = None,
-    account: str | int | UUID | None = None,
+    account: Account | str | int | UUID | None = None,
     manifests: ManifestSource | None = None,
 ) -> UUID: ...
 
@@ -135,11 +136,10 @@ def enqueue(handle: Any, *, manifests: ManifestSource | None = None, **message: 
             messages. Enqueueing an email that it delays issues a ``UserWarning``. The key is locked until the
             transaction ends. To avoid deadlocks, flush a SQLAlchemy session first.
         essential: Whether to send the email even to an address that is suppressed after a complaint.
-        tags: Labels by which an operator can find, pause or cancel the email.
+        tags: Labels, such as ``"patient:7"``, by which to find, pause or cancel the email.
         entity: The related business entity, such as ``("order", 42)``, by which to find or cancel the email.
-        account: The tenant of your application that the email belongs to, such as ``"acme"`` or ``42``. It has up to
-            100 ASCII letters, digits, dots, underscores and hyphens, and starts with a letter or digit. It is logged.
-            All accounts share idempotency keys, ordering keys and entities.
+        account: The tenant of your application that the email belongs to, such as ``Account("acme")``. The entity and
+            the keys are then that account's own. With a plain id such as ``"acme"``, all accounts share them.
         manifests: An ``outbox_mail.manifests.Manifests``, which checks that the template exists and that the parameters
             match its declarations. Priority, expiry and schema version then default to the template's values.
             Parameters that the template marks as sensitive are encrypted if a key is configured.
@@ -217,7 +217,7 @@ def enqueue_message(
     essential: bool = False,
     tags: Iterable[str] = (),
     entity: tuple[str, str | int | UUID] | None = None,
-    account: str | int | UUID | None = None,
+    account: Account | str | int | UUID | None = None,
 ) -> UUID:
     """Add a finished email to the outbox within the caller's database transaction, and return the message id.
 
@@ -306,7 +306,7 @@ async def _aenqueue_signature(  # type: ignore[empty-body]
     essential: bool = False,
     tags: Iterable[str] = (),
     entity: tuple[str, str | int | UUID] | None = None,
-    account: str | int | UUID | None = None,
+    account: Account | str | int | UUID | None = None,
     manifests: ManifestSource | None = None,
 ) -> UUID: ...
 
@@ -377,7 +377,7 @@ async def aenqueue_message(
     essential: bool = False,
     tags: Iterable[str] = (),
     entity: tuple[str, str | int | UUID] | None = None,
-    account: str | int | UUID | None = None,
+    account: Account | str | int | UUID | None = None,
 ) -> UUID:
     """Enqueue a finished email and return its id. This is the async version of ``enqueue_message()``.
 

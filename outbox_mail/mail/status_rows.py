@@ -18,6 +18,7 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.outbox.message_state import derive_state
 from outbox_mail.outbox.records import HAS_ACCEPTED_RECIPIENT
 from outbox_mail.outbox.status import Status
+from outbox_mail.outbox.status_pages import build_account_page_sql, build_page_sql
 from outbox_mail.outbox.status_queries import (
     ENTITIES_SQL,
     Outcome,
@@ -34,24 +35,17 @@ from outbox_mail.outbox.write.text_encoding import encode_array
 # created_at is the start of a transaction, so a replacement can be older than the email that its transaction cancelled.
 _AGE: Final = f"""least(m.created_at, CASE WHEN m.error_code = '{APPLICATION_CANCEL_CODE}' THEN m.failed_at END)"""
 
-_COLUMNS: Final = f"m.id, m.entity_type, m.entity_id, m.template, m.idempotency_key, m.tags, {_AGE} AS age"
-
-_SOURCES: Final = {
-    "ids": f"""unnest((SELECT %(ids)s::uuid[])) AS requested (id) CROSS JOIN LATERAL (
-        SELECT {_COLUMNS} FROM {MAIL.table} m WHERE m.id = requested.id OFFSET 0) m""",
-    "keys": f"""unnest((SELECT %(keys)s::text[])) AS requested (key) CROSS JOIN LATERAL (
-        SELECT {_COLUMNS} FROM {MAIL.table} m WHERE m.idempotency_key = requested.key OFFSET 0) m""",
-    "entity_ids": f"""({ENTITIES_SQL}) requested CROSS JOIN LATERAL (
-        SELECT {_COLUMNS} FROM {MAIL.table} m
-        WHERE m.entity_type = requested.entity_type AND m.entity_id = requested.entity_id OFFSET 0) m""",
-}
-"""The ways to find emails by an index, best first, by the parameter that each needs."""
+_COLUMNS: Final = (
+    f"m.id, m.entity_type, m.entity_id, m.template, m.idempotency_key, m.tags, m.created_at, {_AGE} AS age"
+)
 
 _FILTERS: Final = {
     "keys": "(m.idempotency_key IN (SELECT unnest((SELECT %(keys)s::text[])))) IS TRUE",
     "entity_ids": build_is_requested_entity_sql("m"),
     "template": f"(m.template = %(template)s OR (%(template)s::text, m.template) = {PRERENDERED_NAMES})",
     "tag": "%(tag)s = ANY (m.tags)",
+    "caller_tag": "%(caller_tag)s = ANY (m.tags)",
+    "account": "m.account = %(account)s",
 }
 
 # An email without an entity is in a group of its own.
@@ -88,11 +82,38 @@ _PARTIAL_ACCEPTANCES: Final = f"""
         FROM {MAIL.table} m WHERE m.id = requested.id AND {HAS_ACCEPTED_RECIPIENT} OFFSET 0) m"""
 
 
+def _build_sources_sql(parameter_names: Collection[str]) -> dict[str, str]:
+    """Return the ways to find emails by an index, best first, by the parameter that each needs."""
+    # An older schema lacks the account.
+    emails = f"SELECT {_COLUMNS}{', m.account' if 'account' in parameter_names else ''} FROM {MAIL.table} m"
+    return {
+        "ids": f"""unnest((SELECT %(ids)s::uuid[])) AS requested (id) CROSS JOIN LATERAL (
+            {emails} WHERE m.id = requested.id OFFSET 0) m""",
+        "keys": f"""unnest((SELECT %(keys)s::text[])) AS requested (key) CROSS JOIN LATERAL (
+            {emails} WHERE m.idempotency_key = requested.key OFFSET 0) m""",
+        "entity_ids": f"""({ENTITIES_SQL}) requested CROSS JOIN LATERAL (
+            {emails} WHERE m.entity_type = requested.entity_type AND m.entity_id = requested.entity_id OFFSET 0) m""",
+        # The last condition is that of the partial index.
+        "tag": f"({emails} WHERE m.tags @> ARRAY[%(tag)s::text] AND m.tags <> '{{}}'::text[] OFFSET 0) m",
+    }
+
+
+def _build_filters_sql(parameter_names: Collection[str], source: str) -> str:
+    return " AND ".join(sql for name, sql in _FILTERS.items() if name in parameter_names and name != source) or "true"
+
+
+def build_email_page_sql(parameter_names: Collection[str]) -> str:
+    """Return a query for the ids on a page of a tag's emails, or else of an account's."""
+    if "tag" in parameter_names:
+        return build_page_sql(_build_sources_sql(parameter_names)["tag"], _build_filters_sql(parameter_names, "tag"))
+    return build_account_page_sql(MAIL.table, _build_filters_sql(parameter_names, "account"))
+
+
 def build_email_statuses_sql(parameter_names: Collection[str], *, latest: bool, has_account_column: bool) -> str:
     """Return a query for the emails that match all the named parameters, oldest first."""
-    source = next(name for name in _SOURCES if name in parameter_names)
-    filters = [sql for name, sql in _FILTERS.items() if name in parameter_names and name != source]
-    matches = f"FROM {_SOURCES[source]} WHERE {' AND '.join(filters) or 'true'}"
+    sources = _build_sources_sql(parameter_names)
+    source = next(name for name in sources if name in parameter_names)
+    matches = f"FROM {sources[source]} WHERE {_build_filters_sql(parameter_names, source)}"
     ids = f"SELECT m.id {matches}"
     if latest:
         ids = f"SELECT DISTINCT ON ({_GROUP}) m.id {matches} ORDER BY {_GROUP}, m.age DESC, m.id DESC"

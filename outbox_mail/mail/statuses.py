@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Generator, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Any
 from uuid import UUID
 
 from outbox_mail.errors import InvalidRequestError
 from outbox_mail.outbox.message_state import MessageState
+from outbox_mail.outbox.own_names import Account, get_owner, to_stored_name, to_visible_name, validate_account
+from outbox_mail.outbox.status_pages import Page, read_page_ids, validate_page
 from outbox_mail.outbox.status_queries import (
     Entity,
     RequestedEntities,
@@ -78,8 +80,11 @@ class EmailStatusQuery:
     template: str | None
     latest: bool
     tag: str | None
-    """A tag that the emails must have, which applies before ``latest``."""
-    limit: int | None = None
+    account: str | None
+    page: Page | None
+    caller_tag: str | None = None
+    """The tag of the HTTP API's client, which the emails must also have."""
+    limit_per_entity: int | None = None
     """The number of newest emails to return per entity, without ``latest``."""
 
 
@@ -89,29 +94,45 @@ def get_email_statuses(
     entities: Iterable[Entity] | None = None,
     ids: Iterable[UUID | str] | None = None,
     idempotency_keys: Iterable[str] | None = None,
+    tag: str | None = None,
     template: str | None = None,
+    account: Account | str | int | UUID | None = None,
     latest: bool = False,
+    limit: int | None = None,
+    before: UUID | str | None = None,
 ) -> list[EmailStatus]:
     """Return the state of the emails that match all the given arguments, oldest first for each entity.
 
     Runs a catalog lookup and one query in the current transaction of ``handle``, and so sees that transaction's own
     emails. It never flushes, commits or locks. Emails that retention has removed or archived are not returned. An empty
     list matches nothing. If an account is held, two more queries read the reason. If emails were cancelled, one more
-    reads whether they had been accepted for a recipient.
+    reads whether they had been accepted for a recipient. A page takes up to two more.
 
     Args:
         handle: As in ``enqueue()``.
         entities: The entities that were passed to ``enqueue()``. The result follows their order.
         ids: The ids that ``enqueue()`` returned.
         idempotency_keys: The keys that were passed to ``enqueue()``.
+        tag: One of the tags that were passed to ``enqueue()``. Without ``account``, it selects among all accounts.
         template: The name of a template, which narrows the other arguments.
+        account: The value that was passed to ``enqueue()``. No other email is returned, even by id.
         latest: Whether to keep only the newest matching email of each entity.
+        limit: The size of a page, up to 1,000. The call then lists the emails of ``account`` or ``tag``, newest first.
+        before: The ``id`` of the last email on the previous page. After the last page, the result is empty.
 
     Raises:
-        InvalidRequestError: An argument is invalid, or none of ``entities``, ``ids`` and ``idempotency_keys`` is given.
+        InvalidRequestError: An argument is invalid, or none selects emails. ``account`` alone needs a ``limit``.
     """
     query = build_email_status_query(
-        entities=entities, ids=ids, idempotency_keys=idempotency_keys, template=template, latest=latest
+        entities=entities,
+        ids=ids,
+        idempotency_keys=idempotency_keys,
+        tag=tag,
+        template=template,
+        account=account,
+        latest=latest,
+        limit=limit,
+        before=before,
     )
     return fetch_email_statuses(handle, query)
 
@@ -122,12 +143,24 @@ async def aget_email_statuses(
     entities: Iterable[Entity] | None = None,
     ids: Iterable[UUID | str] | None = None,
     idempotency_keys: Iterable[str] | None = None,
+    tag: str | None = None,
     template: str | None = None,
+    account: Account | str | int | UUID | None = None,
     latest: bool = False,
+    limit: int | None = None,
+    before: UUID | str | None = None,
 ) -> list[EmailStatus]:
     """Like ``get_email_statuses``, but for an asynchronous connection or session."""
     query = build_email_status_query(
-        entities=entities, ids=ids, idempotency_keys=idempotency_keys, template=template, latest=latest
+        entities=entities,
+        ids=ids,
+        idempotency_keys=idempotency_keys,
+        tag=tag,
+        template=template,
+        account=account,
+        latest=latest,
+        limit=limit,
+        before=before,
     )
     return await afetch_email_statuses(handle, query)
 
@@ -137,24 +170,31 @@ def build_email_status_query(
     entities: Iterable[Entity] | None = None,
     ids: Iterable[UUID | str] | None = None,
     idempotency_keys: Iterable[str] | None = None,
-    template: str | None = None,
-    latest: bool = False,
     tag: str | None = None,
+    template: str | None = None,
+    account: Account | str | int | UUID | None = None,
+    latest: bool = False,
     limit: int | None = None,
+    before: UUID | str | None = None,
 ) -> EmailStatusQuery:
     """Validate the arguments of ``get_email_statuses``. Raises ``InvalidRequestError`` if one is invalid."""
-    if entities is None and ids is None and idempotency_keys is None:
-        raise InvalidRequestError("entities", "no emails are selected", "Pass entities, ids or idempotency_keys")
-    if template is not None:
-        template = validate_single_line("template", template, 255)
+    lists = {"entities": entities is not None, "ids": ids is not None, "idempotency_keys": idempotency_keys is not None}
+    page = validate_page(limit, before, {**lists, "latest": latest})
+    lists_account = account is not None and page is not None
+    if not any(lists.values()) and tag is None and not lists_account:
+        raise InvalidRequestError(
+            "entities", "no emails are selected", "Pass entities, ids, idempotency_keys or tag, or account with limit"
+        )
+    owner = get_owner(account)
     return EmailStatusQuery(
-        entities=validate_entities(entities),
+        entities=validate_entities(entities, owner),
         ids=validate_ids(ids),
-        idempotency_keys=_validate_keys(idempotency_keys),
-        template=template,
+        idempotency_keys=_validate_keys(idempotency_keys, owner),
+        tag=None if tag is None else validate_single_line("tag", tag, 100),
+        template=None if template is None else validate_single_line("template", template, 255),
+        account=None if account is None else validate_account(account),
         latest=latest,
-        tag=tag,
-        limit=limit,
+        page=page,
     )
 
 
@@ -174,6 +214,7 @@ def _read_statuses(query: EmailStatusQuery) -> Generator[Statement | CopyStateme
     from outbox_mail.mail.outbox import MAIL  # noqa: PLC0415 - not needed to enqueue
     from outbox_mail.mail.status_rows import (  # noqa: PLC0415 - loads idna
         add_partial_acceptances,
+        build_email_page_sql,
         build_email_statuses_sql,
         read_email_outcome,
     )
@@ -182,8 +223,15 @@ def _read_statuses(query: EmailStatusQuery) -> Generator[Statement | CopyStateme
         return []
     parameters = _encode_parameters(query)
     [has_account_column] = yield from look_up_columns(MAIL.table, "account")
+    if query.account is not None and not has_account_column:
+        return []
+    if query.page:
+        page_ids = yield from read_page_ids(MAIL.table, build_email_page_sql(parameters), parameters, query.page)
+        parameters = _encode_parameters(replace(query, ids=page_ids))
     sql = build_email_statuses_sql(parameters, latest=query.latest, has_account_column=has_account_column)
     rows = yield from select_json_rows(sql, parameters)
+    if query.page:
+        rows.sort(key=lambda row: (parse_time(row["created_at"]), row["id"]), reverse=True)
     yield from add_hold_reasons(MAIL, rows)
     yield from add_partial_acceptances(rows)
     sort_by_requested_entity(rows, query.entities)
@@ -198,7 +246,7 @@ def _read_statuses(query: EmailStatusQuery) -> Generator[Statement | CopyStateme
                 id=UUID(row["id"]),
                 entity=entity,
                 template=row["template"],
-                idempotency_key=row["idempotency_key"],
+                idempotency_key=row["idempotency_key"] and to_visible_name(row["idempotency_key"]),
                 state=outcome.state,
                 created_at=parse_time(row["created_at"]),
                 send_at=parse_optional_time(row["send_at"]),
@@ -221,18 +269,15 @@ def _encode_parameters(query: EmailStatusQuery) -> dict[str, str]:
         parameters["ids"] = encode_array([str(id_) for id_ in query.ids])
     if query.idempotency_keys is not None:
         parameters["keys"] = encode_array(query.idempotency_keys)
-    if query.template is not None:
-        parameters["template"] = query.template
-    if query.tag is not None:
-        parameters["tag"] = query.tag
-    if query.limit is not None and not query.latest:
-        parameters["limit"] = str(query.limit)
-    return parameters
+    if query.limit_per_entity is not None and not query.latest:
+        parameters["limit"] = str(query.limit_per_entity)
+    texts = {"template": query.template, "tag": query.tag, "caller_tag": query.caller_tag, "account": query.account}
+    return parameters | {name: text for name, text in texts.items() if text is not None}
 
 
-def _validate_keys(value: object) -> list[str] | None:
+def _validate_keys(value: object, owner: str | None) -> list[str] | None:
     if value is None:
         return None
     items = validate_list("idempotency_keys", value, "['invoice:42']")
     keys = [validate_single_line(f"idempotency_keys[{index}]", key, 255) for index, key in enumerate(items)]
-    return list(dict.fromkeys(keys))
+    return [to_stored_name(owner, key) for key in dict.fromkeys(keys)]

@@ -26,11 +26,18 @@ from outbox_mail.mail.templates.manifest import Manifest
 from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.deliver.classify import was_any_recipient_accepted
 from outbox_mail.outbox.deliver.redaction import restore_outcome_texts
+from outbox_mail.outbox.own_names import build_stored_name_sql
 
 # Logging configurations use this name.
 _log: Final = logging.getLogger("outbox_mail.operations.feedback.suppression_screen")
 
-_REASON_SQL: Final = "(SELECT s.reason FROM email_suppressions s WHERE s.address = r.address)"
+# The address may have a shared entry and one of the account. A complaint is the weakest reason, so it comes last.
+_REASON_SQL: Final = f"""(SELECT s.reason FROM email_suppressions s
+    WHERE s.address IN (r.address, {build_stored_name_sql("m.account", "r.address")})
+    ORDER BY s.reason = 'complaint' LIMIT 1)"""
+SUPPRESSION_REASONS_SQL: Final = f"""
+    SELECT r.address, {_REASON_SQL} FROM unnest(%s::text[]) r (address), (SELECT %s::text AS account) m ORDER BY 1"""
+"""A query that pairs each of the addresses with the reason for which it is suppressed for an account, or NULL."""
 # Maps each address to its reason, or to null if it is not suppressed. SQL only approximates normalize_recipient(), so
 # a recipient that is missing from the result is looked up separately. No row may make this expression fail, because
 # one statement claims several messages.
@@ -68,7 +75,7 @@ class SuppressionScreen:
         reasons = row.get("suppressions") or {}
         unchecked = [key for key in keys.values() if key not in reasons]
         if unchecked:
-            reasons = reasons | self._fetch_reasons(unchecked)
+            reasons = reasons | self._fetch_reasons(unchecked, message.account)
         refused = {}
         for address, key in keys.items():
             reason = reasons.get(key)
@@ -110,11 +117,10 @@ class SuppressionScreen:
     def _is_essential(self, message: Message) -> bool:
         return ESSENTIAL_TAG in message.tags or self.get_manifest(message).essential
 
-    def _fetch_reasons(self, addresses: Sequence[str]) -> dict[str, str | None]:
+    def _fetch_reasons(self, addresses: Sequence[str], account: str | None) -> dict[str, str | None]:
         try:
             with self.database.connection() as connection:
-                sql = f"SELECT r.address, {_REASON_SQL} FROM unnest(%s::text[]) r (address)"
-                return dict(connection.execute(sql, [addresses]).fetchall())
+                return dict(connection.execute(SUPPRESSION_REASONS_SQL, [addresses, account]).fetchall())
         except DatabaseUnavailableError:
             raise DeliveryError(
                 "suppressions_unavailable",

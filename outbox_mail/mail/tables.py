@@ -35,6 +35,7 @@ from outbox_mail.mail.recipient_index import ORDERED_ID_SQL, RECIPIENT_INDEX
 from outbox_mail.outbox.columns import (
     build_storage_options,
     define_account_check,
+    define_account_index,
     define_archive_table,
     define_attempts_table,
     define_holds_table,
@@ -114,6 +115,7 @@ email_messages: Final = define_outbox_table(
     CheckConstraint("jsonb_typeof(parameters) = 'object'", name=f"{_TABLE}_parameters_check"),
     CheckConstraint("jsonb_typeof(attachments) = 'array'", name=f"{_TABLE}_attachments_check"),
     define_account_check(_TABLE),
+    Index(f"{_TABLE}_tags", "tags", postgresql_using="gin", postgresql_where=text("tags <> '{}'::text[]")),
     define_lane_index(_TABLE, "template"),
     Index(
         RECIPIENT_INDEX.name,
@@ -136,6 +138,7 @@ email_messages: Final = define_outbox_table(
     id_default_sql=ORDERED_ID_SQL,
     comment="The email outbox, with one row for each email",
 )
+define_account_index(email_messages)
 
 
 def _qualify_function_name(name: str, table: Table, connection: Connection) -> str:

@@ -23,6 +23,7 @@ from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.operations.row_loading import open_dict_cursor
 from outbox_mail.operations.search_terms import find_entities
 from outbox_mail.outbox.db.timeouts import INDEX_SCAN_SETTINGS, begin_read_only_transaction, set_transaction_parameters
+from outbox_mail.outbox.own_names import find_owner, to_visible_name
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.text import suggest_close_match
 
@@ -55,7 +56,7 @@ def reject_misspelt_name(
         raise UsageError(
             describe_hold_target(scope, value, outbox),
             "unknown name, so nothing was changed",
-            f"Did you mean {intended}? {remedy}".strip(),
+            f"Did you mean {to_visible_name(intended)}? {remedy}".strip(),
         )
 
 
@@ -214,7 +215,11 @@ def suggest_name(value: str, known: Collection[str]) -> str:
 
     If no name is similar, the hint lists all known names, or is empty if there are more than 20.
     """
-    suggestion = suggest_close_match(value, known)
+    # Another account's key is not what the operator meant.
+    known = [to_visible_name(name) for name in known if find_owner(name) == find_owner(value)]
+    if not known:
+        return ""
+    suggestion = suggest_close_match(to_visible_name(value), known)
     if suggestion:
         return suggestion
     if len(known) > _MAX_LISTED_NAMES:

@@ -9,6 +9,8 @@ from datetime import datetime, timedelta
 from typing import Any, Final
 from uuid import UUID
 
+from psycopg import Connection
+
 from outbox_mail.constants import APPLICATION_CANCEL_CODE, DISMISSED_CODES, REPLACED_CODE
 from outbox_mail.errors import UsageError
 from outbox_mail.mail.addresses import MailboxError, parse_mailbox
@@ -24,8 +26,15 @@ from outbox_mail.mail.search.terms import (
     list_address_variants,
 )
 from outbox_mail.operations.filter_fields import FILTER_FIELDS
+from outbox_mail.operations.name_owners import (
+    NameOwners,
+    find_entity_owners,
+    find_ordering_key_owners,
+    to_stored_ordering_key,
+)
 from outbox_mail.operations.search_terms import parse_entity
 from outbox_mail.outbox.accounts import ACCOUNT_PATTERN
+from outbox_mail.outbox.own_names import to_stored_name
 from outbox_mail.outbox.records import HAS_ACCEPTED_RECIPIENT, Outbox
 from outbox_mail.outbox.status import Status
 
@@ -96,6 +105,7 @@ class MessageFilter:
     matches_partial_recipients: bool | None = field(default=None, kw_only=True)
     """If True, an action matches a name, a domain or part of an address as a list does. Erasure never does."""
     account: str | None = field(default=None, kw_only=True)
+    """Select only this account's messages. ``entity`` and ``ordering_key`` then also match its own names."""
     is_partly_sent: bool | None = field(default=None, kw_only=True)
     """If True, select only emails whose state is ``partly_sent``. They are SENT or FAILED, and no action takes this."""
 
@@ -204,12 +214,27 @@ class MessageFilter:
         """Return the filter's SQL conditions that can use an index when the results are sorted by ``column``."""
         values = MessageFilter(
             status=self.implied_status,
-            entity=self.entity,
             error_code=self.error_code,
             error_codes=self.error_codes,
             outbox=self.outbox,
         )
-        return [*values.to_sql()[0], *self.build_time_conditions_sql(column)]
+        return [*values.to_sql()[0], *self.build_entity_conditions_sql(), *self.build_time_conditions_sql(column)]
+
+    def build_entity_conditions_sql(self) -> list[str]:
+        """Return the SQL condition for the filter's entity, if it has one."""
+        if self.entity is None:
+            return []
+        ids = "%(entity_id)s" if self.account is None else "%(entity_id)s, %(own_entity_id)s"
+        return [f"m.entity_type = %(entity_type)s AND m.entity_id IN ({ids})"]
+
+    def find_owners(self, connection: Connection[Any]) -> list[NameOwners]:
+        """Return the accounts that have their own entity or ordering key with a name that the filter leaves shared."""
+        owners = []
+        if self.account is None and self.entity is not None:
+            owners.append(find_entity_owners(connection, self.entity, [self.outbox.table]))
+        if self.account is None and self.ordering_key is not None:
+            owners.append(find_ordering_key_owners(connection, self.outbox, self.ordering_key))
+        return owners
 
     def build_time_conditions_sql(self, column: str) -> list[str]:
         """Return the SQL conditions for the filter's time range on the given column, such as ``created_at``."""
@@ -265,9 +290,11 @@ class MessageFilter:
                 {"subject": build_subject_tsquery(self.subject)},
             )
         if self.entity is not None:
+            type_, id_ = self.entity
+            [condition] = self.build_entity_conditions_sql()
             yield (
-                "m.entity_type = %(entity_type)s AND m.entity_id = %(entity_id)s",
-                {"entity_type": self.entity[0], "entity_id": self.entity[1]},
+                condition,
+                {"entity_type": type_, "entity_id": id_, "own_entity_id": to_stored_name(self.account, id_)},
             )
         yield from self._build_time_conditions()
 
@@ -298,12 +325,15 @@ class MessageFilter:
         columns = {
             self.outbox.provider_column: self.provider,
             "error_code": self.error_code,
-            "ordering_key": self.ordering_key,
             "account": self.account,
         }
         for column, value in columns.items():
             if value is not None:
                 yield f"m.{column} = %({column})s", {column: value}
+        if self.ordering_key is not None:
+            own_key = to_stored_ordering_key(self.outbox, self.account, self.ordering_key)
+            keys = {"ordering_key": self.ordering_key, "own_ordering_key": own_key}
+            yield "m.ordering_key IN (%(ordering_key)s, %(own_ordering_key)s)", keys
         if self.excluded_error_codes:
             yield "coalesce(m.error_code, '') <> ALL (%(excluded)s)", {"excluded": list(self.excluded_error_codes)}
         if self.error_codes is not None:

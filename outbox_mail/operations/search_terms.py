@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, overload
 
 from outbox_mail.errors import UsageError
 from outbox_mail.mail.search.subject_terms import build_subject_tsquery
+from outbox_mail.outbox.own_names import to_stored_name
 
 if TYPE_CHECKING:
     from uuid import UUID
@@ -59,10 +60,13 @@ def may_be_subject(term: str) -> bool:
     return bool(build_subject_tsquery(term))
 
 
-def find_entities(cursor: Cursor[dict[str, Any]], term: str, tables: Sequence[str]) -> dict[tuple[str, str], UUID]:
+def find_entities(
+    cursor: Cursor[dict[str, Any]], term: str, tables: Sequence[str], accounts: Sequence[str] = ()
+) -> dict[tuple[str, str], UUID]:
     """Return the entities in ``tables`` that a search term may mean, each with the id of one of its rows.
 
-    The type may have any letter case or be left out, so ``Order:42``, ``order 42``, ``#42`` and ``42`` all match.
+    The type may have any letter case or be left out, so ``Order:42``, ``order 42``, ``#42`` and ``42`` all match. The
+    result has the stored form of the shared entities, and of those that one of the ``accounts`` owns.
     """
     # Either the type or the id may itself contain a separator, so try each one.
     splits = [
@@ -77,6 +81,7 @@ def find_entities(cursor: Cursor[dict[str, Any]], term: str, tables: Sequence[st
         for type_ in types:
             candidates.update((type_, id_) for typed, id_ in splits if typed.casefold() == type_.casefold())
             candidates.update({(type_, term), (type_, term.removeprefix("#"))})
+        candidates |= {(type_, to_stored_name(owner, id_)) for type_, id_ in candidates for owner in accounts}
         columns = [[type_ for type_, _ in candidates], [id_ for _, id_ in candidates]]
         for row in cursor.execute(_ENTITIES_SQL.format(table=table), columns).fetchall():
             row_ids.setdefault((row["entity_type"], row["entity_id"]), row["id"])

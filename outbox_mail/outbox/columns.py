@@ -74,6 +74,12 @@ def define_account_check(table: str) -> CheckConstraint:
     return CheckConstraint(f"account ~ '^{ACCOUNT_PATTERN}$'", name=f"{table}_account_check")
 
 
+def define_account_index(table: Table) -> Index:
+    """Define the index from which the status functions list an account's newest messages."""
+    columns = (table.c.account, table.c.created_at, table.c.id)
+    return Index(f"{table.name}_account", *columns, postgresql_where=text("account IS NOT NULL"))
+
+
 def _build_valid_date_range_sql(*columns: str) -> str:
     bounds = "BETWEEN '0001-01-02 00:00:00+00' AND '9999-12-30 00:00:00+00'"
     return " AND ".join(f"({column} {bounds} OR {column} IS NULL)" for column in columns)

@@ -11,6 +11,7 @@ from typing import Any, Final
 import psycopg
 from psycopg import Connection
 
+from outbox_mail.outbox.own_names import build_visible_name_sql
 from outbox_mail.outbox.records import FAILURE_ENTITY_TYPE, FOLLOWS_FAILURE_KEY, Outbox
 from outbox_mail.outbox.write.insert import build_notify_sql
 
@@ -58,8 +59,9 @@ def build_emission_sql(outbox: Outbox, failed: str, *, emits: bool) -> tuple[str
     # The error text is left out, because providers quote addresses and content in it.
     fields = f"""{event.fields},
             'entity', CASE WHEN NOT m.entity_id {_HAS_ADDRESS} AND NOT m.entity_type {_HAS_ADDRESS}
-                THEN json_build_array(m.entity_type, m.entity_id) END,
-            'idempotency_key', CASE WHEN NOT {event.idempotency_key} {_HAS_ADDRESS} THEN {event.idempotency_key} END,
+                THEN json_build_array(m.entity_type, {build_visible_name_sql("m.entity_id")}) END,
+            'idempotency_key', CASE WHEN NOT {event.idempotency_key} {_HAS_ADDRESS}
+                THEN {build_visible_name_sql(event.idempotency_key)} END,
             'error_code', m.error_code"""
     columns = f""", m.priority, CASE WHEN {is_reported} THEN
             CASE WHEN m.account IS NULL THEN json_build_object({fields})

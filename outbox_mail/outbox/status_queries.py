@@ -29,6 +29,7 @@ from outbox_mail.outbox.message_state import (
     derive_state,
     find_error_before_cancellation,
 )
+from outbox_mail.outbox.own_names import to_visible_name
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status
 from outbox_mail.outbox.write.drivers import CopyStatement, Rows, Statement
@@ -77,7 +78,7 @@ def validate_list(field: str, value: object, example: str) -> list[Any]:
     return list(value)
 
 
-def validate_entities(value: object) -> RequestedEntities | None:
+def validate_entities(value: object, owner: str | None) -> RequestedEntities | None:
     """Return the distinct entities in the given order. Raises ``InvalidRequestError`` if one is invalid."""
     if value is None:
         return None
@@ -87,7 +88,7 @@ def validate_entities(value: object) -> RequestedEntities | None:
         raise InvalidRequestError("entities", "expected a list of (type, id) pairs", f"Pass a list, such as {example}")
     entities: dict[tuple[str, str], Entity] = {}
     for index, item in enumerate(items):
-        stored = validate_entity(item, max_type_chars=100, max_id_chars=255, field=f"entities[{index}]")
+        stored = validate_entity(item, 100, 255, field=f"entities[{index}]", owner=owner)
         entities.setdefault(stored, (stored[0], item[1]))
     return entities
 
@@ -194,9 +195,8 @@ def parse_optional_time(text: str | None) -> datetime | None:
 
 
 def restore_entity(requested: RequestedEntities | None, entity_type: str, entity_id: str) -> Entity:
-    """Return the application's own value for an entity if it passed one, and otherwise the stored strings."""
-    stored = (entity_type, entity_id)
-    return (requested or {}).get(stored, stored)
+    """Return the application's own value for an entity if it passed one, and otherwise two strings."""
+    return (requested or {}).get((entity_type, entity_id)) or (entity_type, to_visible_name(entity_id))
 
 
 def sort_by_requested_entity(rows: list[dict[str, Any]], requested: RequestedEntities | None) -> None:

@@ -24,8 +24,8 @@ from outbox_mail.mail.secrets.keys import load_producer_keys
 from outbox_mail.mail.secrets.stored_parameters import decrypt_parameter_types, decrypt_parameters, get_secret_names
 from outbox_mail.mail.templates.names import PLAIN
 from outbox_mail.mail.templates.plain import build_plain_content
+from outbox_mail.outbox.own_names import Account, to_visible_name, validate_account
 from outbox_mail.outbox.write.json_object import encode_json_object
-from outbox_mail.outbox.write.options import validate_account
 from outbox_mail.runtime.wiring import build_attachment_stores
 from outbox_mail.testing.enqueued_messages import extract_prerendered_content, extract_prerendered_files
 from outbox_mail.testing.project_settings import open_project_templates
@@ -63,7 +63,14 @@ class RecordedMessage:
     @property
     def row(self) -> Mapping[str, Any]:
         """The column values at the time of insertion, with timestamps as strings."""
-        return self.written.row
+        row = dict(self.written.row)
+        for column in ("entity_id", "idempotency_key", "ordering_key"):
+            if row.get(column):
+                row[column] = to_visible_name(row[column])
+        for column in ("related_entities", "required_entities"):
+            if row.get(column):
+                row[column] = [to_visible_name(name) for name in row[column]]
+        return row
 
     @property
     def id(self) -> UUID:
@@ -263,7 +270,7 @@ class RecordedOutbox:
         parameters: Mapping[str, Any] | None = None,
         entity: tuple[str, object] | None = None,
         idempotency_key: str | None = None,
-        account: str | int | UUID | None = None,
+        account: Account | str | int | UUID | None = None,
     ) -> RecordedEmail:
         """Return the email that matches all given criteria. Fail the test unless exactly one email matches.
 
@@ -288,7 +295,7 @@ class RecordedOutbox:
         data: Mapping[str, Any] | None = None,
         entity: tuple[str, object] | None = None,
         idempotency_key: str | None = None,
-        account: str | int | UUID | None = None,
+        account: Account | str | int | UUID | None = None,
     ) -> RecordedEvent:
         """Return the event that matches all given criteria. Fail the test unless exactly one event matches.
 
@@ -318,7 +325,8 @@ class RecordedOutbox:
         return [RecordedEvent(state.written, state.outcome) for state in self._fetch_states(EVENTS)]
 
     def _list_duplicate_keys(self, table: str) -> list[str]:
-        return [str(state.written.row["idempotency_key"]) for state in self._fetch_states(table, repeats=True)]
+        states = self._fetch_states(table, repeats=True)
+        return [to_visible_name(str(state.written.row["idempotency_key"])) for state in states]
 
 
 def _describe_mime_file(file: AttachedFile) -> RecordedAttachment:

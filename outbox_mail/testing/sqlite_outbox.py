@@ -12,6 +12,7 @@ from typing import Any, Final, NamedTuple
 from uuid import UUID, uuid4
 
 from outbox_mail.constants import APPLICATION_CANCEL_CODE
+from outbox_mail.events.shared_entity_check import list_own_related_entities, warn_about_shared_entities
 from outbox_mail.mail.cancel_function import CANCEL_REASON
 from outbox_mail.mail.cancellation import CancelResult, EmailSelector, log_omitted_free_sent_keys
 from outbox_mail.mail.enqueue import EMAIL_MESSAGES
@@ -21,6 +22,7 @@ from outbox_mail.outbox.write.idempotency import Conflicts, require_distinct_key
 from outbox_mail.outbox.write.scheduled_predecessors import warn_about_scheduled_predecessors
 from outbox_mail.outbox.write.skipped_requests import warn_if_send_at_differs
 from outbox_mail.outbox.write.table_spec import Row, TableSpec
+from outbox_mail.outbox.write.text_encoding import decode_array
 from outbox_mail.testing.sqlite_transactions import TransactionTracker
 
 StoredRow = dict[str, Any]
@@ -87,20 +89,14 @@ class SqliteOutbox:
             self.update(id_, created_at=datetime.now(UTC))
         stored.update(new)
         warn_about_scheduled_predecessors(list_scheduled(visible), [row for row in rows if UUID(row["id"]) in new])
+        warn_about_shared_entities(list_own_related_entities(rows), set(map(_format_entity, sequences)))
         return ids
 
     def cancel(self, connection: Any, selector: EmailSelector) -> CancelResult:
         """Cancel emails in the connection's transaction, as the database function does."""
-        criteria = {name: value for name, value in asdict(selector).items() if isinstance(value, str)}
-        accepted_values = {name: [value] for name, value in criteria.items()}
-        if selector.template is not None:
-            accepted_values["template"] = MAIL.list_covered_kinds(selector.template)
-        selected = []
-        for row in self.list_rows(EMAIL_MESSAGES.name):
-            is_selected = all(row[name] in values for name, values in accepted_values.items())
-            if is_selected and row.get("error_code") != APPLICATION_CANCEL_CODE:
-                selected.append(row)
-        guessed_keys = _guess_keys_to_free(selector, selected) if selector.free_sent_keys is None else set()
+        selected = _select_emails(self.list_rows(EMAIL_MESSAGES.name), selector)
+        must_guess = selector.free_sent_keys is None and (selector.id or selector.idempotency_key or selector.entity_id)
+        guessed_keys = _guess_keys_to_free(selector, selected) if must_guess else set()
         result = CancelResult(cancelled=[], too_late=[])
         updates = []
         for row in selected:
@@ -155,6 +151,26 @@ class SqliteOutbox:
         self._trackers[connection].add(ids)
 
 
+def _format_entity(entity: tuple[str, str]) -> str:
+    return f"{entity[0]}:{entity[1]}"
+
+
+def _select_emails(rows: Sequence[StoredRow], selector: EmailSelector) -> list[StoredRow]:
+    """Return the emails that match the selector, except those that the application has already cancelled."""
+    criteria = {name: value for name, value in asdict(selector).items() if isinstance(value, str)}
+    tags = {criteria.pop(name) for name in ("tag", "caller_tag") if name in criteria}
+    accepted_values = {name: [value] for name, value in criteria.items()}
+    if selector.template is not None:
+        accepted_values["template"] = MAIL.list_covered_kinds(selector.template)
+    return [
+        row
+        for row in rows
+        if tags <= set(row["tags"])
+        and all(row[name] in values for name, values in accepted_values.items())
+        and row.get("error_code") != APPLICATION_CANCEL_CODE
+    ]
+
+
 def _guess_keys_to_free(selector: EmailSelector, selected: Sequence[StoredRow]) -> set[str]:
     """Return the keys of sent emails that a call without ``free_sent_keys`` frees. Legacy: this guess is frozen."""
     sent = [row for row in selected if row.get("sent_at") and row["idempotency_key"] is not None]
@@ -190,7 +206,7 @@ def _decode(text: str | None, kind: str) -> Any:
     if text is None:
         return None
     if kind == "text[]":
-        return json.loads(f"[{text[1:-1]}]", strict=False)
+        return decode_array(text)
     if kind == "timestamptz" and text == "now":
         return datetime.now(UTC).isoformat()
     return json.loads(text) if kind in {"json", "jsonb", "smallint"} else text

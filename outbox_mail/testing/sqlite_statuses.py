@@ -12,19 +12,27 @@ from outbox_mail.events.statuses import EventStatus, EventStatusQuery
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.statuses import EmailStatus, EmailStatusQuery
 from outbox_mail.outbox.message_state import MessageState, find_error_before_cancellation
+from outbox_mail.outbox.own_names import to_visible_name
+from outbox_mail.outbox.status_pages import Page, build_unknown_position_error
 from outbox_mail.outbox.status_queries import RequestedEntities, restore_entity
 from outbox_mail.testing.sqlite_outbox import StoredRow, list_scheduled, parse_time
 
 
 def list_email_statuses(emails: Sequence[StoredRow], query: EmailStatusQuery) -> list[EmailStatus]:
     """Return what ``get_email_statuses()`` would return if PostgreSQL held these rows."""
-    rows = _select_rows(emails, query.entities, query.ids)
+    rows = _select_rows(emails, query.entities, query.ids, query.account)
+    if query.page:
+        rows = _list_newest_before(rows, query.page)
+    if query.tag is not None:
+        rows = [row for row in rows if query.tag in row["tags"]]
     if query.idempotency_keys is not None:
         rows = [row for row in rows if row["idempotency_key"] in query.idempotency_keys]
     if query.template is not None:
         rows = [row for row in rows if row["template"] in MAIL.list_covered_kinds(query.template)]
     if query.latest:
         rows = _keep_latest(rows)
+    if query.page:
+        rows = rows[: query.page.size]
     return [_build_email_status(row, query.entities, emails) for row in rows]
 
 
@@ -43,7 +51,7 @@ def _build_email_status(
         id=UUID(row["id"]),
         entity=entity,
         template=row["template"],
-        idempotency_key=row["idempotency_key"],
+        idempotency_key=row["idempotency_key"] and to_visible_name(row["idempotency_key"]),
         state=state,
         created_at=row["created_at"],
         send_at=parse_time(row["send_at"]),
@@ -67,9 +75,11 @@ def _find_blocked_until(row: StoredRow, emails: Sequence[StoredRow]) -> datetime
 
 def list_event_statuses(events: Sequence[StoredRow], query: EventStatusQuery) -> list[EventStatus]:
     """Return what ``get_event_statuses()`` would return if PostgreSQL held these rows and knew no destination."""
-    rows = _select_rows(events, query.entities, query.ids)
+    rows = _select_rows(events, query.entities, query.ids, query.account)
     if query.latest:
         rows = _keep_latest(rows)
+    if query.page:
+        rows = _list_newest_before(rows, query.page)[: query.page.size]
     return [
         EventStatus(
             event_id=UUID(row["id"]),
@@ -91,12 +101,24 @@ def list_event_statuses(events: Sequence[StoredRow], query: EventStatusQuery) ->
 
 
 def _select_rows(
-    rows: Sequence[StoredRow], entities: RequestedEntities | None, ids: Collection[UUID] | None
+    rows: Sequence[StoredRow], entities: RequestedEntities | None, ids: Collection[UUID] | None, account: str | None
 ) -> list[StoredRow]:
     selected = [row for row in rows if ids is None or UUID(row["id"]) in ids]
+    if account is not None:
+        selected = [row for row in selected if row.get("account") == account]
     if entities is None:
         return selected
     return [row for entity in entities for row in selected if _get_stored_entity(row) == entity]
+
+
+def _list_newest_before(rows: Sequence[StoredRow], page: Page) -> list[StoredRow]:
+    """Return the rows that are older than the page's ``before``, newest first."""
+    ids = [UUID(row["id"]) for row in rows]
+    if page.before is None:
+        return list(reversed(rows))
+    if page.before not in ids:
+        raise build_unknown_position_error()
+    return list(reversed(rows[: ids.index(page.before)]))
 
 
 def _keep_latest(rows: Sequence[StoredRow]) -> list[StoredRow]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
+from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -158,7 +159,8 @@ def test_cloudevent_receiver_answers_400_to_another_format(fastapi, body: str) -
 
 def test_sequence_check_keeps_the_correction_and_the_payment_behind_it(root: Path, connection: Connection) -> None:
     connection.execute(
-        "CREATE TABLE orders (id text PRIMARY KEY, total int, status text, sequence bigint, paid boolean)"
+        """CREATE TABLE orders (
+            account text, id text, total int, status text, sequence bigint, paid boolean, PRIMARY KEY (account, id))"""
     )
     apply = run_snippets(root, "sequence")["apply"]
 
@@ -174,12 +176,14 @@ def test_sequence_check_keeps_the_correction_and_the_payment_behind_it(root: Pat
             data={"total": total, "status": "cancelled" if sequence == 3 else "open"},
         )
         apply(event, connection)
+    apply(replace(event, account="acme"), connection)
 
-    assert connection.execute("SELECT total, status, paid FROM orders").fetchall() == [(12, "cancelled", True)]
+    orders = connection.execute("SELECT account, total, status, paid FROM orders ORDER BY account").fetchall()
+    assert orders == [("", 12, "cancelled", True), ("acme", -1, "open", None)]
 
 
 def test_payment_of_an_unknown_order_is_refused(root: Path, connection: Connection) -> None:
-    connection.execute("CREATE TABLE orders (id text PRIMARY KEY, paid boolean)")
+    connection.execute("CREATE TABLE orders (account text, id text, paid boolean)")
     event = Event(
         id="2",
         source="/shop",

@@ -9,7 +9,7 @@ from contextlib import closing
 from functools import partial
 from types import ModuleType, SimpleNamespace
 
-from outbox_mail import SmtpAccount
+from outbox_mail import Account, SmtpAccount, enqueue
 from outbox_mail.events.destinations.config import read_destinations
 from outbox_mail.events.fan_out import route_events
 from outbox_mail.mail.outbox import MAIL
@@ -33,6 +33,22 @@ def install_application(monkeypatch, tenant):
         monkeypatch.setitem(sys.modules, name, ModuleType(name))
         exec(SNIPPETS[snippet], vars(sys.modules[name]))
     sys.modules["shop_accounts"].SmtpAccount = partial(SmtpAccount, tls="none", allow=["127.0.0.1"])
+
+
+def test_account_waits_for_a_shared_product_and_reads_its_log(connection):
+    names = {"session": connection}
+    for snippet in ("account-enqueue", "account-shared"):
+        exec(SNIPPETS[snippet], names)
+    campaign = {"to": "ayse@example.com", "subject": "Spring", "text": "Sale", "tags": ["campaign:spring"]}
+    newsletter, _ = [enqueue(connection, **campaign, account=Account(name)) for name in ("acme", "bolt")]
+
+    exec(SNIPPETS["account-log"], names)
+
+    assert [(each.entity, each.sequence) for each in names["order_events"]] == [(("order", 17), 1), (("order", 17), 2)]
+    assert [each.id for each in names["history"]] == [names["email_id"]]
+    assert [each.id for each in names["page"]] == [newsletter, names["email_id"]]
+    assert names["next_page"] == []
+    assert names["stopped"].cancelled == [newsletter]
 
 
 def test_tenant_reads_why_its_email_is_held_and_corrects_its_password(
@@ -77,6 +93,8 @@ def test_tenant_reads_why_its_email_is_held_and_corrects_its_password(
         ("/orders/17", "Bearer token-of-acme")
     ]
     run = InProcessRunner(OUTBOX_MAIL_DATABASE_URL=database_url, USER="ayse")
-    results = [run(*shlex.split(line, comments=True)[1:]) for line in SNIPPETS["account-commands"].splitlines()]
-    assert [result.code for result in results] == [0, 0, 0]
-    assert "ayse@example.com" in results[-1].out
+    lines = (SNIPPETS["account-commands"] + SNIPPETS["account-erase"]).splitlines()
+    results = [run(*shlex.split(line, comments=True)[1:]) for line in lines]
+    assert [result.code for result in results] == [0, 0, 0, 0, 0]
+    assert "ayse@example.com" in results[2].out
+    assert results[-1].out == "1 email and 1 event erased.\n"

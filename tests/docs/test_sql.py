@@ -10,7 +10,7 @@ import psycopg
 import pytest
 from alembic import command
 
-from outbox_mail import emit
+from outbox_mail import Account, emit, get_email_statuses
 from outbox_mail.mail.enqueue import EMAIL_MESSAGES
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.migrate import _build_alembic_config
@@ -64,6 +64,16 @@ def test_event_inserted_with_plain_sql_replaces_a_rejected_one(worker: Worker, r
     worker.emit()
 
     assert worker.deliver(correction).related_remote_ids == {("customer", "7"): "C-7"}
+
+
+def test_sql_can_name_an_accounts_own_entity_and_cancel_its_tag(
+    connection: psycopg.Connection[Any], root: Path
+) -> None:
+    connection.execute(read_sql_example(root, "account").encode())
+    selector = {"entities": [("order", 17)], "idempotency_keys": ["order-17-shipped"], "account": Account("acme")}
+    [email] = get_email_statuses(connection, **selector)
+
+    assert connection.execute(read_sql_example(root, "cancel-account").encode()).fetchall() == [(email.id, True)]
 
 
 def test_notify_wakes_an_idle_relay(connection: psycopg.Connection[Any], root: Path) -> None:

@@ -12,7 +12,7 @@ from alembic.operations import Operations
 from alembic.runtime.migration import MigrationContext
 
 import outbox_mail
-from outbox_mail import Attachment, EventRequest, MessageRequest
+from outbox_mail import Account, Attachment, EventRequest, MessageRequest
 from outbox_mail.alembic import upgrade
 from outbox_mail.events import consumer
 from outbox_mail.operations.migrate import migrate
@@ -71,6 +71,14 @@ async def use_producer_api(handle, *, is_async: bool) -> None:
     assert await call("emit", "order.placed", {}, entity=ORDER, idempotency_key="key") == event
     await call("emit_many", [EventRequest(type="stock.set", data={}, entity=("sku", n)) for n in range(200)])
     assert [status.event_id for status in await call("get_event_statuses", entities=[ORDER])] == [event]
+
+    acme = Account("acme")
+    own = await call("enqueue", **HELLO, tags=["news"], account=acme)
+    own_event = await call("emit", "order.placed", {}, entity=ORDER, requires=[("customer", 1)], account=acme)
+    assert [status.id for status in await call("get_email_statuses", tag="news", account=acme, limit=5)] == [own]
+    assert await call("get_email_statuses", account=acme, limit=5, before=own) == []
+    assert [status.event_id for status in await call("get_event_statuses", account=acme, limit=5)] == [own_event]
+    assert (await call("cancel", tag="news", account=acme)).cancelled == [own]
 
 
 def upgrade_with_alembic(url: str) -> None:

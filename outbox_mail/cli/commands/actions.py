@@ -18,7 +18,7 @@ from outbox_mail.cli.output import (
 )
 from outbox_mail.cli.parsing import get_operator_name
 from outbox_mail.cli.progress import BulkProgressBar
-from outbox_mail.cli.suggestions import explain_empty_filter, warn_unsearched_subjects
+from outbox_mail.cli.suggestions import check_owners, explain_empty_filter, warn_unsearched_subjects
 from outbox_mail.errors import OutboxMailError, UsageError
 from outbox_mail.operations.messages.action_registry import CANCEL, REQUEUE, MessageAction, format_rows
 
@@ -89,6 +89,7 @@ def run_action(
             raise UsageError("--limit", "applies only to filters", "Remove --limit, or pass fewer ids")
         misses_subjects = False
         if criteria:
+            check_owners(*criteria.find_owners(connection))
             criteria = _resolve_partial_recipients(connection, action, criteria, bulk_options)
             misses_subjects = warn_unsearched_subjects(connection, action, criteria)
         if bulk_options.dry_run:

@@ -50,7 +50,7 @@ def doctor(
     """
     from outbox_mail.operations.doctor import Severity, examine
     from outbox_mail.operations.health import summarize_checks
-    from outbox_mail.outbox.write.options import validate_account
+    from outbox_mail.outbox.own_names import validate_account
     from outbox_mail.settings import load_settings
 
     if account is not None:

@@ -18,12 +18,15 @@ from outbox_mail.cli.output import (
     print_json,
 )
 from outbox_mail.cli.parsing import get_operator_name
-from outbox_mail.cli.suggestions import check_filter_names
+from outbox_mail.cli.suggestions import check_filter_names, check_owners
 from outbox_mail.errors import UsageError
+from outbox_mail.text import format_quantity
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
     from uuid import UUID
+
+    from outbox_mail.operations.filters import MessageFilter
 
 
 def erase(
@@ -31,6 +34,10 @@ def erase(
     *,
     to: options.Addresses = None,
     entity_: options.Entity = None,
+    account: options.AccountFilter = None,
+    everything: Annotated[
+        bool, typer.Option("--everything", help="Erase all data of the --account, and cancel what it has waiting.")
+    ] = False,
     again: Annotated[bool, typer.Option("--again", help="Reapply earlier erasures after restoring a backup.")] = False,
     lists: Annotated[
         list[Path] | None,
@@ -53,6 +60,9 @@ def erase(
     Failed attempts and archived copies are deleted too. PENDING and SENDING messages are reported but not deleted, so
     cancel them first. Filtering with --to scans the whole table.
 
+    When a tenant has left, use --account with --everything. This cancels its waiting emails and events, and deletes all
+    of them, with its remote ids, suppressions and holds.
+
     After restoring a backup, use --again to repeat the erasures recorded in the audit log, in
     OUTBOX_MAIL_ERASURE_LIST and in any --list file. Erased emails and events that are PENDING again are cancelled
     first. If the original erasure was interrupted, PENDING messages are only reported.
@@ -60,22 +70,47 @@ def erase(
     if again or lists:
         if not again:
             raise UsageError("--again", "is required when --list is given", "Add --again or remove --list")
-        if ids or to or entity_:
+        if ids or to or entity_ or account is not None or everything:
             raise UsageError("--again", "cannot be combined with ids or filters", "Remove the ids and filters")
         _reapply_erasures(lists or [], by=get_operator_name(by), yes=yes, json=json)
         return
+    if everything:
+        if account is None or ids or to or entity_:
+            raise UsageError("--everything", "requires --account, and no other filter", "Pass only the account")
+        _erase_account(account, by=get_operator_name(by), reason=reason, force=force, yes=yes, json=json)
+        return
+    criteria = require_ids_or_filter(ids, build_filter("mail", {"to": to, "entity": entity_, "account": account}))
+    # A list of addresses that turns out to be empty must not select the whole account.
+    if criteria and not criteria.recipients and not criteria.entity:
+        raise UsageError("--account", "selects all of its emails", "Add --to or --entity, or --everything")
+    _erase_emails(ids, criteria, by=get_operator_name(by), reason=reason, force=force, yes=yes, json=json)
+
+
+def _erase_emails(
+    ids: list[str] | None,
+    criteria: MessageFilter | None,
+    *,
+    by: str,
+    reason: str | None,
+    force: bool,
+    yes: bool,
+    json: bool,
+) -> None:
     from outbox_mail.mail.outbox import MAIL
     from outbox_mail.operations.filters import parse_message_id
+    from outbox_mail.operations.name_owners import EMAIL_TABLES, find_entity_owners
     from outbox_mail.operations.privacy import erasure
     from outbox_mail.operations.privacy.leftover_files import (
         count_leftover_files,
         find_leftover_files,
         find_queued_files,
     )
+    from outbox_mail.operations.privacy.mentions import begin_unlimited_transaction
 
-    criteria = require_ids_or_filter(ids, build_filter(MAIL.name, {"to": to, "entity": entity_}))
-    operator = get_operator_name(by)
     with connect_database() as connection:
+        if criteria and criteria.entity and criteria.account is None:
+            with begin_unlimited_transaction(connection):
+                check_owners(find_entity_owners(connection, criteria.entity, EMAIL_TABLES))
         if criteria:
             selected_ids = erasure.find_messages_to_erase(connection, criteria)
         else:
@@ -89,7 +124,7 @@ def erase(
         erased = erasure.erase_messages(
             connection,
             selected_ids,
-            by=operator,
+            by=by,
             reason=reason,
             criteria=criteria,
             outbox=MAIL,
@@ -100,6 +135,45 @@ def erase(
     refused = {**erased.refused, **dict.fromkeys(missing, "there is no such message")}
     warn_leftover_files(count_leftover_files(files, erased.done))
     _print_erasure("erased", erased.done, refused, count_leftover_files(queued_files, erased.done), json=json)
+
+
+def _erase_account(account: str, *, by: str, reason: str | None, force: bool, yes: bool, json: bool) -> None:
+    from outbox_mail.operations.filters import MessageFilter
+    from outbox_mail.operations.privacy.erase_account import erase_account, find_account_data
+    from outbox_mail.operations.privacy.erasure_reports import describe_queued_files
+    from outbox_mail.operations.privacy.leftover_files import (
+        count_leftover_files,
+        find_leftover_files,
+        find_queued_files,
+    )
+
+    criteria = MessageFilter(account=account)
+    with connect_database() as connection:
+        data = find_account_data(connection, account)
+        if not data.emails and not data.events:
+            check_filter_names(connection, criteria, force=force)
+        if not yes:
+            confirm(f"erase the account {account}, with its {_describe_messages(data.emails, data.events)}?")
+        files = find_leftover_files(connection, data.emails, read_owned_attachment_stores())
+        queued_files = find_queued_files(connection, data.emails) - files
+        erased = erase_account(
+            connection, account, data, by=by, reason=reason, erasure_log_path=_read_erasure_log_path()
+        )
+    warn_leftover_files(count_leftover_files(files, erased.emails))
+    if json:
+        counts = {"emails": len(erased.emails), "events": len(erased.events)}
+        print_json({"action": "erase", "account": account, **counts, "refused": list_reasons(erased.remaining)})
+    else:
+        create_console().print(f"{_describe_messages(erased.emails, erased.events)} erased.")
+        if queued_count := count_leftover_files(queued_files, erased.emails):
+            create_console().print(f"{describe_queued_files(queued_count)}.", soft_wrap=True)
+    print_refusals(erased.remaining)
+    if erased.remaining:
+        raise typer.Exit(1)
+
+
+def _describe_messages(emails: Sequence[UUID], events: Sequence[UUID]) -> str:
+    return f"{format_quantity(len(emails), 'email')} and {format_quantity(len(events), 'event')}"
 
 
 def _reapply_erasures(lists: list[Path], *, by: str, yes: bool, json: bool) -> None:

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -17,10 +17,13 @@ from outbox_mail.cli.environment import connect_database, get_destinations_path
 from outbox_mail.cli.help_groups import SectionedHelpGroup
 from outbox_mail.cli.output import build_table, create_console, escape_control_characters, format_time, print_json
 from outbox_mail.cli.parsing import get_operator_name, parse_entity, parse_time
+from outbox_mail.cli.suggestions import check_owners
 from outbox_mail.errors import ConfigurationError, NotFoundError, UsageError
 from outbox_mail.text import format_quantity
 
 if TYPE_CHECKING:
+    from psycopg import Connection
+
     from outbox_mail.operations.events.remote_ids import RemoteIdFilter
 
 app = typer.Typer(
@@ -36,6 +39,7 @@ Since = Annotated[
     str | None,
     typer.Option(help="Select only ids assigned since this time, such as 2h or 2026-07-01T09:30."),
 ]
+Owner = Annotated[str | None, typer.Option("--account", help="The account whose own entities are meant.")]
 Stale = Annotated[bool, typer.Option("--stale", help="Select only ids that a replay has marked as stale.")]
 DryRun = Annotated[bool, typer.Option("--dry-run", help="Count the ids without changing them.")]
 
@@ -45,6 +49,7 @@ def list_ids(
     destination: Destination,
     *,
     entity: options.Entity = None,
+    account: Owner = None,
     since: Since = None,
     stale: Stale = False,
     limit: Annotated[int, typer.Option(min=1, max=1_000_000, help="Show at most this many ids.")] = 100,
@@ -56,20 +61,24 @@ def list_ids(
     """
     from outbox_mail.operations.events.remote_ids import list_remote_ids
 
-    criteria = _parse_filter(entity, since, stale=stale or None)
+    criteria = _parse_filter(entity, account, since, stale=stale or None)
     url_hash = None
     # Support staff may lack the file, and a retired destination is no longer in it.
     with suppress(ConfigurationError, UsageError):
         url_hash = _read_url_hash(destination)
     with connect_database() as connection:
+        _check_entity_owners(connection, criteria)
         remote_ids = list_remote_ids(connection, destination, criteria, url_hash=url_hash, limit=limit + 1)
     if json:
         print_json({"ids": remote_ids[:limit]})
     elif remote_ids:
+        columns = ["entity", "remote id", "assigned (UTC)", "state"]
         rows = [
-            (":".join(each.entity), each.remote_id, format_time(each.assigned_at), each.state) for each in remote_ids
+            [":".join(each.entity), each.remote_id, format_time(each.assigned_at), each.state] for each in remote_ids
         ]
-        columns = ("entity", "remote id", "assigned (UTC)", "state")
+        if any(each.account for each in remote_ids):
+            columns.insert(0, "account")
+            rows = [[each.account or "", *row] for each, row in zip(remote_ids, rows, strict=True)]
         create_console().print(build_table(columns, rows[:limit], whole=columns, optional=("assigned (UTC)",)))
     else:
         typer.echo("No remote id matches.")
@@ -83,22 +92,34 @@ def set_id(
     entity: Annotated[str, typer.Argument(help="The entity as TYPE:ID, such as order:42.")],
     remote_id: Annotated[str, typer.Argument(help="The destination's id for the entity.")],
     *,
+    account: Owner = None,
     reason: options.Reason,
     by: options.OperatorName = None,
     json: options.Json = False,
 ) -> None:
     """Set an entity's remote id. Events that were waiting for it are sent."""
-    from outbox_mail.operations.events.remote_ids import set_remote_id
+    from outbox_mail.operations.events.remote_ids import RemoteIdFilter, set_remote_id
 
     parsed_entity = parse_entity(entity)
     url_hash = _read_url_hash(destination)
     operator = get_operator_name(by)
     with connect_database() as connection:
-        set_remote_id(connection, destination, parsed_entity, remote_id, url_hash=url_hash, by=operator, reason=reason)
+        _check_entity_owners(connection, RemoteIdFilter(entity=parsed_entity, account=account))
+        set_remote_id(
+            connection,
+            destination,
+            parsed_entity,
+            remote_id,
+            url_hash=url_hash,
+            by=operator,
+            reason=reason,
+            account=account,
+        )
     if json:
         print_json({"destination": destination, "entity": parsed_entity, "remote_id": remote_id})
     else:
-        typer.echo(escape_control_characters(f"{entity} is now {remote_id} at {destination}."))
+        name = f"{entity} of account {account}" if account else entity
+        typer.echo(escape_control_characters(f"{name} is now {remote_id} at {destination}."))
 
 
 @app.command()
@@ -106,6 +127,7 @@ def clear(
     destination: Destination,
     *,
     entity: options.Entity = None,
+    account: Owner = None,
     since: Since = None,
     stale: Stale = False,
     reason: options.ActionReason = None,
@@ -121,7 +143,7 @@ def clear(
     """
     from outbox_mail.operations.events.remote_ids import clear_remote_ids
 
-    criteria = _parse_filter(entity, since, stale=stale or None)
+    criteria = _parse_filter(entity, account, since, stale=stale or None)
     clear_ids = partial(clear_remote_ids, by=get_operator_name(by))
     _change_ids("clear", clear_ids, destination, criteria, reason=reason, dry_run=dry_run, yes=yes, json=json)
 
@@ -131,6 +153,7 @@ def confirm(
     destination: Destination,
     *,
     entity: options.Entity = None,
+    account: Owner = None,
     since: Since = None,
     stale: Stale = False,
     reason: options.ActionReason = None,
@@ -146,9 +169,9 @@ def confirm(
     from outbox_mail.operations.events.remote_ids import confirm_remote_ids
 
     if entity and not stale:
-        criteria = _parse_filter(entity, since, stale=None)
+        criteria = _parse_filter(entity, account, since, stale=None)
     else:
-        criteria = _parse_filter(entity, since, stale=stale)
+        criteria = _parse_filter(entity, account, since, stale=stale)
     confirm_ids = partial(confirm_remote_ids, url_hash=_read_url_hash(destination), by=get_operator_name(by))
     _change_ids("confirm", confirm_ids, destination, criteria, reason=reason, dry_run=dry_run, yes=yes, json=json)
 
@@ -170,6 +193,7 @@ def _change_ids(
     reason = "" if dry_run else actions.require_reason(reason)
     changed = 0
     with connect_database() as connection:
+        _check_entity_owners(connection, criteria)
         matching = count_remote_ids(connection, destination, criteria)
         skipped = 0
         if criteria.stale is False:
@@ -198,10 +222,17 @@ def _change_ids(
         raise typer.Exit(1)
 
 
-def _parse_filter(entity: str | None, since: str | None, *, stale: bool | None) -> RemoteIdFilter:
+def _check_entity_owners(connection: Connection[Any], criteria: RemoteIdFilter) -> None:
+    from outbox_mail.operations.name_owners import find_entity_owners
+
+    if criteria.entity and criteria.account is None:
+        check_owners(find_entity_owners(connection, criteria.entity, ["outbox_events", "outbox_event_remote_ids"]))
+
+
+def _parse_filter(entity: str | None, account: str | None, since: str | None, *, stale: bool | None) -> RemoteIdFilter:
     from outbox_mail.operations.events.remote_ids import RemoteIdFilter
 
-    return RemoteIdFilter(entity=parse_entity(entity), since=parse_time("since", since), stale=stale)
+    return RemoteIdFilter(entity=parse_entity(entity), since=parse_time("since", since), stale=stale, account=account)
 
 
 def _read_url_hash(destination: str) -> str | None:

@@ -40,6 +40,7 @@ def preview(
     *,
     type_: Annotated[str | None, typer.Option("--type", help="The type of a sample event.")] = None,
     entity: Annotated[str | None, typer.Option(metavar="TYPE:ID", help="The entity of a sample event.")] = None,
+    account: Annotated[str | None, typer.Option(help="The account that owns a sample event's entity.")] = None,
     data: Annotated[str | None, typer.Option(metavar="JSON", help="The data of a sample event.")] = None,
     version: Annotated[int | None, typer.Option(min=1, help="The schema version of a sample event.")] = None,
     remote_id: Annotated[str | None, typer.Option(help="The remote id to pass instead of the stored one.")] = None,
@@ -72,7 +73,7 @@ def preview(
     from outbox_mail.operations.events.preview_requests import fetch_outgoing_event, parse_response, preview_requests
     from outbox_mail.operations.filters import parse_message_id
 
-    sample = (type_, entity, data, version)
+    sample = (type_, entity, data, version, account)
     has_sample_option = any(value is not None for value in sample)
     if (id_ and has_sample_option) or not (id_ or (type_ and entity)):
         raise UsageError("event", "exactly one event is required", "Give either an id, or --type and --entity")
@@ -85,7 +86,7 @@ def preview(
         event_id = parse_message_id(id_)
         with connect_database() as connection:
             event = fetch_outgoing_event(connection, event_id, destination, configured.source)
-            if not remote_id and destination in list_stale_destinations(connection, event.entity):
+            if not remote_id and destination in list_stale_destinations(connection, event.stored_entity):
                 event = replace(event, remote_id=None)
                 sys.stderr.write(
                     f"outbox-mail: warning: the stored remote id is {STALE_ID_NOTE}. "
@@ -132,10 +133,18 @@ def _parse_related_ids(values: list[str]) -> dict[tuple[str, str], str]:
 
 
 def _build_sample_event(
-    destination: str, source: str, type_: str | None, entity: str | None, data: str | None, version: int | None
+    destination: str,
+    source: str,
+    type_: str | None,
+    entity: str | None,
+    data: str | None,
+    version: int | None,
+    account: str | None,
 ) -> OutgoingEvent:
     from outbox_mail.events.event import OutgoingEvent
+    from outbox_mail.operations.filters import validate_account_name
 
+    validate_account_name(account)
     data = "{}" if data is None else data
     try:
         loads(data)
@@ -151,6 +160,8 @@ def _build_sample_event(
         occurred_at=datetime.now(UTC),
         data=data,
         destination=destination,
+        account=account,
+        owner=account,
     )
 
 

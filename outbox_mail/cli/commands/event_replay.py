@@ -18,7 +18,7 @@ from outbox_mail.cli.output import (
     print_json,
 )
 from outbox_mail.cli.parsing import get_operator_name, parse_entity, parse_time_range
-from outbox_mail.cli.suggestions import reject_misspelt_name, warn_unknown_name
+from outbox_mail.cli.suggestions import check_owners, reject_misspelt_name, warn_unknown_name
 from outbox_mail.text import format_quantity
 
 if TYPE_CHECKING:
@@ -76,6 +76,7 @@ def replay(
         plan_replay,
         replay_events,
     )
+    from outbox_mail.operations.name_owners import find_entity_owners
 
     audit_reason = "" if dry_run else actions.require_reason(reason)
     start, end = parse_time_range(since, until)
@@ -83,6 +84,8 @@ def replay(
     criteria = ReplayFilter(type=type_, entity=parse_entity(entity_), since=start, until=end, account=account)
     operator = get_operator_name(by)
     with connect_database() as connection:
+        if criteria.entity and account is None:
+            check_owners(find_entity_owners(connection, criteria.entity, ["outbox_events"]))
         plan = plan_replay(connection, config, criteria)
         if type_ and not plan.ids and "*" not in type_:
             _check_event_type(connection, type_, force=force)

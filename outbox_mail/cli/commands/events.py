@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import sys
 from contextlib import nullcontext
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -25,11 +25,13 @@ from outbox_mail.cli.output import (
     print_json,
 )
 from outbox_mail.cli.parsing import get_operator_name, parse_entity
-from outbox_mail.cli.suggestions import warn_unknown_name
+from outbox_mail.cli.suggestions import check_owners, warn_unknown_name
 from outbox_mail.errors import ConfigurationError, OutboxMailError
 from outbox_mail.text import format_quantity
 
 if TYPE_CHECKING:
+    from psycopg import Connection
+
     from outbox_mail.operations.events.check_destinations import DestinationReport, DestinationsFileReport
     from outbox_mail.operations.privacy.erase_events import EventErasureResult
 
@@ -104,6 +106,7 @@ def forget(
             metavar="ENTITY...", help="The entities whose event payloads to erase, each as TYPE:ID, such as customer:7."
         ),
     ],
+    account: Annotated[str | None, typer.Option(help="The account that the entities belong to.")] = None,
     by: options.OperatorName = None,
     reason: options.OptionalReason = None,
     yes: options.Yes = False,
@@ -122,9 +125,10 @@ def forget(
     from outbox_mail.operations.privacy.erase_events import erase_entity_events as erase
     from outbox_mail.operations.privacy.erasure_reports import describe_unrouted_events
 
-    parsed_entities = [parse_entity(raw) for raw in entities]
     operator = get_operator_name(by)
+    typed_entities = [parse_entity(raw) for raw in entities]
     with connect_database() as connection:
+        parsed_entities = _resolve_entities(connection, typed_entities, account)
         unrouted = sum(count_unrouted_events(connection, entity=item) for item in set(parsed_entities))
     if unrouted:
         sys.stderr.write(f"outbox-mail: {describe_unrouted_events(unrouted)}\n")
@@ -152,6 +156,25 @@ def forget(
         _warn_about_unerased_data(name, item)
     if is_misspelt or any(item.waiting for item in results):
         raise typer.Exit(1)
+
+
+def _resolve_entities(
+    connection: Connection[Any], entities: list[tuple[str, str]], account: str | None
+) -> list[tuple[str, str]]:
+    """Return the stored entities to erase. Without an account, refuse a name that only accounts own."""
+    from outbox_mail.operations.filters import validate_account_name, validate_text
+    from outbox_mail.operations.name_owners import EVENT_TABLES, find_entity_owners
+    from outbox_mail.operations.privacy.erase_events import list_account_entities
+    from outbox_mail.operations.privacy.mentions import begin_unlimited_transaction
+
+    validate_account_name(account)
+    if account is not None:
+        return [stored for entity in entities for stored in list_account_entities(connection, entity, account)]
+    with begin_unlimited_transaction(connection):
+        for entity in entities:
+            validate_text("entity", "".join(entity))
+            check_owners(find_entity_owners(connection, entity, EVENT_TABLES))
+    return entities
 
 
 def _warn_about_unerased_data(name: str, result: EventErasureResult) -> None:

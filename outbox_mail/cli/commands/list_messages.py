@@ -12,7 +12,7 @@ from outbox_mail.cli.environment import RESPONSE_TIMEOUT_SECONDS, connect_databa
 from outbox_mail.cli.filter_options import add_filter_options, build_filter
 from outbox_mail.cli.output import build_text, create_console, print_json
 from outbox_mail.cli.safe_output import write_bytes
-from outbox_mail.cli.suggestions import warn_unknown_filter_names
+from outbox_mail.cli.suggestions import check_owners, warn_unknown_filter_names
 from outbox_mail.errors import UsageError
 
 if TYPE_CHECKING:
@@ -82,6 +82,7 @@ def _print_csv(criteria: MessageFilter, *, limit: int | None, after: str | None,
     if limit is not None or after is not None or json:
         raise UsageError("csv", "exports every match as CSV", "Remove --limit, --after and --json")
     with connect_database(response_timeout_seconds=RESPONSE_TIMEOUT_SECONDS) as connection:
+        check_owners(*criteria.find_owners(connection))
         line_count = 0
         for chunk in export_messages_csv(lambda: nullcontext(connection), criteria):
             write_bytes(chunk)
@@ -102,6 +103,7 @@ def print_message_list(criteria: MessageFilter, *, limit: int | None, after: str
     if limit is None:
         limit = _DEFAULT_LIMIT
     with connect_database(response_timeout_seconds=RESPONSE_TIMEOUT_SECONDS) as connection:
+        check_owners(*criteria.find_owners(connection))
         page = list_messages(connection, criteria, limit=limit, after=after)
         if not page.messages:
             warn_unknown_filter_names(connection, criteria)

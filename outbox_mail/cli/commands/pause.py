@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 from datetime import datetime, timedelta
 from enum import StrEnum
-from typing import TYPE_CHECKING, Annotated, Final, NamedTuple
+from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple
 
 import typer
 
@@ -19,13 +19,16 @@ from outbox_mail.cli.output import (
     print_json,
 )
 from outbox_mail.cli.parsing import format_local_zone, get_operator_name, is_local_time_of_day, parse_future_time
-from outbox_mail.cli.suggestions import confirm_unknown_name, reject_misspelt_name, warn_unknown_name
+from outbox_mail.cli.suggestions import check_owners, confirm_unknown_name, reject_misspelt_name, warn_unknown_name
 from outbox_mail.errors import UsageError
 from outbox_mail.operations.formatting import format_command
 from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.outbox.holds.kinds import HoldKind
+from outbox_mail.outbox.own_names import find_owner, to_visible_name
 
 if TYPE_CHECKING:
+    from psycopg import Connection
+
     from outbox_mail.operations.holds.listing import Hold
     from outbox_mail.outbox.records import Outbox
 
@@ -92,6 +95,7 @@ Change = Annotated[
         "pass its start time with --from.",
     ),
 ]
+KeyOwner = Annotated[str | None, typer.Option("--account", help="The account whose own ordering key is meant.")]
 WindowStart = Annotated[
     str | None, typer.Option("--from", help="Cancel only the maintenance window that starts at this time.")
 ]
@@ -114,6 +118,7 @@ def pause(
     value: Value = "",
     *,
     reason: options.Reason,
+    account: KeyOwner = None,
     starts: Starts = None,
     until: Until = None,
     repeat: Repeat = None,
@@ -132,6 +137,7 @@ def pause(
     """
     schedule = _Schedule(starts=starts, until=until, repeat=repeat)
     outbox = _select_outbox(scope)
+    value = _resolve_value(outbox, scope, value, account)
     run_pause(outbox, scope, value, schedule, reason=reason, change=change, force=force, by=by, json=json)
 
 
@@ -140,6 +146,7 @@ def pause_events(
     value: EventValue = "",
     *,
     reason: options.Reason,
+    account: KeyOwner = None,
     starts: Starts = None,
     until: Until = None,
     repeat: Repeat = None,
@@ -159,7 +166,25 @@ def pause_events(
     from outbox_mail.events.outbox import EVENTS
 
     schedule = _Schedule(starts=starts, until=until, repeat=repeat)
+    value = _resolve_value(EVENTS, scope, value, account)
     run_pause(EVENTS, scope, value, schedule, reason=reason, change=change, force=force, by=by, json=json)
+
+
+def _resolve_value(outbox: Outbox, scope: str, value: str, account: str | None) -> str:
+    from outbox_mail.operations.holds.pause_resume import resolve_hold_value
+
+    return resolve_hold_value(outbox, scope, value, account)
+
+
+def _check_target(connection: Connection[Any], outbox: Outbox, scope: str, value: str) -> None:
+    """Refuse a pause that would not hold what the operator meant."""
+    from outbox_mail.operations.holds.pause_resume import validate_pause_target
+    from outbox_mail.operations.name_owners import find_ordering_key_owners
+
+    validate_pause_target(scope, value, outbox)
+    if scope == HoldScope.ORDERING_KEY and not find_owner(value):
+        check_owners(find_ordering_key_owners(connection, outbox, value))
+    reject_misspelt_name(connection, scope, value, outbox)
 
 
 def run_pause(
@@ -208,8 +233,7 @@ def run_pause(
             )
         else:
             if not force:
-                pause_resume.validate_pause_target(scope, value, outbox)
-                reject_misspelt_name(connection, scope, value, outbox)
+                _check_target(connection, outbox, scope, value)
                 if not json:
                     is_confirmed = confirm_unknown_name(connection, scope, value, outbox)
             hold = pause_resume.pause(
@@ -234,14 +258,18 @@ def run_pause(
     line += _format_next_day_note(until, hold) or _format_missed_start_note(starts, until, hold)
     line += format_long_maintenance_warning(hold.repeats, hold.until)
     if is_unknown:
-        quoted_value = shlex.quote(escape_control_characters(value))
-        line += f" To undo: {format_command(outbox, 'resume')} {typed_scope} {quoted_value}"
+        line += f" To undo: {format_command(outbox, 'resume')} {typed_scope} {_format_value_arguments(value)}"
     create_console().print(line, soft_wrap=True)
     if other:
         note = f"{other.after_pause}."
         if not other.is_paused:
             note += f" {other.command_hint}"
         create_console().print(note, soft_wrap=True)
+
+
+def _format_value_arguments(value: str) -> str:
+    quoted, owner = shlex.quote(escape_control_characters(to_visible_name(value))), find_owner(value)
+    return f"{quoted} --account {owner}" if owner else quoted
 
 
 def _require_absolute_time(starts: datetime | timedelta | None) -> datetime | None:
@@ -315,6 +343,7 @@ def resume(
     scope: ScopeArgument,
     value: Value = "",
     *,
+    account: KeyOwner = None,
     starts: WindowStart = None,
     kind: Kind = None,
     by: options.OperatorName = None,
@@ -326,13 +355,16 @@ def resume(
     Ends the pause, maintenance window or open circuit breaker, so that the waiting messages are sent. If delivery is
     not currently on hold, cancels scheduled maintenance instead.
     """
-    run_resume(_select_outbox(scope), scope, value, starts=starts, kind=kind, by=by, reason=reason, json=json)
+    outbox = _select_outbox(scope)
+    value = _resolve_value(outbox, scope, value, account)
+    run_resume(outbox, scope, value, starts=starts, kind=kind, by=by, reason=reason, json=json)
 
 
 def resume_events(
     scope: EventScopeArgument,
     value: EventValue = "",
     *,
+    account: KeyOwner = None,
     starts: WindowStart = None,
     kind: Kind = None,
     by: options.OperatorName = None,
@@ -346,6 +378,7 @@ def resume_events(
     """
     from outbox_mail.events.outbox import EVENTS
 
+    value = _resolve_value(EVENTS, scope, value, account)
     run_resume(EVENTS, scope, value, starts=starts, kind=kind, by=by, reason=reason, json=json)
 
 

@@ -23,6 +23,7 @@ from outbox_mail.cli.output import (
     print_json,
 )
 from outbox_mail.cli.parsing import get_operator_name, parse_entity
+from outbox_mail.cli.suggestions import check_owners
 from outbox_mail.errors import ConfigurationError, NotFoundError, UsageError
 from outbox_mail.text import format_quantity
 
@@ -40,6 +41,9 @@ def person(
     *,
     entity_: Annotated[
         str | None, typer.Option("--entity", help="Include the emails and events of this entity, such as customer:7.")
+    ] = None,
+    account: Annotated[
+        str | None, typer.Option(help="Limit the export or erasure to this account's data. Default: all accounts.")
     ] = None,
     owns: Annotated[
         list[str] | None,
@@ -77,7 +81,10 @@ def person(
     removes any suppression. Nothing is erased while a linked record needs --owns, or while one of the person's emails
     or events is awaiting delivery. The command exits with 0 only if the address is gone. Encrypted parameters and
     attachment files are not searched.
+
+    With --account, the address stays in other accounts' data, in the audit log and in a global suppression.
     """
+    from outbox_mail.operations.filters import validate_account_name
     from outbox_mail.operations.privacy import erasure_plan
     from outbox_mail.operations.privacy.final_check import find_occurrences
     from outbox_mail.operations.privacy.ownership import refuse_mismatch
@@ -91,16 +98,31 @@ def person(
     # A script cannot confirm an entity that has only the person's old address.
     is_attended = not yes and sys.stdin is not None and sys.stdin.isatty()
     on_mismatch = refuse_mismatch if is_attended else _warn_about_mismatch
+    validate_account_name(account)
+    if related_entity and account is None:
+        with connect_database() as connection:
+            check_owners(erasure_plan.find_person_entity_owners(connection, related_entity))
     if not erase and not dry_run:
         _show_or_export(
-            address, related_entity, settings, owns=owns or (), on_mismatch=on_mismatch, export=export, json=json
+            address,
+            related_entity,
+            settings,
+            account=account,
+            owns=owns or (),
+            on_mismatch=on_mismatch,
+            export=export,
+            json=json,
         )
         return
     with connect_database() as connection:
-        plan = erasure_plan.plan_erasure(connection, address, related_entity, owns=owns or (), on_mismatch=on_mismatch)
+        plan = erasure_plan.plan_erasure(
+            connection, address, related_entity, owns=owns or (), on_mismatch=on_mismatch, account=account
+        )
         preview = plan.preview
         # Text that only resembles the address is not in the plan, but the receipt must report it.
-        _require_data(preview.ids or preview.mentions or related_entity or find_occurrences(connection, address))
+        _require_data(
+            preview.ids or preview.mentions or related_entity or find_occurrences(connection, address, account)
+        )
         if dry_run:
             _print_preview(preview, json=json)
         else:
@@ -139,6 +161,7 @@ def _show_or_export(
     entity: tuple[str, str] | None,
     settings: Settings,
     *,
+    account: str | None,
     owns: Sequence[str],
     on_mismatch: MismatchHandler,
     export: Path | None,
@@ -147,14 +170,14 @@ def _show_or_export(
     from outbox_mail.operations.privacy import erasure_plan, personal_data
 
     with connect_database() as connection:
-        ids = personal_data.find_messages_for_person(connection, address, entity)
+        ids = personal_data.find_messages_for_person(connection, address, entity, account)
         data = personal_data.export_personal_data(
-            connection, address, ids, settings, entity=entity, owns=owns, on_mismatch=on_mismatch
+            connection, address, ids, settings, entity=entity, owns=owns, on_mismatch=on_mismatch, account=account
         )
-        _require_data(ids or data["mentions"] or entity or _report_doubtful_text(connection, address))
+        _require_data(ids or data["mentions"] or entity or _report_doubtful_text(connection, address, account))
         if export and data["undecided"]:
             typer.echo("Nothing was exported yet.", err=True)
-            plan = erasure_plan.plan_erasure(connection, address, entity, owns=owns)
+            plan = erasure_plan.plan_erasure(connection, address, entity, owns=owns, account=account)
             _print_undecided(plan.preview.undecided, err=True)
             raise typer.Exit(1)
         if export:
@@ -174,11 +197,11 @@ def _require_data(evidence: object) -> None:
         raise NotFoundError("address: no data is stored for this address. Check the spelling")
 
 
-def _report_doubtful_text(connection: Connection[Any], address: str) -> bool:
+def _report_doubtful_text(connection: Connection[Any], address: str, account: str | None) -> bool:
     """Print the places where text resembles the address, and return whether there are any."""
     from outbox_mail.operations.privacy.final_check import find_occurrences
 
-    places = find_occurrences(connection, address)
+    places = find_occurrences(connection, address, account)
     _print_notices(f"Text that may be this address is in {place.describe()}" for place in places)
     return bool(places)
 

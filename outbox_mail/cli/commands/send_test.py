@@ -58,7 +58,7 @@ def send_test(
 
     The email has an X-Outbox-Mail-Test header. The command exits with 1 if the provider does not accept the email.
     """
-    from outbox_mail.outbox.write.options import validate_account
+    from outbox_mail.outbox.own_names import validate_account
 
     if account is not None:
         validate_account(account)

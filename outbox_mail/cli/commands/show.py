@@ -24,6 +24,7 @@ from outbox_mail.cli.output import (
 from outbox_mail.cli.parsing import get_operator_name
 from outbox_mail.constants import ORDERING_HOLD_ID, PRERENDERED_NAMES
 from outbox_mail.errors import ConfigurationError, TemplateError
+from outbox_mail.operations.visible_names import to_visible_record
 from outbox_mail.outbox.status import Status
 from outbox_mail.text import format_quantity, format_size
 
@@ -126,7 +127,7 @@ def _print_email(connection: Connection[Any], id_: UUID, outbox: Outbox, *, cont
     if email["status"] == Status.SENT:
         out.print(f"\nView the content: outbox-mail read {id_}", soft_wrap=True)
     out.print()
-    fields = dict(format_columns(email)) | {"status": build_state_cell(email["status"], state)}
+    fields = dict(format_columns(to_visible_record(email))) | {"status": build_state_cell(email["status"], state)}
     out.print(build_field_grid(fields.items()))
     _print_email_attempts(email["attempts"])
 
@@ -202,7 +203,7 @@ def _print_event(connection: Connection[Any], id_: UUID, outbox: Outbox, *, cont
     out = create_console()
     out.print(build_timeline_table(timeline))
     out.print()
-    _print_event_fields(event | event_options)
+    _print_event_fields(to_visible_record(event | event_options))
     out.print()
     if not event["deliveries"]:
         out.print(describe_missing_deliveries(event), soft_wrap=True)
@@ -278,7 +279,7 @@ def _print_event_fields(event: dict[str, Any]) -> None:
     elif len(format_json(data)) > _MAX_GRID_DATA_CHARS:
         out.print(build_field_grid(format_columns(event | {"data": "printed below"})))
         out.print()
-        print_json(data)
+        typer.echo(format_json(data))
     else:
         out.print(build_field_grid(format_columns(event)))
 

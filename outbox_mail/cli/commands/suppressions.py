@@ -18,12 +18,16 @@ from outbox_mail.cli.help_groups import SectionedHelpGroup
 from outbox_mail.cli.output import build_table, create_console, escape_control_characters, format_time, print_json
 from outbox_mail.cli.parsing import get_operator_name, parse_recipients, parse_time
 from outbox_mail.errors import NotFoundError, UsageError
+from outbox_mail.outbox.own_names import to_visible_name
 from outbox_mail.text import format_quantity
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from psycopg import Connection
 
     from outbox_mail.operations.feedback.suppression_csv import SuppressionFile
+    from outbox_mail.operations.feedback.suppressions import Suppression
 
 _MAX_REPORTED_LINES: Final = 20
 _MAX_CHECKED_FOR_TYPOS: Final = 100
@@ -49,6 +53,10 @@ class KindChoice(StrEnum):
 
 _ADDRESSES_HELP: Final = "Email addresses. Pass '-' to read a list from standard input."
 Search = Annotated[str | None, typer.Option(help="Filter by all or part of the address, such as @example.com.")]
+OnlyAccount = Annotated[
+    str | None, typer.Option("--account", help="Select only the entries that apply to this account alone.")
+]
+ForAccount = Annotated[str | None, typer.Option("--account", help="Suppress only this account's emails.")]
 Kind = Annotated[KindChoice | None, typer.Option(help="Filter by the cause of the suppression.")]
 Source = Annotated[str | None, typer.Option(help="Filter by source: a provider's name, operator or import.")]
 Since = Annotated[
@@ -63,27 +71,39 @@ def list_suppressions(
     kind: Kind = None,
     source: Source = None,
     since: Since = None,
+    account: OnlyAccount = None,
     limit: Annotated[int, typer.Option(min=1, max=10_000, help="Show at most this many addresses.")] = 100,
     json: options.Json = False,
 ) -> None:
     """List suppressed addresses in alphabetical order."""
     from outbox_mail.operations.feedback import suppressions
 
-    filters = _parse_filters(search, kind, source, since)
+    filters = _parse_filters(search, kind, source, since, account)
     with connect_database() as connection:
         entries = suppressions.list_suppressions(connection, limit=limit + 1, **filters)
     if json:
-        print_json([asdict(each) for each in entries[:limit]])
+        print_json(
+            [{name: value for name, value in asdict(each).items() if value is not None} for each in entries[:limit]]
+        )
     elif entries:
-        rows = ((each.address, each.kind.value, each.source, format_time(each.created_at)) for each in entries[:limit])
-        columns = ("address", "kind", "source", "since (UTC)")
-        create_console().print(build_table(columns, rows, whole=("address",), optional=columns[1:]))
+        _print_entries(entries[:limit])
     elif filters:
         typer.echo("No suppressed addresses match.")
     else:
         typer.echo("No addresses are suppressed.")
     if len(entries) > limit:
         typer.echo("More addresses match. Increase --limit, or run outbox-mail suppressions export.", err=True)
+
+
+def _print_entries(entries: Sequence[Suppression]) -> None:
+    columns = ["address", "kind", "source", "since (UTC)"]
+    optional = columns[1:]
+    rows = [[each.address, each.kind.value, each.source, format_time(each.created_at)] for each in entries]
+    if any(each.account for each in entries):
+        columns.insert(1, "account")
+        for each, row in zip(entries, rows, strict=True):
+            row.insert(1, each.account or "(all)")
+    create_console().print(build_table(columns, rows, whole=("address",), optional=optional))
 
 
 @app.command()
@@ -93,6 +113,7 @@ def add(
     kind: Annotated[
         KindChoice, typer.Option(help="The cause to record. A complaint does not block essential email.")
     ] = KindChoice.MANUAL,
+    account: ForAccount = None,
     by: options.OperatorName = None,
     reason: options.OptionalReason = None,
     json: options.Json = False,
@@ -107,7 +128,9 @@ def add(
     given = parse_suppression_entries(parse_recipients(addresses), SuppressionKind(kind))
     name = get_operator_name(by)
     with connect_database() as connection:
-        added, strengthened = merge_suppressions(connection, given, source="operator", by=name, reason=reason)
+        added, strengthened = merge_suppressions(
+            connection, given, source="operator", by=name, reason=reason, account=_parse_account(account)
+        )
         _warn_if_not_enforced(connection)
     _print_counts(_build_added_counts(len(given), added, strengthened), json=json)
 
@@ -120,6 +143,7 @@ def remove(
     kind: Kind = None,
     source: Source = None,
     since: Since = None,
+    account: OnlyAccount = None,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Count the addresses that match the filters.")] = False,
     by: options.OperatorName = None,
     reason: options.OptionalReason = None,
@@ -128,18 +152,20 @@ def remove(
 ) -> None:
     """Remove the given addresses, or all that match the filters, from the list.
 
+    Without --account, this includes the entries that apply to single accounts.
+
     Emails that failed as suppressed stay FAILED until you requeue them. Exits with 1 if nothing was removed. Warns
     about each of the first 100 addresses that are not on the list, and suggests a correction if it looks mistyped.
     """
     from outbox_mail.operations.feedback.suppressions import (
         build_lookup_key,
         explain_typo,
-        find_suppressed,
+        find_entry_keys,
         iter_suppressions,
-        remove_suppressions,
+        remove_entries,
     )
 
-    filters, name = _parse_filters(search, kind, source, since), get_operator_name(by)
+    filters, name = _parse_filters(search, kind, source, since, None if addresses else account), get_operator_name(by)
     advice = "Pass either addresses, or any of --search, --kind, --source and --since"
     if addresses and (filters or dry_run):
         raise UsageError("ADDRESS", "cannot be combined with a filter or --dry-run", advice)
@@ -147,21 +173,22 @@ def remove(
         raise UsageError("ADDRESS", "is missing", advice)
     given = {build_lookup_key(address) for address in parse_recipients(addresses)}
     with connect_database() as connection:
-        given = given or {each.address for each in iter_suppressions(connection, **filters)}
+        if given:
+            keys = find_entry_keys(connection, given, _parse_account(account))
+        else:
+            keys = {each.key for each in iter_suppressions(connection, **filters)}
         if dry_run:
-            _print_counts({"matching": len(given)}, json=json)
+            _print_counts({"matching": len(keys)}, json=json)
             return
-        if filters and given and not yes:
-            confirm(f"remove {len(given):,} of the suppressed addresses?")
-        missing = []
-        if addresses:
-            missing = sorted(given - find_suppressed(connection, given))
-        removed = remove_suppressions(connection, given, by=name, reason=reason)
+        if filters and keys and not yes:
+            confirm(f"remove {len(keys):,} of the suppressed addresses?")
+        missing = sorted(given - set(map(to_visible_name, keys)))
+        removed = remove_entries(connection, keys, by=name, reason=reason)
         hints = {address: explain_typo(connection, address) for address in missing[:_MAX_CHECKED_FOR_TYPOS]}
     _report_missing_addresses(hints, len(missing))
     if not removed:
         raise NotFoundError("no suppressed address matches. Run outbox-mail suppressions list")
-    _print_counts({"removed": removed, "not_suppressed": len(given) - removed}, json=json)
+    _print_counts({"removed": removed, "not_suppressed": len(missing) + len(keys) - removed}, json=json)
 
 
 @app.command("import")
@@ -179,6 +206,7 @@ def import_file(
     column: Annotated[
         str | None, typer.Option(help="The heading of the address column. Default: auto-detected.")
     ] = None,
+    account: ForAccount = None,
     skip_invalid: Annotated[
         bool, typer.Option("--skip-invalid", help="Succeed even if some addresses or types are invalid.")
     ] = False,
@@ -227,6 +255,7 @@ def import_file(
                 reason=reason,
                 strengthen=not parsed.is_kind_assumed,
                 ignored_rows=ignored,
+                account=_parse_account(account),
             )
             _warn_if_not_enforced(connection)
         counts = _build_added_counts(len(parsed.entries), added, strengthened)
@@ -245,25 +274,41 @@ def import_file(
 
 @app.command()
 def export(*, by: options.OperatorName = None, reason: options.OptionalReason = None) -> None:
-    """Write the whole list to standard output as CSV."""
+    """Write the whole list to standard output as CSV.
+
+    If some entries apply to one account only, the file has the column account, which import reads.
+    """
     from outbox_mail.operations.feedback.suppression_csv import write_suppressions_csv
-    from outbox_mail.operations.feedback.suppressions import export_suppressions
+    from outbox_mail.operations.feedback.suppressions import export_suppressions, has_account_entries
 
     with connect_database() as connection:
         entries = export_suppressions(connection, by=get_operator_name(by), reason=reason)
         # A legacy encoding could not represent every address. Excel needs the byte order mark to detect UTF-8.
         sys.stdout.reconfigure(encoding="utf-8", newline="")  # type: ignore[union-attr]
         sys.stdout.write("\ufeff")
-        write_suppressions_csv(sys.stdout, entries)
+        write_suppressions_csv(sys.stdout, entries, with_accounts=has_account_entries(connection))
+
+
+def _parse_account(account: str | None) -> str | None:
+    from outbox_mail.operations.filters import validate_account_name
+
+    validate_account_name(account)
+    return account
 
 
 def _parse_filters(
-    search: str | None, kind: KindChoice | None, source: str | None, since: str | None
+    search: str | None, kind: KindChoice | None, source: str | None, since: str | None, account: str | None
 ) -> dict[str, Any]:
     for name, value in (("--search", search), ("--source", source)):
         if value is not None and not value.strip():
             raise UsageError(name, "must not be empty", "Pass a value or omit the option")
-    filters = {"search": search, "kind": kind, "source": source, "since": parse_time("since", since)}
+    filters = {
+        "search": search,
+        "kind": kind,
+        "source": source,
+        "since": parse_time("since", since),
+        "account": _parse_account(account),
+    }
     return {name: value for name, value in filters.items() if value is not None}
 
 

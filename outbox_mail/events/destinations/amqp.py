@@ -84,7 +84,7 @@ class RabbitDestination:
                 type=event.type,
                 # An exchange that partitions by this header sends all events of an entity to the same queue.
                 application_headers={
-                    "partitionkey": cloudevents.format_subject(event.entity),
+                    "partitionkey": cloudevents.format_partition_key(event),
                     **build_trace_headers(event),
                 },
             )

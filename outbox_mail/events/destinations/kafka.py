@@ -67,7 +67,7 @@ class KafkaDestination:
         """Publish the event and wait for Kafka's acknowledgement. The result's message id is ``partition:offset``."""
         deadline.check_remaining("before the event was published")
         with translate_pre_send_errors():
-            key, value = cloudevents.format_subject(event.entity), cloudevents.serialize_cloudevent(event)
+            key, value = cloudevents.format_partition_key(event), cloudevents.serialize_cloudevent(event)
             headers = {"content-type": cloudevents.CONTENT_TYPE, **build_trace_headers(event)}
         with translate_pre_send_errors(connecting=True):
             producer = self._take_reusable_producer() or KafkaProducer(self._topic, self._options)

@@ -76,7 +76,8 @@ class RedisStreamDestination:
         with translate_pre_send_errors():
             subject, body = cloudevents.format_subject(event.entity), cloudevents.serialize_cloudevent(event)
             trace = [part for header in build_trace_headers(event).items() for part in header]
-        fields = ("id", str(event.id), "type", event.type, "subject", subject, "event", body)
+        account = ("account", event.owner) if event.owner else ()
+        fields = ("id", str(event.id), "type", event.type, "subject", subject, *account, "event", body)
         with self._sessions.acquire(deadline) as session:
             entry = session.add_stream_entry(*self._add, *fields, *trace)
         return SendResult.all_accepted(event.recipients, entry)

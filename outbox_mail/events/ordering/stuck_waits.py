@@ -14,6 +14,7 @@ from outbox_mail.constants import MAX_COUNTED_ROWS, ORDERING_HOLD_ID, Priority
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.related_entities import BLOCKERS_SQL
 from outbox_mail.outbox.claim_conditions import build_is_first_of_key_sql
+from outbox_mail.outbox.own_names import describe_name
 from outbox_mail.outbox.status import Status
 
 CYCLE_ADVICE: Final = (
@@ -56,7 +57,7 @@ class RelatedWait(NamedTuple):
     """A related entity that holds up a delivery."""
 
     entity: str
-    """The entity, as ``type:id``."""
+    """The entity, as a stored ``type:id``."""
     event_id: UUID | None
     """The entity's event that is awaited, or None if the destination's backfill has not passed the entity."""
     status: str | None
@@ -70,8 +71,8 @@ class RelatedWait(NamedTuple):
     def description(self) -> str:
         """The cause of the wait as display text, which continues the words "waiting for"."""
         if self.event_id is None:
-            return f"the backfill to reach {self.entity}"
-        cause = f"{self.entity}, whose event {self.event_id}"
+            return f"the backfill to reach {describe_name(self.entity)}"
+        cause = f"{describe_name(self.entity)}, whose event {self.event_id}"
         if self.cycle:
             return f"{cause} is part of a cycle: {self.cycle}. {CYCLE_ADVICE}"
         if self.status != Status.FAILED:
@@ -123,7 +124,7 @@ def count_stuck_entities(connection: Connection[Any], destination: str) -> int:
 
 def describe_cycle(cycle: Sequence[RelatedWait]) -> str:
     """Return the entities of a cycle as display text, such as "a:1 waits for b:2, which waits for a:1"."""
-    first, *others = [wait.entity for wait in cycle]
+    first, *others = [describe_name(wait.entity) for wait in cycle]
     return f"{first} waits for {', which waits for '.join([*others, first])}"
 
 

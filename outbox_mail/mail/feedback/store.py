@@ -23,6 +23,7 @@ from outbox_mail.mail.feedback.model import Feedback, FeedbackKind, normalize_re
 from outbox_mail.mail.feedback.references import EmailReference
 from outbox_mail.mail.feedback.secrecy import find_emails_without_secrets
 from outbox_mail.mail.search.terms import normalize_provider_id
+from outbox_mail.outbox.own_names import to_stored_name
 from outbox_mail.outbox.quoted_text import mask_unfamiliar_words
 from outbox_mail.text import MAX_REPLY_CHARS, make_printable
 
@@ -72,8 +73,9 @@ def store_feedback(
 ) -> list[StoredFeedback]:
     """Store notifications in one READ COMMITTED transaction, and return those that were not duplicates.
 
-    If ``suppress`` is true, the first hard bounce or complaint for an email and recipient suppresses the address.
-    Later reports do not, so they cannot undo an operator's removal. Concurrent calls are safe.
+    If ``suppress`` is true, the first hard bounce or complaint for an email and recipient suppresses the address. A
+    complaint about an account's email suppresses it only for that account. Later reports do nothing, so they cannot
+    undo an operator's removal. Concurrent calls are safe.
     """
     now = datetime.now(UTC)
     unique: dict[tuple[str, str, str], Feedback] = {}
@@ -207,9 +209,11 @@ def _drop_uncertain_recipients(connection: Connection[Any], reports: Sequence[Fe
 def _suppress_recipients(
     connection: Connection[Any], provider: str, stored: list[StoredFeedback]
 ) -> list[StoredFeedback]:
-    reports = _drop_uncertain_recipients(connection, [each.feedback for each in stored if each.is_first_report])
+    accounts = {each.feedback: each.account for each in stored if each.is_first_report}
+    reports = _drop_uncertain_recipients(connection, list(accounts))
+    # A complaint is about one sender, whereas a mailbox that does not exist concerns them all.
     causes = {
-        each.recipient: each
+        to_stored_name(accounts[each] if kind is FeedbackKind.COMPLAINT else None, each.recipient): each
         for kind in _SUPPRESSING_KINDS
         for each in reports
         if each.kind is kind and _ADDRESS.fullmatch(each.recipient)

@@ -19,6 +19,9 @@ SET enable_seqscan = off SET jit = off AS $function$
 #variable_conflict use_variable
 DECLARE
     free_sent_keys boolean := nullif(current_setting('outbox_mail.cancel_free_sent_keys', true), '');
+    only_account text := nullif(current_setting('outbox_mail.cancel_account', true), '');
+    required_tags text[] := nullif(current_setting('outbox_mail.cancel_tags', true), '');
+    is_selected_by_tags boolean := id IS NULL AND idempotency_key IS NULL AND entity_id IS NULL;
     lock_count int := coalesce(nullif(current_setting('outbox_mail.cancel_locks', true), ''), '0');
     selected uuid[];
     copies uuid[] := '{}';
@@ -32,22 +35,30 @@ BEGIN
         RAISE insufficient_privilege USING MESSAGE = 'permission denied to cancel emails. As the owner of the tables, '
             'run the SQL from outbox-mail migrate --roles, and grant outbox_producer to this role';
     END IF;
-    IF id IS NULL AND idempotency_key IS NULL AND entity_id IS NULL OR (entity_type IS NULL) <> (entity_id IS NULL) THEN
+    IF is_selected_by_tags AND required_tags[1] IS NULL OR (entity_type IS NULL) <> (entity_id IS NULL) THEN
         RAISE invalid_parameter_value USING MESSAGE = 'Pass id, idempotency_key, or entity_type and entity_id';
+    END IF;
+    IF is_selected_by_tags THEN
+        free_sent_keys := coalesce(free_sent_keys, false);
     END IF;
 
     -- Concurrent moves take turns, so that each one cancels the replacement that the previous one enqueued.
     -- A transaction takes only its share of the lock table, which would otherwise overflow in a long loop.
     IF id IS NULL AND lock_count < current_setting('max_locks_per_transaction')::int THEN
         PERFORM pg_advisory_xact_lock(pg_catalog.hashtextextended(
-            pg_catalog.concat(tag, ' ', coalesce(entity_type || ' ' || entity_id, idempotency_key)),
+            pg_catalog.concat(tag, ' ', coalesce(
+                entity_type || ' ' || entity_id, idempotency_key, pg_catalog.concat(only_account, required_tags))),
             7035617));
         PERFORM set_config('outbox_mail.cancel_locks', (lock_count + 1)::text, true);
     END IF;
 
     -- An operator may commit a copy while the lock below is awaited. Its original is then discarded, so select again.
     FOR pass IN 1..2 LOOP
-        IF idempotency_key IS NOT NULL THEN
+        IF is_selected_by_tags THEN
+            selected := ARRAY(
+                SELECT m.id FROM email_messages m
+                WHERE m.tags OPERATOR(pg_catalog.@>) required_tags AND m.tags OPERATOR(pg_catalog.<>) '{}'::text[]);
+        ELSIF idempotency_key IS NOT NULL THEN
             selected := ARRAY(
                 SELECT m.id FROM email_messages m
                 WHERE m.idempotency_key = idempotency_key AND (id IS NULL OR m.id = id) IS TRUE);
@@ -87,6 +98,8 @@ BEGIN
                 AND (entity_id IS NULL OR m.entity_type = entity_type AND m.entity_id = entity_id) IS TRUE
                 AND (template IS NULL OR m.template = template
                     OR (template, m.template) = ('outbox_mail/ready_made', 'outbox_mail/ready_made_readable'))
+                AND (only_account IS NULL OR m.account = only_account) IS TRUE
+                AND (required_tags IS NULL OR m.tags OPERATOR(pg_catalog.@>) required_tags) IS TRUE
                 AND (tag IS NULL OR tag = ANY (m.tags)));
         IF selected[1] IS NULL THEN
             RETURN;

@@ -37,6 +37,7 @@ from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.operations.status.processes import read_process_health
 from outbox_mail.outbox.accounts import get_hold_account
 from outbox_mail.outbox.holds.kinds import HoldKind
+from outbox_mail.outbox.own_names import describe_name
 from outbox_mail.settings import Settings
 
 _LATE_SECONDS: Final = 900.0
@@ -275,7 +276,7 @@ def _check_related_waits(connection: Connection[Any], status: DestinationStatus)
         wait, *_ = stuck.rejected.values()
         yield report_problem(
             name,
-            f"events require {wait.entity}, whose event {wait.event_id} failed",
+            f"events require {describe_name(wait.entity)}, whose event {wait.event_id} failed",
             MISSING_ENTITY_ADVICE,
             f"events wait for a required entity that {name} has rejected",
         ).about(Topic.DESTINATION, status.destination, commands=f"Run outbox-mail events show {wait.event_id}")

@@ -17,6 +17,7 @@ from outbox_mail.operations.messages.queries import HIDDEN
 from outbox_mail.operations.messages.related_waits import list_related_waits
 from outbox_mail.operations.row_loading import open_dict_cursor, read_column_privileges
 from outbox_mail.outbox.holds.conditions import build_hold_is_active_sql
+from outbox_mail.outbox.own_names import to_visible_name
 
 _EVENT_SQL: Final = """
     SELECT e.id, e.type, e.version, e.entity_type, e.entity_id, e.seq, e.occurred_at, e.created_at, e.routed_at,
@@ -90,7 +91,7 @@ def fetch_event(connection: Connection[Any], id_: UUID, *, data: bool = False) -
             if delivery["history"]:
                 delivery["history"] = [_parse_history_entry(entry) for entry in delivery["history"]]
             delivery["waiting_for"] = [
-                {**wait._asdict(), "description": wait.description}
+                {**wait._asdict(), "entity": to_visible_name(wait.entity), "description": wait.description}
                 for wait in list_related_waits(connection, delivery["id"])
             ]
             delivery["attempts"] = cursor.execute(

@@ -24,6 +24,7 @@ from outbox_mail.events.event import OutgoingEvent
 from outbox_mail.events.related_entities import ENTITY_ID_SQL, ENTITY_TYPE_SQL
 from outbox_mail.operations.events.history import fetch_event, fetch_payload_text, fetch_remote_ids
 from outbox_mail.operations.row_loading import open_dict_cursor
+from outbox_mail.outbox.own_names import find_owner, to_visible_name
 
 MAX_DEFAULT_RESPONSES: Final = 100
 """The number of requests that get the default response. The limit stops a function that polls for a result."""
@@ -75,14 +76,15 @@ def fetch_outgoing_event(connection: Connection[Any], id_: UUID, destination: st
         source=source,
         type=event["type"],
         version=event["version"],
-        entity=entity,
+        entity=(entity[0], to_visible_name(entity[1])),
+        owner=find_owner(entity[1]),
         sequence=event["seq"],
         occurred_at=event["occurred_at"],
         data=payload,
         destination=destination,
         account=event.get("account"),
         remote_id=remote_id,
-        related_remote_ids={(type_, id_): related_id for type_, id_, related_id in related},
+        related_remote_ids={(type_, to_visible_name(id_)): related_id for type_, id_, related_id in related},
     )
 
 

@@ -26,20 +26,30 @@ from outbox_mail.operations.filters import (
     Moment,
     build_timestamp_parameters,
     build_timestamp_sql,
+    validate_account_name,
     validate_text,
     validate_time_or_duration,
 )
 from outbox_mail.outbox import audit_log
 from outbox_mail.outbox.db.connections import extend_timeout
+from outbox_mail.outbox.own_names import (
+    build_owner_sql,
+    build_visible_name_sql,
+    find_owner,
+    to_stored_name,
+    to_visible_name,
+)
 from outbox_mail.outbox.status import Status
 
 _TABLE: Final = "outbox_event_remote_ids"
 _BY_ENTITY: Final = "r.entity_type = %(entity_type)s AND r.entity_id = %(entity_id)s"
 
+# An account that moves from a plain id to Account needs ids for its own entities before they have events.
 _SET_SQL: Final = f"""
     INSERT INTO {_TABLE} AS r (entity_type, entity_id, destination, remote_id, url_hash, seq, revision)
     SELECT %(entity_type)s::text, %(entity_id)s::text, %(destination)s, %(remote_id)s, %(url_hash)s, 0, 1
-    WHERE EXISTS (SELECT FROM outbox_event_entities r WHERE {_BY_ENTITY})
+    WHERE EXISTS (SELECT FROM outbox_event_entities r WHERE r.entity_type = %(entity_type)s
+            AND r.entity_id IN (%(entity_id)s, {build_visible_name_sql("%(entity_id)s::text")}))
         OR EXISTS (SELECT FROM outbox_events e WHERE %(entity_type)s || ':' || %(entity_id)s = ANY (e.related_entities))
     ON CONFLICT (entity_type, entity_id, destination) DO UPDATE SET remote_id = excluded.remote_id,
         url_hash = excluded.url_hash, assigned_at = now(), stale = false, revision = r.revision + 1
@@ -54,8 +64,16 @@ class RemoteIdFilter:
     since: Moment | None = None
     """Select only the ids that were assigned at or after this time."""
     stale: bool | None = None
+    account: str | None = None
+    """Select only the ids of this account's own entities. Without it, ``entity`` names a shared one."""
+
+    @property
+    def stored_entity(self) -> tuple[str, str] | None:
+        """The entity as it is stored."""
+        return self.entity and (self.entity[0], to_stored_name(self.account, self.entity[1]))
 
     def __post_init__(self) -> None:
+        validate_account_name(self.account)
         if self.entity:
             validate_text("entity", "".join(self.entity))
         validate_time_or_duration("since", self.since)
@@ -71,6 +89,8 @@ class RemoteId:
     remote_id: str
     assigned_at: datetime
     state: Literal["valid", "stale", "url_changed"]
+    account: str | None = None
+    """The account, if the entity is its own."""
 
 
 def list_remote_ids(
@@ -91,7 +111,8 @@ def list_remote_ids(
             state = "stale"
         elif has_other_url(stored_hash, url_hash):
             state = "url_changed"
-        remote_ids.append(RemoteId(id_, (entity_type, entity_id), remote_id, assigned_at, state))
+        entity = (entity_type, to_visible_name(entity_id))
+        remote_ids.append(RemoteId(id_, entity, remote_id, assigned_at, state, find_owner(entity_id)))
     return remote_ids
 
 
@@ -112,13 +133,14 @@ def set_remote_id(
     url_hash: str | None,
     by: str,
     reason: str,
+    account: str | None = None,
 ) -> None:
     """Store an entity's id at a destination. Raise ``NotFoundError`` if no event has named the entity."""
     if not (0 < len(remote_id) <= MAX_REMOTE_ID_LENGTH and remote_id.isprintable()):
         raise UsageError("remote_id", "is not valid", f"Use 1 to {MAX_REMOTE_ID_LENGTH} printable characters")
     if remote_id == DELETED:
         raise UsageError("remote_id", "is reserved", "To remove an id, run outbox-mail events ids clear")
-    criteria = RemoteIdFilter(entity=entity)
+    criteria = RemoteIdFilter(entity=entity, account=account)
     values = {"remote_id": remote_id, "url_hash": url_hash}
     if not _apply(connection, "set_id", _SET_SQL, destination, criteria, values, by=by, reason=reason):
         raise NotFoundError("entity: no event was emitted for this entity. Check its type and id")
@@ -193,9 +215,9 @@ def _apply(
         connection.execute("SET LOCAL statement_timeout = 0")
         ids = [id_ for (id_,) in connection.execute(sql.format(condition=condition), parameters | values)]
         if ids:
-            resume_waiting_events(connection, destination, criteria.entity)
-            if criteria.entity:
-                wake_deliveries(connection, [":".join((destination, *criteria.entity))[:255]])
+            resume_waiting_events(connection, destination, criteria.stored_entity)
+            if criteria.stored_entity:
+                wake_deliveries(connection, [":".join((destination, *criteria.stored_entity))[:255]])
             audit_log.add_entry(
                 connection, EVENTS, action, by=by, reason=reason, about=about, messages=len(ids), message_ids=ids
             )
@@ -205,9 +227,12 @@ def _apply(
 def _build_condition(destination: str, criteria: RemoteIdFilter) -> tuple[str, dict[str, Any]]:
     conditions = ["r.destination = %(destination)s", IS_NOT_DELETED_SQL]
     parameters: dict[str, Any] = {"destination": validate_text("destination", destination)}
-    if criteria.entity:
+    if criteria.stored_entity:
         conditions.append(_BY_ENTITY)
-        parameters |= {"entity_type": criteria.entity[0], "entity_id": criteria.entity[1]}
+        parameters |= {"entity_type": criteria.stored_entity[0], "entity_id": criteria.stored_entity[1]}
+    if criteria.account is not None:
+        conditions.append(f"{build_owner_sql('r.entity_id')} = %(account)s")
+        parameters["account"] = criteria.account
     if criteria.since is not None:
         conditions.append(f"r.assigned_at >= {build_timestamp_sql('since')}")
         parameters |= build_timestamp_parameters("since", criteria.since)

@@ -15,6 +15,7 @@ from outbox_mail.events.outbox import EVENTS, REPLAY_TAG
 from outbox_mail.events.routes import HEARTBEAT_KEY, IS_RUNNING_SQL, list_routes
 from outbox_mail.outbox.holds.conditions import build_hold_is_active_sql
 from outbox_mail.outbox.holds.kinds import IS_PAUSE
+from outbox_mail.outbox.own_names import describe_name
 from outbox_mail.outbox.status import Status
 
 _EXAMPLES: Final = 5
@@ -156,7 +157,9 @@ def require_no_conflicts(connection: Connection[Any], old: str, new: str, *, mer
     rows = connection.execute(_CONFLICTING_IDS, parameters).fetchall()
     if rows:
         total = rows[0][-1]
-        examples = ", ".join(f"{type_}:{id_} ({first} and {second})" for type_, id_, first, second, _ in rows)
+        examples = ", ".join(
+            f"{type_}:{describe_name(id_)} ({first} and {second})" for type_, id_, first, second, _ in rows
+        )
         raise RefusedError(
             f"new: {old} and {new} have different remote ids for {total:,} of their entities, such as "
             f"{examples}. Remove each duplicate document, and delete its id with outbox-mail events ids clear"

@@ -37,6 +37,7 @@ from outbox_mail.outbox import audit_log
 from outbox_mail.outbox.call_history import build_append_entry_sql
 from outbox_mail.outbox.db.connections import extend_timeout
 from outbox_mail.outbox.db.timeouts import INDEX_SCAN_SETTINGS, set_transaction_parameters
+from outbox_mail.outbox.own_names import list_stored_names
 from outbox_mail.outbox.status import Status
 from outbox_mail.text import format_quantity
 
@@ -182,8 +183,9 @@ def plan_replay(
         conditions.append("e.account = %(account)s")
         parameters["account"] = criteria.account
     if criteria.entity:
-        conditions.append("e.entity_type = %(entity_type)s AND e.entity_id = %(entity_id)s")
-        parameters |= {"entity_type": criteria.entity[0], "entity_id": criteria.entity[1]}
+        conditions.append("e.entity_type = %(entity_type)s AND e.entity_id = ANY (%(entity_ids)s)")
+        type_, id_ = criteria.entity
+        parameters |= {"entity_type": type_, "entity_ids": list_stored_names(criteria.account, id_)}
     if criteria.since is not None:
         conditions.append(_SINCE_SQL)
         parameters |= build_timestamp_parameters("since", criteria.since)

@@ -17,6 +17,7 @@ from outbox_mail.events.remote_ids import IS_NOT_DELETED_SQL
 from outbox_mail.operations.events.remote_ids import build_lock_sql
 from outbox_mail.operations.events.replay_order import PLACE_SQL
 from outbox_mail.operations.filters import Moment, build_timestamp_parameters, build_timestamp_sql
+from outbox_mail.outbox.own_names import build_owner_sql, list_stored_names
 from outbox_mail.outbox.records import format_uuid_array
 from outbox_mail.outbox.status import Status
 
@@ -53,8 +54,8 @@ _FIND_SQL: Final = f"""
         AND (related.entity IS NOT NULL OR (
             (entity.matches
                 OR NOT entity.is_stored AND %(event_type)s = '%%' AND {build_timestamp_sql("until")} IS NULL
-                    AND %(account)s::text IS NULL)
-            AND (%(type)s::text IS NULL OR (r.entity_type, r.entity_id) = (%(type)s, %(id)s))))
+                    AND (%(account)s::text IS NULL OR {build_owner_sql("r.entity_id")} = %(account)s))
+            AND (%(type)s::text IS NULL OR r.entity_type = %(type)s AND r.entity_id = ANY (%(entity_ids)s::text[]))))
         AND (coalesce(r.first_seq, first_call.seq, 1) = ANY (p.seqs)
             OR least(r.assigned_at, first_call.sent_at, CASE WHEN NOT entity.is_stored AND r.revision = 0 THEN (
                 SELECT min(sent_at) FROM {EVENTS.table}
@@ -85,12 +86,12 @@ def find_stale_ids(
     Entities that the rest of the filter excludes are left out, unless they are related entities of ``events``. Each
     row's id maps to whether replaying ``events`` can renew the remote id.
     """
-    entity_type, entity_id = criteria.entity or (None, None)
+    entity_type, entity_id = criteria.entity or (None, "")
     parameters = {
         "destination": destination,
         "ids": format_uuid_array(events),
         "type": entity_type,
-        "id": entity_id,
+        "entity_ids": list_stored_names(criteria.account, entity_id),
         "account": criteria.account,
         "event_type": to_like_pattern(criteria.type or "*"),
         **build_timestamp_parameters("since", criteria.since),

@@ -14,6 +14,7 @@ from outbox_mail.events.emission import emit_many
 from outbox_mail.events.request import EventRequest, build_event_row
 from outbox_mail.mail.feedback.model import Feedback, FeedbackKind
 from outbox_mail.mail.feedback.store import StoredFeedback, store_feedback
+from outbox_mail.outbox.own_names import Account, find_owner, to_visible_name
 
 _EVENT_TYPES: Final = {
     FeedbackKind.SOFT_BOUNCE: "mail.bounced",
@@ -71,8 +72,13 @@ def _build_event(provider: str, stored: StoredFeedback) -> EventRequest:
         },
     }
     if stored.entity:
+        entity_type, entity_id = stored.entity
+        about_entity = event.copy()
+        about_entity["entity"] = entity_type, to_visible_name(entity_id)
+        if owner := find_owner(entity_id):
+            about_entity["account"] = Account(owner)
         # Events have stricter limits on the entity than emails do.
         with suppress_errors(InvalidRequestError):
-            build_event_row({**event, "entity": stored.entity})
-            event["entity"] = stored.entity
+            build_event_row(about_entity)
+            return about_entity
     return event

@@ -14,7 +14,7 @@ from functools import lru_cache, partial
 from itertools import islice
 from typing import Final, NamedTuple, TextIO
 
-from outbox_mail.errors import UsageError
+from outbox_mail.errors import InvalidRequestError, UsageError
 from outbox_mail.mail.addresses import MailboxError
 from outbox_mail.operations.feedback.suppression_rows import (
     SkipCause,
@@ -25,6 +25,7 @@ from outbox_mail.operations.feedback.suppression_rows import (
 )
 from outbox_mail.operations.feedback.suppressions import Suppression, SuppressionKind, parse_suppression_address
 from outbox_mail.operations.formatting import format_iso_utc
+from outbox_mail.outbox.own_names import Account, to_stored_name
 from outbox_mail.text import make_printable, redact_text
 
 MAX_FILE_BYTES: Final = 250_000_000
@@ -75,6 +76,10 @@ class SuppressionFile:
         }
 
 
+_EXPORT_COLUMNS: Final = ("address", "kind", "source", "created_at")
+_ACCOUNT_EXPORT_COLUMNS: Final = (*_EXPORT_COLUMNS, "account")
+
+
 class _Layout(NamedTuple):
     delimiter: str
     first_line: int
@@ -82,15 +87,16 @@ class _Layout(NamedTuple):
     header: Sequence[str] = ()
 
 
-def write_suppressions_csv(file: TextIO, suppressions: Iterable[Suppression]) -> None:
+def write_suppressions_csv(file: TextIO, suppressions: Iterable[Suppression], *, with_accounts: bool = False) -> None:
     """Write the suppressions as CSV that a spreadsheet does not evaluate and that can be imported again."""
     # Quoting keeps a spreadsheet that splits at semicolons from starting a cell in the middle of an address.
     writer = csv.writer(file, quoting=csv.QUOTE_ALL)
-    writer.writerow(["address", "kind", "source", "created_at"])
+    writer.writerow(_ACCOUNT_EXPORT_COLUMNS if with_accounts else _EXPORT_COLUMNS)
     for each in suppressions:
         address = _escape_formula(each.address)
         source = _escape_formula(each.source)
-        writer.writerow([address, each.kind, source, format_iso_utc(each.created_at)])
+        cells = [address, each.kind, source, format_iso_utc(each.created_at)]
+        writer.writerow([*cells, each.account or ""] if with_accounts else cells)
 
 
 def _escape_formula(text: str) -> str:
@@ -132,13 +138,24 @@ def parse_suppressions_csv(
                 parsed.skipped_values[key] += 1
             continue
         try:
-            parsed.entries.append((_parse_address_cell(cells, layout), verdict))
+            entry_key = to_stored_name(_parse_account_cell(cells, layout), _parse_address_cell(cells, layout))
+            parsed.entries.append((entry_key, verdict))
         except MailboxError as error:
             parsed.invalid.append((line, error.problem))
+        except InvalidRequestError as error:
+            parsed.invalid.append((line, f"the account {error.problem}"))
     parsed.soft_bounces = skipped[SkipCause.SOFT_BOUNCE]
     parsed.active = skipped[SkipCause.ACTIVE]
     parsed.unknown = skipped[SkipCause.UNKNOWN]
     return parsed
+
+
+def _parse_account_cell(cells: Sequence[str], layout: _Layout) -> str | None:
+    """Return the account of a row of our own export. In a provider's file, such a column means something else."""
+    if tuple(layout.header) != _ACCOUNT_EXPORT_COLUMNS:
+        return None
+    text = _get_cell(cells, len(_EXPORT_COLUMNS))
+    return Account(text).id if text else None
 
 
 def _get_cell(cells: Sequence[str], index: int) -> str:

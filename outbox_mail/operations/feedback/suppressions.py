@@ -1,4 +1,7 @@
-"""Query and edit the suppression list. Audit log entries contain counts, and never addresses."""
+"""Query and edit the suppression list. Audit log entries contain counts, and never addresses.
+
+An entry that applies to one account is stored under that account's own name for the address. See ``own_names``.
+"""
 
 from __future__ import annotations
 
@@ -19,9 +22,18 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.actor_validation import validate_actor, validate_reason
 from outbox_mail.operations.filters import Moment, build_timestamp_parameters, build_timestamp_sql
 from outbox_mail.outbox import audit_log
+from outbox_mail.outbox.own_names import (
+    build_owner_sql,
+    build_visible_name_sql,
+    find_owner,
+    to_stored_name,
+    to_visible_name,
+)
 from outbox_mail.outbox.records import sanitize_error_text
 
 _BATCH_SIZE: Final = 5000
+_ADDRESS: Final = build_visible_name_sql("address")
+_ACCOUNT: Final = build_owner_sql("address")
 _ADD_SQL: Final = """INSERT INTO email_suppressions AS s (address, reason, source)
     SELECT address, reason, %s FROM unnest(%b::text[], %b::text[]) AS added (address, reason)
     ON CONFLICT (address) DO UPDATE SET reason = excluded.reason
@@ -46,6 +58,13 @@ class Suppression:
     source: str
     """The name of the provider that reported the address, or ``operator`` or ``import``."""
     created_at: datetime
+    account: str | None = None
+    """The only account whose emails are suppressed, or None if all are."""
+
+    @property
+    def key(self) -> str:
+        """The entry's primary key, which must not be shown."""
+        return to_stored_name(self.account, self.address)
 
 
 def parse_suppression_address(text: str) -> str:
@@ -60,24 +79,28 @@ def list_suppressions(
     kind: SuppressionKind | None = None,
     source: str | None = None,
     since: Moment | None = None,
+    account: str | None = None,
     after: str = "",
     limit: int = 100,
 ) -> list[Suppression]:
-    """Return one page of suppressions, ordered by address.
+    """Return one page of suppressions, ordered by key.
 
-    ``search`` is all or part of an address, and ``after`` is the last address of the previous page.
+    ``search`` is all or part of an address, and ``after`` is the last key of the previous page.
     """
     parameters = {
         "search": build_lookup_key(search),
         "kind": kind and str(kind),
         "source": source and sanitize_error_text(source),
-        "after": sanitize_error_text(after),
+        "after": after,
+        "account": account,
         "limit": limit,
         **build_timestamp_parameters("since", since),
     }
     conditions = ["address > %(after)s"]
     if search:
-        conditions.append("strpos(address, %(search)s) > 0")
+        conditions.append(f"strpos({_ADDRESS}, %(search)s) > 0")
+    if account is not None:
+        conditions.append(f"{_ACCOUNT} = %(account)s")
     if kind:
         conditions.append("reason = %(kind)s")
     if source is not None:
@@ -89,7 +112,15 @@ def list_suppressions(
             WHERE {" AND ".join(conditions)} ORDER BY address LIMIT %(limit)s""",
         parameters,
     )
-    return [Suppression(address, SuppressionKind(reason), *others) for address, reason, *others in rows]
+    return [
+        Suppression(to_visible_name(key), SuppressionKind(reason), origin, created_at, find_owner(key))
+        for key, reason, origin, created_at in rows
+    ]
+
+
+def has_account_entries(connection: Connection[Any]) -> bool:
+    """Return whether any entry applies to one account only."""
+    return connection.execute(f"SELECT FROM email_suppressions WHERE {_ACCOUNT} IS NOT NULL LIMIT 1").rowcount > 0
 
 
 def iter_suppressions(connection: Connection[Any], **filters: Any) -> Iterator[Suppression]:
@@ -97,7 +128,7 @@ def iter_suppressions(connection: Connection[Any], **filters: Any) -> Iterator[S
     after = ""
     while page := list_suppressions(connection, after=after, limit=_BATCH_SIZE, **filters):
         yield from page
-        after = page[-1].address
+        after = page[-1].key
 
 
 def export_suppressions(connection: Connection[Any], *, by: str | None, reason: str | None) -> Iterator[Suppression]:
@@ -149,18 +180,21 @@ def merge_suppressions(
     reason: str | None,
     strengthen: bool = True,
     ignored_rows: Mapping[str, int] | None = None,
+    account: str | None = None,
 ) -> tuple[int, int]:
     """Store parsed addresses in one transaction, and return the numbers of added and of strengthened entries.
 
     An existing entry changes only if ``strengthen`` is true, the entry is a complaint, and the new kind also blocks
     essential emails. It keeps its source and time, so that undoing an import by those filters does not remove the
-    complaint. ``ignored_rows`` are an import's other counts, for the audit log.
+    complaint. ``ignored_rows`` are an import's other counts, for the audit log. With ``account``, the entries apply
+    only to that account's emails.
     """
     actor, note = validate_actor(by), validate_reason(reason)
     kinds: dict[str, SuppressionKind] = {}
     for address, kind in entries:
-        if kinds.get(address, SuppressionKind.COMPLAINT) is SuppressionKind.COMPLAINT:
-            kinds[address] = kind
+        key = address if find_owner(address) else to_stored_name(account, address)
+        if kinds.get(key, SuppressionKind.COMPLAINT) is SuppressionKind.COMPLAINT:
+            kinds[key] = kind
     added = changed = 0
     with connection.transaction():
         for batch in _split_into_batches(kinds):
@@ -181,19 +215,36 @@ def merge_suppressions(
 def remove_suppressions(
     connection: Connection[Any], addresses: Iterable[str], *, by: str | None, reason: str | None
 ) -> int:
-    """Remove the addresses from the list in one transaction, and return how many of them were on it."""
+    """Remove the addresses from the list for all accounts, in one transaction. Return the number of entries."""
+    keys = find_entry_keys(connection, map(build_lookup_key, addresses))
+    return remove_entries(connection, keys, by=by, reason=reason)
+
+
+def remove_entries(connection: Connection[Any], keys: Iterable[str], *, by: str | None, reason: str | None) -> int:
+    """Remove the entries with these keys in one transaction, and return how many there were."""
     actor, note = validate_actor(by), validate_reason(reason)
     removed = 0
     with connection.transaction():
-        for batch in _split_into_batches({build_lookup_key(address) for address in addresses}):
+        for batch in _split_into_batches(set(keys)):
             removed += connection.execute("DELETE FROM email_suppressions WHERE address = ANY (%b)", [batch]).rowcount
         if removed:
             _add_audit_entry(connection, "unsuppress", actor, note, {"addresses": removed})
     return removed
 
 
+def find_entry_keys(connection: Connection[Any], addresses: Iterable[str], account: str | None = None) -> set[str]:
+    """Return the keys of the entries for results of ``build_lookup_key()``, of one account or else of any or none."""
+    # The index cannot find an address among all accounts, so the table is read once.
+    rows = connection.execute(
+        f"""SELECT address FROM email_suppressions WHERE {_ADDRESS} IN (SELECT unnest(%(addresses)b::text[]))
+            AND (%(account)s::text IS NULL OR {_ACCOUNT} = %(account)s)""",
+        {"addresses": list(addresses), "account": account},
+    )
+    return {key for (key,) in rows}
+
+
 def find_suppressed(connection: Connection[Any], keys: Iterable[str]) -> set[str]:
-    """Return those of the given results of ``build_lookup_key()`` that are on the list."""
+    """Return those of the given results of ``build_lookup_key()`` that are suppressed for all accounts."""
     suppressed: set[str] = set()
     for batch in _split_into_batches(keys):
         rows = connection.execute("SELECT address FROM email_suppressions WHERE address = ANY (%b)", [batch])

@@ -17,6 +17,7 @@ from outbox_mail.operations.row_loading import open_tolerant_cursor
 from outbox_mail.outbox.accounts import get_hold_account
 from outbox_mail.outbox.holds.conditions import IS_REPORTED, build_hold_is_active_sql
 from outbox_mail.outbox.holds.kinds import IS_BREAKER, IS_MAINTENANCE_WINDOW, IS_PAUSE, HoldKind
+from outbox_mail.outbox.own_names import find_owner, to_visible_name
 from outbox_mail.outbox.records import Outbox
 
 _SHARED_SCOPES: Final = (HoldScope.TAG, HoldScope.ORDERING_KEY, HoldScope.ACCOUNT)
@@ -90,9 +91,9 @@ def describe_hold_target(scope: str, value: str, outbox: Outbox = MAIL, *, quote
         label = f"{outbox.noun} {scope}".replace("_", " ")
     else:
         label = scope.replace("_", " ")
-    if quoted:
-        return f"{label} {value!r}"
-    return f"{label} {value}"
+    name, owner = to_visible_name(value), find_owner(value)
+    target = f"{label} {name!r}" if quoted else f"{label} {name}"
+    return f"{target} of account {owner}" if owner else target
 
 
 def redact_hold_target(outbox: Outbox, scope: str, value: str) -> dict[str, str]:

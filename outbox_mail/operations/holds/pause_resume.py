@@ -38,6 +38,7 @@ from outbox_mail.operations.holds.release import release_messages_from_hold
 from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.operations.messages.action_registry import format_rows
 from outbox_mail.operations.messages.actions import validate_actor, validate_reason
+from outbox_mail.operations.name_owners import to_stored_ordering_key
 from outbox_mail.operations.row_loading import open_tolerant_cursor
 from outbox_mail.outbox import audit_log
 from outbox_mail.outbox.accounts import parse_provider_name
@@ -132,6 +133,19 @@ def pause(
             f"See {format_command(outbox, 'status')}. Use --change to update the reason or end time, or resume first"
         )
     return created
+
+
+def resolve_hold_value(outbox: Outbox, scope: str, value: str, account: str | None) -> str:
+    """Return the value to store for a name. Raises ``UsageError`` if it has an account, but is no ordering key."""
+    if account is None:
+        return value
+    validate_account_name(account)
+    if scope != HoldScope.ORDERING_KEY:
+        raise UsageError(
+            "account", "applies only to an ordering key", "To pause all of its messages, use the scope account"
+        )
+    _validate_scope_and_value(scope, value)
+    return to_stored_ordering_key(outbox, account, value)
 
 
 def validate_pause_target(scope: str, value: str, outbox: Outbox) -> None:

@@ -23,6 +23,7 @@ from outbox_mail.mail.search.terms import (
 )
 from outbox_mail.operations.filters import MessageFilter, split_addresses, validate_text
 from outbox_mail.operations.messages.queries import TIMEOUT_SECONDS, list_messages
+from outbox_mail.operations.name_owners import list_accounts
 from outbox_mail.operations.row_loading import open_dict_cursor
 from outbox_mail.operations.search_terms import find_entities, may_be_subject
 from outbox_mail.outbox.db.timeouts import (
@@ -30,6 +31,7 @@ from outbox_mail.outbox.db.timeouts import (
     begin_read_only_transaction,
     set_transaction_parameters,
 )
+from outbox_mail.outbox.own_names import describe_name, to_stored_name
 
 MAX_MATCHES: Final = 50
 """The maximum number of emails that are returned for one provider message id."""
@@ -94,7 +96,10 @@ def find_matches(connection: Connection[Any], term: str) -> list[SearchMatch]:
                 distinct.setdefault((match.kind, match.id), match)
     matches = list(distinct.values())
     # TYPE:ID names the entity, even if a subject happens to contain both words.
-    if any(match.kind == "entity" and match.label.casefold() == term.casefold() for match in matches):
+    if any(
+        match.kind == "entity" and match.label.partition(" of account ")[0].casefold() == term.casefold()
+        for match in matches
+    ):
         return matches
     if may_be_subject(term) and list_messages(connection, MessageFilter(subject=term), limit=1).messages:
         matches.append(SearchMatch("subject", "words of the subject", term))
@@ -125,7 +130,10 @@ def _find_by_id(connection: Connection[Any], term: str) -> Iterator[SearchMatch]
 
 def _find_by_key(connection: Connection[Any], term: str) -> Iterator[SearchMatch]:
     for kind, column, table in _KEY_QUERIES:
-        for label, id_ in connection.execute(f"SELECT {column}, id FROM {table} WHERE idempotency_key = %s", [term]):
+        keys = [to_stored_name(owner, term) for owner in (None, *list_accounts(connection, table))]
+        query = f"SELECT {column}, id, account FROM {table} WHERE idempotency_key = ANY (%s) ORDER BY account"
+        for name, id_, account in connection.execute(query, [keys]):
+            label = f"{name} of account {account}" if account else name
             yield SearchMatch(kind, "idempotency key", label, id_)
 
 
@@ -139,8 +147,10 @@ def _find_by_provider_id(connection: Connection[Any], term: str) -> Iterator[Sea
 
 def _find_entities(connection: Connection[Any], term: str) -> Iterator[SearchMatch]:
     with open_dict_cursor(connection) as cursor:
-        entities = find_entities(cursor, term, (MAIL.table, "outbox_events"))
-    return (SearchMatch("entity", "entity", ":".join(entity), id_) for entity, id_ in entities.items())
+        tables = (MAIL.table, "outbox_events")
+        accounts = {account for table in tables for account in list_accounts(connection, table)}
+        entities = find_entities(cursor, term, tables, sorted(accounts))
+    return (SearchMatch("entity", "entity", describe_name(":".join(entity)), id_) for entity, id_ in entities.items())
 
 
 def _has_whole_name(connection: Connection[Any], term: str) -> bool:

@@ -29,6 +29,7 @@ from outbox_mail.operations.messages.pagination import (
 from outbox_mail.operations.messages.search import choose_sort_order, find_rows
 from outbox_mail.operations.messages.state import read_message_states
 from outbox_mail.operations.row_loading import open_dict_cursor, read_column_privileges
+from outbox_mail.operations.visible_names import to_visible_record
 from outbox_mail.outbox.db.timeouts import begin_read_only_transaction
 from outbox_mail.outbox.holds.conditions import build_hold_is_active_sql
 from outbox_mail.outbox.records import Outbox
@@ -112,7 +113,7 @@ def list_messages(
         if criteria.outbox.has_destinations:
             message["sequence"] = sequences.get(row["event_id"], row["ordering_seq"])
         message["account"] = row["account"]
-        messages.append(message)
+        messages.append(to_visible_record(message))
     next_cursor = encode_cursor(order, rows[limit - 1]) if len(rows) > limit else scan_cursor
     return MessagePage(messages, next_cursor, complete, is_cut_short=scan_cursor is not None)
 

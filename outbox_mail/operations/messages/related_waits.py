@@ -19,6 +19,7 @@ from outbox_mail.operations.messages.queries import TIMEOUT_SECONDS
 from outbox_mail.operations.messages.retry_deliveries import RETRY_NAME, describe_kept_waits
 from outbox_mail.operations.row_loading import open_tolerant_cursor
 from outbox_mail.outbox.db.timeouts import begin_read_only_transaction
+from outbox_mail.outbox.own_names import describe_name, find_owner, to_visible_name
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status
 
@@ -97,9 +98,12 @@ def describe_remaining_waits(
     waiting = format_rows(outbox, count)
     if sum(number for *_, number in waits) == _MAX_COUNTED_WAITS:
         waiting = f"At least {waiting}"
+    arguments = f"{destination} {shlex.quote(to_visible_name(entity))} REMOTE_ID"
+    if owner := find_owner(entity):
+        arguments += f" --account {owner}"
     warning = (
-        f"{waiting} will keep waiting for {entity} until {destination} has it. If it was entered by hand, run "
-        f"outbox-mail events ids set {destination} {shlex.quote(entity)} REMOTE_ID --reason entered. To stop waiting "
+        f"{waiting} will keep waiting for {describe_name(entity)} until {destination} has it. If it was entered by "
+        f"hand, run outbox-mail events ids set {arguments} --reason entered. To stop waiting "
         f"for it, run outbox-mail events discard {event_id} --destination {destination} --reason obsolete."
     )
     if len(waits) > 1:

@@ -31,6 +31,7 @@ from outbox_mail.mail.feedback.model import FeedbackKind, normalize_recipient
 from outbox_mail.mail.message import ESSENTIAL_TAG, is_erased_mailbox
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.secrets.stored_parameters import get_secret_names
+from outbox_mail.mail.suppression_screen import SUPPRESSION_REASONS_SQL
 from outbox_mail.mail.templates.names import PLAIN, PRERENDERED, PRERENDERED_READABLE
 from outbox_mail.operations.actor_validation import validate_actor, validate_reason
 from outbox_mail.operations.filters import validate_text
@@ -201,9 +202,8 @@ def find_suppressed_recipients(
     if not settings.suppression and not any(each.get(SUPPRESSION) for each in read_worker_details(connection).values()):
         return SuppressedRecipients()
     addresses = set(list_addresses(row))
-    causes = connection.execute(
-        "SELECT address, reason FROM email_suppressions WHERE address = ANY (%s) ORDER BY address", [list(addresses)]
-    ).fetchall()
+    reasons = connection.execute(SUPPRESSION_REASONS_SQL, [list(addresses), row["account"]])
+    causes = [(address, cause) for address, cause in reasons if cause]
     is_essential = any(cause == FeedbackKind.COMPLAINT for _, cause in causes) and _is_essential(row, templates)
     if is_essential:
         causes = [(address, cause) for address, cause in causes if cause != FeedbackKind.COMPLAINT]

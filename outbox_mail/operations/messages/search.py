@@ -264,7 +264,8 @@ def scan_messages(
 
 def build_scan_sql(criteria: MessageFilter, order: SortOrder, position: Mapping[str, Any]) -> str:
     """Return a query for the first ``limit`` rows to examine, using only the conditions that an index serves."""
-    indexed, _ = MessageFilter(status=criteria.implied_status, entity=criteria.entity, outbox=criteria.outbox).to_sql()
+    indexed, _ = MessageFilter(status=criteria.implied_status, outbox=criteria.outbox).to_sql()
+    indexed += criteria.build_entity_conditions_sql()
     if criteria.account is not None and criteria.implied_status is Status.PENDING:
         # This may read the whole queue, but the backlogs of other accounts would otherwise use up the limit.
         indexed.append("m.account = %(account)s")

@@ -17,6 +17,7 @@ from outbox_mail.operations.messages.delivery_report import select_outcomes
 from outbox_mail.operations.row_loading import FAR_FUTURE
 from outbox_mail.outbox.deliver.provider import RecipientState
 from outbox_mail.outbox.message_state import DISMISSED_STATES, extract_original_error, find_error_before_cancellation
+from outbox_mail.outbox.own_names import to_visible_name
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status
 from outbox_mail.text import format_quantity
@@ -86,7 +87,7 @@ def describe_hold_target(hold: Mapping[str, Any], outbox: Outbox) -> str:
         return f"all {outbox.plural_noun}"
     if hold["scope"] == "provider":
         return f"{outbox.provider_label} {hold['value']}"
-    return f"{hold['scope']} {hold['value']}"
+    return f"{hold['scope']} {to_visible_name(hold['value'])}"
 
 
 def describe_destination(row: Mapping[str, Any], outbox: Outbox) -> str:
@@ -98,7 +99,7 @@ def describe_destination(row: Mapping[str, Any], outbox: Outbox) -> str:
 
 def describe_emitted_event(event: Mapping[str, Any]) -> SortableEntry:
     """Return the first entry of an event's timeline."""
-    entity = f"{event['entity_type']}:{event['entity_id']}"
+    entity = f"{event['entity_type']}:{to_visible_name(event['entity_id'])}"
     happened = f"occurred at {format_time_with_zone(event['occurred_at'])}"
     details = f"{event['type']}, number {event['seq']} of {entity}; {happened}"
     return make_entry(event["created_at"], "emitted", details)

@@ -12,6 +12,7 @@ from uuid import UUID, uuid4
 from psycopg import Connection
 
 from outbox_mail.config.environment import clean_environment_value
+from outbox_mail.errors import RefusedError
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.routes import HEARTBEAT_KEY, IS_RUNNING_SQL
 from outbox_mail.operations.actor_validation import validate_actor, validate_reason
@@ -22,6 +23,7 @@ from outbox_mail.outbox import audit_log
 from outbox_mail.outbox.db.connections import extend_timeout
 from outbox_mail.outbox.db.locks import AdvisoryLock
 from outbox_mail.outbox.db.timeouts import INDEX_SCAN_SETTINGS, set_transaction_parameters
+from outbox_mail.outbox.own_names import build_stored_name_sql, describe_name, to_stored_name, to_visible_name
 from outbox_mail.outbox.records import FAILURE_ENTITY_TYPE
 from outbox_mail.outbox.status import Status
 
@@ -40,12 +42,23 @@ _HAS_ADDRESS: Final = "~ '@|%%40'"
 _BY_ID: Final = "{0}.id = ANY (%(ids)s)"
 _BY_ID_OR_ENTITY: Final = f"({_BY_ID} OR {_BY_ENTITY})"
 
+_FAILED_TYPE: Final = "data #>> '{entity,0}'"
+_FAILED_ID: Final = "(data #>> '{entity,1}')"
+_FAILED_OWN_ID: Final = build_stored_name_sql("(data ->> 'account')", _FAILED_ID)
+_REQUESTED_ENTITIES: Final = "SELECT * FROM unnest(%(types)s::text[], %(entity_ids)s::text[])"
 # Without the CTE, PostgreSQL could look into an application's data, where an escaped NUL would cause an error.
+# The data does not say whether an account's entity is its own. It is taken to be shared if the account has no such one.
 _FAILURE_EVENTS_SQL: Final = f"""
     WITH failures AS MATERIALIZED (
         SELECT id, data FROM outbox_events WHERE entity_type = '{FAILURE_ENTITY_TYPE}' AND data IS NOT NULL)
-    SELECT id FROM failures WHERE coalesce(data ->> 'message_id', data ->> 'event_id') IN (SELECT unnest(%s::text[]))
-        OR (data #>> '{{entity,0}}', data #>> '{{entity,1}}') IN (SELECT * FROM unnest(%s::text[], %s::text[]))
+    SELECT id FROM failures
+    WHERE coalesce(data ->> 'message_id', data ->> 'event_id') IN (SELECT unnest(%(ids)s::text[]))
+        OR (%(account)s::text IS NULL OR data ->> 'account' = %(account)s) AND (
+            ({_FAILED_TYPE}, {_FAILED_OWN_ID}) IN ({_REQUESTED_ENTITIES})
+            OR ({_FAILED_TYPE}, {_FAILED_ID}) IN ({_REQUESTED_ENTITIES}) AND NOT EXISTS (
+                SELECT FROM outbox_event_entities WHERE entity_type = {_FAILED_TYPE} AND entity_id = {_FAILED_OWN_ID}
+                UNION ALL SELECT FROM email_messages
+                WHERE entity_type = {_FAILED_TYPE} AND entity_id = {_FAILED_OWN_ID}))
     ORDER BY id"""
 
 # An unrouted event may be erased only on evidence that it has no destination: all routes are retired, or there are none
@@ -145,12 +158,20 @@ def build_erasable_sql() -> str:
 
 
 def find_failure_events(
-    connection: Connection[Any], ids: Collection[UUID], entities: Collection[tuple[str, str]] = ()
+    connection: Connection[Any],
+    ids: Collection[UUID],
+    entities: Collection[tuple[str, str]] = (),
+    account: str | None = None,
 ) -> list[UUID]:
     """Return the ids of the unerased failure events about the given emails, events or entities."""
     if not ids and not entities:
         return []
-    parameters = [[str(id_) for id_ in ids], [type_ for type_, _ in entities], [id_ for _, id_ in entities]]
+    parameters = {
+        "ids": [str(id_) for id_ in ids],
+        "types": [type_ for type_, _ in entities],
+        "entity_ids": [id_ for _, id_ in entities],
+        "account": account,
+    }
     with begin_unlimited_transaction(connection):
         return [id_ for (id_,) in connection.execute(_FAILURE_EVENTS_SQL, parameters)]
 
@@ -181,6 +202,26 @@ def count_unrouted_events(
     return int(count)
 
 
+def list_account_entities(connection: Connection[Any], entity: tuple[str, str], account: str) -> list[tuple[str, str]]:
+    """Return the stored forms of an account's entity: its own, and the shared one if it has used that with a plain id.
+
+    Raises ``RefusedError`` if others have used the shared one too, because an entity's events are erased together.
+    """
+    own = (entity[0], to_stored_name(account, entity[1]))
+    rows = connection.execute(
+        f"SELECT DISTINCT e.account FROM outbox_events e WHERE {_BY_ENTITY.format('e')} AND e.data IS NOT NULL",
+        {"type": validate_text("entity", entity[0]), "id": validate_text("entity", entity[1])},
+    )
+    users = {user for (user,) in rows}
+    if account not in users:
+        return [own]
+    if len(users) > 1:
+        raise RefusedError(
+            f"{':'.join(entity)}: {account} shares this entity with others. To erase it for all of them, omit --account"
+        )
+    return [own, entity]
+
+
 def erase_entity_events(
     connection: Connection[Any],
     entity: tuple[str, str],
@@ -206,9 +247,11 @@ def erase_entity_events(
     )
     undelivered = connection.execute(_UNDELIVERED_SQL.format(erasable=build_erasable_sql()), parameters).fetchall()
     waiting = list(Counter(destination for destination, _ in undelivered).items())
-    dependents = [(destination, other) for destination, other in undelivered if other is not None]
+    dependents = [(destination, describe_name(other)) for destination, other in undelivered if other is not None]
     destinations.update(name for (name,) in connection.execute(_DELIVERED_TO_SQL, parameters))
-    return EventErasureResult(entity, len(events), waiting, sorted(destinations), dependents)
+    return EventErasureResult(
+        (entity[0], to_visible_name(entity[1])), len(events), waiting, sorted(destinations), dependents
+    )
 
 
 def find_unerased_events(connection: Connection[Any], ids: Sequence[UUID]) -> list[UUID]:

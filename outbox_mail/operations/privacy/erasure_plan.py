@@ -20,8 +20,10 @@ from outbox_mail.mail.feedback.matching import is_table_unused
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.search.indexer import remove_from_index
 from outbox_mail.operations.actor_validation import validate_actor, validate_reason
-from outbox_mail.operations.filters import MessageFilter
+from outbox_mail.operations.filters import MessageFilter, validate_text
+from outbox_mail.operations.name_owners import EMAIL_TABLES, EVENT_TABLES, NameOwners, find_entity_owners
 from outbox_mail.operations.privacy import erasure
+from outbox_mail.operations.privacy.account_rows import build_belongs_to_account_sql
 from outbox_mail.operations.privacy.address_matcher import AddressMatcher
 from outbox_mail.operations.privacy.erase_events import (
     count_erasable_events,
@@ -52,6 +54,7 @@ from outbox_mail.operations.privacy.redaction import (
 )
 from outbox_mail.outbox import audit_log
 from outbox_mail.outbox.audit_log import REDACTED_VALUE
+from outbox_mail.outbox.own_names import to_stored_name
 
 _EMAIL_TABLES: Final = (MAIL.table, MAIL.archive, MAIL.attempts)
 _EVENT_TABLES: Final = ("outbox_events", EVENTS.table, EVENTS.archive, EVENTS.attempts)
@@ -86,6 +89,8 @@ class ErasurePlan:
     events_to_redact: Sequence[UUID]
     preview: ErasurePreview
     """The summary for the operator. Its ``ids`` are the emails to delete."""
+    account: str | None = None
+    """The account to which the erasure is limited."""
 
     @property
     def fingerprint(self) -> str:
@@ -104,12 +109,19 @@ class _UndeliveredError(Exception):
 
 
 def find_messages_for_person(
-    connection: Connection[Any], address: str, entity: tuple[str, str] | None = None
+    connection: Connection[Any], address: str, entity: tuple[str, str] | None = None, account: str | None = None
 ) -> list[UUID]:
     """Return the ids of all messages addressed to ``address`` or belonging to ``entity``, including archived ones."""
     entities = [entity] if entity else []
-    filters = _build_filters(address, entities)
+    filters = _build_filters(address, entities, account)
     return sorted({id_ for each in filters for id_ in erasure.find_messages_to_erase(connection, each)})
+
+
+def find_person_entity_owners(connection: Connection[Any], entity: tuple[str, str]) -> NameOwners:
+    """Return who has emails or events for an entity with this name, archives included."""
+    validate_text("entity", "".join(entity))
+    with begin_unlimited_transaction(connection):
+        return find_entity_owners(connection, entity, (*EMAIL_TABLES, *EVENT_TABLES))
 
 
 def plan_erasure(
@@ -120,14 +132,15 @@ def plan_erasure(
     *,
     owns: Sequence[str] = (),
     on_mismatch: MismatchHandler | None = None,
+    account: str | None = None,
 ) -> ErasurePlan:
     """Decide what to erase, without changing anything.
 
     ``ids`` overrides the selection of emails to delete, except that emails to other people only lose the recipient.
-    See ``find_ownership()`` for ``owns`` and ``on_mismatch``.
+    See ``find_ownership()`` for ``owns``, ``on_mismatch`` and ``account``.
     """
-    mentions = find_mentions(connection, address)
-    ownership = find_ownership(connection, address, entity, mentions, owns, on_mismatch)
+    mentions = find_mentions(connection, address, account)
+    ownership = find_ownership(connection, address, entity, mentions, owns, on_mismatch, account)
     if ids is None:
         ids = list(ownership.emails)
     else:
@@ -137,7 +150,7 @@ def plan_erasure(
     other_events = _select_ids(mentions, _EVENT_TABLES) - set(event_ids)
     emails_to_redact = _find_emails_to_redact(connection, other_emails, mentions)
     events_to_redact = find_redactable_ids(connection, EVENTS, other_events)
-    unfinished = _find_unfinished_emails(connection, address, ownership, ids)
+    unfinished = _find_unfinished_emails(connection, address, ownership, ids, account)
     events, events_left = count_erasable_events(connection, event_ids)
     with begin_unlimited_transaction(connection):
         linked = [id_ for (id_,) in connection.execute(_LINKED_SQL, {"ids": ids})]
@@ -161,7 +174,7 @@ def plan_erasure(
             mentions=dict(Counter(mention.table for mention in mentions)),
             messages_redacted=len(emails_to_redact),
             events_redacted=len(events_to_redact),
-            suppression=_fetch_suppression_reason(connection, address),
+            suppression=_fetch_suppression_reason(connection, address, account),
             linked=linked,
             messages_shared=messages_shared,
             events_unrouted=events_unrouted,
@@ -169,6 +182,7 @@ def plan_erasure(
             undecided=ownership.undecided,
             kept=ownership.kept,
         ),
+        account=account,
     )
 
 
@@ -200,7 +214,7 @@ def apply_erasure(
             receipt = _erase_records(connection, plan, number, by, reason, erasure_log_path)
     except _UndeliveredError as error:
         return _build_refusal(connection, plan, number, error.messages, error.events)
-    occurrences = find_occurrences(connection, plan.address)
+    occurrences = find_occurrences(connection, plan.address, plan.account)
     remaining_rows = sorted({(each.table, str(each.id)) for each in occurrences})
     return replace(
         receipt,
@@ -223,7 +237,7 @@ def _build_refusal(
         events_left=events_left,
         remaining=plan.preview.mentions,
         refused=True,
-        suppression=_fetch_suppression_reason(connection, plan.address),
+        suppression=_fetch_suppression_reason(connection, plan.address, plan.account),
         undecided=plan.preview.undecided,
     )
 
@@ -231,8 +245,8 @@ def _build_refusal(
 def _erase_records(
     connection: Connection[Any], plan: ErasurePlan, number: str, by: str, reason: str, erasure_log_path: str
 ) -> ErasureReceipt:
-    suppression = _fetch_suppression_reason(connection, plan.address)
-    criteria = MessageFilter(recipient=plan.address)
+    suppression = _fetch_suppression_reason(connection, plan.address, plan.account)
+    criteria = MessageFilter(recipient=plan.address, account=plan.account)
     # The plan's events include the failure events.
     erased = erasure.erase_messages(
         connection, plan.preview.ids, by=by, reason=reason, criteria=criteria, keep_failure_events=True
@@ -245,11 +259,13 @@ def _erase_records(
     redact = partial(redact_address, connection, replacement=replacement, by=by, reason=reason, erasure_log_path="")
     messages_redacted = redact(MAIL, plan.emails_to_redact, plan.address)
     events_redacted = redact(EVENTS, plan.events_to_redact, plan.address)
-    erase_other_mentions(connection, plan.address)
-    events_unrouted = count_unrouted_events(connection, ids=plan.event_ids, entity=plan.entity)
+    erase_other_mentions(connection, plan.address, plan.account)
+    # A shared entity may have other accounts' events, so an account's part of it is erased by id.
+    entity = plan.entity and (plan.entity[0], to_stored_name(plan.account, plan.entity[1]))
+    events_unrouted = count_unrouted_events(connection, ids=plan.event_ids, entity=entity)
     # Events come last, because erasing them stops routing until the transaction ends.
     events, remote_id_rows = erase_person_events(
-        connection, [*plan.event_ids, *plan.remote_id_rows], plan.entity, by=by, reason=reason
+        connection, [*plan.event_ids, *plan.remote_id_rows], entity, by=by, reason=reason
     )
     # Each step skips what was enqueued, requeued or replayed meanwhile, so checking again needs no further locks.
     _require_delivered(connection, plan, erased)
@@ -284,8 +300,8 @@ def _require_delivered(
 
     After the records have been ``erased``, those that were skipped count too, even if they have been delivered since.
     """
-    messages = _find_unfinished_emails(connection, plan.address, plan.ownership, plan.preview.ids)
-    event_ids = [*plan.event_ids, *find_entity_events(connection, plan.ownership.entities)]
+    messages = _find_unfinished_emails(connection, plan.address, plan.ownership, plan.preview.ids, plan.account)
+    event_ids = [*plan.event_ids, *find_entity_events(connection, plan.ownership.entities, plan.account)]
     erasable, events = count_erasable_events(connection, event_ids)
     if erased is not None:
         messages = {**erased.refused, **messages}
@@ -302,21 +318,22 @@ def _find_emails_to_redact(connection: Connection[Any], ids: set[UUID], mentions
 
 
 def _find_unfinished_emails(
-    connection: Connection[Any], address: str, ownership: Ownership, ids: Sequence[UUID]
+    connection: Connection[Any], address: str, ownership: Ownership, ids: Sequence[UUID], account: str | None
 ) -> dict[UUID, str]:
     """Return the person's own emails that are awaiting delivery, with advice for each."""
-    unfinished = erasure.find_unfinished_messages(connection, ids, _build_filters(address, ownership.entities))
+    unfinished = erasure.find_unfinished_messages(connection, ids, _build_filters(address, ownership.entities, account))
     for id_ in set(ownership.received) - set(ids):
         unfinished.pop(id_, None)
     return unfinished
 
 
-def _build_filters(address: str, entities: Sequence[tuple[str, str]]) -> list[MessageFilter]:
-    return [MessageFilter(recipient=address), *(MessageFilter(entity=entity) for entity in entities)]
+def _build_filters(address: str, entities: Sequence[tuple[str, str]], account: str | None) -> list[MessageFilter]:
+    by_entity = [MessageFilter(entity=entity, account=account) for entity in entities]
+    return [MessageFilter(recipient=address, account=account), *by_entity]
 
 
-def _fetch_suppression_reason(connection: Connection[Any], address: str) -> str | None:
-    entry = export_suppression(connection, address)
+def _fetch_suppression_reason(connection: Connection[Any], address: str, account: str | None) -> str | None:
+    entry = export_suppression(connection, address, account)
     return entry["reason"] if entry else None
 
 
@@ -324,39 +341,47 @@ def _select_ids(mentions: Sequence[Mention], tables: Collection[str]) -> set[UUI
     return {mention.id for mention in mentions if mention.id and mention.table in tables}
 
 
-def erase_other_mentions(connection: Connection[Any], address: str) -> None:
+def erase_other_mentions(connection: Connection[Any], address: str, account: str | None = None) -> None:
     """Remove ``address`` from holds, feedback, suppressions, entity counters and the idempotency keys of events.
 
     If the connection belongs to the owner of the tables, the address is also removed from the reasons in the audit log
-    and in the history of templates.
+    and in the history of templates. With ``account``, only that account's rows change.
     """
     matcher = load_address_matcher(connection, address)
+
+    def redact(table: str, columns: Sequence[str]) -> None:
+        condition = build_belongs_to_account_sql(table, account)
+        redact_columns(connection, matcher, table, columns, REDACTED_VALUE, condition=condition)
+
+    def delete(table: str, column: str, condition: str = "true") -> None:
+        _delete_rows(
+            connection, matcher, table, column, f"{condition} AND {build_belongs_to_account_sql(table, account)}"
+        )
+
     with begin_unlimited_transaction(connection):
         for outbox in (MAIL, EVENTS):
             # Deleting a hold that still applies to a message would send that message.
             unused = f"""NOT EXISTS (SELECT FROM {outbox.table} m WHERE m.status IN ('PENDING', 'SENDING')
                 AND (m.hold_id = t.id OR m.ordering_key = t.value OR t.value = ANY (m.tags)))"""
-            _delete_rows(connection, matcher, outbox.holds, "value", unused)
-            redact_columns(connection, matcher, outbox.holds, ["reason"], REDACTED_VALUE)
+            delete(outbox.holds, "value", unused)
+            redact(outbox.holds, ["reason"])
         for table in ("outbox_journal", "email_template_versions", "email_template_activations"):
             if connection.execute("SELECT has_table_privilege(%s::regclass, 'UPDATE')", [table]).fetchone() == (True,):
-                redact_columns(connection, matcher, table, IMMUTABLE_COLUMNS[table], REDACTED_VALUE)
+                redact(table, IMMUTABLE_COLUMNS[table])
     for table, (subject, *columns) in FEEDBACK_COLUMNS.items():
         if not is_table_unused(connection, table):
             with begin_unlimited_transaction(connection):
-                _delete_rows(connection, matcher, table, subject)
-                redact_columns(connection, matcher, table, columns, REDACTED_VALUE)
+                delete(table, subject)
+                redact(table, columns)
     with begin_unlimited_transaction(connection):
-        redact_columns(connection, matcher, "outbox_events", ["idempotency_key"], REDACTED_VALUE)
+        redact("outbox_events", ["idempotency_key"])
     with begin_unlimited_transaction(connection):
         unused = """NOT EXISTS (
             SELECT FROM outbox_events e WHERE e.entity_type = t.entity_type AND e.entity_id = t.entity_id)"""
-        _delete_rows(connection, matcher, "outbox_event_entities", "entity_id", unused)
+        delete("outbox_event_entities", "entity_id", unused)
 
 
-def _delete_rows(
-    connection: Connection[Any], matcher: AddressMatcher, table: str, column: str, condition: str = "true"
-) -> None:
+def _delete_rows(connection: Connection[Any], matcher: AddressMatcher, table: str, column: str, condition: str) -> None:
     """Delete the rows of ``t`` that match ``condition`` and are keyed by the address."""
     # The first statement waits for writers, such as a producer that is emitting, so the second sees their changes.
     query = f"{build_candidates_sql(table, 't.ctid', [column])} FOR UPDATE"

@@ -11,28 +11,39 @@ from psycopg import Connection
 from outbox_mail.mail.feedback.matching import is_table_unused
 from outbox_mail.mail.feedback.model import normalize_recipient
 from outbox_mail.mail.feedback.references import BELONGS_TO_EMAILS_SQL, EmailReference
+from outbox_mail.operations.privacy.account_rows import build_belongs_to_account_sql
 from outbox_mail.operations.row_loading import open_dict_cursor
+from outbox_mail.outbox.own_names import build_visible_name_sql
 
 
-def export_feedback(connection: Connection[Any], address: str) -> list[dict[str, Any]]:
-    """Return the notifications about an address, oldest first."""
+def export_feedback(connection: Connection[Any], address: str, account: str | None = None) -> list[dict[str, Any]]:
+    """Return the notifications about an address, or those about one account's emails to it, oldest first."""
     if is_table_unused(connection, "email_feedback"):
         return []
     with open_dict_cursor(connection) as cursor:
         return cursor.execute(
-            """SELECT message_id, provider, provider_message_id, kind, code, detail, occurred_at, received_at
-                FROM email_feedback WHERE recipient = %s ORDER BY occurred_at, id""",
+            f"""SELECT message_id, provider, provider_message_id, kind, code, detail, occurred_at, received_at
+                FROM email_feedback t WHERE recipient = %s AND {build_belongs_to_account_sql("email_feedback", account)}
+                ORDER BY occurred_at, id""",
             [normalize_recipient(address)],
         ).fetchall()
 
 
-def export_suppression(connection: Connection[Any], address: str) -> dict[str, Any] | None:
-    """Return the address's entry in the suppression list, or None if it has none."""
+def export_suppression(connection: Connection[Any], address: str, account: str | None = None) -> dict[str, Any] | None:
+    """Return the address's entry in the suppression list, or None if it has none.
+
+    With ``account``, only that account's own entry counts. Without, a shared entry precedes those of accounts.
+    """
     if is_table_unused(connection, "email_suppressions"):
         return None
     with open_dict_cursor(connection) as cursor:
-        query = "SELECT reason, source, created_at FROM email_suppressions WHERE address = %s"
-        return cursor.execute(query, [normalize_recipient(address)]).fetchone()
+        return cursor.execute(
+            f"""SELECT reason, source, created_at FROM email_suppressions t
+                WHERE {build_visible_name_sql("address")} = %(address)s
+                    AND {build_belongs_to_account_sql("email_suppressions", account)}
+                ORDER BY address <> %(address)s, created_at LIMIT 1""",
+            {"address": normalize_recipient(address)},
+        ).fetchone()
 
 
 def erase_email_feedback(connection: Connection[Any], emails: Mapping[UUID, EmailReference]) -> None:

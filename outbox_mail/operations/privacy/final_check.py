@@ -26,6 +26,7 @@ from psycopg.rows import tuple_row
 
 from outbox_mail.mail.feedback.matching import is_table_unused
 from outbox_mail.mail.feedback.model import normalize_recipient
+from outbox_mail.operations.privacy.account_rows import build_belongs_to_account_sql
 from outbox_mail.operations.schema.grants import list_granted_tables
 from outbox_mail.outbox.db.connections import extend_timeout
 from outbox_mail.outbox.db.timeouts import set_transaction_parameters
@@ -71,11 +72,12 @@ class Occurrence(NamedTuple):
         return f"{self.table}.{self.column} {self.id or ''}".strip()
 
 
-def find_occurrences(connection: Connection[Any], address: str) -> list[Occurrence]:
+def find_occurrences(connection: Connection[Any], address: str, account: str | None = None) -> list[Occurrence]:
     """Return every place where ``address`` is stored. This reads all tables, without locking them.
 
     Text that could be either this address or a longer one is reported, unless the longer address is itself a sender,
-    a recipient or a suppressed address. Encrypted parameters and attachment files are not read.
+    a recipient or a suppressed address. Encrypted parameters and attachment files are not read. With ``account``, only
+    that account's rows are searched.
     """
     spellings = _list_spellings(address)
     row_filter = _build_row_filter(address)
@@ -83,7 +85,7 @@ def find_occurrences(connection: Connection[Any], address: str) -> list[Occurren
     other_mailboxes: set[tuple[str, str]] = set()
     candidates: dict[Occurrence, set[tuple[str, str]]] = {}
     for table in sorted(set(list_granted_tables()) - _SKIPPED_TABLES):
-        for place, value in _read_values(connection, table, row_filter):
+        for place, value in _read_values(connection, table, row_filter, account):
             for text in map(json.loads, _JSON_STRING.findall(value)):
                 free_text, mailbox = _split_mailbox(text, place.column)
                 if mailbox in spellings:
@@ -164,7 +166,9 @@ def _fold(text: str) -> str:
     return text.lower().replace("ς", "σ").replace("\N{FULLWIDTH COMMERCIAL AT}", "@")  # noqa: RUF001 - Greek sigmas
 
 
-def _read_values(connection: Connection[Any], table: str, row_filter: str) -> Iterator[tuple[Occurrence, str]]:
+def _read_values(
+    connection: Connection[Any], table: str, row_filter: str, account: str | None
+) -> Iterator[tuple[Occurrence, str]]:
     """Yield, as JSON, the values of the rows whose lowercase text matches ``row_filter``."""
     if is_table_unused(connection, table):
         return
@@ -188,7 +192,8 @@ def _read_values(connection: Connection[Any], table: str, row_filter: str) -> It
         with connection.cursor("final_check", row_factory=tuple_row) as cursor:
             cursor.execute(
                 f"""SELECT {id_sql}, {", ".join(f"to_json({sql})::text" for sql in columns.values())} FROM {table} t
-                    WHERE lower(concat_ws(' ', {", ".join(columns.values())}) COLLATE "C") ~ %s""",
+                    WHERE lower(concat_ws(' ', {", ".join(columns.values())}) COLLATE "C") ~ %s
+                        AND {build_belongs_to_account_sql(table, account)}""",
                 [row_filter],
             )
             for id_, *values in cursor:

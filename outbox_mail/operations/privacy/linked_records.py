@@ -13,6 +13,8 @@ from outbox_mail.constants import ERASED_ADDRESS_SUFFIX
 from outbox_mail.mail.feedback.model import normalize_recipient
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.search.terms import list_address_variants
+from outbox_mail.operations.privacy.account_rows import build_belongs_to_account_sql
+from outbox_mail.outbox.own_names import find_owner, to_visible_name
 
 Entity = tuple[str, str]
 
@@ -21,23 +23,23 @@ MAX_RECORDS: Final = 1000
 _NO_LIMIT: Final = 2**31
 
 _OF_ENTITIES: Final = "(entity_type, entity_id) IN (SELECT * FROM unnest(%(types)s::text[], %(entity_ids)s::text[]))"
-ALL_EMAILS_SQL: Final = f"""(
-    SELECT id, entity_type, entity_id, template, "to", cc || bcc AS copied FROM {MAIL.table}
-    UNION ALL SELECT id, entity_type, entity_id, template, "to", cc || bcc FROM {MAIL.archive}) m"""
+_ALL_EMAILS_SQL: Final = f"""(
+    SELECT id, entity_type, entity_id, template, "to", cc || bcc AS copied, account FROM {MAIL.table}
+    UNION ALL SELECT id, entity_type, entity_id, template, "to", cc || bcc, account FROM {MAIL.archive})"""
 _POSITION: Final = "row_number() OVER (PARTITION BY entity_type, entity_id ORDER BY id)"
 _EMAILS_SQL: Final = f"""
     SELECT id, entity_type, entity_id, template, "to", copied
-    FROM (SELECT *, {_POSITION} AS number FROM {ALL_EMAILS_SQL} WHERE {{condition}}) m WHERE number <= %(limit)s"""
+    FROM (SELECT *, {_POSITION} AS number FROM {_ALL_EMAILS_SQL} t WHERE {{condition}}) m WHERE number <= %(limit)s"""
 # The outbox's own events about bounces hold nothing personal but the address, which erasure replaces anyway.
 _EVENTS_SQL: Final = rf"""
     SELECT id, entity_type, entity_id, type, related_entities,
         ARRAY(SELECT (regexp_matches(left(data::text, 65536), '[\w.+-]+@[\w.-]+\w', 'g'))[1])
-    FROM (SELECT *, {_POSITION} AS number FROM outbox_events
+    FROM (SELECT *, {_POSITION} AS number FROM outbox_events t
         WHERE {{condition}} AND data IS NOT NULL AND type NOT IN ('mail.bounced', 'mail.complained')) e
     WHERE number <= %(limit)s"""
 # A template that goes to the same address for several customers or orders is a notice to staff.
 _STAFF_TEMPLATES_SQL: Final = f"""
-    SELECT template FROM {ALL_EMAILS_SQL} WHERE entity_type = %s
+    SELECT template FROM {_ALL_EMAILS_SQL} t WHERE entity_type = %s AND {{condition}}
     GROUP BY template HAVING min("to") = max("to") AND min(entity_id) <> max(entity_id)"""
 
 
@@ -71,15 +73,20 @@ def is_same_mailbox(mailbox: str | None, address: str) -> bool:
 class RecordLoader:
     """Loads emails and events as records, in which every address but the person's is someone else's."""
 
-    def __init__(self, connection: Connection[Any], address: str) -> None:
+    def __init__(self, connection: Connection[Any], address: str, account: str | None = None) -> None:
+        """Create a loader. With ``account``, it sees only that account's emails and events."""
         self._connection = connection
+        self._is_visible_email = build_belongs_to_account_sql(MAIL.table, account)
+        self._is_visible_event = build_belongs_to_account_sql("outbox_events", account)
         self._address = address
         self._staff_templates: dict[str, set[str]] = {}
 
     def find_staff_templates(self, entity_type: str) -> set[str]:
         """Return the templates of the notices to staff about entities of this type."""
         if entity_type not in self._staff_templates:
-            rows = self._connection.execute(_STAFF_TEMPLATES_SQL, [entity_type])
+            rows = self._connection.execute(
+                _STAFF_TEMPLATES_SQL.format(condition=self._is_visible_email), [entity_type]
+            )
             self._staff_templates[entity_type] = {name for (name,) in rows}
         return self._staff_templates[entity_type]
 
@@ -95,7 +102,7 @@ class RecordLoader:
         """Return the events that were emitted with one of the entities in ``after``."""
         if not entities:
             return []
-        names = [format_entity(entity) for entity in entities]
+        names = [":".join(entity) for entity in entities]
         condition = "EXISTS (SELECT FROM unnest(related_entities) name WHERE name = ANY (%(names)s))"
         return self._load_events(f"related_entities IS NOT NULL AND {condition}", {"names": names, "limit": _NO_LIMIT})
 
@@ -106,7 +113,9 @@ class RecordLoader:
 
     def _load_emails(self, condition: str, parameters: Mapping[str, object]) -> list[Record]:
         records = []
-        rows = self._connection.execute(_EMAILS_SQL.format(condition=condition), parameters)
+        rows = self._connection.execute(
+            _EMAILS_SQL.format(condition=f"{condition} AND {self._is_visible_email}"), parameters
+        )
         for id_, entity_type, entity_id, template, to, copied in rows:
             others = self._select_others(to)
             is_addressee = any(is_same_mailbox(mailbox, self._address) for mailbox in to)
@@ -130,7 +139,9 @@ class RecordLoader:
         return records
 
     def _load_events(self, condition: str, parameters: Mapping[str, object]) -> list[Record]:
-        rows = self._connection.execute(_EVENTS_SQL.format(condition=condition), parameters)
+        rows = self._connection.execute(
+            _EVENTS_SQL.format(condition=f"{condition} AND {self._is_visible_event}"), parameters
+        )
         return [
             Record(
                 id=id_,
@@ -151,9 +162,10 @@ class RecordLoader:
         )
 
 
-def format_entity(entity: Entity) -> str:
-    """Return an entity's name, such as ``order:42``."""
-    return ":".join(entity)
+def format_entity(entity: Entity, account: str | None = None) -> str:
+    """Return a stored entity's name, such as ``order:42``, or ``acme/order:42`` if not ``account`` but acme owns it."""
+    name, owner = to_visible_name(":".join(entity)), find_owner(entity[1])
+    return name if owner in {None, account} else f"{owner}/{name}"
 
 
 def _parse_entity(name: str) -> Entity:
@@ -165,9 +177,13 @@ def _build_entity_parameters(entities: Collection[Entity]) -> dict[str, list[str
     return {"types": [type_ for type_, _ in entities], "entity_ids": [id_ for _, id_ in entities]}
 
 
-def fetch_entity_row_ids(connection: Connection[Any], source: str, entities: Collection[Entity]) -> set[UUID]:
-    """Return the ids of the entities' rows in ``source``, which is a table or a subquery."""
+def fetch_entity_row_ids(
+    connection: Connection[Any], table: str, entities: Collection[Entity], account: str | None
+) -> set[UUID]:
+    """Return the ids of the entities' rows in a table, or of those of ``account``. Emails may be archived."""
     if not entities:
         return set()
-    rows = connection.execute(f"SELECT id FROM {source} WHERE {_OF_ENTITIES}", _build_entity_parameters(entities))
+    source = _ALL_EMAILS_SQL if table == MAIL.table else table
+    query = f"SELECT id FROM {source} t WHERE {_OF_ENTITIES} AND {build_belongs_to_account_sql(table, account)}"
+    rows = connection.execute(query, _build_entity_parameters(entities))
     return {id_ for (id_,) in rows}

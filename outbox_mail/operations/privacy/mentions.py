@@ -12,6 +12,7 @@ from psycopg import Connection
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.feedback.matching import is_table_unused
 from outbox_mail.mail.outbox import MAIL
+from outbox_mail.operations.privacy.account_rows import build_belongs_to_account_sql
 from outbox_mail.operations.privacy.address_matcher import AddressMatcher
 from outbox_mail.operations.privacy.encoded_parts import ENCODING_HEADER
 from outbox_mail.outbox.db.connections import extend_timeout
@@ -135,14 +136,18 @@ def fetch_column_types(connection: Connection[Any], table: str, columns: Sequenc
     return dict(rows.fetchall())
 
 
-def find_mentions(connection: Connection[Any], address: str) -> list[Mention]:
-    """Return every row that contains ``address``. This reads all messages and events, without locking them."""
+def find_mentions(connection: Connection[Any], address: str, account: str | None = None) -> list[Mention]:
+    """Return every row that contains ``address``. This reads all messages and events, without locking them.
+
+    With ``account``, only that account's rows are returned.
+    """
     matcher = load_address_matcher(connection, address)
     mentions: list[Mention] = []
     for table, columns in {**SEARCHED_COLUMNS, **IMMUTABLE_COLUMNS}.items():
         if table in FEEDBACK_COLUMNS and is_table_unused(connection, table):
             continue
         query = build_candidates_sql(table, _OWNER_ID_SQL.get(table, "NULL"), columns)
+        query += f" AND {build_belongs_to_account_sql(table, account)}"
         if table == "email_search":
             query += f" AND {_IS_ORPHAN}"
         with begin_unlimited_transaction(connection), connection.cursor("mentions") as cursor:

@@ -10,6 +10,7 @@ import hashlib
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final
 from uuid import UUID
 
@@ -21,7 +22,6 @@ from outbox_mail.operations.filters import MessageFilter
 from outbox_mail.operations.privacy.erase_events import find_failure_events
 from outbox_mail.operations.privacy.erasure import find_messages_to_erase
 from outbox_mail.operations.privacy.linked_records import (
-    ALL_EMAILS_SQL,
     MAX_RECORDS,
     Entity,
     Record,
@@ -30,6 +30,7 @@ from outbox_mail.operations.privacy.linked_records import (
     format_entity,
 )
 from outbox_mail.operations.privacy.mentions import Mention, begin_unlimited_transaction
+from outbox_mail.outbox.own_names import list_stored_names
 from outbox_mail.text import format_quantity
 
 ALL: Final = "all"
@@ -112,8 +113,9 @@ def find_ownership(
     mentions: Sequence[Mention],
     owns: Sequence[str] = (),
     on_mismatch: MismatchHandler | None = None,
+    account: str | None = None,
 ) -> Ownership:
-    """Find the person's records, without changing anything.
+    """Find the person's records, without changing anything. With ``account``, other accounts' records are ignored.
 
     ``owns`` is the operator's choice: ``all``, ``none``, or the names of the linked records that are the person's.
     Raises ``UsageError`` if it contains anything else.
@@ -122,9 +124,9 @@ def find_ownership(
     Raises ``EntityMismatchError`` if the address belongs to another entity of the same type, and otherwise passes the
     error to ``on_mismatch``. Naming the entity in ``owns`` skips this check.
     """
-    received = find_messages_to_erase(connection, MessageFilter(recipient=address))
+    received = find_messages_to_erase(connection, MessageFilter(recipient=address, account=account))
     with begin_unlimited_transaction(connection):
-        search = _Search(connection, address, entity, mentions, received)
+        search = _Search(connection, address, entity, mentions, received, account)
         search.follow_links()
         if entity:
             if format_entity(entity) not in owns:
@@ -133,14 +135,14 @@ def find_ownership(
             owns = [value for value in owns if value != format_entity(entity)]
         candidates = search.list_candidates()
         chosen = _resolve_choice(owns, candidates, search.list_names())
-        owned = search.owned | {each for each in search.records if format_entity(each) in chosen}
+        owned = search.owned | {each for each in search.records if search.format_entity(each) in chosen}
         own_records = [record for record in search.direct if record.is_own_email or str(record.id) in chosen]
-        emails = fetch_entity_row_ids(connection, ALL_EMAILS_SQL, owned)
+        emails = fetch_entity_row_ids(connection, MAIL.table, owned, account)
         emails.update(record.id for record in own_records if record.is_email)
-        events = fetch_entity_row_ids(connection, "outbox_events", owned)
+        events = fetch_entity_row_ids(connection, "outbox_events", owned, account)
         events.update(record.id for record in own_records if not record.is_email)
-        events.update(find_failure_events(connection, emails | events, owned))
-        remote_id_rows = fetch_entity_row_ids(connection, "outbox_event_remote_ids", owned)
+        events.update(find_failure_events(connection, emails | events, owned, account))
+        remote_id_rows = fetch_entity_row_ids(connection, "outbox_event_remote_ids", owned, account)
     addressees = {record.id: record for record in search.direct if record.is_addressee}
     choice = None
     kept = 0
@@ -166,13 +168,15 @@ def _count_kept(search: _Search, candidates: Iterable[Candidate], chosen: set[st
     gone = chosen | {str(id_) for id_ in erased}
     for entity, records in search.records.items():
         if len(records) < MAX_RECORDS and all(record.id in erased for record in records):
-            gone.add(format_entity(entity))
+            gone.add(search.format_entity(entity))
     return len({candidate.name for candidate in candidates} - gone)
 
 
-def find_entity_events(connection: Connection[Any], entities: Collection[Entity]) -> set[UUID]:
-    """Return the ids of all events of the given entities."""
-    return fetch_entity_row_ids(connection, "outbox_events", entities)
+def find_entity_events(
+    connection: Connection[Any], entities: Collection[Entity], account: str | None = None
+) -> set[UUID]:
+    """Return the ids of all events of the given entities, or of those that belong to ``account``."""
+    return fetch_entity_row_ids(connection, "outbox_events", entities, account)
 
 
 class _Search:
@@ -185,9 +189,13 @@ class _Search:
         entity: Entity | None,
         mentions: Sequence[Mention],
         received: Sequence[UUID],
+        account: str | None,
     ) -> None:
-        self._loader = RecordLoader(connection, address)
-        self.owned: set[Entity] = {entity} if entity else set()
+        self._loader = RecordLoader(connection, address, account)
+        self.format_entity = partial(format_entity, account=account)
+        self._given = {(entity[0], id_) for id_ in list_stored_names(account, entity[1])} if entity else set()
+        """The stored forms of the entity that the operator gave."""
+        self.owned: set[Entity] = set(self._given)
         self.records: dict[Entity, list[Record]] = {}
         """The records of each linked entity."""
         self._named_by: dict[Entity, set[str]] = defaultdict(set)
@@ -219,9 +227,9 @@ class _Search:
     def check_entity(self, entity: Entity, on_mismatch: MismatchHandler | None) -> None:
         """Report an entity whose records have other people's addresses, but not the person's."""
         owners = {self._find_owner(each, entity[0]) for each in self._entities_with_address} - {None}
-        if entity in owners:
+        if self._given & owners:
             return
-        records = self._loader.load_by_entity([entity])
+        records = self._loader.load_by_entity(self._given)
         others = self._list_other_customers(entity, records)
         if not others:
             return
@@ -233,7 +241,7 @@ class _Search:
 
     def list_names(self) -> set[str]:
         """Return the names of all linked entities and records, including those that need no choice."""
-        names = {format_entity(entity) for entity in (*self.records, *self.owned)}
+        names = {self.format_entity(entity) for entity in (*self.records, *self.owned)}
         return names | {str(record.id) for record in self.direct}
 
     def list_candidates(self) -> list[Candidate]:
@@ -279,7 +287,7 @@ class _Search:
 
     def _build_entity_candidate(self, entity: Entity) -> Candidate:
         """Describe a linked entity and the other people in it."""
-        name, records = format_entity(entity), self.records[entity]
+        name, records = self.format_entity(entity), self.records[entity]
         others = self._named_by[entity].union(*map(self._list_other_people, records))
         if entity[0] in self._person_types:
             others.add(name)
@@ -311,10 +319,10 @@ class _Search:
         for record in self._loader.load_dependents(related):
             if record.entity and record.entity not in self.records and record.entity not in self.owned:
                 for entity in record.related & related:
-                    self._named_by[entity].add(format_entity(record.entity))
+                    self._named_by[entity].add(self.format_entity(record.entity))
 
     def _list_other_people(self, record: Record) -> set[str]:
-        entities = {format_entity(each) for each in record.related - self.owned if each[0] in self._person_types}
+        entities = {self.format_entity(each) for each in record.related - self.owned if each[0] in self._person_types}
         return entities | record.others | record.copied_others
 
     def _add_entities(self, entities: Iterable[Entity | None]) -> set[Entity]:

@@ -12,9 +12,9 @@ from psycopg import Connection
 
 from outbox_mail.errors import ConfigurationError, TemplateError
 from outbox_mail.events.outbox import EVENTS
+from outbox_mail.events.remote_ids import IS_NOT_DELETED_SQL
 from outbox_mail.mail.search.terms import list_address_variants
 from outbox_mail.mail.secrets.stored_parameters import SECRETS
-from outbox_mail.operations.events.history import fetch_remote_ids
 from outbox_mail.operations.formatting import format_json, format_time_with_zone
 from outbox_mail.operations.messages import queries
 from outbox_mail.operations.messages.sent_content import TemplateCache, reconstruct_content
@@ -30,9 +30,11 @@ from outbox_mail.operations.privacy.erasure_reports import (
     describe_undecided,
 )
 from outbox_mail.operations.privacy.feedback_data import export_feedback, export_suppression
+from outbox_mail.operations.privacy.linked_records import format_entity
 from outbox_mail.operations.privacy.mentions import find_mentions
-from outbox_mail.operations.privacy.ownership import NONE, MismatchHandler, find_ownership
+from outbox_mail.operations.privacy.ownership import NONE, MismatchHandler, Ownership, find_ownership
 from outbox_mail.operations.row_loading import open_dict_cursor
+from outbox_mail.operations.visible_names import to_visible_record
 from outbox_mail.settings import Settings
 from outbox_mail.text import format_quantity
 
@@ -67,10 +69,11 @@ def export_personal_data(
     hidden: Callable[[str], Collection[str] | None] | None = None,
     owns: Sequence[str] = (),
     on_mismatch: MismatchHandler | None = None,
+    account: str | None = None,
 ) -> dict[str, Any]:
     """Return a dict of the data stored about a person: the given emails and the records that erasure would remove.
 
-    See ``find_ownership()`` for ``owns`` and ``on_mismatch``. The ``undecided`` key lists the open choices.
+    See ``find_ownership()`` for ``owns``, ``on_mismatch`` and ``account``. ``undecided`` lists the open choices.
 
     Other recipients of an email are counted but not named, to protect their privacy. The ``hidden`` callback
     receives a template name and returns the names of the parameters to redact, such as login codes, or None to
@@ -83,24 +86,25 @@ def export_personal_data(
     # Loading a template costs more than rendering an email.
     templates = TemplateCache(connection, settings)
     hidden = cache(hidden or partial(_get_sensitive_names, templates))
-    mentions = find_mentions(connection, address)
-    ownership = find_ownership(connection, address, entity, mentions, owns, on_mismatch)
+    mentions = find_mentions(connection, address, account)
+    ownership = find_ownership(connection, address, entity, mentions, owns, on_mismatch, account)
     ids = [id_ for id_ in dict.fromkeys([*ids, *ownership.emails]) if id_ not in ownership.copied]
-    return {
+    remote_ids = _export_remote_ids(connection, ownership, account)
+    own_remote_ids = remote_ids.pop(format_entity(entity), {}) if entity else {}
+    data = {
         "address": address,
         "made_at": datetime.now(UTC),
         "messages": [_export_message(connection, id_, variants, settings, hidden, templates) for id_ in ids],
         "events": _export_events(connection, list(ownership.events)),
-        "remote_ids": _export_remote_ids(connection, entity) if entity else {},
-        "linked_remote_ids": {
-            ":".join(each): _export_remote_ids(connection, each) for each in ownership.entities if each != entity
-        },
+        "remote_ids": own_remote_ids,
+        "linked_remote_ids": remote_ids,
         # Their descriptions would name other people.
         "undecided": [candidate.name for candidate in ownership.undecided],
-        "feedback": export_feedback(connection, address),
-        "suppression": export_suppression(connection, address),
+        "feedback": export_feedback(connection, address, account),
+        "suppression": export_suppression(connection, address, account),
         "mentions": [mention._asdict() for mention in mentions],
     }
+    return data | to_visible_record({name: data[name] for name in ("messages", "events")})
 
 
 def _get_sensitive_names(templates: TemplateCache, template: str) -> Collection[str] | None:
@@ -163,9 +167,19 @@ def _export_events(connection: Connection[Any], ids: list[UUID]) -> list[dict[st
         ).fetchall()
 
 
-def _export_remote_ids(connection: Connection[Any], entity: tuple[str, str]) -> dict[str, str]:
-    with open_dict_cursor(connection) as cursor:
-        return fetch_remote_ids(cursor, entity)
+def _export_remote_ids(
+    connection: Connection[Any], ownership: Ownership, account: str | None
+) -> dict[str, dict[str, str]]:
+    """Return the id that each destination has for each of the person's entities, by the entity's name."""
+    remote_ids: dict[str, dict[str, str]] = {format_entity(each, account): {} for each in ownership.entities}
+    rows = connection.execute(
+        f"""SELECT entity_type, entity_id, destination, remote_id FROM outbox_event_remote_ids r
+            WHERE id = ANY (%s) AND {IS_NOT_DELETED_SQL} ORDER BY destination""",
+        [list(ownership.remote_id_rows)],
+    )
+    for type_, id_, destination, remote_id in rows:
+        remote_ids[format_entity((type_, id_), account)][destination] = remote_id
+    return remote_ids
 
 
 def format_personal_data_export(data: Mapping[str, Any]) -> Iterator[str]:

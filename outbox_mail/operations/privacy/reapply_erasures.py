@@ -10,15 +10,11 @@ from uuid import UUID
 from psycopg import Connection
 
 from outbox_mail.events.outbox import EVENTS
-from outbox_mail.events.routes import lock_routing
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.operations.actor_validation import validate_actor
-from outbox_mail.operations.messages.action_registry import CANCEL
-from outbox_mail.operations.messages.actions import apply_bulk_action
-from outbox_mail.operations.messages.eligibility import sort_within_ordering_keys
 from outbox_mail.operations.privacy import erasure, erasure_log
 from outbox_mail.operations.privacy.erase_events import erase_events_by_id, find_unerased_events
 from outbox_mail.operations.privacy.erasure_log import ERASE, FORGET, REDACT, ErasureEntry
+from outbox_mail.operations.privacy.stop_delivery import cancel_events, cancel_messages
 from outbox_mail.outbox.db.connections import extend_timeout
 from outbox_mail.outbox.db.timeouts import INDEX_SCAN_SETTINGS, set_transaction_parameters
 from outbox_mail.outbox.records import Outbox
@@ -93,14 +89,14 @@ def erase_restored_data(
     refused: dict[UUID, str] = {}
     for outbox, ids in ((MAIL, restored.mail), (EVENTS, restored.deliveries)):
         waiting = _find_existing_ids(connection, outbox, restored.confirmed & set(ids), status=Status.PENDING)
-        _cancel_messages(connection, outbox, waiting, by=by)
+        cancel_messages(connection, outbox, waiting, by=by, reason=_REASON)
         erased = erasure.erase_messages(
             connection, ids, by=by, reason=_REASON, outbox=outbox, erasure_log_path=erasure_log_path
         )
         done += erased.done
         refused |= erased.refused
     if restored.events:
-        _cancel_events(connection, sorted(restored.confirmed.intersection(restored.events)), by=by)
+        cancel_events(connection, sorted(restored.confirmed.intersection(restored.events)), by=by, reason=_REASON)
         erased_events = erase_events_by_id(
             connection, restored.events, by=by, reason=_REASON, erasure_log_path=erasure_log_path
         )
@@ -111,29 +107,6 @@ def erase_restored_data(
             "the event is still being delivered: keep delivery paused, and run this again in a few minutes",
         )
     return erasure.ErasureResult(done, refused, [])
-
-
-def _cancel_events(connection: Connection[Any], ids: list[UUID], *, by: str | None) -> None:
-    """Keep the given events from being routed, cancel their PENDING deliveries and skip their dead letters."""
-    waiting: list[UUID] = []
-    for batch in erasure.split_into_batches(ids):
-        with connection.transaction():
-            lock_routing(connection)
-            connection.execute(
-                "UPDATE outbox_events SET routed_at = now() WHERE id = ANY (%s) AND routed_at IS NULL", [batch]
-            )
-            query = f"SELECT id FROM {EVENTS.table} WHERE event_id = ANY (%s) AND status = '{Status.PENDING}'"
-            waiting += [id_ for (id_,) in connection.execute(query, [batch])]
-    _cancel_messages(connection, EVENTS, waiting, by=by)
-    # This comes last, so that no cancelled delivery is released first.
-    query = f"UPDATE {EVENTS.table} SET blocks = false WHERE event_id = ANY (%s) AND status = '{Status.FAILED}'"
-    for batch in erasure.split_into_batches(ids):
-        connection.execute(query, [batch])
-
-
-def _cancel_messages(connection: Connection[Any], outbox: Outbox, ids: list[UUID], *, by: str | None) -> None:
-    ordered = sort_within_ordering_keys(connection, CANCEL, ids, outbox)
-    apply_bulk_action(connection, CANCEL, ordered, by=validate_actor(by), reason=_REASON, outbox=outbox)
 
 
 def _find_existing_ids(

@@ -25,6 +25,7 @@ _LANE_INDEX: Final = (
     "(COALESCE(hold_id, 0::bigint), priority, COALESCE(account, ''::text), {}, due_at) "
     "WHERE status = 'PENDING' AND published_at IS NULL AND hold_id IS DISTINCT FROM 0"
 )
+_ACCOUNT_INDEX: Final = "(account, created_at, id) WHERE account IS NOT NULL"
 _PREBUILT_INDEXES: Final = {
     "email_messages_held_ahead ON email_messages (hold_id, priority, due_at) WHERE hold_id IS NOT NULL": "0003",
     "email_messages_created_ahead ON email_messages (created_at, id)": "0005",
@@ -39,6 +40,9 @@ _PREBUILT_INDEXES: Final = {
     "WHERE hold_id = 0": "0021",
     f"email_messages_recipient_ahead ON email_messages ({RECIPIENT_INDEX.key.format(row='')}, template, due_at) "
     f"WHERE {RECIPIENT_INDEX.condition.format(row='')}": "0022",
+    f"email_messages_account_ahead ON email_messages {_ACCOUNT_INDEX}": "0022",
+    "email_messages_tags_ahead ON email_messages USING gin (tags) WHERE tags <> '{}'::text[]": "0022",
+    f"outbox_events_account_ahead ON outbox_events {_ACCOUNT_INDEX}": "0022",
 }
 """The indexes that are built concurrently before migrating, so that building them does not block writes.
 
@@ -55,7 +59,7 @@ def list_indexes_to_prebuild(run_query: QueryRunner, pending: Sequence[Revision]
     if "0001" in ids:
         return []
     # A table that is created or recreated by this run is empty, so its index can be built in the transaction.
-    missing = list_missing_tables(run_query, ["email_messages", "outbox_event_deliveries"])
+    missing = list_missing_tables(run_query, ["email_messages", "outbox_event_deliveries", "outbox_events"])
     # The caller finds the schema through the email table.
     if "email_messages" in missing:
         return []

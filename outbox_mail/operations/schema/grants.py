@@ -340,6 +340,8 @@ _CONSOLE: Final = (
     Grant("UPDATE", (EVENTS.archive,), ("error_message", "outcomes", "history", "provider_message_id")),
     Grant(_READ, ("outbox_events",)),
     Grant("UPDATE", ("outbox_events",), ("data", "trace_context", "routed_at")),
+    # Needed to erase an account.
+    Grant("DELETE", ("outbox_events",)),
     Grant("UPDATE", ("email_search_progress",)),
     Grant(_ALL, _HOLDS),
     Grant(_READ, _ROUTES),

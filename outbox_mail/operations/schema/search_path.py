@@ -66,8 +66,7 @@ def resolve_schema(run_query: QueryRunner, requested: str) -> str:
         raise MigrationError(
             f"database: the tables are already in the schema {current}, not in {requested}. Unset OUTBOX_MAIL_SCHEMA, "
             f"or move each table and function first: ALTER TABLE … SET SCHEMA {requested}, "
-            f"ALTER FUNCTION outbox_cancel_emails SET SCHEMA {requested}, "
-            f"ALTER FUNCTION outbox_cancel_emails_v2 SET SCHEMA {requested}"
+            + ", ".join(f"ALTER FUNCTION {name} SET SCHEMA {requested}" for name in CANCEL_FUNCTIONS)
         )
     return quote_schema(requested)
 

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from outbox_mail.constants import APPLICATION_CANCELLING_CODE, VERSION_TABLE
-from outbox_mail.mail.cancel_function import FUNCTION_SIGNATURE, V2_FUNCTION_SIGNATURE
+from outbox_mail.mail.cancel_function import FUNCTION_SIGNATURE, V2_FUNCTION_SIGNATURE, V3_FUNCTION_SIGNATURE
 from outbox_mail.outbox.db.schema_location import QueryRunner
 
 _MARKERS: Final = {
@@ -44,15 +44,22 @@ _IN_FLIGHT_CANCEL_VERSION: Final = "0020"
 _LANES_VERSION: Final = "0021"
 """The revision that adds the lane indexes, ``account`` and ``waits_for``."""
 _RECIPIENT_ORDER_VERSION: Final = "0022"
-"""The revision from which one person's emails keep their order, and ``cancel()`` finds copies."""
+"""The revision from which one person's emails keep their order, and ``cancel()`` finds copies, accounts and tags."""
 REQUIRED_VERSION: Final = _LANES_VERSION
 """The oldest revision that services and commands support, which is the last one of the previous release."""
 OPTIONAL_FEATURES: Final = {
-    _RECIPIENT_ORDER_VERSION: "ordered delivery of one person's emails or cancel() on the copies of an email",
+    _RECIPIENT_ORDER_VERSION: (
+        "ordered delivery of one person's emails, or cancel() by account, by tag or on the copies of an email"
+    ),
 }
 """Maps each revision that no process requires to the feature that does."""
 OPTIONAL_OBJECTS: Final = {
-    _RECIPIENT_ORDER_VERSION: ("email_messages_recipient",),
+    _RECIPIENT_ORDER_VERSION: (
+        "email_messages_recipient",
+        "email_messages_account",
+        "email_messages_tags",
+        "outbox_events_account",
+    ),
 }
 """Maps each optional revision to the indexes and CHECK constraints that it creates."""
 OPTIONAL_TABLES: Final = {"email_outbox_files": _ATTACHMENTS_VERSION}
@@ -170,7 +177,7 @@ def _find_index_revision(run_query: QueryRunner) -> str:
     """Return the revision of a schema that has reached revision 0020."""
     if not all(run_query(_HAS_LANES_SQL)):
         return _IN_FLIGHT_CANCEL_VERSION
-    if not any(run_query(_HAS_RECIPIENT_INDEX_SQL)) or not _cancels_copies(run_query):
+    if not any(run_query(_HAS_RECIPIENT_INDEX_SQL)) or not _has_function(run_query, V3_FUNCTION_SIGNATURE):
         return _LANES_VERSION
     return _RECIPIENT_ORDER_VERSION
 
@@ -181,15 +188,13 @@ def _find_intact_revision(run_query: QueryRunner, recorded: str) -> str:
         return TABLES_VERSION
     if not _has_function(run_query, V2_FUNCTION_SIGNATURE):
         return min(recorded, _REPLACES_VERSION)
+    if not _has_function(run_query, V3_FUNCTION_SIGNATURE):
+        return min(recorded, _LANES_VERSION)
     return recorded
 
 
 def _cancels_emails_in_flight(run_query: QueryRunner) -> bool:
     return any(APPLICATION_CANCELLING_CODE in source for source in _read_function_source(run_query, FUNCTION_SIGNATURE))
-
-
-def _cancels_copies(run_query: QueryRunner) -> bool:
-    return any("outbox_journal" in source for source in _read_function_source(run_query, FUNCTION_SIGNATURE))
 
 
 def _has_function(run_query: QueryRunner, signature: str) -> bool:

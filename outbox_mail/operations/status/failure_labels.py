@@ -9,6 +9,7 @@ from uuid import UUID
 from psycopg import Connection
 
 from outbox_mail.operations.row_loading import open_dict_cursor, read_column_privileges
+from outbox_mail.outbox.own_names import describe_name
 from outbox_mail.outbox.records import Outbox
 
 _RECIPIENT_COLUMNS: Final = ("to", "cc", "bcc")
@@ -37,5 +38,5 @@ def read_failure_labels(connection: Connection[Any], outbox: Outbox, ids: Sequen
         for row in cursor.execute(f"SELECT {columns} FROM {outbox.table} WHERE id = ANY (%s)", [list(ids)]):
             recipients = [str(address) for name in _RECIPIENT_COLUMNS for address in row.get(name) or () if address]
             entity = ":".join(row[name] for name in ("entity_type", "entity_id") if row.get(name))
-            labels[row["id"]] = FailureLabel(recipients, entity, row.get("destination", ""))
+            labels[row["id"]] = FailureLabel(recipients, describe_name(entity), row.get("destination", ""))
     return labels

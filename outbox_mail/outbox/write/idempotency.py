@@ -9,7 +9,9 @@ from typing import Any, Final
 from uuid import UUID
 
 from outbox_mail.errors import IdempotencyKeyError
+from outbox_mail.outbox.own_names import to_visible_name
 from outbox_mail.outbox.write.table_spec import RequestIdentity, Row, TableSpec
+from outbox_mail.outbox.write.text_encoding import decode_array
 
 HAS_NONE: Final = re.compile("None(?![a-z])")
 """Matches the "None" that an f-string produces for an id that the database has not assigned yet."""
@@ -81,10 +83,10 @@ def require_same_request(
         f"already used by {owner} with a different {difference}: {identity.describe(earlier)}. "
         f"This request is {identity.describe(requested)}"
     )
-    if HAS_NONE.search(rows[index]["idempotency_key"]):
+    if HAS_NONE.search(to_visible_name(rows[index]["idempotency_key"])):
         advice = "The key contains 'None': flush the session first, so that the database assigns the id"
     elif not is_same_account:
-        advice = "All accounts share idempotency keys, so include the account in the key"
+        advice = "Pass account=Account(...), so that each account has its own keys, or include the account in the key"
     else:
         advice = (
             "If this repeats that request with changed data, such as a new address, catch this error and skip it. "
@@ -101,8 +103,7 @@ def _extract_compared_values(table: TableSpec, identity: RequestIdentity, row: R
     for column in identity.columns:
         text = row.get(column, table.defaults.get(column, ""))
         if table.types[column] == "text[]":
-            # The output of ``encode_array`` is valid JSON apart from its braces.
-            values.append(json.loads(f"[{text[1:-1]}]"))
+            values.append(decode_array(text))
         else:
             values.append(text)
     return values

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import inspect
-import re
 import reprlib
 import sys
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from datetime import UTC, datetime
-from enum import Enum
 from typing import Any, Final, TypedDict, TypeVar
 from uuid import UUID
 
@@ -18,7 +16,7 @@ from uuid_utils import uuid7
 
 from outbox_mail.constants import Priority
 from outbox_mail.errors import InvalidRequestError
-from outbox_mail.outbox.accounts import ACCOUNT_PATTERN, MAX_ACCOUNT_CHARS
+from outbox_mail.outbox.own_names import Account, Shared, get_owner, validate_account, validate_stored_name
 from outbox_mail.outbox.records import FOLLOWS_FAILURE_KEY
 from outbox_mail.outbox.write.caller_warnings import warn_caller
 from outbox_mail.outbox.write.idempotency import HAS_NONE
@@ -50,7 +48,7 @@ class DeliveryOptions(TypedDict, total=False):
     tags: Iterable[str]
     entity: tuple[str, str | int | UUID] | None
     ordering_key: str | None
-    account: str | int | UUID | None
+    account: Account | str | int | UUID | None
 
 
 def with_signature(declaration: _Function) -> Callable[[Callable[..., Any]], _Function]:
@@ -120,11 +118,14 @@ def build_option_columns(request: Mapping[str, Any], reserved_tags: Collection[s
     ``reserved_tags`` do not count towards the limit on tags. Raises ``InvalidRequestError`` if an option is invalid.
     """
     row = {"id": str(uuid7()), "priority": _validate_priority(request.get("priority"))}
+    account = request.get("account")
+    owner = get_owner(account)
     for key in ("idempotency_key", "ordering_key"):
         value = request.get(key)
         if value is not None:
-            row[key] = validate_single_line(key, value, 255)
-            if HAS_NONE.search(row[key]):
+            name = validate_single_line(key, value, 255)
+            row[key] = validate_stored_name(key, owner, name, 255)
+            if HAS_NONE.search(name):
                 # This is not an error, because the text may be intentional.
                 advice = "If an id is missing, flush the session first so that the database assigns it"
                 warn_caller(f"{key}: contains 'None'. {advice}")
@@ -135,9 +136,9 @@ def build_option_columns(request: Mapping[str, Any], reserved_tags: Collection[s
         row["tags"] = encode_array([*tags, *reserved_tags])
     entity = request.get("entity")
     if entity is not None:
-        row["entity_type"], row["entity_id"] = validate_entity(entity, max_type_chars=100, max_id_chars=255)
-    if request.get("account") is not None:
-        row["account"] = validate_account(request["account"])
+        row["entity_type"], row["entity_id"] = validate_entity(entity, 100, 255, owner=owner)
+    if account is not None:
+        row["account"] = validate_account(account)
     trace_context = _get_trace_context()
     # The mark prevents a loop of failure events. It is not sent over HTTP or to a broker.
     if _follows_failure.get():
@@ -222,14 +223,20 @@ def validate_tags(value: Any) -> list[str]:
     return [validate_single_line(f"tags[{index}]", tag, 100) for index, tag in enumerate(tags)]
 
 
-def validate_entity(value: object, max_type_chars: int, max_id_chars: int, *, field: str = "entity") -> tuple[str, str]:
-    """Validate an entity's ``(type, id)`` pair and return both values as strings.
+def validate_entity(
+    value: object, max_type_chars: int, max_id_chars: int, *, field: str = "entity", owner: str | None = None
+) -> tuple[str, str]:
+    """Validate an entity's ``(type, id)`` pair and return both values as they are stored.
 
     Raises ``InvalidRequestError`` if the pair or either value is invalid.
     """
     if not isinstance(value, (tuple, list)) or len(value) != 2:
         raise InvalidRequestError(
             field, "must be a pair of an entity type and an id", "Pass (type, id), such as ('order', 42)"
+        )
+    if owner and isinstance(value, Shared):
+        raise InvalidRequestError(
+            field, "Shared is only for requires and after", "Pass the account's own entity, or omit the account"
         )
     kind, id_ = value
     if id_ is None:
@@ -243,26 +250,9 @@ def validate_entity(value: object, max_type_chars: int, max_id_chars: int, *, fi
     if isinstance(id_, int) and abs(id_) >= _ID_BOUND:
         raise InvalidRequestError(f"{field}[1]", "the integer id is too large", "Pass an id with at most 100 digits")
     valid_type = validate_single_line(f"{field}[0]", kind, max_type_chars)
-    return valid_type, validate_single_line(f"{field}[1]", str(id_), max_id_chars)
-
-
-def validate_account(value: object) -> str:
-    """Return an account as a string. Raises ``InvalidRequestError`` if it is invalid."""
-    if isinstance(value, Enum):
-        value = value.value
-    if isinstance(value, bool) or not isinstance(value, (str, int, UUID)):
-        raise InvalidRequestError(
-            "account", f"{type(value).__name__} is not a valid id type", "Pass the tenant's id as str, int or UUID"
-        )
-    is_too_large = isinstance(value, int) and abs(value) >= _ID_BOUND
-    if is_too_large or not re.fullmatch(ACCOUNT_PATTERN, str(value)):
-        # The value is not quoted, because it may be an address.
-        raise InvalidRequestError(
-            "account",
-            f"must be 1 to {MAX_ACCOUNT_CHARS} ASCII letters, digits, '.', '_' or '-', starting with a letter or digit",
-            "Pass the tenant's id or slug, or omit the account",
-        )
-    return str(value)
+    id_field = f"{field}[1]"
+    name = validate_single_line(id_field, str(id_), max_id_chars)
+    return valid_type, validate_stored_name(id_field, owner, name, max_id_chars)
 
 
 def _get_trace_context() -> dict[str, str]:

@@ -13,6 +13,7 @@ from uuid import UUID
 
 from outbox_mail.errors import InvalidRequestError, OutboxMailError
 from outbox_mail.outbox.db.locks import AdvisoryLock
+from outbox_mail.outbox.own_names import to_visible_name
 from outbox_mail.outbox.write.bulk_copy import build_copy_sql, iter_copy_chunks
 from outbox_mail.outbox.write.caller_warnings import warn_if_unflushed
 from outbox_mail.outbox.write.column_lookup import look_up_columns
@@ -233,7 +234,7 @@ def _insert_keyed_rows(
             ids.update(existing_ids)
         if len(ids) == len(rows):
             return [ids[index] for index in range(len(rows))], can_check_keys
-    key = next(iter(_get_unresolved_keys(rows, ids).values()))
+    key = to_visible_name(next(iter(_get_unresolved_keys(rows, ids).values())))
     raise OutboxMailError(
         f"idempotency_key: other transactions repeatedly created and deleted a message with the key {key!r}. "
         "Roll back and try again."

@@ -67,6 +67,13 @@ def encode_array(items: Sequence[str]) -> str:
     return '{"' + '","'.join(escaped) + '"}'
 
 
+def decode_array(text: str) -> list[str]:
+    """Return the strings in the result of ``encode_array()``."""
+    # It is valid JSON apart from its braces and any control characters.
+    items: list[str] = json.loads(f"[{text[1:-1]}]", strict=False)
+    return items
+
+
 def check_row_size(row: Row, field: str) -> None:
     """Raise ``InvalidRequestError`` if the row exceeds ``MAX_ROW_BYTES``. The error is reported against ``field``."""
     # A character takes at most four bytes, so most rows need not be encoded.

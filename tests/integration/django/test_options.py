@@ -20,7 +20,7 @@ from django.db import connections, transaction
 from django.test import override_settings
 from django.views import View
 
-from outbox_mail import enqueue, enqueue_message
+from outbox_mail import Account, enqueue, enqueue_message, get_email_statuses
 from outbox_mail.django import EmailBackend, email_options
 from outbox_mail.errors import IdempotencyKeyError, InvalidRequestError
 from outbox_mail.mail.templates.names import PRERENDERED, PRERENDERED_READABLE
@@ -164,6 +164,18 @@ def test_a_block_sets_the_account(connection: Connection) -> None:
         EmailBackend(account="acme").send_messages([build_message()])
 
     assert connection.execute("SELECT account FROM email_messages WHERE account <> ''").fetchall() == [("42",)]
+
+
+@pytest.mark.usefixtures("ids")
+def test_a_block_gives_an_account_its_own_names(connection: Connection) -> None:
+    accounts = [Account("acme"), Account("zenith")]
+    for account in accounts:
+        with email_options(account=account, entity=("order", 17)):
+            send("Receipt")
+
+    statuses = [get_email_statuses(connection, entities=[("order", 17)], account=each) for each in accounts]
+    assert [len(each) for each in statuses] == [1, 1]
+    assert statuses[0][0].id != statuses[1][0].id
 
 
 def send(subject: str, *to: str) -> int:

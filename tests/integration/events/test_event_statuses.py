@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 
 import psycopg
 import pytest
@@ -208,7 +209,7 @@ def test_type_patterns_apply_before_latest(worker, producer):
     worker.deliver(placed)
     worker.deliver(worker.emit("order.paid", ORDER), "S-1")
     emit(producer, "order.shipped", {}, entity=ORDER)
-    query = build_event_status_query(entities=[ORDER], latest=True, type_patterns=["*.placed"])
+    query = replace(build_event_status_query(entities=[ORDER], latest=True), type_patterns=["*.placed"])
 
     assert [status.event_id for status in fetch_event_statuses(producer, query)] == [placed]
 

@@ -41,7 +41,7 @@ def assert_only_the_outbox_was_written(connection) -> None:
         f"(SELECT count(*) FROM {table})"
         for table in ('"order".email_messages', '"order".outbox_events', '"order".outbox_inbox', *APPLICATION_TABLES)
     )
-    assert connection.execute(f"SELECT {counts}").fetchone() == (205, 201, 1, 0, 0)
+    assert connection.execute(f"SELECT {counts}").fetchone() == (206, 202, 1, 0, 0)
 
 
 @pytest.mark.parametrize("role", ["owner", "producer"])
@@ -159,7 +159,7 @@ def test_sql_clients_call_qualified_functions(create_tables, database_url, conne
 def test_installation_with_the_schema_on_its_search_path(schema, database_url, connection, monkeypatch) -> None:
     """It works before ``migrate`` has run, and can leave the search path afterwards."""
     connection.execute(f"DROP TABLE {', '.join(APPLICATION_TABLES)}")
-    for function in ("outbox_cancel_emails", "outbox_cancel_emails_v2"):
+    for function in ("outbox_cancel_emails", "outbox_cancel_emails_v2", "outbox_cancel_emails_v3"):
         connection.execute(f'ALTER FUNCTION "order".{function} RESET search_path')
     connection.execute('SET search_path = public, "order"')
     monkeypatch.setenv("OUTBOX_MAIL_SCHEMA", schema)

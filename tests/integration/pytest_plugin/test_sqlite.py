@@ -13,7 +13,17 @@ import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
-from outbox_mail import aemit_many, aenqueue, emit, emit_many, enqueue, enqueue_many
+from outbox_mail import (
+    Account,
+    aemit_many,
+    aenqueue,
+    cancel,
+    emit,
+    emit_many,
+    enqueue,
+    enqueue_many,
+    get_email_statuses,
+)
 from outbox_mail.errors import IdempotencyKeyError
 from outbox_mail.testing.deliver_inline import InlineDelivery
 from outbox_mail.testing.outbox import RecordedOutbox
@@ -137,3 +147,19 @@ def test_messages_are_found_by_account(engine: sa.Engine, outbox: RecordedOutbox
             enqueue(mine, **EMAIL, account=43, idempotency_key="a")
 
     assert outbox.mail(account=42).account == "42"
+
+
+def test_accounts_have_their_own_names(engine: sa.Engine, outbox: RecordedOutbox) -> None:
+    acme, zenith = Account("acme"), Account("zenith")
+    with engine.begin() as mine:
+        ids = {}
+        for account in (acme, zenith):
+            options: Any = {"entity": ("order", 1), "idempotency_key": "k", "tags": ["spring"], "account": account}
+            ids[account] = enqueue(mine, **EMAIL, **options)
+            emit(mine, **EVENT, account=account)
+        assert cancel(mine, tag="spring", account=acme).cancelled == [ids[acme]]
+        statuses = get_email_statuses(mine, account=zenith, limit=10)
+
+    assert [(each.id, each.state, each.idempotency_key) for each in statuses] == [(ids[zenith], "waiting", "k")]
+    assert outbox.mail(account=zenith, entity=("order", 1), idempotency_key="k").id == ids[zenith]
+    assert [outbox.event(account=each, entity=("order", 1)).row["seq"] for each in ids] == [1, 1]

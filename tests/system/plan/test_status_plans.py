@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import Any
 
 import psycopg
 import pytest
 
-from outbox_mail import enqueue, get_email_statuses, get_event_statuses
+from outbox_mail import Account, enqueue, get_email_statuses, get_event_statuses
 from outbox_mail.events.routes import register_routes
 from outbox_mail.events.statuses import build_event_status_query, fetch_event_statuses
 from outbox_mail.mail.enqueue import EMAIL_MESSAGES
@@ -86,13 +87,34 @@ def test_status_queries_read_few_rows_and_avoid_jit(populated_db, plans) -> None
     [newest] = get_event_statuses(populated_db, entities=[LONG_HISTORY], latest=True)
     get_email_statuses(populated_db, entities=UNKNOWN_ENTITIES, latest=True)
     get_event_statuses(populated_db, entities=UNKNOWN_ENTITIES, latest=True)
-    fetch_email_statuses(populated_db, build_email_status_query(entities=PAGE, limit=51))
-    fetch_event_statuses(populated_db, build_event_status_query(entities=PAGE, limit=51))
+    fetch_email_statuses(populated_db, replace(build_email_status_query(entities=PAGE), limit_per_entity=51))
+    fetch_event_statuses(populated_db, replace(build_event_status_query(entities=PAGE), limit_per_entity=51))
 
     assert len(emails) == len(events) == len(PAGE)
     assert newest.sequence == 1000
     assert [scan for plan in plans for scan in iter_table_scans(plan) if scan["Node Type"] == "Seq Scan"] == []
     assert max(count_rows_read(plan) for plan in plans) < 18 * len(PAGE)
+    assert max(plan["Total Cost"] for plan in plans) < JIT_ABOVE_COST / 2
+
+
+def test_pages_and_tags_read_few_rows_beside_a_large_account(populated_db, plans) -> None:
+    for table in ("email_messages", "outbox_events"):
+        populated_db.execute(f"UPDATE {table} SET account = CASE WHEN entity_id LIKE '7_' THEN 'quiet' ELSE 'busy' END")
+    populated_db.execute(
+        "UPDATE outbox_event_deliveries d SET account = e.account FROM outbox_events e WHERE e.id = event_id"
+    )
+    populated_db.execute("UPDATE email_messages SET tags = ARRAY['patient:' || entity_id] WHERE entity_id IS NOT NULL")
+    populated_db.execute("VACUUM ANALYZE email_messages, outbox_events")
+
+    for account in (Account("quiet"), Account("busy")):
+        emails = get_email_statuses(populated_db, account=account, limit=5)
+        assert len(get_email_statuses(populated_db, account=account, limit=5, before=emails[-1].id)) == 5
+        events = get_event_statuses(populated_db, account=account, limit=5)
+        assert len(get_event_statuses(populated_db, account=account, limit=5, before=events[-1].event_id)) == 5
+    assert len(get_email_statuses(populated_db, tag="patient:8")) == 1
+    assert len(get_email_statuses(populated_db, tag="patient:8", account=Account("busy"), limit=5)) == 1
+
+    assert max(count_rows_read(plan) for plan in plans) < 100
     assert max(plan["Total Cost"] for plan in plans) < JIT_ABOVE_COST / 2
 
 

@@ -43,6 +43,18 @@ def test_event_round_trips() -> None:
     assert event.occurred_at == datetime(2026, 1, 31, 12, 0, 0, 250000, UTC)
 
 
+def test_an_own_entity_carries_its_account() -> None:
+    body = serialize_cloudevent(replace(EVENT, account="acme", owner="acme"))
+
+    assert json.loads(body)["subject"] == "order/42"
+    assert json.loads(body)["partitionkey"] == "acme/order/42"
+    assert parse_cloudevent(body).account == "acme"
+
+
+def test_a_plain_account_changes_no_byte() -> None:
+    assert serialize_cloudevent(replace(EVENT, account="acme")) == serialize_cloudevent(EVENT)
+
+
 _part = st.text(st.characters(exclude_categories=["Cs"]), min_size=1)
 
 

@@ -141,7 +141,7 @@ class ApiDestination:
     @contextmanager
     def _reserve_entity(self, event: OutgoingEvent) -> Iterator[None]:
         """Make the event wait if a call for its entity has outlived its lease and is still running in this process."""
-        key, thread = (os.getpid(), event.entity), threading.get_ident()
+        key, thread = (os.getpid(), event.stored_entity), threading.get_ident()
         if self._running.setdefault(key, thread) != thread:
             cause = ProviderError(
                 "function_still_running",

@@ -9,7 +9,7 @@ from django.db import connection
 from django.test import TestCase
 from django.test.utils import CaptureQueriesContext
 
-from outbox_mail import cancel, enqueue
+from outbox_mail import Account, cancel, enqueue
 
 MESSAGES = "/admin/outbox_mail/message/"
 
@@ -54,6 +54,17 @@ class MessageAdminTests(TestCase):
         assert "smtp_550" in one
         assert "1234" not in one
         assert 'name="_save"' not in one
+
+    def test_own_names_are_found_and_shown_as_they_were_typed(self) -> None:
+        names = {"entity": ("order", 17), "idempotency_key": "receipt", "ordering_key": "orders"}
+        id_ = enqueue(connection, to="ada@example.com", template="RECEIPT", account=Account("acme"), **names)
+
+        found = self.client.get(MESSAGES, {"q": "order:17"}).content.decode()
+        page = self.client.get(f"{MESSAGES}{id_}/change/").content.decode()
+
+        assert str(id_) in found
+        assert "order:17" in page
+        assert "\x1f" not in found + page
 
     def test_requeue_and_cancel_actions(self) -> None:
         assert "1 of 2 messages requeued" in self.act("requeue")

@@ -1,0 +1,71 @@
+"""Decides which rows belong to an account, so that an export or an erasure can be limited to it."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from outbox_mail.events.outbox import EVENTS
+from outbox_mail.mail.outbox import MAIL
+from outbox_mail.operations.filters import validate_account_name
+from outbox_mail.outbox.accounts import build_account_part_sql
+from outbox_mail.outbox.own_names import build_owner_sql
+
+_REPORT_TYPES: Final = "('mail.bounced', 'mail.complained', 'mail.failed', 'event.failed')"
+
+
+def build_belongs_to_account_sql(table: str, account: str | None, row: str = "t") -> str:
+    """Return the condition that the row with the alias ``row`` belongs to the account. It is true without an account.
+
+    What all accounts share, such as the audit log or a hard bounce's suppression, belongs to none of them.
+    """
+    if account is None:
+        return "true"
+    # A valid name contains no quotation mark or percent sign, so it can be a literal in any caller's query.
+    validate_account_name(account)
+    name = f"'{account}'"
+    emails = " UNION ALL ".join(
+        f"SELECT {{0}} FROM {each} WHERE account = {name}" for each in (MAIL.table, MAIL.archive)
+    )
+    is_own_email = f"{row}.message_id IN ({emails.format('id')})"
+    conditions = {
+        **dict.fromkeys((MAIL.table, MAIL.archive), f"{row}.account = {name}"),
+        **dict.fromkeys((MAIL.attempts, "email_search"), is_own_email),
+        "email_feedback": f"""{is_own_email}
+            OR {row}.message_id IS NULL AND {row}.provider_message_id IN ({emails.format("provider_message_id")})""",
+        "email_suppressions": f"{build_owner_sql(f'{row}.address')} = {name}",
+        "outbox_events": _build_event_sql(row, name),
+        **dict.fromkeys((EVENTS.table, EVENTS.archive), _build_delivery_sql(row, name)),
+        EVENTS.attempts: f"""EXISTS (SELECT FROM {EVENTS.table} attempted
+            WHERE attempted.id = {row}.message_id AND {_build_delivery_sql("attempted", name)})""",
+        **dict.fromkeys(("outbox_event_entities", "outbox_event_remote_ids"), _build_entity_sql(row, name)),
+        **dict.fromkeys((MAIL.holds, EVENTS.holds), _build_hold_sql(row, name)),
+    }
+    return f"({conditions.get(table, 'false')})"
+
+
+def _build_event_sql(row: str, name: str) -> str:
+    # The outbox's reports about a message name its account in their data. CASE keeps PostgreSQL from looking into an
+    # application's data, where an escaped NUL would cause an error.
+    return f"""CASE WHEN {row}.account IS NOT NULL THEN {row}.account = {name}
+        WHEN {row}.type IN {_REPORT_TYPES} THEN {row}.data ->> 'account' = {name} END"""
+
+
+def _build_delivery_sql(row: str, name: str) -> str:
+    return f"""({row}.account = {name} OR {row}.account IS NULL AND {row}.type IN {_REPORT_TYPES} AND EXISTS (
+        SELECT FROM outbox_events report WHERE report.id = {row}.event_id AND {_build_event_sql("report", name)}))"""
+
+
+def _build_entity_sql(row: str, name: str) -> str:
+    """Return the condition for an own entity, or a shared one whose remaining events all have this plain id."""
+    return f"""coalesce({build_owner_sql(f"{row}.entity_id")} = {name}, (
+        SELECT bool_and(({_build_event_sql("emitted", name)}) IS TRUE) FROM outbox_events emitted
+        WHERE emitted.entity_type = {row}.entity_type AND emitted.entity_id = {row}.entity_id
+            AND emitted.data IS NOT NULL))"""
+
+
+def _build_hold_sql(row: str, name: str) -> str:
+    # The key of a delivery has its destination and entity type before the own name.
+    own_key = f"regexp_replace({build_owner_sql(f'{row}.value')}, '^.*:', '')"
+    return f"""CASE {row}.scope WHEN 'account' THEN {row}.value
+        WHEN 'provider' THEN {build_account_part_sql(f"{row}.value")}
+        WHEN 'ordering_key' THEN {own_key} END = {name}"""
