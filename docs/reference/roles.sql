@@ -389,7 +389,7 @@ DECLARE
     target regprocedure := to_regprocedure(place || '.outbox_cancel_emails(uuid, text, text, text, text, text)');
     wrappers regprocedure[] := ARRAY[
         to_regprocedure(place || '.outbox_cancel_emails_v2(uuid, text, text, text, text, text, boolean)'),
-        to_regprocedure(place || '.outbox_cancel_emails_v3(uuid, text, text, text, text, text[], boolean, text)')];
+        to_regprocedure(place || '.outbox_cancel_emails_v3(uuid, text, text, text, text, text[], boolean, text, boolean)')];
     wrapper regprocedure;
     holder regrole;
 BEGIN

@@ -224,16 +224,20 @@ BEGIN
         FROM email_messages m WHERE m.id = ANY (selected) ORDER BY m.created_at + interval '0', m.id;
 END $function$"""
 
-V3_SIGNATURE = "outbox_cancel_emails_v3(uuid, text, text, text, text, text[], boolean, text)"
+V3_SIGNATURE = "outbox_cancel_emails_v3(uuid, text, text, text, text, text[], boolean, text, boolean)"
 V3_FUNCTION = """\
 CREATE OR REPLACE FUNCTION outbox_cancel_emails_v3(
     id uuid DEFAULT NULL, idempotency_key text DEFAULT NULL, entity_type text DEFAULT NULL,
     entity_id text DEFAULT NULL, template text DEFAULT NULL, tags text[] DEFAULT NULL,
-    free_sent_keys boolean DEFAULT NULL, account text DEFAULT NULL)
+    free_sent_keys boolean DEFAULT NULL, account text DEFAULT NULL, own_names boolean DEFAULT true)
 RETURNS TABLE (message_id uuid, cancelled boolean) LANGUAGE plpgsql AS $function$
 BEGIN
     IF account = '' THEN
         RAISE invalid_parameter_value USING MESSAGE = 'account must not be empty';
+    END IF;
+    IF own_names AND account IS NOT NULL THEN
+        idempotency_key := account || chr(31) || idempotency_key;
+        entity_id := account || chr(31) || entity_id;
     END IF;
     PERFORM set_config('outbox_mail.cancel_tags', coalesce(tags::text, ''), true);
     PERFORM set_config('outbox_mail.cancel_account', coalesce(account, ''), true);

@@ -198,12 +198,14 @@ class _ApiEndpoints:
 
     async def get_message(self, request: Request) -> Response:
         caller = self._authenticate(request)
-        found = await self._run_in_thread(self._service.get_message, caller, request.path_params["id"])
+        account = request.query_params.get("account")
+        found = await self._run_in_thread(self._service.get_message, caller, request.path_params["id"], account)
         return _build_json_response(build_status_response(found))
 
     async def get_event(self, request: Request) -> Response:
         caller = self._authenticate(request)
-        found = await self._run_in_thread(self._service.get_event, caller, request.path_params["id"])
+        account = request.query_params.get("account")
+        found = await self._run_in_thread(self._service.get_event, caller, request.path_params["id"], account)
         return _build_json_response(build_event_status_response(found))
 
     async def list_messages(self, request: Request) -> Response:

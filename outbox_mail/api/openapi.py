@@ -158,7 +158,15 @@ def _build_get_operation(operation_id: str, summary: str, model: type[BaseModel]
     return {
         "operationId": operation_id,
         "summary": summary,
-        "parameters": [{"name": "id", "in": "path", "required": True, "schema": {"type": "string", "format": "uuid"}}],
+        "parameters": [
+            {"name": "id", "in": "path", "required": True, "schema": {"type": "string", "format": "uuid"}},
+            {
+                "name": "account",
+                "in": "query",
+                "description": "The id of an account. The response is 404 if the item does not belong to it.",
+                "schema": {"type": "string"},
+            },
+        ],
         "responses": {"200": success} | _build_error_responses(401, 403, 404, 429, 500, 503),
     }
 

@@ -134,12 +134,12 @@ class ApiService:
                 connection, provider, feedback, suppress=self._suppression, emit_events=self._feedback_events
             )
 
-    def get_message(self, caller: ApiCaller, id_: str) -> dict[str, Any]:
+    def get_message(self, caller: ApiCaller, id_: str, account: str | None = None) -> dict[str, Any]:
         """Return the message with this id. Raises ``ApiProblem`` (404) if this API client did not enqueue it."""
         with _translate_errors(), self._connect_to_supported_schema() as connection:
             try:
                 found = fetch_message(connection, UUID(id_))
-                if caller.tag in found["tags"]:
+                if caller.tag in found["tags"] and account in {None, found["account"]}:
                     states = fetch_delivery_states(connection, [UUID(id_)])
                     state = fetch_message_states(connection, MAIL, [found])[found["id"]]
                     found = {**found, **_fetch_status_fields(connection, found, state)}
@@ -151,12 +151,13 @@ class ApiService:
             f"No message with id {id_[:40]} exists for this token. Check the id and the token",
         )
 
-    def get_event(self, caller: ApiCaller, id_: str) -> dict[str, Any]:
+    def get_event(self, caller: ApiCaller, id_: str, account: str | None = None) -> dict[str, Any]:
         """Return the event with this id. Raises ``ApiProblem`` (404) if this API client may not emit its type."""
         with _translate_errors(), self._connect_to_supported_schema() as connection:
             try:
                 found = fetch_event(connection, UUID(id_))
-                if "type" in found and matches_any_pattern(caller.events, found["type"]):
+                is_permitted = "type" in found and matches_any_pattern(caller.events, found["type"])
+                if is_permitted and account in {None, found["account"]}:
                     states = fetch_message_states(connection, EVENTS, found["deliveries"])
                     deliveries = [{**row, "state": states[row["id"]]} for row in found["deliveries"]]
                     held = {row["destination"]: row for row in deliveries if row["state"] is MessageState.HELD}

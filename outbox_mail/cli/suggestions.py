@@ -24,12 +24,11 @@ if TYPE_CHECKING:
     from outbox_mail.outbox.records import Outbox
 
 
-def check_owners(*found: NameOwners) -> None:
-    """Refuse a name that only accounts own. Warn if they own one beside the shared entity or key that is selected."""
+def check_owners(*found: NameOwners, account: str | None = None) -> None:
+    """Refuse an entity or key that exists only in the form that is not selected. Warn if it exists in both."""
     for owners in found:
-        owners.require_shared()
-        if owners.notice:
-            sys.stderr.write(f"outbox-mail: {escape_control_characters(owners.notice)}\n")
+        if warning := owners.check(account):
+            sys.stderr.write(f"outbox-mail: {escape_control_characters(warning)}\n")
 
 
 def warn_unknown_filter_names(connection: Connection[Any], criteria: MessageFilter) -> None:

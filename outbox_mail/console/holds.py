@@ -28,6 +28,8 @@ from outbox_mail.operations.holds import pause_resume
 from outbox_mail.operations.holds.other_channel import CHANNEL_WIDE_SCOPES, read_other_channel
 from outbox_mail.operations.holds.recurrence import format_long_maintenance_warning
 from outbox_mail.operations.holds.scope import HoldScope
+from outbox_mail.operations.name_owners import find_ordering_key_owners
+from outbox_mail.outbox.own_names import find_owner, to_visible_name
 from outbox_mail.outbox.records import Outbox
 
 _ALL_EVENTS: Final = "all_events"
@@ -156,6 +158,8 @@ def _submit_pause(request: PageRequest) -> Response:
     with request.console.database.connection() as connection:
         if "force" not in form:
             pause_resume.validate_pause_target(scope, value, outbox)
+            if scope == HoldScope.ORDERING_KEY:
+                find_ordering_key_owners(connection, outbox, to_visible_name(value)).check(find_owner(value))
             if explanation := explain_unknown_name(connection, outbox, scope, value, configured):
                 raise UsageError(
                     "name", "nothing was paused", f"{explanation} To use the name as typed, tick the box below"

@@ -16,11 +16,15 @@ from outbox_mail.outbox.write.text_encoding import decode_array, encode_array
 
 # At SERIALIZABLE, this read would make transactions that only name an entity fail those that emit for it. The LIMIT
 # removes no row. It makes the planner expect one entity, which keeps the cost below the JIT threshold.
+# An entity has a remote id but no counter after its account has moved from a plain id.
 _EXISTING_SQL: Final = """
     SELECT requested.entity
     FROM (SELECT unnest((SELECT CAST(%(entities)s AS text[]))) AS entity LIMIT (SELECT NULL::bigint)) requested
     CROSS JOIN LATERAL (
-        SELECT FROM outbox_event_entities e WHERE e.entity_type = split_part(requested.entity, ':', 1)
+        SELECT FROM (
+            SELECT entity_type, entity_id FROM outbox_event_entities
+            UNION ALL SELECT entity_type, entity_id FROM outbox_event_remote_ids) e
+        WHERE e.entity_type = split_part(requested.entity, ':', 1)
             AND e.entity_id = substr(requested.entity, strpos(requested.entity, ':') + 1) LIMIT 1) e
     WHERE current_setting('transaction_isolation') <> 'serializable'"""
 

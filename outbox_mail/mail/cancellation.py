@@ -162,7 +162,8 @@ def _build_cancel_sql(selector: EmailSelector) -> str:
     # Use the oldest function that has the arguments, so that the call works before the later ones' migrations.
     if selector.account or selector.tag:
         tags = "array_remove(ARRAY[s.tag, s.caller_tag], NULL)"
-        call = f"{V3_FUNCTION_NAME}({arguments}, {tags}, s.free_sent_keys, s.account)"
+        # The selector's names are already in their stored form.
+        call = f"{V3_FUNCTION_NAME}({arguments}, {tags}, s.free_sent_keys, s.account, own_names => false)"
     elif selector.free_sent_keys is not None:
         call = f"{V2_FUNCTION_NAME}({arguments}, s.caller_tag, s.free_sent_keys)"
     else:

@@ -118,8 +118,8 @@ def set_id(
     if json:
         print_json({"destination": destination, "entity": parsed_entity, "remote_id": remote_id})
     else:
-        name = f"{entity} of account {account}" if account else entity
-        typer.echo(escape_control_characters(f"{name} is now {remote_id} at {destination}."))
+        scope = f", for the events that are emitted with Account({account!r})" if account else ""
+        typer.echo(escape_control_characters(f"{entity} is now {remote_id} at {destination}{scope}."))
 
 
 @app.command()

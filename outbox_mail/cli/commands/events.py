@@ -27,6 +27,7 @@ from outbox_mail.cli.output import (
 from outbox_mail.cli.parsing import get_operator_name, parse_entity
 from outbox_mail.cli.suggestions import check_owners, warn_unknown_name
 from outbox_mail.errors import ConfigurationError, OutboxMailError
+from outbox_mail.outbox.own_names import to_stored_name
 from outbox_mail.text import format_quantity
 
 if TYPE_CHECKING:
@@ -161,20 +162,17 @@ def forget(
 def _resolve_entities(
     connection: Connection[Any], entities: list[tuple[str, str]], account: str | None
 ) -> list[tuple[str, str]]:
-    """Return the stored entities to erase. Without an account, refuse a name that only accounts own."""
+    """Return the stored entities to erase. Refuse a name that exists only with an account, or only without one."""
     from outbox_mail.operations.filters import validate_account_name, validate_text
     from outbox_mail.operations.name_owners import EVENT_TABLES, find_entity_owners
-    from outbox_mail.operations.privacy.erase_events import list_account_entities
     from outbox_mail.operations.privacy.mentions import begin_unlimited_transaction
 
     validate_account_name(account)
-    if account is not None:
-        return [stored for entity in entities for stored in list_account_entities(connection, entity, account)]
     with begin_unlimited_transaction(connection):
         for entity in entities:
             validate_text("entity", "".join(entity))
-            check_owners(find_entity_owners(connection, entity, EVENT_TABLES))
-    return entities
+            check_owners(find_entity_owners(connection, entity, EVENT_TABLES), account=account)
+    return [(type_, to_stored_name(account, id_)) for type_, id_ in entities]
 
 
 def _warn_about_unerased_data(name: str, result: EventErasureResult) -> None:

@@ -182,8 +182,8 @@ def _check_target(connection: Connection[Any], outbox: Outbox, scope: str, value
     from outbox_mail.operations.name_owners import find_ordering_key_owners
 
     validate_pause_target(scope, value, outbox)
-    if scope == HoldScope.ORDERING_KEY and not find_owner(value):
-        check_owners(find_ordering_key_owners(connection, outbox, value))
+    if scope == HoldScope.ORDERING_KEY:
+        check_owners(find_ordering_key_owners(connection, outbox, to_visible_name(value)), account=find_owner(value))
     reject_misspelt_name(connection, scope, value, outbox)
 
 

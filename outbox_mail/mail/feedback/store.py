@@ -48,6 +48,9 @@ _INSERT: Final = """
     FROM unnest(%s::text[], %s::text[], %s::text[], %s::uuid[], %s::text[], %s::text[], %s::text[], %s::timestamptz[])
         AS f (recipient, kind, event_key, message_id, provider_message_id, code, detail, occurred_at)
     ON CONFLICT (recipient, kind, provider, event_key) DO NOTHING RETURNING recipient, kind, event_key"""
+_FIND_ERASED_ACCOUNTS: Final = """
+    SELECT erased.id, j.about ->> 'account' FROM unnest(%s::uuid[]) erased (id)
+    JOIN outbox_journal j ON j.message_ids @> ARRAY[erased.id] AND j.action = 'erase' AND j.about ? 'account'"""
 _SUPPRESS: Final = """
     INSERT INTO email_suppressions AS s (source, address, reason) SELECT %s, * FROM unnest(%s::text[], %s::text[])
     ON CONFLICT (address) DO UPDATE SET reason = excluded.reason, source = excluded.source
@@ -206,10 +209,18 @@ def _drop_uncertain_recipients(connection: Connection[Any], reports: Sequence[Fe
     ]
 
 
+def _find_accounts(connection: Connection[Any], stored: Sequence[StoredFeedback]) -> dict[Feedback, str | None]:
+    """Return the account of each report's email. The audit log still knows it if the account's data was erased."""
+    complaints = [each for each in stored if each.feedback.kind is FeedbackKind.COMPLAINT]
+    unknown_ids = [each.feedback.message_id for each in complaints if each.account is None]
+    erased = dict(connection.execute(_FIND_ERASED_ACCOUNTS, [unknown_ids]).fetchall()) if unknown_ids else {}
+    return {each.feedback: each.account or erased.get(each.feedback.message_id) for each in stored}
+
+
 def _suppress_recipients(
     connection: Connection[Any], provider: str, stored: list[StoredFeedback]
 ) -> list[StoredFeedback]:
-    accounts = {each.feedback: each.account for each in stored if each.is_first_report}
+    accounts = _find_accounts(connection, [each for each in stored if each.is_first_report])
     reports = _drop_uncertain_recipients(connection, list(accounts))
     # A complaint is about one sender, whereas a mailbox that does not exist concerns them all.
     causes = {

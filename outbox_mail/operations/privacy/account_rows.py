@@ -9,6 +9,7 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.filters import validate_account_name
 from outbox_mail.outbox.accounts import build_account_part_sql
 from outbox_mail.outbox.own_names import build_owner_sql
+from outbox_mail.outbox.records import FAILURE_ENTITY_TYPE
 
 _REPORT_TYPES: Final = "('mail.bounced', 'mail.complained', 'mail.failed', 'event.failed')"
 
@@ -56,11 +57,13 @@ def _build_delivery_sql(row: str, name: str) -> str:
 
 
 def _build_entity_sql(row: str, name: str) -> str:
-    """Return the condition for an own entity, or a shared one whose remaining events all have this plain id."""
-    return f"""coalesce({build_owner_sql(f"{row}.entity_id")} = {name}, (
-        SELECT bool_and(({_build_event_sql("emitted", name)}) IS TRUE) FROM outbox_events emitted
-        WHERE emitted.entity_type = {row}.entity_type AND emitted.entity_id = {row}.entity_id
-            AND emitted.data IS NOT NULL))"""
+    """Return the condition for an own entity, or for that of a failure event, which has no other events.
+
+    A shared entity belongs to no account, because its remaining events cannot show who else relies on its remote ids.
+    """
+    return f"""({build_owner_sql(f"{row}.entity_id")} = {name} OR {row}.entity_type = '{FAILURE_ENTITY_TYPE}'
+        AND EXISTS (SELECT FROM outbox_events report WHERE {_build_event_sql("report", name)}
+            AND report.entity_type = {row}.entity_type AND report.entity_id = {row}.entity_id))"""
 
 
 def _build_hold_sql(row: str, name: str) -> str:

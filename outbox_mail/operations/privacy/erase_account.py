@@ -67,8 +67,7 @@ def erase_account(
 
     cancel_messages(connection, MAIL, data.emails, by=by, reason=reason)
     cancel_events(connection, data.events, by=by, reason=reason)
-    # The reports about messages, and the shared entities that only this account used, are recognised by the events'
-    # data. So their deliveries are listed before that is erased.
+    # The reports about messages are recognised by the events' data, so deliveries are listed before that is erased.
     deliveries = _list_ids(connection, account, EVENTS.table, EVENTS.archive)
     emails = erase(MAIL, data.emails)
     # An entry of the audit log lists a limited number of ids, and the erasure must be repeatable from it.

@@ -12,7 +12,6 @@ from uuid import UUID, uuid4
 from psycopg import Connection
 
 from outbox_mail.config.environment import clean_environment_value
-from outbox_mail.errors import RefusedError
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.routes import HEARTBEAT_KEY, IS_RUNNING_SQL
 from outbox_mail.operations.actor_validation import validate_actor, validate_reason
@@ -23,7 +22,7 @@ from outbox_mail.outbox import audit_log
 from outbox_mail.outbox.db.connections import extend_timeout
 from outbox_mail.outbox.db.locks import AdvisoryLock
 from outbox_mail.outbox.db.timeouts import INDEX_SCAN_SETTINGS, set_transaction_parameters
-from outbox_mail.outbox.own_names import build_stored_name_sql, describe_name, to_stored_name, to_visible_name
+from outbox_mail.outbox.own_names import build_stored_name_sql, describe_name, to_visible_name
 from outbox_mail.outbox.records import FAILURE_ENTITY_TYPE
 from outbox_mail.outbox.status import Status
 
@@ -200,26 +199,6 @@ def count_unrouted_events(
         {"ids": list(ids), "type": type_, "id": id_},
     )
     return int(count)
-
-
-def list_account_entities(connection: Connection[Any], entity: tuple[str, str], account: str) -> list[tuple[str, str]]:
-    """Return the stored forms of an account's entity: its own, and the shared one if it has used that with a plain id.
-
-    Raises ``RefusedError`` if others have used the shared one too, because an entity's events are erased together.
-    """
-    own = (entity[0], to_stored_name(account, entity[1]))
-    rows = connection.execute(
-        f"SELECT DISTINCT e.account FROM outbox_events e WHERE {_BY_ENTITY.format('e')} AND e.data IS NOT NULL",
-        {"type": validate_text("entity", entity[0]), "id": validate_text("entity", entity[1])},
-    )
-    users = {user for (user,) in rows}
-    if account not in users:
-        return [own]
-    if len(users) > 1:
-        raise RefusedError(
-            f"{':'.join(entity)}: {account} shares this entity with others. To erase it for all of them, omit --account"
-        )
-    return [own, entity]
 
 
 def erase_entity_events(

@@ -27,6 +27,7 @@ def test_accounts_have_their_own_emails(api, accounts):
     [listed] = api("GET", f"/messages?entity=order:17&account={acme}").json["messages"]
     assert (listed["id"], listed["entity"], listed["idempotency_key"]) == (own, ["order", "17"], "order:17")
     assert "u001f" not in str(api("GET", f"/messages/{own}").json).replace("x1f", "u001f")
+    assert [api("GET", f"/messages/{own}?account={each}").status for each in accounts] == [200, 404]
     assert list_ids(api, f"account={acme}&limit=1") == ([newer], True)
     assert list_ids(api, f"account={acme}&limit=1&before={newer}") == ([own], False)
     assert list_ids(api, f"account={bolt}&tag=spring") == ([other], False)
@@ -53,6 +54,7 @@ def test_accounts_have_their_own_events(api, api_connection, accounts):
     }
     own, _ = [api("POST", "/events", event | {"account": {"id": each}}).json["id"] for each in accounts]
 
+    assert [api("GET", f"/events/{own}?account={each}").status for each in accounts] == [200, 404]
     for query in ("entity=order:17&", ""):
         listed = api("GET", f"/events?{query}account={accounts[0]}").json["events"]
         assert {(each["event_id"], *each["entity"], each["sequence"]) for each in listed} == {(own, "order", "17", 1)}

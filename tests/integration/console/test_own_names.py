@@ -5,6 +5,7 @@ from __future__ import annotations
 import html
 import json
 import re
+import warnings
 
 import pytest
 import typer
@@ -214,7 +215,8 @@ def test_request_of_a_person_is_limited_to_one_account_and_its_archive(platform,
     export = platform.run(*person, "--json").out
     erasure = platform.run(*person, "--erase", "--yes")
 
-    assert [len(json.loads(export)[key]) for key in ("messages", "events", "remote_ids")] == [1, 2, 1]
+    expected = [1, 2, 1 if make_account is Account else 0]
+    assert [len(json.loads(export)[key]) for key in ("messages", "events", "remote_ids")] == expected
     assert not re.search("bakery|gym", export)
     assert erasure.code == 0, erasure.err
     assert "clinic" not in platform.run("person", ADA, "--json").out
@@ -245,7 +247,8 @@ def test_one_command_erases_a_tenant_that_has_left(platform, connection, make_ac
 
     assert (result.code, result.out.startswith("2 emails and ")) == (0, True), result.err
     after = dump_tables(connection)
-    assert [(table, row) for table, rows in after.items() for row in rows if "clinic" in row] == []
+    left = {table for table, rows in after.items() for row in rows if "clinic" in row}
+    assert left == (set() if make_account is Account else {"outbox_event_remote_ids"})
     for table in ("email_messages", "email_feedback", "email_suppressions", "outbox_events", "outbox_event_deliveries"):
         assert after[table] == before[table]
 
@@ -277,6 +280,35 @@ def test_complaint_suppresses_the_address_only_for_its_account(platform, connect
     assert send("bakery").error_code is None
 
 
+@pytest.mark.parametrize("erasure", ["erase --everything", f"person {ADA} --erase --owns none"])
+def test_complaint_after_an_erasure_spares_other_accounts(platform, connection, erasure):
+    def send(name):
+        id_ = enqueue(connection, to=ADA, subject="Hello", text="Hello", account=Account(name))
+        platform.mail.deliver(id_)
+        return get_email_statuses(connection, ids=[id_])[0]
+
+    feedback = Feedback(kind=FeedbackKind.COMPLAINT, event_key="late", recipient=ADA, message_id=send("clinic").id)
+    assert platform.run(*erasure.split(), "--account", "clinic", "--yes").code == 0
+
+    record_feedback(connection, "ses", [feedback], suppress=True, emit_events=False)
+
+    assert [send(name).error_code for name in ("clinic", "dentist")] == ["suppressed", None]
+
+
+@pytest.mark.parametrize("command", ["events forget order:1 --yes", "pause ordering_key person:1 --reason test"])
+def test_shared_name_is_refused_with_an_account(platform, connection, command):
+    platform.make_account = str
+    for step in [("emit", 1), ("deliver", 0), ("enqueue", 1)]:
+        platform.run_step("clinic", *step)
+    before = dump_tables(connection)
+
+    refused = platform.run(*command.split(), "--account", "clinic")
+
+    assert (refused.code, "only if you omit the account" in refused.err) == (2, True)
+    assert dump_tables(connection) == before
+    assert platform.run(*command.split()).code == 0
+
+
 def test_console_removes_only_the_ticked_suppression(platform, browse):
     browser = browse()
     browser.submit("/suppressions", "/suppressions/add", addresses=ADA, reason="asked")
@@ -300,6 +332,8 @@ def test_remote_id_moves_from_a_plain_id_to_an_account(platform):
         == 0
     )
 
+    with warnings.catch_warnings(action="error"):
+        emit(platform.producer, "a.saved", {}, entity=("a", 1), requires=[("order", 0)], account=Account("clinic"))
     emit(platform.producer, "order.saved", {}, entity=("order", 0), account=Account("clinic"))
     assert [
         each.remote_id

@@ -261,3 +261,13 @@ def test_accounts_and_pages_work_on_the_previous_releases_schema(connection, dat
 
     assert list_ids(get_email_statuses(connection, tag="a", account=ACME, limit=5)) == [id_]
     assert cancel(connection, id=id_).cancelled == [id_]
+
+
+@pytest.mark.parametrize("selector", ["entity_type => 'order', entity_id => '17'", "idempotency_key => 'k'"])
+def test_sql_function_cancels_by_an_accounts_own_name(connection, selector):
+    email = {"to": "ada@example.com", "subject": "Hello", "text": "Hello", "entity": ("order", 17)}
+    own, plain = (enqueue(connection, **email, idempotency_key="k", account=each) for each in (Account("a"), "a"))
+    sql = f"SELECT message_id FROM outbox_cancel_emails_v3({selector}, account => 'a'"
+
+    assert connection.execute(f"{sql})").fetchall() == [(own,)]
+    assert connection.execute(f"{sql}, own_names => false)").fetchall() == [(plain,)]
