@@ -25,7 +25,7 @@ from outbox_mail.operations.filters import CANCELLED_CODES, MessageFilter, split
 from outbox_mail.operations.messages.delivery_report import RecipientDelivery, list_recipient_deliveries
 from outbox_mail.operations.messages.search import find_rows, require_feedback_access
 from outbox_mail.operations.messages.state import fetch_current_hold, read_message_states
-from outbox_mail.operations.name_owners import list_accounts
+from outbox_mail.operations.name_owners import read_accounts
 from outbox_mail.operations.schema.version import REQUIRED_VERSION, read_table_revision
 from outbox_mail.operations.search_terms import find_entities, may_be_subject
 from outbox_mail.outbox.db.qualified_names import qualify_sql
@@ -115,9 +115,7 @@ def find_message_ids(
         return [id_] if not feedback or _matches(id_, criteria) else [], True
     by_recipient = replace(criteria, recipient=split_addresses(validate_text("search", term))) if term else criteria
     with _open_cursor() as cursor:
-        entities = (
-            find_entities(cursor, term, [MAIL.table], list_accounts(cursor.connection, MAIL.table)) if term else ()
-        )
+        entities = find_entities(cursor, term, [MAIL.table], read_accounts(cursor, MAIL.table)) if term else ()
         searches = [*(replace(criteria, entity=entity) for entity in entities), by_recipient]
         if may_be_subject(term):
             searches.append(replace(criteria, subject=term))

@@ -6,10 +6,8 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 from uuid import UUID
-
-from psycopg import Connection
 
 from outbox_mail.constants import APPLICATION_CANCEL_CODE, DISMISSED_CODES, REPLACED_CODE
 from outbox_mail.errors import UsageError
@@ -37,6 +35,9 @@ from outbox_mail.outbox.accounts import ACCOUNT_PATTERN
 from outbox_mail.outbox.own_names import to_stored_name
 from outbox_mail.outbox.records import HAS_ACCEPTED_RECIPIENT, Outbox
 from outbox_mail.outbox.status import Status
+
+if TYPE_CHECKING:
+    from psycopg import Connection
 
 MAX_TEXT_CHARS: Final = 1000
 MAX_ADDRESSES: Final = 1000

@@ -6,28 +6,32 @@ Such a name means the shared entity or key. If only accounts have it, a command 
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import Any, Final, NamedTuple
-
-from psycopg import Connection
-from psycopg.rows import tuple_row
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from outbox_mail.errors import UsageError
-from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.outbox.claim_conditions import build_is_unfinished_sql
 from outbox_mail.outbox.own_names import build_visible_name_sql, find_owner, to_stored_name
 from outbox_mail.outbox.records import Outbox
+
+if TYPE_CHECKING:
+    from psycopg import Connection, Cursor
 
 EVENT_TABLES: Final = ("outbox_event_entities", "outbox_event_remote_ids")
 """The tables that know every entity of events, because retention deletes none of their rows."""
 EMAIL_TABLES: Final = (MAIL.table, MAIL.archive)
 
 _MAX_NAMED_OWNERS: Final = 5
-_ACCOUNT_SOURCES: Final = {MAIL.table: MAIL.table, EVENTS.table: "outbox_events", "outbox_events": "outbox_events"}
+_ACCOUNT_SOURCES: Final = {
+    MAIL.table: MAIL.table,
+    "outbox_event_deliveries": "outbox_events",
+    "outbox_events": "outbox_events",
+}
 """Maps each large table with an entity index to the table whose account index lists its accounts."""
 
 _HAS_INDEX_SQL: Final = """
-    SELECT FROM pg_index JOIN pg_class c ON c.oid = indexrelid WHERE indrelid = %s::regclass AND c.relname = %s"""
+    SELECT c.relname FROM pg_index JOIN pg_class c ON c.oid = indexrelid
+    WHERE indrelid = '{table}'::regclass AND c.relname = '{table}_account'"""
 # Skip through the index from one account to the next. DISTINCT would read every row.
 _ACCOUNTS_SQL: Final = """
     WITH RECURSIVE accounts (name) AS (
@@ -79,13 +83,20 @@ class NameOwners(NamedTuple):
 
 def list_accounts(connection: Connection[Any], table: str) -> list[str]:
     """Return the accounts that may have rows in the table of emails, events or deliveries."""
+    from psycopg.rows import dict_row  # noqa: PLC0415 - Django's admin imports this module, and may have only psycopg2
+
+    with connection.cursor(row_factory=dict_row) as cursor:
+        return read_accounts(cursor, table)
+
+
+def read_accounts(cursor: Cursor[dict[str, Any]], table: str) -> list[str]:
+    """Return the result of ``list_accounts()`` through a cursor, which may also be that of Django's admin."""
     source = _ACCOUNT_SOURCES[table]
-    sql = f"SELECT DISTINCT account FROM {source} WHERE account IS NOT NULL"
-    with connection.cursor(row_factory=tuple_row) as cursor:
-        # Before migration 0022, each step of the skip would scan the table.
-        if cursor.execute(_HAS_INDEX_SQL, [source, f"{source}_account"]).rowcount:
-            sql = _ACCOUNTS_SQL.format(table=source)
-        return [name for (name,) in cursor.execute(sql)]
+    sql = f"SELECT DISTINCT account AS name FROM {source} WHERE account IS NOT NULL"
+    # Before migration 0022, each step of the skip would scan the table.
+    if cursor.execute(_HAS_INDEX_SQL.format(table=source)).fetchall():
+        sql = _ACCOUNTS_SQL.format(table=source)
+    return [row["name"] for row in cursor.execute(sql).fetchall()]
 
 
 def find_entity_owners(connection: Connection[Any], entity: tuple[str, str], tables: Iterable[str]) -> NameOwners:

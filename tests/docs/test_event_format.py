@@ -13,6 +13,7 @@ import time
 from base64 import b64encode
 from collections.abc import Iterator
 from contextlib import closing
+from dataclasses import replace
 from datetime import UTC, datetime
 from http.client import HTTPConnection
 from pathlib import Path
@@ -61,7 +62,8 @@ def test_example_request_matches_the_real_format(page: str) -> None:
 
 def test_documented_attributes_match_the_envelope(page: str) -> None:
     section = page.partition("## The body")[2].partition("\n## ")[0]
-    assert re.findall(r"^\| `(\w+)` \|", section, re.MULTILINE) == list(json.loads(serialize_cloudevent(EVENT)))
+    body = serialize_cloudevent(replace(EVENT, account="acme", owner="acme"))
+    assert re.findall(r"^\| `(\w+)` \|", section, re.MULTILINE) == list(json.loads(body))
 
 
 @pytest.fixture

@@ -8,6 +8,7 @@ from psycopg import Connection
 
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.doctor.finding import CheckResult, report_warning
+from outbox_mail.outbox.db.timeouts import INDEX_SCAN_SETTINGS, set_transaction_parameters
 from outbox_mail.settings import Settings
 
 _RECENT_MESSAGES: Final = 10_000
@@ -21,7 +22,11 @@ _SHARED_SQL: Final = f"""
 def check_shared_entities(connection: Connection[Any], _settings: Settings) -> list[CheckResult]:
     """Warn if two accounts have recent emails, or recent events, for the same entity."""
     for table, noun in (("outbox_events", "events"), (MAIL.table, "emails")):
-        for entity_type, first, second in connection.execute(_SHARED_SQL.format(table=table)):
+        with connection.transaction():
+            # With outdated statistics, the planner would read the whole table.
+            set_transaction_parameters(connection, INDEX_SCAN_SETTINGS)
+            rows = connection.execute(_SHARED_SQL.format(table=table)).fetchall()
+        for entity_type, first, second in rows:
             return [
                 report_warning(
                     "shared entities",

@@ -23,6 +23,6 @@ def test_lookups_read_their_indexes(populated_db: Connection, plan_recorder: Pla
     assert len(read_entity_timeline(populated_db, id_).entries) == 1
 
     used = {index for _, _, index in plan_recorder.scans if index.startswith(("email_messages_", "email_search_"))}
-    names = ("pkey", "archive_pkey", "idempotency_key", "entity", "sent", "created")
+    names = ("pkey", "archive_pkey", "idempotency_key", "entity", "sent", "created", "account")
     expected = {"email_search_words", "email_search_pkey", *(f"email_messages_{name}" for name in names)}
     assert used - {"email_search_progress_pkey"} == expected
