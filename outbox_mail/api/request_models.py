@@ -232,7 +232,9 @@ class Cancellation(_StrictModel):
     id: str | None = Field(None, description="The id of the email.")
     idempotency_key: Key | None = Field(None, description="The key that the email was enqueued with.")
     entity: Entity | None = Field(None, description='The entity of the emails, as type and id: `["order", 42]`.')
-    tag: str | None = Field(None, description="One of the tags that the emails were enqueued with.")
+    tag: Annotated[str | None, BeforeValidator(_validate_tag)] = Field(
+        None, description="One of the tags that the emails were enqueued with."
+    )
     account: Account | str | int | None = Field(
         None, description="The value that the emails were enqueued with. No other email is selected, even by `id`."
     )

@@ -18,7 +18,7 @@ from outbox_mail.api.response_models import BLOCKED_UNTIL_DESCRIPTION, STATE_DES
 from outbox_mail.errors import InvalidRequestError, UsageError
 from outbox_mail.events.statuses import EventStatus
 from outbox_mail.mail.statuses import EmailStatus
-from outbox_mail.operations.auth.api_tokens import ApiCaller
+from outbox_mail.operations.auth.api_tokens import CALLER_TAG_PREFIX, ApiCaller
 from outbox_mail.operations.search_terms import parse_entity
 from outbox_mail.outbox.own_names import Account
 from outbox_mail.outbox.write.options import validate_entity
@@ -134,6 +134,8 @@ def parse_list_query(parameters: QueryParams, filter_names: Sequence[str]) -> Li
     latest = parameters.get("latest", "false").lower()
     if latest not in {"true", "false"}:
         raise _build_problem("latest", "must be true or false")
+    if parameters.get("tag", "").startswith(CALLER_TAG_PREFIX):
+        raise _build_problem("tag", f"tags that begin with {CALLER_TAG_PREFIX} are reserved for identifying the caller")
     is_page = "entity" not in parameters and ("account" in parameters or "tag" in parameters)
     return ListQuery(
         entities=None if is_page else _parse_entities(parameters.getlist("entity")),

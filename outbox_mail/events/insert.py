@@ -13,7 +13,6 @@ from functools import lru_cache
 from typing import Final
 from uuid import UUID
 
-from outbox_mail.events.shared_entity_check import check_shared_entities
 from outbox_mail.outbox.own_names import to_visible_name
 from outbox_mail.outbox.write.bulk_copy import build_copy_sql, iter_copy_chunks
 from outbox_mail.outbox.write.column_lookup import build_has_column_sql
@@ -130,7 +129,10 @@ def write_events(rows: Sequence[Row], *, use_copy: bool = False, use_savepoint: 
     ``use_savepoint=False`` if the connection cannot create a savepoint inside a transaction.
     """
     ids = yield from _insert_events(rows, use_copy=use_copy, use_savepoint=use_savepoint)
-    yield from check_shared_entities(rows)
+    if any("account" in row and "related_entities" in row for row in rows):
+        from outbox_mail.events.shared_entity_check import check_shared_entities  # noqa: PLC0415 - rarely needed
+
+        yield from check_shared_entities(rows)
     return ids
 
 

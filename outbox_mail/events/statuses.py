@@ -7,7 +7,7 @@ from collections.abc import Generator, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from operator import attrgetter
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
 from outbox_mail.errors import InvalidRequestError
@@ -15,7 +15,6 @@ from outbox_mail.events.destinations.patterns import is_subscribed, to_like_patt
 from outbox_mail.events.error_details import ErrorDetails, read_error_details
 from outbox_mail.outbox.message_state import MessageState
 from outbox_mail.outbox.own_names import Account, Shared, find_owner, get_owner, validate_account
-from outbox_mail.outbox.status_pages import Page, read_page_ids, validate_page
 from outbox_mail.outbox.status_queries import (
     Entity,
     Outcome,
@@ -36,6 +35,9 @@ from outbox_mail.outbox.write.column_lookup import look_up_columns
 from outbox_mail.outbox.write.drivers import CopyStatement, Rows, Statement
 from outbox_mail.outbox.write.statements import run_statements, run_statements_async
 from outbox_mail.outbox.write.text_encoding import encode_array, validate_single_line
+
+if TYPE_CHECKING:
+    from outbox_mail.outbox.status_pages import Page
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -186,6 +188,8 @@ def build_event_status_query(
     before: UUID | str | None = None,
 ) -> EventStatusQuery:
     """Validate the arguments of ``get_event_statuses``. Raises ``InvalidRequestError`` if one is invalid."""
+    from outbox_mail.outbox.status_pages import validate_page  # noqa: PLC0415 - not needed to emit
+
     page = validate_page(limit, before, {"entities": entities is not None, "ids": ids is not None, "latest": latest})
     lists_account = account is not None and page is not None
     if entities is None and ids is None and not lists_account:
@@ -228,6 +232,7 @@ def _read_statuses(query: EventStatusQuery) -> Generator[Statement | CopyStateme
 
 def _read_page(query: EventStatusQuery, page: Page) -> Generator[Statement | CopyStatement, Rows, list[EventStatus]]:
     from outbox_mail.events.status_rows import build_event_page_sql  # noqa: PLC0415 - loads the delivery code
+    from outbox_mail.outbox.status_pages import read_page_ids  # noqa: PLC0415 - not needed to emit
 
     parameters = _encode_parameters(query)
     sql = build_event_page_sql(parameters)
@@ -239,7 +244,7 @@ def _read_page(query: EventStatusQuery, page: Page) -> Generator[Statement | Cop
         statuses += sorted(found, key=attrgetter("created_at", "event_id"), reverse=True)
         if len(ids) < page.size:
             break
-        page = Page(page.size - len({status.event_id for status in found}), ids[-1])
+        page = page._replace(size=page.size - len({status.event_id for status in found}), before=ids[-1])
     return statuses
 
 

@@ -5,13 +5,12 @@ from __future__ import annotations
 from collections.abc import Generator, Iterable, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
 from outbox_mail.errors import InvalidRequestError
 from outbox_mail.outbox.message_state import MessageState
 from outbox_mail.outbox.own_names import Account, get_owner, to_stored_name, to_visible_name, validate_account
-from outbox_mail.outbox.status_pages import Page, read_page_ids, validate_page
 from outbox_mail.outbox.status_queries import (
     Entity,
     RequestedEntities,
@@ -32,6 +31,9 @@ from outbox_mail.outbox.write.column_lookup import look_up_columns
 from outbox_mail.outbox.write.drivers import CopyStatement, Rows, Statement
 from outbox_mail.outbox.write.statements import run_statements, run_statements_async
 from outbox_mail.outbox.write.text_encoding import encode_array, validate_single_line
+
+if TYPE_CHECKING:
+    from outbox_mail.outbox.status_pages import Page
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -178,6 +180,8 @@ def build_email_status_query(
     before: UUID | str | None = None,
 ) -> EmailStatusQuery:
     """Validate the arguments of ``get_email_statuses``. Raises ``InvalidRequestError`` if one is invalid."""
+    from outbox_mail.outbox.status_pages import validate_page  # noqa: PLC0415 - not needed to enqueue
+
     lists = {"entities": entities is not None, "ids": ids is not None, "idempotency_keys": idempotency_keys is not None}
     page = validate_page(limit, before, {**lists, "latest": latest})
     lists_account = account is not None and page is not None
@@ -218,6 +222,7 @@ def _read_statuses(query: EmailStatusQuery) -> Generator[Statement | CopyStateme
         build_email_statuses_sql,
         read_email_outcome,
     )
+    from outbox_mail.outbox.status_pages import read_page_ids  # noqa: PLC0415 - not needed to enqueue
 
     if any(selector is not None and not selector for selector in (query.entities, query.ids, query.idempotency_keys)):
         return []

@@ -38,6 +38,7 @@ def test_skipped_checks_keep_their_released_names(database_url: str, monkeypatch
             "locks",
             "operator errors",
             "pending emails",
+            "shared entities",
             "privileges",
             "row security",
             "public access",
