@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections import Counter
+from collections.abc import Iterable
 from dataclasses import asdict
 from enum import StrEnum
 from pathlib import Path
@@ -18,7 +19,7 @@ from outbox_mail.cli.help_groups import SectionedHelpGroup
 from outbox_mail.cli.output import build_table, create_console, escape_control_characters, format_time, print_json
 from outbox_mail.cli.parsing import get_operator_name, parse_recipients, parse_time
 from outbox_mail.errors import NotFoundError, UsageError
-from outbox_mail.outbox.own_names import to_visible_name
+from outbox_mail.outbox.own_names import find_owner, to_visible_name
 from outbox_mail.text import format_quantity
 
 if TYPE_CHECKING:
@@ -240,6 +241,7 @@ def import_file(
             f"nothing was imported, because {len(parsed.invalid):,} of its rows had no valid address",
             "Correct them, or pass --skip-invalid",
         )
+    _require_single_account((address for address, _ in parsed.entries), _parse_account(account))
     _report_type_columns(parsed, kind)
     ignored = parsed.count_ignored_rows()
     if dry_run:
@@ -287,6 +289,17 @@ def export(*, by: options.OperatorName = None, reason: options.OptionalReason = 
         sys.stdout.reconfigure(encoding="utf-8", newline="")  # type: ignore[union-attr]
         sys.stdout.write("\ufeff")
         write_suppressions_csv(sys.stdout, entries, with_accounts=has_account_entries(connection))
+
+
+def _require_single_account(keys: Iterable[str], account: str | None) -> None:
+    """Refuse to import a file for one account if it has the entries of another."""
+    owners = {owner for key in keys if (owner := find_owner(key))}
+    if account is not None and (others := owners - {account}):
+        raise UsageError(
+            "--account",
+            f"nothing was imported, because the file has entries of the account {min(others)}",
+            "Remove those rows, or omit --account",
+        )
 
 
 def _parse_account(account: str | None) -> str | None:

@@ -309,6 +309,16 @@ def test_shared_name_is_refused_with_an_account(platform, connection, command):
     assert platform.run(*command.split()).code == 0
 
 
+def test_import_for_one_account_refuses_the_rows_of_another(platform, connection, tmp_path):
+    (exported := tmp_path / "list.csv").write_text(platform.run("suppressions", "export").out)
+    connection.execute("DELETE FROM email_suppressions")
+
+    result = platform.run("suppressions", "import", str(exported), "--account", "gym")
+
+    assert (result.code, "bakery" in result.err) == (2, True)
+    assert connection.execute("SELECT FROM email_suppressions").rowcount == 0
+
+
 def test_console_removes_only_the_ticked_suppression(platform, browse):
     browser = browse()
     browser.submit("/suppressions", "/suppressions/add", addresses=ADA, reason="asked")
