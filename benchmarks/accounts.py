@@ -11,6 +11,9 @@ The large backlog is the campaign of the ``bulk`` account. Its rate is compared 
 - ``healthy``: the same, without the broken accounts.
 - ``shared``: like ``healthy``, but the campaign uses a shared provider or destination with ``concurrency = 4``. The
   probes keep their own providers, so they cost the same and take none of the campaign's four slots.
+
+The ``hanging_host`` case is separate, and has no campaign. In it, 300 of 1,000 accounts have a backlog for a host that
+accepts connections and never answers. The probes of the other accounts count from the moment that it is committed.
 """
 
 from __future__ import annotations
@@ -19,6 +22,7 @@ import itertools
 import json
 import math
 import random
+import socket
 import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
@@ -45,16 +49,20 @@ _SEND_DEADLINE_SECONDS: Final = 45
 TARGETS: Final[Mapping[str, Target]] = {
     "longest_wait_seconds": AtMost(_SEND_DEADLINE_SECONDS),
     "p99_seconds": AtMost(2),
+    "hanging_host_p99_seconds": AtMost(2),
     "memory_mb": AtMost(300),
     "threads": AtMost(300),
     "campaign_ratio": AtLeast(0.7),
     "shared_ratio": AtLeast(0.9),
 }
 CaseName = Literal["broken", "healthy", "shared"]
+_CASES: Final = ("campaign", "hanging_host")
 _OUTBOXES: Final = {"email": MAIL, "events": EVENTS}
 _PROBE_INTERVAL_SECONDS: Final = 0.06
 _LATENCY_MS: Final = 10
 """With four sends at once, this makes the large backlog last for at least 250 s on any machine."""
+_HOST_CASE_ACCOUNTS: Final = 1000
+_STRANDED_ROWS: Final = 20
 _HOLD_TIMEOUT_SECONDS: Final = 4 * _SEND_DEADLINE_SECONDS
 _DESTINATIONS: Final = """
 [destinations.market]
@@ -104,6 +112,8 @@ class Size:
     rows: int = 100_000
     broken_rows: int = 200
     probes: int = 300
+    stranded: int = 300
+    """The accounts on the hanging host, of ``_HOST_CASE_ACCOUNTS``."""
 
     def list_broken_accounts(self) -> list[str]:
         """Return the names of the broken accounts, which tell the server how to treat them."""
@@ -151,16 +161,28 @@ class Case:
             "campaign_per_second": sent / seconds if waiting and math.isfinite(held_seconds) else math.nan,
         }
 
+    def measure_hanging_host(self) -> float:
+        """Return the p99 of the healthy accounts, from the first second."""
+        size = self._size
+        # A worker's first message loads templates and opens connections, which is not the host's doing.
+        self._deployment.require_arrival(self._send_message())
+        self._add_backlogs([f"stranded{number}" for number in range(size.stranded)], _STRANDED_ROWS, waits=False)
+        delays = self._wait_for_delays([self._send_probe() for _ in range(size.probes)])
+        print(f"  median {delays[len(delays) // 2]:.2f} s, slowest {delays[-1]:.2f} s", flush=True)
+        query = f"SELECT count(*) FROM {self._outbox.table} WHERE account LIKE 'stranded%' AND status = 'PENDING'"
+        return compute_p99(delays, waiting=self._deployment.read_number(query), held_seconds=0)
+
     def _count_campaign(self, status: str) -> int:
         return self._deployment.read_number(
             f"SELECT count(*) FROM {self._outbox.table} WHERE account = 'bulk' AND status = '{status}'"
         )
 
-    def _add_backlogs(self, accounts: list[str], count: int) -> None:
+    def _add_backlogs(self, accounts: list[str], count: int, *, waits: bool = True) -> None:
         values = {"accounts": accounts, "count": count, "type": self._backlog_event_type, "data": json.dumps(EVENT)}
         self._connection.execute(_EMAILS_SQL if self._outbox is MAIL else _EVENTS_SQL, values)
         self._connection.execute(NOTIFY_SQL)
-        self._deployment.wait_until_routed()
+        if waits:
+            self._deployment.wait_until_routed()
 
     def _send_message(self) -> str:
         """Commit a message of the next healthy account, and return the name under which the server records it."""
@@ -210,7 +232,9 @@ def compute_p99(delays: Sequence[float], *, waiting: int, held_seconds: float) -
 
 
 @contextmanager
-def start_deployment(name: str, channel: str, *, is_shared: bool = False) -> Iterator[Deployment]:
+def start_deployment(
+    name: str, channel: str, *, is_shared: bool = False, hanging_port: int | None = None
+) -> Iterator[Deployment]:
     """Start one of ``DEPLOYMENTS`` and the accounts' server. The result's ``pids`` are all the workers' processes."""
     with (
         start_testbed() as testbed,
@@ -218,6 +242,8 @@ def start_deployment(name: str, channel: str, *, is_shared: bool = False) -> Ite
         psycopg.connect(testbed.postgres.url, autocommit=True) as connection,
     ):
         environment = service.environment(testbed, server.port, SSL_CERT_FILE=str(testbed.folder / CA_FILE))
+        if hanging_port:
+            environment["HANGING_PORT"] = str(hanging_port)
         if channel == "email" and is_shared:
             providers = testbed.folder / "providers.toml"
             providers.write_text(_SHARED_PROVIDER.format(port=server.port))
@@ -229,6 +255,8 @@ def start_deployment(name: str, channel: str, *, is_shared: bool = False) -> Ite
         else:
             destinations = testbed.folder / "destinations.toml"
             tables = _DESTINATIONS + _SHARED_DESTINATION if is_shared else _DESTINATIONS
+            if hanging_port:
+                tables += 'account_settings = "benchmarks.accounts_app:find_settings"'
             destinations.write_text(tables.format(port=server.port))
             environment["OUTBOX_MAIL_DESTINATIONS"] = str(destinations)
         with start_service(testbed, DEPLOYMENTS[name], environment) as components:
@@ -246,6 +274,22 @@ def measure_case(
     is_shared = case == "shared"
     with start_deployment(deployment_name, channel, is_shared=is_shared) as deployment:
         return Case(deployment, channel, size, is_shared=is_shared).measure(warm_up_seconds)
+
+
+def measure_hanging_host(deployment_name: str, channel: str, size: Size) -> float:
+    """Run the ``hanging_host`` case in a new deployment, and return the other accounts' p99."""
+    print(f"{channel}, {deployment_name}, hanging_host", flush=True)
+    size = replace(size, healthy=max(1, _HOST_CASE_ACCOUNTS - size.stranded))
+    # The kernel completes each connection, and nothing ever reads from it.
+    with (
+        socket.create_server(("127.0.0.1", 0), backlog=1024) as hanging,
+        start_deployment(deployment_name, channel, hanging_port=hanging.getsockname()[1]) as deployment,
+    ):
+        try:
+            return Case(deployment, channel, size).measure_hanging_host()
+        finally:
+            # This resets the connections, so that the workers can stop.
+            hanging.close()
 
 
 def compare_cases(deployment_name: str, channel: str, size: Size) -> dict[str, float]:
@@ -275,6 +319,8 @@ def main(arguments: list[str] | None = None) -> int:
     options = build_parser("accounts", "Measure how broken and busy accounts affect the healthy ones.")
     options.add_argument("--channel", nargs="+", action="extend", choices=_OUTBOXES, help="default: both")
     options.add_argument("--deployment", nargs="+", action="extend", choices=DEPLOYMENTS, help="default: both")
+    options.add_argument("--case", nargs="+", action="extend", choices=_CASES, help="default: both")
+    options.add_argument("--stranded", type=int, default=full.stranded, help="accounts on the host that hangs")
     options.add_argument("--healthy", type=int, default=full.healthy, help="accounts that send the probes")
     options.add_argument("--hanging", type=int, default=full.hanging, help="accounts whose server hangs")
     options.add_argument("--rejected", type=int, default=full.rejected, help="accounts with a wrong password or token")
@@ -286,15 +332,17 @@ def main(arguments: list[str] | None = None) -> int:
     size = Size(**{name: getattr(args, name) for name in asdict(full)})
     if min(size.healthy, size.rows, size.broken_rows, size.probes) < 1:
         options.error("--healthy, --rows, --broken-rows and --probes must be positive")
-    figures, targets = {}, {}
+    figures, targets, cases = {}, {}, args.case or _CASES
     for name, channel in itertools.product(args.deployment or DEPLOYMENTS, args.channel or _OUTBOXES):
-        measured = compare_cases(name, channel, size)
+        measured = compare_cases(name, channel, size) if "campaign" in cases else {}
+        if "hanging_host" in cases:
+            measured["hanging_host_p99_seconds"] = measure_hanging_host(name, channel, size)
         figures |= {f"{name}_{channel}_{key}": value for key, value in measured.items()}
-        targets |= {f"{name}_{channel}_{key}": target for key, target in TARGETS.items()}
-    ratios = [value for key, value in figures.items() if key.endswith("_campaign_ratio")]
-    # min() ignores a NaN unless it comes first.
-    figures["campaign_ratio"] = math.nan if any(map(math.isnan, ratios)) else min(ratios)
-    targets["campaign_ratio"] = TARGETS["campaign_ratio"]
+        targets |= {f"{name}_{channel}_{key}": target for key, target in TARGETS.items() if key in measured}
+    if ratios := [value for key, value in figures.items() if key.endswith("_campaign_ratio")]:
+        # min() ignores a NaN unless it comes first.
+        figures["campaign_ratio"] = math.nan if any(map(math.isnan, ratios)) else min(ratios)
+        targets["campaign_ratio"] = TARGETS["campaign_ratio"]
     full_size = all(getattr(size, name) >= value for name, value in asdict(full).items())
     return report("accounts", figures, targets, as_json=args.json, full_size=full_size)
 

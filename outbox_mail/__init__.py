@@ -1,8 +1,16 @@
 """A transactional outbox for email and integration events, with at-least-once delivery."""
 
+from typing import TYPE_CHECKING
+
 from outbox_mail.compat import install_aliases
 from outbox_mail.constants import Priority
-from outbox_mail.errors import AccountNotFoundError, IdempotencyKeyError, InvalidRequestError, OutboxMailError
+from outbox_mail.errors import (
+    AccountNotFoundError,
+    AccountUnavailableError,
+    IdempotencyKeyError,
+    InvalidRequestError,
+    OutboxMailError,
+)
 from outbox_mail.events.emission import aemit, aemit_many, emit, emit_many
 from outbox_mail.events.request import EventRequest
 from outbox_mail.events.statuses import EventStatus, EventWait, aget_event_statuses, get_event_statuses
@@ -17,12 +25,17 @@ from outbox_mail.mail.statuses import EmailStatus, aget_email_statuses, get_emai
 from outbox_mail.outbox.message_state import MessageState
 from outbox_mail.outbox.own_names import Account, Shared
 
+if TYPE_CHECKING:
+    from outbox_mail.events.account_settings import DestinationAccount
+
 __all__ = [
     "Account",
     "AccountNotFoundError",
+    "AccountUnavailableError",
     "ApiAccount",
     "Attachment",
     "CancelResult",
+    "DestinationAccount",
     "EmailStatus",
     "EventRequest",
     "EventStatus",
@@ -56,8 +69,12 @@ __all__ = [
 ]
 
 
-def __getattr__(name: str) -> str:
-    """Load ``__version__`` lazily from the package metadata."""
+def __getattr__(name: str) -> "str | type[DestinationAccount]":
+    """Load ``__version__`` from the package metadata, and the class that only workers need, on first use."""
+    if name == "DestinationAccount":
+        from outbox_mail.events.account_settings import DestinationAccount  # noqa: PLC0415
+
+        return DestinationAccount
     if name != "__version__":
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     from importlib.metadata import version  # noqa: PLC0415

@@ -48,6 +48,14 @@ class AccountNotFoundError(OutboxMailError):
     """Raised by the account provider or a destination's function if an account does not exist. Its message fails."""
 
 
+class AccountUnavailableError(OutboxMailError):
+    """Raised by an account's settings function, an API function or ``login`` to hold that account's messages.
+
+    The message, such as ``"Reconnect your mailbox"``, is shown in their statuses, so write it for the tenant. Nobody is
+    paged, and no attempt is counted.
+    """
+
+
 class SignatureError(OutboxMailError, ValueError):
     """Raised when a webhook has an invalid signature or an expired timestamp. The receiver should respond with 401."""
 
@@ -117,6 +125,7 @@ class BusyError(OutboxMailError):
     the whole provider. ``retry_after_seconds`` is how long to wait before trying again. ``pace_per_second`` is the
     expected sending rate, or None if the provider requested a pause. ``guessed`` is true if a concurrency limit was
     reached, so that both values are only estimates. ``is_learned`` is true if the limit is not a configured one.
+    ``host`` is set if the accounts on that host are using all the threads that they may have.
     """
 
     def __init__(
@@ -128,6 +137,7 @@ class BusyError(OutboxMailError):
         pace_per_second: float | None = None,
         guessed: bool = False,
         is_learned: bool = False,
+        host: str | None = None,
     ) -> None:
         limit = f"the recipient domain {domain}" if domain else "the provider"
         super().__init__(f"{provider}: the sending limit for {limit} was reached. Retry in {retry_after_seconds:.1f} s")
@@ -137,6 +147,7 @@ class BusyError(OutboxMailError):
         self.pace_per_second = pace_per_second
         self.guessed = guessed
         self.is_learned = is_learned
+        self.host = host
 
 
 class HeldError(OutboxMailError):
@@ -240,6 +251,10 @@ class DeliveryError(OutboxMailError):
     """The configured name of the provider that reported the error, if any."""
     is_connection_failure = False
     """Whether connecting, TLS, the greeting or the login failed. No message can cause that, so the provider stops."""
+    is_login_rejected = False
+    """Whether the server checked the credentials of a login, and refused them."""
+    stops_provider = False
+    """Whether no message can succeed until the cause has ended, as with a used-up quota. Only probes are then sent."""
     may_blame_message: bool | None = None
     """Whether the message may be the cause, so that it fails if it keeps being refused while others are accepted. If
     None, it may be, unless the error is an overload or its class is ``OPERATOR``.
@@ -328,8 +343,16 @@ def build_setup_error(code: str, message: str) -> ProviderError:
     return ProviderError(code, message, error_class=ErrorClass.OPERATOR, reach=FailureScope.ALL)
 
 
+def build_account_error(code: str, message: str) -> ProviderError:
+    """Return the error that holds an account's own provider at once, with a reason for the tenant."""
+    error = build_setup_error(code, message)
+    error.is_connection_failure = error.stops_provider = True
+    return error
+
+
 _COPIED_FIELDS: Final = (
     "is_connection_failure",
+    "is_login_rejected",
     "is_partly_delivered",
     "is_refused_write",
     "mask_sent_values",
@@ -342,6 +365,7 @@ _COPIED_FIELDS: Final = (
     "provider",
     "quotes_smtp_reply",
     "retry_after_seconds",
+    "stops_provider",
     "used_client",
 )
 _E = TypeVar("_E", bound=DeliveryError)

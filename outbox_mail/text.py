@@ -136,3 +136,8 @@ def format_size(size_bytes: int | None) -> str:
         if size_bytes >= unit_bytes:
             return f"{size_bytes / unit_bytes:,.1f} {unit}"
     return format_quantity(size_bytes, "byte")
+
+
+def mask_local_parts(text: str) -> str:
+    """Return the text with ``***`` for the part before the ``@`` of each email address."""
+    return re.sub(r"(?:\"[^\"]*\"|[^\s<>\"'(),:;@]+)@", "***@", text)

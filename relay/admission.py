@@ -205,7 +205,8 @@ class Admission:
         for row in batch.rows:
             backlog = self.backlogs.get(row.hold_id or 0) or ""
             is_own_backlog = bool(backlog) and not parse_provider_name(backlog).is_shared
-            account = row.account or ""
+            # The backlog of a host counts as one account, however many it contains.
+            account = (parse_provider_name(backlog).account if is_own_backlog else row.account) or ""
             if row.route:
                 flow = self._flows[row.route, row.priority]
                 # The events without an account count as one account once workers have given them their own throttle.

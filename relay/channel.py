@@ -109,7 +109,8 @@ class Channel:
             return False
         if self.config.fill and not self.config.needs_fill:
             return False
-        if poller.admission.backlogs or poller.is_full or not poller.floors.is_full_scan:
+        has_work = poller.admission.backlogs or poller.settings_checks.is_waiting
+        if has_work or poller.is_full or not poller.floors.is_full_scan:
             return False
         return context.idle_rounds >= math.log2(settings.relay_poll_seconds / settings.relay_busy_poll_seconds)
 

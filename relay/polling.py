@@ -22,6 +22,7 @@ from .broker import Broker, ChannelConfig
 from .floors import PollFloors
 from .housekeeping import Housekeeping
 from .scheduler import ScheduledJob
+from .settings_checks import SettingsChecks
 from .turns import Turns
 from .wakeup import IdleWaiter
 
@@ -79,6 +80,7 @@ class ChannelPoller:
         self.floors = PollFloors()
         self.housekeeping = Housekeeping(config, context.settings, context.signals, self.admission, poll_now)
         self._turns = Turns(config.outbox)
+        self.settings_checks = SettingsChecks(config.outbox)
         self._batch_numbers = itertools.count()
         self.is_publishing = False
         self.is_full = False
@@ -131,6 +133,7 @@ class ChannelPoller:
                 # The hold ended just before the query. Urgent email must still be first.
                 relay_queries.unpublish(connection, config.outbox, [UUID(row.id) for row in batch.rows])
                 return True
+            batch = self.settings_checks.add_due_checks(connection, batch)
             if batch.at:
                 # The union of two counters has the larger count at each priority.
                 backlog_sizes = window.backlog_sizes | admission.count_unclaimed()
@@ -188,7 +191,7 @@ class ChannelPoller:
         if self._context.waiter.is_notified and not self.is_full:
             idle_rounds = max(idle_rounds, _NOTIFIED_IDLE_ROUNDS)
         seconds = compute_backoff_seconds(idle_rounds, settings.relay_busy_poll_seconds, settings.relay_poll_seconds)
-        seconds = self.floors.limit_wait(seconds, time.monotonic())
+        seconds = min(self.floors.limit_wait(seconds, time.monotonic()), self.settings_checks.compute_wait_seconds())
         if self.admission.backlogs:
             return min(seconds, BACKLOG_POLL_SECONDS)
         return seconds

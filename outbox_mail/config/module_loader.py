@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+from contextlib import suppress
 from importlib import import_module
 from types import ModuleType
 
@@ -19,7 +20,7 @@ def load_module(name: str) -> ModuleType:
         checkout = str(service.FOLDER)
         sys.path.insert(sys.path.index(checkout) if checkout in sys.path else len(sys.path), here)
     try:
-        return import_module(name)
+        return _import_with_django_models(name)
     except ConfigurationError:
         raise
     except Exception as error:
@@ -27,3 +28,30 @@ def load_module(name: str) -> ModuleType:
             f"{name} can't be loaded because importing it raised {type(error).__name__}: {error}. "
             "Check that the module and its dependencies are installed and can be imported"
         ) from error
+
+
+def _import_with_django_models(name: str) -> ModuleType:
+    """Import a module that may use a Django project's models, at the top or inside its functions.
+
+    The module comes first, because it may prepare the environment and call ``django.setup()`` itself.
+    """
+    if not os.environ.get("DJANGO_SETTINGS_MODULE"):
+        return import_module(name)
+    try:
+        module = import_module(name)
+    except Exception as error:
+        if type(error).__name__ != "AppRegistryNotReady":
+            raise
+        _load_django_apps()
+        return import_module(name)
+    # The module may have no use for Django, and the project need not be installed in this process.
+    with suppress(Exception):
+        _load_django_apps()
+    return module
+
+
+def _load_django_apps() -> None:
+    """Do what ``django.setup()`` does for models, without replacing the service's logging configuration."""
+    apps, settings = import_module("django.apps").apps, import_module("django.conf").settings
+    if not apps.loading:
+        apps.populate(settings.INSTALLED_APPS)

@@ -6,9 +6,9 @@ import json
 import sys
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field, fields, replace
 from datetime import datetime
-from typing import Any, Final
+from typing import Any, Final, Self
 from uuid import UUID
 
 from psycopg import Connection
@@ -20,6 +20,7 @@ from outbox_mail.events.missing_destinations import ERROR_CODE
 from outbox_mail.events.outbox import EVENTS, REPLAY_TAG
 from outbox_mail.events.remote_ids import StoredRemoteId, choose_remote_id
 from outbox_mail.outbox.db.pool import Database
+from outbox_mail.outbox.deliver.account_providers import AccountProvider
 from outbox_mail.outbox.deliver.channel import DeliveryPolicy, MessageRoute
 from outbox_mail.outbox.deliver.claimed_row import ClaimedMessage
 from outbox_mail.outbox.deliver.provider import Deadline, Provider, Sender, SendResult
@@ -55,6 +56,10 @@ class EventMessage(ClaimedMessage):
     def get_failure_grouping_key(self, recipients: Sequence[str]) -> str:  # noqa: ARG002 - always the destination
         """Return the key used to group failures, which is the ordering key if set and the delivery id otherwise."""
         return self.ordering_key or str(self.id)
+
+    def apply_account(self, own: AccountProvider) -> Self:
+        """Return the delivery with the hash of its account's URL, so that it gets no remote id of another system."""
+        return replace(self, url_hash=own.url_hash) if own.url_hash else self
 
     def get_remote_id_context(self) -> Mapping[str, Any]:
         """Return the values that ``remote_ids.STORE_SQL`` needs to decide whether a returned id is stored."""

@@ -19,6 +19,7 @@ from outbox_mail.events.remote_ids import STALE_CODE, URL_CHANGED_CODE
 from outbox_mail.events.upcast import VERSION_ERROR_CODE
 from outbox_mail.outbox.accounts import IS_ACCOUNT_HOLD, build_is_full_name_of_sql, build_provider_part_sql
 from outbox_mail.outbox.claim_conditions import build_is_first_of_key_sql
+from outbox_mail.outbox.deliver.account_providers import ACCOUNT_UNAVAILABLE_CODE, INVALID_SETTINGS_CODE
 from outbox_mail.outbox.holds.audit_entries import IS_PAUSE_END
 from outbox_mail.outbox.holds.conditions import IS_REPORTED, build_hold_is_active_sql
 from outbox_mail.outbox.holds.kinds import IS_BREAKER, IS_DELIBERATE, STOPS_MESSAGES, build_is_maintenance_sql
@@ -207,6 +208,7 @@ _OUTAGE_CODE: Final = f"""
         GROUP BY m.provider)
     SELECT mode() WITHIN GROUP (ORDER BY failing.code) FROM (TABLE breakers UNION ALL TABLE others) failing
     WHERE failing.since > coalesce(%(accepted_at)s::timestamptz, '-infinity')
+        AND coalesce(failing.code, '') NOT IN ('{ACCOUNT_UNAVAILABLE_CODE}', '{INVALID_SETTINGS_CODE}')
     HAVING bool_or(failing.is_server_error) OR count(*) >= {_MIN_OUTAGE_ACCOUNTS}"""
 
 

@@ -93,6 +93,10 @@ class OutgoingEvent:
     def redacted_parameters(self) -> None:
         """The template parameters to keep after delivery. This is always None, because events use no templates."""
 
+    @property
+    def outcome_details(self) -> None:
+        """The values to store with the outcome, which are always None because the history describes each call."""
+
     made_of = template_snapshot_id  # Alias for compatibility with 0.2.
     remains = redacted_parameters  # Alias for compatibility with 0.2.
 

@@ -138,11 +138,16 @@ def compute_url_hash(table: Mapping[str, Any], environment: Mapping[str, str]) -
     if not url.lower().startswith(("http:", "https:")):
         return None  # A plug-in may have its own key named "call".
     try:
-        parts = urlsplit(url)
-        port = None if parts.port in {80, 443} else parts.port
+        return hash_url(url, ignore_tokens=url != table["url"])
     except ValueError:
         raise ConfigurationError("url: must be a valid URL. Check the host and port") from None
+
+
+def hash_url(url: str, *, ignore_tokens: bool) -> str:
+    """Return a hash of the system that an HTTP URL names. Raises ``ValueError`` if the URL is malformed."""
+    parts = urlsplit(url)
+    port = None if parts.port in {80, 443} else parts.port
     resource = f"{parts.path.rstrip('/')}?{parts.query}"
-    if url != table["url"]:
+    if ignore_tokens:
         resource = _LONG_WORD.sub(lambda word: "*" if _TOKEN_PART.search(word[0]) else word[0], resource)
     return hashlib.sha256(f"{parts.hostname} {port} {resource}".encode(errors="replace")).hexdigest()[:16]

@@ -22,8 +22,12 @@ from outbox_mail.mail.compose import compose
 from outbox_mail.mail.compose.content import RenderedContent, TemplateSnapshot
 from outbox_mail.mail.compose.dkim import DkimKeyRing
 from outbox_mail.mail.compose.prerendered import parse_prerendered_content
-from outbox_mail.mail.compose.prerendered_safeguards import apply_staging_restrictions, restrict_to_sender_domains
-from outbox_mail.mail.message import ESSENTIAL_TAG, Message, message_from_row
+from outbox_mail.mail.compose.prerendered_safeguards import (
+    apply_staging_restrictions,
+    remove_other_senders,
+    restrict_to_sender_domains,
+)
+from outbox_mail.mail.message import ESSENTIAL_TAG, SENT_FROM_KEY, SENT_MESSAGE_ID_KEY, Message, message_from_row
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.parameter_types.restore import restore_parameters
 from outbox_mail.mail.providers.base import ComposedEmail
@@ -45,6 +49,7 @@ from outbox_mail.mail.templates.manifest import Manifest
 from outbox_mail.mail.templates.placeholders import build_placeholder, build_placeholders
 from outbox_mail.mail.templates.sent_templates import SentTemplate, load_sent_template
 from outbox_mail.outbox.db.pool import Database
+from outbox_mail.outbox.deliver.account_providers import AccountProvider
 from outbox_mail.outbox.deliver.channel import MessageRoute
 from outbox_mail.outbox.limits.byte_budget import SMALL_MESSAGE_BYTES, BudgetRequest, ByteBudget
 from outbox_mail.outbox.records import Outbox, format_uuid_array
@@ -152,11 +157,12 @@ class MailChannel:
             attachments = self._load_attachments(message, body_bytes)
             self._warn_about_missing_images(message, content, attachments)
             placeholders = content.placeholders
+        own = message.own_provider
         mail = compose(
             message,
             content,
             attachments,
-            default_sender=message.default_sender or self.default_sender,
+            default_sender=(own and own.default_sender) or self.default_sender,
             message_id_domain=self.message_id_domain,
             dkim=self.dkim,
             staging=self.staging,
@@ -170,6 +176,8 @@ class MailChannel:
         if manifest.priority not in (None, message.priority):
             self._warn_about_priority(message)
         mail = self._add_tags_and_tracking(mail, message, parameters, tracking=manifest.tracking)
+        if own:
+            mail = _adapt_to_account(mail, message, content, own)
         if encrypted or placeholders:
             secret = {name: build_placeholder(parameters[name]) for name in encrypted} | dict(placeholders)
             mail = replace(
@@ -289,6 +297,8 @@ class MailChannel:
         # The attachments of a prerendered email are chunks of its content.
         chunks = self._load_attachments(message)
         content = parse_prerendered_content(parameters, chunks)
+        if message.own_provider and message.own_provider.sender:
+            content = remove_other_senders(content)
         if self.sender_domains is not None:
             content = restrict_to_sender_domains(content, self.sender_domains)
         if self.staging is not None:
@@ -329,3 +339,15 @@ class MailChannel:
                 may_change = (self.staging is not None or len(set(domains)) > 1) and routes.depends_on_recipients
                 providers = routes.select_providers(message, domains)
             yield MessageRoute(message.id, providers, domains, may_change, message.template, message.account)
+
+
+def _adapt_to_account(
+    mail: ComposedEmail, message: Message, content: RenderedContent, own: AccountProvider
+) -> ComposedEmail:
+    """Return the email for an account's own provider, with the headers that cannot be derived from its row."""
+    sender = own.sender
+    if message.sender is None and content.sender is None:
+        sender = own.default_sender
+    sent_headers = {SENT_FROM_KEY: sender, SENT_MESSAGE_ID_KEY: mail.message_id} if sender else None
+    # The author of the template cannot know which provider a tenant will choose.
+    return replace(mail, tracking_is_optional=True, outcome_details=sent_headers)

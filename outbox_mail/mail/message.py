@@ -9,10 +9,14 @@ from typing import Any, Final, Self
 from uuid import UUID
 
 from outbox_mail.constants import ERASED_ADDRESS_SUFFIX
+from outbox_mail.outbox.deliver.account_providers import AccountProvider
 from outbox_mail.outbox.deliver.claimed_row import ClaimedMessage
 
 ESSENTIAL_TAG: Final = "outbox_mail/essential"
 """The reserved tag of an email that is sent even to an address that is suppressed after a complaint."""
+SENT_FROM_KEY: Final = "from"
+SENT_MESSAGE_ID_KEY: Final = "message_id"
+"""The keys of an accepted recipient's outcome that record the headers if the account's settings chose the sender."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,17 +61,17 @@ class Message(ClaimedMessage):
     """The id of a snapshot in ``email_sent_templates``, if the row names one."""
     deferred_bytes: int | None = None
     """The size of the parameters if they were too large to load with the claim, which leaves ``parameters`` empty."""
-    default_sender: str | None = None
-    """The default sender of the account's own provider. It is not a column."""
+    own_provider: AccountProvider | None = None
+    """The account's own provider, if the email is being sent through it. It is not a column."""
 
     @property
     def kind(self) -> str:
         """The name of the message's template."""
         return self.template
 
-    def with_default_sender(self, sender: str | None) -> Self:
-        """Return the email with its account's default sender."""
-        return replace(self, default_sender=sender) if sender else self
+    def apply_account(self, own: AccountProvider) -> Self:
+        """Return the email as its account's own provider sends it."""
+        return replace(self, own_provider=own, sender=own.sender or self.sender)
 
     def get_failure_attributes(self) -> dict[str, str]:
         """Return the From address, which a provider may reject while it accepts others."""
@@ -82,7 +86,7 @@ class Message(ClaimedMessage):
         return max(self.created_at, self.send_at) if self.send_at else self.created_at
 
 
-_COLUMNS: Final = tuple(field.name for field in fields(Message) if field.name != "default_sender")
+_COLUMNS: Final = tuple(field.name for field in fields(Message) if field.name != "own_provider")
 
 
 def is_erased_mailbox(mailbox: object) -> bool:

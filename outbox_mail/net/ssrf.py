@@ -72,6 +72,13 @@ def parse_allowlist(
     return AddressAllowlist(host, tuple(networks), any_address, public)
 
 
+def parse_account_allowlist(allow: Sequence[str], host: str, *, public: bool = True) -> AddressAllowlist:
+    """Parse the ``allow`` field of an account's settings. One list may serve all accounts, and so name other hosts."""
+    entries = [allow] if isinstance(allow, str) else allow
+    names = [entry.lower() for entry in entries if _HOST.fullmatch(entry.lower())]
+    return parse_allowlist(entries, host, public=public, other_hosts=names)
+
+
 def _normalize_address(address: str) -> IPv4Address | IPv6Address:
     """Parse an IP address. An IPv4-mapped or NAT64 address is converted to the IPv4 address embedded in it."""
     parsed = ip_address(address)

@@ -7,7 +7,7 @@ import json
 import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from datetime import UTC, datetime
 from typing import Any, Final
 from uuid import UUID
@@ -22,7 +22,8 @@ from outbox_mail.mail.attachments.deserialize import parse_attachment_refs
 from outbox_mail.mail.compose import compose
 from outbox_mail.mail.compose.content import RenderedContent
 from outbox_mail.mail.compose.dkim import DkimKeyRing
-from outbox_mail.mail.message import Message, message_from_row
+from outbox_mail.mail.compose.prerendered_safeguards import remove_other_senders
+from outbox_mail.mail.message import SENT_FROM_KEY, SENT_MESSAGE_ID_KEY, Message, is_erased_mailbox, message_from_row
 from outbox_mail.mail.parameter_types.restore import restore_parameters
 from outbox_mail.mail.providers.base import ComposedEmail
 from outbox_mail.mail.secrets.stored_parameters import SECRETS, get_secret_names
@@ -270,6 +271,12 @@ def compose_stored_email(
     """
     absent = dict.fromkeys(field.name for field in fields(Message))
     message = message_from_row(absent | {"at_most_once": False} | dict(row) | {"attachments": [], "outcomes": None})
+    outcomes = row.get("outcomes")
+    for outcome in outcomes.values() if isinstance(outcomes, dict) else ():
+        # The account's settings chose the sender, and may have changed since.
+        if isinstance(outcome, dict) and SENT_FROM_KEY in outcome and not is_erased_mailbox(outcome[SENT_FROM_KEY]):
+            message = replace(message, sender=outcome[SENT_FROM_KEY])
+            content = replace(remove_other_senders(content), message_id=outcome.get(SENT_MESSAGE_ID_KEY))
     return compose(
         message, content, attachments, default_sender=default_sender, message_id_domain=message_id_domain, dkim=dkim
     )

@@ -49,6 +49,19 @@ def format_full_name(provider: str, account: str | None) -> str:
     return f"{provider}/{account or ''}"
 
 
+def format_host_name(provider: str, host: str) -> str:
+    """Return the name of the limit that a provider's accounts on one host share, such as ``erp/@api.example.com``.
+
+    It has the form of a full name, so that the relay and the alerts treat its backlog like that of one account.
+    """
+    return format_full_name(parse_provider_name(provider).provider, f"@{host}")
+
+
+def is_host_name(name: str) -> bool:
+    """Return whether a name is a result of ``format_host_name()``."""
+    return (parse_provider_name(name).account or "").startswith("@")
+
+
 def build_full_name_sql(provider: str, account: str) -> str:
     """Return the SQL equivalent of ``format_full_name()``. Both arguments are SQL expressions."""
     return f"concat({provider}, '/', {account})"
@@ -73,6 +86,11 @@ def build_account_part_sql(name: str) -> str:
 def build_is_full_name_of_sql(name: str, provider: str) -> str:
     """Return the SQL condition that ``name`` is a full name of ``provider``. Both arguments are SQL expressions."""
     return f"starts_with({name}, {provider} || '/')"
+
+
+def build_is_host_name_sql(name: str) -> str:
+    """Return the SQL condition that the SQL expression ``name`` is a result of ``format_host_name()``."""
+    return f"starts_with({build_account_part_sql(name)}, '@')"
 
 
 def build_renamed_provider_sql(name: str, provider: str) -> str:

@@ -21,7 +21,12 @@ from psycopg import Connection
 from psycopg.types.json import Jsonb
 
 from outbox_mail.constants import ORDERING_HOLD_ID, Priority
-from outbox_mail.outbox.accounts import OWN_EMAIL_PROVIDER, build_full_name_sql, format_full_name
+from outbox_mail.outbox.accounts import (
+    IS_ACCOUNT_PROVIDER_HOLD,
+    OWN_EMAIL_PROVIDER,
+    build_full_name_sql,
+    format_full_name,
+)
 from outbox_mail.outbox.claim_conditions import (
     build_first_unfinished_sql,
     build_match_ids_sql,
@@ -29,7 +34,7 @@ from outbox_mail.outbox.claim_conditions import (
     build_relay_can_expire_sql,
 )
 from outbox_mail.outbox.holds.conditions import build_active_hold_ids_sql, build_blocking_hold_sql
-from outbox_mail.outbox.holds.kinds import IS_THROTTLE
+from outbox_mail.outbox.holds.kinds import IS_BREAKER, IS_THROTTLE
 from outbox_mail.outbox.holds.parking import get_or_create_throttle, put_messages_on_hold
 from outbox_mail.outbox.lane_queries import IS_IN_LANE_INDEX, LANE_ACCOUNT
 from outbox_mail.outbox.poll_plan import AccountRoom, IndexRange, Lanes, PollPlan, RangeProgress
@@ -102,6 +107,8 @@ class DueBatch(NamedTuple):
     """The id and provider of each throttle under which rows were parked."""
     progress: Mapping[IndexRange, RangeProgress] = {}
     """The poll's progress in each range that it reached."""
+    held_ids: Mapping[tuple[str | None, str], str] = {}
+    """The id of the latest new row that was put on hold, by route and account."""
 
 
 @cache
@@ -288,12 +295,15 @@ def take_due_rows(
         *_, published_at = found[0]
     ranges, rows, ages = list(plan.shares), [], defaultdict(list)
     stayed: Counter[IndexRange] = Counter()
+    held_ids = {}
     for fate, id_, priority, age, trace, route, hold_id, position, account, _ in found:
         ages[position].append(age)
         range_ = ranges[position]
         if fate == "published":
             trace_context = trace if type(trace) is dict else None
             rows.append(DueRow(id_, _PRIORITIES[priority], age, trace_context, route, hold_id, range_.lane, account))
+        elif fate == "held" and account and hold_id is None:
+            held_ids[route, account] = id_
         elif fate == "crowded" and hold_id in throttles:
             has_own_allowance = account or (format_full_name(route, None), priority) in allowances.routes
             if has_own_allowance:
@@ -309,7 +319,34 @@ def take_due_rows(
         expired=fates["expired"],
         throttles=throttles,
         progress=progress,
+        held_ids=held_ids,
     )
+
+
+def take_settings_checks(connection: Connection[Any], outbox: Outbox, ids: Collection[str]) -> DueBatch:
+    """Mark those of the messages as published that are parked under their account's circuit breaker.
+
+    Only the first message of an ordering key can be claimed, so it is taken in place of a later one.
+    """
+    route = f"m.{outbox.route}" if outbox.route else "NULL::text"
+    first = build_first_unfinished_sql(outbox, "n.ordering_key")
+    found = connection.execute(
+        f"""UPDATE {outbox.table} m SET hold_id = NULL, published_at = now() WHERE {_PENDING} AND m.id = ANY (ARRAY(
+                SELECT c.id FROM {outbox.table} n CROSS JOIN LATERAL (
+                    SELECT m.id FROM {outbox.table} m
+                    WHERE m.id = CASE WHEN n.ordering_key IS NULL THEN n.id ELSE ({first}) END AND (
+                        SELECT {IS_BREAKER} AND {IS_ACCOUNT_PROVIDER_HOLD} AND h.until IS NULL
+                        FROM {outbox.holds} h WHERE h.id = m.hold_id)
+                    FOR UPDATE OF m SKIP LOCKED) c
+                WHERE n.id = ANY (%s::uuid[])))
+            RETURNING m.id::text, m.priority, {route}, m.account, now()""",
+        [format_uuid_array(ids)],
+    ).fetchall()
+    rows = tuple(
+        DueRow(id_, _PRIORITIES[priority], age_seconds=0.0, trace_context=None, route=name, account=account)
+        for id_, priority, name, account, _ in found
+    )
+    return DueBatch(rows, at=found[0][-1] if found else None, total=len(rows), expired=0)
 
 
 def _build_capacity_parameters(

@@ -33,6 +33,7 @@ from outbox_mail.outbox.claim_conditions import (
 from outbox_mail.outbox.failure_events import build_emission_sql, has_failure_subscriber
 from outbox_mail.outbox.holds.conditions import (
     IS_DUE_FOR_PROBE,
+    IS_SETTINGS_CHECK,
     build_batch_holds_sql,
     build_blocking_hold_sql,
     build_hold_matches_sql,
@@ -64,7 +65,8 @@ def _build_claimable_sql(outbox: Outbox, holds: str = "batch_holds") -> str:
           AND NOT {_DUE_AT_IGNORES_SEND_AT}
           AND (m.expires_at IS NULL OR m.expires_at > now())
           AND {build_predecessors_finished_sql(outbox)}
-          AND NOT EXISTS (SELECT FROM {holds} h WHERE {build_hold_matches_sql(outbox)})"""
+          AND NOT EXISTS (SELECT FROM {holds} h WHERE {build_hold_matches_sql(outbox)}
+            AND NOT ({IS_SETTINGS_CHECK}))"""
 
 
 @cache

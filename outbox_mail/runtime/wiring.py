@@ -47,6 +47,7 @@ from outbox_mail.operations.feedback.recording import record_feedback
 from outbox_mail.outbox.accounts import DEFAULT_ACCOUNT_CONCURRENCY, OWN_EMAIL_PROVIDER
 from outbox_mail.outbox.db.connections import open_session
 from outbox_mail.outbox.db.pool import Database
+from outbox_mail.outbox.deliver.account_logins import LoginGate
 from outbox_mail.outbox.deliver.circuit_breakers import CircuitBreakers
 from outbox_mail.outbox.deliver.claimed_row import ClaimedMessage
 from outbox_mail.outbox.deliver.delivery import DeliveryPipeline, SendTimeouts
@@ -193,6 +194,7 @@ def build_event_delivery(
     else:
         _warn_if_staging_sends_events(settings, list(configs))
     breakers = build_circuit_breakers(settings, database, EVENTS, signals)
+    accounts = _build_account_destinations(settings, configs, instances, database)
     # Events have their own budget, so that a slow destination cannot delay large email.
     budget = ByteBudget(settings.max_in_flight_bytes)
     return DeliveryPipeline(
@@ -205,7 +207,7 @@ def build_event_delivery(
         ),
         budget=budget,
         database=database,
-        dispatch=_build_event_dispatcher(settings, configs, instances, breakers, limit_store(share), threads),
+        dispatch=_build_event_dispatcher(settings, configs, instances, accounts, breakers, limit_store(share), threads),
         retry_policy=build_retry_policy(settings),
         signals=signals,
         deadline_seconds=settings.send_deadline_seconds,
@@ -221,10 +223,24 @@ def build_event_delivery(
     )
 
 
+def _build_account_destinations(
+    settings: Settings, configs: Mapping[str, DestinationConfig], instances: DestinationMap, database: Database
+) -> AccountDestinations | None:
+    limits = {name: each.limit for name, each in configs.items() if each.per_account}
+    if not limits:
+        return None
+    functions = {name: each.load_account_settings() for name, each in configs.items() if each.load_account_settings}
+    # A dry run validates the functions, but needs no account's credentials.
+    functions = {name: each for name, each in functions.items() if not isinstance(instances[name], DryRunDestination)}
+    create_gate = partial(LoginGate, database, EVENTS.name, settings.probe_first_seconds)
+    return AccountDestinations(instances, limits, functions, create_gate)
+
+
 def _build_event_dispatcher(
     settings: Settings,
     configs: Mapping[str, DestinationConfig],
     instances: DestinationMap,
+    accounts: AccountDestinations | None,
     breakers: CircuitBreakers,
     limit_store: LocalRateLimitStore,
     threads: int | None,
@@ -236,9 +252,7 @@ def _build_event_dispatcher(
         default_threads = DEFAULT_ACCOUNT_CONCURRENCY if config.per_account else thread_share
         thread_limits[name] = min(config.limit.concurrency or default_threads, most_threads)
     limits = RateLimits({name: each.limit for name, each in configs.items() if each.limit != SendLimit()})
-    account_limits = {name: each.limit for name, each in configs.items() if each.per_account}
-    accounts = AccountDestinations(instances, account_limits) if account_limits else None
-    shared_threads = dict.fromkeys(account_limits, _ACCOUNT_THREADS_FACTOR * most_threads)
+    shared_threads = {name: _ACCOUNT_THREADS_FACTOR * most_threads for name in configs if configs[name].per_account}
     return Dispatcher(
         instances,
         DestinationRoutes(tuple(configs)),
@@ -305,7 +319,8 @@ def build_dispatcher(
     if staging is not None:
         providers = {name: GuardedProvider(provider, staging) for name, provider in providers.items()}
     breakers = build_circuit_breakers(settings, database, MAIL, signals)
-    accounts = EmailAccountProviders(settings) if settings.account_provider else None
+    create_gate = partial(LoginGate, database, MAIL.name, settings.probe_first_seconds)
+    accounts = EmailAccountProviders(settings, create_gate) if settings.account_provider else None
     most_threads = threads or settings.worker_concurrency
     thread_limits = dict.fromkeys(providers, most_threads)
     if accounts:

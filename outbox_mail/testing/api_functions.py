@@ -41,6 +41,7 @@ def run_api_function(
     may_be_duplicate: bool = False,
     at_most_once: bool = False,
     account: str | None = None,
+    credentials: Mapping[str, str] | None = None,
 ) -> ApiFunctionResult:
     """Deliver one event through the function as a worker's first attempt would, and return the outcome and requests.
 
@@ -50,7 +51,8 @@ def run_api_function(
 
     ``related_remote_ids`` maps the entities in ``emit(after=...)``, such as ``("customer", 7)``, to their remote ids.
     ``upcasts`` names the module with the upcasters, like the destination's key of that name.
-    ``account`` becomes ``event.account``, and ``client.account`` in ``login``.
+    ``account`` becomes ``event.account``, and ``client.account`` in ``login``. ``credentials`` becomes
+    ``client.credentials``.
     """
     validate_function("call", function)
     if login:
@@ -74,7 +76,15 @@ def run_api_function(
         at_most_once=at_most_once,
         account=account,
     )
-    session = ApiSession(event.destination, config, login, base_url=config.url, sender=script.answer, account=account)
+    session = ApiSession(
+        event.destination,
+        config,
+        login,
+        base_url=config.url,
+        sender=script.answer,
+        account=account,
+        credentials=credentials,
+    )
     destination: Any = ApiDestination(event.destination, function, session)
     if upcasts is not None:
         destination = UpcastingDestination(destination, load_module(upcasts).__name__)

@@ -9,15 +9,16 @@ from contextlib import closing
 from functools import partial
 from types import ModuleType, SimpleNamespace
 
-from outbox_mail import Account, SmtpAccount, enqueue
+from outbox_mail import Account, DestinationAccount, SmtpAccount, emit, enqueue, get_email_statuses, get_event_statuses
 from outbox_mail.events.destinations.config import read_destinations
 from outbox_mail.events.fan_out import route_events
+from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.outbox.holds.circuit_breaker import release_due_probes
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.runtime.wiring import build_email_delivery, build_event_delivery
 from outbox_mail.settings import Settings
-from outbox_mail.testing.apis.server import ApiServer
+from outbox_mail.testing.apis.server import ApiServer, FakeApi, Reply
 from outbox_mail.testing.sink import Sink, SinkBehaviour
 from tests.support.commands import InProcessRunner
 from tests.support.guides import GUIDES
@@ -54,7 +55,6 @@ def test_account_waits_for_a_shared_product_and_reads_its_log(connection):
 def test_tenant_reads_why_its_email_is_held_and_corrects_its_password(
     connection, database_url, tmp_path, monkeypatch, capsys
 ):
-    monkeypatch.setattr("outbox_mail.mail.accounts.lookups._REFRESH_SECONDS", 0)
     with Sink(SinkBehaviour(credentials=("acme", "corrected"))) as server, ApiServer(Receiver()) as api:
         tenant = SimpleNamespace(
             smtp_host="127.0.0.1",
@@ -98,3 +98,90 @@ def test_tenant_reads_why_its_email_is_held_and_corrects_its_password(
     assert [result.code for result in results] == [0, 0, 0, 0, 0]
     assert "ayse@example.com" in results[2].out
     assert results[-1].out == "1 email and 1 event erased.\n"
+
+
+def install_snippet(monkeypatch, snippet, module, **tenants_module):
+    monkeypatch.setitem(sys.modules, "shop_tenants", SimpleNamespace(**tenants_module))
+    monkeypatch.setitem(sys.modules, module, ModuleType(module))
+    exec(SNIPPETS[snippet], vars(sys.modules[module]))
+    sys.modules[module].SmtpAccount = partial(SmtpAccount, tls="none", allow=["127.0.0.1"])
+    sys.modules[module].DestinationAccount = partial(DestinationAccount, allow=["127.0.0.1"])
+
+
+def release_probes(connection, outbox):
+    connection.execute(f"UPDATE {outbox.holds} SET probe_at = now()")
+    release_due_probes(connection, outbox)
+
+
+class TokenService(FakeApi):
+    def answer(self, received):
+        if b"refresh_token=granted" not in received.body:
+            return Reply(400, {"error": "invalid_grant"})
+        return Reply(200, {"access_token": "fresh-token", "expires_in": 3600})
+
+
+def test_revoked_grant_holds_the_account_until_the_tenant_reconnects(connection, database_url, monkeypatch):
+    monkeypatch.delenv("SSL_CERT_FILE", raising=False)
+    behaviour = SinkBehaviour(mechanisms=("XOAUTH2",), knows_token=lambda _, token: token == "fresh-token")
+    with Sink(behaviour) as server, ApiServer(TokenService()) as tokens:
+        tenant = SimpleNamespace(
+            smtp_host="127.0.0.1",
+            smtp_port=server.port,
+            mailbox="shop@acme.example",
+            refresh_token="revoked",
+            token_expires_at=0,
+        )
+        names = {"CLIENT": {"client_id": "shop"}, "TOKEN_URL": tokens.url, "save_tenant": lambda _: None}
+        install_snippet(monkeypatch, "account-oauth", "shop_oauth", find_tenant=lambda _: tenant, **names)
+        settings = Settings(
+            database_url=database_url, provider_url="console:", account_provider="shop_oauth:find_provider"
+        )
+        mail = build_email_delivery(settings, Signals(), process="worker")
+        email = {"to": "ayse@example.com", "subject": "Hello", "text": "Hello", "account": Account("acme")}
+        with closing(mail.database), closing(mail.dispatch):
+            mail.deliver(id_ := enqueue(connection, **email))
+            [status] = get_email_statuses(connection, ids=[id_])
+            assert (status.state, status.error) == ("held", "Reconnect your mailbox")
+
+            tenant.refresh_token = "granted"
+            release_probes(connection, MAIL)
+            mail.deliver(id_)
+            mail.deliver(enqueue(connection, **email))
+
+    assert [email.sender for email in server.accepted] == ["shop@acme.example"] * 2
+    assert (len(tokens.received), server.connections) == (2, 1)
+
+
+class Store(FakeApi):
+    def answer(self, received):
+        return Reply(200, {"token": f"token-of-{received.json().get('user')}"})
+
+
+def test_each_merchant_has_its_own_host_and_session(connection, database_url, tmp_path, monkeypatch):
+    tenants = {
+        name: SimpleNamespace(store_url="", store_user=name, store_password="pin-1234") for name in ("acme", "bolt")
+    }
+    install_snippet(monkeypatch, "account-hosts", "shop_stores", find_tenant=tenants.get)
+    (file := tmp_path / "destinations.toml").write_text(SNIPPETS["account-hosts-file"])
+    settings = Settings(database_url=database_url, provider_url="console:", destinations=str(file))
+    mail = build_email_delivery(settings, Signals(), process="worker")
+    events = build_event_delivery(settings, Signals(), mail.database)
+
+    def deliver_order(account, number):
+        id_ = emit(connection, "order.placed", {"number": number}, entity=("order", number), account=Account(account))
+        route_events(connection, read_destinations(file, {}).configs)
+        events.deliver(*connection.execute(f"SELECT id FROM {EVENTS.table} WHERE event_id = %s", [id_]).fetchone())
+        return get_event_statuses(connection, ids=[id_])[0]
+
+    with ApiServer(Store()) as old, ApiServer(Store()) as new, closing(mail.database), closing(events.dispatch):
+        tenants["acme"].store_url = f"{old.url}/api/"
+        deliver_order("acme", 1)
+        deliver_order("acme", 2)
+        tenants["acme"].store_url = f"{new.url}/api/"
+        deliver_order("acme", 3)
+        unconnected = deliver_order("bolt", 1)
+
+    assert [each.path for each in old.received] == ["/api/session", "/api/orders/1", "/api/orders/2"]
+    assert [each.path for each in new.received] == ["/api/session", "/api/orders/3"]
+    assert new.received[-1].headers["authorization"] == "Bearer token-of-acme"
+    assert (unconnected.state, unconnected.error) == ("held", "Connect your store")

@@ -11,7 +11,17 @@ WITH
   -- A hold (h) is a pause, a maintenance window, an open circuit breaker or a throttle. Read the holds once for the
   -- whole batch, leaving out those on other providers.
   batch_holds AS MATERIALIZED (
-    SELECT h.id, h.scope, h.value, h.kind, h.starts_at, h.until, h.probe_id, h.probe_at, h.early_probe_at
+    SELECT
+      h.id,
+      h.scope,
+      h.value,
+      h.kind,
+      h.starts_at,
+      h.until,
+      h.probe_id,
+      h.probe_at,
+      h.early_probe_at,
+      h.created_at
     FROM outbox_event_holds h
     WHERE
       CASE
@@ -110,6 +120,14 @@ WHERE
         THEN h.value IN (m.destination, concat(m.destination, '/', m.account))
         ELSE false
       END
+      AND NOT (
+        (
+          h.kind = 'breaker'
+          AND (h.scope = 'provider' AND split_part(h.value, '/', 2) <> '')
+          AND m.published_at > h.created_at
+        )
+        IS TRUE
+      )
   )
   -- The lookups for related entities would slow every claim, so those events are left to claim_related.sql.
   AND NOT (m.has_related_entities IS TRUE)

@@ -11,7 +11,7 @@ WITH
   -- A hold (h) is a pause, a maintenance window, an open circuit breaker or a throttle. Read the holds once for the
   -- whole batch, leaving out those on other providers.
   batch_holds AS MATERIALIZED (
-    SELECT h.id, h.scope, h.value, h.kind, h.starts_at, h.until, h.probe_id, h.probe_at, h.early_probe_at
+    SELECT h.id, h.scope, h.value, h.kind, h.starts_at, h.until, h.probe_id, h.probe_at, h.early_probe_at, h.created_at
     FROM outbox_event_holds h
     WHERE
       CASE
@@ -475,6 +475,7 @@ WHERE
         THEN h.value IN (m.destination, concat(m.destination, '/', m.account))
         ELSE false
       END
+      AND NOT ((h.kind = 'breaker' AND (h.scope = 'provider' AND split_part(h.value, '/', 2) <> '') AND m.published_at > h.created_at) IS TRUE)
   )
   -- Claim only for the destinations that the worker lists. A NULL list allows all of them.
   AND (m.destination = ANY (%(providers)s::text[])) IS NOT FALSE

@@ -11,7 +11,17 @@ WITH
   -- A hold (h) is a pause, a maintenance window, an open circuit breaker or a throttle. Read the holds once for the
   -- whole batch, leaving out those on other providers.
   batch_holds AS MATERIALIZED (
-    SELECT h.id, h.scope, h.value, h.kind, h.starts_at, h.until, h.probe_id, h.probe_at, h.early_probe_at
+    SELECT
+      h.id,
+      h.scope,
+      h.value,
+      h.kind,
+      h.starts_at,
+      h.until,
+      h.probe_id,
+      h.probe_at,
+      h.early_probe_at,
+      h.created_at
     FROM outbox_holds h
     WHERE
       CASE
@@ -103,6 +113,14 @@ WHERE
         THEN h.value IN (%(only_provider)s, ('account/' || m.account))
         ELSE false
       END
+      AND NOT (
+        (
+          h.kind = 'breaker'
+          AND (h.scope = 'provider' AND split_part(h.value, '/', 2) <> '')
+          AND m.published_at > h.created_at
+        )
+        IS TRUE
+      )
   )
   -- If this person has a due email with another template, mail/claim_in_order.sql decides which of them goes first.
   AND NOT EXISTS (

@@ -10,7 +10,17 @@
 
 WITH
   batch_holds AS MATERIALIZED (
-    SELECT h.id, h.scope, h.value, h.kind, h.starts_at, h.until, h.probe_id, h.probe_at, h.early_probe_at
+    SELECT
+      h.id,
+      h.scope,
+      h.value,
+      h.kind,
+      h.starts_at,
+      h.until,
+      h.probe_id,
+      h.probe_at,
+      h.early_probe_at,
+      h.created_at
     FROM outbox_holds h
     WHERE
       CASE
@@ -80,6 +90,14 @@ WHERE
         THEN h.value IN (%(only_provider)s, ('account/' || m.account))
         ELSE false
       END
+      AND NOT (
+        (
+          h.kind = 'breaker'
+          AND (h.scope = 'provider' AND split_part(h.value, '/', 2) <> '')
+          AND m.published_at > h.created_at
+        )
+        IS TRUE
+      )
   )
   AND CASE
     WHEN

@@ -240,4 +240,6 @@ def _read_url_hash(destination: str) -> str | None:
     from outbox_mail.operations.events.replay import get_destination
 
     configs = read_destinations(get_destinations_path(), os.environ).configs
-    return get_destination(configs, destination).compute_url_hash()
+    config = get_destination(configs, destination)
+    # Only a worker knows an account's own URL. It stores the hash with the next id that the function returns.
+    return None if config.load_account_settings else config.compute_url_hash()

@@ -9,7 +9,7 @@ from contextlib import closing, redirect_stdout
 from dataclasses import replace
 from datetime import UTC, datetime
 from json import loads
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 from uuid import uuid4
 
 import typer
@@ -22,6 +22,8 @@ from outbox_mail.errors import NotFoundError, UsageError
 from outbox_mail.text import suggest_close_match
 
 if TYPE_CHECKING:
+    from outbox_mail.events.destinations.base import Destination
+    from outbox_mail.events.destinations.config import DestinationConfig
     from outbox_mail.events.event import OutgoingEvent
     from outbox_mail.operations.events.preview_requests import RequestPreview
 
@@ -112,13 +114,22 @@ def preview(
     logging.getLogger("outbox_mail.events.destinations").addHandler(_NULL_HANDLER)
     # The function may print, which must not end up in the JSON output.
     with redirect_stdout(sys.stderr), closing(config.make()) as target:
-        result = preview_requests(target, event, [parse_response(text) for text in response or ()])
+        own = _apply_account_settings(config, target, event.account)
+        result = preview_requests(own, event, [parse_response(text) for text in response or ()])
     if json:
         print_json(result)
     else:
         _print_preview(result, scripted_count=len(response or ()))
     if result.outcome != "sent":
         raise typer.Exit(1)
+
+
+def _apply_account_settings(config: DestinationConfig, destination: Destination, account: str | None) -> Any:
+    from outbox_mail.events.destinations.accounts import load_account_copy
+
+    if config.load_account_settings is None or account is None:
+        return destination
+    return load_account_copy(config.name, destination, config.load_account_settings(), account)
 
 
 def _parse_related_ids(values: list[str]) -> dict[tuple[str, str], str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import AbstractContextManager, nullcontext
+from dataclasses import replace
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -82,6 +83,8 @@ def send_test(
     with _use_account(settings, account) as own:
         if own and own.default_sender:
             settings = settings.model_copy(update={"default_sender": own.default_sender})
+        if own and own.sender:
+            content = replace(content, sender=own.sender)
         mail = compose_email(settings, content, template, to)
         name, client = (own.name, own.provider) if own else _create_provider(settings, provider)
         report = _send_directly(settings, mail, name, client)

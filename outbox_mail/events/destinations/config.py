@@ -6,7 +6,7 @@ import difflib
 import os
 import re
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import Annotated, Any, Final, Literal
@@ -15,7 +15,7 @@ from pydantic import Field, StrictBool, StrictFloat, model_validator
 
 from outbox_mail.config.files import read_toml
 from outbox_mail.config.maintenance_windows import MaintenanceWindow, parse_maintenance_window
-from outbox_mail.config.toml_table import prefix_errors
+from outbox_mail.config.toml_table import TomlKeys, prefix_errors
 from outbox_mail.config.validation import (
     ConfigString,
     ConfigStrings,
@@ -27,16 +27,20 @@ from outbox_mail.config.validation import (
     build_slug_validator,
     validate_config,
 )
+from outbox_mail.errors import ConfigurationError
+from outbox_mail.events.account_settings import MISSING_URL
 from outbox_mail.events.destinations.base import Destination
 from outbox_mail.events.destinations.patterns import check_event_type_pattern
 from outbox_mail.events.destinations.registry import build_destination, is_local_destination
 from outbox_mail.events.remote_ids import compute_url_hash
+from outbox_mail.outbox.deliver.account_lookups import load_settings_function
 from outbox_mail.outbox.limits.rate_limits import Concurrency, RatePerSecond, SendLimit
 from outbox_mail.settings import Settings
 
 MAX_DEADLINE_SECONDS: Final = 600
 MAX_NAME_LENGTH: Final = 40
 _SOURCE: Final = re.compile(r"[A-Za-z0-9._~:/?#\[\]@!$&'()*+,;=%-]{1,200}")
+_ORIGIN_KEYS: Final = frozenset({"allow", "client_cert", "client_key", "headers", "oauth"})
 _TYPO_SIMILARITY: Final = 0.85
 """The ``difflib`` similarity ratio at which an unknown key is reported as a misspelling of a standard key.
 
@@ -69,6 +73,8 @@ class DestinationConfig:
     """A function that returns the hash of an API destination's URL, which is stored with its remote ids."""
     per_account: bool = False
     """Whether each account has its own limits, circuit breaker, threads and login session."""
+    load_account_settings: Callable[[], Callable[[str], object]] | None = field(default=None, compare=False, repr=False)
+    """A function that imports the ``account_settings`` function, or None if the destination names none."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,6 +108,7 @@ class _DestinationSchema(ConfigTable, extra="allow"):
     maintenance: Annotated[ConfigStrings, build_list_item_validator(parse_maintenance_window)] = ()
     backfill: StrictBool = False
     per_account: StrictBool = False
+    account_settings: ConfigString | None = None
     rate_per_second: RatePerSecond | None = None
     concurrency: Concurrency | None = None
     delivery: Annotated[ConfigString, build_choice_validator(("at_least_once", "at_most_once"))] = "at_least_once"
@@ -110,8 +117,8 @@ class _DestinationSchema(ConfigTable, extra="allow"):
     @model_validator(mode="before")
     @classmethod
     def _reject_misspelled_keys(cls, table: Any) -> Any:
-        # A plug-in may have a key that resembles per_account, such as user_account.
-        standard_keys = cls.model_fields.keys() - {"per_account"}
+        # A plug-in may have a key that resembles one of these, such as user_account.
+        standard_keys = cls.model_fields.keys() - {"per_account", "account_settings"}
         for key in sorted(table.keys() - cls.model_fields.keys()) if isinstance(table, dict) else ():
             if matches := difflib.get_close_matches(key, standard_keys, n=1, cutoff=_TYPO_SIMILARITY):
                 raise ValueError(f"{key[:80]}: unknown key. Did you mean {matches[0]}?")
@@ -149,24 +156,63 @@ def read_destinations(path: Path, environment: Mapping[str, str]) -> ConfiguredD
     table = read_toml(path, "the destinations file")
     with prefix_errors(f"{path}: "):
         file = validate_config(_DestinationsFileSchema, table, environment=environment)
-    configs = {
-        name: DestinationConfig(
-            name,
-            events=entry.events,
-            make=partial(_parse_destination_config, path, name, entry.model_extra or {}, environment),
-            after_failure="skip" if entry.after_failure == "skip" else "wait",
-            limit=SendLimit(entry.rate_per_second, entry.concurrency),
-            maintenance=tuple(map(parse_maintenance_window, entry.maintenance)),
-            backfill=entry.backfill,
-            per_account=entry.per_account,
-            is_local=partial(is_local_destination, entry.model_extra or {}, environment),
-            at_most_once=entry.delivery == "at_most_once",
-            deadline_seconds=entry.deadline_seconds,
-            compute_url_hash=partial(compute_url_hash, entry.model_extra or {}, environment),
-        )
-        for name, entry in file.destinations.items()
-    }
+    configs = {name: _build_config(path, name, entry, environment) for name, entry in file.destinations.items()}
     return ConfiguredDestinations(configs, file.source)
+
+
+def _build_config(
+    path: Path, name: str, entry: _DestinationSchema, environment: Mapping[str, str]
+) -> DestinationConfig:
+    options = entry.model_extra or {}
+    config = DestinationConfig(
+        name,
+        events=entry.events,
+        make=partial(_parse_destination_config, path, name, options, environment),
+        after_failure="skip" if entry.after_failure == "skip" else "wait",
+        limit=SendLimit(entry.rate_per_second, entry.concurrency),
+        maintenance=tuple(map(parse_maintenance_window, entry.maintenance)),
+        backfill=entry.backfill,
+        per_account=entry.per_account,
+        is_local=partial(is_local_destination, options, environment),
+        at_most_once=entry.delivery == "at_most_once",
+        deadline_seconds=entry.deadline_seconds,
+        compute_url_hash=partial(compute_url_hash, options, environment),
+    )
+    if entry.account_settings is None:
+        return config
+    prefix = f"{path}: destinations.{name}: account_settings: "
+    if not entry.per_account:
+        raise ConfigurationError(f"{prefix}requires per_account = true. Add that key")
+    return replace(
+        config,
+        make=partial(_build_destination_of_accounts, path, name, options, environment),
+        # An account may have any host.
+        is_local=lambda: False,
+        load_account_settings=partial(_load_account_settings, prefix, entry.account_settings),
+    )
+
+
+def _load_account_settings(prefix: str, reference: str) -> Callable[[str], object]:
+    with prefix_errors(prefix):
+        return load_settings_function(reference)
+
+
+def _build_destination_of_accounts(
+    path: Path, name: str, options: Mapping[str, Any], environment: Mapping[str, str]
+) -> Destination:
+    """Build a destination that has ``account_settings``. An API function needs no URL if each account has its own."""
+    with prefix_errors(f"{path}: destinations.{name}: "):
+        if "url" in options:
+            is_http = TomlKeys(options, environment).text("url").lower().startswith(("http:", "https:"))
+        else:
+            is_http = "call" in options
+            if unused := sorted(_ORIGIN_KEYS & options.keys()):
+                raise ConfigurationError(
+                    f"{unused[0]}: applies only to the host in url. Add url, or return it from account_settings"
+                )
+        if not is_http:
+            raise ConfigurationError("account_settings: only a webhook or an API function can use it. Remove the key")
+        return build_destination(name, {"url": MISSING_URL, **options}, environment)
 
 
 def _parse_destination_config(

@@ -30,6 +30,7 @@ from outbox_mail.outbox.deliver.pre_send_errors import translate_pre_send_errors
 from outbox_mail.outbox.deliver.provider import Deadline, SendResult
 
 if TYPE_CHECKING:
+    from outbox_mail.events.destinations.account_http import AccountHttp
     from outbox_mail.events.destinations.api.session import ApiSession
 
 __all__ = ["STATUSES", "HttpDestination"]
@@ -87,8 +88,7 @@ class HttpDestination:
             config.url,
             config.client,
             secrets=secrets,
-            # A session adds the configured headers itself, and lets the login function replace them.
-            headers={key: text for key, text in config.headers.items() if not session or key.lower() == "content-type"},
+            headers=_select_headers(config, session),
             hidden=config.hidden,
             accept_statuses=accept_statuses,
             session=session,
@@ -110,8 +110,21 @@ class HttpDestination:
             response_text=summarize_response(response, self._redact) or None,
         )
 
-    def copy_for_account(self, account: str | None) -> Self:
-        """Return the destination with a login session of the account's own."""
+    def copy_for_account(self, account: str | None, settings: AccountHttp | None = None) -> Self:
+        """Return the destination with a login session of the account's own, and with its settings if it has any."""
+        if settings:
+            session = self._session.copy_for_account(account, settings) if self._session else None
+            config = session.config if session else settings.apply(self._config)
+            return type(self)(
+                self._name,
+                config.url,
+                config.client,
+                secrets=self._secrets,
+                headers=_select_headers(config, session),
+                hidden=config.hidden,
+                accept_statuses=self._accept_statuses,
+                session=session,
+            )
         own = copy(self)
         if self._session and self._session.login:
             own._session = self._session.copy_for_account(account)  # noqa: SLF001 - a copy of this object
@@ -123,6 +136,11 @@ class HttpDestination:
 
     def _redact(self, text: str) -> str:
         return self._config.redact(self._session.redact(text) if self._session else text)
+
+
+def _select_headers(config: HttpConfig, session: ApiSession | None) -> dict[str, str]:
+    # A session adds the configured headers itself, and lets the login function replace them.
+    return {key: text for key, text in config.headers.items() if not session or key.lower() == "content-type"}
 
 
 def _read_secrets(keys: TomlKeys) -> tuple[str, ...]:

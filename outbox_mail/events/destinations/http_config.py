@@ -73,14 +73,14 @@ def read_http_config(keys: TomlKeys, table: Mapping[str, Any], environment: Mapp
             credentials = _encode_basic_credentials(user_info)
             headers["Authorization"] = f"Basic {credentials}"
             hidden += [credentials, *_list_user_info_secrets(user_info)]
-        parts = _validate_url(url, allow)
+        parts = validate_url(url, allow)
     options = _read_connection_options(keys)
     grant, token_parts = None, parts
     if (oauth := keys.table("oauth")) is not None:
         with prefix_errors("oauth."):
             grant = _read_grant(oauth, environment)
         with prefix_errors("oauth.token_url: "):
-            token_parts = _validate_url(grant.token_url, allow)
+            token_parts = validate_url(grant.token_url, allow)
         if any(name.lower() == "authorization" for name in headers):
             raise ConfigurationError("headers.Authorization: conflicts with oauth. Remove one of them")
     hosts = {parts.hostname or "", token_parts.hostname or ""}
@@ -187,7 +187,8 @@ def _split_url(url: str) -> SplitResult:
     return parts
 
 
-def _validate_url(url: str, allow: tuple[str, ...]) -> SplitResult:
+def validate_url(url: str, allow: tuple[str, ...]) -> SplitResult:
+    """Return the parts of an HTTP URL. Raises ``ConfigurationError`` if it is unsuitable."""
     parts = _split_url(url)
     if "@" in parts.netloc:
         raise ConfigurationError("must not contain credentials. Remove the @ and everything before it")
@@ -205,6 +206,12 @@ def _validate_url(url: str, allow: tuple[str, ...]) -> SplitResult:
 
 def _read_headers(keys: TomlKeys) -> dict[str, str]:
     headers = keys.texts_by_name("headers")
+    validate_headers(headers)
+    return headers
+
+
+def validate_headers(headers: Mapping[str, str]) -> None:
+    """Raise ``ConfigurationError`` if a header is malformed, or is one that the HTTP client sets."""
     for name, value in headers.items():
         if not HTTP_TOKEN.fullmatch(name) or _RESERVED_HEADERS.fullmatch(name.lower()):
             raise ConfigurationError(
@@ -212,7 +219,6 @@ def _read_headers(keys: TomlKeys) -> dict[str, str]:
             )
         if not value.isascii() or not value.isprintable():
             raise ConfigurationError(f"headers.{name}: must not contain control or non-ASCII characters")
-    return headers
 
 
 @lru_cache(maxsize=256)

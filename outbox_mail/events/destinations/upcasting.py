@@ -9,6 +9,7 @@ from threading import Lock
 from typing import Final, Self
 
 from outbox_mail.errors import ErrorClass, EventVersionError, FailureScope, ProviderError
+from outbox_mail.events.destinations.account_http import AccountHttp
 from outbox_mail.events.destinations.accounts import copy_for_account
 from outbox_mail.events.destinations.base import Destination
 from outbox_mail.events.event import OutgoingEvent
@@ -52,10 +53,10 @@ class UpcastingDestination:
             self._log_unknown_version(event)
         return self.destination.send(event, deadline)
 
-    def copy_for_account(self, account: str | None) -> Self:
+    def copy_for_account(self, account: str | None, settings: AccountHttp | None = None) -> Self:
         """Return the destination with a login session of the account's own."""
         own = copy(self)
-        own.destination = copy_for_account(self.destination, account)
+        own.destination = copy_for_account(self.destination, account, settings)
         return own
 
     def close(self) -> None:

@@ -2,18 +2,25 @@
 
 from __future__ import annotations
 
+import math
 import re
+import threading
 from base64 import b64encode
-from dataclasses import replace
+from dataclasses import fields, replace
+from time import monotonic
 from typing import Final, Self
 from urllib.parse import quote
 
-from outbox_mail.errors import ErrorClass, ProviderError, copy_error
+from outbox_mail.errors import ProviderError, copy_error
 from outbox_mail.mail.accounts.settings import ApiAccount, SmtpAccount
 from outbox_mail.mail.providers.base import ComposedEmail, Deadline, Provider, ProviderCapabilities, SendResult
 from outbox_mail.mail.providers.smtp.provider import SmtpProvider
 from outbox_mail.mail.providers.unsigned import UnsignedProvider
 from outbox_mail.outbox.accounts import DEFAULT_ACCOUNT_CONCURRENCY, OWN_EMAIL_PROVIDER
+from outbox_mail.outbox.deliver.account_connections import IDLE_SECONDS
+from outbox_mail.outbox.deliver.account_logins import LoginGate, build_login_timeout_error
+from outbox_mail.outbox.deliver.account_lookups import UnavailableAccount, compute_checksum
+from outbox_mail.outbox.limits.connection_limit import ConnectionLimitError
 from outbox_mail.outbox.limits.rate_limits import SendLimit
 from outbox_mail.text import make_printable, mask_secrets
 
@@ -28,37 +35,52 @@ class AccountClient:
 
     def __init__(
         self,
-        settings: SmtpAccount | ApiAccount,
+        account: str,
+        settings: SmtpAccount | ApiAccount | UnavailableAccount,
         provider: Provider,
         limit: SendLimit,
-        default_sender: str | None = None,
         *,
+        host: str | None = None,
+        gate: LoginGate | None = None,
         is_signed: bool = True,
     ) -> None:
-        self.settings, self.limit, self.default_sender = settings, limit, default_sender
+        self.settings, self.limit, self.host = settings, limit, host
+        self.sender = self.default_sender = None
+        if not isinstance(settings, UnavailableAccount) and not isinstance(provider, _InvalidProvider):
+            self.sender = str(settings.sender) if settings.sender else None
+            self.default_sender = str(settings.default_sender) if settings.default_sender else None
+        self.settings_checksum = compute_checksum(account, *(getattr(settings, each.name) for each in fields(settings)))
         self.name, self.capabilities = provider.name, provider.capabilities
-        self.was_rejected = False
-        """Whether a send has failed in a way that newer settings could fix, such as with an expired token."""
         self._smtp = provider if isinstance(provider, SmtpProvider) else None
         self._provider = provider if is_signed else UnsignedProvider(provider)
-        secret = settings.key if isinstance(settings, ApiAccount) else settings.password or settings.access_token
         # Invalid settings reach no server that could repeat them.
-        self._secrets = [] if isinstance(provider, _InvalidProvider) else _list_encodings(secret or "")
+        self._secrets = [] if isinstance(provider, _InvalidProvider) else _list_encodings(_get_secret(settings))
+        self._gate = gate
+        self._login_lock = threading.Lock()
+        self._login_failure: ProviderError | None = None
+        self._logged_in_until = -math.inf
+        """Until this time, a connection is known to have logged in, so further ones need not take turns."""
 
     @classmethod
-    def for_invalid_settings(cls, settings: SmtpAccount | ApiAccount, error: ProviderError) -> Self:
+    def for_error(
+        cls, account: str, settings: SmtpAccount | ApiAccount | UnavailableAccount, error: ProviderError
+    ) -> Self:
         """Return a client whose sends raise the error."""
-        return cls(settings, _InvalidProvider(error), SendLimit(concurrency=DEFAULT_ACCOUNT_CONCURRENCY))
+        return cls(account, settings, _InvalidProvider(error), SendLimit(concurrency=DEFAULT_ACCOUNT_CONCURRENCY))
 
     def send(self, mail: ComposedEmail, deadline: Deadline) -> SendResult:
         """Send the email, and mask the credentials in everything that the server returned."""
+        if self._gate and monotonic() >= self._logged_in_until:
+            self._log_in(self._gate, deadline)
         try:
             result = self._provider.send(mail, deadline)
         except ProviderError as error:
-            self._handle_error(error)
+            self._handle_send_error(error)
             raise
         if result.cut_short:
-            self._handle_error(result.cut_short)
+            self._handle_send_error(result.cut_short)
+        else:
+            self._extend_login()
         return replace(
             result,
             outcomes={to: replace(each, text=self._mask(each.text)) for to, each in result.outcomes.items()},
@@ -75,7 +97,7 @@ class AccountClient:
         try:
             self._smtp.check_connection(deadline)
         except ProviderError as error:
-            self._handle_error(error)
+            self._reword_error(error)
             raise
         return True
 
@@ -94,10 +116,44 @@ class AccountClient:
     def _mask(self, text: str) -> str:
         return mask_secrets(text, self._secrets)
 
-    def _handle_error(self, error: ProviderError) -> None:
-        """Note a rejection, and reword the error in place, because the rate limiter depends on its subclass."""
-        if error.error_class is ErrorClass.OPERATOR or (error.is_connection_failure and not error.overload):
-            self.was_rejected = True
+    def _log_in(self, gate: LoginGate, deadline: Deadline) -> None:
+        """Open the first connection. The account's other threads wait for it, and share its failure."""
+        earlier_failure = self._login_failure
+        if not self._login_lock.acquire(timeout=deadline.remaining_seconds()):
+            raise build_login_timeout_error()
+        try:
+            if monotonic() < self._logged_in_until:
+                return
+            if self._login_failure is not None and self._login_failure is not earlier_failure:
+                raise copy_error(self._login_failure)
+            try:
+                with gate.take_turn(deadline):
+                    self.check_connection(deadline)
+            except ProviderError as error:
+                # The limiter needs each refused connection's own error.
+                if not isinstance(error, ConnectionLimitError):
+                    self._login_failure = copy_error(error)
+                raise
+            self._logged_in_until = monotonic() + IDLE_SECONDS
+        finally:
+            self._login_lock.release()
+
+    def _handle_send_error(self, error: ProviderError) -> None:
+        self._reword_error(error)
+        # The password may be changed while connections that have logged in with it are still open.
+        if self._gate and error.is_login_rejected:
+            self._logged_in_until = -math.inf
+            self._gate.record_rejection(error)
+        elif not error.is_connection_failure:
+            self._extend_login()
+
+    def _extend_login(self) -> None:
+        # A send on an old connection does not undo a rejection.
+        if self._logged_in_until > -math.inf:
+            self._logged_in_until = monotonic() + IDLE_SECONDS
+
+    def _reword_error(self, error: ProviderError) -> None:
+        """Reword the error in place, because the rate limiter depends on its subclass."""
         text = self._mask(str(error))
         problem, _, advice = text.rpartition(". ")
         if error.code == "smtp_535":
@@ -122,6 +178,12 @@ class _InvalidProvider:
 
     def close(self) -> None:
         pass
+
+
+def _get_secret(settings: object) -> str:
+    if isinstance(settings, SmtpAccount):
+        return settings.password or settings.access_token or ""
+    return settings.key if isinstance(settings, ApiAccount) else ""
 
 
 def _list_encodings(secret: str) -> list[str]:

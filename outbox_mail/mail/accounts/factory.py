@@ -6,12 +6,14 @@ not quote an invalid value, which may be a password in the wrong field.
 
 from __future__ import annotations
 
+import logging
 import re
 import ssl
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from ipaddress import ip_address
 from typing import Any, Final, cast
+from urllib.parse import urlsplit
 
 from outbox_mail.errors import ConfigurationError, ProviderError, build_setup_error
 from outbox_mail.mail.accounts.client import AccountClient
@@ -25,10 +27,15 @@ from outbox_mail.mail.providers.smtp.options import SmtpOptions, TlsMode
 from outbox_mail.mail.providers.smtp.provider import SmtpProvider
 from outbox_mail.mail.providers.unsigned import is_signed_by_default
 from outbox_mail.net.http.options import HttpOptions
-from outbox_mail.net.ssrf import AddressAllowlist, parse_allowlist
+from outbox_mail.net.ssrf import AddressAllowlist, parse_account_allowlist
 from outbox_mail.net.tcp import AddressFilter
-from outbox_mail.outbox.accounts import DEFAULT_ACCOUNT_CONCURRENCY
+from outbox_mail.outbox.accounts import DEFAULT_ACCOUNT_CONCURRENCY, OWN_EMAIL_PROVIDER, format_full_name
+from outbox_mail.outbox.deliver.account_logins import LoginGate, LoginGateFactory
+from outbox_mail.outbox.deliver.account_lookups import UnavailableAccount, compute_checksum
+from outbox_mail.outbox.deliver.account_providers import build_invalid_settings_error, build_unavailable_error
 from outbox_mail.outbox.limits.rate_limits import SendLimit, parse_send_limit
+
+_log: Final = logging.getLogger(__name__)
 
 _API_PROVIDERS: Final = ("brevo", "mailgun", "postmark", "resend", "sendgrid", "ses", "sparkpost")
 _HOST: Final = r"(?=.{1,253}\Z)[a-z0-9_-]{1,63}(?:\.[a-z0-9_-]{1,63})*"
@@ -39,34 +46,60 @@ _COPY_AGAIN: Final = "Check that it was copied correctly"
 class ClientFactory:
     """Creates the clients of all accounts, which share their TLS contexts."""
 
-    def __init__(self) -> None:
+    def __init__(self, create_gate: LoginGateFactory | None = None) -> None:
+        """Without ``create_gate``, logins are not limited. That suits a command, which tries once."""
+        self._create_gate = create_gate
+        self._warned_fields: set[str] = set()
         self._smtp_context = ssl.create_default_context()
         # The HTTP client makes its context announce HTTP through ALPN, which an SMTP server may reject.
         self._http_context = ssl.create_default_context()
 
-    def create_client(self, settings: SmtpAccount | ApiAccount) -> AccountClient:
+    def create_client(self, account: str, settings: SmtpAccount | ApiAccount | UnavailableAccount) -> AccountClient:
         """Create a client without connecting. If the tenant's settings are invalid, each of its sends says so.
 
         Raises ``ConfigurationError`` for the operator's mistakes: an invalid allow list, or a missing extra.
         """
+        if isinstance(settings, UnavailableAccount):
+            return AccountClient.for_error(account, settings, build_unavailable_error(settings.reason))
+        gate = None
+        host: str | None
         try:
             if isinstance(settings, SmtpAccount):
                 host = _parse_host(settings.host, "the host")
                 provider, service = self._create_smtp_provider(settings, host), f"smtp://{host}"
+                gate = self._create_login_gate(account, settings, host)
             else:
-                provider, service = self._create_api_provider(settings), f"{settings.provider}:"
-            sender, limit = _parse_sender(settings.default_sender), _parse_limit(settings, service)
+                self._warn_about_unused_fields(account, settings)
+                (provider, host), service = self._create_api_provider(settings), f"{settings.provider}:"
+            _validate_sender(settings.default_sender, "the default sender")
+            _validate_sender(settings.sender, "the sender")
+            limit = _parse_limit(settings, service)
         except ProviderError as error:
-            return AccountClient.for_invalid_settings(settings, error)
-        return AccountClient(settings, provider, limit, sender, is_signed=is_signed_by_default(service))
+            return AccountClient.for_error(account, settings, error)
+        is_signed = is_signed_by_default(service)
+        return AccountClient(account, settings, provider, limit, host=host, gate=gate, is_signed=is_signed)
+
+    def _warn_about_unused_fields(self, account: str, settings: ApiAccount) -> None:
+        # An application may pass these fields for every provider, so they cannot be rejected.
+        for name, provider in {"access_key_id": "ses", "domain": "mailgun"}.items():
+            if getattr(settings, name) and settings.provider != provider and name not in self._warned_fields:
+                self._warned_fields.add(name)
+                extra = {"account": account, "setting": name, "reason": f"only {provider} uses this field"}
+                _log.warning("account_setting_ignored", extra=extra)
+
+    def _create_login_gate(self, account: str, settings: SmtpAccount, host: str) -> LoginGate | None:
+        if self._create_gate is None or not settings.username:
+            return None
+        checksum = compute_checksum(account, host, settings.username, settings.password or settings.access_token)
+        return self._create_gate(format_full_name(OWN_EMAIL_PROVIDER, account), checksum)
 
     def _create_smtp_provider(self, settings: SmtpAccount, host: str) -> Provider:
         if not re.fullmatch(r"[1-9][0-9]{0,4}", str(settings.port)) or (port := int(settings.port)) > 65535:
-            raise _build_error("the port", "Use a number from 1 to 65535, such as 587")
+            raise build_invalid_settings_error("the port", "Use a number from 1 to 65535, such as 587")
         mode = settings.tls or ("implicit" if port == 465 else "required")
         tls = TlsMode(_require(mode, "required|implicit|none", "the TLS mode", "Use required, implicit or none"))
         if settings.password and settings.access_token:
-            raise _build_error("the login", "Give either a password or an access token")
+            raise build_invalid_settings_error("the login", "Give either a password or an access token")
         secret = settings.password or settings.access_token
         if settings.username or secret:
             _require(settings.username, _CREDENTIAL, "the user name", _COPY_AGAIN)
@@ -84,8 +117,8 @@ class ClientFactory:
         )
         return SmtpProvider(options, cleanup_thread=False)
 
-    def _create_api_provider(self, settings: ApiAccount) -> Provider:
-        """Create the provider. A tenant cannot choose its host, so the addresses need no check."""
+    def _create_api_provider(self, settings: ApiAccount) -> tuple[Provider, str | None]:
+        """Return the provider and its host. A tenant cannot choose the host, so the addresses need no check."""
         choices = f"Use one of {', '.join(_API_PROVIDERS)}"
         name = _require(settings.provider, "|".join(_API_PROVIDERS), "the provider", choices)
         key = _require(settings.key, r"[!-~]{1,4096}", "the API key", _COPY_AGAIN)
@@ -100,25 +133,32 @@ class ClientFactory:
             arguments = {"region": region, "access_key": key_id}
             # botocore would take the endpoint from the worker's AWS settings.
             api = f"https://email.{region}.amazonaws.{'eu' if region.startswith('eusc-') else 'com'}"
-        elif name in {"mailgun", "sparkpost"}:
-            from outbox_mail.mail.providers import mailgun, sparkpost  # noqa: PLC0415 - requires an optional extra
-
-            urls = mailgun.API_URLS if name == "mailgun" else sparkpost.API_URLS
-            api = urls[_require(settings.region or "us", "us|eu", "the region", "Use us or eu")]
         else:
-            api = provider_class.api
+            urls = _list_regions(name, provider_class.api)
+            region = str(settings.region or next(iter(urls))).strip().lower()
+            api = urls[_require(region, "|".join(urls), "the region", f"Use {' or '.join(urls)}")]
         if name == "mailgun":
             arguments = {"domain": _parse_host(settings.domain, "the domain")}
         options = HttpOptions(api, key, shared_ssl_context=self._http_context)
-        return cast("Provider", provider_class(options, **arguments))
+        return cast("Provider", provider_class(options, **arguments)), urlsplit(api).hostname
+
+
+def _list_regions(name: str, default_url: str) -> Mapping[str, str]:
+    """Return the URL of each region of a provider other than Amazon SES, with the default first."""
+    from outbox_mail.mail.providers import mailgun, sparkpost  # noqa: PLC0415 - requires an optional extra
+
+    regions = {
+        "brevo": {"eu": default_url},
+        "mailgun": mailgun.API_URLS,
+        "sendgrid": {"us": default_url, "eu": "https://api.eu.sendgrid.com"},
+        "sparkpost": sparkpost.API_URLS,
+    }
+    return regions.get(name, {"us": default_url})
 
 
 def build_address_filter(host: str, allow: Sequence[str], *, exposes_secret: bool) -> AddressFilter:
     """Return the function that selects the addresses of an account's SMTP server each time it is connected to."""
-    entries = [allow] if isinstance(allow, str) else allow
-    # An application may pass one list for all accounts, so it can name other hosts.
-    names = [entry.lower() for entry in entries if re.fullmatch(_HOST, entry.lower())]
-    allowlist, public = parse_allowlist(entries, host, public=True, other_hosts=names), AddressAllowlist(host)
+    allowlist, public = parse_account_allowlist(allow, host), AddressAllowlist(host)
 
     def select_addresses(addresses: Sequence[str]) -> list[str]:
         allowed = [address for address in addresses if allowlist.allows(address)]
@@ -145,14 +185,13 @@ def _parse_host(value: object, label: str) -> str:
     return _require(host, _HOST, label, "Use only a name, such as mail.example.com")
 
 
-def _parse_sender(sender: str | None) -> str | None:
+def _validate_sender(sender: str | None, label: str) -> None:
     if not sender:
-        return None
+        return
     try:
         parse_mailbox(str(sender))
     except MailboxError:
-        raise _build_error("the default sender", "Use an email address, with or without a name") from None
-    return str(sender)
+        raise build_invalid_settings_error(label, "Use an email address, with or without a name") from None
 
 
 def _parse_limit(settings: SmtpAccount | ApiAccount, service: str) -> SendLimit:
@@ -164,7 +203,7 @@ def _parse_limit(settings: SmtpAccount | ApiAccount, service: str) -> SendLimit:
         parse_send_limit(limits, "")
     except ConfigurationError:
         advice = "Use a rate from 0.001 to 100,000 per second, and a concurrency from 1 to 10,000"
-        raise _build_error("a sending limit", advice) from None
+        raise build_invalid_settings_error("a sending limit", advice) from None
     for key, known in cast("dict[str, float]", get_known_limits(service)).items():
         limits[key] = min(limits[key] or known, known)
     return SendLimit(**limits)
@@ -172,11 +211,5 @@ def _parse_limit(settings: SmtpAccount | ApiAccount, service: str) -> SendLimit:
 
 def _require(value: object, pattern: str, label: str, advice: str) -> str:
     if not isinstance(value, str) or not re.fullmatch(pattern, value, re.ASCII):
-        raise _build_error(label, advice)
+        raise build_invalid_settings_error(label, advice)
     return value
-
-
-def _build_error(label: str, advice: str) -> ProviderError:
-    error = build_setup_error("account_settings_invalid", f"{label} is missing or invalid. {advice}")
-    error.is_connection_failure = True
-    return error

@@ -28,11 +28,13 @@ class SmtpAccount:
     password: str | None = field(default=None, repr=False)
     """The password. Credentials are never sent to a public address without TLS."""
     access_token: str | None = field(default=None, repr=False)
-    """An OAuth 2 access token that is valid for at least two more minutes."""
+    """An OAuth 2 access token that is valid for 15 more minutes. Exchange rejects one up to ten minutes early."""
     allow: Sequence[str] = ()
     """The private networks, addresses and host names that may be connected to. Never let a tenant set this."""
     default_sender: str | None = None
     """The From address to use instead of ``OUTBOX_MAIL_DEFAULT_SENDER``."""
+    sender: str | None = None
+    """The From address of every email through this provider, whatever the email or its template says."""
     rate_per_second: float | None = None
     """The maximum number of emails per second. It is at most 0.48 for ``smtp.office365.com``."""
     concurrency: int = DEFAULT_ACCOUNT_CONCURRENCY
@@ -48,13 +50,18 @@ class ApiAccount:
     key: str = field(repr=False)
     """The API key, or the secret access key for Amazon SES."""
     access_key_id: str | None = field(default=None, repr=False)
-    """The access key id, which Amazon SES requires."""
+    """The access key id, which Amazon SES requires. For another provider, it is ignored with a warning."""
     domain: str | None = None
-    """The sending domain, which Mailgun requires."""
+    """The sending domain, which Mailgun requires. For another provider, it is ignored with a warning."""
     region: str | None = None
-    """The AWS region, which Amazon SES requires. For Mailgun and SparkPost, ``us`` (the default) or ``eu``."""
+    """The AWS region, which Amazon SES requires. For Mailgun, SendGrid and SparkPost, ``us`` (the default) or ``eu``.
+
+    The others have one region, which is ``eu`` for Brevo and ``us`` for Postmark and Resend. Any other is invalid.
+    """
     default_sender: str | None = None
     """The From address to use instead of ``OUTBOX_MAIL_DEFAULT_SENDER``."""
+    sender: str | None = None
+    """The From address of every email through this provider, whatever the email or its template says."""
     rate_per_second: float | None = None
     """The maximum number of emails per second."""
     concurrency: int = DEFAULT_ACCOUNT_CONCURRENCY

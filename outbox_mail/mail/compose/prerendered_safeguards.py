@@ -1,4 +1,4 @@
-"""Apply the sender allowlist and the staging safeguards to the extra addresses of a prerendered email."""
+"""Apply the sender rules and the staging safeguards to the extra addresses of a prerendered email."""
 
 from __future__ import annotations
 
@@ -14,6 +14,12 @@ from outbox_mail.mail.staging_safeguards import StagingRestrictions
 _SENDER_HEADERS: Final = frozenset({"sender", "return-path", "resent-from", "resent-sender"})
 # Some providers send bounces to the address in Return-Path.
 _RECIPIENT_HEADERS: Final = frozenset({"to", "cc", "return-path", "resent-to", "resent-cc"})
+
+
+def remove_other_senders(content: RenderedContent) -> RenderedContent:
+    """Remove the headers and the envelope sender that would contradict a replaced From. The null sender stays."""
+    kept = [(name, value) for name, value in content.raw_headers if name.lower() not in {"from", *_SENDER_HEADERS}]
+    return replace(content, raw_headers=kept, envelope_sender="" if content.envelope_sender == "" else None)
 
 
 def restrict_to_sender_domains(content: RenderedContent, domains: SenderDomains) -> RenderedContent:

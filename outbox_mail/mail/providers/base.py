@@ -63,6 +63,8 @@ class ComposedEmail:
     """Whether a provider that cannot apply ``tracking`` sends the email anyway."""
     is_urgent: bool = field(default=False, compare=False)
     """Whether the email has high priority."""
+    outcome_details: Mapping[str, str] | None = field(default=None, repr=False, compare=False)
+    """The values that the outbox stores with the outcome of each accepted recipient. Providers ignore them."""
 
     @property
     def domains(self) -> Sequence[str]:

@@ -12,7 +12,8 @@ import time
 from collections import deque
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import cache
 from importlib.metadata import PackageNotFoundError, version
 from typing import Final
 from urllib.parse import urlsplit
@@ -41,6 +42,8 @@ from outbox_mail.text import make_printable
 MAX_RESPONSE_BYTES: Final = 262_144
 
 
+# Reading the package metadata takes milliseconds, and each account has its own client.
+@cache
 def get_user_agent() -> str:
     """Return the User-Agent value, ``outbox-mail/<version>``."""
     try:
@@ -85,6 +88,7 @@ class HttpClient:
         self._options = options
         secure = options.ca_file or options.client_cert or options.api.startswith("https:")
         self._ssl_context = (options.shared_ssl_context or options.create_ssl_context()) if secure else None
+        self._context_of_copies: ssl.SSLContext | None = None
         self._user_agent = get_user_agent()
         self._proxy = parse_proxy(options.proxy) if options.proxy else None
         self._target = options.api.partition("://")[2]
@@ -92,6 +96,15 @@ class HttpClient:
         self._pid = os.getpid()
         # Triples of (idle since, origin, connection).
         self._idle: deque[tuple[float, Origin, DeadlineStream]] = deque()
+
+    def copy_for_origin(self, api: str, choose: AddressFilter) -> HttpClient:
+        """Return a client for another origin. It has the same proxy and trusted CAs, but no client certificate."""
+        options = replace(self._options, api=api, client_cert=None, client_key=None)
+        # Each TLS context loads its own copy of the trust store, so the copies share one.
+        self._context_of_copies = self._context_of_copies or options.create_ssl_context()
+        options = replace(options, shared_ssl_context=self._context_of_copies)
+        # A proxy makes the connection itself, so address filtering is its responsibility.
+        return HttpClient(options) if options.proxy else HttpClient(options, choose)
 
     def post(self, url: str, headers: Mapping[str, str], body: bytes, deadline: Deadline) -> HttpResponse:
         """Send a POST request and return the response. See ``request()`` for the errors that it raises."""

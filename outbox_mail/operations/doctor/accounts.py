@@ -9,11 +9,13 @@ from psycopg import Connection
 
 from outbox_mail.errors import ConfigurationError, DeliveryError
 from outbox_mail.events.outbox import EVENTS
-from outbox_mail.mail.accounts.lookups import AccountLookups
+from outbox_mail.mail.accounts.client import AccountClient
+from outbox_mail.mail.accounts.providers import create_lookups
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.doctor.finding import CheckResult, report_ok, report_problem, report_warning
 from outbox_mail.operations.holds.listing import describe_hold_target, list_holds
 from outbox_mail.outbox.accounts import get_hold_account
+from outbox_mail.outbox.deliver.account_lookups import AccountLookups
 from outbox_mail.outbox.deliver.provider import Deadline
 from outbox_mail.outbox.stats.accounts import list_held_accounts
 from outbox_mail.settings import Settings
@@ -29,7 +31,7 @@ def check_account_provider(settings: Settings, account: str | None) -> list[Chec
         found = f"{_SETTING} is not set here, so all accounts use the configured providers"
         return [report_ok(name, found)] if account else []
     try:
-        lookups = AccountLookups(settings.account_provider)
+        lookups = create_lookups(settings.account_provider)
     except ConfigurationError as error:
         return [report_problem(name, str(error), f"Fix {_SETTING}. Workers cannot start until then")]
     results = [report_ok(name, settings.account_provider)]
@@ -38,10 +40,10 @@ def check_account_provider(settings: Settings, account: str | None) -> list[Chec
     return results
 
 
-def _check_connection(lookups: AccountLookups, settings: Settings, account: str) -> CheckResult:
+def _check_connection(lookups: AccountLookups[AccountClient], settings: Settings, account: str) -> CheckResult:
     name = f"account {account}"
     try:
-        client = lookups.find_client(account, refresh=False)
+        client = lookups.find_client(account, read_after=0.0)
         if client is None:
             return report_ok(name, "uses the configured providers")
         if settings.dry_run:

@@ -108,6 +108,8 @@ def _check_destination(
     try:
         destination = config.make()
         destination.close()
+        if config.load_account_settings:
+            config.load_account_settings()
         if isinstance(destination, PythonDestination):
             consumer_name = destination.name
     except ConfigurationError as config_error:

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import math
-import re
 import time
 from collections.abc import Callable, Container, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final, TypeVar
@@ -13,7 +13,7 @@ from uuid import UUID
 
 from psycopg import Connection
 
-from outbox_mail.errors import DeliveryError, ErrorClass
+from outbox_mail.errors import DatabaseUnavailableError, DeliveryError, ErrorClass
 from outbox_mail.outbox.accounts import IS_ACCOUNT_PROVIDER_HOLD, parse_provider_name
 from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.deliver.claimed_row import ClaimedMessage
@@ -34,10 +34,12 @@ from outbox_mail.outbox.policy.model import (
     FailureDecision,
     PolicyUpdate,
     ProbePolicy,
+    ProviderRecord,
 )
 from outbox_mail.outbox.recipient_order import EarlierMessage, EarlierMessageError, find_earlier_probe
 from outbox_mail.outbox.records import AttemptFailure, Outbox, format_uuid_array
 from outbox_mail.outbox.signals import Signals
+from outbox_mail.text import mask_local_parts
 
 T = TypeVar("T")
 _Change = Callable[[LockedProviderRecord], Any]
@@ -45,7 +47,6 @@ _Result = tuple[Any, int | None]
 
 _REMOVED_CHECK_SECONDS: Final = 10.0
 """The minimum interval between searches for the circuit breakers of providers that are no longer configured."""
-_LOCAL_PART: Final = re.compile(r"(?:\"[^\"]*\"|[^\s<>\"'(),:;@]+)@")
 
 
 class CircuitBreakers:
@@ -187,6 +188,18 @@ class CircuitBreakers:
 
         self._update_provider_record(provider, apply_reply)
 
+    def close_account_breakers(self, message: ClaimedMessage) -> None:
+        """Close the breaker of an own provider that the message's account no longer has, if its claim saw one."""
+
+        def reset(locked: LockedProviderRecord) -> None:
+            locked.apply_update(str(message.id), PolicyUpdate(ProviderRecord()))
+
+        for name, hold in message.get_holds().items():
+            if hold.is_account_breaker and parse_provider_name(name).account == message.account:
+                # The breaker's next probe tries again.
+                with suppress(DatabaseUnavailableError):
+                    self._update_provider_record(name, reset)
+
     def reroute_waiting_messages(self, *, include_paused: bool = True) -> None:
         """Release the messages that are waiting for an unavailable provider, so that they can try other providers."""
         if not self._outbox.has_destinations:
@@ -224,4 +237,4 @@ def _build_redacted_failure(error: DeliveryError, provider: str) -> AttemptFailu
     # A permanent rejection of every message needs an operator.
     error_class = ErrorClass.OPERATOR if error.error_class is ErrorClass.PERMANENT else error.error_class
     # Every operator sees the hold, and it outlives the message, so it must not name a recipient.
-    return AttemptFailure(error_class, error.code, _LOCAL_PART.sub("***@", str(error)), provider)
+    return AttemptFailure(error_class, error.code, mask_local_parts(str(error)), provider)

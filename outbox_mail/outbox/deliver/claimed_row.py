@@ -8,6 +8,8 @@ from typing import Any, NamedTuple, Self
 from uuid import UUID
 
 from outbox_mail.constants import Priority
+from outbox_mail.outbox.accounts import parse_provider_name
+from outbox_mail.outbox.deliver.account_providers import AccountProvider
 
 
 class ProviderHold(NamedTuple):
@@ -23,6 +25,11 @@ class ProviderHold(NamedTuple):
     """
     probe_in_seconds: float | None = None
     """The time until the circuit breaker next tests the provider, or None for a pause or maintenance window."""
+
+    @property
+    def is_account_breaker(self) -> bool:
+        """Whether the hold is the circuit breaker of one account's own provider."""
+        return self.probe_in_seconds is not None and parse_provider_name(self.provider).account is not None
 
     @property
     def may_probe(self) -> bool:
@@ -78,8 +85,8 @@ class ClaimedMessage:
         """Return what a provider might object to in this message, apart from its kind and its recipients."""
         return {}
 
-    def with_default_sender(self, sender: str | None) -> Self:  # noqa: ARG002 - only an email has a sender
-        """Return the message with its account's default sender."""
+    def apply_account(self, own: AccountProvider) -> Self:  # noqa: ARG002 - for subclasses
+        """Return the message with the values that depend on its account's settings."""
         return self
 
     def get_remote_id_context(self) -> Mapping[str, Any]:

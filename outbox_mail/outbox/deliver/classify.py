@@ -50,6 +50,7 @@ def classify_error(error: DeliveryError) -> ClassifiedFailure:
         is_partly_delivered=error.is_partly_delivered,
         overload=overload,
         used_client=error.used_client,
+        stops_provider=error.stops_provider,
     )
 
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 import logging
 import math
 import time
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext, suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, cast
 from uuid import UUID
 
 from outbox_mail.constants import Priority
@@ -22,13 +22,16 @@ from outbox_mail.errors import (
     get_error_class_name,
 )
 from outbox_mail.outbox import relay_queries
+from outbox_mail.outbox.accounts import format_host_name
 from outbox_mail.outbox.db.pool import Database
+from outbox_mail.outbox.deliver.account_providers import AccountProvider, AccountProviders
 from outbox_mail.outbox.deliver.channel import Channel, RecipientScreen, SecretStore
 from outbox_mail.outbox.deliver.claimed_row import ClaimedMessage
 from outbox_mail.outbox.deliver.classify import classify_error, compute_fingerprint
 from outbox_mail.outbox.deliver.dispatch import Dispatcher, DispatchResult, SendRequest
 from outbox_mail.outbox.deliver.job import Claim, DeliveryJob
 from outbox_mail.outbox.deliver.outcomes import (
+    add_details,
     build_attempt_failure,
     build_rejection_failure,
     format_rejections,
@@ -180,14 +183,16 @@ class DeliveryPipeline:
         dispatch, started_at = self.dispatch, None
         try:
             self._raise_if_expired(message, claim.row)
-            with dispatch.accounts.use_provider(message) if dispatch.accounts else _NO_ACCOUNT_PROVIDER as own:
+            has_accounts = dispatch.accounts is not None
+            with self._use_account_provider(job, message) if has_accounts else _NO_ACCOUNT_PROVIDER as own:
                 if own:
                     dispatch = dispatch.restrict_to(own)
-                    message = message.with_default_sender(own.default_sender)
+                    message = message.apply_account(own)
                 message, prepared, suppressed = self._prepare(claim, message)
                 if not self.channel.outbox.route and dispatch.only_provider_name is None:
                     message = dispatch.load_missing_holds(job, message, prepared)
-                request = SendRequest(job, message, prepared, partial(self._build_delivery_attempt, message, prepared))
+                build_attempt = partial(self._build_delivery_attempt, message, prepared, own=own)
+                request = SendRequest(job, message, prepared, build_attempt)
                 started_at = time.monotonic()
                 if suppressed and not prepared.recipients:
                     sent = None
@@ -196,6 +201,9 @@ class DeliveryPipeline:
                     sent = dispatch.send(request, self._get_deadline(claim, message), is_cancelled)
         except BudgetExceededError as exceeded:
             self._postpone_large_message(job, message, exceeded)
+            return
+        except BusyError as busy:
+            self._postpone_rate_limited_message(job, message, busy)
             return
         except EarlierMessageError as error:
             self._postpone_later_message(job, message, error.earlier)
@@ -214,6 +222,18 @@ class DeliveryPipeline:
         self._record(request, sent, suppressed, send_seconds)
         # An account's dispatcher would mistake every other provider for one that was removed from the settings.
         dispatch.update_circuit_breakers(request, sent, has_due_probes=claim.row["has_due_probes"] and not own)
+
+    @contextmanager
+    def _use_account_provider(self, job: DeliveryJob, message: ClaimedMessage) -> Iterator[AccountProvider | None]:
+        """Provide the account's own provider, if it has one. Raises ``BusyError`` if its host has no free thread."""
+        dispatch = self.dispatch
+        with cast("AccountProviders", dispatch.accounts).use_provider(message, job.received_at) as own:
+            if own is None:
+                dispatch.breakers.close_account_breakers(message)
+            elif job.slot and job.slot.provider == own.name:
+                # A message that was claimed together with the previous one's outcome has not met its host yet.
+                dispatch.limiter.assign_host(job.slot, own.host)
+            yield own
 
     def _prepare(
         self, claim: Claim, message: ClaimedMessage
@@ -245,6 +265,8 @@ class DeliveryPipeline:
             self._postpone_rate_limited_message(job, message, sent.error)
         elif sent.decision and not _are_all_outcomes_final(sent):
             failure = _add_refusals(_build_attempt_failure(sent), suppressed)
+            if request.prepared.outcome_details and failure.outcomes:
+                failure = replace(failure, outcomes=add_details(failure.outcomes, request.prepared.outcome_details))
             self._retry_or_fail(job, message, sent.decision, failure, sent.hold_id)
         elif sent.result:
             result = sent.result
@@ -327,8 +349,9 @@ class DeliveryPipeline:
         if busy.pace_per_second is None:
             self._recorder.release_claim(job, message, failure, busy.retry_after_seconds)
             return
+        name = format_host_name(busy.provider, busy.host) if busy.host else busy.provider
         hold_id = self.database.write_with_retries(
-            lambda connection: get_or_create_throttle(connection, self.channel.outbox, busy.provider, busy.domain)
+            lambda connection: get_or_create_throttle(connection, self.channel.outbox, name, busy.domain)
         )
         self._recorder.release_claim(job, message, failure, delay_seconds=None, hold_id=hold_id)
 
@@ -392,7 +415,11 @@ class DeliveryPipeline:
             )
 
     def _build_delivery_attempt(
-        self, message: ClaimedMessage, prepared: PreparedMessage | None, provider: str
+        self,
+        message: ClaimedMessage,
+        prepared: PreparedMessage | None,
+        provider: str,
+        own: AccountProvider | None = None,
     ) -> DeliveryAttempt:
         policy = self.channel.get_policy(message)
         recipients = prepared.recipients if prepared else ()
@@ -413,6 +440,7 @@ class DeliveryPipeline:
             at_most_once=message.at_most_once,
             duplicates_matter=policy.duplicates_matter or message.at_most_once,
             history=parse_failure_history(message.failure_history, provider),
+            settings_checksum=own.settings_checksum if own else "",
         )
 
     def _get_timeouts(self, claim: Claim) -> SendTimeouts:
@@ -456,8 +484,8 @@ def _build_acceptance(
 ) -> ProviderAcceptance:
     job, message, prepared, _ = request
     stored_outcomes = None
-    if has_refusals or message.outcomes:
-        stored_outcomes = serialize_outcomes(outcomes)
+    if has_refusals or message.outcomes or prepared.outcome_details:
+        stored_outcomes = add_details(serialize_outcomes(outcomes), prepared.outcome_details or {})
     note = None
     if has_refusals:
         note = ("some_recipients_refused", "; ".join(filter(None, (format_rejections(outcomes), result.remark))))

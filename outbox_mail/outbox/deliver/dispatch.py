@@ -279,12 +279,14 @@ class Dispatcher:
             self.accounts.close()
 
     def _may_pass_hold(self, hold: ProviderHold, request: SendRequest) -> bool:
-        if not hold.may_probe:
-            return False
-        if request.job.admitted_by == hold.provider:
+        if hold.may_probe and request.job.admitted_by == hold.provider:
             return True
+        attempt = request.build_attempt(hold.provider)
+        # Only the breaker knows whether the account's settings have changed since they failed.
+        if not hold.may_probe and not (hold.is_account_breaker and attempt.settings_checksum):
+            return False
         # Several workers may have seen that a probe is due. The breaker decides between them under its lock.
-        return self.breakers.admit_probe_message(hold.provider, request.build_attempt(hold.provider), request.job)
+        return self.breakers.admit_probe_message(hold.provider, attempt, request.job)
 
     def _select_providers(self, message: ClaimedMessage, prepared: PreparedMessage) -> Sequence[str]:
         if message.bound_to is not None and message.bound_to in self.providers:
@@ -408,7 +410,9 @@ class Dispatcher:
             return decision, None
         if stalled and error.error_class is not ErrorClass.PERMANENT:
             return FailureDecision(FailureAction.THROTTLE, fail_over=True), None
-        self.limiter.record_failure(name)
+        # A provider that cannot be reached gets only probes. One that hangs must not block a test of new settings.
+        if not failure.is_connection_failure:
+            self.limiter.record_failure(name)
         # An archive's Bcc may be accepted throughout an outage, so only the first recipient is evidence.
         is_partial = result is not None and _was_accepted(result, prepared.recipients[0])
         return self.breakers.record_failure(name, build_attempt(name), failure, error, is_partial=is_partial)

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 from uuid import UUID
 
@@ -68,6 +69,8 @@ class DeliveryJob:
     """The next message with the same ordering key, which the caller must queue."""
     resumed: Sequence[tuple[Priority, UUID]] = ()
     """The messages that the caller must queue: a throttled urgent one, and large ones that now fit in the budget."""
+    received_at: float = field(default_factory=time.monotonic)
+    """When this process got the id, as a ``time.monotonic()`` value. The message had been committed by then."""
 
     @property
     def needs_isolation(self) -> bool:

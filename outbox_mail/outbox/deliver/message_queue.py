@@ -9,6 +9,7 @@ arrived.
 
 An account with its own provider has its own subqueue. When the threads that such accounts share are all busy, their
 messages wait in one subqueue, because a thousand subqueues would each keep a backlog and ask for the same threads.
+So do the messages of the accounts on a host that has its half of those threads.
 
 A message that waits for an earlier one to the same recipient is kept out of its group's subqueue, which it would block.
 The messages that wait for the same one have their own subqueue.
@@ -28,7 +29,7 @@ from uuid import UUID
 
 from outbox_mail.constants import Priority
 from outbox_mail.errors import BusyError
-from outbox_mail.outbox.accounts import parse_provider_name
+from outbox_mail.outbox.accounts import format_host_name, parse_provider_name
 from outbox_mail.outbox.deliver.batch import DeliveryBatch
 from outbox_mail.outbox.deliver.delivery import DeliveryPipeline
 from outbox_mail.outbox.deliver.job import DeliveryJob
@@ -47,6 +48,8 @@ _LEARNED_WAIT_SECONDS: Final = 0.3
 _MOVING_LEARNED_WAIT_SECONDS: Final = 2.0
 """The same in a subqueue that moves quickly, and so should keep its connections."""
 _MOVING_PER_SECOND: Final = 4.0
+_KEPT_FOR_HOST: Final = 4
+"""The messages that are kept for a host that does not move. They hold places that the relay could give to others."""
 _ARRIVALS: Final = count()
 
 
@@ -104,7 +107,7 @@ class _Subqueue:
     interval_seconds: float = 0.0
     """The time between tries under a rate limit. It keeps idle threads from all asking for the same slot."""
     waits_for: str | None = None
-    """The provider or recipient domain whose concurrency limit the subqueue has reached, if any."""
+    """The provider, host or recipient domain whose concurrency limit the subqueue has reached, if any."""
 
 
 def _get_key(message: QueuedMessage) -> _SubqueueKey:
@@ -123,6 +126,15 @@ def _shares_threads_of(group: LimitGroup | None, provider: str) -> bool:
     return group is not None and any(
         name.provider == provider and not name.is_shared for name in map(parse_provider_name, group.providers)
     )
+
+
+def _find_shared_group(message: QueuedMessage, busy: BusyError) -> LimitGroup | None:
+    """Return the group of the threads that the message lacks, or None if it has reached a limit of its own."""
+    if busy.host:
+        return LimitGroup((format_host_name(busy.provider, busy.host),))
+    if _shares_threads_of(message.group, busy.provider):
+        return LimitGroup((busy.provider,))
+    return None
 
 
 def _interleave(groups: Iterable[Iterable[QueuedMessage]]) -> list[QueuedMessage]:
@@ -275,7 +287,7 @@ class MessageQueue:
         subqueue.interval_seconds = 0.0
         if busy.guessed:
             # Nobody knows when a running send will end, so retry_now() ends the wait if one does in this process.
-            subqueue.waits_for = busy.domain or busy.provider
+            subqueue.waits_for = busy.host or busy.domain or busy.provider
         elif busy.pace_per_second and message.group is not None and len(message.group.providers) == 1:
             # Trying faster than the limit allows keeps the subqueue marked as limited.
             subqueue.interval_seconds = min(0.8 / busy.pace_per_second, _LONGEST_RETRY_SECONDS)
@@ -287,7 +299,7 @@ class MessageQueue:
         max_wait_seconds = self._get_max_wait_seconds(busy, started_per_second)
         if now - max(message.queued_at, self._limited_since) > max_wait_seconds:
             return list(self._subqueues.pop(key).messages)
-        kept = max(self._capacity, int(started_per_second * max_wait_seconds))
+        kept = max(_KEPT_FOR_HOST if busy.host else self._capacity, int(started_per_second * max_wait_seconds))
         return [subqueue.messages.pop() for _ in range(len(subqueue.messages) - kept)]
 
     def retry_now(self, freed: Slot) -> None:
@@ -316,21 +328,22 @@ class MessageQueue:
 
     def _join_subqueue_at_limit(self, message: QueuedMessage, busy: BusyError) -> None:
         """Put a message that got no slot in the subqueue of the limit that it has reached."""
-        was_in_shared_subqueue = message.shared_group is not None
-        needs_shared_thread = _shares_threads_of(message.group, busy.provider)
-        if needs_shared_thread == was_in_shared_subqueue:
+        shared_group = _find_shared_group(message, busy)
+        if shared_group == message.shared_group:
             self._subqueues[_get_key(message)].messages.appendleft(message)
             return
         moved = [message]
-        if needs_shared_thread:
-            # The other accounts would follow one message at a time, and each would rearrange the turns.
+        # The messages that need the same threads would follow one at a time, and each would rearrange the turns.
+        if busy.host:
+            moved += self._subqueues.pop(_SubqueueKey(message.priority, message.group), _Subqueue()).messages
+        elif shared_group:
             for key, subqueue in list(self._subqueues.items()):
                 is_waiting_for_own_limit = subqueue.denied_at > -math.inf and key.group != message.group
                 is_alike = key.priority == message.priority and _shares_threads_of(key.group, busy.provider)
                 if is_alike and not is_waiting_for_own_limit:
                     moved += self._subqueues.pop(key).messages
         for each in moved:
-            each.shared_group = LimitGroup((busy.provider,)) if needs_shared_thread else None
+            each.shared_group = shared_group
         self.add(moved)
 
     def _get_max_wait_seconds(self, busy: BusyError, started_per_second: float) -> float:

@@ -34,6 +34,14 @@ def serialize_outcomes(outcomes: Mapping[str, RecipientOutcome]) -> dict[str, di
     }
 
 
+def add_details(outcomes: Mapping[str, Mapping[str, str]], details: Mapping[str, str]) -> dict[str, Mapping[str, str]]:
+    """Return serialized outcomes in which each accepted recipient also has the details."""
+    return {
+        address: {**outcome, **details} if outcome["state"] == RecipientState.ACCEPTED else outcome
+        for address, outcome in outcomes.items()
+    }
+
+
 def build_attempt_failure(
     error: DeliveryError, outcomes: Mapping[str, RecipientOutcome] | None = None
 ) -> AttemptFailure:

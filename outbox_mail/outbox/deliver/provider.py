@@ -147,6 +147,10 @@ class PreparedMessage(Protocol):
     def redacted_parameters(self) -> Mapping[str, Any] | None:
         """The redacted content to store once the message is SENT, or None to keep the original."""
 
+    @property
+    def outcome_details(self) -> Mapping[str, str] | None:
+        """The values to store with the outcome of each accepted recipient, if any."""
+
 
 class IdempotencySupport(Protocol):
     """Describes how long a provider ignores repeated requests that have the same idempotency token."""

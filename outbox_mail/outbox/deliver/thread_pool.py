@@ -6,6 +6,7 @@ A message takes these steps:
 1. ``submit()`` queues its id. If its limit group is unknown, ``_assign_groups()`` looks it up and queues the message
    again.
 2. ``_reserve_slot()`` asks the limiter for a slot. Without one, the message returns to its subqueue or is parked.
+   So does an account's message if ``_reserve_host()`` finds that its host has no free thread.
 3. ``_deliver_message()`` has the pipeline claim, send and record it. If the claim finds a suspected poison message, it
    joins the *suspects* instead, and waits for the schedule in ``poison_isolation.py``. If the claim finds an earlier
    message to the same recipient, ``_give_turn()`` queues that one first.
@@ -410,7 +411,7 @@ class DeliveryThreadPool:
             try:
                 if message.group is UNKNOWN_GROUP:
                     self._assign_groups(channel, message)
-                elif self._reserve_slot(message, worker):
+                elif self._reserve_slot(message, worker) and self._reserve_host(message, worker):
                     self._deliver_message(message, worker)
                 while worker.overflow:
                     self._park_messages(channel, *worker.overflow.pop())
@@ -527,11 +528,12 @@ class DeliveryThreadPool:
         with self._lock:
             messages = [message, *channel.queue.remove_subqueue(message)]
         found = limit_groups.find_groups(message.pipeline, [each.id for each in messages])
-        waiting = []
+        limiter, waiting = message.pipeline.dispatch.limiter, []
         for each in messages:
             each.group, each.job.providers, each.kind, each.account, is_parked = (
                 found.get(each.id) or limit_groups.Placement()
             )
+            each.shared_group = limiter.find_host_group(each.group) if each.group else None
             if is_parked:
                 _report_deferred([each], "provider_held")
             else:
@@ -541,8 +543,7 @@ class DeliveryThreadPool:
 
     def _reserve_slot(self, message: QueuedMessage, worker: _Worker) -> bool:
         """Give a message a slot if its group needs one. Return False if it has to wait, and is back in the queue."""
-        pipeline, job, channel = message.pipeline, message.job, worker.channel
-        limiter = pipeline.dispatch.limiter
+        job, limiter = message.job, message.pipeline.dispatch.limiter
         # A message from _reserve_next_job() passes here a second time, and must not take a second slot.
         if job.slot or job.claim or message.group is None:
             return True
@@ -553,23 +554,7 @@ class DeliveryThreadPool:
             else:
                 job.slot = limiter.reserve_slot(message.group, message.priority)
         except BusyError as busy:
-            # A message that is taken from a subqueue runs beside others, so a suspect must be isolated anew.
-            job.is_isolated = False
-            with self._lock:
-                # shutdown() empties the queue only once, and may have done so while the limiter was being asked.
-                is_stopping = self._stopping
-                if not is_stopping:
-                    overflow = channel.queue.put_back(message, busy, time.monotonic())
-                    if overflow:
-                        # Parking is a database write. It must not hold the lock, or delay recording an acceptance.
-                        worker.overflow.append((overflow, message.shared_group or message.group))
-                    # The subqueue now takes no room in the queue, and needs a thread to watch for its next try.
-                    # This thread looks at the queue next, unless it has a write to finish first.
-                    channel.not_full.notify_all()
-                    if overflow or message is not worker.message:
-                        self._wake_thread(channel)
-            if is_stopping:
-                self._refuse_messages(pipeline, [message])
+            self._put_back(message, busy, worker)
             return False
         except Exception as error:  # noqa: BLE001 - the previous message may still have to be recorded
             # The message meets its limits after the claim instead.
@@ -577,8 +562,49 @@ class DeliveryThreadPool:
         # Continue the chain. A thread that is reserving its next message was not woken, and is no part of it.
         if message is worker.message:
             with self._lock:
-                self._wake_thread(channel)
+                self._wake_thread(worker.channel)
         return True
+
+    def _reserve_host(self, message: QueuedMessage, worker: _Worker) -> bool:
+        """Count the slot against its account's host. Return False if that is full, and the message is queued again.
+
+        This may read the account's settings, so it comes after the next thread has been woken.
+        """
+        job, dispatch = message.job, message.pipeline.dispatch
+        slot = job.slot
+        if dispatch.accounts is None or slot is None or job.claim:
+            return True
+        try:
+            dispatch.limiter.assign_host(slot, dispatch.accounts.find_host(slot.provider, job.received_at))
+        except BusyError as busy:
+            job.slot = None
+            dispatch.limiter.release_slot(slot)
+            self._offer_slot(slot, worker)
+            self._put_back(message, busy, worker)
+            return False
+        return True
+
+    def _put_back(self, message: QueuedMessage, busy: BusyError, worker: _Worker) -> None:
+        """Let a message that has reached a limit wait in the queue."""
+        channel = worker.channel
+        # A message that is taken from a subqueue runs beside others, so a suspect must be isolated anew.
+        message.job.is_isolated = False
+        with self._lock:
+            # shutdown() empties the queue only once, and may have done so while the limiter was being asked.
+            is_stopping = self._stopping
+            if not is_stopping:
+                overflow = channel.queue.put_back(message, busy, time.monotonic())
+                group = message.shared_group or message.group
+                if overflow and group:
+                    # Parking is a database write. It must not hold the lock, or delay recording an acceptance.
+                    worker.overflow.append((overflow, group))
+                # The subqueue now takes no room in the queue, and needs a thread to watch for its next try.
+                # This thread looks at the queue next, unless it has a write to finish first.
+                channel.not_full.notify_all()
+                if overflow or message is not worker.message:
+                    self._wake_thread(channel)
+        if is_stopping:
+            self._refuse_messages(message.pipeline, [message])
 
     def _offer_slot(self, freed: Slot, worker: _Worker) -> None:
         """Let waiting messages try a released slot, unless the thread's next message has taken its place."""

@@ -9,8 +9,9 @@ from typing import Any, Final
 from psycopg import Connection
 
 from outbox_mail.constants import Priority
+from outbox_mail.errors import ErrorClass
 from outbox_mail.outbox import audit_log
-from outbox_mail.outbox.accounts import IS_ACCOUNT_PROVIDER_HOLD
+from outbox_mail.outbox.accounts import IS_ACCOUNT_PROVIDER_HOLD, build_is_host_name_sql
 from outbox_mail.outbox.claim_conditions import build_first_unfinished_sql, build_related_filter_sql
 from outbox_mail.outbox.holds.conditions import IS_REPORTED, ON_HOLD_CONFLICT, build_hold_is_active_sql
 from outbox_mail.outbox.holds.kinds import IS_BREAKER, STOPS_MESSAGES, HoldKind
@@ -140,7 +141,8 @@ def list_providers_to_probe(connection: Connection[Any], outbox: Outbox) -> list
                     SELECT true FROM {outbox.table} m WHERE m.hold_id = h.id
                     ORDER BY m.priority DESC, m.due_at DESC LIMIT 1))
                 AND (h.early_probe_at <= now() OR (
-                    SELECT m.status = '{Status.SENDING}' FROM {outbox.table} m WHERE m.id = h.probe_id) IS NOT TRUE)
+                    SELECT m.status = '{Status.SENDING}' OR {_build_waits_for_host_sql(outbox)}
+                    FROM {outbox.table} m WHERE m.id = h.probe_id) IS NOT TRUE)
             ORDER BY {IS_ACCOUNT_PROVIDER_HOLD}, h.probe_at"""
     )
     return [provider for (provider,) in rows]
@@ -211,12 +213,17 @@ def _release_probe_message(connection: Connection[Any], outbox: Outbox, hold_id:
     ).rowcount
 
 
+def _build_waits_for_host_sql(outbox: Outbox) -> str:
+    """Return the condition that the probe ``m`` is waiting for a thread of its host, as any other probe would."""
+    return f"EXISTS (SELECT FROM {outbox.holds} t WHERE t.id = m.hold_id AND {build_is_host_name_sql('t.value')})"
+
+
 def _build_due_probes_sql(outbox: Outbox) -> str:
     # A probe that is locked counts as gone, because another transaction may be cancelling it.
     return f"""
         SELECT h.id, h.early_probe_at <= now(),
             h.probe_at <= now() AND (
-                SELECT m.status = '{Status.SENDING}'
+                SELECT m.status = '{Status.SENDING}' OR {_build_waits_for_host_sql(outbox)}
                     OR m.status = '{Status.PENDING}' AND m.hold_id IS NULL AND m.due_at <= now()
                         AND EXISTS (SELECT FROM {outbox.table} n WHERE n.id = m.id FOR UPDATE SKIP LOCKED)
                 FROM {outbox.table} m WHERE m.id = h.probe_id) IS NOT TRUE,
@@ -245,7 +252,8 @@ def _build_probe_candidates_sql(outbox: Outbox, condition: str) -> str:
                 WHEN f.provider = %(provider)s AND f.error_code NOT IN ('provider_held', 'limit_reached')
                 THEN extract(epoch FROM f.due_at)::float8 END,
             CASE WHEN {failed_at} BETWEEN '1' AND '1e12' AND {first_failed_at} BETWEEN '1' AND '1e12'
-                THEN ({failed_at})::float8 - ({first_failed_at})::float8 ELSE 0 END
+                THEN ({failed_at})::float8 - ({first_failed_at})::float8 ELSE 0 END,
+            starts_with(f.failure_history -> %(provider)s::text ->> 0, '{ErrorClass.OPERATOR} ') IS TRUE
         FROM (VALUES {_PRIORITIES}) each (priority)
         CROSS JOIN LATERAL (({parked.format("DESC")}) UNION ({parked.format("ASC")})) p
         CROSS JOIN LATERAL (

@@ -29,6 +29,12 @@ IS_DUE_FOR_PROBE: Final = f"""((h.probe_id IS NULL AND h.probe_at <= now() OR h.
     AND h.until IS NULL AND {IS_BREAKER}) IS TRUE"""
 """The SQL condition that matches the open circuit breakers, aliased as ``h``, that any message may test."""
 
+IS_SETTINGS_CHECK: Final = f"({IS_BREAKER} AND {IS_ACCOUNT_PROVIDER_HOLD} AND m.published_at > h.created_at) IS TRUE"
+"""The SQL condition that the message ``m`` was published although ``h``, its account's circuit breaker, was open.
+
+A worker may claim such a message, to find out whether the account's settings have changed. See ``settings_checks.py``.
+"""
+
 _COLUMNS: Final = "h.id, h.scope, h.value, h.kind, h.starts_at, h.until, h.probe_id, h.probe_at, h.early_probe_at"
 
 
@@ -108,7 +114,7 @@ def build_batch_holds_sql(outbox: Outbox) -> str:
         providers = f"""ARRAY(SELECT unnest(ARRAY[{_build_provider_names_sql(outbox)}])
             FROM {outbox.table} m WHERE m.id = ANY (%(ids)s::uuid[]))"""
     # A probe may have been parked under a provider that its route no longer has.
-    return f"""SELECT {_COLUMNS} FROM {outbox.holds} h
+    return f"""SELECT {_COLUMNS}, h.created_at FROM {outbox.holds} h
         WHERE CASE WHEN h.scope <> 'provider' OR h.value = ANY ({providers}) OR h.probe_id = ANY (%(ids)s::uuid[])
             THEN {STOPS_MESSAGES} END"""
 

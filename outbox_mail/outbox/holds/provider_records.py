@@ -52,8 +52,9 @@ def save_provider_record(connection: Connection[Any], outbox: Outbox, provider: 
     """Save a provider's failure record, which the caller must have locked. The circuit breaker is not saved."""
     state = {name: getattr(record, name) for name in _STORED_FIELDS}
     failed_at = record.failed_at if record.failed_at > record.accepted_at else None
+    # The state has one more key, which belongs to ``account_logins.py``.
     connection.execute(
-        """UPDATE outbox_provider_records SET state = %s, failed_at = to_timestamp(%s)
+        """UPDATE outbox_provider_records SET state = state || %s, failed_at = to_timestamp(%s)
             WHERE channel = %s AND provider = %s""",
         [Jsonb(state), failed_at, outbox.name, provider],
     )

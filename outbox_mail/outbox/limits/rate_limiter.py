@@ -43,8 +43,9 @@ from uuid import uuid4
 
 from outbox_mail.constants import Priority
 from outbox_mail.errors import BusyError, Overload
-from outbox_mail.outbox.accounts import DEFAULT_ACCOUNT_CONCURRENCY, parse_provider_name
+from outbox_mail.outbox.accounts import DEFAULT_ACCOUNT_CONCURRENCY, format_host_name, parse_provider_name
 from outbox_mail.outbox.limits.connection_limit import ConnectionLimit
+from outbox_mail.outbox.limits.host_threads import HostThreads
 from outbox_mail.outbox.limits.limit_learner import LimitLearner
 from outbox_mail.outbox.limits.rate_limit_store import (
     AppliedLimit,
@@ -83,15 +84,17 @@ class Slot:
     token: str
     busy_providers: Sequence[str] = ()
     """The preferred providers that had no free slot."""
+    host: str | None = None
+    """The host against whose threads the slot counts, once it is known."""
     is_used: bool = False
     is_released: bool = False
 
     def covers(self, name: str | None) -> bool:
-        """Return whether the slot counts against the provider or recipient domain with this name."""
+        """Return whether the slot counts against the provider, host or recipient domain with this name."""
         if name is None:
             return False
         shared_name = parse_provider_name(self.provider).provider
-        return name in {self.provider, shared_name} or any(name == limit.domain for limit in self.limits)
+        return name in {self.provider, shared_name, self.host} or any(name == limit.domain for limit in self.limits)
 
 
 class RateLimiter:
@@ -115,6 +118,7 @@ class RateLimiter:
         self._thread_limits = thread_limits or {}
         self._lock = threading.Lock()
         self._threads = Counter[str]()
+        self._hosts = HostThreads(self._thread_limits)
         self._failing: set[str] = set()
         """The providers whose latest send in this process has failed."""
         self._pause_ends_at: dict[str, float] = {}
@@ -138,6 +142,12 @@ class RateLimiter:
         # A domain without a limit still counts as a recipient, but its name does not matter.
         limited = (name if name in self._limits.domains else "" for name in domains)
         return LimitGroup(tuple(providers), tuple(sorted(limited)))
+
+    def find_host_group(self, group: LimitGroup) -> LimitGroup | None:
+        """Return the group in which an account's messages wait if it has recently found its host full, or else None."""
+        provider = group.providers[0]
+        host = self._hosts.get_full_host(provider)
+        return LimitGroup((format_host_name(provider, host),)) if host else None
 
     def reserve_slot(self, group: LimitGroup, priority: Priority = Priority.NORMAL) -> Slot:
         """Return a slot of the limit group's first provider that has one, without waiting.
@@ -182,8 +192,22 @@ class RateLimiter:
         if not slot.is_released:
             slot.is_released = True
             self._remove_thread(slot.provider)
+            self._release_host(slot)
             if slot.limits:
                 self._store.release(slot.limits, slot.token, refund=not slot.is_used)
+
+    def assign_host(self, slot: Slot, host: str | None) -> None:
+        """Count a slot against the host that its account's settings name. Raises ``BusyError`` if that is full."""
+        if slot.host == host:
+            return
+        if slot.host:
+            self._hosts.forget_full_host(slot.provider)
+            self._release_host(slot)
+            slot.host = None
+        if host and not self._hosts.try_add_thread(slot.provider, host):
+            self._hosts.remember_full_host(slot.provider, host)
+            raise _make_thread_limit_error(slot.provider, host)
+        slot.host = host
 
     @contextmanager
     def acquire_slot(
@@ -353,17 +377,29 @@ class RateLimiter:
             for limit in limits
         ]
         token = self._make_token() if limits else ""
-        result = None
+        slot, result = Slot(provider, limits, token), None
         try:
+            self._reserve_host(slot)
             result = self._request_slot(provider, limits, token, lead_seconds)
         finally:
             # reserve_slot() has counted the thread, and without a slot nothing else would undo that.
             if not (result and result.taken):
                 self._remove_thread(provider)
+                self._release_host(slot)
         if not result.taken:
             # Idle threads retry late, so that a busy thread gets the slot and batches its claim with its last send.
             raise _make_busy_error(provider, result, lead_seconds / 2)
-        return Slot(provider, limits, token)
+        return slot
+
+    def _reserve_host(self, slot: Slot) -> None:
+        host = self._hosts.get_full_host(slot.provider)
+        if host and not self._hosts.try_add_thread(slot.provider, host):
+            raise _make_thread_limit_error(slot.provider, host)
+        slot.host = host
+
+    def _release_host(self, slot: Slot) -> None:
+        if slot.host:
+            self._hosts.remove_thread(slot.provider, slot.host)
 
     def _find_thread_limits(self, provider: str) -> dict[str, float]:
         """Return the limit of each name against which a thread of the provider counts, starting with its own."""
@@ -432,9 +468,10 @@ def _remove_reserved_concurrency(limits: Sequence[AppliedLimit], reserved: Slot)
     return [limit for limit in limits if limit.interval_seconds or limit.concurrency]
 
 
-def _make_thread_limit_error(provider: str) -> BusyError:
-    limit = AppliedLimit(provider, domain=None, interval_seconds=0.0)
-    return _make_busy_error(provider, SlotRequestResult(taken=False, wait_seconds=0.0, gate=limit))
+def _make_thread_limit_error(provider: str, host: str | None = None) -> BusyError:
+    return BusyError(
+        provider, None, retry_after_seconds=POLL_SECONDS, pace_per_second=1 / POLL_SECONDS, guessed=True, host=host
+    )
 
 
 def _make_busy_error(provider: str, result: SlotRequestResult, lead_seconds: float = 0.0) -> BusyError:

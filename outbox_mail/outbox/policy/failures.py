@@ -89,6 +89,7 @@ class FailurePolicy:
             failed_at=now,
             needs_confirmation=failure.used_client,
             is_pause_requested=_requests_long_pause(failure),
+            settings_checksum=attempt.settings_checksum,
         )
 
         may_park = self._may_park(attempt, record)
@@ -109,7 +110,7 @@ class FailurePolicy:
 
         Returns the provider's updated record if the message may be sent, or None if the message must wait.
         """
-        record = _end_streak_after_success(record)
+        record = self._restart_probes_for_new_settings(attempt, _end_streak_after_success(record), now)
         circuit = record.circuit
         if circuit is None or circuit.probe_id == attempt.message_id:
             return record
@@ -139,6 +140,16 @@ class FailurePolicy:
             # The message took a turn without testing the provider, so the next one need not wait.
             record = replace(record, circuit=circuit._replace(early_probe_at=now))
         return record_unconfirmed_reply(attempt, record, now)
+
+    def _restart_probes_for_new_settings(
+        self, attempt: DeliveryAttempt, record: ProviderRecord, now: float
+    ) -> ProviderRecord:
+        """Make the message the probe if its account's settings have changed since they were last tried."""
+        if record.circuit is None or attempt.settings_checksum in {"", record.settings_checksum}:
+            return record
+        seconds = self.probes.first_seconds
+        circuit = record.circuit._replace(probe_id=attempt.message_id, probe_at=now, probe_seconds=seconds)
+        return replace(record, circuit=circuit, settings_checksum=attempt.settings_checksum)
 
     def _extend_streak(
         self, failure: ClassifiedFailure, attempt: DeliveryAttempt, record: ProviderRecord
@@ -177,7 +188,7 @@ class FailurePolicy:
         return not has_long_streak or self._resembles_streak(attempt, record)
 
     def _should_open_circuit(self, failure: ClassifiedFailure, record: ProviderRecord, now: float) -> bool:
-        if _requests_long_pause(failure):
+        if _requests_long_pause(failure) or failure.stops_provider:
             return True
         failed = {entry for entries in record.streak.values() for entry in entries}
         if len(failed) >= self.threshold:
@@ -209,7 +220,7 @@ class FailurePolicy:
     ) -> OpenCircuit | None:
         """Return the circuit after a failure that counts against the provider, or None if it stays closed.
 
-        A circuit opens by slowing the provider. A long pause or a connection failure stops the provider instead.
+        A circuit opens by slowing the provider. A long pause, a connection failure or a used-up quota stops it instead.
         """
         if circuit is None:
             if not self._should_open_circuit(failure, record, now):
@@ -221,11 +232,11 @@ class FailurePolicy:
             if not circuit.is_slowed:
                 resume_at = max(resume_at, circuit.probe_at)
             return circuit._replace(probe_at=resume_at, early_probe_at=None)
-        if failure.is_connection_failure and now - record.accepted_at >= _BUSY_SECONDS:
+        if failure.stops_provider or (failure.is_connection_failure and now - record.accepted_at >= _BUSY_SECONDS):
             return circuit._replace(early_probe_at=None)
         is_risky_unknown = failure.error_class is ErrorClass.UNKNOWN and attempt.duplicates_matter
-        if (is_risky_unknown or failure.is_partly_delivered) and circuit.is_slowed:
-            # Every extra probe could be a duplicate.
+        if (is_risky_unknown or failure.is_partly_delivered or failure.needs_operator) and circuit.is_slowed:
+            # Every extra probe could be a duplicate, or is futile and could get the sender blocked.
             return circuit._replace(early_probe_at=now + circuit.probe_seconds)
         return circuit
 
@@ -268,7 +279,8 @@ def decide_message_specific_failure(failure: ClassifiedFailure, attempt: Deliver
             return FailureDecision(FailureAction.SKIP, fail_over=True)
         return FailureDecision(FailureAction.FAIL)
     if failure.error_class is ErrorClass.OPERATOR:
-        return FailureDecision(FailureAction.WAIT, backoff.operator_delay_seconds, fail_over=True)
+        seconds = failure.retry_after_seconds or backoff.operator_delay_seconds
+        return FailureDecision(FailureAction.WAIT, seconds, fail_over=True)
     if failure.error_class is ErrorClass.UNAVAILABLE:
         seconds = failure.retry_after_seconds
         if not seconds:
@@ -305,8 +317,15 @@ def choose_probe_message(candidates: Sequence[ProbeCandidate], *, retest: bool =
 
 
 def choose_message_to_retry(candidates: Sequence[ProbeCandidate], now: float) -> ProbeCandidate | None:
-    """Return the most urgent failed message whose own backoff has ended, for a slowed provider to try early."""
-    due = [c for c in candidates if c.failed_at and now >= c.failed_at + _get_wait_seconds(c.failing_seconds)]
+    """Return the most urgent failed message whose own backoff has ended, for a slowed provider to try early.
+
+    An error that only a person can fix waits for the regular probes.
+    """
+    due = [
+        each
+        for each in candidates
+        if each.failed_at and not each.needs_person and now >= each.failed_at + _get_wait_seconds(each.failing_seconds)
+    ]
     return min(due, key=lambda c: (c.priority, c.failed_at), default=None)
 
 

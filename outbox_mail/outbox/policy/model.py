@@ -64,6 +64,8 @@ class ClassifiedFailure(NamedTuple):
     """The limit that the provider says was exceeded, if any."""
     used_client: bool = False
     """Whether an API function made a request through its client."""
+    stops_provider: bool = False
+    """Whether no message can succeed until the cause has ended, as with a used-up quota."""
 
     @property
     def needs_operator(self) -> bool:
@@ -139,6 +141,8 @@ class DeliveryAttempt:
     unknown_outcomes: int = 0
     """The number of earlier attempts that may have delivered the message."""
     history: FailureHistory | None = None
+    settings_checksum: str = ""
+    """Identifies the account's settings, if the application's function has supplied them."""
 
 
 class FailureAction(StrEnum):
@@ -226,6 +230,8 @@ class ProviderRecord:
     """Maps each error signature to the last time that a message rejected with that error was later accepted."""
     parked_kinds: Sequence[str] = ()
     """The templates or event types that the circuit breaker held back when it was last open."""
+    settings_checksum: str = ""
+    """Identifies the account's settings that were last tried."""
 
 
 class PolicyUpdate(NamedTuple):
@@ -247,3 +253,5 @@ class ProbeCandidate(NamedTuple):
     """The time of the message's last failure at this provider, or None if it is untried."""
     failing_seconds: float = 0.0
     """The time between the message's first and last failure at this provider."""
+    needs_person: bool = False
+    """Whether its last failure was an error that only a person can fix."""

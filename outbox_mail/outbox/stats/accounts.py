@@ -6,8 +6,8 @@ from typing import Any, Final
 
 from psycopg import Connection
 
-from outbox_mail.constants import RECENT_MINUTES
-from outbox_mail.outbox.accounts import IS_ACCOUNT_HOLD, build_account_part_sql, build_own_provider_sql
+from outbox_mail.constants import MAX_COUNTED_ROWS, RECENT_MINUTES
+from outbox_mail.outbox.accounts import IS_ACCOUNT_HOLD, build_account_part_sql, build_own_provider_sql, is_host_name
 from outbox_mail.outbox.holds.conditions import IS_REPORTED, build_hold_is_active_sql
 from outbox_mail.outbox.holds.kinds import STOPS_MESSAGES
 from outbox_mail.outbox.records import Outbox
@@ -52,7 +52,16 @@ def find_account_delays(connection: Connection[Any], outbox: Outbox) -> dict[str
                     WHERE m.status = '{Status.SENT}' AND m.sent_at > now() - interval '1 min'
                     ORDER BY m.sent_at DESC LIMIT {_MAX_SENT_ROWS}) END)"""
     ).fetchall()
-    return {"delay_ids": [id_ for id_, _ in rows], "delay_names": [name for _, name in rows]}
+    names = [name for _, name in rows]
+    if host_ids := [id_ for id_, name in rows if is_host_name(name)]:
+        # The backlog of a host explains the delay of every account that has a message in it.
+        waiting = connection.execute(
+            f"""SELECT DISTINCT m.name FROM (SELECT {build_own_provider_sql(outbox.route)} AS name FROM {outbox.table} m
+                WHERE m.hold_id = ANY (%s::bigint[]) AND m.account IS NOT NULL LIMIT {MAX_COUNTED_ROWS}) m""",
+            [host_ids],
+        )
+        names += [name for (name,) in waiting]
+    return {"delay_ids": [id_ for id_, _ in rows], "delay_names": names}
 
 
 def build_is_delayed_sql(outbox: Outbox) -> str:

@@ -4,18 +4,25 @@ from __future__ import annotations
 
 import sys
 from dataclasses import replace
+from email import message_from_bytes
+from email.message import EmailMessage
 from types import SimpleNamespace
 
 import pytest
 
-from outbox_mail import SmtpAccount
+from outbox_mail import ApiAccount, SmtpAccount, enqueue_message, get_email_statuses
+from outbox_mail.mail.accounts import factory
 from outbox_mail.mail.outbox import MAIL
+from outbox_mail.net.http.options import HttpOptions
 from outbox_mail.operations.holds import pause_resume
 from outbox_mail.operations.holds.scope import HoldScope
+from outbox_mail.operations.messages.downloads import download_eml
 from outbox_mail.outbox.signals import Accepted
 from outbox_mail.runtime.wiring import build_email_delivery
 from outbox_mail.settings import Settings
-from outbox_mail.testing.sink import Sink, SinkBehaviour
+from outbox_mail.testing.apis.resend import ResendApi
+from outbox_mail.testing.apis.server import ApiServer
+from outbox_mail.testing.sink import Fault, FaultAction, Sink, SinkBehaviour, SmtpStep
 from tests.support.circuits import age_failures
 from tests.support.logins import build_role_url
 from tests.support.thread_pools import submit_batch, wait_for_summary
@@ -30,7 +37,6 @@ def shop(harness, database_url, monkeypatch):
         )
         accounts = {"acme": acme}
         monkeypatch.setitem(sys.modules, "tenants", SimpleNamespace(find=accounts.get))
-        monkeypatch.setattr("outbox_mail.mail.accounts.lookups._REFRESH_SECONDS", 0)
         settings = Settings(
             database_url=build_role_url("worker", database_url),
             provider_url=shared.url,
@@ -40,7 +46,7 @@ def shop(harness, database_url, monkeypatch):
         )
         harness.delivery.database.close()
         harness.delivery = build_email_delivery(settings, harness.delivery.signals, process="worker")
-        yield SimpleNamespace(shared=shared, own=own, accounts=accounts, acme=acme)
+        yield SimpleNamespace(settings=settings, shared=shared, own=own, accounts=accounts, acme=acme)
         harness.delivery.dispatch.close()
 
 
@@ -108,3 +114,86 @@ def test_only_a_configured_provider_can_suppress_an_address(harness):
 
     suppressed = harness.connection.execute("SELECT address FROM email_suppressions").fetchall()
     assert suppressed == [("refused-bolt@example.com",)]
+
+
+def count_logins(server):
+    server.behaviour.faults.append(logins := Fault(SmtpStep.AUTH, FaultAction.DELAY, times=None))
+    return logins
+
+
+def test_rejected_password_is_tried_at_most_three_times_in_ten_minutes(harness, shop):
+    shop.accounts["acme"], logins = replace(shop.acme, password="wrong"), count_logins(shop.own)
+    id_ = harness.enqueue(account="acme")
+    harness.deliver(id_)
+    seconds, tried_at = 0, [0]
+
+    while seconds < 1300:
+        # Another sender is no reason to try the same password again.
+        shop.accounts["acme"] = replace(shop.accounts["acme"], sender=f"shop{seconds:.0f}@acme.example")
+        seconds += harness.advance_time()
+        harness.run_relay_round()
+        tried_at += [seconds] * (logins.struck - len(tried_at))
+
+    assert tried_at[1] <= 10
+    assert len(tried_at) > 4
+    assert all(fourth - first > 590 for first, fourth in zip(tried_at, tried_at[3:], strict=False)), tried_at
+    [status] = get_email_statuses(harness.connection, ids=[id_])
+    assert (status.state, status.error_code) == ("held", "smtp_535")
+    assert status.error.startswith("the server rejected the user name, password or token. 127.0.0.1 answered 535")
+
+
+def test_threads_share_one_failed_login(harness, shop, start):
+    shop.accounts["acme"] = replace(shop.acme, password="wrong")
+    shop.own.behaviour.faults.append(logins := Fault(SmtpStep.AUTH, FaultAction.DELAY, seconds=0.3, times=None))
+    ids = [harness.enqueue(to=f"reader{number}@example.com", account="acme") for number in range(6)]
+
+    wait_for_summary(submit_batch(start(8), harness.delivery, *ids))
+
+    assert (shop.own.connections, logins.struck) == (1, 1)
+
+
+def test_sender_follows_the_settings_and_a_saved_email_keeps_it(harness, shop):
+    message = EmailMessage()
+    message["From"], message["Sender"], message["To"] = "site@platform.example", "bot@platform.example", "a@example.com"
+    message.set_content("Reset your password")
+    first, second = (enqueue_message(harness.connection, message, sensitive=False, account="acme") for _ in range(2))
+    templated = harness.enqueue(account="acme")
+
+    shop.accounts["acme"] = replace(shop.acme, sender="Acme <shop@acme.example>")
+    harness.deliver(first, templated)
+    shop.accounts["acme"] = None
+    harness.deliver(second)
+
+    for id_, accepted in zip((first, templated), shop.own.accepted, strict=True):
+        sent = message_from_bytes(accepted.data)
+        saved = message_from_bytes(download_eml(harness.connection, id_, shop.settings, by="support").data)
+        assert (accepted.sender, sent["From"], sent["Sender"]) == (
+            "shop@acme.example",
+            "Acme <shop@acme.example>",
+            None,
+        )
+        assert [saved[name] for name in ("From", "Sender", "Message-ID")] == [sent["From"], None, sent["Message-ID"]]
+    assert message_from_bytes(shop.shared.accepted[0].data)["From"] == "site@platform.example"
+
+
+def test_saved_email_has_the_default_sender_that_was_sent(harness, shop):
+    shop.accounts["acme"] = replace(shop.acme, default_sender="shop@acme.example")
+    plain, explicit = harness.enqueue(account="acme"), harness.enqueue(account="acme", sender="ann@acme.example")
+    harness.deliver(plain, explicit)
+
+    saved = [download_eml(harness.connection, id_, shop.settings, by="support").data for id_ in (plain, explicit)]
+
+    assert [message_from_bytes(each)["From"] for each in saved] == ["shop@acme.example", "ann@acme.example"]
+    assert [message_from_bytes(each)["Message-ID"] for each in saved] == [each.message_id for each in shop.own.accepted]
+
+
+def test_template_without_tracking_is_sent_through_a_tenants_resend_key(harness, shop, monkeypatch):
+    (folder := harness.folder / "UNTRACKED").mkdir()
+    for name, text in {"subject.txt": "Code", "body.txt": "123", "template.toml": "tracking = false"}.items():
+        (folder / name).write_text(text)
+    with ApiServer(ResendApi()) as api:
+        monkeypatch.setattr(factory, "HttpOptions", lambda _, key, **options: HttpOptions(api.url, key, **options))
+        shop.accounts["acme"] = ApiAccount(provider="resend", key=api.api.key)
+        harness.deliver(id_ := harness.enqueue(template="UNTRACKED", parameters={}, account="acme"))
+
+    assert (harness.fetch_row(id_)["status"], len(api.api.taken)) == ("SENT", 1)

@@ -18,16 +18,17 @@ from uuid import uuid4
 
 import pytest
 
-from outbox_mail import AccountNotFoundError, ApiAccount, SmtpAccount
+from outbox_mail import AccountNotFoundError, AccountUnavailableError, ApiAccount, SmtpAccount
 from outbox_mail.dev.sink.behaviour import Fault, FaultAction, SinkBehaviour, SmtpStep
 from outbox_mail.dev.sink.server import Sink
 from outbox_mail.errors import ConfigurationError, DeliveryError, ErrorClass, ProviderError
-from outbox_mail.mail.accounts import factory, lookups, providers
+from outbox_mail.mail.accounts import factory, providers
 from outbox_mail.mail.accounts.providers import EmailAccountProviders
 from outbox_mail.net.http.options import HttpOptions
 from outbox_mail.operations.doctor.accounts import check_account_provider
+from outbox_mail.outbox.deliver import account_connections, account_lookups
 from outbox_mail.outbox.deliver.claimed_row import ClaimedMessage
-from outbox_mail.outbox.deliver.provider import Deadline, SendResult
+from outbox_mail.outbox.deliver.provider import Deadline
 from outbox_mail.outbox.limits.rate_limits import SendLimit
 from outbox_mail.settings import Settings
 from outbox_mail.testing.apis.mailgun import MailgunApi
@@ -61,10 +62,9 @@ class Application:
             raise self.answer
         return self.answer(account) if callable(self.answer) else self.answer
 
-    def send(self, account: str | None = "acme", hold: str = "held", mail: Any = EMAIL) -> SendResult | None:
-        holds = [(f"account/{account}", 1, hold, 0)]
-        message = ClaimedMessage(id=uuid4(), claims=1, attempt_count=0, account=account, provider_holds=holds)
-        with self.providers.use_provider(message) as own:
+    def send(self, account: str | None = "acme", mail: Any = EMAIL, received_at: float | None = None):
+        message = ClaimedMessage(id=uuid4(), claims=1, attempt_count=0, account=account)
+        with self.providers.use_provider(message, self.now if received_at is None else received_at) as own:
             return own.provider.send(mail, Deadline.after(10)) if own else None
 
     def fail(self, account: str = "acme") -> DeliveryError:
@@ -78,8 +78,8 @@ def app(monkeypatch: pytest.MonkeyPatch, ca_file: Path) -> Iterator[Application]
     app = Application()
     monkeypatch.setenv("SSL_CERT_FILE", str(ca_file))
     monkeypatch.setitem(sys.modules, "tenants", app)
-    monkeypatch.setattr(lookups, "monotonic", lambda: app.now)
-    monkeypatch.setattr(providers, "monotonic", lambda: app.now)
+    for module in (account_lookups, account_connections, providers):
+        monkeypatch.setattr(module, "monotonic", lambda: app.now)
     with closing(create_providers()) as app.providers:
         yield app
 
@@ -112,23 +112,73 @@ def test_unsuitable_function_is_a_configuration_error(reference: str) -> None:
 
 
 def test_only_unchanged_settings_keep_their_connection(app: Application, smtp: SmtpAccount, sink: Sink) -> None:
-    for app.now in (0, 59, 60):
+    for app.now in (0, 0.1, 0.2):
         app.answer = replace(smtp)
         app.send()
-    assert (len(app.calls), sink.connections) == (2, 1)
-    app.answer, app.now = replace(smtp, password="outdated"), 120
+    assert (len(app.calls), sink.connections) == (3, 1)
+    app.answer, app.now = replace(smtp, password="outdated"), 0.3
     assert str(app.fail()).startswith("the server rejected the user name, password or token")
-    app.answer = smtp
-    app.fail()
-    app.now += 1
+    app.answer, app.now = smtp, 0.4
     assert app.send()
 
 
 @pytest.mark.usefixtures("smtp")
-def test_probes_ask_again_once_a_second(app: Application) -> None:
-    for app.now in (0, 0.5, 1, 1.5):
-        app.send(hold="probe")
+def test_one_call_serves_the_waiting_emails_for_up_to_a_minute(app: Application) -> None:
+    for app.now in (1, 2, 60):
+        app.send(received_at=0)
+    assert len(app.calls) == 1
+    app.now = 62
+    app.send(received_at=0)
     assert len(app.calls) == 2
+
+
+def test_email_does_not_use_a_call_that_started_before_it_was_received(app: Application, smtp: SmtpAccount) -> None:
+    released = threading.Event()
+    app.answer = lambda _: released.wait(10) and None
+    with ThreadPoolExecutor(2) as pool:
+        earlier = pool.submit(app.send)
+        wait_until(lambda: app.calls)
+        app.answer, app.now = smtp, 1
+        later = pool.submit(app.send)
+        time.sleep(0.05)
+        released.set()
+        assert earlier.result() is None
+        assert later.result()
+
+
+def test_retries_of_a_failed_lookup_start_within_seconds_and_slow_down(app: Application) -> None:
+    app.answer, delays = ValueError(), []
+    for app.now in (0, 2, 40, 400):
+        delays.append(app.fail().retry_after_seconds)
+    assert delays == [2, 2, 10, 30]
+
+
+def test_slow_function_gets_more_time_once_it_has_returned(app: Application, monkeypatch: pytest.MonkeyPatch) -> None:
+    def answer_slowly(_account: str) -> None:
+        time.sleep(0.2)
+        app.now += 4
+
+    monkeypatch.setattr(account_lookups, "_TIMEOUT_SECONDS", 0.01)
+    app.answer = answer_slowly
+    assert "did not return" in str(app.fail())
+    wait_until(lambda: not any(thread.name == "account-lookup" for thread in threading.enumerate()))
+    assert app.send() is None
+    assert len(app.calls) == 2
+
+
+def test_function_can_hold_the_account_without_a_log_entry(app: Application, caplog: pytest.LogCaptureFixture) -> None:
+    app.answer = AccountUnavailableError("Reconnect your mailbox")
+    error = app.fail()
+    assert (error.code, str(error), error.stops_provider) == ("account_unavailable", "Reconnect your mailbox", True)
+    assert not caplog.records
+
+
+def test_field_of_another_provider_causes_one_warning(app: Application, caplog: pytest.LogCaptureFixture) -> None:
+    app.answer = ApiAccount(provider="postmark", key=SECRET, domain="example.com")
+    for account in ("acme", "bolt"):
+        with app.providers.use_account(account):
+            pass
+    assert [(each.message, each.setting) for each in caplog.records] == [("account_setting_ignored", "domain")]
 
 
 def test_use_of_the_configured_providers_is_remembered(app: Application) -> None:
@@ -169,6 +219,7 @@ def test_access_token_is_sent_over_tls(app: Application, server_tls: ssl.SSLCont
         {"password": "\ud800"},
         {"access_token": "both"},
         {"default_sender": "nobody"},
+        {"sender": "nobody"},
         {"rate_per_second": float("nan")},
         {"concurrency": -1},
         {"allow": ()},
@@ -217,6 +268,8 @@ def test_echoed_password_is_masked(app: Application, smtp: SmtpAccount, sink: Si
         ("postmark", None, "/api.postmarkapp.com/"),
         ("resend", None, "/api.resend.com/"),
         ("sendgrid", None, "/api.sendgrid.com/"),
+        ("sendgrid", "eu", "/api.eu.sendgrid.com/"),
+        ("postmark", "us", "/api.postmarkapp.com/"),
         ("ses", "eu-west-1", "/email.eu-west-1.amazonaws.com/"),
         ("sparkpost", None, "/api.sparkpost.com/"),
     ],
@@ -248,6 +301,8 @@ def test_api_gets_the_key_and_cannot_echo_it(
         {"key": "a\nb"},
         {"domain": "example.com/../x"},
         {"region": "eu&api=x"},
+        {"provider": "postmark", "region": "eu"},
+        {"provider": "brevo", "region": "us"},
         {"provider": "ses", "region": "eu-west-1"},
     ],
 )
@@ -301,23 +356,23 @@ def test_hung_calls_are_bounded_and_do_not_stop_others(app: Application, monkeyp
     released = threading.Event()
     app.answer = lambda account: None if account == "acme" else released.wait(30) and None
     with monkeypatch.context() as patch:
-        patch.setattr(lookups, "_TIMEOUT_SECONDS", 0.001)
+        patch.setattr(account_lookups, "_TIMEOUT_SECONDS", 0.001)
         for number in range(20):
             app.now += 60
             app.providers.close_idle()
             assert "did not return" in str(app.fail(f"hung{number % 10}"))
     assert app.send() is None
-    monkeypatch.setattr(lookups, "_MAX_CALLS", 10)
+    monkeypatch.setattr(account_lookups, "_MAX_CALLS", 10)
     assert "too many" in str(app.fail("another"))
     wait_until(lambda: len(app.calls) == 11)
     released.set()
-    wait_until(lambda: app.providers.predict_name("smtp", "hung0") is None)
+    wait_until(lambda: not any(thread.name == "account-lookup" for thread in threading.enumerate()))
     assert app.send("hung0") is None
 
 
 @pytest.mark.usefixtures("smtp")
 def test_idle_accounts_hold_nothing(app: Application, sink: Sink, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(providers, "_MAX_CONNECTIONS", 3)
+    monkeypatch.setattr(account_connections, "_MAX_CONNECTIONS", 3)
     sink.behaviour.faults.append(quits := Fault(SmtpStep.QUIT, FaultAction.SILENCE, times=None))
     before = set(threading.enumerate())
     for number in range(5):
@@ -328,7 +383,7 @@ def test_idle_accounts_hold_nothing(app: Application, sink: Sink, monkeypatch: p
         assert own
         client = weakref.ref(vars(own.provider)["_smtp"])
     del own
-    app.now = 60
+    app.now = 61
     app.providers.close_idle()
     wait_until(lambda: quits.struck == 5)
     assert client() is None
@@ -360,6 +415,9 @@ def test_send_test_uses_the_account(app: Application, smtp: SmtpAccount, sink: S
 
     assert "account/acme accepted" in sent.out, sent.err
     assert [each.sender for each in sink.accepted] == ["shop@acme.example"]
+    app.answer = replace(smtp, default_sender="shop@acme.example", sender="news@acme.example")
+    run(*command)
+    assert sink.accepted[-1].sender == "news@acme.example"
     app.answer = AccountNotFoundError()
     refused = run(*command)
     assert (refused.code, refused.err.count("\n")) == (1, 1)

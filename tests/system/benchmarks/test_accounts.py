@@ -21,6 +21,11 @@ def test_probes_arrive_and_a_rejected_account_is_held(channel: str) -> None:
         assert 0 < figures[name] < math.inf
 
 
+@pytest.mark.parametrize("channel", ["email", "events"])
+def test_probes_arrive_beside_a_hanging_host(channel: str) -> None:
+    assert 0 < accounts.measure_hanging_host("run", channel, accounts.Size(stranded=30, probes=3)) < math.inf
+
+
 @pytest.mark.parametrize(("channel", "table"), [("email", "email_messages"), ("events", "outbox_event_deliveries")])
 def test_only_the_campaign_uses_the_shared_provider(channel: str, table: str) -> None:
     size = accounts.Size(healthy=1, hanging=0, rejected=0, throttled=0, rows=5, probes=1)
@@ -49,7 +54,7 @@ def test_campaign_ratio_is_the_worst_of_the_deployments(broken, healthy, worst, 
 
     monkeypatch.setattr(accounts, "measure_case", measure_case)
 
-    assert accounts.main(["--channel=email", "--probes=1", "--json"]) == code
+    assert accounts.main(["--case=campaign", "--channel=email", "--probes=1", "--json"]) == code
     figures = json.loads(capsys.readouterr().out.splitlines()[-1])["ratios"]
     assert figures["run_email_campaign_ratio"] == 0.8
     assert figures["run_email_shared_ratio"] == 0.5

@@ -1,4 +1,4 @@
-"""Through restarts, expiring settings and failover, accounts' messages and credentials reach only their own servers."""
+"""Through restarts, changing settings and failover, accounts' messages and credentials reach only their own servers."""
 
 from __future__ import annotations
 
@@ -24,10 +24,7 @@ APPLICATION = """
 import json
 from pathlib import Path
 
-from outbox_mail import SmtpAccount
-from outbox_mail.mail.accounts import lookups
-
-lookups._CACHE_SECONDS = lookups._FAILURE_SECONDS = 0.3
+from outbox_mail import DestinationAccount, SmtpAccount
 
 
 def read_tenant(account):
@@ -41,8 +38,23 @@ def find_provider(account):
         raise ValueError(tenant["token"])
     return SmtpAccount(
         host="127.0.0.1", port=tenant["port"], tls="none", allow=["127.0.0.1"], username=account,
-        access_token=tenant["token"], default_sender=f"{account}@tenant.example",
+        access_token=tenant["token"], sender=f"{account}@tenant.example",
     )
+
+
+def find_settings(account):
+    tenant = read_tenant(account)
+    if tenant["raises"]:
+        raise ValueError(tenant["token"])
+    token = tenant["token"]
+    return DestinationAccount(
+        url=f"{tenant['url']}/?key={token}", allow=["127.0.0.1"], headers={"X-Shop": token}, credentials={"pin": token}
+    )
+
+
+def log_in_to_store(client):
+    token = client.post("/session", json={"owner": client.account, **client.credentials}).json()["token"]
+    client.headers["Authorization"] = "Bearer " + token
 
 
 def log_in(client):
@@ -74,12 +86,15 @@ class Tenants(FakeApi):
         return token == self.tokens[account]
 
     def answer(self, received):
+        if received.path.startswith("/session"):
+            owner, token = received.json()["owner"], received.json()["pin"]
+            return Reply(200, {"token": token}) if self.is_valid(owner, token) else Reply(401, f"{token} is wrong")
         token = received.headers["authorization"].removeprefix("Bearer ")
         return Reply(204) if self.is_valid(received.json()["owner"], token) else Reply(401, f"{token} was revoked")
 
     def save(self, broken=None):
         tenants = {
-            account: {"port": server.port, "token": self.tokens[account], "raises": account == broken}
+            account: {"port": server.port, "token": self.tokens[account], "raises": account == broken, "url": self.url}
             for account, server in self.servers.items()
         }
         (self.folder / "new.json").write_text(json.dumps(tenants))
@@ -96,6 +111,12 @@ def configure(deployment, folder, tenants, fallback):
         allow = ["127.0.0.1"]
         call = "tenant_app:send"
         login = "tenant_app:log_in"
+        events = ["order.*"]
+        per_account = true
+        [destinations.store]
+        call = "tenant_app:send"
+        login = "tenant_app:log_in_to_store"
+        account_settings = "tenant_app:find_settings"
         events = ["order.*"]
         per_account = true""")
     del deployment.environment["OUTBOX_MAIL_PROVIDER_URL"]

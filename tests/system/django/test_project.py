@@ -475,3 +475,60 @@ call_command("migrate")
 assert find_database_problem() is None""")
 
     assert "Run outbox-mail migrate" in printed
+
+
+TENANT_MODELS = """
+from django.db import models
+
+class Tenant(models.Model):
+    slug, domain, smtp_host, smtp_username, smtp_password, sender = (models.TextField() for _ in range(6))
+    smtp_port = models.IntegerField()
+"""
+RESET_PASSWORD = """
+from django.contrib.auth.forms import PasswordResetForm
+from django.contrib.auth.models import User
+from django.test import RequestFactory
+from tenants.mail import account_middleware
+from tenants.models import Tenant
+
+def reset_password(request):
+    form = PasswordResetForm({{"email": "ayse@example.com"}})
+    form.is_valid()
+    form.save(request=request, email_template_name="reset.txt")
+
+Tenant.objects.create(
+    slug="acme", domain="acme.example", smtp_host="127.0.0.1", smtp_port={port}, sender="Acme <shop@acme.example>")
+User.objects.create_user("ayse", "ayse@example.com", "secret")
+for host in ("acme.example", "platform.example"):
+    account_middleware(reset_password)(RequestFactory().post("/", HTTP_HOST=host))
+"""
+
+
+def test_password_reset_goes_through_the_tenants_server_with_its_sender(manage: ManageCommand) -> None:
+    section = read_section("send-for-many-accounts", "Give an account its own mail server")
+    [code] = re.findall(r"tested: account-django -->\n```python\n(.*?)```", section, re.DOTALL)
+    (app := manage.project / "tenants/templates").mkdir(parents=True)
+    (app / "reset.txt").write_text("Reset your password")
+    (app.parent / "__init__.py").touch()
+    (app.parent / "models.py").write_text(TENANT_MODELS)
+    (app.parent / "mail.py").write_text(code.replace("SmtpAccount(", 'SmtpAccount(tls="none", allow=["127.0.0.1"],'))
+    manage.add_settings('\nINSTALLED_APPS += ["tenants"]\nALLOWED_HOSTS = ["*"]\n')
+    manage("migrate", "--run-syncdb")
+
+    with Sink() as own, Sink() as shared:
+        manage.run_code(RESET_PASSWORD.format(port=own.port))
+        service = manage.start(
+            "outbox_mail",
+            "run",
+            OUTBOX_MAIL_PROVIDER_URL=shared.url,
+            OUTBOX_MAIL_ACCOUNT_PROVIDER="tenants.mail:find_provider",
+        )
+        try:
+            wait_until(lambda: (own.accepted and shared.accepted) or service.poll() is not None, 60)
+        finally:
+            service.terminate()
+            service.wait()
+
+    assert [each.sender for each in own.accepted] == ["shop@acme.example"], (manage.project / "printed").read_text()
+    assert b"From: Acme <shop@acme.example>" in own.accepted[0].data
+    assert b"acme.example" not in shared.accepted[0].data

@@ -2,8 +2,8 @@
 
 import pytest
 
-from outbox_mail.mail.accounts.lookups import AccountLookups
 from outbox_mail.mail.accounts.providers import EmailAccountProviders
+from outbox_mail.outbox.deliver.account_lookups import AccountLookups
 from tests.system.simulation.cases import measure_longest_delay, play, repeat
 from tests.system.simulation.invariants import (
     check_good_messages_are_sent,

@@ -19,6 +19,7 @@ import httpx
 from outbox_mail.config.toml_table import TomlKeys
 from outbox_mail.errors import (
     AccountNotFoundError,
+    AccountUnavailableError,
     ConfigurationError,
     ErrorClass,
     EventRefusedError,
@@ -30,6 +31,7 @@ from outbox_mail.errors import (
     SessionExpiredError,
     copy_error,
 )
+from outbox_mail.events.destinations.account_http import AccountHttp
 from outbox_mail.events.destinations.api.errors import (
     classify_exception,
     describe_error,
@@ -53,6 +55,7 @@ from outbox_mail.outbox.write.options import prevent_failure_loops
 # Logging configurations use this name.
 _log = logging.getLogger("outbox_mail.events.destinations.api")
 
+_REQUESTS_TO_WAIT: Final = (AccountUnavailableError, PostponeEvent, RetryLater, SessionExpiredError)
 _OVERRUN_SECONDS: Final = 0.5
 """The grace period after the deadline. A later failure is attributed to the function instead of the API."""
 _STILL_RUNNING_RETRY_SECONDS: Final = 5.0
@@ -73,6 +76,7 @@ class ApiDestination:
         self.name, self.function, self.session = name, function, session
         self.oauth_client = session.config.tokens if session else None
         self._environment_secrets = find_environment_secrets(os.environ)
+        self._is_of_one_account = False
         self._running: dict[tuple[int, tuple[str, str]], int] = {}
         """The threads that are running the function, keyed by process id and entity."""
 
@@ -126,11 +130,12 @@ class ApiDestination:
         text = summarize_response(response, lambda text: self._redact(text, transport))
         return replace(result, response_status=response.status, response_text=text or None)
 
-    def copy_for_account(self, account: str | None) -> Self:
-        """Return the destination with a login session of the account's own."""
+    def copy_for_account(self, account: str | None, settings: AccountHttp | None = None) -> Self:
+        """Return the destination with a login session of the account's own, and with its settings if it has any."""
         own = copy(self)
-        if self.session and self.session.login:
-            own.session = self.session.copy_for_account(account)
+        own._is_of_one_account = account is not None  # noqa: SLF001 - a copy of this object
+        if self.session and (self.session.login or settings):
+            own.session = self.session.copy_for_account(account, settings)
         return own
 
     def close(self) -> None:
@@ -177,12 +182,12 @@ class ApiDestination:
     def _classify_failure(
         self, event: OutgoingEvent, error: BaseException, deadline: Deadline, transport: ApiTransport | None
     ) -> ProviderError:
-        failure = classify_exception(self.name, error, lambda text: self._redact(text, transport), event.account)
+        failure = self._classify_exception(event, error, transport)
         if isinstance(error, EventRefusedError | AccountNotFoundError):
             return failure
         if transport is None:
             # An SDK's requests cannot be observed, so only the function can report that they had no effect.
-            asks_to_wait = isinstance(error, RetryLater | PostponeEvent | SessionExpiredError)
+            asks_to_wait = isinstance(error, _REQUESTS_TO_WAIT)
             explained = isinstance(error, ProviderError) or (asks_to_wait and not follows_lost_response(error))
             may_have_written = not explained or failure.error_class is ErrorClass.UNKNOWN
         else:
@@ -205,6 +210,15 @@ class ApiDestination:
             )
             timeout.add_note(describe_error(failure))
             return timeout
+        return failure
+
+    def _classify_exception(
+        self, event: OutgoingEvent, error: BaseException, transport: ApiTransport | None
+    ) -> ProviderError:
+        failure = classify_exception(self.name, error, lambda text: self._redact(text, transport), event.account)
+        if isinstance(error, AccountUnavailableError) and not self._is_of_one_account:
+            # The accounts share this destination's circuit breaker, so only this event can wait.
+            return ProviderError(failure.code, str(failure), error_class=ErrorClass.UNAVAILABLE, reach=FailureScope.ONE)
         return failure
 
     def _attach_requests(
@@ -254,8 +268,5 @@ def _may_still_be_running(error: BaseException, failure: ProviderError, transpor
         return transport.has_unanswered_write
     # The function may write through an SDK, even if it has a client. An SDK's requests cannot be observed, so any
     # exception that the function does not explain may be a timeout.
-    is_explained = isinstance(
-        error,
-        ProviderError | AccountNotFoundError | EventRefusedError | RetryLater | PostponeEvent | SessionExpiredError,
-    )
+    is_explained = isinstance(error, (ProviderError, AccountNotFoundError, EventRefusedError, *_REQUESTS_TO_WAIT))
     return not is_explained and failure.code != "database_unavailable"

@@ -11,6 +11,7 @@ import httpx
 
 from outbox_mail.errors import (
     AccountNotFoundError,
+    AccountUnavailableError,
     ErrorClass,
     EventRefusedError,
     FailureScope,
@@ -25,6 +26,7 @@ from outbox_mail.events.destinations.api.transport import RAW_RESPONSE
 from outbox_mail.events.destinations.http_statuses import classify_response
 from outbox_mail.net.http.response import StatusRule
 from outbox_mail.outbox.db.application_database import is_connection_lost
+from outbox_mail.outbox.deliver.account_providers import build_unavailable_error
 from outbox_mail.text import make_printable, redact_text
 
 # Logging configurations use this name.
@@ -66,12 +68,8 @@ def classify_exception(name: str, error: BaseException, redact: Redactor, accoun
     text = _read_exception_text(error, redact)
     if isinstance(error, ProviderError):
         return copy_error(error, message=make_printable(text))
-    if isinstance(error, EventRefusedError):
-        message = make_printable(text) or f"{name} refused the event"
-        return ProviderError("event_refused", message, error_class=ErrorClass.PERMANENT)
-    if isinstance(error, AccountNotFoundError):
-        message = f"{name}: the event's account does not exist"
-        return ProviderError("account_not_found", message, error_class=ErrorClass.PERMANENT)
+    if verdict := _classify_verdict(name, error, text):
+        return verdict
     failure = _classify_by_type(name, error)
     # An unexpected exception may quote an account's token, which the redactor knows only once a request has carried it.
     if account and failure.code == "function_error":
@@ -87,7 +85,7 @@ def classify_login_exception(
 ) -> ProviderError:
     """Return the error for a failed login. It never counts as an attempt, because no event is at fault."""
     cause = classify_exception(name, error, redact, account)
-    if isinstance(error, AccountNotFoundError):
+    if isinstance(error, AccountNotFoundError) or (account and isinstance(error, AccountUnavailableError)):
         return cause
     if cause.error_class is ErrorClass.UNAVAILABLE and not isinstance(error, PostponeEvent):
         cause.is_connection_failure = True
@@ -139,6 +137,19 @@ def is_raised_by_client(error: BaseException) -> bool:
 def describe_error(error: ProviderError) -> str:
     """Return the error's message followed by its notes, as the delivery's history shows it."""
     return ". ".join([str(error), *getattr(error, "__notes__", ())])
+
+
+def _classify_verdict(name: str, error: BaseException, text: str) -> ProviderError | None:
+    """Return the error for an exception with which the function has judged the event or its account, or else None."""
+    if isinstance(error, EventRefusedError):
+        message = make_printable(text) or f"{name} refused the event"
+        return ProviderError("event_refused", message, error_class=ErrorClass.PERMANENT)
+    if isinstance(error, AccountNotFoundError):
+        message = f"{name}: the event's account does not exist"
+        return ProviderError("account_not_found", message, error_class=ErrorClass.PERMANENT)
+    if isinstance(error, AccountUnavailableError):
+        return build_unavailable_error(text)
+    return None
 
 
 def _classify_by_type(name: str, error: BaseException) -> ProviderError:

@@ -8,10 +8,11 @@ import threading
 import time
 from collections import deque
 from collections.abc import Container, Iterable, Iterator, Mapping
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from http.cookiejar import Cookie, CookieJar
+from types import MappingProxyType
 from typing import Any, Final, cast
 from urllib.parse import unquote_plus
 from urllib.request import Request
@@ -20,6 +21,7 @@ import httpx
 
 from outbox_mail.config.toml_table import TomlKeys
 from outbox_mail.errors import ErrorClass, ProviderError, copy_error
+from outbox_mail.events.destinations.account_http import AccountHttp
 from outbox_mail.events.destinations.api.errors import classify_login_exception
 from outbox_mail.events.destinations.api.functions import UserFunction, call_function, load_function
 from outbox_mail.events.destinations.api.transport import (
@@ -34,6 +36,7 @@ from outbox_mail.events.destinations.http_secrets import find_environment_secret
 from outbox_mail.net.http.client import get_user_agent
 from outbox_mail.net.http.refusals import get_pause_seconds, is_access_denied
 from outbox_mail.net.http.response import HttpResponse
+from outbox_mail.outbox.deliver.account_logins import LoginGate
 from outbox_mail.outbox.deliver.provider import Deadline
 
 _UNSTATED_PAUSE_SECONDS: Final = 5.0
@@ -121,10 +124,13 @@ class ApiSession:
         base_url: str | None = None,
         sender: RequestSender | None = None,
         account: str | None = None,
+        credentials: Mapping[str, str] | None = None,
+        gate: LoginGate | None = None,
     ) -> None:
         """Create the session without logging in. ``base_url`` defaults to the origin of the configured URL."""
         self.config, self.login = config, login
         self._name, self._sender, self._account = name, sender, account
+        self._credentials, self._gate = credentials or {}, gate
         self._given_base_url = base_url
         self._url = httpx.URL(base_url) if base_url else httpx.URL(config.url).copy_with(raw_path=b"/")
         self._base_url = self._url.copy_with(query=None)
@@ -141,10 +147,21 @@ class ApiSession:
         self._pause_ends_at = 0.0
         self._lock, self._pid = threading.Lock(), os.getpid()
 
-    def copy_for_account(self, account: str | None) -> ApiSession:
-        """Return a session with the same configuration, which logs in separately."""
+    def copy_for_account(self, account: str | None, own: AccountHttp | None = None) -> ApiSession:
+        """Return a session that logs in separately. Raises ``ProviderError`` if the account's settings are invalid."""
+        config = own.apply(self.config) if own else self.config
+        base_url = self._given_base_url
+        if base_url and own:
+            base_url = config.url
         return ApiSession(
-            self._name, self.config, self.login, base_url=self._given_base_url, sender=self._sender, account=account
+            self._name,
+            config,
+            self.login,
+            base_url=base_url,
+            sender=self._sender,
+            account=account,
+            credentials=own.settings.credentials if own else None,
+            gate=own.gate if own else None,
         )
 
     def create_transport(self, deadline: Deadline) -> ApiTransport:
@@ -176,7 +193,13 @@ class ApiSession:
             if self._failure is not None and self._failure is not earlier_failure:
                 raise copy_error(self._failure)
             self._state = None
-            self._state = state = self._log_in(deadline)
+            try:
+                with self._gate.take_turn(deadline) if self._gate else nullcontext():
+                    state = self._log_in(deadline)
+            except ProviderError as failure:
+                self._failure = copy_error(failure)
+                raise
+            self._state = state
             return state
         finally:
             lock.release()
@@ -228,7 +251,7 @@ class ApiSession:
         # A login that waited for a rate limit would block every thread of the destination.
         transport = self.create_transport(replace(deadline, wait_to_repeat=None))
         with SessionClient(transport, LoginState(self._url, self._base_url, self._headers)) as client:
-            client.account = self._account
+            client.account, client.credentials = self._account, MappingProxyType(self._credentials)
             initial_path = client.base_url.path
             try:
                 if self.login:
@@ -237,7 +260,9 @@ class ApiSession:
                 failure = classify_login_exception(
                     self._name, error, lambda text: self.redact(text, transport.secrets), self._account
                 )
-                self._failure = copy_error(failure)
+                # Without a response, the server has seen no credentials. The function itself may be at fault.
+                is_refused = failure.code == "login_failed" and failure.error_class is ErrorClass.OPERATOR
+                failure.is_login_rejected = is_refused and transport.last_response is not None
                 raise failure from error
         added = [item for item in client.headers.items() if item not in self._headers.items()]
         self._login_secrets.append(
@@ -257,6 +282,8 @@ class SessionClient(httpx.Client):
 
     account: str | None = None
     """In a login function, the account to log in as. It is set only if the destination has ``per_account = true``."""
+    credentials: Mapping[str, str] = MappingProxyType({})
+    """In a login function, the ``credentials`` that the destination's ``account_settings`` function returned."""
 
     def __init__(
         self, transport: ApiTransport, state: LoginState, renewal: tuple[ApiSession, Deadline] | None = None

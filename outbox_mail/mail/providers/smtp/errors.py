@@ -20,6 +20,7 @@ from outbox_mail.mail.providers.smtp.transport import TransportFailure
 _LIMIT_OF_RECIPIENT: Final = re.compile(
     r"""recipient\ address\ rejected | \b said: | \b receiving \b | \b remote\ (?:host|server|mta|mx)
     | (?<!sender\ )(?<!sending\ )(?<!your\ ) \b (?:domain|destination) \b (?![.@])
+      (?!\ \S+\ has\ exceeded\ the\ max\ emails)  # cPanel names the sender's domain.
     | \b (?:to|for|per)\ (?:th(?:is|at|e)\ )?recipient \b | \b to\ th(?:is|at|e)\ (?:user|mailbox|address)
     | \b (?:to|for)\ [a-z0-9-]+ (?:\.[a-z0-9-]+)* \.[a-z]{2,} (?![\w@-]|\.\w)""",
     re.IGNORECASE | re.VERBOSE,
@@ -49,15 +50,21 @@ def build_reply_error(options: SmtpOptions, reply: SmtpReply, stage: SmtpStage) 
         overload=_find_overload(reply, stage, cause),
     )
     error.quotes_smtp_reply = True
+    error.is_login_rejected = stage is SmtpStage.AUTH and error_class is ErrorClass.OPERATOR
+    error.stops_provider = cause is RejectionCause.QUOTA and not _is_limit_of_recipient(reply, stage)
     if error.overload is not None:
         # Only the wording shows the overload, so the reply may be about the message after all.
         error.may_blame_message = True
     return error
 
 
-def _find_overload(reply: SmtpReply, stage: SmtpStage, cause: RejectionCause | None) -> Overload | None:
+def _is_limit_of_recipient(reply: SmtpReply, stage: SmtpStage) -> bool:
     # The sanitized text would lack the recipient's domain.
-    if stage in {SmtpStage.RCPT, SmtpStage.DATA} and _LIMIT_OF_RECIPIENT.search(reply.text):
+    return stage in {SmtpStage.RCPT, SmtpStage.DATA} and _LIMIT_OF_RECIPIENT.search(reply.text) is not None
+
+
+def _find_overload(reply: SmtpReply, stage: SmtpStage, cause: RejectionCause | None) -> Overload | None:
+    if _is_limit_of_recipient(reply, stage):
         return None
     if cause is RejectionCause.PACE:
         return Overload.RATE
