@@ -234,4 +234,7 @@ def _suppress_recipients(
     addresses = sorted(causes)
     rows = connection.execute(_SUPPRESS, [provider, addresses, [causes[each].kind.value for each in addresses]])
     effective = {causes[address] for (address,) in rows}
-    return [each._replace(suppressed=each.feedback in effective) for each in stored]
+    return [
+        each._replace(suppressed=each.feedback in effective, account=accounts.get(each.feedback, each.account))
+        for each in stored
+    ]

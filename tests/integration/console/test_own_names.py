@@ -290,8 +290,10 @@ def test_complaint_after_an_erasure_spares_other_accounts(platform, connection, 
     feedback = Feedback(kind=FeedbackKind.COMPLAINT, event_key="late", recipient=ADA, message_id=send("clinic").id)
     assert platform.run(*erasure.split(), "--account", "clinic", "--yes").code == 0
 
-    record_feedback(connection, "ses", [feedback], suppress=True, emit_events=False)
+    record_feedback(connection, "ses", [feedback], suppress=True, emit_events=True)
 
+    report = connection.execute("SELECT type, data ->> 'account' FROM outbox_events ORDER BY position DESC").fetchone()
+    assert report == ("mail.complained", "clinic")
     assert [send(name).error_code for name in ("clinic", "dentist")] == ["suppressed", None]
 
 
