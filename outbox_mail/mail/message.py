@@ -5,12 +5,14 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields, replace
 from datetime import datetime
-from typing import Any, Final, Self
+from typing import TYPE_CHECKING, Any, Final, Self
 from uuid import UUID
 
 from outbox_mail.constants import ERASED_ADDRESS_SUFFIX
-from outbox_mail.outbox.deliver.account_providers import AccountProvider
 from outbox_mail.outbox.deliver.claimed_row import ClaimedMessage
+
+if TYPE_CHECKING:
+    from outbox_mail.outbox.deliver.account_providers import AccountProvider
 
 ESSENTIAL_TAG: Final = "outbox_mail/essential"
 """The reserved tag of an email that is sent even to an address that is suppressed after a complaint."""

@@ -124,6 +124,8 @@ WHERE
         (
           h.kind = 'breaker'
           AND (h.scope = 'provider' AND split_part(h.value, '/', 2) <> '')
+          -- The relay publishes one new message of a held account, so that a worker can see whether its settings
+          -- have changed.
           AND m.published_at > h.created_at
         )
         IS TRUE

@@ -475,6 +475,8 @@ WHERE
         THEN h.value IN (m.destination, concat(m.destination, '/', m.account))
         ELSE false
       END
+      -- The relay publishes one new message of a held account, so that a worker can see whether its settings have
+      -- changed.
       AND NOT ((h.kind = 'breaker' AND (h.scope = 'provider' AND split_part(h.value, '/', 2) <> '') AND m.published_at > h.created_at) IS TRUE)
   )
   -- Claim only for the destinations that the worker lists. A NULL list allows all of them.

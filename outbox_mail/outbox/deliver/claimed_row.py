@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple, Self
+from typing import TYPE_CHECKING, Any, NamedTuple, Self
 from uuid import UUID
 
 from outbox_mail.constants import Priority
 from outbox_mail.outbox.accounts import parse_provider_name
-from outbox_mail.outbox.deliver.account_providers import AccountProvider
+
+if TYPE_CHECKING:
+    from outbox_mail.outbox.deliver.account_providers import AccountProvider
 
 
 class ProviderHold(NamedTuple):

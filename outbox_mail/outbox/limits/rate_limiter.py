@@ -146,8 +146,10 @@ class RateLimiter:
     def find_host_group(self, group: LimitGroup) -> LimitGroup | None:
         """Return the group in which an account's messages wait if it has recently found its host full, or else None."""
         provider = group.providers[0]
-        host = self._hosts.get_full_host(provider)
-        return LimitGroup((format_host_name(provider, host),)) if host else None
+        host = self._hosts.get_busy_host(provider)
+        if host and self._hosts.is_full(provider, host):
+            return LimitGroup((format_host_name(provider, host),))
+        return None
 
     def reserve_slot(self, group: LimitGroup, priority: Priority = Priority.NORMAL) -> Slot:
         """Return a slot of the limit group's first provider that has one, without waiting.
@@ -201,12 +203,12 @@ class RateLimiter:
         if slot.host == host:
             return
         if slot.host:
-            self._hosts.forget_full_host(slot.provider)
+            self._hosts.forget_busy_host(slot.provider)
             self._release_host(slot)
             slot.host = None
         if host and not self._hosts.try_add_thread(slot.provider, host):
-            self._hosts.remember_full_host(slot.provider, host)
-            raise _make_thread_limit_error(slot.provider, host)
+            self._hosts.remember_busy_host(slot.provider, host)
+            raise self._make_host_error(slot.provider, host)
         slot.host = host
 
     @contextmanager
@@ -392,10 +394,14 @@ class RateLimiter:
         return slot
 
     def _reserve_host(self, slot: Slot) -> None:
-        host = self._hosts.get_full_host(slot.provider)
+        host = self._hosts.get_busy_host(slot.provider)
         if host and not self._hosts.try_add_thread(slot.provider, host):
-            raise _make_thread_limit_error(slot.provider, host)
+            raise self._make_host_error(slot.provider, host)
         slot.host = host
+
+    def _make_host_error(self, provider: str, host: str) -> BusyError:
+        # Unless the host is full, the account waits by itself, so that it does not block those without a thread.
+        return _make_thread_limit_error(provider, host if self._hosts.is_full(provider, host) else None)
 
     def _release_host(self, slot: Slot) -> None:
         if slot.host:

@@ -188,10 +188,9 @@ class FailurePolicy:
         return not has_long_streak or self._resembles_streak(attempt, record)
 
     def _should_open_circuit(self, failure: ClassifiedFailure, record: ProviderRecord, now: float) -> bool:
-        if _requests_long_pause(failure) or failure.stops_provider:
+        if _requests_long_pause(failure) or _must_stop(failure, record):
             return True
-        failed = {entry for entries in record.streak.values() for entry in entries}
-        if len(failed) >= self.threshold:
+        if _count_failed_messages(record) >= self.threshold:
             return True
         blames_provider = failure.is_connection_failure or failure.reach is FailureScope.ALL or failure.needs_operator
         return blames_provider and _is_idle(record, now)
@@ -232,10 +231,12 @@ class FailurePolicy:
             if not circuit.is_slowed:
                 resume_at = max(resume_at, circuit.probe_at)
             return circuit._replace(probe_at=resume_at, early_probe_at=None)
-        if failure.stops_provider or (failure.is_connection_failure and now - record.accepted_at >= _BUSY_SECONDS):
+        is_unreachable = failure.is_connection_failure and now - record.accepted_at >= _BUSY_SECONDS
+        if is_unreachable or _must_stop(failure, record):
             return circuit._replace(early_probe_at=None)
         is_risky_unknown = failure.error_class is ErrorClass.UNKNOWN and attempt.duplicates_matter
-        if (is_risky_unknown or failure.is_partly_delivered or failure.needs_operator) and circuit.is_slowed:
+        is_futile = failure.needs_operator or failure.stops_provider
+        if (is_risky_unknown or failure.is_partly_delivered or is_futile) and circuit.is_slowed:
             # Every extra probe could be a duplicate, or is futile and could get the sender blocked.
             return circuit._replace(early_probe_at=now + circuit.probe_seconds)
         return circuit
@@ -344,6 +345,15 @@ def _is_idle(record: ProviderRecord, now: float) -> bool:
 
 def _requests_long_pause(failure: ClassifiedFailure) -> bool:
     return failure.pause_seconds >= LONG_PAUSE_SECONDS
+
+
+def _count_failed_messages(record: ProviderRecord) -> int:
+    return len({entry for entries in record.streak.values() for entry in entries})
+
+
+def _must_stop(failure: ClassifiedFailure, record: ProviderRecord) -> bool:
+    # One recipient's full mailbox may read like a used-up quota, so a reply to a message needs a second failure.
+    return failure.stops_provider and (failure.is_connection_failure or _count_failed_messages(record) > 1)
 
 
 def _end_streak_after_success(record: ProviderRecord) -> ProviderRecord:

@@ -17,7 +17,7 @@ PROBE_SECONDS = 8
 
 @pytest.mark.parametrize(
     ("step", "reply", "most"),
-    [(SmtpStep.END, QUOTA, 1), (SmtpStep.RCPT, HOURLY_QUOTA, 1), (SmtpStep.END, SEND_AS_DENIED, 5)],
+    [(SmtpStep.END, QUOTA, 2), (SmtpStep.RCPT, HOURLY_QUOTA, 2), (SmtpStep.END, SEND_AS_DENIED, 5)],
     ids=["Gmail", "cPanel", "Microsoft 365"],
 )
 def test_provider_gets_nothing_between_probes_and_then_recovers(deployment, connection, step, reply, most):

@@ -12,6 +12,12 @@ from outbox_mail import SmtpAccount
 from tests.system.simulation.replies import REVOKED_TOKEN, WRONG_PASSWORD
 from tests.system.simulation.scenarios import MAIL_SERVERS, MARKET_ACCOUNTS
 
+_TIMED_MODULES = (
+    "outbox.deliver.account_connections",
+    "outbox.deliver.account_lookups",
+    "mail.accounts.client",
+    "mail.accounts.providers",
+)
 _tenants = None
 """The tenants of the running scenario. The service imports the functions below by name."""
 
@@ -34,11 +40,13 @@ class Tenants:
 
     def install(self, patch):
         patch.setattr(f"{__name__}._tenants", self)
-        for module in ("lookups", "providers"):
-            patch.setattr(f"outbox_mail.mail.accounts.{module}.monotonic", self._clock.monotonic)
+        for module in _TIMED_MODULES:
+            patch.setattr(f"outbox_mail.{module}.monotonic", self._clock.monotonic)
         # In a thread of its own, a lookup would have a timeout in real time.
         inline = {"Thread": lambda target, args, **_: SimpleNamespace(start=partial(target, *args))}
-        patch.setattr("outbox_mail.mail.accounts.lookups.threading", SimpleNamespace(**vars(threading) | inline))
+        patch.setattr(
+            "outbox_mail.outbox.deliver.account_lookups.threading", SimpleNamespace(**vars(threading) | inline)
+        )
 
     def build_settings(self, account):
         return SmtpAccount(

@@ -95,7 +95,8 @@ class VirtualClock:
             "outbox_mail.mail.providers.smtp.connections.threading",
             SimpleNamespace(**locks, Thread=lambda **_: SimpleNamespace(start=lambda: None)),
         )
-        patch.setattr("outbox_mail.outbox.deliver.group_commit.threading", SimpleNamespace(Lock=partial(_Lock, self)))
+        for module in ("outbox.deliver.group_commit", "mail.accounts.client"):
+            patch.setattr(f"outbox_mail.{module}.threading", SimpleNamespace(Lock=partial(_Lock, self)))
         for module in ("thread_pool", "channel_queue"):
             patch.setattr(
                 f"outbox_mail.outbox.deliver.{module}.threading",
@@ -197,10 +198,10 @@ class _Lock(nullcontext):
         super().__init__()
         self._released, self._is_locked = _Condition(clock), False
 
-    def acquire(self):
-        while self._is_locked:
-            self._released.wait()
-        self._is_locked = True
+    def acquire(self, timeout=math.inf):
+        self._released.wait_for(lambda: not self._is_locked, timeout)
+        was_free, self._is_locked = not self._is_locked, True
+        return was_free
 
     def release(self):
         self._is_locked = False
