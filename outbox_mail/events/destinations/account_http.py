@@ -54,7 +54,7 @@ class AccountHttp:
         own_headers = _parse_headers(settings.headers)
         own_names = {name.lower() for name in own_headers}
         headers = {name: text for name, text in config.headers.items() if name.lower() not in own_names}
-        hidden = (*config.hidden, *_list_secrets(settings, own_headers, parts))
+        hidden = (*config.hidden, *_list_secrets(settings, own_headers))
         return replace(config, url=url, headers=headers | own_headers, hidden=hidden)
 
 
@@ -106,11 +106,11 @@ def _parse_headers(given: Mapping[str, object]) -> dict[str, str]:
     return headers
 
 
-def _list_secrets(settings: DestinationAccount, headers: Mapping[str, str], parts: SplitResult) -> list[str]:
+def _list_secrets(settings: DestinationAccount, headers: Mapping[str, str]) -> list[str]:
     values = [text for name, text in headers.items() if name.lower() not in _PUBLIC_HEADERS]
     # This is the token of a header such as "Bearer TOKEN".
     values += [text.rpartition(" ")[2] for text in values]
     values += map(str, filter(None, settings.credentials.values()))
-    if settings.url and parts.query:
-        values += iter_url_secrets(f"?{parts.query}")
+    if settings.url:
+        values += iter_url_secrets(settings.url.strip())
     return [value for value in dict.fromkeys(values) if len(value) >= _MIN_SECRET_CHARS]

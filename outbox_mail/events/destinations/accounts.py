@@ -72,12 +72,15 @@ class AccountDestination:
         full_name, salt = format_full_name(name, account), account or ""
         if isinstance(settings, UnavailableAccount):
             refusal = _RefusingDestination(build_unavailable_error(settings.reason))
-            self.provider = AccountProvider(full_name, refusal, settings_checksum=compute_checksum(salt))
+            checksum = compute_checksum(salt, settings.reason)
+            self.provider = AccountProvider(full_name, refusal, settings_checksum=checksum)
             return
         gate = None
         # A login function that finds its credentials elsewhere may have new ones at any time.
         if create_gate and settings.credentials:
-            gate = create_gate(full_name, compute_checksum(salt, settings.url, settings.credentials))
+            gate = create_gate(
+                full_name, compute_checksum(salt, settings.url, settings.headers, settings.credentials), ""
+            )
         self._http = http = AccountHttp(settings, gate)
         try:
             destination = copy_for_account(destination, account, http)

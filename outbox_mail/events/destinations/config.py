@@ -211,7 +211,10 @@ def _build_destination_of_accounts(
                     f"{unused[0]}: applies only to the host in url. Add url, or return it from account_settings"
                 )
         if not is_http:
-            raise ConfigurationError("account_settings: only a webhook or an API function can use it. Remove the key")
+            raise ConfigurationError(
+                "account_settings: only a webhook or an API function can use it. Add call or an https:// url, or "
+                "remove the key"
+            )
         return build_destination(name, {"url": MISSING_URL, **options}, environment)
 
 

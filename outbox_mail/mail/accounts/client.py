@@ -11,14 +11,14 @@ from time import monotonic
 from typing import Final, Self
 from urllib.parse import quote
 
-from outbox_mail.errors import ProviderError, copy_error
+from outbox_mail.errors import BusyError, ProviderError, copy_error
 from outbox_mail.mail.accounts.settings import ApiAccount, SmtpAccount
 from outbox_mail.mail.providers.base import ComposedEmail, Deadline, Provider, ProviderCapabilities, SendResult
 from outbox_mail.mail.providers.smtp.provider import SmtpProvider
 from outbox_mail.mail.providers.unsigned import UnsignedProvider
 from outbox_mail.outbox.accounts import DEFAULT_ACCOUNT_CONCURRENCY, OWN_EMAIL_PROVIDER
 from outbox_mail.outbox.deliver.account_connections import IDLE_SECONDS
-from outbox_mail.outbox.deliver.account_logins import LoginGate, build_login_timeout_error
+from outbox_mail.outbox.deliver.account_logins import LoginGate
 from outbox_mail.outbox.deliver.account_lookups import UnavailableAccount, compute_checksum
 from outbox_mail.outbox.limits.connection_limit import ConnectionLimitError
 from outbox_mail.outbox.limits.rate_limits import SendLimit
@@ -26,6 +26,7 @@ from outbox_mail.text import make_printable, mask_secrets
 
 _OPERATOR_ADVICE: Final = re.compile(r"provider URL|smtps://|ca_file|client_cert")
 """Matches advice about options that only a configured provider has. Advice is the last sentence of an error."""
+_LOGIN_WAIT_SECONDS: Final = 1.0
 _MIN_FRAGMENT_CHARS: Final = 6
 """A shorter form of a secret would match unrelated text. The providers mask the exact secret whatever its length."""
 
@@ -119,8 +120,9 @@ class AccountClient:
     def _log_in(self, gate: LoginGate, deadline: Deadline) -> None:
         """Open the first connection. The account's other threads wait for it, and share its failure."""
         earlier_failure = self._login_failure
-        if not self._login_lock.acquire(timeout=deadline.remaining_seconds()):
-            raise build_login_timeout_error()
+        if not self._login_lock.acquire(timeout=_LOGIN_WAIT_SECONDS):
+            # If the login hangs, the account needs its other threads for an email with corrected settings.
+            raise BusyError(gate.provider, None, retry_after_seconds=_LOGIN_WAIT_SECONDS)
         try:
             if monotonic() < self._logged_in_until:
                 return

@@ -90,8 +90,9 @@ class ClientFactory:
     def _create_login_gate(self, account: str, settings: SmtpAccount, host: str) -> LoginGate | None:
         if self._create_gate is None or not settings.username:
             return None
-        checksum = compute_checksum(account, host, settings.username, settings.password or settings.access_token)
-        return self._create_gate(format_full_name(OWN_EMAIL_PROVIDER, account), checksum)
+        checksum = compute_checksum(account, host, settings.port, settings.tls, settings.username, settings.password)
+        token_checksum = compute_checksum(account, settings.access_token)
+        return self._create_gate(format_full_name(OWN_EMAIL_PROVIDER, account), checksum, token_checksum)
 
     def _create_smtp_provider(self, settings: SmtpAccount, host: str) -> Provider:
         if not re.fullmatch(r"[1-9][0-9]{0,4}", str(settings.port)) or (port := int(settings.port)) > 65535:

@@ -4,7 +4,10 @@ All workers together make one login at a time for an account. After a rejection,
 the next probe, and from then on every five minutes. That is at most three times in any ten minutes.
 
 The state is the ``login`` key of the provider's record. It belongs to one checksum of the credentials, so changed
-credentials never wait. No database connection is held during a login.
+credentials never wait. An access token is not part of that checksum, because a function may return another one each
+time. The first two new tokens are tried at once. If both are rejected too, the account waits for ten minutes.
+
+No database connection is held during a login.
 """
 
 from __future__ import annotations
@@ -24,6 +27,7 @@ from outbox_mail.outbox.records import sanitize_error_text
 from outbox_mail.text import mask_local_parts
 
 _RETRY_SECONDS: Final = 301.0
+_MAX_RENEWALS: Final = 2
 _TURN_SECONDS: Final = 10.0
 """The time after which another login may start, because the worker that had the turn may have died."""
 _FIRST_POLL_SECONDS: Final = 0.02
@@ -32,6 +36,11 @@ _DATABASE_TIMEOUT_SECONDS: Final = 2.0
 
 _NOW: Final = "extract(epoch FROM clock_timestamp())::float8"
 _IS_SAME: Final = "r.state #>> '{login,checksum}' = %(checksum)s"
+_IS_RENEWED: Final = "((r.state #>> '{login,token}' <> %(token)s) IS TRUE)"
+_RENEWALS: Final = "coalesce((r.state #>> '{login,renewals}')::int, 0)"
+"""The number of times that a rejected token has been followed by another rejected token."""
+_RETRY_AT: Final = f"""CASE WHEN {_IS_RENEWED} AND {_RENEWALS} < {_MAX_RENEWALS} THEN 0
+    ELSE (r.state #>> '{{login,retry_at}}')::float8 END"""
 _IS_OWN_ROW: Final = f"r.channel = %(channel)s AND r.provider = %(provider)s AND {_IS_SAME}"
 # Losing this state in a crash of the database costs one extra login, so the statements do not wait for the disk.
 _ASYNC: Final = "RETURNING set_config('synchronous_commit', 'off', true)"
@@ -41,12 +50,11 @@ _TAKE_TURN_SQL: Final = f"""
         'login', jsonb_build_object('checksum', %(checksum)s::text, 'busy_until', {_NOW} + {_TURN_SECONDS})))
     ON CONFLICT (channel, provider) DO UPDATE SET state = r.state || jsonb_build_object(
         'login', CASE WHEN {_IS_SAME} THEN r.state -> 'login' ELSE '{{}}' END || (excluded.state -> 'login'))
-    WHERE ({_IS_SAME} AND {_NOW} < greatest(
-        (r.state #>> '{{login,busy_until}}')::float8, (r.state #>> '{{login,retry_at}}')::float8)) IS NOT TRUE
+    WHERE ({_IS_SAME} AND {_NOW} < greatest((r.state #>> '{{login,busy_until}}')::float8, {_RETRY_AT})) IS NOT TRUE
     {_ASYNC}"""
 _READ_REJECTION_SQL: Final = f"""
     SELECT r.state #>> '{{login,code}}', r.state #>> '{{login,text}}' FROM outbox_provider_records r
-    WHERE {_IS_OWN_ROW} AND (r.state #>> '{{login,retry_at}}')::float8 > {_NOW}"""
+    WHERE {_IS_OWN_ROW} AND {_RETRY_AT} > {_NOW}"""
 _FORGET_SQL: Final = f"UPDATE outbox_provider_records r SET state = r.state - 'login' WHERE {_IS_OWN_ROW} {_ASYNC}"
 _END_TURN_SQL: Final = f"""
     UPDATE outbox_provider_records r SET state = r.state #- '{{login,busy_until}}' WHERE {_IS_OWN_ROW} {_ASYNC}"""
@@ -54,7 +62,9 @@ _END_TURN_SQL: Final = f"""
 _REJECT_SQL: Final = f"""
     UPDATE outbox_provider_records r SET state = r.state || jsonb_build_object('login', jsonb_build_object(
         'checksum', %(checksum)s::text, 'code', %(code)s::text, 'text', %(text)s::text,
+        'token', %(token)s::text, 'renewals', {_RENEWALS} + {_IS_RENEWED}::int,
         'retry_at', {_NOW} + CASE WHEN r.state #> '{{login,retry_at}}' IS NULL THEN %(first_retry_seconds)s::float8
+            WHEN {_RENEWALS} + {_IS_RENEWED}::int >= {_MAX_RENEWALS} THEN {2 * _RETRY_SECONDS}
             ELSE {_RETRY_SECONDS} END))
     WHERE r.channel = %(channel)s AND r.provider = %(provider)s AND ({_IS_SAME}) IS NOT FALSE {_ASYNC}"""
 
@@ -69,6 +79,7 @@ class LoginGate:
     provider: str
     """The full name, such as ``erp/acme``."""
     checksum: str
+    token_checksum: str
 
     @contextmanager
     def take_turn(self, deadline: Deadline) -> Iterator[None]:
@@ -100,7 +111,8 @@ class LoginGate:
                 if rejections := self._execute(_READ_REJECTION_SQL):
                     raise build_account_error(*rejections[0])
                 if deadline.remaining_seconds() <= pause_seconds:
-                    raise build_login_timeout_error()
+                    text = "another login did not finish before the deadline"
+                    raise ProviderError("timeout", text, error_class=ErrorClass.UNAVAILABLE, is_connection_failure=True)
                 time.sleep(pause_seconds)
                 pause_seconds = min(2 * pause_seconds, _LONGEST_POLL_SECONDS)
         except (DatabaseUnavailableError, Error) as error:
@@ -118,6 +130,7 @@ class LoginGate:
 
     def _execute(self, sql: str, **values: object) -> list[Any]:
         parameters = {"channel": self.channel, "provider": self.provider, "checksum": self.checksum, **values}
+        parameters["token"] = self.token_checksum
 
         def execute(connection: Connection[Any]) -> list[Any]:
             return connection.execute(sql, parameters).fetchall()
@@ -128,11 +141,5 @@ class LoginGate:
         return rows
 
 
-LoginGateFactory = Callable[[str, str], LoginGate]
-"""Takes a provider's full name and the checksum of its credentials."""
-
-
-def build_login_timeout_error() -> ProviderError:
-    """Return the error for a message that has used up its time waiting for another message's login."""
-    text = "the login did not finish before the deadline"
-    return ProviderError("timeout", text, error_class=ErrorClass.UNAVAILABLE, is_connection_failure=True)
+LoginGateFactory = Callable[[str, str, str], LoginGate]
+"""Takes a provider's full name, and the checksums of its credentials and of its access token."""

@@ -232,7 +232,7 @@ class DeliveryPipeline:
                 dispatch.breakers.close_account_breakers(message)
             elif job.slot and job.slot.provider == own.name:
                 # A message that was claimed together with the previous one's outcome has not met its host yet.
-                dispatch.limiter.assign_host(job.slot, own.host)
+                dispatch.limiter.assign_host(job.slot, own.host, job.received_at)
             yield own
 
     def _prepare(

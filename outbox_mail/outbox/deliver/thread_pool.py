@@ -528,12 +528,11 @@ class DeliveryThreadPool:
         with self._lock:
             messages = [message, *channel.queue.remove_subqueue(message)]
         found = limit_groups.find_groups(message.pipeline, [each.id for each in messages])
-        limiter, waiting = message.pipeline.dispatch.limiter, []
+        waiting = []
         for each in messages:
             each.group, each.job.providers, each.kind, each.account, is_parked = (
                 found.get(each.id) or limit_groups.Placement()
             )
-            each.shared_group = limiter.find_host_group(each.group) if each.group else None
             if is_parked:
                 _report_deferred([each], "provider_held")
             else:
@@ -552,7 +551,7 @@ class DeliveryThreadPool:
                 # Other deliveries were drained for this one, so a brief wait is better than losing its turn.
                 job.slot = limiter.wait_for_reservation(message.group)
             else:
-                job.slot = limiter.reserve_slot(message.group, message.priority)
+                job.slot = limiter.reserve_slot(message.group, message.priority, job.received_at)
         except BusyError as busy:
             self._put_back(message, busy, worker)
             return False
@@ -575,7 +574,8 @@ class DeliveryThreadPool:
         if dispatch.accounts is None or slot is None or job.claim:
             return True
         try:
-            dispatch.limiter.assign_host(slot, dispatch.accounts.find_host(slot.provider, job.received_at))
+            host = dispatch.accounts.find_host(slot.provider, job.received_at)
+            dispatch.limiter.assign_host(slot, host, job.received_at)
         except BusyError as busy:
             job.slot = None
             dispatch.limiter.release_slot(slot)

@@ -15,7 +15,7 @@ from uuid import UUID
 from psycopg import Connection
 
 from outbox_mail.constants import ORDERING_HOLD_ID, Priority
-from outbox_mail.outbox.accounts import IS_ACCOUNT_HOLD
+from outbox_mail.outbox.accounts import IS_ACCOUNT_HOLD, is_host_name
 from outbox_mail.outbox.claim_conditions import (
     build_first_unfinished_sql,
     build_is_first_of_key_sql,
@@ -52,15 +52,16 @@ def get_or_create_throttle(
     """Return the id of the throttle of a recipient domain or, if ``domain`` is None, of a provider."""
     target = ["recipient_domain", domain] if domain else ["provider", provider]
     select = f"SELECT id FROM {outbox.holds} WHERE scope = %s AND value = %s AND kind = '{HoldKind.THROTTLE}'"
+    reason = "the host has no free thread" if is_host_name(provider) else "rate limit reached"
     while True:
         found = connection.execute(select, target).fetchone()
         if found is not None:
             return int(found[0])
         connection.execute(
             f"""INSERT INTO {outbox.holds} (scope, value, kind, reason, held_by, rows_per_second, freed_at)
-                VALUES (%s, %s, '{HoldKind.THROTTLE}', 'rate limit reached', 'outbox-mail', {_UNLIMITED_RATE}, now())
+                VALUES (%s, %s, '{HoldKind.THROTTLE}', %s, 'outbox-mail', {_UNLIMITED_RATE}, now())
                 {ON_HOLD_CONFLICT} DO NOTHING""",
-            target,
+            [*target, reason],
         )
 
 

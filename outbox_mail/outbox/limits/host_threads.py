@@ -2,27 +2,24 @@
 
 The last quarter of that half goes only to accounts without a thread, so a few that hang do not stop their neighbours.
 
-An account's host is known only once its settings have been read. An account that is denied a thread is remembered, so
-that the rest of its backlog waits without a lookup for each message. The memory soon expires, because the account may
-move to another host.
+An account's host is known only once its settings have been read, which comes after the other limits. A denial is
+remembered, so that a waiting message does not reserve those each time it asks again. The memory never applies to a
+message that was received later, because the account may have moved to another host.
 """
 
 from __future__ import annotations
 
 import threading
-import time
 from collections import Counter
 from collections.abc import Mapping
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from outbox_mail.outbox.accounts import format_host_name, parse_provider_name
-
-_REMEMBER_SECONDS: Final = 5.0
 
 
 class _Denial(NamedTuple):
     host: str
-    expires_at: float
+    received_at: float
 
 
 class HostThreads:
@@ -36,18 +33,14 @@ class HostThreads:
         self._denials: dict[str, _Denial] = {}
         self._lock = threading.Lock()
 
-    def get_busy_host(self, provider: str) -> str | None:
-        """Return the host at which the account's provider has recently been denied a thread, if any."""
+    def get_busy_host(self, provider: str, received_at: float) -> str | None:
+        """Return the host that has denied the account a thread for a message that was received no earlier, if any."""
         denial = self._denials.get(provider)
-        return denial.host if denial and time.monotonic() < denial.expires_at else None
+        return denial.host if denial and received_at <= denial.received_at else None
 
-    def remember_busy_host(self, provider: str, host: str) -> None:
-        """Make the account's next messages wait for the host without a lookup."""
-        self._denials[provider] = _Denial(host, time.monotonic() + _REMEMBER_SECONDS)
-
-    def forget_busy_host(self, provider: str) -> None:
-        """Note that the account has moved."""
-        self._denials.pop(provider, None)
+    def remember_busy_host(self, provider: str, host: str, received_at: float) -> None:
+        """Note that the host has denied a thread to a message that was received at this monotonic time."""
+        self._denials[provider] = _Denial(host, received_at)
 
     def is_full(self, provider: str, host: str) -> bool:
         """Return whether the host has all of its threads."""

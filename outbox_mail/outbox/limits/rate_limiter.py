@@ -43,7 +43,7 @@ from uuid import uuid4
 
 from outbox_mail.constants import Priority
 from outbox_mail.errors import BusyError, Overload
-from outbox_mail.outbox.accounts import DEFAULT_ACCOUNT_CONCURRENCY, format_host_name, parse_provider_name
+from outbox_mail.outbox.accounts import DEFAULT_ACCOUNT_CONCURRENCY, parse_provider_name
 from outbox_mail.outbox.limits.connection_limit import ConnectionLimit
 from outbox_mail.outbox.limits.host_threads import HostThreads
 from outbox_mail.outbox.limits.limit_learner import LimitLearner
@@ -143,19 +143,13 @@ class RateLimiter:
         limited = (name if name in self._limits.domains else "" for name in domains)
         return LimitGroup(tuple(providers), tuple(sorted(limited)))
 
-    def find_host_group(self, group: LimitGroup) -> LimitGroup | None:
-        """Return the group in which an account's messages wait if it has recently found its host full, or else None."""
-        provider = group.providers[0]
-        host = self._hosts.get_busy_host(provider)
-        if host and self._hosts.is_full(provider, host):
-            return LimitGroup((format_host_name(provider, host),))
-        return None
-
-    def reserve_slot(self, group: LimitGroup, priority: Priority = Priority.NORMAL) -> Slot:
+    def reserve_slot(
+        self, group: LimitGroup, priority: Priority = Priority.NORMAL, received_at: float = math.inf
+    ) -> Slot:
         """Return a slot of the limit group's first provider that has one, without waiting.
 
         Pass the slot to ``acquire_slot()`` or ``release_slot()``. Raises the ``BusyError`` of the provider that is
-        worth asking again soonest.
+        worth asking again soonest. ``received_at`` is the monotonic time at which the process received the message.
         """
         errors: list[BusyError] = []
         for provider in group.providers:
@@ -166,7 +160,7 @@ class RateLimiter:
                 errors.append(busy.with_traceback(None))
                 break
             try:
-                slot = self._reserve(provider, group.domains, priority)
+                slot = self._reserve(provider, group.domains, priority, received_at)
             except BusyError as busy:
                 errors.append(busy.with_traceback(None))
             else:
@@ -198,16 +192,15 @@ class RateLimiter:
             if slot.limits:
                 self._store.release(slot.limits, slot.token, refund=not slot.is_used)
 
-    def assign_host(self, slot: Slot, host: str | None) -> None:
+    def assign_host(self, slot: Slot, host: str | None, received_at: float) -> None:
         """Count a slot against the host that its account's settings name. Raises ``BusyError`` if that is full."""
         if slot.host == host:
             return
         if slot.host:
-            self._hosts.forget_busy_host(slot.provider)
             self._release_host(slot)
             slot.host = None
         if host and not self._hosts.try_add_thread(slot.provider, host):
-            self._hosts.remember_busy_host(slot.provider, host)
+            self._hosts.remember_busy_host(slot.provider, host, received_at)
             raise self._make_host_error(slot.provider, host)
         slot.host = host
 
@@ -365,7 +358,7 @@ class RateLimiter:
                 learner.record_wait(result.gate)
         return result
 
-    def _reserve(self, provider: str, domains: Collection[str], priority: Priority) -> Slot:
+    def _reserve(self, provider: str, domains: Collection[str], priority: Priority, received_at: float) -> Slot:
         lead_seconds = _LEAD_SECONDS[priority]
         limits = self._find_limits(provider, domains, priority)
         # The rates of several busy domains are never free at the same moment, so the others are met before the send.
@@ -381,7 +374,7 @@ class RateLimiter:
         token = self._make_token() if limits else ""
         slot, result = Slot(provider, limits, token), None
         try:
-            self._reserve_host(slot)
+            self._reserve_host(slot, received_at)
             result = self._request_slot(provider, limits, token, lead_seconds)
         finally:
             # reserve_slot() has counted the thread, and without a slot nothing else would undo that.
@@ -393,8 +386,8 @@ class RateLimiter:
             raise _make_busy_error(provider, result, lead_seconds / 2)
         return slot
 
-    def _reserve_host(self, slot: Slot) -> None:
-        host = self._hosts.get_busy_host(slot.provider)
+    def _reserve_host(self, slot: Slot, received_at: float) -> None:
+        host = self._hosts.get_busy_host(slot.provider, received_at)
         if host and not self._hosts.try_add_thread(slot.provider, host):
             raise self._make_host_error(slot.provider, host)
         slot.host = host

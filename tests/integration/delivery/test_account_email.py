@@ -142,6 +142,29 @@ def test_rejected_password_is_tried_at_most_three_times_in_ten_minutes(harness, 
     assert status.error.startswith("the server rejected the user name, password or token. 127.0.0.1 answered 535")
 
 
+def test_new_token_is_tried_at_once_until_three_are_rejected(harness, shop):
+    shop.own.behaviour.mechanisms, shop.own.behaviour.knows_token = ("XOAUTH2",), lambda *_: False
+    logins, id_ = count_logins(shop.own), harness.enqueue(account="acme")
+
+    for number in range(6):
+        shop.accounts["acme"] = replace(shop.acme, password=None, access_token=f"token-{number}")
+        harness.connection.execute("UPDATE email_messages SET hold_id = NULL, published_at = now()")
+        harness.deliver(id_)
+        assert logins.struck == min(number + 1, 3)
+
+
+def test_corrected_port_is_tried_at_once_with_the_same_password(harness, shop):
+    with Sink(SinkBehaviour(credentials=("other", "secret"))) as other:
+        shop.accounts["acme"] = replace(shop.acme, port=other.port)
+        harness.deliver(harness.enqueue(account="acme"))
+    shop.accounts["acme"] = shop.acme
+    harness.connection.execute("UPDATE email_messages SET hold_id = NULL, published_at = now()")
+
+    harness.deliver(*harness.connection.execute("SELECT id FROM email_messages").fetchone())
+
+    assert len(shop.own.accepted) == 1
+
+
 def test_threads_share_one_failed_login(harness, shop, start):
     shop.accounts["acme"] = replace(shop.acme, password="wrong")
     shop.own.behaviour.faults.append(logins := Fault(SmtpStep.AUTH, FaultAction.DELAY, seconds=0.3, times=None))

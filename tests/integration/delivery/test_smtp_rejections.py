@@ -11,15 +11,15 @@ from outbox_mail.testing.sink import Fault, FaultAction, SmtpStep
 
 OPERATOR, STOPPED, SLOWED = "slowed for the operator", "stopped", "slowed"
 REPLIES = [
-    ("end", SLOWED, "550 5.4.5 Daily user sending limit exceeded"),
+    ("end", STOPPED, "550 5.4.5 Daily user sending limit exceeded"),
     (
         "end",
-        SLOWED,
+        STOPPED,
         "554 5.2.0 STOREDRV.Submission.Exception:SubmissionQuotaExceededException; Failed to process message",
     ),
     (
         "end",
-        SLOWED,
+        STOPPED,
         "550 5.1.90 Your message can't be sent because you've reached your daily limit for message recipients",
     ),
     ("end", OPERATOR, "554 5.2.252 SendAsDenied; a@example.com not allowed to send as b@example.com"),

@@ -22,6 +22,7 @@ from outbox_mail.settings import Settings
 from outbox_mail.testing.apis.server import ApiServer, FakeApi, Reply
 from tests.support.commands import InProcessRunner
 from tests.support.logins import build_role_url
+from tests.support.table_dump import dump_readable_columns
 
 LOCAL = ["127.0.0.1"]
 KEYS = 'per_account = true\naccount_settings = "stores:find"\n'
@@ -146,6 +147,24 @@ def test_tenants_mistake_holds_only_its_account(platform, settings, code):
     assert "secret" not in platform.error
     assert platform.deliver("bolt") == "SENT"
     assert (platform.list_holds(), len(platform.shared.received), platform.own.received) == (["store/acme"], 1, [])
+
+
+def test_token_in_the_url_is_masked(platform):
+    platform.deploy(KEYS + CALL)
+    platform.answers["acme"] = DestinationAccount(url=f"{platform.own.url}/rest/1/x7k2p9q4w8e5r1t6/", allow=LOCAL)
+    platform.own.api.reply = Reply(404, "no route for /rest/1/x7k2p9q4w8e5r1t6/orders")
+
+    assert platform.deliver("acme") == "http_404"
+    assert "x7k2p9q4w8e5r1t6" not in dump_readable_columns(platform.connection)
+
+
+def test_missing_login_page_is_tried_at_every_probe(platform):
+    platform.deploy(KEYS + CALL + 'login = "stores:log_in"')
+    platform.answers["acme"] = DestinationAccount(url=platform.own.url, allow=LOCAL, credentials={"password": "right"})
+    platform.own.api.reply = Reply(404)
+
+    assert [platform.deliver("acme"), platform.probe(), platform.probe()] == ["login_failed"] * 3
+    assert len(platform.own.received) == 3
 
 
 def test_destination_without_a_url_needs_one_from_the_account(platform):

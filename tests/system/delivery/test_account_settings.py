@@ -128,6 +128,19 @@ def test_saved_settings_apply_to_the_test_and_a_wrong_password_is_tried_once(pla
     assert len(platform.deployment.sink.accepted) == 14
 
 
+def test_corrected_port_does_not_wait_for_the_login_that_hangs(platform):
+    hang = Fault(SmtpStep.CONNECT, FaultAction.SILENCE, times=None)
+    with Sink(SinkBehaviour(faults=[hang])) as hanging, Sink(SinkBehaviour(credentials=("shop", "right"))) as own:
+        platform.save("acme", hanging.port, "right")
+        waiting = [platform.enqueue("acme", f"reader{number}") for number in range(6)]
+        platform.start()
+        platform.deployment.wait_until(lambda: hanging.connections)
+
+        platform.wait_for("sent", platform.save_and_test("acme", own.port, "right"))
+        platform.deployment.wait_until(lambda: len(own.accepted) >= len(waiting), 30)
+        assert hanging.connections == 1
+
+
 def test_hanging_host_gets_half_of_the_threads(platform):
     hang = Fault(SmtpStep.CONNECT, FaultAction.SILENCE, times=None)
     with Sink(SinkBehaviour(faults=[hang])) as hanging, Sink() as healthy:
@@ -146,12 +159,13 @@ def test_hanging_host_gets_half_of_the_threads(platform):
         throttles = "SELECT DISTINCT h.value FROM email_messages JOIN outbox_holds h ON h.id = hold_id"
         platform.deployment.wait_until(lambda: platform.deployment.query(throttles) == [("account/@localhost",)])
         assert "account/hung7" in find_account_delays(platform.connection, MAIL)["delay_names"]
+        for number in range(4 * THREADS, 5 * THREADS):
+            platform.wait_for("sent", platform.save_and_test(f"hung{number}", healthy.port))
 
         # The backlog drains once the host answers again.
         hang.times = 0
         hanging.drop_connections()
-        platform.deployment.wait_until(lambda: len(hanging.accepted) >= 3 * 4 * THREADS)
-    assert len(healthy.accepted) == 5
+        platform.deployment.wait_until(lambda: len(hanging.accepted) >= 3 * 3 * THREADS)
 
 
 def test_event_after_connecting_a_store_releases_the_held_events(platform):

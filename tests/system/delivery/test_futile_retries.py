@@ -10,7 +10,7 @@ from outbox_mail import enqueue
 from outbox_mail.testing.sink import Fault, FaultAction, SmtpStep
 
 QUOTA = b"550 5.4.5 Daily user sending limit exceeded\r\n"
-HOURLY_QUOTA = b"550 Domain shop.example has exceeded the max emails per hour (150/150) allowed\r\n"
+HOURLY_QUOTA = b"550 Hourly sending limit exceeded\r\n"
 SEND_AS_DENIED = b"554 5.2.252 SendAsDenied; a@example.com not allowed to send as b@example.com\r\n"
 PROBE_SECONDS = 8
 
@@ -18,7 +18,7 @@ PROBE_SECONDS = 8
 @pytest.mark.parametrize(
     ("step", "reply", "most"),
     [(SmtpStep.END, QUOTA, 2), (SmtpStep.RCPT, HOURLY_QUOTA, 2), (SmtpStep.END, SEND_AS_DENIED, 5)],
-    ids=["Gmail", "cPanel", "Microsoft 365"],
+    ids=["Gmail", "hourly", "Microsoft 365"],
 )
 def test_provider_gets_nothing_between_probes_and_then_recovers(deployment, connection, step, reply, most):
     deployment.sink.behaviour.faults.append(refusal := Fault(step, FaultAction.REPLY, reply, times=None))

@@ -43,6 +43,7 @@ _UNSTATED_PAUSE_SECONDS: Final = 5.0
 """How long a 403 that reports a rate limit, but no delay, may last before the session is suspected."""
 _MOVED_STATUSES: Final = frozenset({301, 307, 308})
 """The redirects that show that a write was not processed."""
+_LOGIN_REJECTIONS: Final = frozenset({400, 401, 403, 422})
 _DEFAULT_HEADERS: Final = {"Accept": "*/*", "Accept-Encoding": "gzip, deflate", "Connection": "keep-alive"}
 _PUBLIC_HEADERS: Final = frozenset(
     {"accept", "accept-encoding", "accept-language", "content-type", "prefer", "user-agent"}
@@ -260,9 +261,7 @@ class ApiSession:
                 failure = classify_login_exception(
                     self._name, error, lambda text: self.redact(text, transport.secrets), self._account
                 )
-                # Without a response, the server has seen no credentials. The function itself may be at fault.
-                is_refused = failure.code == "login_failed" and failure.error_class is ErrorClass.OPERATOR
-                failure.is_login_rejected = is_refused and transport.last_response is not None
+                failure.is_login_rejected = _is_login_rejected(failure, transport.last_response)
                 raise failure from error
         added = [item for item in client.headers.items() if item not in self._headers.items()]
         self._login_secrets.append(
@@ -403,6 +402,13 @@ class SessionClient(httpx.Client):
         if "cookie" not in new.headers:
             request.headers.pop("cookie", None)
             self.cookies.set_cookie_header(request)
+
+
+def _is_login_rejected(failure: ProviderError, response: HttpResponse | None) -> bool:
+    """Return whether the server has checked the credentials. Some report a wrong password with the status 200."""
+    if failure.code != "login_failed" or failure.error_class is not ErrorClass.OPERATOR or response is None:
+        return False
+    return response.accepted or response.status in _LOGIN_REJECTIONS
 
 
 def _is_denied(response: httpx.Response) -> bool:

@@ -20,12 +20,11 @@ from outbox_mail.mail.providers.smtp.transport import TransportFailure
 _LIMIT_OF_RECIPIENT: Final = re.compile(
     r"""recipient\ address\ rejected | \b said: | \b receiving \b | \b remote\ (?:host|server|mta|mx)
     | (?<!sender\ )(?<!sending\ )(?<!your\ ) \b (?:domain|destination) \b (?![.@])
-      (?!\ \S+\ has\ exceeded\ the\ max\ emails)  # cPanel names the sender's domain.
     | \b (?:to|for|per)\ (?:th(?:is|at|e)\ )?recipient \b | \b to\ th(?:is|at|e)\ (?:user|mailbox|address)
     | \b (?:to|for)\ [a-z0-9-]+ (?:\.[a-z0-9-]+)* \.[a-z]{2,} (?![\w@-]|\.\w)""",
     re.IGNORECASE | re.VERBOSE,
 )
-"""Matches a reply about the limit of one recipient or remote domain, which must not slow other email."""
+"""Matches a reply about the limit of one recipient or domain, which must not slow other email."""
 
 
 def build_reply_error(options: SmtpOptions, reply: SmtpReply, stage: SmtpStage) -> ProviderError:

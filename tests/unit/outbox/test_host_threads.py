@@ -15,10 +15,10 @@ def limiter():
     return RateLimiter(RateLimits(), LocalRateLimitStore(), {"account": 8}, lambda _: None)
 
 
-def take_thread(limiter, account, host="mail.example"):
-    slot = limiter.reserve_slot(LimitGroup((f"account/{account}",)))
+def take_thread(limiter, account, host="mail.example", received_at=0):
+    slot = limiter.reserve_slot(LimitGroup((f"account/{account}",)), received_at=received_at)
     try:
-        limiter.assign_host(slot, host)
+        limiter.assign_host(slot, host, received_at)
     except BusyError:
         limiter.release_slot(slot)
         raise
@@ -35,17 +35,15 @@ def test_last_thread_of_a_host_goes_to_an_account_without_one(limiter):
         take_thread(limiter, "cask")
 
     assert (own_limit.value.host, full_host.value.host) == (None, "mail.example")
-    assert limiter.find_host_group(LimitGroup(("account/cask",))) == LimitGroup(("account/@mail.example",))
     assert take_thread(limiter, "dune", "other.example").host == "other.example"
     limiter.release_slot(last)
     assert take_thread(limiter, "cask").host == "mail.example"
 
 
-def test_account_that_has_moved_frees_the_thread_of_its_old_host(limiter):
-    slots = [take_thread(limiter, f"shop{number}") for number in range(4)]
+def test_later_message_of_an_account_that_has_moved_does_not_wait_for_the_old_host(limiter):
+    for number in range(4):
+        take_thread(limiter, f"shop{number}")
     with pytest.raises(BusyError):
-        take_thread(limiter, "acme")
-    limiter.release_slot(slots.pop())
+        take_thread(limiter, "acme", received_at=1)
 
-    assert take_thread(limiter, "acme", "other.example").host == "other.example"
-    assert take_thread(limiter, "bolt").host == "mail.example"
+    assert take_thread(limiter, "acme", "other.example", received_at=2).host == "other.example"
