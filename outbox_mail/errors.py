@@ -128,6 +128,9 @@ class BusyError(OutboxMailError):
     ``host`` is set if the accounts on that host are using all the threads that they may have.
     """
 
+    is_host_stalled = False
+    """Whether no send to ``host`` has ended recently, so that waiting in a worker is futile."""
+
     def __init__(
         self,
         provider: str,

@@ -27,7 +27,7 @@ from psycopg import Connection
 
 from outbox_mail.constants import Priority
 from outbox_mail.outbox import relay_queries
-from outbox_mail.outbox.accounts import OWN_EMAIL_PROVIDER, format_full_name, parse_provider_name
+from outbox_mail.outbox.accounts import OWN_EMAIL_PROVIDER, format_full_name, is_host_name, parse_provider_name
 from outbox_mail.outbox.holds import parking
 from outbox_mail.outbox.poll_plan import IndexRange
 from outbox_mail.outbox.recent_count import RecentCount
@@ -40,6 +40,7 @@ EXTRA_MESSAGES: Final = 32
 """The messages that a flow may have beyond its recent throughput, which is also the allowance of an idle flow."""
 EXTRA_MESSAGES_WHEN_SLOW: Final = 2
 """The same for a flow whose messages a worker has recently returned, because they waited too long."""
+_EXTRA_MESSAGES_FOR_HOST: Final = 8
 MAX_ALLOWANCE: Final = 1000
 _HEAD_START_SECONDS: Final = 0.5
 """The time for which only urgent email is published after its hold ends. The provider may accept just a few emails."""
@@ -68,6 +69,8 @@ class _Flow:
     checked_at: float = -math.inf
     is_supplied: bool = False
     is_of_one_account: bool = False
+    is_of_host: bool = False
+    """Whether the messages wait for a full host. Some of them may then wait for their own account's limit too."""
     accounts: dict[str, _Flow] = field(default_factory=dict)
     """The same messages by account, if the accounts may have their own limits."""
 
@@ -78,8 +81,9 @@ class _Flow:
     def count_used_places(self, priority: Priority, now: float) -> int:
         """Return how much of the allowance the unclaimed messages use."""
         used = len(self.published_at)
-        if priority == Priority.HIGH:
-            # Urgent messages cannot wait to find out whether a dead worker holds the ones ahead of them.
+        if priority == Priority.HIGH or self.is_of_host:
+            # Urgent messages cannot wait to find out whether a dead worker holds the ones ahead of them. Nor can a
+            # host's healthy accounts wait for the messages of its slow ones.
             used = sum(now - at < _URGENT_FORGET_SECONDS for at in self.published_at.values())
         for account in self.accounts.values():
             if account.published_at:
@@ -90,7 +94,9 @@ class _Flow:
     def compute_room(self, extra: int, priority: Priority, now: float) -> int:
         """Return how many more messages may be published."""
         # A few slow accounts would use all of so few places, so their own allowances shrink instead.
-        if self.is_slow(now) and not self.accounts:
+        if self.is_of_host:
+            extra = _EXTRA_MESSAGES_FOR_HOST
+        elif self.is_slow(now) and not self.accounts:
             extra = EXTRA_MESSAGES_WHEN_SLOW
         allowance = min(MAX_ALLOWANCE, extra + round(self.taken.read(now)))
         return max(0, allowance - self.count_used_places(priority, now))
@@ -213,13 +219,14 @@ class Admission:
                 has_own_allowance = bool(account) or account in flow.accounts or is_own_backlog
             elif row.hold_id and backlog:
                 flow = self._flows[row.hold_id, row.priority]
-                flow.is_of_one_account = is_own_backlog
+                flow.is_of_one_account, flow.is_of_host = is_own_backlog, is_host_name(backlog)
                 has_own_allowance = bool(account) and backlog == OWN_EMAIL_PROVIDER
             else:
                 continue
             flow.published_at[row.id] = now
             if has_own_allowance:
-                flow.accounts.setdefault(account, _Flow(is_of_one_account=True)).published_at[row.id] = now
+                own = _Flow(is_of_one_account=True, is_of_host=is_host_name(backlog))
+                flow.accounts.setdefault(account, own).published_at[row.id] = now
 
     def count_unclaimed(self) -> Counter[Priority]:
         """Return the number of messages at each priority that use an allowance, and may be waiting in workers."""

@@ -299,7 +299,9 @@ class MessageQueue:
         max_wait_seconds = self._get_max_wait_seconds(busy, started_per_second)
         if now - max(message.queued_at, self._limited_since) > max_wait_seconds:
             return list(self._subqueues.pop(key).messages)
-        kept = max(_KEPT_FOR_HOST if busy.host else self._capacity, int(started_per_second * max_wait_seconds))
+        kept = max(
+            _KEPT_FOR_HOST if busy.is_host_stalled else self._capacity, int(started_per_second * max_wait_seconds)
+        )
         return [subqueue.messages.pop() for _ in range(len(subqueue.messages) - kept)]
 
     def retry_now(self, freed: Slot) -> None:

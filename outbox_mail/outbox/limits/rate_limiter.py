@@ -394,7 +394,11 @@ class RateLimiter:
 
     def _make_host_error(self, provider: str, host: str) -> BusyError:
         # Unless the host is full, the account waits by itself, so that it does not block those without a thread.
-        return _make_thread_limit_error(provider, host if self._hosts.is_full(provider, host) else None)
+        if not self._hosts.is_full(provider, host):
+            return _make_thread_limit_error(provider)
+        busy = _make_thread_limit_error(provider, host)
+        busy.is_host_stalled = self._hosts.is_stalled(provider, host)
+        return busy
 
     def _release_host(self, slot: Slot) -> None:
         if slot.host:

@@ -210,6 +210,20 @@ def test_accounts_get_equal_shares_however_many_templates_they_have(make_relay, 
     assert len({rows.column("template", id_) for id_ in published}) == 11
 
 
+def test_unclaimed_messages_of_a_host_soon_leave_their_places_to_other_accounts(
+    make_relay, rows, connection, monkeypatch
+):
+    monkeypatch.setattr("relay.admission._URGENT_FORGET_SECONDS", 0)
+    hold_id = get_or_create_throttle(connection, MAIL, "account/@mail.example")
+    rows.add(50, account="slow", hold_id=hold_id)
+    relay = make_relay()
+    relay.poll(8)
+
+    waiting = rows.add(1, account="acme", hold_id=hold_id)
+
+    assert set(waiting) <= set(relay.poll(3))
+
+
 def test_backlogs_of_accounts_take_turns_and_leave_room_for_a_shared_one(make_relay, rows, connection):
     for number in range(20):
         rows.add(10, account=f"a{number}", hold_id=get_or_create_throttle(connection, MAIL, f"account/a{number}"))

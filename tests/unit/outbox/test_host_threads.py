@@ -36,6 +36,7 @@ def test_last_thread_of_a_host_goes_to_an_account_without_one(limiter):
 
     assert (own_limit.value.host, full_host.value.host) == (None, "mail.example")
     assert take_thread(limiter, "dune", "other.example").host == "other.example"
+    assert full_host.value.is_host_stalled
     limiter.release_slot(last)
     assert take_thread(limiter, "cask").host == "mail.example"
 
