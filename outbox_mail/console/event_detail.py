@@ -10,7 +10,8 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from outbox_mail.console.message_actions import apply_submitted_action
-from outbox_mail.console.pages import Console, PageRequest
+from outbox_mail.console.pages import Console, Notice, PageRequest
+from outbox_mail.errors import RefusedError
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.auth.console_roles import Role
@@ -21,12 +22,16 @@ from outbox_mail.operations.events.history import (
     fetch_payload_text,
 )
 from outbox_mail.operations.events.requeue_order import find_out_of_order_deliveries
-from outbox_mail.operations.filters import parse_message_id
+from outbox_mail.operations.filters import MessageFilter, parse_message_id
+from outbox_mail.operations.messages.action_registry import CANCEL
 from outbox_mail.operations.messages.masked_errors import unmask_errors
 from outbox_mail.operations.messages.missing import find_channel
+from outbox_mail.operations.messages.selection import apply_to_selection
 from outbox_mail.operations.messages.snapshot import begin_snapshot
 from outbox_mail.operations.messages.state import fetch_message_states
+from outbox_mail.operations.messages.targets import find_event_targets
 from outbox_mail.operations.messages.timeline import build_timeline
+from outbox_mail.operations.messages.unrouted_events import find_unrouted_deliveries
 
 _JSON_TOKEN: Final = re.compile(r'"(?>(?:[^"\\]+|\\.)*)"|\{\s*\}|\[\s*\]|[{}\[\],:]|[^\s"{}\[\],:]+')
 _MAX_INDENT_LEVELS: Final = 12
@@ -38,6 +43,9 @@ def build_routes(console: Console) -> list[Route]:
         console.build_route("/events/{id}", _show_event, needs=Role.SUPPORT),
         console.build_route(
             "/events/{id}", _submit_action, needs=Role.SUPPORT, methods=["POST"], form_view=_show_event
+        ),
+        console.build_route(
+            "/events/{id}/cancel", _submit_cancellation, needs=Role.SUPPORT, methods=["POST"], form_view=_show_event
         ),
     ]
 
@@ -51,6 +59,9 @@ def _show_event(request: PageRequest) -> Response:
         states = fetch_message_states(connection, EVENTS, event["deliveries"])
         timeline = build_timeline(connection, event["id"], EVENTS)
         out_of_order_ids = find_out_of_order_deliveries(connection, [row["id"] for row in event["deliveries"]])
+        unrouted = []
+        if event.get("routed_at") is None:
+            unrouted = find_unrouted_deliveries(connection, MessageFilter(outbox=EVENTS), [event["id"]])
         unmasked_ids = set()
         for delivery in event["deliveries"]:
             if unmask_errors(connection, EVENTS, delivery, delivery["attempts"]):
@@ -62,6 +73,7 @@ def _show_event(request: PageRequest) -> Response:
         "event.html",
         event=event,
         states=states,
+        unrouted_destinations=[delivery.destination for delivery in unrouted],
         out_of_order_ids=out_of_order_ids,
         unmasked_ids=unmasked_ids,
         stale_id_note=STALE_ID_NOTE,
@@ -74,6 +86,25 @@ def _show_event(request: PageRequest) -> Response:
 def _submit_action(request: PageRequest) -> Response:
     event_id = parse_message_id(request.path["id"])
     return request.redirect(f"/events/{event_id}", apply_submitted_action(request, EVENTS))
+
+
+def _submit_cancellation(request: PageRequest) -> Response:
+    """Cancel an event for all its destinations, whether or not it has been routed since the page was loaded."""
+    event_id = parse_message_id(request.path["id"])
+    with request.console.database.connection() as connection:
+        targets = find_event_targets(connection, CANCEL, [event_id], EVENTS, None)
+        result = apply_to_selection(
+            connection,
+            CANCEL,
+            targets.ids,
+            by=request.auth.user.name,
+            reason=request.form.get("reason", ""),
+            outbox=EVENTS,
+            unrouted=targets.unrouted,
+        )
+    if not result.done and not result.unstopped:
+        raise RefusedError(result.describe().removesuffix("."))
+    return request.redirect(f"/events/{event_id}", Notice(result.describe(), is_warning=not result.is_complete))
 
 
 def _iter_indented_lines(json_text: str) -> Iterator[str]:

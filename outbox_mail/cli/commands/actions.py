@@ -31,6 +31,7 @@ if TYPE_CHECKING:
 
     from outbox_mail.operations.filters import MessageFilter
     from outbox_mail.operations.messages.selection import ActionResult
+    from outbox_mail.operations.messages.targets import ActionTargets
     from outbox_mail.outbox.records import Outbox
 
 Ids = Annotated[
@@ -67,10 +68,10 @@ def run_action(
     reason: str | None,
 ) -> None:
     """Apply ``action`` to the messages selected by id or filter, and print the result."""
-    from outbox_mail.operations.events.delivery_ids import resolve_delivery_ids
     from outbox_mail.operations.filters import parse_message_id
     from outbox_mail.operations.messages.actions import build_action_error
     from outbox_mail.operations.messages.selection import apply_to_selection
+    from outbox_mail.operations.messages.targets import ActionTargets, find_event_targets, find_target_owners
 
     outbox = filter_options.outbox
     # With ids, the destination chooses among the deliveries of an event.
@@ -79,33 +80,34 @@ def run_action(
         criteria = require_ids_or_filter(ids, replace(filter_options, provider=None))
     else:
         criteria = require_ids_or_filter(ids, filter_options)
-    parsed_ids = [parse_message_id(id_) for id_ in ids]
+    targets = ActionTargets([parse_message_id(id_) for id_ in ids])
     audit_reason = "" if bulk_options.dry_run else require_reason(reason)
     operator = get_operator_name(by)
     with connect_database() as connection:
         if narrows_ids:
-            parsed_ids = resolve_delivery_ids(connection, action, parsed_ids, filter_options.provider)
-        if ids and bulk_options.limit is not None and bulk_options.limit < len(set(parsed_ids)):
+            targets = find_event_targets(connection, action, targets.ids, outbox, filter_options.provider)
+        if ids and bulk_options.limit is not None and bulk_options.limit < len({*targets.ids, *targets.unrouted}):
             raise UsageError("--limit", "applies only to filters", "Remove --limit, or pass fewer ids")
-        misses_subjects = False
+        misses_matches = False
         if criteria:
-            check_owners(*criteria.find_owners(connection))
+            check_owners(*find_target_owners(connection, action, criteria))
             criteria = _resolve_partial_recipients(connection, action, criteria, bulk_options)
-            misses_subjects = warn_unsearched_subjects(connection, action, criteria)
+            misses_matches = warn_unsearched_subjects(connection, action, criteria)
+            misses_matches |= _warn_about_future_deliveries(connection, action, criteria)
         if bulk_options.dry_run:
-            _print_dry_run(connection, action, parsed_ids, criteria, bulk_options, outbox)
-            _report_ineligible_ids(connection, action, parsed_ids, outbox)
+            _print_dry_run(connection, action, targets, criteria, bulk_options, outbox)
+            _report_ineligible_ids(connection, action, targets, outbox)
             return
         if criteria:
-            selected_ids, beyond_limit = _select_and_confirm(connection, action, criteria, bulk_options)
+            targets, beyond_limit = _select_and_confirm(connection, action, criteria, bulk_options)
         else:
-            selected_ids, beyond_limit = parsed_ids, 0
-            _warn_if_out_of_order(connection, action, outbox, selected_ids)
-        with BulkProgressBar(action.done, len(selected_ids), shown=not bulk_options.json) as progress:
+            beyond_limit = 0
+            _warn_if_out_of_order(connection, action, outbox, targets.ids)
+        with BulkProgressBar(action.done, len(targets.ids), shown=not bulk_options.json) as progress:
             result = apply_to_selection(
                 connection,
                 action,
-                selected_ids,
+                targets.ids,
                 by=operator,
                 reason=audit_reason,
                 outbox=outbox,
@@ -113,20 +115,41 @@ def run_action(
                 rate=bulk_options.rate,
                 canary=bulk_options.first,
                 on_progress=progress,
+                unrouted=targets.unrouted,
             )
         failed = set(result.unstopped)
         if ids:
             failed.update(result.ineligible)
+        # A delivery that a relay created after the selection is not among the targets' ids.
         refused = {
-            id_: str(build_action_error(connection, action, id_, outbox)) for id_ in selected_ids if id_ in failed
+            id_: str(build_action_error(connection, action, id_, outbox))
+            for id_ in dict.fromkeys([*targets.ids, *failed])
+            if id_ in failed
         }
     # A match that failed or was cancelled in the meantime will not be sent, which is what a cancellation asks for.
     # One that a requeue finds changed has been handled by someone else, such as an overlapping cron job.
     if criteria and not (action.waits_for_workers or action.resumes_delivery):
         refused |= dict.fromkeys(result.ineligible, "it changed after it was selected")
     _print_action_result(result, refused, by_id=bool(ids), beyond_limit=beyond_limit, json=bulk_options.json)
-    if misses_subjects:
+    if misses_matches:
         raise typer.Exit(1)
+
+
+def _warn_about_future_deliveries(connection: Connection[Any], action: MessageAction, criteria: MessageFilter) -> bool:
+    """Say which events ``events cancel`` cannot reach yet. Return whether it is certain to miss any."""
+    from outbox_mail.operations.messages.targets import covers_unrouted_events
+    from outbox_mail.operations.messages.unrouted_events import (
+        describe_unfinished_backfills,
+        describe_unroutable_events,
+    )
+
+    if not covers_unrouted_events(action, criteria.outbox):
+        return False
+    unroutable = describe_unroutable_events(connection, criteria)
+    warning = unroutable or describe_unfinished_backfills(connection, criteria)
+    if warning:
+        sys.stderr.write(f"outbox-mail: {escape_control_characters(warning)}\n")
+    return bool(unroutable)
 
 
 def _resolve_partial_recipients(
@@ -152,28 +175,28 @@ def _resolve_partial_recipients(
 
 def _select_and_confirm(
     connection: Connection[Any], action: MessageAction, criteria: MessageFilter, bulk_options: BulkOptions
-) -> tuple[list[UUID], int | None]:
+) -> tuple[ActionTargets, int | None]:
     """Find the messages that match a filter, and prompt for confirmation.
 
-    Return their ids and the number of matches that ``--limit`` leaves out, which is None if it is unknown.
+    Return them and the number of matches that ``--limit`` leaves out, which is None if it is unknown.
     """
-    from outbox_mail.operations.messages.eligibility import find_eligible_messages
+    from outbox_mail.operations.messages.targets import find_targets
 
-    selected_ids = find_eligible_messages(connection, action, criteria, limit=bulk_options.limit)
-    if not selected_ids:
+    targets = find_targets(connection, action, criteria, limit=bulk_options.limit)
+    if not targets:
         explain_empty_filter(connection, action, criteria, force=bulk_options.force)
         if action is REQUEUE and criteria.outbox.has_destinations and not bulk_options.yes:
             sys.stderr.write(
                 "outbox-mail: to retry deliveries that wait for their next attempt, use --status pending\n"
             )
     beyond_limit: int | None = 0
-    if len(selected_ids) == bulk_options.limit:
-        beyond_limit = _count_beyond_limit(connection, action, criteria, len(selected_ids))
-    _warn_if_cancelling_for_others(connection, action, criteria, selected_ids)
-    _warn_if_out_of_order(connection, action, criteria.outbox, selected_ids)
-    if selected_ids and not bulk_options.yes:
-        confirm(f"{action.name} {_describe_selection(criteria.outbox, len(selected_ids), beyond_limit)}?")
-    return selected_ids, beyond_limit
+    if len(targets) == bulk_options.limit:
+        beyond_limit = _count_beyond_limit(connection, action, criteria, len(targets))
+    _warn_if_cancelling_for_others(connection, action, criteria, targets.ids)
+    _warn_if_out_of_order(connection, action, criteria.outbox, targets.ids)
+    if targets and not bulk_options.yes:
+        confirm(f"{action.name} {_describe_selection(criteria.outbox, len(targets), beyond_limit)}?")
+    return targets, beyond_limit
 
 
 def _print_action_result(
@@ -254,10 +277,10 @@ def _count_beyond_limit(
     connection: Connection[Any], action: MessageAction, criteria: MessageFilter, limit: int
 ) -> int | None:
     """Count the matches that ``--limit`` leaves out. Return None if counting them times out."""
-    from outbox_mail.operations.messages.eligibility import count_eligible_messages
+    from outbox_mail.operations.messages.targets import count_targets
 
     try:
-        return max(0, count_eligible_messages(connection, action, criteria) - limit)
+        return max(0, count_targets(connection, action, criteria) - limit)
     except OutboxMailError:
         return None
 
@@ -281,22 +304,22 @@ def _describe_selection(outbox: Outbox, count: int, beyond_limit: int | None) ->
 def _print_dry_run(
     connection: Connection[Any],
     action: MessageAction,
-    ids: Sequence[UUID],
+    targets: ActionTargets,
     criteria: MessageFilter | None,
     bulk_options: BulkOptions,
     outbox: Outbox,
 ) -> None:
     """Print what the action would do without changing anything."""
     from outbox_mail.operations.messages.actions import describe_requeueable_messages, find_requeueable_messages
-    from outbox_mail.operations.messages.eligibility import find_eligible_messages, group_eligible_messages
+    from outbox_mail.operations.messages.targets import find_targets, group_targets
 
-    matching = find_eligible_messages(connection, action, criteria) if criteria else ids
-    groups = group_eligible_messages(connection, action, matching, outbox)
+    matching = find_targets(connection, action, criteria) if criteria else targets
+    groups = group_targets(connection, action, matching, outbox)
     if criteria and not matching:
         explain_empty_filter(connection, action, criteria, force=bulk_options.force)
     if criteria:
-        _warn_if_cancelling_for_others(connection, action, criteria, matching[: bulk_options.limit])
-    _warn_if_out_of_order(connection, action, outbox, matching[: bulk_options.limit])
+        _warn_if_cancelling_for_others(connection, action, criteria, matching.ids[: bulk_options.limit])
+    _warn_if_out_of_order(connection, action, outbox, matching.ids[: bulk_options.limit])
     requeueable = find_requeueable_messages(connection, action, outbox, criteria)
     if requeueable:
         sys.stderr.write(f"outbox-mail: {describe_requeueable_messages(requeueable, outbox)}\n")
@@ -321,15 +344,15 @@ def _print_dry_run(
 
 
 def _report_ineligible_ids(
-    connection: Connection[Any], action: MessageAction, ids: Sequence[UUID], outbox: Outbox
+    connection: Connection[Any], action: MessageAction, targets: ActionTargets, outbox: Outbox
 ) -> None:
     """Print why a dry run leaves out some of the given ids. Exit with status 1 if it leaves out all of them."""
     from outbox_mail.operations.messages.actions import build_action_error
     from outbox_mail.operations.messages.eligibility import group_eligible_messages
 
-    ineligible = [id_ for id_ in ids if not group_eligible_messages(connection, action, [id_], outbox)]
+    ineligible = [id_ for id_ in targets.ids if not group_eligible_messages(connection, action, [id_], outbox)]
     print_refusals({id_: str(build_action_error(connection, action, id_, outbox)) for id_ in ineligible})
-    if ids and len(ineligible) == len(ids):
+    if targets and len(ineligible) == len(targets):
         raise typer.Exit(1)
 
 

@@ -280,6 +280,8 @@ CANCEL: Final = MessageAction(
     """,
     event_help="""Cancel PENDING deliveries. Later events for the same entity are still delivered.
 
+    Filters and event ids also cover events that no relay has routed yet, for each destination that is registered now.
+
     The deliveries become FAILED with the error code "cancelled". If a worker is sending a delivery, it is cancelled
     instead of being retried, and the command waits up to 5 seconds for that attempt. Exits with 1 if a selected
     delivery was sent or may still be sent. Warns about matches that had already failed, which can be requeued until you

@@ -86,7 +86,7 @@ def apply_action(
     checked again. Raises ``NotFoundError`` if the message does not exist, and ``RefusedError`` if it has the wrong
     status. Cancelling a SENDING message raises it too, because the attempt may succeed, but prevents any retry.
     """
-    note = _format_action_note(action, by, reason)
+    note = format_action_note(action, by, reason)
     with connection.transaction():
         if action is CANCEL:
             # The lock keeps a worker from claiming or releasing the message between the two updates below.
@@ -193,7 +193,7 @@ def apply_bulk_action(
     The ``on_progress(processed, total)`` callback can return False to stop the run. The ``after_first(id)`` callback
     runs after the first change if more messages remain, and can raise an exception to stop the run.
     """
-    note = _format_action_note(action, by, reason)
+    note = format_action_note(action, by, reason)
     _validate_rate(rate)
     if not ids:
         return []
@@ -421,5 +421,6 @@ def _validate_rate(rate: float | None) -> None:
         raise UsageError("rate", f"must be positive, got {rate:g}", "Specify messages per second, such as 20")
 
 
-def _format_action_note(action: MessageAction, by: str, reason: str) -> str:
+def format_action_note(action: MessageAction, by: str, reason: str) -> str:
+    """Return the note that a changed message keeps, which says who changed it and why."""
     return f"{action.done} by {validate_actor(by)}: {validate_reason(reason)}"

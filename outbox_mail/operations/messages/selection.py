@@ -31,6 +31,7 @@ from outbox_mail.operations.messages.canary import apply_with_canary
 from outbox_mail.operations.messages.eligibility import build_matching_ids_sql, sort_within_ordering_keys
 from outbox_mail.operations.messages.queries import TIMEOUT_SECONDS, list_messages
 from outbox_mail.operations.messages.related_waits import describe_remaining_waits
+from outbox_mail.operations.messages.unrouted_events import UnroutedDelivery, cancel_unrouted_deliveries
 from outbox_mail.outbox.db.timeouts import begin_read_only_transaction
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status
@@ -171,13 +172,15 @@ def apply_to_selection(
     rate: float | None = None,
     canary: bool = False,
     on_progress: Callable[[int, int], object] | None = None,
+    unrouted: Sequence[UnroutedDelivery] = (),
 ) -> ActionResult:
     """Apply an action to the messages in a safe order, and return what happened to each.
 
-    With ``canary``, the first message must be sent before the others are changed. For the other arguments, see
-    ``apply_bulk_action()``.
+    With ``canary``, the first message must be sent before the others are changed. ``unrouted`` is for a
+    cancellation of events, and comes from ``ActionTargets``. For the other arguments, see ``apply_bulk_action()``.
     """
-    ordered = sort_within_ordering_keys(connection, action, ids, outbox)
+    early = cancel_unrouted_deliveries(connection, unrouted, by=by, reason=reason, criteria=criteria)
+    ordered = sort_within_ordering_keys(connection, action, [*ids, *early.routed], outbox)
     reached = 0
 
     def record_progress(processed: int, total: int) -> object:
@@ -199,6 +202,7 @@ def apply_to_selection(
         rate=rate,
         on_progress=record_progress,
     )
+    done = [*done, *early.cancelled]
     unstopped = find_unstopped_messages(connection, action, ordered[:reached], done, outbox)
     explained = {*done, *unstopped}
     ineligible = [id_ for id_ in ordered[:reached] if id_ not in explained]
