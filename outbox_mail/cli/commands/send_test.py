@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from typing import TYPE_CHECKING, Annotated, Any
@@ -26,7 +27,7 @@ from outbox_mail.cli.environment import (
     read_setting,
 )
 from outbox_mail.cli.output import create_console, escape_control_characters, print_json
-from outbox_mail.errors import ConfigurationError, UsageError
+from outbox_mail.errors import ConfigurationError, OutboxMailError, UsageError
 
 if TYPE_CHECKING:
     from outbox_mail.mail.providers.base import ComposedEmail, Provider
@@ -58,6 +59,7 @@ def send_test(
     """Send a test email and print the provider's response.
 
     The email has an X-Outbox-Mail-Test header. The command exits with 1 if the provider does not accept the email.
+    With --account, it sends nothing and fails if the workers have OUTBOX_MAIL_ACCOUNT_PROVIDER and this shell does not.
     """
     from outbox_mail.outbox.own_names import validate_account
 
@@ -96,11 +98,39 @@ def send_test(
 
 
 def _use_account(settings: Settings, account: str | None) -> AbstractContextManager[AccountProvider | None]:
-    if not account or not settings.account_provider:
+    if not account:
+        return nullcontext()
+    if not settings.account_provider:
+        _check_workers_have_no_account_provider(settings)
         return nullcontext()
     from outbox_mail.mail.accounts.providers import EmailAccountProviders
 
     return EmailAccountProviders(settings).use_account(account)
+
+
+def _check_workers_have_no_account_provider(settings: Settings) -> None:
+    """Raise ``ConfigurationError`` if the workers have an account function. Warn if that cannot be checked."""
+    import psycopg
+
+    from outbox_mail.operations.status.processes import read_process_health
+    from outbox_mail.outbox.process_registry import ACCOUNT_PROVIDER
+
+    try:
+        with connect_database(allow_outdated=True) as connection:
+            health = read_process_health(connection, stale_seconds=settings.health_stale_seconds)
+    except (OutboxMailError, psycopg.Error):
+        # The command needs no database, and the producer's role cannot read heartbeats.
+        sys.stderr.write(
+            "outbox-mail: warning: OUTBOX_MAIL_ACCOUNT_PROVIDER is not set and the workers' setting could not be read, "
+            "so this tests the shared provider, even if the account has its own\n"
+        )
+        return
+    for worker in health.alive["worker"] or health.stale["worker"]:
+        if function := worker.details.get(ACCOUNT_PROVIDER):
+            raise ConfigurationError(
+                f"OUTBOX_MAIL_ACCOUNT_PROVIDER: is not set, but {worker.name} has {function}, so this command cannot "
+                "find the account's own provider. Set the same value, or add --enqueue to send through the workers"
+            )
 
 
 def _create_provider(settings: Settings, name: str | None) -> tuple[str, Provider]:
