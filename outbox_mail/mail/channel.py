@@ -162,7 +162,7 @@ class MailChannel:
             message,
             content,
             attachments,
-            default_sender=(own and own.default_sender) or self.default_sender,
+            default_sender=message.default_sender or self.default_sender,
             message_id_domain=self.message_id_domain,
             dkim=self.dkim,
             staging=self.staging,

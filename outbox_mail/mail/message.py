@@ -63,6 +63,8 @@ class Message(ClaimedMessage):
     """The id of a snapshot in ``email_sent_templates``, if the row names one."""
     deferred_bytes: int | None = None
     """The size of the parameters if they were too large to load with the claim, which leaves ``parameters`` empty."""
+    default_sender: str | None = None
+    """The default sender of the account's own provider. It is not a column."""
     own_provider: AccountProvider | None = None
     """The account's own provider, if the email is being sent through it. It is not a column."""
 
@@ -71,9 +73,13 @@ class Message(ClaimedMessage):
         """The name of the message's template."""
         return self.template
 
+    def with_default_sender(self, sender: str | None) -> Self:
+        """Return the email with its account's default sender."""
+        return replace(self, default_sender=sender) if sender else self
+
     def apply_account(self, own: AccountProvider) -> Self:
         """Return the email as its account's own provider sends it."""
-        return replace(self, own_provider=own, sender=own.sender or self.sender)
+        return replace(self, own_provider=own, default_sender=own.default_sender, sender=own.sender or self.sender)
 
     def get_failure_attributes(self) -> dict[str, str]:
         """Return the From address, which a provider may reject while it accepts others."""
@@ -88,7 +94,7 @@ class Message(ClaimedMessage):
         return max(self.created_at, self.send_at) if self.send_at else self.created_at
 
 
-_COLUMNS: Final = tuple(field.name for field in fields(Message) if field.name != "own_provider")
+_COLUMNS: Final = tuple(field.name for field in fields(Message) if field.name not in {"default_sender", "own_provider"})
 
 
 def is_erased_mailbox(mailbox: object) -> bool:

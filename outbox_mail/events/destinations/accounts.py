@@ -7,11 +7,10 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 from outbox_mail.errors import DeliveryError, ProviderError, copy_error
 from outbox_mail.events.account_settings import DestinationAccount
-from outbox_mail.events.destinations.account_http import AccountHttp
 from outbox_mail.events.destinations.base import DestinationCapabilities
 from outbox_mail.events.remote_ids import hash_url
 from outbox_mail.outbox.accounts import format_full_name, parse_provider_name
@@ -21,6 +20,9 @@ from outbox_mail.outbox.deliver.account_lookups import AccountLookups, Unavailab
 from outbox_mail.outbox.deliver.account_providers import AccountProvider, build_unavailable_error
 from outbox_mail.outbox.deliver.provider import Deadline, Provider, SendResult
 from outbox_mail.outbox.limits.rate_limits import SendLimit
+
+if TYPE_CHECKING:
+    from outbox_mail.events.destinations.account_http import AccountHttp
 
 T = TypeVar("T")
 SettingsFunction = Callable[[str], object]
@@ -67,6 +69,9 @@ class AccountDestination:
         account: str | None,
         settings: DestinationAccount | UnavailableAccount,
     ) -> None:
+        # The HTTP client needs the http extra, which a service without HTTP destinations may lack.
+        from outbox_mail.events.destinations.account_http import AccountHttp  # noqa: PLC0415
+
         self.settings = settings
         self._http: AccountHttp | None = None
         full_name, salt = format_full_name(name, account), account or ""

@@ -6,10 +6,9 @@ import logging
 from copy import copy
 from dataclasses import replace
 from threading import Lock
-from typing import Final, Self
+from typing import TYPE_CHECKING, Final, Self
 
 from outbox_mail.errors import ErrorClass, EventVersionError, FailureScope, ProviderError
-from outbox_mail.events.destinations.account_http import AccountHttp
 from outbox_mail.events.destinations.accounts import copy_for_account
 from outbox_mail.events.destinations.base import Destination
 from outbox_mail.events.event import OutgoingEvent
@@ -22,6 +21,9 @@ from outbox_mail.events.upcast import (
 from outbox_mail.net.oauth_store import find_oauth_client
 from outbox_mail.outbox.deliver.provider import Deadline, SendResult
 from outbox_mail.outbox.write.text_encoding import encode_json
+
+if TYPE_CHECKING:
+    from outbox_mail.events.destinations.account_http import AccountHttp
 
 _log: Final = logging.getLogger(__name__)
 
