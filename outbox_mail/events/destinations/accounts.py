@@ -83,9 +83,9 @@ class AccountDestination:
         gate = None
         # A login function that finds its credentials elsewhere may have new ones at any time.
         if create_gate and settings.credentials:
-            gate = create_gate(
-                full_name, compute_checksum(salt, settings.url, settings.headers, settings.credentials), ""
-            )
+            # Like an access token, a header may be new in every answer.
+            checksum = compute_checksum(salt, settings.url, settings.credentials)
+            gate = create_gate(full_name, checksum, compute_checksum(salt, settings.headers))
         self._http = http = AccountHttp(settings, gate)
         try:
             destination = copy_for_account(destination, account, http)

@@ -11,6 +11,7 @@ from collections.abc import Container, Iterable, Iterator, Mapping
 from contextlib import nullcontext, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
+from http import HTTPStatus
 from http.cookiejar import Cookie, CookieJar
 from types import MappingProxyType
 from typing import Any, Final, cast
@@ -43,7 +44,8 @@ _UNSTATED_PAUSE_SECONDS: Final = 5.0
 """How long a 403 that reports a rate limit, but no delay, may last before the session is suspected."""
 _MOVED_STATUSES: Final = frozenset({301, 307, 308})
 """The redirects that show that a write was not processed."""
-_LOGIN_REJECTIONS: Final = frozenset({400, 401, 403, 422})
+_UNCHECKED_LOGIN_STATUSES: Final = frozenset({404, 405, 408, 410, 429, *_MOVED_STATUSES})
+"""The statuses below 500 that show that a server has not looked at the credentials."""
 _DEFAULT_HEADERS: Final = {"Accept": "*/*", "Accept-Encoding": "gzip, deflate", "Connection": "keep-alive"}
 _PUBLIC_HEADERS: Final = frozenset(
     {"accept", "accept-encoding", "accept-language", "content-type", "prefer", "user-agent"}
@@ -405,10 +407,10 @@ class SessionClient(httpx.Client):
 
 
 def _is_login_rejected(failure: ProviderError, response: HttpResponse | None) -> bool:
-    """Return whether the server has checked the credentials. Some report a wrong password with the status 200."""
-    if failure.code != "login_failed" or failure.error_class is not ErrorClass.OPERATOR or response is None:
+    """Return whether the server has checked the credentials. Some report a wrong password with a 200 or a 302."""
+    if failure.error_class is not ErrorClass.OPERATOR or response is None:
         return False
-    return response.accepted or response.status in _LOGIN_REJECTIONS
+    return response.status < HTTPStatus.INTERNAL_SERVER_ERROR and response.status not in _UNCHECKED_LOGIN_STATUSES
 
 
 def _is_denied(response: httpx.Response) -> bool:
