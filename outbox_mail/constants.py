@@ -96,6 +96,9 @@ VERSION_TABLE: Final = "outbox_alembic_version"
 ORDERING_SEQUENCE: Final = "outbox_turns_seq_seq"
 """The database sequence that generates ``ordering_seq``."""
 
+CHECKSUM_KEY: Final = "checksum"
+"""The key in an audit log entry for the checksum of a paused tag or ordering key that the log does not keep."""
+
 HELD_BY_DESTINATIONS_FILE: Final = "file of destinations"
 """The ``held_by`` column value for maintenance windows defined in the destinations file."""
 

@@ -11,7 +11,7 @@ groups:
         labels: {service: outbox-mail, severity: none}
         annotations:
           summary: Maintenance is active for {{ $labels.scope }} {{ $labels.template }}{{ $labels.provider }}. Related alerts are suppressed.
-          action: No action is needed. To end it early, run outbox-mail resume.
+          action: No action is needed. To end it early, run outbox-mail resume SCOPE NAME.
           runbook_url: runbooks.md#outboxmailmaintenance
 
       - alert: OutboxMailMaintenanceOverdue
@@ -20,7 +20,7 @@ groups:
         labels: {service: outbox-mail, severity: warning}
         annotations:
           summary: Maintenance for {{ $labels.scope }} {{ $labels.template }}{{ $labels.provider }} has lasted over 4 hours.
-          action: Run outbox-mail status to see who started it, and outbox-mail resume to end it.
+          action: Run outbox-mail status to see who started it, and outbox-mail resume SCOPE NAME to end it.
           runbook_url: runbooks.md#outboxmailmaintenanceoverdue
 
       - alert: OutboxMailWaitsTooLong
@@ -99,12 +99,12 @@ groups:
         for: 1m
         labels: {service: outbox-mail, severity: critical}
         annotations:
-          summary: The circuit breaker for provider {{ $labels.provider }} is open ({{ $labels.error_class }}).
+          summary: Provider {{ $labels.provider }} is down ({{ $labels.error_class }}).
           action: Run outbox-mail doctor. For an operator error, fix the key, domain or URL. Otherwise check the provider's status page.
           runbook_url: runbooks.md#outboxmailproviderheld
 
       - alert: OutboxMailOperatorsFault
-        expr: sum by (job, error_code) (increase(outbox_mail_released_total{error_class="operator"}[10m])) > 0
+        expr: max by (job, error_code) (outbox_mail_waiting_for_operator) > 0
         for: 5m
         labels: {service: outbox-mail, severity: critical}
         annotations:
@@ -121,7 +121,10 @@ groups:
         for: 5m
         labels: {service: outbox-mail, severity: warning}
         annotations:
-          summary: '{{ $value | humanizePercentage }} of recently finished emails failed.'
+          summary: >-
+            {{ $value | humanizePercentage }} of recently finished emails failed.
+            {{- with printf `sum(max by (template) (outbox_mail_failed_lately{job=%q,cause="account"}))` $labels.job | query }}
+            Failures at accounts' own providers: {{ . | first | value }}.{{ end }}
           action: Run outbox-mail status for the error codes and outbox-mail list --status failed for the messages.
           runbook_url: runbooks.md#outboxmailmanyfailures
 
@@ -187,7 +190,7 @@ groups:
         labels: {service: outbox-mail, severity: warning}
         annotations:
           summary: A pause with scope {{ $labels.scope }} has been active for over an hour.
-          action: Run outbox-mail status to see the reason, and outbox-mail resume to end the pause.
+          action: Run outbox-mail status to see the reason, and outbox-mail resume SCOPE NAME to end the pause.
           runbook_url: runbooks.md#outboxmailpausedforlong
 
       - alert: OutboxMailAccountsHeld
@@ -207,7 +210,7 @@ groups:
         for: 1m
         labels: {service: outbox-mail, channel: events, severity: critical}
         annotations:
-          summary: The circuit breaker for destination {{ $labels.destination }} is open.
+          summary: Destination {{ $labels.destination }} is down.
           action: Run outbox-mail events status to see the last error. Fix the URL or secret, or contact the destination's owner.
           runbook_url: runbooks.md#outboxmaildestinationheld
 

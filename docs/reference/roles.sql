@@ -226,6 +226,8 @@ GRANT UPDATE (data, trace_context, routed_at) ON outbox_events TO outbox_console
 GRANT DELETE ON outbox_events TO outbox_console;
 GRANT UPDATE ON email_search_progress TO outbox_console;
 GRANT SELECT, INSERT, UPDATE, DELETE ON outbox_holds, outbox_event_holds TO outbox_console;
+GRANT SELECT ON outbox_provider_records TO outbox_console;
+GRANT UPDATE (state) ON outbox_provider_records TO outbox_console;
 GRANT SELECT ON outbox_event_routes TO outbox_console;
 GRANT UPDATE (retired_at) ON outbox_event_routes TO outbox_console;
 GRANT UPDATE (destination) ON outbox_event_deliveries, outbox_event_routes TO outbox_console;

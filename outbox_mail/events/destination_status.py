@@ -12,18 +12,17 @@ from psycopg import Connection
 from psycopg.rows import namedtuple_row
 
 from outbox_mail.constants import MAX_COUNTED_ROWS, ORDERING_HOLD_ID, REPLACED_CODE
-from outbox_mail.errors import ErrorClass
 from outbox_mail.events.ordering.stuck_waits import count_stuck_entities
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.remote_ids import STALE_CODE, URL_CHANGED_CODE
 from outbox_mail.events.upcast import VERSION_ERROR_CODE
-from outbox_mail.outbox.accounts import IS_ACCOUNT_HOLD, build_is_full_name_of_sql, build_provider_part_sql
+from outbox_mail.outbox.accounts import IS_ACCOUNT_HOLD, build_provider_part_sql
 from outbox_mail.outbox.claim_conditions import build_is_first_of_key_sql
-from outbox_mail.outbox.deliver.account_providers import ACCOUNT_UNAVAILABLE_CODE, INVALID_SETTINGS_CODE
-from outbox_mail.outbox.holds.audit_entries import IS_PAUSE_END
-from outbox_mail.outbox.holds.conditions import IS_REPORTED, build_hold_is_active_sql
-from outbox_mail.outbox.holds.kinds import IS_BREAKER, IS_DELIBERATE, STOPS_MESSAGES, build_is_maintenance_sql
-from outbox_mail.outbox.stats.accounts import USED_OWN_PROVIDER, build_is_delayed_sql, find_account_delays
+from outbox_mail.outbox.holds.audit_entries import build_age_start_sql, build_pause_ends_sql
+from outbox_mail.outbox.holds.conditions import IS_REQUESTED_PAUSE, build_hold_is_active_sql
+from outbox_mail.outbox.holds.kinds import IS_DELIBERATE, build_is_maintenance_sql
+from outbox_mail.outbox.stats.accounts import build_is_delayed_sql, find_account_delays
+from outbox_mail.outbox.stats.outages import list_outages
 from outbox_mail.outbox.status import Status
 
 
@@ -32,7 +31,7 @@ class DestinationState(StrEnum):
 
     OPEN = "open"
     HELD = "held"
-    """The circuit breaker is open. One event is sent periodically to test whether the destination has recovered."""
+    """The destination is down. One event is sent periodically to test whether it has recovered."""
     PAUSED = "paused"
     """An operator has paused delivery to the destination."""
     MAINTENANCE = "maintenance"
@@ -55,7 +54,7 @@ class DestinationStatus:
     waiting: int
     """The number of waiting events, capped at 100,001."""
     oldest_waiting_age_seconds: float | None
-    """How long the oldest undelivered event has been waiting, counted from the end of the last delivery pause.
+    """How long the oldest undelivered event has been waiting, or since the end of a pause that covered it.
 
     Events are ignored while an earlier event blocks them, or while their type, tag or ordering key is paused (for at
     most an hour if the pause has no end time). The value is None if the 100,000 oldest events are all ignored.
@@ -118,34 +117,26 @@ def _build_distinct_destinations_sql(condition: str) -> str:
         SELECT n.name FROM names n WHERE n.name IS NOT NULL"""
 
 
-# Measure waiting time from the end of the last hold. Otherwise every maintenance window would end with an alert.
-_HOLD_ENDS: Final = f"""SELECT j.about ->> 'scope' AS scope, j.about ->> 'value' AS value, max(j.noted_at) AS ended_at
-    FROM (SELECT * FROM outbox_journal WHERE channel = '{EVENTS.name}' ORDER BY id DESC LIMIT 200) j
-    WHERE {IS_PAUSE_END} GROUP BY 1, 2"""
-_LAST_HOLD_END: Final = f"""SELECT max(e.ended_at) FROM hold_ends e WHERE CASE e.scope
-    WHEN '{EVENTS.kind}' THEN e.value = w.{EVENTS.kind} WHEN 'tag' THEN e.value = ANY (w.tags)
-    ELSE e.value IN ('', n.name) END"""
 # These pauses leave the destination open, so its state cannot explain the wait. A forgotten one still raises an alert.
 _PARTIAL_PAUSES: Final = f"""SELECT h.id FROM {EVENTS.holds} h
     WHERE h.scope NOT IN ('all', 'provider') AND {IS_DELIBERATE} AND {build_hold_is_active_sql("h")}
         AND (h.until IS NOT NULL OR coalesce(h.starts_at, h.created_at) > now() - interval '1 hour')"""
-_OLDEST_WAITING: Final = f"""SELECT min(greatest(w.created_at, ({_LAST_HOLD_END})))
-    FROM (SELECT * FROM (SELECT m.created_at, m.hold_id, m.{EVENTS.kind}, m.tags,
-                {build_is_delayed_sql(EVENTS)} AS waits_for_account
+_OLDEST_WAITING: Final = f"""SELECT min({build_age_start_sql(EVENTS, "m.created_at")})
+    FROM (SELECT * FROM (SELECT m.created_at, m.hold_id, m.{EVENTS.kind}, m.tags, m.ordering_key, m.account,
+                m.destination, {build_is_delayed_sql(EVENTS)} AS waits_for_account
             FROM {EVENTS.table} m
             WHERE m.destination = n.name AND {_IS_WAITING} ORDER BY m.created_at LIMIT {MAX_COUNTED_ROWS}) m
         WHERE NOT m.waits_for_account
             AND (m.hold_id IS NULL OR m.hold_id <> {ORDERING_HOLD_ID} AND m.hold_id NOT IN ({_PARTIAL_PAUSES}))
-        LIMIT {_MAX_SCANNED_ROWS}) w"""
+        LIMIT {_MAX_SCANNED_ROWS}) m"""
 _STATUSES: Final = f"""
-    WITH hold_ends AS MATERIALIZED ({_HOLD_ENDS}), failures AS (
+    WITH {build_pause_ends_sql(EVENTS)}, failures AS (
         SELECT m.destination, count(*) AS failed, count(*) FILTER (WHERE m.error_code = 'outcome_unknown') AS unknown
         FROM (SELECT m.destination, m.error_code FROM {EVENTS.table} m
             WHERE m.status = '{Status.FAILED}' AND m.error_code <> '{REPLACED_CODE}'
             ORDER BY m.failed_at DESC LIMIT {MAX_COUNTED_ROWS + 1}) m
         WHERE m.error_code NOT IN ('cancelled', 'discarded', 'skipped') GROUP BY 1)
     SELECT n.name, backlog.waiting, backlog.stale, backlog.url_changed, backlog.newer, backlog.related,
-        backlog.has_accounts,
         extract(epoch FROM now() - ({_OLDEST_WAITING}))::float8 AS age_seconds,
         (SELECT count(DISTINCT b.ordering_key) FROM (SELECT m.ordering_key FROM {EVENTS.table} m
             WHERE m.destination = n.name AND {_IS_BLOCKING} LIMIT {MAX_COUNTED_ROWS + 1}) b) AS blocked,
@@ -160,61 +151,30 @@ _STATUSES: Final = f"""
         SELECT count(*) AS waiting, count(*) FILTER (WHERE m.error_code = '{STALE_CODE}') AS stale,
             count(*) FILTER (WHERE m.error_code = '{URL_CHANGED_CODE}') AS url_changed,
             count(*) FILTER (WHERE m.error_code = '{VERSION_ERROR_CODE}') AS newer,
-            count(m.account) > 0 AS has_accounts,
             count(*) FILTER (WHERE m.hold_id = {ORDERING_HOLD_ID} AND m.has_related_entities
                 AND {build_is_first_of_key_sql(EVENTS)}) AS related
-        FROM (SELECT m.error_code, m.hold_id, m.has_related_entities, m.ordering_key, m.ordering_seq,
-                m.account
+        FROM (SELECT m.error_code, m.hold_id, m.has_related_entities, m.ordering_key, m.ordering_seq
             FROM {EVENTS.table} m
             WHERE m.destination = n.name AND {_IS_WAITING} LIMIT {MAX_COUNTED_ROWS + 1}) m) backlog
     ORDER BY n.name"""
 
-_IS_REQUESTED: Final = "(h.early_probe_at IS NULL AND coalesce(h.error_code, '') IN ('retry_later', 'http_429'))"
-"""Matches a circuit breaker that applies a pause which the destination or its function has requested."""
-
-# Maintenance windows and pauses take precedence over the circuit breaker: failures are expected during maintenance.
-_HOLDS: Final = f"""
+# Maintenance windows and pauses take precedence over an outage.
+_PAUSES: Final = f"""
     SELECT * FROM (SELECT {build_provider_part_sql("h.value")},
-        CASE WHEN {IS_BREAKER} AND NOT {_IS_REQUESTED} THEN '{DestinationState.HELD}'
-            WHEN {build_is_maintenance_sql("h")} THEN '{DestinationState.MAINTENANCE}'
+        CASE WHEN {build_is_maintenance_sql("h")} THEN '{DestinationState.MAINTENANCE}'
             ELSE '{DestinationState.PAUSED}' END AS state,
-        CASE WHEN {_IS_REQUESTED} THEN h.probe_at ELSE h.until END AS until,
-        CASE WHEN {_IS_REQUESTED} THEN 'requested by the destination: ' || h.error_code
-            WHEN {IS_BREAKER} THEN coalesce(h.error_code, '') ELSE h.reason END AS reason
-    FROM {EVENTS.holds} h WHERE h.scope IN ('all', 'provider') AND {STOPS_MESSAGES}
-        AND {build_hold_is_active_sql("h")} AND {IS_REPORTED} AND NOT {IS_ACCOUNT_HOLD}) found
-    ORDER BY array_position(
-            ARRAY['{DestinationState.MAINTENANCE}', '{DestinationState.PAUSED}', '{DestinationState.HELD}'], state),
-        until DESC NULLS FIRST"""
-
-# Accounts share the URL, so one breaker that opened for a server or network error shows an outage. A revoked token or
-# a rate limit may be the account's own, so it takes several. Accounts that were already failing while the destination
-# accepted other events prove nothing. Failed events count too, because an account may have too few to open its breaker.
-_MIN_OUTAGE_ACCOUNTS: Final = 5
-_IS_SERVER_ERROR: Final = f"""(h.error_code NOT IN ('retry_later', 'function_error') AND h.error_code !~ '^http_4'
-    AND h.error_class <> '{ErrorClass.OPERATOR}')"""
-_OUTAGE_CODE: Final = f"""
-    WITH breakers AS (
-        SELECT h.value AS name, h.error_code AS code, h.created_at AS since, {_IS_SERVER_ERROR} AS is_server_error
-        FROM {EVENTS.holds} h
-        WHERE {IS_BREAKER} AND h.until IS NULL AND {IS_REPORTED}
-            AND {build_is_full_name_of_sql("h.value", "%(destination)s")}),
-    others AS (
-        SELECT m.provider, min(m.error_code), min(m.created_at), false FROM (
-            SELECT m.provider, m.error_code, m.created_at FROM {EVENTS.table} m
-            WHERE m.destination = %(destination)s AND {_IS_WAITING} LIMIT {MAX_COUNTED_ROWS}) m
-        WHERE {USED_OWN_PROVIDER} AND m.error_code NOT IN ('event_postponed', 'limit_reached')
-            AND m.provider NOT IN (SELECT name FROM breakers)
-        GROUP BY m.provider)
-    SELECT mode() WITHIN GROUP (ORDER BY failing.code) FROM (TABLE breakers UNION ALL TABLE others) failing
-    WHERE failing.since > coalesce(%(accepted_at)s::timestamptz, '-infinity')
-        AND coalesce(failing.code, '') NOT IN ('{ACCOUNT_UNAVAILABLE_CODE}', '{INVALID_SETTINGS_CODE}')
-    HAVING bool_or(failing.is_server_error) OR count(*) >= {_MIN_OUTAGE_ACCOUNTS}"""
+        CASE WHEN {IS_REQUESTED_PAUSE} THEN h.probe_at ELSE h.until END AS until,
+        CASE WHEN {IS_REQUESTED_PAUSE} THEN 'requested by the destination: ' || h.error_code ELSE h.reason END AS reason
+    FROM {EVENTS.holds} h WHERE h.scope IN ('all', 'provider') AND ({IS_DELIBERATE} OR {IS_REQUESTED_PAUSE})
+        AND {build_hold_is_active_sql("h")} AND NOT {IS_ACCOUNT_HOLD}) found
+    ORDER BY state <> '{DestinationState.MAINTENANCE}', until DESC NULLS FIRST"""
 
 
 def list_destination_statuses(connection: Connection[Any]) -> Sequence[DestinationStatus]:
     """Return the status of each destination that has queued or sent events, or failed events to resolve."""
-    holds = connection.execute(_HOLDS).fetchall()
+    holds = connection.execute(_PAUSES).fetchall()
+    for outage in list_outages(connection, EVENTS):
+        holds.append((outage.provider, DestinationState.HELD, None, outage.error_code or ""))
     with connection.cursor(row_factory=namedtuple_row) as cursor:
         rows: list[Any] = cursor.execute(_STATUSES, find_account_delays(connection, EVENTS)).fetchall()
     found = []
@@ -222,10 +182,6 @@ def list_destination_statuses(connection: Connection[Any]) -> Sequence[Destinati
         _, state, until, reason = next(
             (hold for hold in holds if hold[0] in {"", row.name}), (row.name, DestinationState.OPEN, None, "")
         )
-        if state == DestinationState.OPEN and row.has_accounts:
-            parameters = {"destination": row.name, "accepted_at": row.accepted_at}
-            if outage := connection.execute(_OUTAGE_CODE, parameters).fetchone():
-                state, reason = DestinationState.HELD, outage[0] or ""
         stuck = count_stuck_entities(connection, row.name) if row.related else 0
         found.append(
             DestinationStatus(

@@ -11,7 +11,7 @@ from dataclasses import asdict, is_dataclass
 from datetime import UTC, datetime, timedelta, tzinfo
 from typing import TYPE_CHECKING, Any, Final
 
-from outbox_mail.constants import MAX_COUNTED_ROWS
+from outbox_mail.constants import CHECKSUM_KEY, MAX_COUNTED_ROWS
 
 if TYPE_CHECKING:
     from outbox_mail.outbox.records import Outbox
@@ -153,7 +153,7 @@ def format_pending_counts(counts: QueueCounts) -> str:
 
 def format_audit_target(about: Mapping[str, Any]) -> str:
     """Return a one-line description of what an audited action applied to, given the entry's ``about`` field."""
-    rest = dict(about)
+    rest = {name: value for name, value in about.items() if name != CHECKSUM_KEY}
     parts = []
     if "scope" in rest:
         parts.append(f"{rest.pop('scope')} {rest.pop('value', '')}".strip())

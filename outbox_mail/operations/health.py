@@ -10,6 +10,7 @@ from psycopg import Connection
 
 from outbox_mail.operations.doctor import channels, delivery, destination_status, events, postgres_settings, queues
 from outbox_mail.operations.doctor.finding import CheckResult, Severity, Topic
+from outbox_mail.operations.doctor.held_accounts import check_held_accounts
 from outbox_mail.operations.status.processes import PROCESS_KINDS
 from outbox_mail.outbox.db.timeouts import begin_read_only_transaction
 from outbox_mail.settings import Settings
@@ -62,20 +63,21 @@ def assess_health(connection: Connection[Any], settings: Settings) -> HealthSumm
         results = []
         for run_check in _CHECKS:
             results += _to_list(run_check(connection, settings))
-        return summarize_checks(results)
+        return summarize_checks([*results, *check_held_accounts(connection, None)])
 
 
 def summarize_checks(checks: Iterable[CheckResult]) -> HealthSummary:
     """Combine check results into a health summary."""
     relevant = [check for check in checks if check.brief]
+    findings = [check for check in relevant if check.topic is not Topic.ACCOUNTS]
     parts = []
     for level in _WORST_FIRST:
         parts += [
-            replace(check, found=_join_into_sentence([check.brief])) for check in relevant if check.level is level
+            replace(check, found=_join_into_sentence([check.brief])) for check in findings if check.level is level
         ]
     if parts:
         return HealthSummary(ok=False, sentence=_join_into_sentence(_iter_summaries(parts)), parts=parts)
-    notes = [check.brief for check in relevant]
+    notes = dict.fromkeys(check.brief for check in relevant)
     return HealthSummary(ok=True, sentence=_join_into_sentence(["the outbox is healthy", *notes]), parts=[])
 
 

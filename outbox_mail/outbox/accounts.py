@@ -102,6 +102,9 @@ IS_ACCOUNT_PROVIDER_HOLD: Final = f"(h.scope = 'provider' AND {build_account_par
 """The SQL condition that the hold aliased as ``h`` is the circuit breaker or throttle of one account's provider."""
 IS_ACCOUNT_HOLD: Final = f"(h.scope = 'account' OR {IS_ACCOUNT_PROVIDER_HOLD})"
 """The SQL condition that the hold aliased as ``h`` concerns one account only."""
+HOLD_ACCOUNT: Final = f"""CASE h.scope WHEN 'account' THEN h.value
+    WHEN 'provider' THEN nullif({build_account_part_sql("h.value")}, '') END"""
+"""The SQL equivalent of ``get_hold_account()`` for the hold aliased as ``h``."""
 
 
 def get_hold_account(scope: str, value: str) -> str | None:

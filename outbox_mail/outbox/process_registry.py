@@ -19,6 +19,9 @@ FRESH_SECONDS: Final = 60.0
 PRUNE_AFTER_SECONDS: Final = 86_400
 """How long a process stays listed after exiting without deregistering."""
 
+HEARTBEAT_AGE_SECONDS: Final = "greatest(extract(epoch FROM now() - progress_at), 0)::float8"
+"""The SQL for the age of a process's last heartbeat. The process is stale above ``health_stale_seconds``."""
+
 PROVIDERS: Final = "providers"
 """The heartbeat key for the names of a worker's email providers."""
 

@@ -39,6 +39,7 @@ from outbox_mail.mail.templates.storage.database_source import DatabaseSource
 from outbox_mail.mail.templates.storage.sources import EMPTY_SOURCE, open_template_sources
 from outbox_mail.operations.messages.subjects import SubjectRenderer
 from outbox_mail.outbox.db.pool import Database
+from outbox_mail.outbox.holds.account_breakers import delete_unused_breakers
 from outbox_mail.outbox.process_registry import PRUNE_AFTER_SECONDS, is_recovering_from_outage, list_provider_names
 from outbox_mail.outbox.reaper import has_messages_to_reap, process_expired_messages, run_reaper
 from outbox_mail.outbox.records import Outbox
@@ -198,6 +199,7 @@ class PeriodicJobs:
             )
         apply_feedback_retention(connection, batch_size=self.settings.retention_batch_size, wait=self.wait)
         per_minute.prune_old_stats(connection)
+        delete_unused_breakers(connection, MAIL)
         return {"emails_removed": removed} | ({} if templates else {"deferred": True})
 
     def _load_templates(self, connection: Connection[Any]) -> Templates | None:
@@ -255,6 +257,7 @@ class PeriodicJobs:
             archive=self.settings.retention_mode == "archive",
             wait=self.wait,
         )
+        delete_unused_breakers(connection, EVENTS)
 
         # Archived events can be replayed indefinitely. A dry run never touches a consumer's database.
         if self.settings.retention_mode == "delete" and not self.settings.dry_run:

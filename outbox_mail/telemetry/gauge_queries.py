@@ -2,36 +2,33 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping
 from typing import Any, Final
 
 from psycopg import Connection
 
-from outbox_mail.constants import DISMISSED_CODES, PRODUCER_ERROR_PATTERN, RECENT_MINUTES, TEMPLATE_ERROR_PATTERN
 from outbox_mail.events.destination_status import DestinationState, list_destination_statuses, measure_unrouted_backlog
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.feedback.counts import count_recent_feedback
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.outbox.accounts import IS_ACCOUNT_HOLD, build_provider_part_sql
 from outbox_mail.outbox.db.timeouts import begin_read_only_transaction
-from outbox_mail.outbox.holds.conditions import IS_REPORTED, build_hold_is_active_sql
+from outbox_mail.outbox.holds.conditions import build_hold_is_active_sql
 from outbox_mail.outbox.holds.kinds import IS_BREAKER, IS_PAUSE, build_is_maintenance_sql
+from outbox_mail.outbox.process_registry import HEARTBEAT_AGE_SECONDS
 from outbox_mail.outbox.records import Outbox
-from outbox_mail.outbox.stats.accounts import list_held_accounts
+from outbox_mail.outbox.stats.accounts import count_held_accounts
+from outbox_mail.outbox.stats.failures import count_recent_failures, list_operator_errors
+from outbox_mail.outbox.stats.outages import list_outages
 from outbox_mail.outbox.stats.provider_limits import list_limits, measure_backlogs
 from outbox_mail.outbox.stats.queue_counts import count_by_state, measure_queue_ages
-from outbox_mail.outbox.status import Status
 
 GaugeValues = Mapping[str, Mapping[tuple[str, ...], float]]
 """Maps a gauge name to its samples, which map a tuple of label values to a number."""
 
 PROCESS_KINDS = ("relay", "worker", "beat")
-_MAX_FAILED_ROWS: Final = 10_000
 _MAX_SERIES: Final = 200
-_CAUSE_SQL: Final = f"""CASE WHEN m.error_code ~ '{TEMPLATE_ERROR_PATTERN}' THEN 'template'
-    WHEN m.error_code ~ '{PRODUCER_ERROR_PATTERN}' THEN 'producer'
-    WHEN m.error_code IN ('recipients_refused', 'suppressed') THEN 'recipient' ELSE 'other' END"""
-"""A SQL expression that classifies the cause of a failure as template, producer, recipient or other."""
 
 
 def read_gauges(
@@ -91,7 +88,6 @@ def _read_limit_gauges(connection: Connection[Any], outbox: Outbox) -> GaugeValu
 
 
 def _read_mail_gauges(connection: Connection[Any]) -> GaugeValues:
-    cutoff = f"now() - interval '{RECENT_MINUTES} min'"
     windows = connection.execute(
         f"""SELECT DISTINCT h.scope, CASE h.scope WHEN 'template' THEN h.value ELSE '' END,
                 CASE h.scope WHEN 'provider' THEN h.value ELSE '' END,
@@ -99,22 +95,18 @@ def _read_mail_gauges(connection: Connection[Any]) -> GaugeValues:
             FROM {MAIL.holds} h WHERE {_build_maintenance_condition_sql("h")} AND NOT {IS_ACCOUNT_HOLD}
             LIMIT {_MAX_SERIES}"""  # noqa: S608 - constants
     ).fetchall()
-    failed = connection.execute(
-        f"""SELECT f.template, f.cause, count(*) FROM (SELECT m.template, {_CAUSE_SQL} AS cause FROM {MAIL.table} m
-                WHERE m.status = '{Status.FAILED}' AND m.failed_at > {cutoff} AND m.error_code <> ALL (%s)
-                ORDER BY m.failed_at DESC LIMIT {_MAX_FAILED_ROWS}) f
-            GROUP BY 1, 2 ORDER BY 3 DESC LIMIT {_MAX_SERIES}""",  # noqa: S608 - constants
-        [list(DISMISSED_CODES)],
-    ).fetchall()
-    [(sent,)] = connection.execute(
-        f"SELECT sum(m.sent) FROM outbox_minutes m WHERE m.channel = 'mail' AND m.at > {cutoff}"  # noqa: S608 - likewise
-    ).fetchall()
-    held_accounts = {*list_held_accounts(connection, MAIL), *list_held_accounts(connection, EVENTS)}
+    recent = count_recent_failures(connection, MAIL)
+    failed = Counter[tuple[str, ...]]()
+    for group in recent.groups:
+        failed[group.kind, group.cause] += group.messages
     return {
-        "outbox_mail_held_accounts": {(): float(len(held_accounts))},
+        "outbox_mail_held_accounts": {(): float(count_held_accounts(connection, MAIL, EVENTS))},
         "outbox_mail_maintenance_active": dict.fromkeys(windows, 1.0),
-        "outbox_mail_failed_lately": {(template, cause): float(number) for template, cause, number in failed},
-        "outbox_mail_sent_lately": {(): float(sent or 0)},
+        "outbox_mail_failed_lately": {labels: float(number) for labels, number in failed.most_common(_MAX_SERIES)},
+        "outbox_mail_sent_lately": {(): float(recent.sent)},
+        "outbox_mail_waiting_for_operator": {
+            (error.error_code,): float(error.messages) for error in list_operator_errors(connection, MAIL)
+        },
         "outbox_mail_feedback_lately": {
             labels: float(count) for labels, count in count_recent_feedback(connection).items()
         },
@@ -155,24 +147,22 @@ def _count_pauses(connection: Connection[Any], outbox: Outbox) -> dict[tuple[str
 
 
 def _read_circuit_breakers(connection: Connection[Any], outbox: Outbox) -> dict[tuple[str, ...], float]:
-    # A closed circuit breaker keeps its row and reports zero. So does an open one during a maintenance window.
-    # The breakers "erp" and "erp/" share a label, so an open one comes last and wins.
-    rows = connection.execute(
-        f"""SELECT {build_provider_part_sql("h.value")}, h.error_class,
-            h.until IS NULL AND {IS_REPORTED} AND NOT EXISTS (
-                SELECT FROM {outbox.holds} p
-                WHERE p.scope = 'provider' AND p.value = {build_provider_part_sql("h.value")}
-                    AND {_build_maintenance_condition_sql("p")})
-            FROM {outbox.holds} h WHERE {IS_BREAKER} AND NOT {IS_ACCOUNT_HOLD} ORDER BY 3"""  # noqa: S608 - a constant
+    # A closed circuit breaker keeps its row, and reports zero.
+    known = connection.execute(
+        f"""SELECT {build_provider_part_sql("h.value")}, h.error_class FROM {outbox.holds} h
+            WHERE {IS_BREAKER} AND NOT {IS_ACCOUNT_HOLD}"""  # noqa: S608 - a constant
     ).fetchall()
-    return {(provider, error_class): float(held) for provider, error_class, held in rows}
+    found: dict[tuple[str, ...], float] = {(provider, error_class or ""): 0.0 for provider, error_class in known}
+    for outage in list_outages(connection, outbox):
+        found[outage.provider, outage.error_class or ""] = 1.0
+    return found
 
 
 def _count_processes(connection: Connection[Any], stale_seconds: float) -> dict[tuple[str, ...], float]:
     found = {(kind, state): 0.0 for kind in PROCESS_KINDS for state in ("alive", "stale")}
     rows = connection.execute(
-        """SELECT kind, progress_at < now() - make_interval(secs => %s), count(*) FROM outbox_processes
-            WHERE kind = ANY (%s) GROUP BY 1, 2""",
+        f"""SELECT kind, {HEARTBEAT_AGE_SECONDS} > %s, count(*) FROM outbox_processes
+            WHERE kind = ANY (%s) GROUP BY 1, 2""",  # noqa: S608 - a constant
         [stale_seconds, list(PROCESS_KINDS)],
     ).fetchall()
     return found | {(kind, "stale" if stale else "alive"): float(number) for kind, stale, number in rows}

@@ -65,8 +65,8 @@ GAUGES: Final = (
     ),
     Gauge(
         "outbox_mail_provider_hold_active",
-        "1 if the provider's circuit breaker is open, otherwise 0. If error_class is 'operator', an operator must "
-        "fix the cause.",
+        "1 if the provider's circuit breaker is open or its accounts have an outage, otherwise 0. If error_class is "
+        "'operator', an operator must fix the cause.",
         ("provider", "error_class"),
     ),
     Gauge(
@@ -106,8 +106,13 @@ MAIL_GAUGES: Final = (
     Gauge(
         "outbox_mail_failed_lately",
         "Messages that became FAILED in the last 15 minutes, except cancelled and discarded ones. Only the newest "
-        "10,000 are counted.",
+        "10,000 are counted. The cause is 'account' for a failure at an account's own provider.",
         ("template", "cause"),
+    ),
+    Gauge(
+        "outbox_mail_waiting_for_operator",
+        "Emails that wait until an operator fixes an error, such as an unverified From address.",
+        ("error_code",),
     ),
     Gauge("outbox_mail_held_accounts", "Accounts whose own circuit breaker or pause has waiting emails or events."),
     Gauge("outbox_mail_sent_lately", "Messages sent in the last 15 minutes."),
@@ -143,7 +148,7 @@ EVENT_GAUGES: Final = (
     Gauge(
         "outbox_events_destination_state",
         "1 for the destination's current state, otherwise 0. The states are open (delivering normally), held "
-        "(circuit breaker tripped), paused and maintenance.",
+        "(down), paused and maintenance.",
         ("destination", "state"),
     ),
     Gauge(

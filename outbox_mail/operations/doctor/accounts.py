@@ -1,4 +1,4 @@
-"""Check the function that gives accounts their providers, and report the accounts that are held."""
+"""Check the function that gives accounts their providers."""
 
 from __future__ import annotations
 
@@ -8,27 +8,22 @@ from typing import Any, Final
 from psycopg import Connection
 
 from outbox_mail.errors import ConfigurationError, DeliveryError
-from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.accounts.client import AccountClient
 from outbox_mail.mail.accounts.providers import create_lookups
-from outbox_mail.mail.outbox import MAIL
-from outbox_mail.operations.doctor.finding import CheckResult, report_ok, report_problem, report_warning
-from outbox_mail.operations.holds.listing import describe_hold_target, list_holds
-from outbox_mail.outbox.accounts import get_hold_account
+from outbox_mail.operations.doctor.finding import CheckResult, report_ok, report_problem
 from outbox_mail.outbox.deliver.account_lookups import AccountLookups
 from outbox_mail.outbox.deliver.provider import Deadline
-from outbox_mail.outbox.stats.accounts import list_held_accounts
+from outbox_mail.outbox.process_registry import ACCOUNT_PROVIDER, read_worker_details
 from outbox_mail.settings import Settings
 
 _SETTING: Final = "OUTBOX_MAIL_ACCOUNT_PROVIDER"
-_MAX_NAMES: Final = 5
 
 
 def check_account_provider(settings: Settings, account: str | None) -> list[CheckResult]:
     """Check that the function can be imported, and that the provider of ``account`` works, if one is given."""
     name = "account provider"
     if not settings.account_provider:
-        found = f"{_SETTING} is not set here, so all accounts use the configured providers"
+        found = f"{_SETTING} is not set here"
         return [report_ok(name, found)] if account else []
     try:
         lookups = create_lookups(settings.account_provider)
@@ -58,19 +53,12 @@ def _check_connection(lookups: AccountLookups[AccountClient], settings: Settings
     return report_ok(name, f"uses {client.name}. To test its key, run outbox-mail send-test with --account")
 
 
-def check_held_accounts(connection: Connection[Any], account: str | None) -> list[CheckResult]:
-    """Warn about held accounts, or give the reasons for one. They do not affect the outbox's health summary."""
-    results = []
-    for outbox in (MAIL, EVENTS):
-        if account:
-            for hold in list_holds(connection, outbox):
-                if hold.active and get_hold_account(hold.scope, hold.value) == account:
-                    target = describe_hold_target(hold.scope, hold.value, outbox, quoted=False)
-                    found = f"{target} is held ({hold.error_code or hold.kind}: {hold.reason})"
-                    advice = f"Its {outbox.plural_noun} wait until the cause is fixed or the pause ends"
-                    results.append(report_warning(f"account {account}", found, advice))
-        elif held := list_held_accounts(connection, outbox):
-            found = f"{len(held):,} with waiting {outbox.plural_noun}, including {', '.join(held[:_MAX_NAMES])}"
-            advice = f"To see why: outbox-mail doctor --account {held[0]}"
-            results.append(report_warning("held accounts", found, advice))
-    return results
+def check_same_account_provider(
+    connection: Connection[Any], settings: Settings, account: str | None
+) -> list[CheckResult]:
+    """Report a problem if an account's provider cannot be checked, because only the workers have the function."""
+    functions = {details.get(ACCOUNT_PROVIDER) for details in read_worker_details(connection).values()} - {None}
+    if not account or settings.account_provider or not functions:
+        return []
+    found = f"not checked, because the workers have {_SETTING} and this command does not"
+    return [report_problem(f"account {account}", found, f"Set {_SETTING}={min(map(str, functions))} and run it again")]

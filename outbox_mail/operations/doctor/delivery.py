@@ -2,24 +2,22 @@
 
 from __future__ import annotations
 
-import re
 from typing import Any, Final
 
 from psycopg import Connection
 
 from outbox_mail.constants import (
-    DISMISSED_CODES,
-    PRODUCER_ERROR_PATTERN,
-    TEMPLATE_ERROR_PATTERN,
     UPKEEP_QUEUE,
     Priority,
 )
-from outbox_mail.errors import WAITING_FOR_TEMPLATE, ErrorClass
+from outbox_mail.errors import WAITING_FOR_TEMPLATE
 from outbox_mail.mail.outbox import MAIL
+from outbox_mail.operations.doctor.failures import check_failures
 from outbox_mail.operations.doctor.finding import (
     CheckResult,
     Topic,
     format_duration,
+    format_email_count,
     report_ok,
     report_problem,
     report_warning,
@@ -34,14 +32,14 @@ from outbox_mail.operations.doctor.providers import (
 )
 from outbox_mail.operations.doctor.shared_entities import check_shared_entities
 from outbox_mail.operations.doctor.urgent_email import check_urgent_email
-from outbox_mail.operations.formatting import format_backlog_time, format_capped_count
+from outbox_mail.operations.formatting import format_backlog_time
 from outbox_mail.operations.messages.ordering import find_blocking_message
 from outbox_mail.operations.status.processes import read_process_health
 from outbox_mail.outbox.accounts import IS_ACCOUNT_HOLD
 from outbox_mail.outbox.holds.kinds import IS_THROTTLE
 from outbox_mail.outbox.holds.parking import find_backlogs
 from outbox_mail.outbox.process_registry import PROVIDERS
-from outbox_mail.outbox.stats.accounts import USED_OWN_PROVIDER
+from outbox_mail.outbox.stats.failures import ACCOUNT_LOOKUP_CODE, WORKER_SETUP_CODES, list_operator_errors
 from outbox_mail.outbox.stats.provider_limits import ProviderLimit, list_limits, measure_backlogs, measure_throughputs
 from outbox_mail.outbox.stats.queue_counts import (
     count_messages_by_hold,
@@ -56,10 +54,6 @@ LATE_SECONDS: Final = 120.0
 _MAX_BULK_SECONDS: Final = 86_400.0
 """The longest time that bulk email may take at a learned limit before it counts as late."""
 _MAX_BLOCKED_SECONDS: Final = 3600.0
-_TOLERATED_FAILURES: Final = 10
-_MAX_COUNTED_FAILURES: Final = 10_000
-_MIN_SENT_PER_FAILURE: Final = 19
-"""The ratio of sent to failed emails below which a problem is reported. It corresponds to a 5% failure rate."""
 _SAMPLE_ROWS: Final = 100
 _MAX_TEMPLATE_NAMES: Final = 3
 _SELECT: Final = f"SELECT m.template, m.error_code FROM {MAIL.table} m"
@@ -211,23 +205,20 @@ def check_ordering_keys(connection: Connection[Any], _settings: Settings) -> Che
 
 
 def check_operator_errors(connection: Connection[Any], _settings: Settings) -> list[CheckResult]:
-    """Report emails that wait for an operator while their provider accepts other email."""
-    rows = connection.execute(
-        f"""SELECT m.error_code, count(*), min(m.id::text) FROM unnest(%s::smallint[]) p (priority) CROSS JOIN LATERAL (
-                SELECT m.id, m.error_code, m.failure_history -> m.provider ->> 0 AS signature FROM {MAIL.table} m
-                WHERE m.status = '{Status.PENDING}' AND m.published_at IS NULL AND m.hold_id IS NULL
-                    AND m.priority = p.priority AND m.due_at > now() AND NOT {USED_OWN_PROVIDER}
-                ORDER BY m.due_at LIMIT {_MAX_COUNTED_FAILURES}) m
-            WHERE starts_with(m.signature, '{ErrorClass.OPERATOR} ' || m.error_code) GROUP BY 1 ORDER BY 1""",
-        [[priority.value for priority in Priority]],
-    ).fetchall()
-    warnings = []
-    advice = "Read the provider's response. The emails are sent once the cause is fixed"
-    for code, count, example in rows:
-        summary = f"{format_email_count(count, 'waits', 'wait')} for a fix to the account or From address ({code})"
+    """Report emails that wait for an operator although their provider is not down."""
+    results = []
+    for code, count, example in list_operator_errors(connection, MAIL):
+        if code == ACCOUNT_LOOKUP_CODE:
+            summary = "email is waiting because the function in OUTBOX_MAIL_ACCOUNT_PROVIDER has failed"
+            advice = f"Search the workers' logs for {code}. The emails are sent once the function works"
+            results.append(report_problem("account lookups", summary, advice, summary).about(Topic.WAITING_EMAIL))
+            continue
+        setting = "the workers' settings" if code in WORKER_SETUP_CODES else "the account or From address"
+        summary = f"{format_email_count(count, 'waits', 'wait')} for a fix to {setting} ({code})"
+        advice = "Read the error. The emails are sent once the cause is fixed"
         warning = report_warning(f"rejections with {code}", summary, advice, summary)
-        warnings.append(warning.about(Topic.EMAIL, example, commands=f"For an example: outbox-mail show {example}"))
-    return warnings
+        results.append(warning.about(Topic.EMAIL, example, commands=f"For an example: outbox-mail show {example}"))
+    return results
 
 
 def check_waiting_for_templates(connection: Connection[Any], _settings: Settings) -> CheckResult | list[CheckResult]:
@@ -241,80 +232,10 @@ def check_waiting_for_templates(connection: Connection[Any], _settings: Settings
     return report_warning("waiting for templates", summary, advice, summary).about(Topic.WAITING_EMAIL)
 
 
-def check_account_lookups(connection: Connection[Any], _settings: Settings) -> list[CheckResult]:
-    """Report a problem if emails are waiting because the application's account function has failed."""
-    sql = f"SELECT FROM {_POSTPONED_SAMPLE_SQL} WHERE w.error_code = 'account_lookup_failed' LIMIT 1"
-    if not connection.execute(sql, [[priority.value for priority in Priority]]).rowcount:
-        return []
-    summary = "email is waiting because the function in OUTBOX_MAIL_ACCOUNT_PROVIDER has failed"
-    advice = "Search the workers' logs for account_lookup_failed. The emails are sent once the function works"
-    return [report_problem("account lookups", summary, advice, summary).about(Topic.WAITING_EMAIL)]
-
-
-def format_email_count(number: int, singular: str = "", plural: str = "") -> str:
-    """Format a count such as "3 emails", optionally followed by a verb: "1 email is" or "3 emails are"."""
-    phrase = f"email {singular}" if number == 1 else f"emails {plural}"
-    return f"{format_capped_count(number)} {phrase}".strip()
-
-
-def check_failures(connection: Connection[Any], _settings: Settings) -> CheckResult:
-    """Report a problem if more than 10 emails failed in the last hour and the failure rate is above 5%.
-
-    Below that threshold, warn about failures caused by a template or by the application, because they will recur.
-    Failures at an account's own provider are left out.
-    """
-    by_code = dict(
-        connection.execute(
-            f"""SELECT m.error_code, count(*) FROM (SELECT error_code FROM {MAIL.table} m
-                    WHERE status = '{Status.FAILED}' AND failed_at > now() - interval '1 hour'
-                        AND error_code <> ALL (%s) AND NOT {USED_OWN_PROVIDER}
-                    ORDER BY failed_at DESC LIMIT {_MAX_COUNTED_FAILURES}) m
-                GROUP BY 1 ORDER BY 2 DESC, 1""",
-            [list(DISMISSED_CODES)],
-        ).fetchall()
-    )
-    failed = sum(by_code.values())
-    over = "over " if failed == _MAX_COUNTED_FAILURES else ""
-    if not failed:
-        return report_ok("FAILED", "no email failed in the last hour")
-    ((sent,),) = connection.execute(
-        f"""SELECT count(*) FROM (SELECT FROM {MAIL.table}
-            WHERE status = '{Status.SENT}' AND sent_at > now() - interval '1 hour' LIMIT %s) m""",
-        [failed * _MIN_SENT_PER_FAILURE],
-    ).fetchall()
-    counts = ", ".join(f"{code} ({rows})" for code, rows in by_code.items())
-    details = f"{over}{failed} in the last hour: {counts}"
-    brief = f"{over}{format_email_count(failed)} failed in the last hour"
-    bug_codes = [code for code in by_code if re.match(f"{TEMPLATE_ERROR_PATTERN}|{PRODUCER_ERROR_PATTERN}", code)]
-    if failed > _TOLERATED_FAILURES and sent < failed * _MIN_SENT_PER_FAILURE:
-        code = next(iter(by_code))
-        result = report_problem("FAILED", details, _get_failure_advice(code), f"{brief}, mostly with {code}")
-    elif bug_codes:
-        code = bug_codes[0]
-        result = report_warning("FAILED", details, _get_failure_advice(code), f"{brief}, {by_code[code]} with {code}")
-    else:
-        return report_ok("FAILED", details, brief)
-    return result.about(
-        Topic.FAILURES,
-        commands=f"To find the cause: outbox-mail list --status failed --error-code {code}, then outbox-mail show ID. "
-        f"To send them again: outbox-mail requeue --error-code {code} --failed-since 1h --reason fixed",
-    )
-
-
-def _get_failure_advice(code: str) -> str:
-    if re.match(PRODUCER_ERROR_PATTERN, code):
-        return (
-            "The application must enqueue these emails again, with new idempotency keys if they had any. "
-            "If the template is at fault, fix it and requeue them"
-        )
-    return "Fix the cause, then requeue the emails"
-
-
 CHECKS: Final = (
     check_processes,
     check_workers,
     check_account_setting,
-    check_account_lookups,
     check_holds,
     check_failing_providers,
     check_operator_errors,

@@ -32,10 +32,9 @@ from outbox_mail.operations.doctor.finding import (
 )
 from outbox_mail.operations.doctor.pauses import format_waiting_count, get_pause_advice, is_forgotten, report_pauses
 from outbox_mail.operations.formatting import format_capped_count
-from outbox_mail.operations.holds.listing import list_holds
+from outbox_mail.operations.holds.listing import list_shared_holds
 from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.operations.status.processes import read_process_health
-from outbox_mail.outbox.accounts import get_hold_account
 from outbox_mail.outbox.holds.kinds import HoldKind
 from outbox_mail.outbox.own_names import describe_name
 from outbox_mail.settings import Settings
@@ -52,11 +51,7 @@ def assess_destinations(
     connection: Connection[Any], settings: Settings, statuses: Sequence[DestinationStatus]
 ) -> list[CheckResult]:
     """Report the given destinations, preceded by the pauses that are not specific to one of them."""
-    paused = [
-        hold
-        for hold in list_holds(connection, EVENTS)
-        if hold.active and hold.kind != HoldKind.BREAKER and not get_hold_account(hold.scope, hold.value)
-    ]
+    paused = [hold for hold in list_shared_holds(connection, EVENTS) if hold.active and hold.kind != HoldKind.BREAKER]
     listed = {status.destination for status in statuses}
     own = {hold.value for hold in paused if hold.scope == HoldScope.PROVIDER} & listed
     others = [hold for hold in paused if hold.scope != HoldScope.PROVIDER or hold.value not in own]
@@ -145,7 +140,11 @@ def _check_destination_health(status: DestinationStatus, *, has_old_pause: bool)
             f"all deliveries are failing ({status.reason}). {waiting}",
             "Contact the destination's operator, or fix its URL or secret. Delivery resumes in order once it recovers",
             f"{name} is down ({status.reason}){backlog}",
-        ).about(Topic.DESTINATION, status.destination)
+        ).about(
+            Topic.DESTINATION,
+            status.destination,
+            commands=f"To retry now: outbox-mail events resume destination {status.destination}",
+        )
     if status.state is not DestinationState.OPEN:
         until = f" until {status.until.astimezone(UTC):%Y-%m-%d %H:%M} UTC" if status.until else ""
         state = "in maintenance" if status.state is DestinationState.MAINTENANCE else "paused"

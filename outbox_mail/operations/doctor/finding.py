@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
+from outbox_mail.operations.formatting import format_capped_count
+
 
 class Severity(StrEnum):
     """The severity of a check result."""
@@ -26,6 +28,8 @@ class Topic(StrEnum):
     WAITING_EMAIL = "waiting_email"
     EMAIL = "email"
     DESTINATION = "destination"
+    ACCOUNTS = "accounts"
+    """Tenants' own trouble, which the health summary mentions without calling the outbox unhealthy."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,6 +87,12 @@ def format_duration(seconds: float) -> str:
     if seconds >= 7_200:
         return f"{seconds / 3_600:.1f} h"
     return f"{seconds / 60:.0f} min"
+
+
+def format_email_count(number: int, singular: str = "", plural: str = "") -> str:
+    """Format a count such as "3 emails", optionally followed by a verb: "1 email is" or "3 emails are"."""
+    phrase = f"email {singular}" if number == 1 else f"emails {plural}"
+    return f"{format_capped_count(number)} {phrase}".strip()
 
 
 def pluralize(count: int, singular: str, plural: str) -> str:

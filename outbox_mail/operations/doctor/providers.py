@@ -11,12 +11,13 @@ from outbox_mail.errors import ErrorClass
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.doctor.finding import CheckResult, Topic, report_ok, report_problem, report_warning
 from outbox_mail.operations.doctor.pauses import format_waiting_count, report_pauses
-from outbox_mail.operations.holds.listing import Hold, list_holds
-from outbox_mail.operations.holds.scope import HoldScope
+from outbox_mail.operations.holds.listing import list_shared_holds
 from outbox_mail.operations.status.throughput import read_latest_send_seconds, read_recent_stats
-from outbox_mail.outbox.accounts import OWN_EMAIL_PROVIDER, get_hold_account
+from outbox_mail.outbox.accounts import OWN_EMAIL_PROVIDER
 from outbox_mail.outbox.holds.conditions import IS_REPORTED, build_hold_is_active_sql
-from outbox_mail.outbox.holds.kinds import STOPS_MESSAGES, HoldKind, is_maintenance
+from outbox_mail.outbox.holds.kinds import STOPS_MESSAGES, HoldKind
+from outbox_mail.outbox.stats.failures import find_only_failing_accounts
+from outbox_mail.outbox.stats.outages import Outage, list_outages
 from outbox_mail.outbox.stats.provider_limits import ProviderLimit
 from outbox_mail.outbox.stats.queue_counts import count_messages_by_hold, measure_queue_ages
 from outbox_mail.outbox.status import Status
@@ -31,32 +32,37 @@ _MIN_FAILED_ATTEMPTS: Final = 3
 
 def check_holds(connection: Connection[Any], _settings: Settings) -> list[CheckResult]:
     """Report the active pauses, maintenance windows and open circuit breakers of email."""
-    active = [hold for hold in list_holds(connection) if hold.active and not get_hold_account(hold.scope, hold.value)]
-    maintained = {
-        hold.value for hold in active if hold.scope == HoldScope.PROVIDER and is_maintenance(hold.kind, hold.reason)
-    }
-    failing = [hold for hold in active if hold.kind == HoldKind.BREAKER and hold.value not in maintained]
     results = []
-    if failing:
-        waiting = count_messages_by_hold(connection, MAIL, [hold.id for hold in failing])
-        details = "; ".join(f"{hold.value} is failing ({hold.error_code}: {hold.reason})" for hold in failing)
-        advice = ". ".join(dict.fromkeys(_get_breaker_advice(hold) for hold in failing))
+    if outages := list_outages(connection, MAIL):
+        details = "; ".join(_describe_outage(outage) for outage in outages)
+        advice = ". ".join(dict.fromkeys(_get_outage_advice(outage) for outage in outages))
         advice += ". Emails wait or use a fallback provider until a trial send succeeds"
-        brief = "; ".join(
-            f"provider {hold.value} is down ({hold.error_code}){format_waiting_count(waiting[hold.id], MAIL)}"
-            for hold in failing
-        )
-        retry = f"To retry now: outbox-mail resume provider {failing[0].value}"
+        brief = "; ".join(_summarize_outage(connection, outage) for outage in outages)
+        retry = f"To retry now: outbox-mail resume provider {outages[0].provider}"
         results.append(report_problem("holds", details, advice, brief).about(Topic.HOLDS, commands=retry))
-    results += report_pauses(connection, MAIL, "holds", [hold for hold in active if hold.kind != HoldKind.BREAKER])
+    paused = [hold for hold in list_shared_holds(connection) if hold.active and hold.kind != HoldKind.BREAKER]
+    results += report_pauses(connection, MAIL, "holds", paused)
     return results or [report_ok("holds", "none active for email")]
 
 
-def _get_breaker_advice(hold: Hold) -> str:
-    """Return advice for fixing the failure that opened a circuit breaker."""
-    if hold.error_class == ErrorClass.OPERATOR:
+def _describe_outage(outage: Outage) -> str:
+    if outage.accounts:
+        return f"{outage.accounts:,} accounts cannot connect ({outage.error_code}), and none has succeeded since"
+    return f"{outage.provider} is failing ({outage.error_code}: {outage.reason})"
+
+
+def _summarize_outage(connection: Connection[Any], outage: Outage) -> str:
+    waiting = sum(count_messages_by_hold(connection, MAIL, outage.hold_ids).values())
+    accounts = f" for {outage.accounts:,} accounts with their own server" if outage.accounts else ""
+    return f"provider {outage.provider} is down ({outage.error_code}){accounts}{format_waiting_count(waiting, MAIL)}"
+
+
+def _get_outage_advice(outage: Outage) -> str:
+    if outage.accounts:
+        return "Check that the workers can make outgoing connections, and whether the accounts share a host"
+    if outage.error_class == ErrorClass.OPERATOR:
         return "Fix the provider's key, sending domain or URL, and restart the workers if you change a setting"
-    if (hold.error_code or "").endswith("_connect_failed"):
+    if (outage.error_code or "").endswith("_connect_failed"):
         return "Check the provider's host and port in the settings, and that the workers can reach it"
     return "Check the provider's status page, and whether your account has reached a limit"
 
@@ -71,15 +77,20 @@ def check_failing_providers(connection: Connection[Any], _settings: Settings) ->
                     AND {STOPS_MESSAGES} AND {build_hold_is_active_sql("h")} AND {IS_REPORTED})
             GROUP BY 1 HAVING sum(m.sent) = 0 AND sum(m.retried) >= {_MIN_FAILED_ATTEMPTS} ORDER BY 1"""
     ).fetchall()
-    return [
-        report_warning(
-            f"tries by {provider}",
-            f"{attempts} attempts failed in the last two minutes, and no email was accepted",
-            "Check the provider's responses",
-            f"provider {provider} accepted no email in the last two minutes, and {attempts} attempts failed",
-        ).about(Topic.WAITING_EMAIL, commands="Run outbox-mail list --status pending, then outbox-mail show ID")
-        for provider, attempts in rows
-    ]
+    only_accounts = find_only_failing_accounts(connection, MAIL) if rows else {}
+    results = []
+    for provider, attempts in rows:
+        if account := only_accounts.get(provider):
+            found = brief = f"{attempts} attempts for account {account} failed in the last two minutes"
+            advice = "Check the responses to this account's emails"
+        else:
+            found = f"{attempts} attempts failed in the last two minutes, and no email was accepted"
+            brief = f"provider {provider} accepted no email in the last two minutes, and {attempts} attempts failed"
+            advice = "Check the provider's responses"
+        warning = report_warning(f"tries by {provider}", found, advice, brief)
+        commands = "Run outbox-mail list --status pending, then outbox-mail show ID"
+        results.append(warning.about(Topic.WAITING_EMAIL, commands=commands))
+    return results
 
 
 def check_latency(connection: Connection[Any], settings: Settings) -> list[CheckResult]:

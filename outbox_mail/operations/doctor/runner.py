@@ -20,6 +20,7 @@ from outbox_mail.operations.doctor import (
     destination_status,
     events,
     feedback,
+    held_accounts,
     postgres_settings,
     privacy,
     providers,
@@ -139,8 +140,10 @@ def _run_database_checks(
         yield from _run_check_catching_errors(
             _get_public_name(service_check), partial(_run_with_timeout, connection, service_check, settings)
         )
+    check_function = partial(_run_with_timeout, connection, accounts.check_same_account_provider, settings, account)
+    yield from _run_check_catching_errors("account provider", check_function)
     yield from _run_check_catching_errors(
-        "held accounts", partial(_run_with_timeout, connection, accounts.check_held_accounts, account)
+        "held accounts", partial(_run_with_timeout, connection, held_accounts.check_held_accounts, account)
     )
     # This check sets its own timeout, and renders outside a transaction.
     yield from _run_check_catching_errors(

@@ -9,12 +9,14 @@ from typing import Any, Final
 from psycopg import Connection
 from psycopg.rows import class_row
 
-from outbox_mail.constants import HELD_BY_DESTINATIONS_FILE
+from outbox_mail.constants import CHECKSUM_KEY, HELD_BY_DESTINATIONS_FILE
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.audit_log import REDACTED_VALUE, redact_tag
 from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.operations.row_loading import open_tolerant_cursor
-from outbox_mail.outbox.accounts import get_hold_account
+from outbox_mail.outbox.accounts import IS_ACCOUNT_HOLD, get_hold_account
+from outbox_mail.outbox.holds.account_breakers import IS_ACCOUNT_BREAKER, build_has_messages_sql, build_held_account_sql
+from outbox_mail.outbox.holds.audit_entries import compute_target_checksum
 from outbox_mail.outbox.holds.conditions import IS_REPORTED, build_hold_is_active_sql
 from outbox_mail.outbox.holds.kinds import IS_BREAKER, IS_MAINTENANCE_WINDOW, IS_PAUSE, HoldKind
 from outbox_mail.outbox.own_names import find_owner, to_visible_name
@@ -65,19 +67,37 @@ HOLD_COLUMNS: Final = f"""h.id, h.scope, h.value, h.reason, h.held_by, h.created
 IS_EXPIRED: Final = "coalesce(h.until <= greatest(now(), h.starts_at), false)"
 CAN_BE_ENDED: Final = f"""({IS_PAUSE} OR {IS_BREAKER} AND h.until IS NULL
     OR {IS_MAINTENANCE_WINDOW} AND NOT {IS_EXPIRED})"""
-_IS_LISTED: Final = f"({CAN_BE_ENDED} AND {IS_REPORTED})"
 
 
-def list_holds(connection: Connection[Any], outbox: Outbox = MAIL) -> list[Hold]:
-    """Return the pauses, the open circuit breakers and the next occurrence of each maintenance window, oldest first."""
+def list_holds(connection: Connection[Any], outbox: Outbox = MAIL, *, account: str | None = None) -> list[Hold]:
+    """Return the pauses, the open circuit breakers and the next occurrence of each maintenance window, oldest first.
+
+    An account's breaker is listed only while messages wait for it. With ``account``, the result has all the holds of
+    that account, and no others.
+    """
+    if account is not None:
+        return _select_holds(connection, outbox, f"{build_held_account_sql(outbox)} = %(account)s", account)
+    is_in_use = f"(NOT {IS_ACCOUNT_BREAKER} OR {build_has_messages_sql(outbox)})"
+    return _select_holds(connection, outbox, f"{IS_REPORTED} AND {is_in_use}")
+
+
+def list_shared_holds(connection: Connection[Any], outbox: Outbox = MAIL) -> list[Hold]:
+    """Return those results of ``list_holds()`` that are not specific to one account."""
+    return _select_holds(connection, outbox, f"{IS_REPORTED} AND NOT {IS_ACCOUNT_HOLD}")
+
+
+def _select_holds(
+    connection: Connection[Any], outbox: Outbox, condition: str, account: str | None = None
+) -> list[Hold]:
     with open_tolerant_cursor(connection, class_row(Hold)) as cursor:
         return cursor.execute(
-            f"""SELECT {HOLD_COLUMNS} FROM {outbox.holds} h WHERE {_IS_LISTED} AND NOT EXISTS (
+            f"""SELECT {HOLD_COLUMNS} FROM {outbox.holds} h WHERE {CAN_BE_ENDED} AND {condition} AND NOT EXISTS (
                     SELECT FROM {outbox.holds} earlier WHERE h.held_by = '{HELD_BY_DESTINATIONS_FILE}'
                     AND earlier.starts_at < h.starts_at
                     AND (earlier.value, earlier.reason, earlier.held_by) = (h.value, h.reason, h.held_by)
                     AND earlier.until > now())
-                ORDER BY h.created_at, h.starts_at, h.id"""
+                ORDER BY h.created_at, h.starts_at, h.id""",
+            {"account": account},
         ).fetchall()
 
 
@@ -96,13 +116,11 @@ def describe_hold_target(scope: str, value: str, outbox: Outbox = MAIL, *, quote
     return f"{target} of account {owner}" if owner else target
 
 
-def redact_hold_target(outbox: Outbox, scope: str, value: str) -> dict[str, str]:
+def redact_hold_target(outbox: Outbox, scope: str, value: str) -> dict[str, Any]:
     """Return a hold's scope and value as a dict for the audit log, redacting a value that may identify a person."""
     scope_name = outbox.provider_label if scope == HoldScope.PROVIDER else scope
-    if scope == HoldScope.TAG:
-        value = redact_tag(value)
-    elif scope == HoldScope.ORDERING_KEY:
-        value = REDACTED_VALUE
+    if scope == HoldScope.ORDERING_KEY or (scope == HoldScope.TAG and redact_tag(value) != value):
+        return {"scope": str(scope_name), "value": REDACTED_VALUE, CHECKSUM_KEY: compute_target_checksum(value)}
     return {"scope": str(scope_name), "value": value}
 
 

@@ -41,10 +41,12 @@ from outbox_mail.operations.messages.actions import validate_actor, validate_rea
 from outbox_mail.operations.name_owners import to_stored_ordering_key
 from outbox_mail.operations.row_loading import open_tolerant_cursor
 from outbox_mail.outbox import audit_log
-from outbox_mail.outbox.accounts import parse_provider_name
+from outbox_mail.outbox.accounts import HOLD_ACCOUNT, build_is_full_name_of_sql, get_hold_account, parse_provider_name
+from outbox_mail.outbox.deliver.account_logins import allow_next_login
+from outbox_mail.outbox.holds.account_breakers import build_held_account_sql
 from outbox_mail.outbox.holds.circuit_breaker import reroute_waiting_messages
 from outbox_mail.outbox.holds.conditions import ON_HOLD_CONFLICT, build_hold_is_active_sql
-from outbox_mail.outbox.holds.kinds import IS_DELIBERATE, HoldKind
+from outbox_mail.outbox.holds.kinds import IS_BREAKER, IS_DELIBERATE, HoldKind
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.text import format_quantity
 
@@ -64,6 +66,7 @@ _HAS_BEGUN: Final = "coalesce(h.starts_at <= now(), true) AND coalesce(h.until >
 _STARTS_IN_MINUTE: Final = """(%(starts_at)s::timestamptz IS NULL
     OR date_trunc('minute', h.starts_at) = date_trunc('minute', %(starts_at)s::timestamptz))"""
 _IS_CANCELLABLE: Final = f"h.held_by <> '{HELD_BY_DESTINATIONS_FILE}' AND h.starts_at > now()"
+_IS_NAMED: Final = "(h.scope = %(scope)s AND h.value = %(value)s)"
 # The id alone does not identify a hold over time, because rows are reused and provider holds are renumbered.
 _IS_UNCHANGED: Final = f"""h.created_at = %(created_at)s
     AND h.starts_at IS NOT DISTINCT FROM %(starts_at)s AND ({build_hold_is_active_sql("h")}) = %(active)s"""
@@ -284,7 +287,8 @@ def lift_hold(
 ) -> ResumeResult:
     """End a hold (a pause, maintenance window or open circuit breaker) and release its waiting messages.
 
-    If no hold is active, the maintenance windows that operators have scheduled are cancelled instead. The optional
+    The name of an account, provider or destination also covers all of its accounts' circuit breakers. If no hold is
+    active, the maintenance windows that operators have scheduled are cancelled instead. The optional
     arguments restrict the call to a start time (``starts_at``), a type of hold (``kind``) or one result of
     ``list_holds()`` (``only``). An interrupted call can safely be repeated.
 
@@ -295,10 +299,12 @@ def lift_hold(
     validate_time_or_duration("from", starts_at)
     parameters: dict[str, Any]
     if only:
-        selected = f"h.kind = coalesce(%(kind)s, h.kind) AND {_IS_UNCHANGED}"
+        selected = f"{_IS_NAMED} AND h.kind = coalesce(%(kind)s, h.kind) AND {_IS_UNCHANGED}"
         parameters = asdict(only)
     else:
-        selected = f"h.kind = coalesce(%(kind)s, h.kind) AND {_STARTS_IN_MINUTE}"
+        selected = (
+            f"{_build_is_covered_sql(outbox, scope)} AND h.kind = coalesce(%(kind)s, h.kind) AND {_STARTS_IN_MINUTE}"
+        )
         parameters = {"starts_at": starts_at, "kind": kind}
     parameters.update(scope=scope, value=value)
     with connection.transaction():
@@ -315,7 +321,9 @@ def lift_hold(
         ended = expired + ended
         if not ended:
             raise _build_not_found_error(connection, scope, value, outbox)
-        about: dict[str, Any] = dict(redact_hold_target(outbox, scope, value))
+        if kind in {None, HoldKind.BREAKER} and (account := get_hold_account(scope, value)):
+            allow_next_login(connection, outbox.name, account)
+        about = redact_hold_target(outbox, scope, value)
         if cancelled:
             about["cancelled"] = [at.astimezone(UTC).isoformat(timespec="seconds") for at in cancelled]
         if all(ended_kind == HoldKind.BREAKER for _, _, ended_kind in ended):
@@ -328,18 +336,7 @@ def lift_hold(
             reason=validate_reason(reason),
             about=about,
         )
-    freed = 0
-    for id_, _, _ in ended:
-        freed += release_messages_from_hold(connection, id_, outbox)
-        # A worker whose statement began before the UPDATE may have parked another row, so delete the hold only if it is
-        # empty.
-        connection.execute(
-            f"""DELETE FROM {outbox.holds} h WHERE h.id = %(id)s AND h.until <= now()
-                AND h.held_by <> '{HELD_BY_DESTINATIONS_FILE}'
-                AND h.repeats IS NULL
-                AND NOT EXISTS (SELECT FROM {outbox.table} m WHERE m.hold_id = %(id)s AND m.hold_id IS NOT NULL)""",
-            {"id": id_},
-        )
+    freed = sum(_release_and_delete_hold(connection, outbox, id_) for id_, _, _ in ended)
     # No message can fail over to the provider of one account.
     if scope == HoldScope.PROVIDER and parse_provider_name(value).account is None:
         reroute_waiting_messages(connection, outbox)
@@ -348,15 +345,38 @@ def lift_hold(
     return _build_resume_result(connection, outbox, scope, value, freed=freed, cancelled=cancelled)
 
 
+def _release_and_delete_hold(connection: Connection[Any], outbox: Outbox, hold_id: int) -> int:
+    freed = release_messages_from_hold(connection, hold_id, outbox)
+    # A worker whose statement began before the UPDATE may have parked another row, so delete the hold only if it is
+    # empty.
+    connection.execute(
+        f"""DELETE FROM {outbox.holds} h WHERE h.id = %(id)s AND h.until <= now()
+            AND h.held_by <> '{HELD_BY_DESTINATIONS_FILE}'
+            AND h.repeats IS NULL
+            AND NOT EXISTS (SELECT FROM {outbox.table} m WHERE m.hold_id = %(id)s AND m.hold_id IS NOT NULL)""",
+        {"id": hold_id},
+    )
+    return freed
+
+
+def _build_is_covered_sql(outbox: Outbox, scope: str) -> str:
+    """Return the condition that a resume applies to the hold ``h``: it has the name, or is one of its breakers."""
+    if scope == HoldScope.ACCOUNT:
+        is_own = f"coalesce({HOLD_ACCOUNT}, {build_held_account_sql(outbox)}) = %(value)s"
+    elif scope == HoldScope.PROVIDER:
+        is_own = build_is_full_name_of_sql("h.value", "%(value)s")
+    else:
+        return _IS_NAMED
+    return f"({_IS_NAMED} OR {IS_BREAKER} AND {is_own})"
+
+
 def _build_resume_result(
     connection: Connection[Any], outbox: Outbox, scope: str, value: str, *, freed: int, cancelled: Sequence[datetime]
 ) -> ResumeResult:
     held = {(hold.scope, hold.value) for hold in list_holds(connection, outbox) if hold.active}
     still_held = (scope, value) in held or (HoldScope.ALL, "") in held
     if scope == HoldScope.ACCOUNT:
-        still_held |= any(
-            each == HoldScope.PROVIDER and parse_provider_name(name).account == value for each, name in held
-        )
+        still_held |= any(hold.active for hold in list_holds(connection, outbox, account=value))
     remaining = []
     if scope == HoldScope.ALL:
         remaining = [describe_hold_target(held_scope, held_value, outbox) for held_scope, held_value in sorted(held)]
@@ -369,7 +389,7 @@ def _end_holds(
     return connection.execute(
         f"""UPDATE {outbox.holds} h SET until = least(h.until, now()),
                 repeats = CASE WHEN h.starts_at > now() THEN NULL ELSE h.repeats END
-            WHERE h.scope = %(scope)s AND h.value = %(value)s AND {CAN_BE_ENDED} AND {condition}
+            WHERE {CAN_BE_ENDED} AND {condition}
             RETURNING h.id, h.starts_at, h.kind""",
         parameters,
     ).fetchall()

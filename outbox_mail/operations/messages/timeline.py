@@ -10,7 +10,7 @@ from uuid import UUID
 
 from psycopg import Connection, Cursor
 
-from outbox_mail.constants import ORDERING_HOLD_ID
+from outbox_mail.constants import CHECKSUM_KEY, ORDERING_HOLD_ID
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.audit_log import list_audit_entries
 from outbox_mail.operations.feedback.delivery_state import fetch_delivery_states
@@ -34,6 +34,7 @@ from outbox_mail.operations.messages.timeline_entries import (
     make_entry,
 )
 from outbox_mail.operations.row_loading import FAR_FUTURE, open_dict_cursor, read_column_privileges
+from outbox_mail.outbox.holds.audit_entries import IS_PAUSE_END, TARGET_COLUMNS, build_covers_sql
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status
 
@@ -41,14 +42,14 @@ __all__ = ["SentContent", "Timeline", "TimelineEntry", "build_timeline", "recons
 
 _MAX_PAST_HOLDS: Final = 20
 _HOLD_LABELS: Final = {
-    "pause": "paused",
     "resume": "resumed",
     "end": "pause ended",
     "hold": "provider held",
     "lift": "provider recovered",
 }
-_MIN_HOLD_DELAY: Final = timedelta(minutes=1)
-"""A timeline omits past pauses and provider outages if the message finished in less than this time."""
+_MIN_PAUSE_DELAY: Final = timedelta(seconds=1)
+"""The audit log is not searched for a message that finished in less than this time."""
+_MIN_OUTAGE_DELAY: Final = timedelta(minutes=1)
 _MAX_CLOCK_SKEW: Final = timedelta(minutes=5)
 _CONTENT_COLUMNS: Final = frozenset({"parameters", "parameter_types", "headers", "attachments", "history"})
 _EVENT_SQL: Final = "SELECT type, entity_type, entity_id, seq, occurred_at, created_at FROM outbox_events WHERE id = %s"
@@ -94,8 +95,7 @@ def build_timeline(connection: Connection[Any], id_: UUID, outbox: Outbox = MAIL
             unmask_errors(connection, outbox, row, attempts)
             hold = fetch_current_hold(cursor, row, outbox) if row["status"] == Status.PENDING else None
             entries += build_message_entries(row, attempts, hold, logged_actions, outbox)
-            if hold is None:
-                entries += _describe_past_holds(cursor, row, outbox)
+            entries += _describe_past_holds(cursor, row, outbox, is_held=hold is not None)
             if row["hold_id"] == ORDERING_HOLD_ID:
                 entries.append(_describe_ordering_wait(connection, row, outbox))
             if outbox.receives_feedback:
@@ -142,36 +142,46 @@ def _describe_feedback(connection: Connection[Any], row: Mapping[str, Any]) -> I
 
 
 def _describe_past_holds(
-    cursor: Cursor[dict[str, Any]], row: Mapping[str, Any], outbox: Outbox
+    cursor: Cursor[dict[str, Any]], row: Mapping[str, Any], outbox: Outbox, *, is_held: bool
 ) -> Iterator[SortableEntry]:
-    """Yield a timeline entry for each start or end of a pause or provider outage that affected the message."""
+    """Yield the start and end of each pause that delayed the message, and of the provider's outages meanwhile."""
     ended_at = row["sent_at"] or row["failed_at"]
-    if ended_at and ended_at - max(row["created_at"], row["send_at"] or row["created_at"]) < _MIN_HOLD_DELAY:
+    due_at = max(row["created_at"], row["send_at"] or row["created_at"])
+    if ended_at and ended_at - due_at < _MIN_PAUSE_DELAY:
         return
-    rows = cursor.execute(
-        f"""SELECT noted_at, action, done_by, reason, about ->> 'scope' AS scope, about ->> 'value' AS value
-            FROM outbox_journal WHERE channel = %(channel)s AND action = ANY (%(actions)s)
-                AND noted_at BETWEEN %(from)s AND coalesce(%(until)s, now())
-                AND (about ->> 'scope' = 'all' OR about ->> 'scope' = 'tag' AND about ->> 'value' = ANY (%(tags)s)
-                    OR (about ->> 'scope', about ->> 'value') IN (('{outbox.kind}', %(kind)s), (%(by)s, %(provider)s)))
-            ORDER BY id LIMIT {_MAX_PAST_HOLDS}""",
-        {
-            "channel": outbox.name,
-            "actions": list(_HOLD_LABELS),
-            "from": row["created_at"],
-            "until": ended_at,
-            "tags": row["tags"],
-            "kind": row[outbox.kind],
-            "by": outbox.provider_column,
-            "provider": row[outbox.provider_column],
-        },
+    # A current outage has its own entry. A message that did not wait long is not worth explaining with one.
+    with_outages = not is_held and not (ended_at and ended_at - due_at < _MIN_OUTAGE_DELAY)
+    columns = ("account", "tags", "ordering_key", "error_code", outbox.kind, outbox.provider_column)
+    message = ", ".join(f"%({name})s::{'text[]' if name == 'tags' else 'text'} AS {name}" for name in columns)
+    entries = cursor.execute(
+        f"""SELECT e.*, p.done_by AS paused_by, p.reason AS pause_reason,
+                coalesce(e.starts_at, (p.about ->> 'starts_at')::timestamptz, p.noted_at) AS paused_at
+            FROM (SELECT j.id, j.noted_at, j.action, j.done_by, j.reason, {TARGET_COLUMNS},
+                    {IS_PAUSE_END} AS ends_pause, (j.about ->> 'starts_at')::timestamptz AS starts_at
+                FROM outbox_journal j
+                WHERE j.channel = %(channel)s AND j.noted_at BETWEEN %(from)s AND coalesce(%(until)s, now())
+                    AND ({IS_PAUSE_END} OR %(with_outages)s AND j.action IN ('hold', 'lift', 'resume')
+                        AND j.about -> 'cancelled' IS NULL) OFFSET 0) e
+            JOIN (SELECT {message}) m ON {build_covers_sql(outbox)}
+            LEFT JOIN LATERAL (SELECT j.noted_at, j.done_by, j.reason, j.about FROM outbox_journal j
+                WHERE e.ends_pause AND j.id < e.id AND j.channel = %(channel)s AND j.action = 'pause'
+                    AND (j.about ->> 'scope', j.about ->> 'value') = (e.scope, e.value)
+                    AND (j.about ->> '{CHECKSUM_KEY}')::int IS NOT DISTINCT FROM e.checksum
+                ORDER BY j.id DESC LIMIT 1) p ON true
+            ORDER BY e.id LIMIT {_MAX_PAST_HOLDS}""",
+        {name: row[name] for name in columns}
+        | {"channel": outbox.name, "from": due_at, "until": ended_at, "with_outages": with_outages},
     ).fetchall()
-    for entry in rows:
-        yield make_entry(
-            entry["noted_at"],
-            _HOLD_LABELS[entry["action"]],
-            f"{describe_hold_target(entry, outbox)} by {entry['done_by']}{format_reason(entry['reason'])}",
-        )
+    started = set()
+    for entry in entries:
+        target = describe_hold_target(entry, outbox)
+        # A pause that has expired has a second entry if it is resumed later.
+        if entry["paused_by"] and (start := (target, entry["paused_at"].replace(microsecond=0))) not in started:
+            started.add(start)
+            details = f"{target} by {entry['paused_by']}{format_reason(entry['pause_reason'])}"
+            yield make_entry(entry["paused_at"], "paused", details)
+        details = f"{target} by {entry['done_by']}{format_reason(entry['reason'])}"
+        yield make_entry(entry["noted_at"], _HOLD_LABELS[entry["action"]], details)
 
 
 def _describe_ordering_wait(connection: Connection[Any], row: Mapping[str, Any], outbox: Outbox) -> SortableEntry:

@@ -344,6 +344,9 @@ _CONSOLE: Final = (
     Grant("DELETE", ("outbox_events",)),
     Grant("UPDATE", ("email_search_progress",)),
     Grant(_ALL, _HOLDS),
+    # Needed to let a resumed account log in at once.
+    Grant(_READ, ("outbox_provider_records",)),
+    Grant("UPDATE", ("outbox_provider_records",), ("state",)),
     Grant(_READ, _ROUTES),
     Grant("UPDATE", _ROUTES, ("retired_at",)),
     # Needed to rename a destination.

@@ -26,11 +26,8 @@ from outbox_mail.operations.messages.search import (
 )
 from outbox_mail.operations.row_loading import open_dict_cursor, open_tolerant_cursor
 from outbox_mail.operations.status.processes import ProcessRecord, list_processes
-from outbox_mail.outbox.accounts import get_hold_account
 from outbox_mail.outbox.db.timeouts import begin_read_only_transaction
-from outbox_mail.outbox.holds.kinds import HoldKind
 from outbox_mail.outbox.records import Outbox
-from outbox_mail.outbox.stats.accounts import list_held_accounts
 from outbox_mail.outbox.stats.provider_limits import ProviderLimit, list_limits, measure_backlogs
 from outbox_mail.outbox.stats.queue_counts import QueueCounts, count_by_state, measure_queue_ages
 from outbox_mail.outbox.status import Status
@@ -147,7 +144,7 @@ def read_overview(connection: Connection[Any], outbox: Outbox = MAIL) -> Overvie
             oldest_due_pending_age_seconds=measured.oldest_due_pending_seconds,
             oldest_sending_age_seconds=measured.oldest_sending_seconds,
             failed_groups=[group for group in groups if group.error_code != APPLICATION_CANCEL_CODE],
-            holds=_list_relevant_holds(connection, outbox),
+            holds=list_holds(connection, outbox),
             destinations=list_destination_statuses(connection),
             unrouted_events=measure_unrouted_backlog(connection).events,
             processes=list_processes(connection),
@@ -242,13 +239,3 @@ def _group_failures(connection: Connection[Any], outbox: Outbox, also: Sequence[
             {"ids": list(also)},
             prepare=False if also else None,
         ).fetchall()
-
-
-def _list_relevant_holds(connection: Connection[Any], outbox: Outbox) -> list[Hold]:
-    """Return the holds, except the breakers of accounts without waiting messages, which no probe will close."""
-    relevant_accounts = {None, *list_held_accounts(connection, outbox)}
-    return [
-        hold
-        for hold in list_holds(connection, outbox)
-        if hold.kind != HoldKind.BREAKER or get_hold_account(hold.scope, hold.value) in relevant_accounts
-    ]

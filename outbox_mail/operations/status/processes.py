@@ -11,7 +11,14 @@ from psycopg import Connection
 from psycopg.rows import class_row
 
 from outbox_mail.constants import DEDICATED_WORKER
-from outbox_mail.outbox.process_registry import CONSUMED_QUEUES, FAILING, INSTANCE, TEMPLATES, WORKER_GROUP
+from outbox_mail.outbox.process_registry import (
+    CONSUMED_QUEUES,
+    FAILING,
+    HEARTBEAT_AGE_SECONDS,
+    INSTANCE,
+    TEMPLATES,
+    WORKER_GROUP,
+)
 
 PROCESS_KINDS: Final = ("relay", "worker", "beat")
 _RUN_COMMAND: Final = "outbox-mail run"
@@ -66,7 +73,7 @@ def list_processes(connection: Connection[Any]) -> list[ProcessRecord]:
     with connection.cursor(row_factory=class_row(ProcessRecord)) as cursor:
         return cursor.execute(
             f"""SELECT name, kind, host, pid, doing, started_at, progress_at,
-                greatest(extract(epoch FROM now() - progress_at), 0)::float8 AS idle_seconds,
+                {HEARTBEAT_AGE_SECONDS} AS idle_seconds,
                 details - '{TEMPLATES}' AS details
             FROM outbox_processes ORDER BY kind, name LIMIT 1000"""
         ).fetchall()

@@ -14,10 +14,9 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.providers.config import load_provider_config
 from outbox_mail.mail.providers.url import redact_url
 from outbox_mail.operations.formatting import format_next_probe, format_time
-from outbox_mail.operations.holds.listing import Hold, list_holds
+from outbox_mail.operations.holds.listing import Hold, list_shared_holds
 from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.outbox import process_registry
-from outbox_mail.outbox.accounts import get_hold_account
 from outbox_mail.outbox.holds.kinds import HoldKind
 from outbox_mail.outbox.limits.rate_limits import SendLimit
 from outbox_mail.outbox.stats.provider_limits import format_limit
@@ -62,9 +61,7 @@ def describe_providers(
     If this process has no provider configured, the result lists the providers that workers have reported in the last
     day, without URLs or routing rules. Raises ``ConfigurationError`` if the configuration is invalid.
     """
-    active_holds = [
-        hold for hold in list_holds(connection) if hold.active and not get_hold_account(hold.scope, hold.value)
-    ]
+    active_holds = [hold for hold in list_shared_holds(connection) if hold.active]
     if settings.provider_is_missing:
         reported = process_registry.list_provider_names(connection, fresh_seconds=process_registry.PRUNE_AFTER_SECONDS)
         names = sorted({*reported, *(hold.value for hold in active_holds if hold.scope == HoldScope.PROVIDER)})
@@ -95,10 +92,14 @@ def describe_providers(
 def build_limit_details(settings: Settings) -> dict[str, Any]:
     """Return the configured limits for a worker's heartbeat, so that ``status`` needs no configuration files."""
     providers = {} if settings.only_events else load_provider_config(settings).limits.providers
-    destinations = {name: config.limit for name, config in load_destinations(settings).configs.items()}
+    configs = load_destinations(settings).configs
+    destinations = {name: config.limit for name, config in configs.items()}
     by_channel = {}
     for channel, limits in ((MAIL.name, providers), (EVENTS.name, destinations)):
         by_channel[channel] = {name: asdict(limit) for name, limit in limits.items() if limit != SendLimit()}
+    for name, limit in by_channel[EVENTS.name].items():
+        if configs[name].per_account:
+            limit["per_account"] = True
     return {process_registry.CONFIGURED_LIMITS: by_channel}
 
 

@@ -15,9 +15,8 @@ from psycopg.rows import class_row
 
 from outbox_mail.constants import RECENT_MINUTES, Priority
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.outbox.audit_log import REDACTED_VALUE
 from outbox_mail.outbox.claim_conditions import build_predecessors_finished_sql
-from outbox_mail.outbox.holds.audit_entries import IS_PAUSE_END
+from outbox_mail.outbox.holds.audit_entries import build_age_start_sql, build_pause_ends_sql
 from outbox_mail.outbox.holds.conditions import build_blocking_hold_sql
 from outbox_mail.outbox.holds.kinds import IS_BREAKER
 from outbox_mail.outbox.holds.parking import build_backlogs_sql
@@ -41,17 +40,8 @@ _NEWEST_SENT: Final = f"""SELECT {_COLUMNS}
     FROM {MAIL.table} m WHERE m.status = '{Status.SENT}' AND m.sent_at > now() - make_interval(secs => %(seconds)s)
     ORDER BY m.sent_at DESC LIMIT {_MAX_SENT_ROWS}"""
 _OPERATOR_ACTIONS: Final = f"""journal AS MATERIALIZED (
-        SELECT noted_at, action, about FROM outbox_journal WHERE channel = %(channel)s ORDER BY id DESC LIMIT 200),
-    hold_ends AS MATERIALIZED (
-        SELECT j.about ->> 'scope' AS scope, j.about ->> 'value' AS value, max(j.noted_at) AS ended_at
-        FROM journal j WHERE {IS_PAUSE_END} GROUP BY 1, 2)"""
-_PARENT_TEMPLATES: Final = "".join(f" OR (m.template, e.value) = {pair}" for pair in MAIL.parent_kinds)
-# An email's provider is unknown until it is sent, and the audit log omits ordering keys and personal tags.
-_LAST_HOLD_END: Final = f"""SELECT max(e.ended_at) FROM hold_ends e WHERE CASE e.scope
-    WHEN 'template' THEN e.value = m.template{_PARENT_TEMPLATES}
-    WHEN 'tag' THEN e.value = ANY (m.tags) OR (e.value = '{REDACTED_VALUE}' AND cardinality(m.tags) > 0)
-    WHEN 'ordering_key' THEN m.ordering_key IS NOT NULL
-    ELSE true END"""
+        SELECT noted_at, action FROM outbox_journal WHERE channel = %(channel)s ORDER BY id DESC LIMIT 200),
+    {build_pause_ends_sql(MAIL)}"""
 
 _ENQUEUED_AT: Final = "greatest(least(m.due_at, m.created_at), m.send_at)"
 _FIRST_FAILED_AT: Final = """(SELECT to_timestamp(min(seconds::float8))
@@ -60,7 +50,7 @@ _FIRST_FAILED_AT: Final = """(SELECT to_timestamp(min(seconds::float8))
 _MAY_BE_REQUEUED: Final = f"""(m.expires_at = '{NEVER_EXPIRES}' OR EXISTS (
     SELECT FROM journal j WHERE j.action = '{REQUEUE.name}' AND j.noted_at BETWEEN m.created_at AND m.due_at))"""
 # A claim that ends without a send may move due_at. A requeue moves it too, and clears the failure history.
-_READY_AT: Final = f"""greatest('epoch', ({_LAST_HOLD_END}), CASE
+_READY_AT: Final = f"""greatest('epoch', {build_age_start_sql(MAIL, "least(m.due_at, m.created_at)")}, CASE
     WHEN m.claims <= (m.status <> '{Status.PENDING}')::int THEN greatest(m.due_at, m.send_at)
     WHEN m.ordering_key IS NOT NULL OR {_MAY_BE_REQUEUED} THEN least(m.due_at, {_FIRST_FAILED_AT})
     ELSE {_ENQUEUED_AT} END)"""

@@ -19,8 +19,10 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from psycopg import Connection, Error
+from psycopg.errors import InsufficientPrivilege
 
 from outbox_mail.errors import DatabaseUnavailableError, ErrorClass, FailureScope, ProviderError, build_account_error
+from outbox_mail.outbox.accounts import build_account_part_sql
 from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.deliver.provider import Deadline
 from outbox_mail.outbox.records import sanitize_error_text
@@ -139,6 +141,18 @@ class LoginGate:
             execute, timeout_seconds=_DATABASE_TIMEOUT_SECONDS, is_urgent=True
         )
         return rows
+
+
+def allow_next_login(connection: Connection[Any], channel: str, account: str) -> None:
+    """Let an account's rejected credentials be tried once more without delay, because an operator has asked for it."""
+    # Roles that were created for 0.7.0 lack the privilege. Their resume must still end the hold.
+    with suppress(InsufficientPrivilege), connection.transaction():
+        connection.execute(
+            f"""UPDATE outbox_provider_records r SET state = jsonb_set(r.state, '{{login,retry_at}}', '0')
+                WHERE r.channel = %s AND {build_account_part_sql("r.provider")} = %s
+                    AND r.state #> '{{login,retry_at}}' IS NOT NULL""",
+            [channel, account],
+        )
 
 
 LoginGateFactory = Callable[[str, str, str], LoginGate]

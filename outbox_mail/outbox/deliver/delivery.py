@@ -22,7 +22,7 @@ from outbox_mail.errors import (
     get_error_class_name,
 )
 from outbox_mail.outbox import relay_queries
-from outbox_mail.outbox.accounts import format_host_name
+from outbox_mail.outbox.accounts import format_host_name, parse_provider_name
 from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.deliver.account_providers import AccountProvider, AccountProviders
 from outbox_mail.outbox.deliver.channel import Channel, RecipientScreen, SecretStore
@@ -434,7 +434,7 @@ class DeliveryPipeline:
             max_failing_seconds=self.retry_policy.max_failing_seconds,
             kind=compute_fingerprint(message.kind),
             subject=compute_fingerprint(message.get_failure_grouping_key(recipients)),
-            account=message.account or "",
+            account=(message.account or "") if parse_provider_name(provider).is_shared else "",
             traits=frozenset(compute_fingerprint(f"{name} {value}") for name, value in traits.items()),
             urgent=message.priority == Priority.HIGH,
             at_most_once=message.at_most_once,

@@ -25,6 +25,9 @@ IS_REPORTED: Final = "(h.early_probe_at IS NULL OR h.noted_id IS NOT NULL)"
 It excludes a circuit breaker that only slows down a provider that has recently accepted a message.
 """
 
+IS_REQUESTED_PAUSE: Final = "(h.early_probe_at IS NULL AND coalesce(h.error_code, '') IN ('retry_later', 'http_429'))"
+"""The SQL condition that the circuit breaker ``h`` applies a pause which a destination or its function requested."""
+
 IS_DUE_FOR_PROBE: Final = f"""((h.probe_id IS NULL AND h.probe_at <= now() OR h.early_probe_at IS NOT NULL)
     AND h.until IS NULL AND {IS_BREAKER}) IS TRUE"""
 """The SQL condition that matches the open circuit breakers, aliased as ``h``, that any message may test."""

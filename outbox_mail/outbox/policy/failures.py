@@ -154,8 +154,9 @@ class FailurePolicy:
     def _extend_streak(
         self, failure: ClassifiedFailure, attempt: DeliveryAttempt, record: ProviderRecord
     ) -> ProviderRecord:
-        # One dead address rejects every message that is sent to it.
-        entry = attempt.subject if failure.error_class is ErrorClass.PERMANENT else attempt.message_id
+        # One dead address rejects every message that is sent to it, and so does a full mailbox that reads like a quota.
+        may_be_recipient = failure.error_class is ErrorClass.PERMANENT or failure.stops_provider
+        entry = attempt.subject if may_be_recipient else attempt.message_id
         entries = record.streak.get(attempt.kind, ())
         if entry not in entries:
             entries = (*entries, entry)[: self.threshold]
@@ -351,9 +352,15 @@ def _count_failed_messages(record: ProviderRecord) -> int:
     return len({entry for entries in record.streak.values() for entry in entries})
 
 
+def _has_one_account_failed(record: ProviderRecord) -> bool:
+    """Return whether all failures since the last success are one account's, so that they may be its own fault."""
+    return len(record.failed_accounts) == 1 and record.failed_accounts[0] != ""
+
+
 def _must_stop(failure: ClassifiedFailure, record: ProviderRecord) -> bool:
-    # One recipient's full mailbox may read like a used-up quota, so a reply to a message needs a second failure.
-    return failure.stops_provider and (failure.is_connection_failure or _count_failed_messages(record) > 1)
+    # One recipient's full mailbox may read like a used-up quota, so a reply to a message needs a second recipient.
+    is_confirmed = _count_failed_messages(record) > 1 and not _has_one_account_failed(record)
+    return failure.stops_provider and (failure.is_connection_failure or is_confirmed)
 
 
 def _end_streak_after_success(record: ProviderRecord) -> ProviderRecord:
@@ -381,7 +388,7 @@ def _refresh_open_circuit(record: ProviderRecord, decision: FailureDecision, now
     if circuit.is_slowed and decision.action is FailureAction.FAIL:
         # Other waiting messages may have reached the age limit too.
         circuit = circuit._replace(probe_at=min(circuit.probe_at, now + _FIRST_WAIT_SECONDS))
-    if not circuit.is_slowed or _is_idle(record, now):
+    if not circuit.is_slowed or (_is_idle(record, now) and not _has_one_account_failed(record)):
         circuit = circuit._replace(is_reported=True)
     parked_kinds = tuple(record.streak) if circuit.is_slowed else (_ALL_KINDS,)
     return replace(record, circuit=circuit, opened_at=circuit.opened_at, parked_kinds=parked_kinds)

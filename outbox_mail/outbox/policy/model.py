@@ -133,6 +133,7 @@ class DeliveryAttempt:
     subject: str = ""
     """A key for the recipients or entity, used to group related messages. This is not the email's subject line."""
     account: str = ""
+    """The message's account if the provider is shared by all accounts, and otherwise empty."""
     traits: frozenset[str] = frozenset()
     """Other properties that a provider might object to, such as the From address and the recipient domain."""
     urgent: bool = False

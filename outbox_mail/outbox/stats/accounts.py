@@ -7,9 +7,19 @@ from typing import Any, Final
 from psycopg import Connection
 
 from outbox_mail.constants import MAX_COUNTED_ROWS, RECENT_MINUTES
-from outbox_mail.outbox.accounts import IS_ACCOUNT_HOLD, build_account_part_sql, build_own_provider_sql, is_host_name
-from outbox_mail.outbox.holds.conditions import IS_REPORTED, build_hold_is_active_sql
-from outbox_mail.outbox.holds.kinds import STOPS_MESSAGES
+from outbox_mail.outbox.accounts import (
+    IS_ACCOUNT_HOLD,
+    build_account_part_sql,
+    build_own_provider_sql,
+    is_host_name,
+)
+from outbox_mail.outbox.holds.account_breakers import (
+    build_has_messages_sql,
+    build_has_parked_sql,
+    build_held_account_sql,
+)
+from outbox_mail.outbox.holds.conditions import build_hold_is_active_sql
+from outbox_mail.outbox.holds.kinds import IS_BREAKER, STOPS_MESSAGES
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status
 
@@ -19,35 +29,32 @@ USED_OWN_PROVIDER: Final = f"({build_account_part_sql('m.provider')} <> '') IS T
 _MAX_SENT_ROWS: Final = 10_000
 
 
-def _build_has_parked_sql(outbox: Outbox) -> str:
-    # The order makes the planner use the index, even if one hold has most of the table's rows.
-    return f"(SELECT true FROM {outbox.table} m WHERE m.hold_id = h.id ORDER BY m.priority, m.due_at LIMIT 1)"
-
-
 def list_held_accounts(connection: Connection[Any], outbox: Outbox) -> list[str]:
-    """Return the sorted accounts whose own circuit breaker or pause has waiting messages."""
-    # A probe is not parked, and may be its account's only message.
+    """Return the sorted accounts whose circuit breaker or pause has waiting messages."""
     rows = connection.execute(
-        f"""SELECT DISTINCT CASE h.scope WHEN 'account' THEN h.value ELSE {build_account_part_sql("h.value")} END
-            FROM {outbox.holds} h
-            WHERE {IS_ACCOUNT_HOLD} AND {STOPS_MESSAGES} AND {build_hold_is_active_sql("h")} AND {IS_REPORTED}
-                AND (h.probe_id IS NOT NULL OR {_build_has_parked_sql(outbox)})
+        f"""SELECT DISTINCT {build_held_account_sql(outbox)} FROM {outbox.holds} h
+            WHERE {STOPS_MESSAGES} AND {build_hold_is_active_sql("h")} AND {build_has_messages_sql(outbox)}
             ORDER BY 1"""
     )
-    return [account for (account,) in rows]
+    return [account for (account,) in rows if account]
+
+
+def count_held_accounts(connection: Connection[Any], *outboxes: Outbox) -> int:
+    """Return the number of accounts that are held in any of the channels."""
+    return len({account for outbox in outboxes for account in list_held_accounts(connection, outbox)})
 
 
 def find_account_delays(connection: Connection[Any], outbox: Outbox) -> dict[str, list[Any]]:
     """Return the holds that explain an account's old messages, as the parameters ``delay_ids`` and ``delay_names``."""
     if not connection.execute(f"SELECT FROM {outbox.holds} h WHERE {IS_ACCOUNT_HOLD} LIMIT 1").rowcount:
         return {"delay_ids": [], "delay_names": []}
-    # Messages keep their due time when they leave a hold. So a hold counts for a while after its end, and a throttle
-    # for as long as its provider keeps sending, even at a moment when nothing is parked.
+    # Messages keep their due time when they leave a hold. So a breaker counts for a while after its end, and a
+    # throttle for as long as its provider keeps sending, even at a moment when nothing is parked.
     rows = connection.execute(
         f"""SELECT h.id, h.value FROM {outbox.holds} h
-            WHERE {IS_ACCOUNT_HOLD} AND ({_build_has_parked_sql(outbox)} OR CASE WHEN {STOPS_MESSAGES}
+            WHERE {IS_ACCOUNT_HOLD} AND ({build_has_parked_sql(outbox)} OR CASE WHEN {STOPS_MESSAGES}
                 THEN {build_hold_is_active_sql("h")}
-                    OR h.until BETWEEN now() - interval '{RECENT_MINUTES} min' AND now()
+                    OR {IS_BREAKER} AND h.until BETWEEN now() - interval '{RECENT_MINUTES} min' AND now()
                 ELSE h.value IN (SELECT m.provider FROM {outbox.table} m
                     WHERE m.status = '{Status.SENT}' AND m.sent_at > now() - interval '1 min'
                     ORDER BY m.sent_at DESC LIMIT {_MAX_SENT_ROWS}) END)"""

@@ -9,10 +9,11 @@ from typing import Any, Final
 
 from psycopg import Connection
 
-from outbox_mail.constants import MAX_COUNTED_ROWS
+from outbox_mail.constants import MAX_COUNTED_ROWS, ORDERING_HOLD_ID
 from outbox_mail.outbox import process_registry
-from outbox_mail.outbox.holds.conditions import build_hold_is_active_sql
-from outbox_mail.outbox.holds.kinds import STOPS_MESSAGES, HoldKind
+from outbox_mail.outbox.accounts import IS_ACCOUNT_HOLD, format_full_name, parse_provider_name
+from outbox_mail.outbox.holds.conditions import build_active_hold_ids_sql, build_hold_is_active_sql
+from outbox_mail.outbox.holds.kinds import IS_THROTTLE, STOPS_MESSAGES
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.stats.queue_counts import count_messages_by_hold, count_overdue
 from outbox_mail.outbox.status import Status
@@ -33,11 +34,13 @@ class ProviderLimit:
     counts_recipients: bool = False
     """Whether the configured rate counts recipients instead of messages."""
     backlog: int = 0
-    """The number of due messages that wait for the provider."""
+    """The number of due messages that wait for the provider. Held ones and those for an account's own are left out."""
     is_backlog_partial: bool = False
     """Whether the backlog may be larger, because counting stops above 100,000 or some emails have no provider yet."""
     backlog_seconds: float | None = None
     """The estimated time to send the backlog. None if the provider is on hold or its throughput is unknown."""
+    per_account: bool = False
+    """Whether each account has the configured limits for itself."""
 
     @property
     def is_learned(self) -> bool:
@@ -68,7 +71,8 @@ class ProviderLimit:
     @property
     def configured_description(self) -> str:
         """The configured limits for display, or an empty string if there are none."""
-        return format_limit(self.configured_rate_per_second, self.configured_concurrency)
+        description = format_limit(self.configured_rate_per_second, self.configured_concurrency)
+        return f"{description} per account" if self.per_account else description
 
 
 def format_limit(rate_per_second: float | None, concurrency: int | None) -> str:
@@ -91,6 +95,7 @@ def list_limits(connection: Connection[Any], outbox: Outbox) -> list[ProviderLim
                 configured_rate_per_second=limit.get("rate_per_second"),
                 configured_concurrency=limit.get("concurrency"),
                 counts_recipients=limit.get("rate_counts") == "recipients",
+                per_account=limit.get("per_account", False),
             )
     for name, learned in process_registry.read_learned_limits(connection, outbox.name).items():
         limits[name] = replace(
@@ -109,25 +114,54 @@ def measure_backlogs(
         return []
     has_unassigned = False
     if outbox.route:
-        backlogs = _count_routed_messages(connection, outbox, [limit.provider for limit in limits])
+        backlogs = _count_routed_messages(connection, outbox, limits)
     else:
         backlogs, has_unassigned = _count_unrouted_messages(connection, outbox)
     throughputs = measure_throughputs(connection, outbox)
     holds = connection.execute(
         f"""SELECT h.value FROM {outbox.holds} h
-            WHERE h.scope IN ('all', 'provider') AND {STOPS_MESSAGES} AND {build_hold_is_active_sql("h")}"""
+            WHERE h.scope IN ('all', 'provider') AND {STOPS_MESSAGES} AND {build_hold_is_active_sql("h")}
+                AND NOT {IS_ACCOUNT_HOLD}"""
     )
     held = {name for (name,) in holds}
     measured = []
     for limit in limits:
-        backlog = backlogs.get(limit.provider, 0)
+        # Each account of a per_account destination has a backlog of its own, and they are sent side by side.
+        own = {name: rows for name, rows in backlogs.items() if parse_provider_name(name).provider == limit.provider}
+        backlog = sum(own.values())
         seconds = None
         # A hold on all messages has an empty value.
         if held.isdisjoint({"", limit.provider}):
-            seconds = _estimate_seconds(limit, backlog, throughputs.get(limit.provider))
+            estimates = [_estimate_seconds(limit, rows, throughputs.get(name)) for name, rows in own.items()]
+            seconds = _find_longest(estimates)
         is_partial = has_unassigned or backlog > MAX_COUNTED_ROWS
         measured.append(replace(limit, backlog=backlog, is_backlog_partial=is_partial, backlog_seconds=seconds))
     return measured
+
+
+def estimate_account_seconds(connection: Connection[Any], outbox: Outbox, account: str) -> float | None:
+    """Return the time that an account's due messages will take at its current speed.
+
+    The result is None if any of them is held, or if the account has sent nothing lately.
+    """
+    route = f"m.{outbox.route}" if outbox.route else "''"
+    rows = connection.execute(
+        f"""SELECT count(*) FILTER (WHERE m.is_due), bool_or(m.is_held),
+                count(m.sent_at) / greatest(extract(epoch FROM now() - min(m.sent_at)), 1)::float8
+            FROM (SELECT {route} AS route, m.status = '{Status.PENDING}' AND m.due_at <= now() AS is_due,
+                    m.hold_id = ANY ({build_active_hold_ids_sql(outbox)}) AS is_held,
+                    CASE WHEN m.sent_at > now() - interval '{_THROUGHPUT_SECONDS} s' THEN m.sent_at END AS sent_at
+                FROM {outbox.table} m WHERE m.account = %s ORDER BY m.created_at DESC LIMIT {MAX_COUNTED_ROWS}) m
+            GROUP BY m.route""",
+        [account],
+    )
+    return _find_longest([due / rate if rate and not is_held else None for due, is_held, rate in rows if due])
+
+
+def _find_longest(estimates: Sequence[float | None]) -> float | None:
+    """Return the time until all of several backlogs are sent, or None if one of them has no estimate."""
+    known = [seconds for seconds in estimates if seconds is not None]
+    return max(known, default=0.0) if len(known) == len(estimates) else None
 
 
 def _estimate_seconds(limit: ProviderLimit, backlog: int, throughput: float | None) -> float | None:
@@ -143,17 +177,29 @@ def _estimate_seconds(limit: ProviderLimit, backlog: int, throughput: float | No
     return backlog / min(known_rates)
 
 
-def _count_routed_messages(connection: Connection[Any], outbox: Outbox, providers: list[str]) -> Mapping[str, int]:
-    """Count each provider's due messages, in a channel whose rows name their provider."""
-    rows = connection.execute(
-        f"""SELECT p.name, (SELECT count(*) FILTER (WHERE w.status = '{Status.PENDING}' AND w.due_at <= now())
-                FROM (SELECT m.status, m.due_at FROM {outbox.table} m
-                    WHERE m.{outbox.route} = p.name AND m.status <> '{Status.FAILED}' AND m.sent_at IS NULL
-                    ORDER BY m.created_at LIMIT {MAX_COUNTED_ROWS + 1}) w)
-            FROM unnest(%s::text[]) p (name)""",
-        [providers],
-    )
-    return dict(rows.fetchall())
+def _count_routed_messages(
+    connection: Connection[Any], outbox: Outbox, limits: Sequence[ProviderLimit]
+) -> Mapping[str, int]:
+    """Count the due messages of each provider, or of each of its accounts, in a channel whose rows name it."""
+    is_due = f"m.status = '{Status.PENDING}' AND m.due_at <= now()"
+    # The messages of an ordering key wait for the limit only if the first one does, rather than for a hold or a retry.
+    is_moving = f"""m.due_at <= now() AND m.hold_id IS DISTINCT FROM {ORDERING_HOLD_ID}
+        AND (m.hold_id = ANY ({build_active_hold_ids_sql(outbox)})) IS NOT TRUE"""
+    backlogs = Counter[str]()
+    for limit in limits:
+        rows = connection.execute(
+            f"""SELECT k.account, sum(k.due)::bigint FROM (
+                    SELECT m.account, count(*) FILTER (WHERE {is_due}) AS due
+                    FROM (SELECT m.id, m.status, m.due_at, m.hold_id, m.ordering_key, m.account FROM {outbox.table} m
+                        WHERE m.{outbox.route} = %s AND m.status <> '{Status.FAILED}' AND m.sent_at IS NULL
+                        ORDER BY m.created_at LIMIT {MAX_COUNTED_ROWS + 1}) m
+                    GROUP BY m.account, coalesce(m.ordering_key, m.id::text) HAVING bool_or({is_moving})) k
+                GROUP BY 1""",
+            [limit.provider],
+        )
+        for account, messages in rows:
+            backlogs[format_full_name(limit.provider, account) if limit.per_account else limit.provider] += messages
+    return backlogs
 
 
 def _count_unrouted_messages(connection: Connection[Any], outbox: Outbox) -> tuple[Mapping[str, int], bool]:
@@ -164,7 +210,7 @@ def _count_unrouted_messages(connection: Connection[Any], outbox: Outbox) -> tup
         return {providers[0]: due}, False
     # The provider of a message is known only once a worker has parked it. A throttle is named after its providers.
     rows = connection.execute(
-        f"SELECT id, value FROM {outbox.holds} WHERE kind = '{HoldKind.THROTTLE}' AND scope = 'provider'"
+        f"SELECT id, value FROM {outbox.holds} h WHERE {IS_THROTTLE} AND scope = 'provider' AND NOT {IS_ACCOUNT_HOLD}"
     )
     throttles = dict(rows.fetchall())
     backlogs = Counter[str]()

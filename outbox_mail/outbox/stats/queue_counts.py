@@ -12,7 +12,7 @@ from uuid import UUID
 from psycopg import Connection
 
 from outbox_mail.constants import APPLICATION_CANCEL_CODE, MAX_COUNTED_ROWS, ORDERING_HOLD_ID, REPLACED_CODE, Priority
-from outbox_mail.outbox.holds.audit_entries import IS_PAUSE_END
+from outbox_mail.outbox.holds.audit_entries import build_age_start_sql, build_pause_ends_sql
 from outbox_mail.outbox.holds.conditions import build_active_hold_ids_sql
 from outbox_mail.outbox.holds.kinds import IS_THROTTLE
 from outbox_mail.outbox.holds.parking import build_backlogs_sql
@@ -23,10 +23,8 @@ from outbox_mail.outbox.status import Status
 _PENDING: Final = f"m.status = '{Status.PENDING}'"
 _UNPUBLISHED: Final = f"{_PENDING} AND m.published_at IS NULL AND m.hold_id IS NULL"
 _PRIORITIES: Final = ", ".join(str(priority.value) for priority in Priority)
-LAST_HOLD_END: Final = f"""SELECT max(j.noted_at) FROM (SELECT noted_at, action, about FROM outbox_journal
-    WHERE channel = %(channel)s ORDER BY id DESC LIMIT 200) j WHERE {IS_PAUSE_END}"""
 _EACH_PRIORITY: Final = ", ".join(f"({priority.value})" for priority in Priority)
-_MAX_DELAYED_ROWS: Final = 10_000
+_MAX_SKIPPED_ROWS: Final = 10_000
 _MAX_SCHEDULED_ROWS: Final = 10_000
 """How many scheduled messages of one priority are read in the search for those that wait for another try."""
 
@@ -96,7 +94,7 @@ class QueueAges(NamedTuple):
     """The ages of the oldest due message and the oldest SENDING message.
 
     An age is None if there is no such message. The age of a due message restarts when a pause or maintenance window
-    ends. Messages that wait for their own account's provider or pause are left out.
+    that covered it ends. Messages that wait for their own account's provider or pause are left out.
     """
 
     at: datetime
@@ -238,17 +236,26 @@ def count_overdue(
 ) -> int:
     """Count the messages that are overdue by more than the given number of seconds.
 
-    Messages that are on hold, are waiting for an earlier message or rank below ``lowest_priority`` are excluded. The
-    count is capped at ``MAX_COUNTED_ROWS + 1``.
+    Messages that are on hold, wait for an earlier message or for their own account, or rank below ``lowest_priority``
+    are excluded. The count is capped at ``MAX_COUNTED_ROWS + 1``.
     """
     buckets = _build_buckets(outbox)
+    delays = find_account_delays(connection, outbox)
+    is_counted = f"NOT {build_is_delayed_sql(outbox)}" if delays["delay_ids"] else "true"
+    conditions = [buckets["due"].condition, buckets["out"].condition]
+    conditions.append(
+        f"""m.hold_id > {ORDERING_HOLD_ID} AND m.hold_id = ANY (ARRAY(
+            SELECT b.id FROM ({build_backlogs_sql(outbox)}) b WHERE b.id <> ALL (%(delay_ids)s::bigint[])))"""
+    )
     waiting = " UNION ALL ".join(
-        f"(SELECT 1 FROM {outbox.table} m WHERE {buckets[name].condition} AND m.priority <= {lowest_priority.value}"
-        f" AND m.due_at < now() - make_interval(secs => %(s)s) LIMIT {MAX_COUNTED_ROWS + 1})"
-        for name in ("due", "out", "limited", "resumed")
+        f"""(SELECT {is_counted} AS is_counted FROM {outbox.table} m
+            WHERE {condition} AND m.priority <= {lowest_priority.value}
+                AND m.due_at < now() - make_interval(secs => %(seconds)s) LIMIT {MAX_COUNTED_ROWS + 1})"""
+        for condition in conditions
     )
     [(rows,)] = connection.execute(
-        f"SELECT count(*) FROM (SELECT FROM ({waiting}) w LIMIT {MAX_COUNTED_ROWS + 1}) b", {"s": seconds}
+        f"SELECT count(*) FROM (SELECT FROM ({waiting}) w WHERE w.is_counted LIMIT {MAX_COUNTED_ROWS + 1}) b",
+        {"seconds": seconds, **delays},
     ).fetchall()
     return int(rows)
 
@@ -282,49 +289,56 @@ def measure_queue_ages(connection: Connection[Any], outbox: Outbox) -> QueueAges
     delays = find_account_delays(connection, outbox)
     # Without the filter, the indexes have every column that is needed.
     is_counted = f"NOT {build_is_delayed_sql(outbox)}" if delays["delay_ids"] else "true"
-
-    def select_oldest_sql(condition: str) -> str:
-        # The search gives up behind a large delayed backlog. The other accounts take turns with that backlog, so their
-        # oldest messages are among the published ones.
-        return f"""(SELECT c.due_at FROM (SELECT m.due_at, {is_counted} AS is_counted FROM {outbox.table} m
-                WHERE {condition} ORDER BY m.due_at LIMIT {_MAX_DELAYED_ROWS if delays["delay_ids"] else 1}) c
-            WHERE c.is_counted ORDER BY c.due_at LIMIT 1)"""
-
-    due = " UNION ALL ".join(select_oldest_sql(f"{_UNPUBLISHED} AND m.priority = {each.value}") for each in Priority)
-    backlogs = f"""SELECT greatest(o.due_at, CASE WHEN b.until <= now() THEN b.until END)
-        FROM ({build_backlogs_sql(outbox)}) b CROSS JOIN (VALUES {_EACH_PRIORITY}) p(priority)
-        CROSS JOIN LATERAL {select_oldest_sql("m.hold_id = b.id AND m.priority = p.priority")} o
-        WHERE b.id <> ALL (%(delay_ids)s::bigint[])"""
-    # Measure from the end of the last hold, or every maintenance window would end with an alert. Subtracting -infinity
-    # is an error before PostgreSQL 17.
+    oldest = _build_oldest_sql(outbox, is_counted, "m.due_at", _MAX_SKIPPED_ROWS if delays["delay_ids"] else 1)
+    # Only after a pause may another message than the first one be the oldest, so only then are more rows read.
+    after_pause = _build_oldest_sql(outbox, is_counted, build_age_start_sql(outbox, "m.due_at"), _MAX_SKIPPED_ROWS)
+    # Subtracting -infinity is an error before PostgreSQL 17.
     (row,) = connection.execute(
-        f"""SELECT now(), extract(epoch FROM now() - (
-                SELECT CASE WHEN o.due_at IS NOT NULL THEN greatest(o.due_at, '0001-01-01', ({LAST_HOLD_END})) END
-                FROM (SELECT min(w.due_at) FILTER (WHERE w.due_at <= now()) AS due_at FROM ({due}
-                    UNION ALL SELECT min(m.due_at) FROM {outbox.table} m WHERE {_PENDING} AND m.published_at IS NOT NULL
-                        AND {is_counted}
-                    UNION ALL {backlogs}) w) o))::float8,
+        f"""WITH {build_pause_ends_sql(outbox)}, oldest (since) AS MATERIALIZED ({oldest})
+            SELECT now(), extract(epoch FROM now() - (
+                SELECT CASE WHEN o.since < (SELECT max(ended_at) FROM pause_ends) THEN ({after_pause})
+                    WHEN o.since IS NOT NULL THEN greatest(o.since, '0001-01-01') END FROM oldest o))::float8,
             extract(epoch FROM now() - (SELECT m.locked_at FROM {outbox.table} m
                 WHERE m.status = '{Status.SENDING}' ORDER BY m.locked_at LIMIT 1))::float8""",
-        {"channel": outbox.name, **delays},
+        delays,
     ).fetchall()
     return QueueAges(*row)
+
+
+def _build_oldest_sql(outbox: Outbox, is_counted: str, since: str, limit: int) -> str:
+    """Return a query for the earliest ``since`` among the first ``limit`` due messages of each priority and backlog."""
+
+    def select_oldest_sql(condition: str) -> str:
+        # The search gives up behind a large backlog that does not count. Other messages take turns with that backlog,
+        # so their oldest ones are among the published ones.
+        return f"""(SELECT min(c.since) FILTER (WHERE c.is_counted) AS since
+            FROM (SELECT {since} AS since, {is_counted} AS is_counted FROM {outbox.table} m
+                WHERE {condition} AND m.due_at <= now() ORDER BY m.due_at LIMIT {limit}) c)"""
+
+    due = " UNION ALL ".join(select_oldest_sql(f"{_UNPUBLISHED} AND m.priority = {each.value}") for each in Priority)
+    return f"""SELECT min(w.since) FILTER (WHERE w.since <= now()) FROM ({due}
+        UNION ALL
+        SELECT min({since}) FROM {outbox.table} m WHERE {_PENDING} AND m.published_at IS NOT NULL AND {is_counted}
+        UNION ALL
+        SELECT greatest(o.since, CASE WHEN b.until <= now() THEN b.until END)
+        FROM ({build_backlogs_sql(outbox)}) b CROSS JOIN (VALUES {_EACH_PRIORITY}) p(priority)
+        CROSS JOIN LATERAL {select_oldest_sql("m.hold_id = b.id AND m.priority = p.priority")} o
+        WHERE b.id <> ALL (%(delay_ids)s::bigint[]) AND o.since IS NOT NULL) w"""
 
 
 def find_longest_blocked_message(connection: Connection[Any], outbox: Outbox) -> BlockedMessage | None:
     """Return the message that has waited longest for an earlier message with the same ordering key, or None.
 
-    The reported waiting time restarts when a pause or maintenance window ends. The query reads only a few index
-    entries.
+    The reported waiting time restarts when a pause that covered the message ends. The query reads only a few
+    index entries.
     """
     row = connection.execute(
-        f"""SELECT o.id, o.ordering_key,
-                extract(epoch FROM now() - greatest(o.due_at, '0001-01-01', ({LAST_HOLD_END})))::float8
+        f"""WITH {build_pause_ends_sql(outbox)}
+            SELECT o.id, o.ordering_key, extract(epoch FROM now() - greatest(o.since, '0001-01-01'))::float8
             FROM (VALUES {_EACH_PRIORITY}) p(priority) CROSS JOIN LATERAL (
-                SELECT m.id, m.ordering_key, m.due_at FROM {outbox.table} m
+                SELECT m.id, m.ordering_key, {build_age_start_sql(outbox, "m.due_at")} AS since FROM {outbox.table} m
                 WHERE m.hold_id = {ORDERING_HOLD_ID} AND m.priority = p.priority ORDER BY m.due_at LIMIT 1) o
-            ORDER BY o.due_at LIMIT 1""",
-        {"channel": outbox.name},
+            ORDER BY o.since LIMIT 1"""
     ).fetchone()
     if row is None:
         return None

@@ -7,6 +7,7 @@ from contextlib import ExitStack
 from itertools import count
 from types import SimpleNamespace
 
+import psycopg
 import pytest
 
 from outbox_mail import Account, AccountNotFoundError, AccountUnavailableError, DestinationAccount, emit
@@ -15,6 +16,7 @@ from outbox_mail.events.destination_status import list_destination_statuses
 from outbox_mail.events.destinations.config import read_destinations
 from outbox_mail.events.fan_out import route_events
 from outbox_mail.events.outbox import EVENTS
+from outbox_mail.operations.holds.pause_resume import resume
 from outbox_mail.outbox.holds.circuit_breaker import release_due_probes
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.runtime.wiring import build_database, build_event_delivery
@@ -165,6 +167,43 @@ def test_missing_login_page_is_tried_at_every_probe(platform):
 
     assert [platform.deliver("acme"), platform.probe(), platform.probe()] == ["login_failed"] * 3
     assert len(platform.own.received) == 3
+
+
+@pytest.mark.parametrize("error", [PermissionError, AccountUnavailableError])
+@pytest.mark.parametrize("status", [200, 302, 401, 423])
+def test_wrong_password_is_limited_however_it_is_reported(platform, monkeypatch, status, error):
+    def log_in(client):
+        try:
+            client.post("login", json=dict(client.credentials))
+        finally:
+            raise error("Check your password")
+
+    monkeypatch.setattr(sys.modules["stores"], "log_in", log_in)
+    platform.deploy(KEYS + CALL + 'login = "stores:log_in"')
+    platform.own.api.reply = Reply(status, {}, {"Location": "/signin"})
+    for number in range(6):
+        platform.answers["acme"] = DestinationAccount(
+            url=platform.own.url, allow=LOCAL, credentials={"password": "old"}, headers={"X-Token": f"token-{number}"}
+        )
+        platform.probe() if number else platform.deliver("acme")
+
+    assert sum(request.path.endswith("/login") for request in platform.own.received) == 3
+
+
+def test_resumed_account_may_log_in_once_more(platform, database_url):
+    platform.deploy(KEYS + CALL + 'login = "stores:log_in"')
+    platform.answers["acme"] = DestinationAccount(url=platform.own.url, allow=LOCAL, credentials={"password": "old"})
+    platform.own.api.reply = Reply(401)
+    platform.deliver("acme")
+    platform.probe()
+    assert len(platform.own.received) == 1
+
+    with psycopg.connect(build_role_url("console", database_url), autocommit=True) as console:
+        resume(console, "account", "acme", outbox=EVENTS)
+    platform.deliver("acme")
+    platform.probe()
+
+    assert len(platform.own.received) == 2
 
 
 def test_destination_without_a_url_needs_one_from_the_account(platform):

@@ -15,12 +15,11 @@ from psycopg.types.json import Jsonb
 from outbox_mail import emit, get_email_statuses, get_event_statuses
 from outbox_mail.constants import Priority
 from outbox_mail.errors import ErrorClass
-from outbox_mail.events.destination_status import list_destination_statuses
 from outbox_mail.events.destinations.config import DestinationConfig
 from outbox_mail.events.fan_out import route_events
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.operations.doctor.accounts import check_held_accounts
+from outbox_mail.operations.doctor.held_accounts import check_held_accounts
 from outbox_mail.operations.doctor.processes import check_account_setting
 from outbox_mail.operations.health import assess_health
 from outbox_mail.outbox.holds.parking import get_or_create_throttle
@@ -96,32 +95,6 @@ def test_only_shared_waits_are_late(connection: Connection, database_url: str) -
     assert "oldest due PENDING" in list_problems(connection)
 
 
-@pytest.mark.parametrize("has_breaker", [True, False])
-def test_outage_needs_five_accounts_and_no_acceptance(connection: Connection, has_breaker: bool) -> None:
-    def fail(account: str) -> None:
-        emit_old_event(connection, account)
-        if has_breaker:
-            open_circuit(connection, EVENTS, f"erp/{account}", REJECTED)
-        else:
-            connection.execute(
-                "UPDATE outbox_event_deliveries SET error_code = 'timeout', provider = 'erp/' || account"
-            )
-
-    for number in range(4):
-        fail(f"shop{number}")
-    [status] = list_destination_statuses(connection)
-    assert status.state == "open"
-    # Events that keep failing without opening a breaker become late, as they do at any destination.
-    assert bool(status.oldest_waiting_age_seconds) is not has_breaker
-    fail("bolt")
-    assert list_destination_statuses(connection)[0].state == "held"
-    assert list_problems(connection) == {"destination erp"}
-    emit_old_event(connection, "core")
-    connection.execute("UPDATE outbox_event_deliveries SET status = 'SENT', sent_at = now() WHERE account = 'core'")
-    assert list_destination_statuses(connection)[0].state == "open"
-    assert list_problems(connection) == (set() if has_breaker else {"destination erp"})
-
-
 @pytest.mark.parametrize("channel", ["mail", "events"])
 def test_metrics_and_statistics_omit_the_account(connection: Connection, channel: str) -> None:
     metrics, minutes = Metrics(), MinuteStats()
@@ -166,23 +139,6 @@ def test_email_workers_must_agree(connection: Connection) -> None:
     assert add_worker("new", providers=["ses"], account_provider="shop:find") == []
     assert add_worker("events", providers=[]) == []
     assert add_worker("old", providers=["ses"]) == ["problem"]
-
-
-@pytest.mark.parametrize(("code", "state"), [("http_503", "held"), ("http_429", "open")])
-def test_server_error_of_one_account_is_an_outage(
-    connection: Connection, database_url: str, code: str, state: str
-) -> None:
-    emit_old_event(connection, "acme")
-    connection.execute("UPDATE outbox_event_deliveries SET provider = 'erp/acme', error_code = %s", [code])
-    emit_old_event(connection, "core")
-    connection.execute(
-        "UPDATE outbox_event_deliveries SET status = 'SENT', sent_at = now() - interval '1 h' WHERE account = 'core'"
-    )
-
-    open_circuit(connection, EVENTS, "erp/acme", AttemptFailure(ErrorClass.UNAVAILABLE, code, "not now"))
-
-    with psycopg.connect(build_role_url("relay", database_url)) as relay:
-        assert list_destination_statuses(relay)[0].state == state
 
 
 def test_failed_lookup_is_the_operators_problem(connection: Connection) -> None:

@@ -36,7 +36,7 @@ from outbox_mail.testing.apis.oauth import TokenApi
 from outbox_mail.testing.apis.server import ApiServer, Reply
 from tests.support.circuits import open_circuit
 from tests.support.downgrades import downgrade
-from tests.support.emails import insert_email, insert_emails
+from tests.support.emails import insert_email
 
 Connection = psycopg.Connection[Any]
 
@@ -221,7 +221,7 @@ def test_recent_failures_are_grouped_by_code(
     connection.execute("UPDATE email_messages SET error_code = 'parameter_missing' WHERE error_code <> 'cancelled'")
     assert "The application must enqueue these emails again" in run_doctor(settings)["FAILED"].advice
 
-    insert_emails(connection, 11 * 19, "SENT")
+    connection.execute("INSERT INTO outbox_minutes VALUES (now(), 'mail', 'smtp', 11 * 19, 0, 0, 0, 0)")
     assert run_doctor(settings)["FAILED"].level is Severity.WARNING
     connection.execute("UPDATE email_messages SET error_code = 'smtp_550' WHERE error_code = 'parameter_missing'")
     assert run_doctor(settings)["FAILED"].level is Severity.OK

@@ -117,7 +117,8 @@ def test_single_template_or_producer_failure_is_a_warning(
 def test_capped_failure_count_is_marked(
     connection: Connection, settings: Settings, make_message: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("outbox_mail.operations.doctor.delivery._MAX_COUNTED_FAILURES", 12)
+    monkeypatch.setattr("outbox_mail.operations.doctor.failures.MAX_COUNTED_FAILURES", 12)
+    monkeypatch.setattr("outbox_mail.outbox.stats.failures.MAX_COUNTED_FAILURES", 12)
     for _ in range(13):
         make_message("FAILED")
     # Discarded messages never count as failures.

@@ -21,7 +21,7 @@ from outbox_mail.mail.search.indexer import update_search_index
 from outbox_mail.mail.secrets.bulk_update import remove_old_secrets
 from outbox_mail.mail.templates.manifest import PRERENDERED_MANIFEST
 from outbox_mail.mail.templates.names import PRERENDERED
-from outbox_mail.operations.doctor.delivery import check_failures
+from outbox_mail.operations.doctor.failures import check_failures
 from outbox_mail.operations.filters import MessageFilter
 from outbox_mail.operations.holds.attribute_values import ERROR_CODE, list_recent_attribute_values
 from outbox_mail.operations.messages import search

@@ -38,6 +38,7 @@ WELL: Final = {
 """The series of a healthy service, which a case can override."""
 FAILED: Final = MAIL + 'failed_lately{template="ORDER",cause="%s"}'
 FEEDBACK: Final = MAIL + 'feedback_lately{provider="ses",kind="%s"}'
+WAITING_FOR_OPERATOR: Final = f'{MAIL}waiting_for_operator{{error_code="smtp_550"}}'
 HELD: Final = f'{MAIL}provider_hold_active{{provider="smtp",error_class="unavailable"}}'
 STATE: Final = EVENTS + 'destination_state{destination="erp",state="%s"}'
 LATE: Final = f'{EVENTS}destination_oldest_waiting_age_seconds{{destination="erp"}}'
@@ -57,11 +58,8 @@ CASES: Final = {
         {f'{MAIL}database_errors_total{{process="worker"}}': "_x5 3+3x99"}, 15, "DatabaseErrors"
     ),
     "the provider fails": Case({HELD: "0x5 1x99"}, 8, "ProviderHeld"),
-    "the first mail is refused by the operator's fault": Case(
-        {f'{MAIL}released_total{{error_code="smtp_550",error_class="operator"}}': "_x5 1 1 1 1 1 2x4 3x4 4x4"},
-        18,
-        "OperatorsFault",
-    ),
+    "an email waits for an operator": Case({WAITING_FOR_OPERATOR: "_x5 1x99"}, 11, "OperatorsFault"),
+    "an operator fixes the cause quickly": Case({WAITING_FOR_OPERATOR: "_x5 1 1 stale"}, 11),
     "the first failures are many": Case({FAILED % "other": "_x5 90x99"}, 11, "ManyFailures"),
     "a few of many fail": Case({FAILED % "recipient": "11x99"}, 30),
     "few fail at night": Case({FAILED % "recipient": "9x99", f"{MAIL}sent_lately": "0x99"}, 30),

@@ -1,0 +1,46 @@
+"""Report the accounts that are held."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from psycopg import Connection
+
+from outbox_mail.events.outbox import EVENTS
+from outbox_mail.mail.outbox import MAIL
+from outbox_mail.operations.doctor.finding import CheckResult, Topic, pluralize, report_warning
+from outbox_mail.operations.holds.listing import describe_hold_target, list_holds
+from outbox_mail.outbox.stats.accounts import list_held_accounts
+
+_MAX_NAMES: Final = 5
+
+
+def check_held_accounts(connection: Connection[Any], account: str | None) -> list[CheckResult]:
+    """Warn about held accounts, or give the reasons for one."""
+    if account:
+        return _explain_holds(connection, account)
+    by_channel = {outbox: list_held_accounts(connection, outbox) for outbox in (MAIL, EVENTS)}
+    total = len({name for names in by_channel.values() for name in names})
+    brief = f"{total:,} {pluralize(total, 'account is', 'accounts are')} held"
+    results = []
+    for outbox, held in by_channel.items():
+        if held:
+            found = f"{len(held):,} with waiting {outbox.plural_noun}, including {', '.join(held[:_MAX_NAMES])}"
+            advice = f"To see why: outbox-mail doctor --account {held[0]}"
+            results.append(report_warning("held accounts", found, advice, brief).about(Topic.ACCOUNTS))
+    return results
+
+
+def _explain_holds(connection: Connection[Any], account: str) -> list[CheckResult]:
+    results = []
+    for outbox in (MAIL, EVENTS):
+        for hold in list_holds(connection, outbox, account=account):
+            if hold.active:
+                target = describe_hold_target(hold.scope, hold.value, outbox, quoted=False)
+                if hold.account is None:
+                    target = f"account {account} at {target}"
+                found = f"{target} is held ({hold.error_code or hold.kind}: {hold.reason})"
+                advice = f"Its {outbox.plural_noun} wait until the cause is fixed or the pause ends"
+                warning = report_warning(f"account {account}", found, advice, f"account {account} is held")
+                results.append(warning.about(Topic.ACCOUNTS))
+    return results

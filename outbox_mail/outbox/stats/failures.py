@@ -1,0 +1,134 @@
+"""Counts the emails that are failing, for ``status``, ``doctor``, the console and the metrics."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from enum import StrEnum
+from typing import Any, Final, NamedTuple
+
+from psycopg import Connection
+
+from outbox_mail.constants import (
+    DISMISSED_CODES,
+    PRODUCER_ERROR_PATTERN,
+    RECENT_MINUTES,
+    TEMPLATE_ERROR_PATTERN,
+    Priority,
+)
+from outbox_mail.errors import ErrorClass
+from outbox_mail.outbox.accounts import IS_ACCOUNT_HOLD
+from outbox_mail.outbox.holds.conditions import IS_REPORTED
+from outbox_mail.outbox.holds.kinds import IS_BREAKER
+from outbox_mail.outbox.records import Outbox
+from outbox_mail.outbox.stats.accounts import USED_OWN_PROVIDER
+from outbox_mail.outbox.status import Status
+
+MAX_COUNTED_FAILURES: Final = 10_000
+ACCOUNT_LOOKUP_CODE: Final = "account_lookup_failed"
+
+WORKER_SETUP_CODES: Final = (ACCOUNT_LOOKUP_CODE, "invalid_default_sender", "parameter_key_missing")
+"""The operator errors that occur before a provider is called, and so leave no failure history."""
+_SAMPLE_ROWS: Final = 100
+
+
+class FailureCause(StrEnum):
+    """The party whose mistake made a message fail. It is the ``cause`` label of the gauge."""
+
+    TEMPLATE = "template"
+    PRODUCER = "producer"
+    ACCOUNT = "account"
+    """The account's own provider did not accept the message."""
+    RECIPIENT = "recipient"
+    OTHER = "other"
+
+
+class FailureGroup(NamedTuple):
+    """A number of FAILED messages that have the other fields in common."""
+
+    kind: str
+    error_code: str
+    cause: str
+    account: str | None
+    messages: int
+
+
+class RecentFailures(NamedTuple):
+    """The messages that have finished in a recent period, except cancelled and discarded ones."""
+
+    groups: Sequence[FailureGroup]
+    """The newest ``MAX_COUNTED_FAILURES`` failures, largest group first."""
+    sent: int
+
+
+class OperatorError(NamedTuple):
+    """The messages that wait until an operator fixes the cause of one error."""
+
+    error_code: str
+    messages: int
+    example_id: str
+
+
+def count_recent_failures(connection: Connection[Any], outbox: Outbox, minutes: int = RECENT_MINUTES) -> RecentFailures:
+    """Return the failures of the last ``minutes``, and the number of messages that were sent in the same period."""
+    cutoff = f"now() - interval '{minutes} min'"
+    rows = connection.execute(
+        f"""SELECT m.kind, m.error_code, CASE
+                    WHEN m.error_code ~ '{TEMPLATE_ERROR_PATTERN}' THEN '{FailureCause.TEMPLATE}'
+                    WHEN m.error_code ~ '{PRODUCER_ERROR_PATTERN}' THEN '{FailureCause.PRODUCER}'
+                    WHEN {USED_OWN_PROVIDER} THEN '{FailureCause.ACCOUNT}'
+                    WHEN m.error_code IN ('recipients_refused', 'suppressed') THEN '{FailureCause.RECIPIENT}'
+                    ELSE '{FailureCause.OTHER}' END,
+                m.account, count(*)
+            FROM (SELECT m.{outbox.kind} AS kind, m.error_code, m.provider, m.account FROM {outbox.table} m
+                WHERE m.status = '{Status.FAILED}' AND m.failed_at > {cutoff} AND m.error_code <> ALL (%s)
+                ORDER BY m.failed_at DESC LIMIT {MAX_COUNTED_FAILURES}) m
+            GROUP BY 1, 2, 3, 4 ORDER BY 5 DESC, 2, 1, 4""",
+        [list(DISMISSED_CODES)],
+    ).fetchall()
+    [(sent,)] = connection.execute(
+        f"SELECT sum(m.sent) FROM outbox_minutes m WHERE m.channel = %s AND m.at > {cutoff}", [outbox.name]
+    ).fetchall()
+    return RecentFailures([FailureGroup(*row) for row in rows], int(sent or 0))
+
+
+def _build_retrying_sql(outbox: Outbox) -> str:
+    """Return a query for a sample of the messages that are about to be tried again, although no outage is reported."""
+    select = f"SELECT m.id, m.account, m.error_code, m.provider, m.failure_history FROM {outbox.table} m"
+    pending = f"m.status = '{Status.PENDING}' AND m.priority = p.priority"
+    unpublished = f"{pending} AND m.published_at IS NULL AND m.hold_id IS NULL"
+    # No index tells them from new messages, but one that is due again is among the newest, until it is claimed.
+    return f"""
+        SELECT m.* FROM unnest(ARRAY{[each.value for each in Priority]}::smallint[]) p (priority) CROSS JOIN LATERAL (
+            ({select} WHERE {unpublished} AND m.due_at > now() ORDER BY m.due_at LIMIT {MAX_COUNTED_FAILURES})
+            UNION ALL
+            ({select} WHERE {unpublished} AND m.due_at <= now() ORDER BY m.due_at DESC LIMIT {_SAMPLE_ROWS})
+            UNION ALL
+            ({select} WHERE {pending} AND m.published_at IS NOT NULL
+                ORDER BY m.published_at DESC LIMIT {_SAMPLE_ROWS})) m
+        UNION ALL
+        ({select} WHERE m.status = '{Status.SENDING}' ORDER BY m.locked_at DESC LIMIT {_SAMPLE_ROWS})
+        UNION ALL
+        SELECT m.* FROM {outbox.holds} h CROSS JOIN LATERAL (
+            {select} WHERE m.hold_id = h.id ORDER BY m.priority, m.due_at LIMIT {MAX_COUNTED_FAILURES}) m
+        WHERE {IS_BREAKER} AND h.until IS NULL AND NOT {IS_REPORTED} AND NOT {IS_ACCOUNT_HOLD}"""
+
+
+def list_operator_errors(connection: Connection[Any], outbox: Outbox) -> list[OperatorError]:
+    """Return the errors for which messages wait although no outage is reported. Only a tenant can fix its provider."""
+    rows = connection.execute(
+        f"""SELECT m.error_code, count(*), min(m.id::text) FROM ({_build_retrying_sql(outbox)}) m
+            WHERE m.error_code = ANY (%s) OR NOT {USED_OWN_PROVIDER}
+                AND starts_with(m.failure_history -> m.provider ->> 0, '{ErrorClass.OPERATOR} ' || m.error_code)
+            GROUP BY 1 ORDER BY 1""",
+        [list(WORKER_SETUP_CODES)],
+    )
+    return [OperatorError(*row) for row in rows]
+
+
+def find_only_failing_accounts(connection: Connection[Any], outbox: Outbox) -> dict[str, str]:
+    """Return each provider at which all messages that wait for another try belong to one account, with that account."""
+    rows = connection.execute(
+        f"""SELECT m.provider, min(m.account) FROM ({_build_retrying_sql(outbox)}) m WHERE m.provider IS NOT NULL
+            GROUP BY 1 HAVING count(DISTINCT m.account) = 1 AND count(m.account) = count(*)"""
+    )
+    return dict(rows.fetchall())

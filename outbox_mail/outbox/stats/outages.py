@@ -1,0 +1,74 @@
+"""Decides which providers and destinations are down, for ``status``, ``doctor``, the console and the metrics."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+from psycopg import Connection
+from psycopg.rows import class_row
+
+from outbox_mail.errors import ErrorClass
+from outbox_mail.outbox.accounts import IS_ACCOUNT_PROVIDER_HOLD, build_provider_part_sql
+from outbox_mail.outbox.holds.account_breakers import build_has_messages_sql
+from outbox_mail.outbox.holds.conditions import IS_REPORTED, IS_REQUESTED_PAUSE, build_hold_is_active_sql
+from outbox_mail.outbox.holds.kinds import IS_BREAKER, build_is_maintenance_sql
+from outbox_mail.outbox.records import Outbox
+from outbox_mail.outbox.status import Status
+
+MIN_OUTAGE_ACCOUNTS: Final = 5
+_MAX_SENT_ROWS: Final = 10_000
+
+
+@dataclass(frozen=True, slots=True)
+class Outage:
+    """A provider or destination that is failing. All accounts' own email providers have the name ``account``."""
+
+    provider: str
+    error_class: str | None
+    error_code: str | None
+    reason: str
+    """The provider's last response. It is empty in an outage of accounts."""
+    hold_ids: Sequence[int]
+    """The open circuit breakers."""
+    accounts: int
+    """The number of accounts that cannot connect, or 0 if the provider's shared circuit breaker is open."""
+
+
+def list_outages(connection: Connection[Any], outbox: Outbox) -> list[Outage]:
+    """Return the providers that are down, except those in a maintenance window, where failures are expected.
+
+    A provider is down if its circuit breaker is open, or if five of its accounts cannot connect and none has succeeded
+    since. An account that was already failing while others succeeded proves nothing about the provider.
+    """
+    # The statistics have whole minutes, so the rest of the first one is read from the messages.
+    has_succeeded = f"""EXISTS (SELECT FROM outbox_minutes s
+            WHERE s.at > b.since AND s.channel = '{outbox.name}' AND s.provider = b.provider AND s.sent > 0)
+        OR EXISTS (SELECT FROM (SELECT m.{outbox.provider_column} AS name FROM {outbox.table} m
+                WHERE m.status = '{Status.SENT}' AND m.sent_at > b.since ORDER BY m.sent_at LIMIT {_MAX_SENT_ROWS}) m
+            WHERE {build_provider_part_sql("m.name")} = b.provider)"""
+    with connection.cursor(row_factory=class_row(Outage)) as cursor:
+        return cursor.execute(
+            f"""WITH breakers AS MATERIALIZED (
+                    SELECT h.*, {build_provider_part_sql("h.value")} AS provider FROM {outbox.holds} h
+                    WHERE {IS_BREAKER} AND h.until IS NULL AND {IS_REPORTED}),
+                by_provider AS MATERIALIZED (
+                    SELECT h.provider, mode() WITHIN GROUP (ORDER BY h.error_class) AS error_class,
+                        mode() WITHIN GROUP (ORDER BY h.error_code) AS error_code, array_agg(h.id) AS hold_ids,
+                        (array_agg(h.created_at ORDER BY h.created_at DESC))[{MIN_OUTAGE_ACCOUNTS}] AS since
+                    FROM breakers h
+                    WHERE {IS_ACCOUNT_PROVIDER_HOLD} AND h.error_class <> '{ErrorClass.OPERATOR}'
+                        AND NOT {IS_REQUESTED_PAUSE} AND {build_has_messages_sql(outbox)}
+                    GROUP BY 1 HAVING count(*) >= {MIN_OUTAGE_ACCOUNTS})
+                SELECT * FROM (
+                    SELECT h.provider, h.error_class, h.error_code, h.reason, ARRAY[h.id] AS hold_ids, 0 AS accounts
+                    FROM breakers h WHERE NOT {IS_ACCOUNT_PROVIDER_HOLD}
+                    UNION ALL
+                    SELECT b.provider, b.error_class, b.error_code, '', b.hold_ids, cardinality(b.hold_ids)
+                    FROM by_provider b WHERE NOT ({has_succeeded})) outage
+                WHERE NOT EXISTS (SELECT FROM {outbox.holds} p
+                    WHERE p.scope = 'provider' AND p.value = outage.provider
+                        AND {build_hold_is_active_sql("p")} AND {build_is_maintenance_sql("p")})
+                ORDER BY provider, accounts DESC"""
+        ).fetchall()
