@@ -176,7 +176,7 @@ groups:
           runbook_url: runbooks.md#outboxmailleasesrunout
 
       - alert: OutboxMailProviderSlow
-        expr: histogram_quantile(0.95, sum by (job, provider, le) (rate(outbox_mail_send_seconds_bucket[10m]))) > 20
+        expr: histogram_quantile(0.95, sum by (job, provider, le) (rate(outbox_mail_send_seconds_bucket{provider!="account"}[10m]))) > 20
         for: 10m
         labels: {service: outbox-mail, severity: warning}
         annotations:

@@ -14,8 +14,9 @@ from outbox_mail.console.pages import Console, PageRequest
 from outbox_mail.errors import UsageError
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
+from outbox_mail.operations.account_names import find_accounts
+from outbox_mail.operations.accounts.waiting import describe_provider, describe_throttle, list_waiting_accounts
 from outbox_mail.operations.holds.listing import describe_hold_target
-from outbox_mail.operations.holds.waiting_accounts import list_waiting_accounts
 
 _PAGE_SIZE: Final = 50
 
@@ -32,8 +33,9 @@ def _show_accounts(request: PageRequest) -> Response:
         raise UsageError("after", "is not a valid position", "Start from the first page")
     with request.console.database.connection() as connection:
         accounts = [*list_waiting_accounts(connection, MAIL), *list_waiting_accounts(connection, EVENTS)]
+        named = find_accounts(connection, term)
     accounts = [account for account in accounts if term.lower() in account.name.lower()]
-    accounts.sort(key=lambda account: (not account.is_held, -account.waiting, account.name))
+    accounts.sort(key=lambda account: (not account.is_held, not account.is_stopped, -account.waiting, account.name))
     start = int(after)
     end = start + _PAGE_SIZE
     return request.render_page(
@@ -43,6 +45,9 @@ def _show_accounts(request: PageRequest) -> Response:
         held_count=len({account.name for account in accounts if account.is_held}),
         waiting_count=sum(account.waiting for account in accounts),
         term=term,
+        idle_accounts=sorted(set(named).difference(account.name for account in accounts)),
+        describe_provider=describe_provider,
+        describe_throttle=describe_throttle,
         next_start=end if end < len(accounts) else None,
         describe_hold_target=describe_hold_target,
     )

@@ -14,6 +14,7 @@ from starlette.responses import RedirectResponse, Response
 from starlette.routing import Route
 
 from outbox_mail.console import (
+    account_detail,
     accounts,
     charts,
     dashboard,
@@ -67,6 +68,7 @@ def create_app(
             *suppressions.build_routes(console),
             *failures.build_routes(console),
             *accounts.build_routes(console),
+            *account_detail.build_routes(console),
             *holds.build_routes(console),
             *destinations.build_routes(console),
             *events.build_routes(console),

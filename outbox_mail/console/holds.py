@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -15,6 +16,7 @@ from starlette.routing import Route
 
 from outbox_mail.config.maintenance_windows import parse_time_zone
 from outbox_mail.config.timestamps import parse_timestamp
+from outbox_mail.console.account_detail import parse_channel
 from outbox_mail.console.overview import redact_holds, redact_provider_responses
 from outbox_mail.console.pages import Console, Notice, PageRequest
 from outbox_mail.constants import HELD_BY_DESTINATIONS_FILE
@@ -23,12 +25,17 @@ from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.auth.console_roles import Role
 from outbox_mail.operations.close_matches import explain_unknown_name, format_unknown_name_warning
+from outbox_mail.operations.filters import validate_text
 from outbox_mail.operations.formatting import DISPLAY_TIMEZONE, format_time_with_zone
 from outbox_mail.operations.holds import pause_resume
+from outbox_mail.operations.holds.listing import list_shared_holds
 from outbox_mail.operations.holds.other_channel import CHANNEL_WIDE_SCOPES, read_other_channel
 from outbox_mail.operations.holds.recurrence import format_long_maintenance_warning
 from outbox_mail.operations.holds.scope import HoldScope
+from outbox_mail.operations.messages.action_registry import format_rows
 from outbox_mail.operations.name_owners import find_ordering_key_owners
+from outbox_mail.outbox.accounts import get_hold_account, parse_provider_name
+from outbox_mail.outbox.holds.kinds import HoldKind
 from outbox_mail.outbox.own_names import find_owner, to_visible_name
 from outbox_mail.outbox.records import Outbox
 
@@ -59,24 +66,27 @@ def build_routes(console: Console) -> list[Route]:
         console.build_route(
             "/holds/resume", _submit_resume, needs=Role.OPERATOR, methods=["POST"], form_view=_show_holds
         ),
+        console.build_route(
+            "/holds/retry", _submit_retry, needs=Role.OPERATOR, methods=["POST"], form_view=_show_holds
+        ),
     ]
 
 
 def _show_holds(request: PageRequest) -> Response:
     console, may_name = request.console, request.auth.user.role.includes(Role.SUPPORT)
+    chosen = {name: request.query.get(name, "") for name in ("scope", "value")}
+    account = chosen["value"] if chosen["scope"] in {HoldScope.ACCOUNT, _ACCOUNT_EVENTS} else ""
     with console.database.connection() as connection:
-        stored = [(outbox, pause_resume.list_holds(connection, outbox)) for outbox in (MAIL, EVENTS)]
+        stored = [(outbox, _list_holds(connection, outbox, account)) for outbox in (MAIL, EVENTS)]
     found = [
         (outbox, hold)
         for outbox, holds in stored
         for hold in (redact_provider_responses(holds) if may_name else redact_holds(holds, outbox))
     ]
-    chosen = {name: request.query.get(name, "") for name in ("scope", "value")}
-    failing_accounts = {hold.account for _, hold in found if hold.is_account_breaker}
-    account = chosen["value"] if chosen["scope"] in {HoldScope.ACCOUNT, _ACCOUNT_EVENTS} else ""
-    if account:
-        found = [(outbox, hold) for outbox, hold in found if hold.account in {None, account}]
-    else:
+    failing_accounts = Counter(
+        (outbox.name, parse_provider_name(hold.value).provider) for outbox, hold in found if hold.is_account_breaker
+    )
+    if not account:
         found = [(outbox, hold) for outbox, hold in found if not hold.is_account_breaker]
     return request.render_page(
         "holds.html",
@@ -94,8 +104,16 @@ def _show_holds(request: PageRequest) -> Response:
         names=sorted(chain(*list_configured_names(request).values())),
         chosen=chosen,
         account=account,
-        failing_account_count=len(failing_accounts),
+        failing_accounts=sorted(failing_accounts.items()),
     )
+
+
+def _list_holds(connection: Connection[Any], outbox: Outbox, account: str | None) -> list[pause_resume.Hold]:
+    """Return all holds or, given an account, the shared ones and its own."""
+    if not account:
+        return pause_resume.list_holds(connection, outbox)
+    own = pause_resume.list_holds(connection, outbox, account=validate_text("value", account))
+    return [*list_shared_holds(connection, outbox), *own]
 
 
 def _build_hold_fingerprint(hold: pause_resume.Hold) -> str:
@@ -221,11 +239,12 @@ def _submit_resume(request: PageRequest) -> Response:
     scope, outbox = (scope, EVENTS) if scope == EVENTS.kind else _parse_scope(scope)
     if form.get("channel") == EVENTS.name:
         outbox = EVENTS
+    account = get_hold_account(scope, value)
     with request.console.database.connection() as connection:
         only = next(
             (
                 hold
-                for hold in pause_resume.list_holds(connection, outbox)
+                for hold in _list_holds(connection, outbox, account)
                 if _build_hold_fingerprint(hold) == form.get("hold")
             ),
             None,
@@ -235,19 +254,42 @@ def _submit_resume(request: PageRequest) -> Response:
         if only:
             # The form does not contain the owner of an ordering key.
             value = only.value
+        # Unlike one hold, a kind also covers the circuit breakers of the provider's accounts.
+        is_breaker = only is not None and only.kind == HoldKind.BREAKER
         lifted = pause_resume.lift_hold(
             connection,
             scope,
             value,
             by=request.auth.user.name,
             reason=form.get("reason", ""),
-            only=only,
+            kind=HoldKind.BREAKER if is_breaker else None,
+            only=None if is_breaker else only,
             outbox=outbox,
         )
         note = read_other_channel(connection, outbox, value).after_resume if scope in CHANNEL_WIDE_SCOPES else ""
     notice = f"{_format_hold_target(scope, value, outbox)} {lifted.describe(outbox)}"
     if note:
         notice += f" {note}."
+    return request.redirect("/holds", Notice(notice, is_warning=lifted.still_held))
+
+
+def _submit_retry(request: PageRequest) -> Response:
+    """End the circuit breakers of a provider or destination, and those of all its accounts."""
+    form = request.form
+    outbox = parse_channel(form.get("channel", ""))
+    with request.console.database.connection() as connection:
+        lifted = pause_resume.lift_hold(
+            connection,
+            HoldScope.PROVIDER,
+            form.get("value", ""),
+            by=request.auth.user.name,
+            reason=form.get("reason", ""),
+            kind=HoldKind.BREAKER,
+            outbox=outbox,
+        )
+    notice = f"The failing accounts will be tried again; {format_rows(outbox, lifted.freed)} released."
+    if lifted.still_held:
+        notice += " Nothing is sent until the pause ends."
     return request.redirect("/holds", Notice(notice, is_warning=lifted.still_held))
 
 

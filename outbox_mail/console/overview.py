@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime
+from functools import partial
 from typing import Any, Final
 from uuid import UUID
 
@@ -20,7 +21,12 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.staging_safeguards import load_staging_restrictions
 from outbox_mail.operations.filters import MessageFilter
 from outbox_mail.operations.health import HealthSummary, assess_health
-from outbox_mail.operations.holds.listing import Hold, describe_hold_target, list_holds, redact_personal_data_in_hold
+from outbox_mail.operations.holds.listing import (
+    Hold,
+    describe_hold_target,
+    list_shared_holds,
+    redact_personal_data_in_hold,
+)
 from outbox_mail.operations.messages.actions import DISCARDED, DISMISSED_CODES
 from outbox_mail.operations.messages.queries import list_messages
 from outbox_mail.operations.schema.version_check import refuse_outdated_schema
@@ -33,6 +39,7 @@ from outbox_mail.outbox.db.connections import open_session
 from outbox_mail.outbox.holds.kinds import HoldKind
 from outbox_mail.outbox.process_registry import EVENT_MODE, PROVIDERS
 from outbox_mail.outbox.records import Outbox
+from outbox_mail.outbox.stats.accounts import count_held_accounts
 from outbox_mail.outbox.stats.provider_limits import ProviderLimit, list_limits, measure_backlogs
 from outbox_mail.outbox.status import Status
 from outbox_mail.settings import Settings
@@ -94,13 +101,16 @@ class OverviewState:
     recent_failures: Sequence[DeadLetter] = ()
     """The most recent FAILED messages, excluding cancelled ones as well."""
     active_holds: Sequence[tuple[str, Hold]] = ()
-    """The active holds of email and events, each after a phrase that says what it applies to."""
+    """The active holds that concern no single account, each after a phrase that says what it applies to."""
     queue: QueueContents = field(default_factory=QueueContents)
     """Not part of the JSON version, which viewers may read, because a tag may identify a person."""
     destination_limits: Sequence[ProviderLimit] = ()
     recent_event_failures: Sequence[DeadLetter] = ()
     failure_labels: Mapping[UUID, FailureLabel] = field(default_factory=dict)
     """The label of each recent failure. Not part of the JSON version either."""
+    held_accounts: int = 0
+    list_json_holds: Callable[[], Sequence[Hold]] = tuple
+    """Returns all holds, redacted. ``overview`` has only those that concern no single account."""
 
     def as_json(self) -> dict[str, Any]:
         """Return the overview as a dict for ``/status.json``."""
@@ -108,6 +118,7 @@ class OverviewState:
             "mode": self.mode,
             "verdict": self.verdict,
             **self.overview.as_json(),
+            "holds": self.list_json_holds(),
             "providers": self.providers,
             "destination_limits": self.destination_limits,
             "routes": self.routes,
@@ -170,7 +181,10 @@ def _read_overview_state(
     health = assess_health(connection, settings)
     found = read_overview(connection, outbox)
     destinations = [replace(status, reason=redact_text(status.reason)) for status in found.destinations]
-    found = replace(found, holds=redact_holds(found.holds, outbox), destinations=destinations)
+    # Only the JSON version lists the accounts' holds, so they are redacted when it is requested.
+    list_json_holds = partial(redact_holds, found.holds, outbox)
+    shared_holds = [hold for hold in found.holds if hold.account is None]
+    found = replace(found, holds=redact_holds(shared_holds, outbox), destinations=destinations)
     providers, routes = describe_providers(connection, settings) if outbox is MAIL else ([], [])
     providers = [replace(provider, holds=redact_holds(provider.holds, MAIL)) for provider in providers]
     failed = list_recent_failures(connection, outbox, limit=_MAX_FAILURES_SCANNED)
@@ -190,13 +204,15 @@ def _read_overview_state(
         [
             (describe_hold_target(hold.scope, hold.value, channel, quoted=False), hold)
             for channel in (MAIL, EVENTS)
-            for hold in redact_holds(list_holds(connection, channel), channel)
-            if hold.active and not hold.is_account_breaker
+            for hold in redact_holds(list_shared_holds(connection, channel), channel)
+            if hold.active
         ],
         queue=read_queue_contents(connection),
         destination_limits=measure_backlogs(connection, EVENTS, list_limits(connection, EVENTS)),
         recent_event_failures=event_failures,
         failure_labels=labels,
+        list_json_holds=list_json_holds,
+        held_accounts=count_held_accounts(connection, MAIL, EVENTS),
     )
 
 

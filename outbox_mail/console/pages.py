@@ -200,6 +200,7 @@ class Console:
             "pending": formatting.format_pending_counts,
             "counted": formatting.format_capped_count,
             "backlog_time": formatting.format_backlog_time,
+            "estimate": format_estimate,
             "subject": formatting.format_audit_target,
             "state_label": get_state_label,
             "listed": format_list,
@@ -305,6 +306,11 @@ def _parse_time_zone_cookie(name: str) -> tzinfo:
         return ZoneInfo(name) if name else UTC
     except (ValueError, OSError, ZoneInfoNotFoundError):
         return UTC
+
+
+def format_estimate(seconds: float) -> str:
+    """Format an estimated duration, such as "about 28 s"."""
+    return f"about {max(seconds, 1):.0f} s" if seconds < 120 else f"about {formatting.format_age(seconds)}"
 
 
 def format_list(value: object) -> str:

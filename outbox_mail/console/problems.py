@@ -34,6 +34,7 @@ _LINKS: Final = {
     None: _Link("", ""),
     Topic.PROCESSES: _Link("#processes", "View processes"),
     Topic.HOLDS: _Link("holds", "Manage pauses"),
+    Topic.ACCOUNTS: _Link("accounts", "View held accounts"),
     Topic.FAILURES: _Link("failures", "Review failures"),
     Topic.LATENCY: _Link("charts", "View send times"),
     Topic.WAITING_EMAIL: _Link("messages?status=PENDING", "View waiting email", shows_messages=True),

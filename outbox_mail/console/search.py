@@ -50,6 +50,8 @@ def _submit_search(request: PageRequest) -> Response:
 
 
 def _build_path(request: PageRequest, match: SearchMatch) -> str:
+    if match.kind == "account":
+        return f"/accounts/{match.label}"
     if match.kind == "recipient":
         return f"/messages?{urlencode(encode_search(request, {'to': match.label}))}"
     if match.kind == "subject":

@@ -76,7 +76,9 @@ def summarize_checks(checks: Iterable[CheckResult]) -> HealthSummary:
             replace(check, found=_join_into_sentence([check.brief])) for check in findings if check.level is level
         ]
     if parts:
-        return HealthSummary(ok=False, sentence=_join_into_sentence(_iter_summaries(parts)), parts=parts)
+        held_accounts = [check.brief for check in relevant if check.topic is Topic.ACCOUNTS]
+        sentence = _join_into_sentence(dict.fromkeys([*_iter_summaries(parts), *held_accounts]))
+        return HealthSummary(ok=False, sentence=sentence, parts=parts)
     notes = dict.fromkeys(check.brief for check in relevant)
     return HealthSummary(ok=True, sentence=_join_into_sentence(["the outbox is healthy", *notes]), parts=[])
 

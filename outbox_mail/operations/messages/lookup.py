@@ -1,4 +1,4 @@
-"""Find the emails, events, entities, recipients and subjects that one search term identifies."""
+"""Find the emails, events, entities, accounts, recipients and subjects that one search term identifies."""
 
 from __future__ import annotations
 
@@ -21,6 +21,7 @@ from outbox_mail.mail.search.terms import (
     is_full_address,
     normalize_provider_id,
 )
+from outbox_mail.operations.account_names import find_accounts
 from outbox_mail.operations.filters import MessageFilter, split_addresses, validate_text
 from outbox_mail.operations.messages.queries import TIMEOUT_SECONDS, list_messages
 from outbox_mail.operations.name_owners import list_accounts
@@ -37,18 +38,18 @@ MAX_MATCHES: Final = 50
 """The maximum number of emails that are returned for one provider message id."""
 _MESSAGE_ID_HEADER: Final = re.compile(r"<?([0-9a-fA-F-]{36})@[^<>\s]+>?")
 
-MatchKind = Literal["email", "event", "entity", "recipient", "subject"]
+MatchKind = Literal["email", "event", "entity", "recipient", "subject", "account"]
 
 
 @dataclass(frozen=True, slots=True)
 class SearchMatch:
-    """An email, event, entity, recipient or subject that matches a search term."""
+    """An email, event, entity, account, recipient or subject that matches a search term."""
 
     kind: MatchKind
     matched_by: str
     """The field that matched, such as "idempotency key"."""
     label: str
-    """The template name, event type or entity, or the search term for a recipient or subject."""
+    """The template name, event type, entity or account, or the search term for a recipient or subject."""
     id: UUID | None = None
     """The id of the email, event or delivery. For an entity, it is the id of one of its emails or events."""
 
@@ -82,8 +83,9 @@ def find_matches(connection: Connection[Any], term: str) -> list[SearchMatch]:
     """Return everything that a search term identifies, with each email or event listed once.
 
     The term can be a message, event or delivery id, a provider's message id, an idempotency key, an entity such as
-    ``order:42`` or ``#42``, all or part of a recipient, or words of a subject. If a term with an ``@`` identifies
-    nothing else, it is returned as a recipient without checking for emails, because the caller lists them next.
+    ``order:42`` or ``#42``, an account, all or part of a recipient, or words of a subject. If a term with an ``@``
+    identifies nothing else, it is returned as a recipient without checking for emails, because the caller lists them
+    next.
 
     Raises ``UsageError`` if the term is empty or invalid, and ``OutboxMailError`` if the search times out.
     """
@@ -94,7 +96,8 @@ def find_matches(connection: Connection[Any], term: str) -> list[SearchMatch]:
         for find in (_find_by_id, _find_by_key, _find_by_provider_id, _find_entities):
             for match in find(connection, term):
                 distinct.setdefault((match.kind, match.id), match)
-    matches = list(distinct.values())
+        accounts = [SearchMatch("account", "account name", name) for name in find_accounts(connection, term)]
+    matches = [*accounts, *distinct.values()]
     # TYPE:ID names the entity, even if a subject happens to contain both words.
     if any(
         match.kind == "entity" and match.label.partition(" of account ")[0].casefold() == term.casefold()

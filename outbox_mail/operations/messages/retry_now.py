@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any, Final
 from uuid import UUID
 
@@ -11,6 +12,8 @@ from outbox_mail.constants import APPLICATION_CANCEL_CODE
 from outbox_mail.errors import RefusedError
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.actor_validation import validate_actor, validate_reason
+from outbox_mail.operations.audit_log import redact_filter
+from outbox_mail.operations.filters import MessageFilter
 from outbox_mail.operations.messages.action_registry import APPLICATION_CANCEL_NOTICE
 from outbox_mail.operations.messages.queries import fetch_message
 from outbox_mail.outbox import audit_log
@@ -19,8 +22,7 @@ from outbox_mail.outbox.write.insert import NOTIFY_SQL
 
 RETRY_NOTICE: Final = "is due now. Pauses, rate limits and its ordering key still apply."
 """The result of a retry, to follow a subject such as the message's id."""
-_IS_WAITING_SQL: Final = f"""id = %s AND status = '{Status.PENDING}' AND due_at > now()
-    AND (send_at IS NULL OR send_at <= now())"""
+_IS_WAITING_SQL: Final = f"status = '{Status.PENDING}' AND due_at > now() AND (send_at IS NULL OR send_at <= now())"
 
 
 def retry_now(connection: Connection[Any], id_: UUID, *, by: str, reason: str) -> None:
@@ -33,7 +35,7 @@ def retry_now(connection: Connection[Any], id_: UUID, *, by: str, reason: str) -
     with connection.transaction():
         # Clearing published_at makes the relay publish the email instead of waiting for its countdown task. That task
         # is harmless when it runs later, because it can claim the email only if it is PENDING and due.
-        sql = f"UPDATE {MAIL.table} SET due_at = now(), published_at = NULL WHERE {_IS_WAITING_SQL}"
+        sql = f"UPDATE {MAIL.table} SET due_at = now(), published_at = NULL WHERE id = %s AND {_IS_WAITING_SQL}"
         if connection.execute(sql, [id_]).rowcount:
             audit_log.add_entry(connection, MAIL, "retry", by=by, reason=reason, messages=1, message_ids=[id_])
             connection.execute(NOTIFY_SQL)
@@ -52,6 +54,32 @@ def retry_now(connection: Connection[Any], id_: UUID, *, by: str, reason: str) -
     raise RefusedError("due_at: the message is already due. Its timeline shows what it is waiting for")
 
 
+def retry_emails_now(
+    connection: Connection[Any], ids: Sequence[UUID], *, by: str, reason: str, criteria: MessageFilter
+) -> list[UUID]:
+    """Apply ``retry_now()`` to the emails that ``criteria`` selected, and return the ids of those that were waiting."""
+    by, reason = validate_actor(by), validate_reason(reason)
+    with connection.transaction():
+        # Waiting for a lock could deadlock with an application that cancels the same emails.
+        rows = connection.execute(
+            f"""UPDATE {MAIL.table} SET due_at = now(), published_at = NULL WHERE id = ANY (ARRAY(
+                SELECT id FROM {MAIL.table} WHERE id = ANY (%s) AND {_IS_WAITING_SQL} FOR NO KEY UPDATE SKIP LOCKED))
+                RETURNING id""",
+            [list(ids)],
+        )
+        retried = [id_ for (id_,) in rows]
+        if retried:
+            about = redact_filter(criteria)
+            audit_log.add_entry(
+                connection, MAIL, "retry", by=by, reason=reason, about=about, messages=len(retried), message_ids=retried
+            )
+            connection.execute(NOTIFY_SQL)
+    return retried
+
+
 def is_waiting_for_retry(connection: Connection[Any], id_: UUID) -> bool:
     """Return whether ``retry_now()`` would currently accept the email."""
-    return connection.execute(f"SELECT 1 FROM {MAIL.table} WHERE {_IS_WAITING_SQL}", [id_]).fetchone() is not None
+    return (
+        connection.execute(f"SELECT 1 FROM {MAIL.table} WHERE id = %s AND {_IS_WAITING_SQL}", [id_]).fetchone()
+        is not None
+    )

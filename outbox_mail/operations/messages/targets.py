@@ -9,9 +9,9 @@ from uuid import UUID
 
 from psycopg import Connection
 
-from outbox_mail.operations.events.delivery_ids import resolve_delivery_ids
 from outbox_mail.operations.filters import MessageFilter
 from outbox_mail.operations.messages.action_registry import CANCEL, MessageAction
+from outbox_mail.operations.messages.delivery_ids import resolve_delivery_ids
 from outbox_mail.operations.messages.eligibility import (
     MessageGroup,
     count_eligible_messages,

@@ -14,7 +14,6 @@ from outbox_mail.errors import ErrorClass
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.audit_log import list_audit_entries
-from outbox_mail.operations.events.delivery_ids import resolve_delivery_ids
 from outbox_mail.operations.filters import MessageFilter
 from outbox_mail.operations.messages import actions, cancellation
 from outbox_mail.operations.messages.actions import (
@@ -24,6 +23,7 @@ from outbox_mail.operations.messages.actions import (
     apply_bulk_action,
     find_eligible_messages,
 )
+from outbox_mail.operations.messages.delivery_ids import resolve_delivery_ids
 from outbox_mail.operations.messages.selection import apply_to_selection
 from outbox_mail.outbox import transitions
 from outbox_mail.outbox.records import AttemptFailure, Outbox

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any
@@ -11,12 +12,15 @@ from psycopg.rows import class_row, tuple_row
 
 from outbox_mail.constants import ORDERING_HOLD_ID
 from outbox_mail.operations.holds.listing import HOLD_COLUMNS, Hold
+from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.operations.messages.queries import TIMEOUT_SECONDS
 from outbox_mail.operations.row_loading import open_tolerant_cursor
+from outbox_mail.outbox.accounts import is_host_name, parse_provider_name
 from outbox_mail.outbox.db.timeouts import begin_read_only_transaction
 from outbox_mail.outbox.holds.conditions import IS_REPORTED, build_hold_is_active_sql
-from outbox_mail.outbox.holds.kinds import IS_THROTTLE, HoldKind
+from outbox_mail.outbox.holds.kinds import IS_THROTTLE, STOPS_MESSAGES, HoldKind
 from outbox_mail.outbox.records import Outbox
+from outbox_mail.outbox.stats.accounts import list_held_accounts
 from outbox_mail.outbox.status import Status
 
 
@@ -33,38 +37,73 @@ class WaitingAccount:
     oldest_at: datetime | None = None
     holds: list[Hold] = field(default_factory=list)
     """The account's own pauses and circuit breakers, and any other hold under which its messages are parked."""
+    is_held: bool = False
+    """Whether ``list_held_accounts()`` has the account, so that the list agrees with the overview and the metrics."""
 
     @property
-    def is_held(self) -> bool:
-        """Whether a pause, maintenance window or circuit breaker stops any of the account's messages."""
+    def is_stopped(self) -> bool:
+        """Whether any pause, maintenance window or circuit breaker applies, including a shared one."""
         return any(HoldKind(hold.kind).stops_messages for hold in self.holds)
 
 
 def list_waiting_accounts(connection: Connection[Any], outbox: Outbox) -> list[WaitingAccount]:
     """Return the accounts that are held or have waiting messages. This reads every PENDING message once."""
     with begin_read_only_transaction(connection, TIMEOUT_SECONDS, advice="Filter the message list by account instead"):
-        holds = _read_holds(connection, outbox)
         counts = _count_waiting_messages(connection, outbox)
+        stops = _read_active_holds(connection, outbox)
+        throttles = read_throttles(connection, outbox, {id_ for *_, hold_ids in counts for id_ in hold_ids if id_})
+        held = set(list_held_accounts(connection, outbox))
+    holds = {hold.id: hold for hold in (*stops, *throttles)}
     accounts = {}
     for name, waiting, retrying, blocked, oldest_at, hold_ids in counts:
         parked_under = [holds[id_] for id_ in hold_ids if id_ in holds]
         accounts[name] = WaitingAccount(name, outbox, waiting, retrying, blocked, oldest_at, parked_under)
-    # A hold applies before any message is parked under it. An empty throttle delays nothing.
-    for hold in holds.values():
-        if hold.account and HoldKind(hold.kind).stops_messages:
+    # A hold applies before any message is parked under it. A breaker without messages may be that of a former tenant.
+    for hold in stops:
+        if hold.account and (hold.account in accounts or hold.account in held or not hold.is_account_breaker):
             account = accounts.setdefault(hold.account, WaitingAccount(hold.account, outbox))
             if hold not in account.holds:
                 account.holds.append(hold)
+            account.is_held = hold.account in held
     return list(accounts.values())
 
 
-def _read_holds(connection: Connection[Any], outbox: Outbox) -> dict[int, Hold]:
+def _read_active_holds(connection: Connection[Any], outbox: Outbox) -> list[Hold]:
     with open_tolerant_cursor(connection, class_row(Hold)) as cursor:
-        cursor.execute(
+        return cursor.execute(
             f"""SELECT {HOLD_COLUMNS} FROM {outbox.holds} h
-                WHERE {IS_THROTTLE} OR {build_hold_is_active_sql("h")} AND {IS_REPORTED} ORDER BY h.id"""
-        )
-        return {hold.id: hold for hold in cursor}
+                WHERE {STOPS_MESSAGES} AND {build_hold_is_active_sql("h")} AND {IS_REPORTED} ORDER BY h.id"""
+        ).fetchall()
+
+
+def read_throttles(connection: Connection[Any], outbox: Outbox, ids: Collection[int]) -> list[Hold]:
+    """Return those of the holds with these ids that are throttles."""
+    with open_tolerant_cursor(connection, class_row(Hold)) as cursor:
+        return cursor.execute(
+            f"SELECT {HOLD_COLUMNS} FROM {outbox.holds} h WHERE {IS_THROTTLE} AND h.id = ANY (%s) ORDER BY h.id",
+            [list(ids)],
+        ).fetchall()
+
+
+def describe_provider(hold: Hold, outbox: Outbox) -> str:
+    """Name the provider or destination of a hold from an account's point of view, as the subject of a sentence."""
+    name = parse_provider_name(hold.value)
+    if name.account is None:
+        return f"The shared {outbox.provider_label} {name.provider}"
+    return f"The account's destination {name.provider}" if outbox.has_destinations else "The account's own provider"
+
+
+def describe_throttle(hold: Hold, outbox: Outbox) -> str:
+    """Say what the messages under a throttle wait for."""
+    if hold.scope != HoldScope.PROVIDER:
+        return f"Waiting for the limit of recipient domain {hold.value}"
+    if is_host_name(hold.value):
+        host = (hold.account or "").removeprefix("@")
+        return f"Waiting for host {host}, whose threads are shared by the accounts that use it"
+    if hold.account:
+        target = f"at {parse_provider_name(hold.value).provider}" if outbox.has_destinations else "at its own provider"
+        return f"Waiting for the account's rate or concurrency limit {target}"
+    return f"Waiting for the shared rate or concurrency limit of {hold.value}"
 
 
 def _count_waiting_messages(connection: Connection[Any], outbox: Outbox) -> list[tuple[Any, ...]]:

@@ -1,0 +1,1 @@
+"""Report on accounts, and try their waiting messages again."""
