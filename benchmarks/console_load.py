@@ -29,7 +29,7 @@ PAUSE_SECONDS: Final = 10.0
 """The time between one user's clicks."""
 _SEARCH: Final = "search"
 _TIMES: Final = 3
-_FRESH_SECONDS: Final = 2.4
+FRESH_SECONDS: Final = 2.4
 """How long the console caches a result. Charts are cached for about one pass over all pages."""
 _WARMUP_SECONDS: Final = 10.0
 _TURN_SECONDS: Final = 4.0
@@ -106,7 +106,7 @@ def time_slowest_page(testbed: Testbed, address: str) -> float:
         for _ in range(_TIMES):
             for path, seconds in taken.items():
                 # Wait for the cached result to expire.
-                time.sleep(_FRESH_SECONDS)
+                time.sleep(FRESH_SECONDS)
                 began = time.perf_counter()
                 shown.get(path)
                 seconds.append(time.perf_counter() - began)

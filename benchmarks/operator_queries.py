@@ -3,6 +3,8 @@
 The cost of the indexes is measured first, alternating between databases with and without them. The longest wall time
 of any search is compared with 0.5 s, and that of any page with 0.3 s. The sending rate is measured with and without
 ten console users. The CPU time of search indexing is compared with that of sending.
+
+``--only accounts`` runs the comparison in ``account_reports.py`` instead.
 """
 
 from __future__ import annotations
@@ -19,7 +21,7 @@ from typing import Any, Final
 
 import psycopg
 
-from benchmarks import console_load, seed_data, service
+from benchmarks import account_reports, console_load, seed_data, service
 from benchmarks.capacity import measure_costs
 from benchmarks.harness import AtLeast, AtMost, Target, build_parser, compute_median_ratio, report
 from benchmarks.infrastructure import Testbed, start_testbed
@@ -262,15 +264,32 @@ def measure_indexing_ms(testbed: Testbed) -> float:
         return 1000 * (cpu_seconds([testbed.postgres.pid]) + time.process_time() - before) / added
 
 
+def _compare_accounts(rows: int, rounds: int, *, as_json: bool) -> int:
+    with start_testbed(migrated=False) as testbed:
+        ratios = account_reports.measure_ratios(testbed, rows, rounds)
+    is_full_size = rows >= account_reports.ROWS and rounds >= account_reports.ROUNDS
+    return report("people", ratios, account_reports.TARGETS, as_json=as_json, full_size=is_full_size)
+
+
 def main(arguments: list[str] | None = None) -> int:
     """Run the benchmark, and return its exit code."""
     options = build_parser("people", "Measure searches and console pages on a large table.")
-    options.add_argument("--rows", type=int, default=ROWS, help="table size; goals need at least the default")
-    options.add_argument("--rounds", type=int, default=ROUNDS)
+    options.add_argument(
+        "--only", choices=["accounts"], help="instead, compare the overview and status with and without 1,000 accounts"
+    )
+    options.add_argument("--rows", type=int, help="the number of emails; goals need at least the default")
+    options.add_argument("--rounds", type=int)
     options.add_argument(
         "--pairs", type=int, default=PAIRS, help="pairs of time slices, with and without console users"
     )
+    options.set_defaults(rows=ROWS, rounds=ROUNDS)
+    if options.parse_args(arguments).only:
+        options.set_defaults(rows=account_reports.ROWS, rounds=account_reports.ROUNDS)
     args = options.parse_args(arguments)
+    if args.only:
+        if args.rows < account_reports.MIN_ROWS:
+            options.error(f"--rows: must be at least {account_reports.MIN_ROWS:,}, so that every account has messages")
+        return _compare_accounts(args.rows, args.rounds, as_json=args.json)
     with start_testbed() as testbed:
         enqueueing, steps = measure_index_cost(testbed, args.rounds)
         sending = measure_sending_ms(testbed)

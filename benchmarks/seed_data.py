@@ -66,7 +66,7 @@ def fill(url: str, *many: Rows) -> None:
             add(connection, half)
 
     with psycopg.connect(url, autocommit=True) as connection:
-        with _indexes_afterwards(connection, "due", "held", "sent"), ThreadPoolExecutor(2) as pool:
+        with build_indexes_afterwards(connection, _TABLE, "due", "held", "sent"), ThreadPoolExecutor(2) as pool:
             list(pool.map(insert, halves))
         connection.execute(f"VACUUM (ANALYZE) {_TABLE}".encode())
         connection.execute("CHECKPOINT")
@@ -79,11 +79,13 @@ def _halves(rows: Rows) -> Iterator[Rows]:
 
 
 @contextmanager
-def _indexes_afterwards(connection: psycopg.Connection[Any], *names: str) -> Iterator[None]:
-    """Drop the indexes for the duration of the block."""
+def build_indexes_afterwards(connection: psycopg.Connection[Any], table: str, *suffixes: str) -> Iterator[None]:
+    """Drop the named indexes for the duration of the block, or by default all that are not unique."""
     found = connection.execute(
-        "SELECT indexname, indexdef FROM pg_indexes WHERE indexname = ANY (%s)",
-        [[f"{_TABLE}_{name}" for name in names]],
+        """SELECT indexname, indexdef FROM pg_indexes WHERE tablename = %(table)s
+            AND CASE WHEN %(names)s::text[] = '{}' THEN indexdef !~ '^CREATE UNIQUE'
+                ELSE indexname = ANY (%(names)s) END""",
+        {"table": table, "names": [f"{table}_{suffix}" for suffix in suffixes]},
     ).fetchall()
     for name, _ in found:
         connection.execute(f"DROP INDEX {name}".encode())
