@@ -8,7 +8,15 @@ from typing import Any, Final
 
 from psycopg import Connection
 
-from outbox_mail.operations.doctor import channels, delivery, destination_status, events, postgres_settings, queues
+from outbox_mail.operations.doctor import (
+    channels,
+    delivery,
+    destination_status,
+    events,
+    feedback,
+    postgres_settings,
+    queues,
+)
 from outbox_mail.operations.doctor.finding import CheckResult, Severity, Topic
 from outbox_mail.operations.doctor.held_accounts import check_held_accounts
 from outbox_mail.operations.status.processes import PROCESS_KINDS
@@ -22,6 +30,7 @@ _CHECKS: Final = (
     channels.check_relays,
     *queues.CHECKS,
     *delivery.CHECKS,
+    feedback.check_bounces,
     events.check_routing,
     destination_status.check_destination_status,
 )
