@@ -629,6 +629,7 @@ INCIDENTS: Final = (
             Run("status", "urgent email"),
             Run("list", "waiting@example.com"),
             Run("show", "recipients_deferred"),
+            wait(16),
         ],
         release=[WITH_ACCOUNTS],
     ),
