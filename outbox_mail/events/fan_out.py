@@ -6,13 +6,12 @@ Routing and backfills take the same advisory lock, so that two relays cannot cre
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from psycopg import Connection
 from psycopg.types.json import Jsonb
 
 from outbox_mail.constants import Priority
-from outbox_mail.events.destinations.config import DestinationConfig
 from outbox_mail.events.destinations.patterns import build_is_subscribed_sql, to_like_pattern
 from outbox_mail.events.ordering.replacement import HAS_REPLACEMENTS_SQL, ReplacementSweep, replace_deliveries
 from outbox_mail.events.routes import (
@@ -27,6 +26,10 @@ from outbox_mail.outbox.db.locks import AdvisoryLock
 from outbox_mail.outbox.holds.conditions import build_hold_is_active_sql
 from outbox_mail.outbox.holds.kinds import IS_THROTTLE
 from outbox_mail.outbox.status import Status
+
+if TYPE_CHECKING:
+    # The Django admin imports this module, and must not need pydantic.
+    from outbox_mail.events.destinations.config import DestinationConfig
 
 BATCH_SIZE: Final = 500
 """The maximum number of events routed per batch, so that event routing does not delay email."""

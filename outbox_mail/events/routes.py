@@ -13,19 +13,22 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from functools import cache
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from psycopg import Connection
 from psycopg.rows import class_row
 from psycopg.types.json import Jsonb
 
-from outbox_mail.events.destinations.config import DestinationConfig
 from outbox_mail.events.destinations.patterns import build_is_subscribed_sql, to_like_pattern
 from outbox_mail.outbox.db.locks import AdvisoryLock
 from outbox_mail.outbox.failure_events import SUBSCRIPTIONS_KEY
 from outbox_mail.outbox.process_registry import FRESH_SECONDS
 from outbox_mail.outbox.records import FAILURE_EVENT_TYPES
 from outbox_mail.outbox.status import Status
+
+if TYPE_CHECKING:
+    # The Django admin imports this module, and must not need pydantic.
+    from outbox_mail.events.destinations.config import DestinationConfig
 
 _log = logging.getLogger(__name__)
 
