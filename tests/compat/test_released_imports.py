@@ -57,6 +57,7 @@ MOVED_MODULES = {
     r"events\.destinations\.application_database": "outbox.db.application_database",
     r"events\.destinations\.ssrf": "net.ssrf",
     r"operations\.feedback\.suppression_screen": "mail.suppression_screen",
+    r"operations\.events\.delivery_ids": "operations.messages.delivery_ids",
     r"testing\.dev_stack": "dev",
 }
 # Internals without a successor or an alias, by their released module.

@@ -87,9 +87,9 @@ def test_resuming_an_account_keeps_the_ids_of_other_holds(connection: Connection
     pause(connection, "account", "acme", by="ayse", reason="unpaid")
 
     resume(connection, "account", "acme", by="ayse", reason="paid")
-    resume(connection, "provider", "account/acme", by="ayse", reason="fixed")
 
     assert list_holds(connection) == others
+    assert list_holds(connection, account="acme") == []
 
 
 def test_pause_refuses_an_impossible_account(connection: Connection) -> None:

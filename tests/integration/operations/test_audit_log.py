@@ -83,7 +83,9 @@ def test_bulk_action_logs_one_entry_with_filter(connection: Connection, make_mes
 )
 def test_potentially_personal_tag_is_redacted(tag: str, told: str) -> None:
     assert redact_filter(MessageFilter(tag=tag)) == {"tag": told}
-    assert redact_hold_target(MAIL, HoldScope.TAG, tag) == {"scope": "tag", "value": told}
+    target = redact_hold_target(MAIL, HoldScope.TAG, tag)
+    assert target.pop("checksum", 0) < 2**16
+    assert target == {"scope": "tag", "value": told}
 
 
 def test_interrupted_action_logs_progress(connection: Connection, make_message: Make) -> None:

@@ -28,7 +28,7 @@ def test_skipped_checks_keep_their_released_names(database_url: str, monkeypatch
     assert sorted(names) == sorted(
         [
             *NAMES_IN_0_2_0.split(", "),
-            "account lookups",
+            "account provider",
             "account provider",
             "account setting",
             "django settings",

@@ -64,6 +64,7 @@ class PreparedNote:
     domains: Sequence[str] = ()
     template_snapshot_id: None = None
     redacted_parameters: None = None
+    outcome_details: None = None
 
 
 class NoteChannel:
