@@ -84,7 +84,9 @@ def _show_holds(request: PageRequest) -> Response:
         for hold in (redact_provider_responses(holds) if may_name else redact_holds(holds, outbox))
     ]
     failing_accounts = Counter(
-        (outbox.name, parse_provider_name(hold.value).provider) for outbox, hold in found if hold.is_account_breaker
+        (outbox.name, parse_provider_name(hold.value).provider)
+        for outbox, hold in found
+        if hold.is_account_breaker and hold.scope == HoldScope.PROVIDER
     )
     if not account:
         found = [(outbox, hold) for outbox, hold in found if not hold.is_account_breaker]

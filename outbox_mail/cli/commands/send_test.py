@@ -118,14 +118,16 @@ def _check_workers_have_no_account_provider(settings: Settings) -> None:
     try:
         with connect_database(allow_outdated=True) as connection:
             health = read_process_health(connection, stale_seconds=settings.health_stale_seconds)
+        workers = health.alive["worker"] or health.stale["worker"]
     except (OutboxMailError, psycopg.Error):
         # The command needs no database, and the producer's role cannot read heartbeats.
+        workers = []
+    if not workers:
         sys.stderr.write(
             "outbox-mail: warning: OUTBOX_MAIL_ACCOUNT_PROVIDER is not set and the workers' setting could not be read, "
             "so this tests the shared provider, even if the account has its own\n"
         )
-        return
-    for worker in health.alive["worker"] or health.stale["worker"]:
+    for worker in workers:
         if function := worker.details.get(ACCOUNT_PROVIDER):
             raise ConfigurationError(
                 f"OUTBOX_MAIL_ACCOUNT_PROVIDER: is not set, but {worker.name} has {function}, so this command cannot "

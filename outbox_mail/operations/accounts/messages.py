@@ -119,9 +119,12 @@ def list_retrying_ids(connection: Connection[Any], outbox: Outbox, account: str)
 
 def count_unrouted_events(connection: Connection[Any], account: str) -> int:
     """Count the account's events that wait for a relay, among the oldest ``MAX_COUNTED_ROWS`` of all accounts."""
+    # An unrouted event has deliveries only if it was cancelled.
     [(count,)] = connection.execute(
-        f"""SELECT count(*) FROM (SELECT e.account FROM outbox_events e WHERE e.routed_at IS NULL
-            ORDER BY e.position LIMIT {MAX_COUNTED_ROWS + 1}) e WHERE e.account = %s""",
+        f"""SELECT count(*) FROM (SELECT e.id, e.account FROM outbox_events e WHERE e.routed_at IS NULL
+            ORDER BY e.position LIMIT {MAX_COUNTED_ROWS + 1}) e
+            WHERE e.account = %s
+                AND NOT EXISTS (SELECT FROM outbox_event_deliveries d WHERE d.event_id = e.id OFFSET 0)""",
         [account],
     ).fetchall()
     return int(count)

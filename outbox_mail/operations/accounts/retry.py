@@ -67,7 +67,8 @@ def retry_account(
             connection, HoldScope.ACCOUNT, account, by=by, reason=reason, kind=HoldKind.BREAKER, outbox=outbox
         )
         released = format_rows(outbox, lifted.freed)
-        sentences.append(f"The account's {outbox.provider_label} will be tried again; {released} released.")
-    if any(hold.active and hold.scope in {HoldScope.ALL, HoldScope.ACCOUNT} for hold in holds):
+        sentences.append(f"The account will be tried again; {released} released.")
+    pauses = [hold for hold in holds if hold.active and HoldKind(hold.kind).is_deliberate]
+    if any(hold.scope in {HoldScope.ALL, HoldScope.ACCOUNT} for hold in pauses):
         warnings.append("Nothing is sent until the pause ends.")
     return AccountRetry(" ".join(sentences), " ".join(filter(None, warnings)))

@@ -191,7 +191,7 @@ def _stops_group(outbox: Outbox, hold: Hold, group: PendingGroup) -> bool:
     """Return whether a hold stops a group. It does so from its start, although the relay parks messages only later."""
     if group.is_scheduled or not hold.active or not HoldKind(hold.kind).stops_messages:
         return False
-    if hold.id == group.hold_id or hold.scope in {HoldScope.ALL, HoldScope.ACCOUNT}:
+    if hold.id == group.hold_id or (hold.scope in {HoldScope.ALL, HoldScope.ACCOUNT} and hold.kind != HoldKind.BREAKER):
         return True
     if outbox.has_destinations:
         return hold.scope == HoldScope.PROVIDER and parse_provider_name(hold.value).provider == group.lane

@@ -11,7 +11,7 @@ from psycopg import Connection
 from psycopg.rows import class_row, tuple_row
 
 from outbox_mail.constants import ORDERING_HOLD_ID
-from outbox_mail.operations.holds.listing import HOLD_COLUMNS, Hold
+from outbox_mail.operations.holds.listing import HOLD_COLUMNS, Hold, list_holds
 from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.operations.messages.queries import TIMEOUT_SECONDS
 from outbox_mail.operations.row_loading import open_tolerant_cursor
@@ -53,6 +53,9 @@ def list_waiting_accounts(connection: Connection[Any], outbox: Outbox) -> list[W
         stops = _read_active_holds(connection, outbox)
         throttles = read_throttles(connection, outbox, {id_ for *_, hold_ids in counts for id_ in hold_ids if id_})
         held = set(list_held_accounts(connection, outbox))
+        # These accounts are the only ones that fail at a shared provider, so no reported hold has their name.
+        for name in held.difference(hold.account for hold in stops):
+            stops += list_holds(connection, outbox, account=name)
     holds = {hold.id: hold for hold in (*stops, *throttles)}
     accounts = {}
     for name, waiting, retrying, blocked, oldest_at, hold_ids in counts:
@@ -87,6 +90,8 @@ def read_throttles(connection: Connection[Any], outbox: Outbox, ids: Collection[
 
 def describe_provider(hold: Hold, outbox: Outbox) -> str:
     """Name the provider or destination of a hold from an account's point of view, as the subject of a sentence."""
+    if hold.scope == HoldScope.ACCOUNT:
+        return f"Only this account's delivery through a shared {outbox.provider_label}"
     name = parse_provider_name(hold.value)
     if name.account is None:
         return f"The shared {outbox.provider_label} {name.provider}"
@@ -103,7 +108,7 @@ def describe_throttle(hold: Hold, outbox: Outbox) -> str:
     if hold.account:
         target = f"at {parse_provider_name(hold.value).provider}" if outbox.has_destinations else "at its own provider"
         return f"Waiting for the account's rate or concurrency limit {target}"
-    return f"Waiting for the shared rate or concurrency limit of {hold.value}"
+    return f"Waiting for the rate or concurrency limit of {hold.value}"
 
 
 def _count_waiting_messages(connection: Connection[Any], outbox: Outbox) -> list[tuple[Any, ...]]:

@@ -37,8 +37,6 @@ def _explain_holds(connection: Connection[Any], account: str) -> list[CheckResul
         for hold in list_holds(connection, outbox, account=account):
             if hold.active:
                 target = describe_hold_target(hold.scope, hold.value, outbox, quoted=False)
-                if hold.account is None:
-                    target = f"account {account} at {target}"
                 found = f"{target} is held ({hold.error_code or hold.kind}: {hold.reason})"
                 advice = f"Its {outbox.plural_noun} wait until the cause is fixed or the pause ends"
                 warning = report_warning(f"account {account}", found, advice, f"account {account} is held")

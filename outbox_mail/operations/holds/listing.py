@@ -73,10 +73,12 @@ def list_holds(connection: Connection[Any], outbox: Outbox = MAIL, *, account: s
     """Return the pauses, the open circuit breakers and the next occurrence of each maintenance window, oldest first.
 
     An account's breaker is listed only while messages wait for it. With ``account``, the result has all the holds of
-    that account, and no others.
+    that account, and no others. A shared provider's breaker that only this account has opened then has the scope
+    ``account``, because it says nothing about the provider.
     """
     if account is not None:
-        return _select_holds(connection, outbox, f"{build_held_account_sql(outbox)} = %(account)s", account)
+        holds = _select_holds(connection, outbox, f"{build_held_account_sql(outbox)} = %(account)s", account)
+        return [hold if hold.account else replace(hold, scope=HoldScope.ACCOUNT.value, value=account) for hold in holds]
     is_in_use = f"(NOT {IS_ACCOUNT_BREAKER} OR {build_has_messages_sql(outbox)})"
     return _select_holds(connection, outbox, f"{IS_REPORTED} AND {is_in_use}")
 

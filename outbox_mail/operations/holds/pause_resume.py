@@ -43,7 +43,7 @@ from outbox_mail.operations.row_loading import open_tolerant_cursor
 from outbox_mail.outbox import audit_log
 from outbox_mail.outbox.accounts import HOLD_ACCOUNT, build_is_full_name_of_sql, get_hold_account, parse_provider_name
 from outbox_mail.outbox.deliver.account_logins import allow_next_login
-from outbox_mail.outbox.holds.account_breakers import build_held_account_sql
+from outbox_mail.outbox.holds.account_breakers import IS_ACCOUNT_BREAKER, build_held_account_sql
 from outbox_mail.outbox.holds.circuit_breaker import reroute_waiting_messages
 from outbox_mail.outbox.holds.conditions import ON_HOLD_CONFLICT, build_hold_is_active_sql
 from outbox_mail.outbox.holds.kinds import IS_BREAKER, IS_DELIBERATE, HoldKind
@@ -348,11 +348,11 @@ def lift_hold(
 def _release_and_delete_hold(connection: Connection[Any], outbox: Outbox, hold_id: int) -> int:
     freed = release_messages_from_hold(connection, hold_id, outbox)
     # A worker whose statement began before the UPDATE may have parked another row, so delete the hold only if it is
-    # empty.
+    # empty. An account's breaker is left to retention, because it explains why the released messages are old.
     connection.execute(
         f"""DELETE FROM {outbox.holds} h WHERE h.id = %(id)s AND h.until <= now()
             AND h.held_by <> '{HELD_BY_DESTINATIONS_FILE}'
-            AND h.repeats IS NULL
+            AND h.repeats IS NULL AND NOT {IS_ACCOUNT_BREAKER}
             AND NOT EXISTS (SELECT FROM {outbox.table} m WHERE m.hold_id = %(id)s AND m.hold_id IS NOT NULL)""",
         {"id": hold_id},
     )

@@ -12,7 +12,7 @@ from outbox_mail.constants import CHECKSUM_KEY
 from outbox_mail.outbox.accounts import build_own_provider_sql
 from outbox_mail.outbox.audit_log import END, REDACTED_VALUE, RESUME
 from outbox_mail.outbox.holds.kinds import HoldKind
-from outbox_mail.outbox.process_registry import PROVIDERS
+from outbox_mail.outbox.process_registry import ACCOUNT_PROVIDER, PROVIDERS
 from outbox_mail.outbox.records import Outbox
 
 IS_PAUSE_END: Final = f"""(j.action = '{END}' OR j.action = '{RESUME}'
@@ -31,12 +31,12 @@ _MAX_PAUSE_ENDS: Final = 200
 
 
 def compute_target_checksum(value: str) -> int:
-    """Return a checksum of one byte, which tells most values apart but is too short to identify a person."""
-    return sha256(value.encode()).digest()[0]
+    """Return a checksum of two bytes, which tells values apart but is too short to reveal one."""
+    return int.from_bytes(sha256(value.encode()).digest()[:2])
 
 
 def _build_checksum_sql(value: str) -> str:
-    return f"get_byte(sha256(convert_to({value}, 'UTF8')), 0)"
+    return f"('x' || left(encode(sha256(convert_to({value}, 'UTF8')), 'hex'), 4))::bit(16)::int"
 
 
 def build_covers_sql(outbox: Outbox) -> str:
@@ -44,9 +44,12 @@ def build_covers_sql(outbox: Outbox) -> str:
     parents = "".join(f" OR (m.{outbox.kind}, e.value) = {pair}" for pair in outbox.parent_kinds)
     uses_provider = f"e.value IN (m.{outbox.provider_column}, {build_own_provider_sql(outbox.route)})"
     if not outbox.has_destinations:
-        # An email has no provider until it is tried, but a worker marks those whose providers are all on hold.
+        # An email has no provider until it is tried, but a worker marks those whose providers are all on hold. If there
+        # is only one provider, an unmarked email would use it too, unless its account may have a provider of its own.
         uses_provider += f""" OR m.provider IS NULL AND (m.error_code = 'provider_held' OR e.value = ALL (ARRAY(
-            SELECT DISTINCT jsonb_array_elements_text(p.details -> '{PROVIDERS}') FROM outbox_processes p)))"""
+                SELECT DISTINCT jsonb_array_elements_text(p.details -> '{PROVIDERS}') FROM outbox_processes p))
+            AND (m.account IS NULL
+                OR NOT EXISTS (SELECT FROM outbox_processes p WHERE p.details -> '{ACCOUNT_PROVIDER}' IS NOT NULL)))"""
     return f"""CASE e.scope
         WHEN 'all' THEN true
         WHEN '{outbox.kind}' THEN e.value = m.{outbox.kind}{parents}

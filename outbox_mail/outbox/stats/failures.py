@@ -91,7 +91,7 @@ def count_recent_failures(connection: Connection[Any], outbox: Outbox, minutes: 
     return RecentFailures([FailureGroup(*row) for row in rows], int(sent or 0))
 
 
-def _build_retrying_sql(outbox: Outbox) -> str:
+def build_retrying_sql(outbox: Outbox) -> str:
     """Return a query for a sample of the messages that are about to be tried again, although no outage is reported."""
     select = f"SELECT m.id, m.account, m.error_code, m.provider, m.failure_history FROM {outbox.table} m"
     pending = f"m.status = '{Status.PENDING}' AND m.priority = p.priority"
@@ -116,7 +116,7 @@ def _build_retrying_sql(outbox: Outbox) -> str:
 def list_operator_errors(connection: Connection[Any], outbox: Outbox) -> list[OperatorError]:
     """Return the errors for which messages wait although no outage is reported. Only a tenant can fix its provider."""
     rows = connection.execute(
-        f"""SELECT m.error_code, count(*), min(m.id::text) FROM ({_build_retrying_sql(outbox)}) m
+        f"""SELECT m.error_code, count(*), min(m.id::text) FROM ({build_retrying_sql(outbox)}) m
             WHERE m.error_code = ANY (%s) OR NOT {USED_OWN_PROVIDER}
                 AND starts_with(m.failure_history -> m.provider ->> 0, '{ErrorClass.OPERATOR} ' || m.error_code)
             GROUP BY 1 ORDER BY 1""",
@@ -128,7 +128,7 @@ def list_operator_errors(connection: Connection[Any], outbox: Outbox) -> list[Op
 def find_only_failing_accounts(connection: Connection[Any], outbox: Outbox) -> dict[str, str]:
     """Return each provider at which all messages that wait for another try belong to one account, with that account."""
     rows = connection.execute(
-        f"""SELECT m.provider, min(m.account) FROM ({_build_retrying_sql(outbox)}) m WHERE m.provider IS NOT NULL
+        f"""SELECT m.provider, min(m.account) FROM ({build_retrying_sql(outbox)}) m WHERE m.provider IS NOT NULL
             GROUP BY 1 HAVING count(DISTINCT m.account) = 1 AND count(m.account) = count(*)"""
     )
     return dict(rows.fetchall())

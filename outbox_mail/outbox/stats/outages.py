@@ -15,6 +15,8 @@ from outbox_mail.outbox.holds.account_breakers import build_has_messages_sql
 from outbox_mail.outbox.holds.conditions import IS_REPORTED, IS_REQUESTED_PAUSE, build_hold_is_active_sql
 from outbox_mail.outbox.holds.kinds import IS_BREAKER, build_is_maintenance_sql
 from outbox_mail.outbox.records import Outbox
+from outbox_mail.outbox.stats.accounts import USED_OWN_PROVIDER
+from outbox_mail.outbox.stats.failures import build_retrying_sql
 from outbox_mail.outbox.status import Status
 
 MIN_OUTAGE_ACCOUNTS: Final = 5
@@ -48,24 +50,36 @@ def list_outages(connection: Connection[Any], outbox: Outbox) -> list[Outage]:
         OR EXISTS (SELECT FROM (SELECT m.{outbox.provider_column} AS name FROM {outbox.table} m
                 WHERE m.status = '{Status.SENT}' AND m.sent_at > b.since ORDER BY m.sent_at LIMIT {_MAX_SENT_ROWS}) m
             WHERE {build_provider_part_sql("m.name")} = b.provider)"""
+    # An account may have too few messages to open its breaker. The third field of a history is its first failure.
+    server_errors = f"""SELECT m.provider, NULL, '{ErrorClass.TRANSIENT}', m.error_code,
+            to_timestamp((m.failure_history -> m.provider ->> 2)::float8)
+        FROM ({build_retrying_sql(outbox)}) m
+        WHERE {USED_OWN_PROVIDER} AND starts_with(m.error_code, 'http_5')
+            AND m.failure_history -> m.provider IS NOT NULL"""
     with connection.cursor(row_factory=class_row(Outage)) as cursor:
         return cursor.execute(
             f"""WITH breakers AS MATERIALIZED (
                     SELECT h.*, {build_provider_part_sql("h.value")} AS provider FROM {outbox.holds} h
                     WHERE {IS_BREAKER} AND h.until IS NULL AND {IS_REPORTED}),
-                by_provider AS MATERIALIZED (
-                    SELECT h.provider, mode() WITHIN GROUP (ORDER BY h.error_class) AS error_class,
-                        mode() WITHIN GROUP (ORDER BY h.error_code) AS error_code, array_agg(h.id) AS hold_ids,
-                        (array_agg(h.created_at ORDER BY h.created_at DESC))[{MIN_OUTAGE_ACCOUNTS}] AS since
+                failures AS (
+                    SELECT h.value AS name, h.id AS hold_id, h.error_class, h.error_code, h.created_at AS since
                     FROM breakers h
                     WHERE {IS_ACCOUNT_PROVIDER_HOLD} AND h.error_class <> '{ErrorClass.OPERATOR}'
                         AND NOT {IS_REQUESTED_PAUSE} AND {build_has_messages_sql(outbox)}
+                    UNION ALL {server_errors}),
+                by_provider AS MATERIALIZED (
+                    SELECT {build_provider_part_sql("f.name")} AS provider, count(*) AS accounts,
+                        mode() WITHIN GROUP (ORDER BY f.error_class) AS error_class,
+                        mode() WITHIN GROUP (ORDER BY f.error_code) AS error_code,
+                        array_remove(array_agg(f.hold_id), NULL) AS hold_ids,
+                        (array_agg(f.since ORDER BY f.since DESC))[{MIN_OUTAGE_ACCOUNTS}] AS since
+                    FROM (SELECT DISTINCT ON (name) * FROM failures ORDER BY name, hold_id, since) f
                     GROUP BY 1 HAVING count(*) >= {MIN_OUTAGE_ACCOUNTS})
                 SELECT * FROM (
                     SELECT h.provider, h.error_class, h.error_code, h.reason, ARRAY[h.id] AS hold_ids, 0 AS accounts
                     FROM breakers h WHERE NOT {IS_ACCOUNT_PROVIDER_HOLD}
                     UNION ALL
-                    SELECT b.provider, b.error_class, b.error_code, '', b.hold_ids, cardinality(b.hold_ids)
+                    SELECT b.provider, b.error_class, b.error_code, '', b.hold_ids, b.accounts
                     FROM by_provider b WHERE NOT ({has_succeeded})) outage
                 WHERE NOT EXISTS (SELECT FROM {outbox.holds} p
                     WHERE p.scope = 'provider' AND p.value = outage.provider

@@ -20,6 +20,7 @@ from outbox_mail.outbox.status import Status
 
 _THROUGHPUT_SECONDS: Final = 30
 _MAX_SENT_ROWS: Final = 10_000
+_IS_NEXT_IN_ORDER: Final = f"m.due_at <= now() AND m.hold_id IS DISTINCT FROM {ORDERING_HOLD_ID}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,17 +143,23 @@ def measure_backlogs(
 def estimate_account_seconds(connection: Connection[Any], outbox: Outbox, account: str) -> float | None:
     """Return the time that an account's due messages will take at its current speed.
 
-    The result is None if any of them is held, or if the account has sent nothing lately.
+    The result is None if any of them is held, or if the account has sent nothing lately. Messages that wait behind a
+    failed or retrying one are left out.
     """
     route = f"m.{outbox.route}" if outbox.route else "''"
     rows = connection.execute(
-        f"""SELECT count(*) FILTER (WHERE m.is_due), bool_or(m.is_held),
-                count(m.sent_at) / greatest(extract(epoch FROM now() - min(m.sent_at)), 1)::float8
-            FROM (SELECT {route} AS route, m.status = '{Status.PENDING}' AND m.due_at <= now() AS is_due,
-                    m.hold_id = ANY ({build_active_hold_ids_sql(outbox)}) AS is_held,
-                    CASE WHEN m.sent_at > now() - interval '{_THROUGHPUT_SECONDS} s' THEN m.sent_at END AS sent_at
-                FROM {outbox.table} m WHERE m.account = %s ORDER BY m.created_at DESC LIMIT {MAX_COUNTED_ROWS}) m
-            GROUP BY m.route""",
+        f"""SELECT sum(k.due) FILTER (WHERE k.is_moving)::bigint, bool_or(k.is_held),
+                sum(k.sent)::float8 / greatest(extract(epoch FROM now() - min(k.sent_at)), 1)::float8
+            FROM (SELECT m.route, count(*) FILTER (WHERE m.is_due) AS due, bool_or(m.is_held) AS is_held,
+                    bool_or(m.is_moving) AS is_moving, count(m.sent_at) AS sent, min(m.sent_at) AS sent_at
+                FROM (SELECT {route} AS route, m.ordering_key,
+                        m.status = '{Status.PENDING}' AND m.due_at <= now() AS is_due,
+                        m.status IN ('{Status.PENDING}', '{Status.SENDING}') AND {_IS_NEXT_IN_ORDER} AS is_moving,
+                        m.hold_id = ANY ({build_active_hold_ids_sql(outbox)}) AS is_held,
+                        CASE WHEN m.sent_at > now() - interval '{_THROUGHPUT_SECONDS} s' THEN m.sent_at END AS sent_at
+                    FROM {outbox.table} m WHERE m.account = %s ORDER BY m.created_at DESC LIMIT {MAX_COUNTED_ROWS}) m
+                GROUP BY m.route, m.ordering_key) k
+            GROUP BY k.route""",
         [account],
     )
     return _find_longest([due / rate if rate and not is_held else None for due, is_held, rate in rows if due])
@@ -183,7 +190,7 @@ def _count_routed_messages(
     """Count the due messages of each provider, or of each of its accounts, in a channel whose rows name it."""
     is_due = f"m.status = '{Status.PENDING}' AND m.due_at <= now()"
     # The messages of an ordering key wait for the limit only if the first one does, rather than for a hold or a retry.
-    is_moving = f"""m.due_at <= now() AND m.hold_id IS DISTINCT FROM {ORDERING_HOLD_ID}
+    is_moving = f"""{_IS_NEXT_IN_ORDER}
         AND (m.hold_id = ANY ({build_active_hold_ids_sql(outbox)})) IS NOT TRUE"""
     backlogs = Counter[str]()
     for limit in limits:
