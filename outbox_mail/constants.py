@@ -117,6 +117,9 @@ APPLICATION_CANCELLING_CODE: Final = "cancelling_by_application"
 REPLACED_CODE: Final = "replaced"
 """The error code of an event delivery that a later event has replaced. It cannot be requeued."""
 
+POSTPONED_CODE: Final = "event_postponed"
+"""The error code of an event delivery whose function raised ``PostponeEvent``."""
+
 DISMISSED_CODES: Final = (*OPERATOR_ACTION_CODES, APPLICATION_CANCEL_CODE, REPLACED_CODE)
 """The error codes of FAILED messages that were stopped on purpose, and so are not failures."""
 

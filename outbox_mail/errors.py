@@ -411,7 +411,8 @@ class RetryLater(OutboxMailError):  # noqa: N818 - a request, like Celery's Retr
 class PostponeEvent(OutboxMailError):  # noqa: N818 - a request rather than an error
     """Raised by a destination's function to retry only this event after ``seconds``. No attempt is counted.
 
-    Later events of the same entity wait behind it, and other entities are not affected.
+    Later events of the same entity wait behind it, and other entities are not affected. The first line of ``reason``
+    appears in the event's status, and is masked like the reason of an ``EventRefusedError``.
     """
 
     def __init__(self, seconds: float, reason: str = "") -> None:

@@ -11,6 +11,7 @@ from outbox_mail.console.problems import describe_problem
 from outbox_mail.events.destination_status import list_destination_statuses
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.routes import list_routes, merge_routes
+from outbox_mail.events.stalled_deliveries import find_stalled_deliveries
 from outbox_mail.operations.auth.console_roles import Role
 from outbox_mail.operations.doctor.destination_status import assess_destinations
 from outbox_mail.operations.events.list_deliveries import list_deliveries
@@ -49,6 +50,7 @@ def _show_destination(request: PageRequest) -> Response:
             failed = [*list_awaited_skipped_deliveries(connection, name), *failed]
         out_of_order_ids = find_out_of_order_deliveries(connection, [row["id"] for row in failed])
         health = summarize_checks(assess_destinations(connection, request.console.settings, statuses))
+        stalled = find_stalled_deliveries(connection, name)
         subscription = merge_routes(list_routes(connection)).get(name)
         limits = [limit for limit in list_limits(connection, EVENTS) if limit.provider == name]
         limits = measure_backlogs(connection, EVENTS, limits)
@@ -57,6 +59,7 @@ def _show_destination(request: PageRequest) -> Response:
         name=name,
         listing=page,
         failed=failed,
+        stalled=stalled,
         out_of_order_ids=out_of_order_ids,
         destination=destination,
         problems=[describe_problem(part, may_read_messages=True) for part in health.parts if part.subject == name],

@@ -12,7 +12,7 @@ from psycopg import Connection
 from psycopg.rows import class_row
 from psycopg.types.json import Jsonb
 
-from outbox_mail.constants import REPLACED_CODE
+from outbox_mail.constants import POSTPONED_CODE, REPLACED_CODE
 from outbox_mail.events.ordering.rejections import find_rejected
 from outbox_mail.events.ordering.replacement_plan import Delivery, Line
 from outbox_mail.events.outbox import EVENTS, REPLAY_TAG
@@ -42,7 +42,7 @@ _FIND_WAITING: Final = f"SELECT m.id FROM {EVENTS.table} m WHERE m.id = ANY (%s:
 # A postponed event counts no attempts, so it would never become a dead letter that its correction can replace.
 _FIND_CREATIONS: Final = f"""
     SELECT m.ordering_key FROM {EVENTS.table} m
-    WHERE m.id = ANY (%s::uuid[]) AND m.error_code IS DISTINCT FROM 'event_postponed' AND NOT {HAS_OWN_ENTITY_SQL}"""
+    WHERE m.id = ANY (%s::uuid[]) AND m.error_code IS DISTINCT FROM '{POSTPONED_CODE}' AND NOT {HAS_OWN_ENTITY_SQL}"""
 
 _SURVEY: Final = f"""
     SELECT m.id, m.ordering_key, m.ordering_seq AS place, own.replaced_types, own.retried_types,

@@ -20,6 +20,7 @@ from outbox_mail.events.ordering.stuck_waits import (
 )
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.routes import HEARTBEAT_KEY
+from outbox_mail.events.stalled_deliveries import find_stalled_deliveries
 from outbox_mail.operations.doctor.finding import (
     CheckResult,
     Severity,
@@ -40,6 +41,13 @@ from outbox_mail.outbox.own_names import describe_name
 from outbox_mail.settings import Settings
 
 _LATE_SECONDS: Final = 900.0
+_POSTPONED_ADVICE: Final = (
+    "The event's error gives the function's reason. Supply what it waits for, or cancel the event if it is obsolete"
+)
+_OUT_OF_TIME_ADVICE: Final = (
+    "Each try starts again and uses up the allowance. Make fewer requests for one event, for example by looking up "
+    "several records at once, or increase the destination's deadline_seconds"
+)
 
 
 def check_destination_status(connection: Connection[Any], settings: Settings) -> list[CheckResult]:
@@ -89,6 +97,7 @@ def _assess_destination(
         *_check_unknown_outcomes(status),
         *_check_blocked_entities(status),
         *_check_related_waits(connection, status),
+        *_check_stalled_deliveries(connection, status),
     ]
     if is_missing and status.waiting:
         return [_report_missing_destination(status), *decisions]
@@ -279,6 +288,27 @@ def _check_related_waits(connection: Connection[Any], status: DestinationStatus)
             MISSING_ENTITY_ADVICE,
             f"events wait for a required entity that {name} has rejected",
         ).about(Topic.DESTINATION, status.destination, commands=f"Run outbox-mail events show {wait.event_id}")
+
+
+def _check_stalled_deliveries(connection: Connection[Any], status: DestinationStatus) -> Iterator[CheckResult]:
+    """Report the events that keep starting again. As for related waits, the summaries name no entity."""
+    if not status.waiting:
+        return
+    name = f"destination {status.destination}"
+    for stalled in find_stalled_deliveries(connection, status.destination):
+        if stalled.is_postponed:
+            symptom, advice = "being postponed", _POSTPONED_ADVICE
+        else:
+            symptom, advice = "running out of time under a rate limit", _OUT_OF_TIME_ADVICE
+        subject = f"event {stalled.event_id} keeps"
+        if others := stalled.delivery_count - 1:
+            subject = f"event {stalled.event_id} and {format_capped_count(others)} more keep"
+        yield report_warning(
+            name,
+            f"{subject} {symptom}. Its entity is {describe_name(stalled.entity)}, and its error is: {stalled.error}",
+            advice,
+            f"{subject} {symptom} at {name}",
+        ).about(Topic.DESTINATION, status.destination, commands=f"Run outbox-mail events show {stalled.event_id}")
 
 
 def format_event_count(number: int) -> str:

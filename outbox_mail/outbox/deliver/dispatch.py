@@ -35,7 +35,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
 
 from outbox_mail.constants import Priority
-from outbox_mail.errors import BusyError, DeliveryError, ErrorClass, HeldError, Overload, ProviderError
+from outbox_mail.errors import BusyError, DeliveryError, ErrorClass, HeldError, Overload, ProviderError, copy_error
 from outbox_mail.outbox.accounts import parse_provider_name
 from outbox_mail.outbox.deliver.account_providers import AccountProvider, AccountProviders
 from outbox_mail.outbox.deliver.circuit_breakers import CircuitBreakers
@@ -55,7 +55,7 @@ from outbox_mail.outbox.limits.connection_limit import RETRY_SECONDS, URGENT_DEL
 from outbox_mail.outbox.limits.rate_limit_store import LocalRateLimitStore
 from outbox_mail.outbox.limits.rate_limiter import RateLimiter, Slot
 from outbox_mail.outbox.limits.rate_limits import RateLimits
-from outbox_mail.outbox.limits.throttled_calls import RunningCall, ThrottledCalls
+from outbox_mail.outbox.limits.throttled_calls import OUT_OF_TIME_PREFIX, RunningCall, ThrottledCalls
 from outbox_mail.outbox.policy.failures import (
     UNSUPPORTED_CODES,
     decide_message_specific_failure,
@@ -383,6 +383,10 @@ class Dispatcher:
         deadline = Deadline(deadline.at, deadline.held_at, deadline.transmit_by_at, wait_to_repeat)
         try:
             return self.sender.send(self.providers[name], prepared, deadline)
+        except ProviderError as error:
+            if call.is_out_of_time and error.error_class is ErrorClass.UNAVAILABLE:
+                raise copy_error(error, message=f"{OUT_OF_TIME_PREFIX}{error}") from error
+            raise
         finally:
             self.throttled_calls.discard(call)
 

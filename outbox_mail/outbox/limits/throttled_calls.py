@@ -17,6 +17,9 @@ _WAITING_SHARE: Final = 0.8
 """The part of its deadline in which a call may wait. The rest keeps the deadline from cutting off a request."""
 _POLL_SECONDS: Final = 0.1
 
+OUT_OF_TIME_PREFIX: Final = "out of time under a rate limit: "
+"""The start of the error of a call that lost its progress. The error code stays that of the provider's refusal."""
+
 
 class ThrottledRequest(NamedTuple):
     """One of the requests of a send, which the provider refused because of its rate limit."""
@@ -43,6 +46,8 @@ class RunningCall:
     report_refusal: Callable[[float, float], None]
     """Passes the start of a refused request and the length of the wait to the rate limiter."""
     is_waiting: bool = False
+    is_out_of_time: bool = False
+    """Whether the call had made progress, but could not wait for the limit without passing its deadline."""
 
     def precedes(self, other: RunningCall) -> bool:
         """Return whether ``other`` must leave the provider's allowance to this call."""
@@ -73,9 +78,12 @@ class ThrottledCalls:
         latest_at = call.started_at + allowed_seconds * share
         # Such a call cannot start again, so ending it would fail its message with an unknown outcome.
         must_finish = call.at_most_once and request.follows_write
+        if repeat_at > latest_at:
+            call.is_out_of_time = not request.is_first
+            return False
         # Checking and joining are one step, or two calls could both take the last thread that may wait.
         with self._lock:
-            if repeat_at > latest_at or not (must_finish or self._may_keep_thread(call, request)):
+            if not (must_finish or self._may_keep_thread(call, request)):
                 return False
             self._calls.add(call)
         # A request that is refused again may be at fault itself, and must not keep the provider paused.

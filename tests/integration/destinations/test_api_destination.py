@@ -73,8 +73,8 @@ def test_function_makes_several_requests_and_returns_the_remote_id(build, server
         (302, ErrorClass.OPERATOR, FailureScope.PERHAPS_ALL),
         (403, ErrorClass.OPERATOR, FailureScope.PERHAPS_ALL),
         (404, ErrorClass.PERMANENT, FailureScope.PERHAPS_ALL),
-        (409, ErrorClass.TRANSIENT, FailureScope.ONE),
-        (412, ErrorClass.TRANSIENT, FailureScope.ONE),
+        (409, ErrorClass.TRANSIENT, FailureScope.PERHAPS_ALL),
+        (412, ErrorClass.TRANSIENT, FailureScope.PERHAPS_ALL),
         (429, ErrorClass.UNAVAILABLE, FailureScope.ALL),
         (500, ErrorClass.TRANSIENT, FailureScope.PERHAPS_ALL),
     ],
@@ -127,7 +127,7 @@ def test_exceptions_are_classified(raised, code, error_class, pause_seconds, key
     assert error.error_class == error_class
     assert error.pause_seconds == pause_seconds
     # Erasure covers notes, which only the history stores, but not the holds that may quote the message.
-    assert ("why" in str(error)) == (code == "event_refused")
+    assert ("why" in str(error)) == (code in {"event_refused", "event_postponed"})
     assert "why" in describe_error(error)
 
 

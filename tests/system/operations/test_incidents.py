@@ -670,6 +670,7 @@ TESTED_ELSEWHERE: Final = {
     "A provider is throttling": "tests/system/delivery/test_throttling.py",
     "A backup was restored": "tests/docs/test_backup_restore_runbook.py",
     "The ERP was restored from a backup": "tests/docs/test_erp_restore_runbook.py",
+    "An event makes no progress": "tests/system/events/test_stalled_events.py",
     "Rotate a secret": "tests/system/tasks/test_secret_rotation.py",
 }
 """The sections that have no alert, and that need real time or real processes."""

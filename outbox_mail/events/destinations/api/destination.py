@@ -227,7 +227,7 @@ class ApiDestination:
         """Add to the failure what the failure policy and masking need to know about the call's requests."""
         failure.used_client = transport.has_attempted_request
         # The text of any other exception becomes a note, which only the history stores.
-        if isinstance(error, httpx.HTTPStatusError | EventRefusedError | ProviderError):
+        if isinstance(error, httpx.HTTPStatusError | EventRefusedError | PostponeEvent | ProviderError):
             failure.mask_sent_values = partial(transport.sent.mask, public=(*event.entity, event.type, self.name))
 
     def _parse_remote_id(self, returned: object) -> str | None:

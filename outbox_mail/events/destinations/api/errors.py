@@ -9,6 +9,7 @@ from typing import Final
 
 import httpx
 
+from outbox_mail.constants import POSTPONED_CODE
 from outbox_mail.errors import (
     AccountNotFoundError,
     AccountUnavailableError,
@@ -37,11 +38,12 @@ Redactor = Callable[[str], str]
 API_STATUSES: Final = (
     StatusRule("404 405 410", ErrorClass.PERMANENT, "the document or the URL does not exist", FailureScope.PERHAPS_ALL),
     StatusRule("403 3xx", ErrorClass.OPERATOR, "the request was forbidden or redirected", FailureScope.PERHAPS_ALL),
-    StatusRule("409 412 423", ErrorClass.TRANSIENT, "someone else changed or locked the document", FailureScope.ONE),
+    StatusRule("409 412 423", ErrorClass.TRANSIENT, "the document was changed or is locked", FailureScope.PERHAPS_ALL),
 )
 """The rules that take precedence over those for webhooks.
 
-A webhook has one URL, so a 404 affects every event. An API has a URL for each document.
+A webhook has one URL, so a 404 affects every event. An API has a URL for each document. A lock may be on one document
+or on the whole account, as when Shopify locks a store.
 """
 
 _MIN_RETRY_SECONDS: Final = 0.1
@@ -74,8 +76,7 @@ def classify_exception(name: str, error: BaseException, redact: Redactor, accoun
     # An unexpected exception may quote an account's token, which the redactor knows only once a request has carried it.
     if account and failure.code == "function_error":
         return failure
-    # Database drivers and validation libraries quote whole rows after the first line.
-    if note := make_printable(redact_text(text.strip().partition("\n")[0])):
+    if note := _get_first_line(text):
         failure.add_note(note)
     return failure
 
@@ -149,19 +150,27 @@ def _classify_verdict(name: str, error: BaseException, text: str) -> ProviderErr
         return ProviderError("account_not_found", message, error_class=ErrorClass.PERMANENT)
     if isinstance(error, AccountUnavailableError):
         return build_unavailable_error(text)
-    return None
-
-
-def _classify_by_type(name: str, error: BaseException) -> ProviderError:
     if isinstance(error, PostponeEvent):
         seconds = _clamp_delay(error.seconds)
+        message = f"{name} postponed the event by {seconds:g} s"
+        if reason := _get_first_line(text):
+            message = f"{message}: {reason}"
         return ProviderError(
-            "event_postponed",
-            f"{name} postponed the event by {seconds:g} s",
+            POSTPONED_CODE,
+            message,
             error_class=ErrorClass.UNAVAILABLE,
             retry_after_seconds=seconds,
             reach=FailureScope.ONE,
         )
+    return None
+
+
+def _get_first_line(text: str) -> str:
+    """Return the first line, without addresses. Database drivers and validators quote whole rows after it."""
+    return make_printable(redact_text(text.strip().partition("\n")[0]))
+
+
+def _classify_by_type(name: str, error: BaseException) -> ProviderError:
     if isinstance(error, RetryLater):
         if error.seconds is None:
             message = f"{name} asked for a lower rate"

@@ -1,0 +1,127 @@
+"""An event that makes no progress says why, and a locked API turns no event into a dead letter."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from uuid import uuid4
+
+import pytest
+
+from outbox_mail import emit, get_event_statuses
+from outbox_mail.testing.apis.server import Reply
+from tests.support.api_destinations import server
+from tests.support.commands import InProcessRunner
+from tests.support.fixtures.console import browse
+from tests.support.logins import build_role_url
+from tests.support.mock_apis.example_deployment import count_deliveries
+
+__all__ = ["browse", "server"]
+
+FUNCTION = """
+from outbox_mail.events import PostponeEvent
+
+def send(event, client):
+    if event.type == "order.incomplete" and not client.post("products", json={"name": "Darjeeling"}).json()["exists"]:
+        raise PostponeEvent(0.3, "product Darjeeling is missing")
+    for _ in range(100 if event.type == "order.large" else 1):
+        client.get(event.type)
+"""
+FILE = """
+[destinations.erp]
+events = ["*"]
+url = "{url}"
+allow = ["127.0.0.1"]
+call = "stalling_erp:send"
+deadline_seconds = 3
+"""
+
+
+@pytest.fixture
+def start(deployment, server, tmp_path) -> Callable[..., None]:
+    (tmp_path / "stalling_erp.py").write_text(FUNCTION)
+    (path := tmp_path / "destinations.toml").write_text(FILE.format(url=server.url))
+    environment = {"PYTHONPATH": str(tmp_path), "OUTBOX_MAIL_DESTINATIONS": str(path)}
+    return lambda **settings: deployment.start("relay.standalone", **environment, **settings)
+
+
+@pytest.fixture
+def run(database_url) -> InProcessRunner:
+    return InProcessRunner(OUTBOX_MAIL_DATABASE_URL=database_url, COLUMNS="500")
+
+
+def read_verdict(database_url: str) -> str:
+    run = InProcessRunner(OUTBOX_MAIL_DATABASE_URL=build_role_url("support", database_url))
+    return run("status", "--json").json["verdict"]["sentence"]
+
+
+def test_postponed_event_is_named_with_its_reason(
+    deployment, connection, database_url, server, start, run, browse
+) -> None:
+    server.always = Reply(200, {"exists": False})
+    start()
+    id_ = emit(connection, "order.incomplete", {}, entity=("order", 42))
+    emit(connection, "order.placed", {}, entity=("order", 43))
+
+    deployment.wait_until(lambda: f"{id_} keeps being postponed at destination erp" in read_verdict(database_url))
+
+    # A status has no error while its event is being sent.
+    statuses = (get_event_statuses(connection, ids=[id_])[0] for _ in range(10_000))
+    status = next(each for each in statuses if each.error)
+    assert status.error_detail == "erp postponed the event by 0.3 s: product Darjeeling is missing"
+    assert status.error.endswith("is missing")
+    assert "Darjeeling" not in status.error
+    report = run("doctor").out
+    assert f"Its entity is order:42, and its error is: {status.error}" in report
+    assert f"outbox-mail events show {id_}" in report
+    assert "is missing" in run("events", "show", str(id_)).out
+    page = browse().get("/destinations/erp").text
+    assert f'events/{id_}">order:42</a>' in page
+    assert "Supply what it waits for" in page
+    assert count_deliveries(deployment)["SENT"] == 1
+
+    server.always = Reply(200, {"exists": True})
+    deployment.wait_until(lambda: count_deliveries(deployment) == {"SENT": 2})
+    assert "postponed" not in read_verdict(database_url)
+
+
+def test_event_that_keeps_running_out_of_time_is_named(
+    deployment, connection, database_url, server, start, run
+) -> None:
+    accepted_at = [0.0]
+
+    def limit_rate(_request) -> Reply:
+        if time.monotonic() < accepted_at[-1] + 0.5:
+            return Reply(429, headers={"Retry-After": "1"})
+        accepted_at.append(time.monotonic())
+        return Reply(200, {})
+
+    server.api.respond = limit_rate
+    start()
+    id_ = emit(connection, "order.large", {}, entity=("order", 42))
+
+    deployment.wait_until(lambda: f"{id_} keeps running out of time under a rate limit" in read_verdict(database_url))
+
+    assert "increase the destination's deadline_seconds" in run("doctor").out
+    assert deployment.query("SELECT error_code FROM outbox_event_deliveries") == [("http_429",)]
+
+
+@pytest.mark.parametrize("status", [423, *(pytest.param(each, marks=pytest.mark.release) for each in (409, 412))])
+def test_lock_fails_an_event_only_if_others_are_accepted(deployment, connection, server, start, status: int) -> None:
+    def has_one_failed_beside_other_traffic() -> bool:
+        emit(connection, "order.placed", {}, entity=("order", uuid4().hex))
+        return count_deliveries(deployment).get("FAILED") == 1
+
+    server.api.respond = lambda _: Reply(status)
+    start(OUTBOX_MAIL_MAX_ATTEMPTS="2")
+    for type_ in ("order.placed", "order.paid", "order.locked"):
+        emit(connection, type_, {}, entity=("order", type_))
+    tried_or_failed = "SELECT FROM outbox_event_deliveries HAVING min(claims) > 3 OR bool_or(status = 'FAILED')"
+    deployment.wait_until(lambda: deployment.query(tried_or_failed))
+    assert "FAILED" not in count_deliveries(deployment)
+
+    server.api.respond = lambda request: Reply(status if "locked" in request.path else 200, {})
+    deployment.wait_until(has_one_failed_beside_other_traffic)
+
+    deployment.wait_until(lambda: count_deliveries(deployment).keys() == {"SENT", "FAILED"})
+    assert deployment.query("SELECT type FROM outbox_event_deliveries WHERE status = 'FAILED'") == [("order.locked",)]
