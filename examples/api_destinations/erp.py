@@ -31,8 +31,9 @@ def create_order(event: ApiEvent, client: httpx.Client) -> str:
     reference = event.entity[1]
     if event.may_be_duplicate:
         condition = "Reference eq '{}'".format(reference.replace("'", "''"))
-        if found := client.get("SalesOrders", params={"$filter": condition}).json()["value"]:
-            return str(found[0]["Number"])
+        for order in client.get("SalesOrders", params={"$filter": condition}).json()["value"]:
+            if order["Reference"] == reference:  # Some servers compare without regard to case.
+                return str(order["Number"])
     items = [{"Product": line["sku"], "Quantity": line["quantity"]} for line in event.data["lines"]]
     return str(client.post("SalesOrders", json={"Reference": reference, "Items": items}).json()["Number"])
 

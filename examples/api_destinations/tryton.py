@@ -1,8 +1,8 @@
 """Keep customers, products, draft sales and invoices, and stock levels up to date in the Tryton ERP, over JSON-RPC.
 
-Whenever a row changes, emit ``customer.sync``, ``product.sync`` or ``order.sync`` without data, and with the same type
-in ``replaces``. Name an order's customer and products in ``requires``. The entity's id is the row's primary key, which
-becomes the record's code or reference in Tryton, and must never be reused.
+Whenever a row changes, call ``syncing.sync()``. ``syncing.py`` is the module of the guide "Keep an ERP in step", and
+``rows.py`` describes the shop's tables. A row's primary key becomes the record's code or reference in Tryton, and must
+never be reused.
 
 A stock count is a fact, so ``stock.counted`` carries its quantity. Emit it for the entity ``("stock", code)``, with
 ``replaces=["stock.counted"]`` and the product in ``requires``.
@@ -13,18 +13,20 @@ from decimal import Decimal
 from typing import Any
 
 import httpx
-import psycopg
-from psycopg.rows import dict_row
 
 from outbox_mail.events import ApiEvent, EventRefusedError, PostponeEvent
 
-Record = dict[str, Any]
+from .syncing import Record, Syncer, is_rejection
 
-QUERIES = {
-    "customer": "SELECT name, is_archived FROM customers WHERE code = %s",
-    "product": "SELECT name, is_archived FROM products WHERE code = %s",
-    "order": "SELECT customer, lines, billing_address, paid_amount, is_cancelled FROM orders WHERE reference = %s",
+SALE_FIELDS = ["state", "party", "invoice_address", "lines.product", "lines.quantity", "lines.unit_price"]
+MODELS = {
+    "customer": ("party.party", "code", ["name", "active"]),
+    "product": ("product.product", "code", ["name", "active", "template", "sale_uom"]),
+    "order": ("sale.sale", "reference", SALE_FIELDS),
 }
+"""For each kind of row: Tryton's model, the field that holds the reference, and the other fields to read."""
+GUEST = "GUEST"
+"""The code of the party for orders without a customer. Create it in Tryton."""
 STORAGE_LOCATION = "STO"
 """The code of the location whose stock the shop counts."""
 RECEIVABLE_ACCOUNT, REVENUE_ACCOUNT = "1200", "4000"
@@ -37,49 +39,109 @@ def login(client: httpx.Client) -> None:
     client.post("session/login", json={"params": credentials})
 
 
-def send(event: ApiEvent, client: httpx.Client) -> None:
-    """Make Tryton match the entity's current row. No id is returned, because a restore would make it wrong."""
-    kind, key = event.entity
-    if kind == "stock":
-        count_stock(client, key, event.data["quantity"])
-    else:
-        sync = {"customer": sync_customer, "product": sync_product, "order": sync_order}[kind]
-        sync(client, key, read_row(kind, key))
+def send(event: ApiEvent, client: httpx.Client) -> Any:
+    """Make Tryton match the entity's current row, and return the record's id."""
+    tryton = Tryton(event, client)
+    if tryton.kind == "stock":
+        [product] = tryton.require("product", [tryton.reference])
+        return count_stock(client, product["id"], event.data["quantity"])
+    return tryton.run()
 
 
-def read_row(kind: str, key: str) -> Record:
-    """Return the row from the shop's primary database, and release the connection before any request."""
-    with psycopg.connect(os.environ["SHOP_DATABASE_URL"], row_factory=dict_row) as connection:
-        row = connection.execute(QUERIES[kind], [key]).fetchone()
-    if row is None:
-        raise EventRefusedError(f"The {kind} is not in the shop's database.")
-    return row
+class Tryton(Syncer):
+    """Finds and writes parties, products and sales."""
 
+    destination = "tryton"
+    search_delay_seconds = 0  # A search reads the database itself.
+    references_per_search = 500
 
-def sync_customer(client: httpx.Client, code: str, customer: Record) -> None:
-    """Create or rename the party. Archiving comes last, because Tryton makes an archived record read-only."""
-    name = customer["name"]
-    if found := search(client, "party.party", ["code", "=", code], "name", "active"):
-        party = found[0]
-        if party["name"] != name:
-            set_active(client, "party.party", party, active=True)
-            call(client, "party.party.write", [party["id"]], {"name": name})
-    else:
-        party = {"id": create(client, "party.party", {"code": code, "name": name}), "active": True}
-    set_active(client, "party.party", party, active=not customer["is_archived"])
+    def fetch(self, kind: str, remote_id: Any) -> Record | None:
+        """Return the record that has this id, or None."""
+        return next(iter(self._read(kind, ["id", "=", int(remote_id)])), None)
 
+    def search(self, kind: str, references: list[str]) -> list[Record]:
+        """Return the records that have these references."""
+        _, key, _ = MODELS[kind]
+        return self._read(kind, [key, "in", references])
 
-def sync_product(client: httpx.Client, code: str, product: Record) -> None:
-    """Create or update the product, and the template that holds its name."""
-    template = {"name": product["name"]}
-    if found := search(client, "product.product", ["code", "=", code], "template", "active"):
-        call(client, "product.template.write", [found[0]["template"]], template)
-    else:
-        [unit] = call(client, "product.uom.search", [["name", "=", "Unit"]])
-        template |= {"type": "goods", "salable": True, "default_uom": unit, "sale_uom": unit}
-        create(client, "product.template", template | {"products": [["create", [{"suffix_code": code}]]]})
-        found = require(client, "product.product", [code], "active")
-    set_active(client, "product.product", found[0], active=not product["is_archived"])
+    def write(self, record: Record | None, row: Record) -> Record:
+        """Create or update the record."""
+        if self.kind == "order":
+            return self._write_sale(record, row)
+        model, _, _ = MODELS[self.kind]
+        record = dict(record or self._create_named_record(row["name"]))
+        if record["name"] != row["name"]:
+            # Tryton makes an archived record read-only, so archiving comes last.
+            set_active(self.client, model, record, active=True)
+            if self.kind == "product":
+                call(self.client, "product.template.write", [record["template"]], {"name": row["name"]})
+            else:
+                call(self.client, "party.party.write", [record["id"]], {"name": row["name"]})
+            record["name"] = row["name"]
+        set_active(self.client, model, record, active=not row["is_archived"])
+        return record
+
+    def _read(self, kind: str, condition: list[Any]) -> list[Record]:
+        model, key, fields = MODELS[kind]
+        return [record | {"reference": record[key]} for record in search(self.client, model, condition, key, *fields)]
+
+    def _create_named_record(self, name: str) -> Record:
+        if self.kind == "customer":
+            create(self.client, "party.party", {"code": self.reference, "name": name})
+        else:
+            [unit] = call(self.client, "product.uom.search", [["name", "=", "Unit"]])
+            template = {"name": name, "type": "goods", "salable": True, "default_uom": unit, "sale_uom": unit}
+            create(
+                self.client,
+                "product.template",
+                template | {"products": [["create", [{"suffix_code": self.reference}]]]},
+            )
+        return self.search(self.kind, [self.reference])[0]
+
+    def _write_sale(self, sale: Record | None, order: Record) -> Record:
+        """Write the sale, and then apply its status and payment. One event may have to do all of that."""
+        client = self.client
+        try:
+            header, lines = self._build_header(order), self._build_lines(order["lines"])
+            if sale is None:
+                fields = header | {"reference": self.reference, "lines": [["create", lines]]}
+                sale = {"id": create(client, "sale.sale", fields), "state": "draft"}
+            else:
+                update_sale(client, sale, header, lines)
+        except Exception as error:
+            # A cancellation must arrive even if Tryton rejects the order's other changes.
+            if sale is None or not (order["is_cancelled"] and is_rejection(error)):
+                raise
+
+        if order["is_cancelled"] != (sale["state"] == "cancelled"):
+            make_draft(client, sale)
+            if order["is_cancelled"]:
+                call(client, "sale.sale.cancel", [sale["id"]])
+        if order["paid_amount"] and not search(client, "account.invoice", ["description", "=", self.reference]):
+            create_invoice(client, self._build_header(order) | {"description": self.reference}, order["paid_amount"])
+        return sale
+
+    def _build_header(self, order: Record) -> Record:
+        if order["customer"]:
+            [party] = self.require("customer", [order["customer"]])
+        else:
+            party = find_by_code(self.client, "party.party", GUEST)
+        return {
+            "party": party["id"],
+            "invoice_address": save_address(self.client, party["id"], order["billing_address"]),
+        }
+
+    def _build_lines(self, lines: list[Record]) -> list[Record]:
+        products = self.require("product", [line["sku"] for line in lines])
+        return [
+            {
+                "product": product["id"],
+                "unit": product["sale_uom"],
+                "quantity": line["quantity"],
+                "unit_price": {"__class__": "Decimal", "decimal": line["price"]},
+            }
+            for line, product in zip(lines, products, strict=True)
+        ]
 
 
 def set_active(client: httpx.Client, model: str, record: Record, *, active: bool) -> None:
@@ -87,27 +149,6 @@ def set_active(client: httpx.Client, model: str, record: Record, *, active: bool
     if record["active"] != active:
         call(client, f"{model}.write", [record["id"]], {"active": active})
         record["active"] = active
-
-
-def sync_order(client: httpx.Client, reference: str, order: Record) -> None:
-    """Create or update the sale, and then apply its status and payment. One event may have to do all of that."""
-    [party] = require(client, "party.party", [order["customer"]])
-    lines = build_lines(client, order["lines"])
-    header = {"party": party["id"], "invoice_address": save_address(client, party["id"], order["billing_address"])}
-    fields = ["state", *header, "lines.product", "lines.quantity", "lines.unit_price"]
-    if found := search(client, "sale.sale", ["reference", "=", reference], *fields):
-        sale = found[0]
-        update_sale(client, sale, header, lines)
-    else:
-        sale_id = create(client, "sale.sale", header | {"reference": reference, "lines": [["create", lines]]})
-        sale = {"id": sale_id, "state": "draft"}
-
-    if order["is_cancelled"] != (sale["state"] == "cancelled"):
-        make_draft(client, sale)
-        if order["is_cancelled"]:
-            call(client, "sale.sale.cancel", [sale["id"]])
-    if order["paid_amount"] and not search(client, "account.invoice", ["description", "=", reference]):
-        create_invoice(client, header | {"description": reference}, order["paid_amount"])
 
 
 def update_sale(client: httpx.Client, sale: Record, header: Record, lines: list[Record]) -> None:
@@ -141,34 +182,20 @@ def save_address(client: httpx.Client, party_id: int, billing_address: Record | 
 
 def create_invoice(client: httpx.Client, header: Record, amount: Decimal) -> None:
     """Create a draft invoice for the amount that was paid. Tryton rejects one without an address."""
-    receivable, revenue = require(client, "account.account", [RECEIVABLE_ACCOUNT, REVENUE_ACCOUNT])
+    receivable = find_by_code(client, "account.account", RECEIVABLE_ACCOUNT)
+    revenue = find_by_code(client, "account.account", REVENUE_ACCOUNT)
     line = {"account": revenue["id"], "quantity": 1, "unit_price": {"__class__": "Decimal", "decimal": str(amount)}}
     invoice = {"type": "out", "account": receivable["id"], "lines": [["create", [line]]]}
     create(client, "account.invoice", header | invoice)
 
 
-def count_stock(client: httpx.Client, code: str, quantity: int) -> None:
+def count_stock(client: httpx.Client, product_id: int, quantity: int) -> None:
     """Set the product's stock level with an inventory."""
-    [product] = require(client, "product.product", [code])
-    [location] = require(client, "stock.location", [STORAGE_LOCATION])
+    location = find_by_code(client, "stock.location", STORAGE_LOCATION)
     # An absolute quantity is safe to send twice, and an inventory that was left unconfirmed moves no stock.
-    line = {"product": product["id"], "quantity": quantity}
+    line = {"product": product_id, "quantity": quantity}
     inventory_id = create(client, "stock.inventory", {"location": location["id"], "lines": [["create", [line]]]})
     call(client, "stock.inventory.confirm", [inventory_id], context=call(client, "res.user.get_preferences", True))
-
-
-def build_lines(client: httpx.Client, lines: list[Record]) -> list[Record]:
-    """Convert the order's lines to Tryton's."""
-    products = require(client, "product.product", [line["sku"] for line in lines], "sale_uom")
-    return [
-        {
-            "product": product["id"],
-            "unit": product["sale_uom"],
-            "quantity": line["quantity"],
-            "unit_price": {"__class__": "Decimal", "decimal": line["price"]},
-        }
-        for line, product in zip(lines, products, strict=True)
-    ]
 
 
 def summarise_lines(lines: list[Record]) -> list[tuple[int, float, Decimal | None]]:
@@ -179,13 +206,11 @@ def summarise_lines(lines: list[Record]) -> list[tuple[int, float, Decimal | Non
     ]
 
 
-def require(client: httpx.Client, model: str, codes: list[str], *fields: str) -> list[Record]:
-    """Return the record for each code, or postpone the event if one is missing."""
-    records = {record["code"]: record for record in search(client, model, ["code", "in", codes], "code", *fields)}
-    if missing := sorted(set(codes) - records.keys()):
-        # The row can be newer than the event, and name a record that is still on its way.
-        raise PostponeEvent(30, f"Tryton has no {model} with the code {missing[0]}.")
-    return [records[code] for code in codes]
+def find_by_code(client: httpx.Client, model: str, code: str) -> Record:
+    """Return a record that is set up in Tryton itself, or postpone the event until it exists."""
+    if found := search(client, model, ["code", "=", code]):
+        return found[0]
+    raise PostponeEvent(30, f"Tryton has no {model} with the code {code}")
 
 
 def search(client: httpx.Client, model: str, condition: list[Any], *fields: str) -> list[Record]:

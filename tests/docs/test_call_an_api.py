@@ -46,6 +46,7 @@ def load_function(*snippets: str) -> Any:
     return recipe["send"]
 
 
+FOUND_ORDERS = [{"id": 6, "order": 421}, {"id": 7, "order": 42}]
 OPEN_ORDER = {"id": "SO-1", "status": "open", "invoices": []}
 CANCELLED_ORDER = OPEN_ORDER | {"status": "cancelled"}
 ORDERS = read_snippet("Handle several event types", "python")
@@ -302,7 +303,9 @@ def test_limited_merchant_does_not_hold_up_another(deployment: Deployment, proje
 
 @pytest.mark.parametrize(("invoices", "writes"), [([], ["/orders/7/invoices"]), ([3], [])])
 def test_order_entered_by_hand_is_invoiced_once(invoices: list[int], writes: list[str]) -> None:
-    responses = [httpx.Response(200, json=body) for body in ([{"id": 7}], OPEN_ORDER | {"invoices": invoices}, *writes)]
+    responses = [
+        httpx.Response(200, json=body) for body in (FOUND_ORDERS, OPEN_ORDER | {"invoices": invoices}, *writes)
+    ]
 
     result = run_api_function(load_function(ORDERS), type="order.paid", entity=("order", 42), responses=responses)
 
@@ -316,7 +319,7 @@ def run_payment(send: Any, bodies: list[Any]) -> Any:
     return run_api_function(send, type="order.paid", entity=("order", 42), may_be_duplicate=True, responses=responses)
 
 
-@pytest.mark.parametrize("bodies", [[[]], [[{"id": 7}], CANCELLED_ORDER]], ids=["missing", "cancelled"])
+@pytest.mark.parametrize("bodies", [[[]], [FOUND_ORDERS, CANCELLED_ORDER]], ids=["missing", "cancelled"])
 def test_unbookable_payment_is_refused(bodies: list[Any]) -> None:
     result = run_payment(load_function(ORDERS), bodies)
 
@@ -325,7 +328,7 @@ def test_unbookable_payment_is_refused(bodies: list[Any]) -> None:
 
 
 def test_replayed_payment_of_an_order_that_was_invoiced_and_cancelled_is_harmless() -> None:
-    result = run_payment(load_function(ORDERS), [[{"id": 7}], CANCELLED_ORDER | {"invoices": [3]}])
+    result = run_payment(load_function(ORDERS), [FOUND_ORDERS, CANCELLED_ORDER | {"invoices": [3]}])
 
     assert result.outcome == "sent"
     assert [request.method for request in result.requests] == ["GET", "GET"]
@@ -362,7 +365,7 @@ def test_cancellation_of_an_order_that_was_never_created_is_not_a_dead_letter() 
 
 def test_correction_updates_the_order_that_the_replaced_event_created() -> None:
     send = load_function(ORDERS)
-    responses = [httpx.Response(200, json=[{"id": 7}]), httpx.Response(204)]
+    responses = [httpx.Response(200, json=FOUND_ORDERS), httpx.Response(204)]
 
     result = run_api_function(
         send, type="order.changed", entity=("order", 42), data={}, may_be_duplicate=True, responses=responses
@@ -526,7 +529,10 @@ def test_order_looks_up_a_customer_who_predates_the_connection() -> None:
     send = load_function(CUSTOMERS)
     event = {"type": "order.placed", "entity": ("order", 42), "data": {"customer": 7}}
 
-    responses = [httpx.Response(200, json=[{"id": "C-1"}]), httpx.Response(201, json={"id": "SO-1"})]
+    responses = [
+        httpx.Response(200, json=[{"id": "C-2", "reference": "71"}, {"id": "C-1", "reference": "7"}]),
+        httpx.Response(201, json={"id": "SO-1"}),
+    ]
     found = run_api_function(send, **event, responses=responses)
     missing = run_api_function(send, **event, responses=[httpx.Response(200, json=[])])
 

@@ -2,70 +2,39 @@
 
 from __future__ import annotations
 
-import re
 import shlex
 import subprocess
 import sys
-from collections.abc import Iterator
 from importlib import import_module
 from pathlib import Path
-from random import Random
-from typing import Any
 
 import pytest
+from sqlalchemy import update
 
+from outbox_mail.constants import Priority
 from outbox_mail.events.retention import apply_event_retention
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.testing.api_functions import run_api_function
-from outbox_mail.testing.deployment import Deployment
 from tests.support.commands import InProcessRunner
-from tests.support.guides import GUIDES
-from tests.support.mock_apis.example_deployment import SECRETS, count_deliveries, redirect_to_mock
-from tests.support.mock_apis.rest_erp import MockRestErp
+from tests.support.mock_apis.example_deployment import count_deliveries
+from tests.support.mock_apis.rest_erp import INCOMPLETE_NAME, MockRestErp
 from tests.support.mock_apis.server import Request, Response
-from tests.support.tiers import defer_further_cases
+from tests.support.synced_shop import (
+    DJANGO_LISTENERS,
+    DJANGO_ROWS,
+    SYNCING,
+    UNIT_TEST,
+    Shop,
+    list_recipe_modules,
+    open_shop,
+    read_snippets,
+    write_modules,
+)
 
-# Other tests import packages named "shop".
-PAGE = re.sub(r"\bshop(?=\.\w)", "synced_shop", (GUIDES / "keep-an-erp-in-step.md").read_text())
-SYNC, ROWS, DJANGO_ROWS, ERP, LOAD, UNIT_TEST = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
-[DESTINATIONS] = re.findall(r"```toml\n(.*?)```", PAGE, re.DOTALL)
-[REPLAY] = re.findall(r"```sh\n(.*?)```", PAGE, re.DOTALL)
+__all__ = ["open_shop"]
 
-MODELS = """
-import os
-import psycopg
-from sqlalchemy import Boolean, Column, ForeignKey, Integer, Text, create_engine
-from sqlalchemy.orm import declarative_base, relationship, sessionmaker
+NIGHTLY, REPLAY = read_snippets("sh")
 
-engine = create_engine("postgresql+psycopg://", creator=lambda: psycopg.connect(os.environ["SHOP_DATABASE_URL"]))
-Session, Base = sessionmaker(engine), declarative_base()
-
-class Named:
-    id = Column(Integer, primary_key=True)
-    name = Column(Text, default="A name")
-    archived = Column(Boolean, default=False)
-
-class Customer(Named, Base):
-    __tablename__ = "shop_customer"
-
-class Product(Named, Base):
-    __tablename__ = "shop_product"
-
-class Order(Base):
-    __tablename__ = "shop_order"
-    id = Column(Integer, primary_key=True)
-    customer_id = Column(ForeignKey(Customer.id), default=7)
-    status = Column(Text, default="open")
-    paid_cents = Column(Integer, default=0)
-    lines = relationship("Line", cascade="all, delete-orphan")
-
-class Line(Base):
-    __tablename__ = "shop_line"
-    id = Column(Integer, primary_key=True)
-    order_id = Column(ForeignKey(Order.id))
-    product_id = Column(ForeignKey(Product.id))
-    quantity = Column(Integer)
-"""
 DJANGO_MODELS = """
 from django.db import models
 
@@ -78,7 +47,7 @@ class Product(models.Model):
     archived = models.BooleanField(default=False)
 
 class Order(models.Model):
-    customer = models.ForeignKey(Customer, models.PROTECT)
+    customer = models.ForeignKey(Customer, models.PROTECT, null=True)
     status = models.TextField()
     paid_cents = models.IntegerField()
 
@@ -95,93 +64,69 @@ from psycopg.conninfo import conninfo_to_dict
 class Shop(AppConfig):
     name, label = "synced_shop", "shop"
 
+    def ready(self):
+        import synced_shop.listeners
+
 options = conninfo_to_dict(os.environ["SHOP_DATABASE_URL"])
 DATABASES = {"default": {"ENGINE": "django.db.backends.postgresql", "NAME": options.pop("dbname"), "OPTIONS": options}}
 INSTALLED_APPS = ["synced_shop.settings.Shop"]
 """
-DJANGO_CHECKOUT = """
+DJANGO_PREAMBLE = """
+import django
+django.setup()
 from django.db import connection, transaction
-from synced_shop import rows, models, sync
-
+from synced_shop import models, syncing
+"""
+DJANGO_CHECKOUT = """
 with transaction.atomic():
-    sync.sync_customer(connection, models.Customer.objects.create(id=7, name="Ada"))
-    sync.sync_product(connection, models.Product.objects.create(id=1, name="Tea"))
-    order = models.Order.objects.create(id=42, customer_id=7, status="cancelled", paid_cents=500)
+    models.Customer.objects.create(id=7, name="Ada")
+    models.Product.objects.create(id=1, name="?")
+    order = models.Order.objects.create(id=42, customer_id=7, status="open", paid_cents=500)
     order.lines.create(product_id=1, quantity=2)
-    assert rows.read_row("order", "42")
-    sync.sync_order(connection, order)
-assert rows.read_row("order", "43") is None
+    order.lines.create(product_id=1, quantity=3)
+"""
+DJANGO_CORRECTION = """
+with transaction.atomic():
+    models.Product(id=1, name="Tea").save()
+"""
+DJANGO_CHANGES = """
+with transaction.atomic():
+    models.Line.objects.get(quantity=3).delete()
+    models.Order.objects.create(id=43, status="open", paid_cents=0)
+"""
+DJANGO_NIGHT = """
+models.Customer.objects.update(name="Ada King")
+syncing.sync_everything()
 assert connection.connection is None
 """
 
 
-class Shop:
-    """The guide's application. Until ``start()``, its events queue up as they do in an outage."""
-
-    def __init__(self, deployment: Deployment, erp: MockRestErp, package: Path) -> None:
-        self.deployment, self.erp, self.package = deployment, erp, package
-        self.models, self._sync = import_module("synced_shop.models"), import_module("synced_shop.sync")
-        self.models.Base.metadata.create_all(self.models.engine)
-
-    def start(self) -> None:
-        self.deployment.start("relay.standalone")
-
-    def save(self, kind: str, id_: int, *, emits: bool = True, **fields: Any) -> None:
-        """Create or change a row. An order's ``lines`` are pairs of a product and a quantity."""
-        if "lines" in fields:
-            fields["lines"] = [self.models.Line(product_id=each, quantity=count) for each, count in fields["lines"]]
-        with self.models.Session.begin() as session:
-            row = session.merge(getattr(self.models, kind.title())(id=id_, **fields))
-            session.flush()
-            if emits:
-                getattr(self._sync, f"sync_{kind}")(session, row)
-
-    def place_first_order(self, quantity: int = 2, *, emits: bool = True) -> None:
-        self.save("customer", 7, emits=emits)
-        self.save("product", 1, emits=emits)
-        self.save("order", 42, lines=[(1, quantity)], emits=emits)
-
-    def wait_for(self, *unsent: str) -> None:
-        """Wait until the events that are neither sent nor replaced are these, given as "ENTITY_TYPE [ERROR_CODE]"."""
-        sql = """SELECT concat_ws(' ', e.entity_type, d.error_code)
-            FROM outbox_events e LEFT JOIN outbox_event_deliveries d ON d.event_id = e.id
-            WHERE e.routed_at IS NULL OR d.status <> 'SENT' AND d.error_code IS DISTINCT FROM 'replaced'"""
-        self.deployment.wait_until(lambda: sorted(each for (each,) in self.deployment.query(sql)) == sorted(unsent))
-
-    def read_erp_order(self) -> tuple[str, list[tuple[int, int]], list[int]]:
-        """Return the status, lines and invoiced amounts of the ERP's only order."""
-        tables = self.erp.tables
-        [order] = tables["orders"].values()
-        assert tables["customers"][order["customer"]]["reference"] == "7"
-        assert all(each["order"] == order["id"] for each in tables["invoices"].values())
-        lines = [(int(tables["products"][each["product"]]["reference"]), each["quantity"]) for each in order["lines"]]
-        return order["status"], lines, [each["cents"] for each in tables["invoices"].values()]
-
-
-def write_modules(package: Path, **modules: str) -> None:
-    for name, code in modules.items():
-        (package / f"{name}.py").write_text(code)
-
-
 @pytest.fixture
-def shop(deployment: Deployment, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Shop]:
-    (package := tmp_path / "project/synced_shop").mkdir(parents=True)
-    impatient = ERP.replace("PostponeEvent(30,", "PostponeEvent(1,")
-    write_modules(package, __init__="", models=MODELS, sync=SYNC, rows=ROWS, erp=impatient, load=LOAD)
-    monkeypatch.syspath_prepend(package.parent)
-    monkeypatch.setenv("SHOP_DATABASE_URL", deployment.database_url)
-    with MockRestErp() as erp:
-        (file := tmp_path / "destinations.toml").write_text(redirect_to_mock(DESTINATIONS, "erp", erp))
-        deployment.environment |= SECRETS | {
-            "OUTBOX_MAIL_DESTINATIONS": str(file),
-            "SHOP_DATABASE_URL": deployment.database_url,
-        }
-        deployment.root = package.parent
-        shop = Shop(deployment, erp, package)
-        yield shop
-    shop.models.engine.dispose()
-    for name in [name for name in sys.modules if name.startswith("synced_shop")]:
-        del sys.modules[name]
+def shop(open_shop) -> Shop:
+    return open_shop(list_recipe_modules())
+
+
+def build_runner(shop: Shop) -> InProcessRunner:
+    names = ("OUTBOX_MAIL_DATABASE_URL", "OUTBOX_MAIL_DESTINATIONS")
+    return InProcessRunner(**{name: shop.deployment.environment[name] for name in names}, USER="ayse")
+
+
+def run_python(shop: Shop, *arguments: str) -> None:
+    subprocess.run([sys.executable, *arguments], env=shop.deployment.environment, cwd=shop.package.parent, check=True)
+
+
+def fail_once(shop: Shop, method: str, path: str, response: Response) -> None:
+    def handle(request: Request) -> Response:
+        if (request.method, request.path) != (method, path):
+            return MockRestErp.handle(shop.erp, request)
+        del shop.erp.handle
+        return response
+
+    shop.erp.handle = handle
+
+
+def test_example_contains_the_module_to_copy(root: Path) -> None:
+    assert (root / "examples/api_destinations/syncing.py").read_text() == SYNCING
 
 
 def test_rejected_order_arrives_with_its_payment_once_corrected(shop: Shop) -> None:
@@ -199,14 +144,14 @@ def test_rejected_order_arrives_with_its_payment_once_corrected(shop: Shop) -> N
 
     shop.save("order", 42, paid_cents=0)
     shop.wait_for()
-    assert shop.read_erp_order() == ("open", [(1, 2)], [0])
+    assert shop.read_erp_order() == ("open", [(1, 2)], [500, -500])
 
 
 def test_order_waits_for_a_rejected_customer_only_if_the_customer_is_new(shop: Shop) -> None:
     shop.start()
     shop.save("customer", 7, name="")
     shop.save("product", 1)
-    shop.save("order", 42, lines=[(1, 2)])
+    shop.save("order", 42, customer_id=7, lines=[(1, 2)])
     shop.wait_for("customer http_422", "order")
 
     shop.save("customer", 7, name="Ada")
@@ -252,7 +197,11 @@ def test_earlier_event_waits_for_a_product_that_only_a_later_event_requires(shop
     shop.save("product", 2, name="")
     shop.save("order", 42, lines=[(2, 1)])
     shop.start()
-    shop.wait_for("product http_422", "order event_postponed", "order")
+    shop.deployment.wait_until(lambda: "keeps being postponed" in build_runner(shop)("doctor").out)
+    _, postponed = shop.get_status("order", 42).waiting_for
+    assert postponed.error_detail == "erp postponed the event by 1 s: erp does not have product 2 yet"
+    # The postponements do not keep syncing a product that the ERP rejects.
+    assert shop.count_events("product", 2) <= 2
 
     shop.save("product", 2, name="Tea")
     shop.wait_for()
@@ -281,23 +230,152 @@ def test_row_that_changes_between_two_attempts_is_created_once(shop: Shop, was_c
     assert shop.erp.counts["reused key"] == (0 if was_created else 1)
 
 
-def test_load_can_be_repeated_and_restores_what_a_clerk_deleted(shop: Shop) -> None:
-    sync_everything = import_module("synced_shop.load").sync_everything
-    shop.place_first_order(emits=False)
-    shop.start()
-    for _ in range(2):
-        sync_everything()
-        shop.wait_for()
-    assert (shop.erp.counts["POST"], shop.erp.counts["PATCH"]) == (3, 0)
+def test_order_is_not_created_again_after_a_call_that_failed_later(open_shop) -> None:
+    shop = open_shop(list_recipe_modules(search_delay_seconds=4))
+    shop.erp.search_delay_seconds, shop.erp.remembers_keys = 4, False
+    fail_once(shop, "POST", "/api/invoices", Response(500))
+    shop.place_first_order()
+    shop.save("order", 42, paid_cents=500)
 
-    shop.erp.tables["orders"].clear()
-    shop.erp.tables["products"].clear()
-    shop.save("order", 42)
-    shop.wait_for("order event_postponed")
-    sync_everything()
+    shop.start()
     shop.wait_for()
 
-    assert shop.read_erp_order() == ("open", [(1, 2)], [])
+    assert shop.read_erp_order() == ("open", [(1, 2)], [500])
+
+
+@pytest.mark.parametrize("cause", ["line", "product", "invoice"])
+def test_cancellation_arrives_whatever_else_is_rejected(shop: Shop, cause: str) -> None:
+    shop.place_first_order()
+    shop.start()
+    shop.wait_for()
+    if cause == "product":
+        shop.save("product", 2, name="")
+        shop.save("order", 42, lines=[(2, 1)])
+        shop.wait_for("product http_422", "order")
+    else:
+        shop.save("order", 42, **({"lines": [(1, 0)]} if cause == "line" else {"paid_cents": 10**6}))
+        shop.wait_for("order http_422")
+
+    shop.save("order", 42, status="cancelled")
+
+    shop.deployment.wait_until(lambda: shop.read_erp_order() == ("cancelled", [(1, 2)], []))
+    shop.wait_for(*{"line": [], "product": ["product http_422"], "invoice": ["order http_422"]}[cause])
+
+
+def test_read_only_order_is_reopened_before_it_is_edited(shop: Shop) -> None:
+    shop.erp.has_read_only_records = True
+    shop.place_first_order()
+    shop.save("order", 42, status="cancelled")
+    shop.start()
+    shop.wait_for()
+
+    shop.save("order", 42, status="open", lines=[(1, 3)], paid_cents=500)
+    shop.wait_for()
+
+    assert shop.read_erp_order() == ("open", [(1, 3)], [500])
+
+
+@pytest.mark.parametrize("entity", [("customer", 7), ("product", 1)], ids=["customer", "product"])
+def test_correction_releases_only_the_rejected_orders(shop: Shop, entity: tuple[str, int]) -> None:
+    shop.place_first_order()
+    shop.start()
+    shop.wait_for()
+    shop.save(*entity, name=INCOMPLETE_NAME)
+    shop.wait_for()
+    shop.save("order", 43, customer_id=7, lines=[(1, 1)])
+    shop.wait_for("order http_422")
+    events_of_sent_order = shop.count_events("order", 42)
+
+    shop.save(*entity, name="Corrected")
+    shop.wait_for()
+
+    assert shop.describe_records() == shop.describe_rows()
+    assert shop.count_events("order", 42) == events_of_sent_order
+
+
+def test_order_of_120_lines_takes_five_requests_and_a_guests_order_arrives(shop: Shop) -> None:
+    shop.add_shared_products(range(1, 121))
+    shop.save("order", 42, lines=[(id_, 1) for id_ in range(1, 121)])
+
+    shop.start()
+    shop.wait_for()
+
+    assert shop.describe_records() == shop.describe_rows()
+    assert shop.erp.counts.total() == 5
+
+
+def test_orders_restore_all_the_products_that_a_clerk_deleted_at_once(open_shop) -> None:
+    shop = open_shop(list_recipe_modules(postpone_seconds=600))
+    shop.add_shared_products(range(1, 4))
+    shop.erp.tables["products"].clear()
+    shop.save("order", 42, lines=[(1, 1), (2, 1), (3, 1)])
+
+    shop.start()
+    shop.deployment.wait_until(lambda: len(shop.erp.tables["products"]) == 3)
+
+    assert shop.deployment.query("SELECT DISTINCT priority FROM outbox_events WHERE entity_type = 'product'") == [
+        (Priority.HIGH,)
+    ]
+
+
+def test_listener_emits_for_every_kind_of_change_and_follows_savepoints(shop: Shop) -> None:
+    models = shop.models
+    shop.place_first_order()
+    changes = [
+        lambda session: setattr(session.query(models.Line).one(), "quantity", 5),
+        lambda session: session.add(models.Line(order_id=42, product_id=1, quantity=1)),
+        lambda session: session.delete(session.query(models.Line).filter_by(quantity=1).one()),
+        lambda session: setattr(session.get(models.Order, 42), "lines", []),
+    ]
+    for count, change in enumerate(changes, start=2):
+        with models.Session.begin() as session:
+            change(session)
+        assert shop.count_events("order", 42) == count
+
+    with models.Session.begin() as session:
+        session.get(models.Customer, 7).name = "Ada"
+        savepoint = session.begin_nested()
+        session.get(models.Product, 1).name = "Tea"
+        session.flush()
+        savepoint.rollback()
+    assert (shop.count_events("customer", 7), shop.count_events("product", 1)) == (2, 1)
+
+
+def test_nightly_sync_catches_a_bulk_update_and_restores_what_a_clerk_deleted(shop: Shop) -> None:
+    shop.place_first_order()
+    shop.start()
+    shop.wait_for()
+    shop.erp.counts.clear()
+    shop.sync_everything()
+    shop.wait_for()
+    assert shop.erp.counts == {"GET": 1 + 1 + 3}
+
+    with shop.models.Session.begin() as session:
+        session.execute(update(shop.models.Customer).values(name="Ada"))
+    assert shop.list_unsent() == []
+    shop.erp.tables["orders"].clear()
+    shop.erp.tables["products"].clear()
+    run_python(shop, *shlex.split(NIGHTLY)[1:])
+    shop.wait_for()
+
+    assert shop.describe_records() == shop.describe_rows()
+
+
+def test_synced_row_reads_as_sent_after_retention(shop: Shop, connection) -> None:
+    shop.place_first_order()
+    shop.start()
+    shop.wait_for()
+    shop.save("order", 42, lines=[(1, 0)])
+    shop.wait_for("order http_422")
+    discard = ("events", "discard", str(shop.get_status("order", 42).event_id), "--destination", "erp")
+    assert build_runner(shop)(*discard, "--reason", "mistake").code == 0
+    shop.save("order", 42, lines=[(1, 3)])
+    shop.deployment.wait_until(lambda: shop.get_status("order", 42).state == "sent")
+
+    apply_event_retention(connection, Signals(), sent_days=0, failed_days=30, batch_size=10, archive=False)
+
+    assert count_deliveries(shop.deployment) == {"FAILED": 1}
+    assert [shop.get_status(*entity).state for entity in [("order", 42), ("customer", 7)]] == ["sent", "sent"]
 
 
 def test_replay_restores_records_whose_first_events_were_removed(shop: Shop, connection) -> None:
@@ -307,50 +385,13 @@ def test_replay_restores_records_whose_first_events_were_removed(shop: Shop, con
     apply_event_retention(connection, Signals(), sent_days=0, failed_days=0, batch_size=10, archive=False)
     assert count_deliveries(shop.deployment) == {}
     shop.save("order", 42, paid_cents=500, status="cancelled")
-    shop.save("product", 1)
-    shop.save("customer", 7)
     shop.wait_for()
-    shop.erp.reset()
+    shop.erp.restore()
 
-    names = ("OUTBOX_MAIL_DATABASE_URL", "OUTBOX_MAIL_DESTINATIONS")
-    run = InProcessRunner(**{name: shop.deployment.environment[name] for name in names}, USER="ayse")
-    assert run(*shlex.split(REPLAY)[1:], "--yes").code == 0
+    assert build_runner(shop)(*shlex.split(REPLAY)[1:], "--yes").code == 0
     shop.wait_for()
 
     assert shop.read_erp_order() == ("cancelled", [(1, 2)], [500])
-
-
-@pytest.mark.parametrize("seed", defer_further_cases(range(6), keep=1))
-def test_erp_equals_the_shop_after_random_edits_and_their_corrections(shop: Shop, seed: int) -> None:
-    random = Random(seed)
-    names, lines = {("customer", 7): "A name", ("product", 1): "A name"}, [(1, 2)]
-    shop.place_first_order()
-    for step in range(40):
-        if step == 20:
-            shop.start()
-            shop.deployment.wait_until(lambda: shop.erp.counts["POST"])
-        if random.random() < 0.5:
-            entity = random.choice([("customer", 7), *(("product", id_) for id_ in range(1, 6))])
-            names[entity] = random.choice(["", f"Name {step}"])
-            shop.save(*entity, name=names[entity])
-        else:
-            lines = [(id_, random.randrange(4)) for kind, id_ in names if kind == "product" and random.random() < 0.6]
-            shop.save("order", 42, lines=lines)
-
-    if not all(quantity for _, quantity in lines):
-        lines = [(id_, quantity or 1) for id_, quantity in lines]
-        shop.save("order", 42, lines=lines)
-    for entity in [entity for entity, name in names.items() if not name]:
-        names[entity] = "Corrected"
-        shop.save(*entity, name="Corrected")
-    shop.wait_for()
-
-    assert shop.read_erp_order() == ("open", sorted(lines), [])
-    assert sorted(names.items()) == sorted(
-        ((kind, int(record["reference"])), record["name"])
-        for kind in ("customer", "product")
-        for record in shop.erp.tables[f"{kind}s"].values()
-    )
 
 
 def test_missing_row_is_refused_without_a_request(shop: Shop) -> None:
@@ -360,25 +401,19 @@ def test_missing_row_is_refused_without_a_request(shop: Shop) -> None:
     assert result.error.code == "event_refused"
 
 
-def test_reading_a_row_releases_the_connection(shop: Shop) -> None:
-    shop.place_first_order()
-
-    assert import_module("synced_shop.rows").read_row("order", "42")["lines"] == [(1, 2)]
-    assert shop.models.engine.pool.checkedout() == 0
-
-
-def test_django_application_syncs_an_order(shop: Shop) -> None:
-    sync = SYNC.replace("order.lines", "order.lines.all()")
-    write_modules(shop.package, models=DJANGO_MODELS, settings=DJANGO_SETTINGS, rows=DJANGO_ROWS, sync=sync)
-    shop.deployment.environment["DJANGO_SETTINGS_MODULE"] = "synced_shop.settings"
-
-    shop.start()
-    subprocess.run(
-        [sys.executable, "-c", DJANGO_CHECKOUT], env=shop.deployment.environment, cwd=shop.package.parent, check=True
+def test_django_application_syncs_every_save(shop: Shop) -> None:
+    write_modules(
+        shop.package, models=DJANGO_MODELS, settings=DJANGO_SETTINGS, rows=DJANGO_ROWS, listeners=DJANGO_LISTENERS
     )
-    shop.wait_for()
+    shop.deployment.environment["DJANGO_SETTINGS_MODULE"] = "synced_shop.settings"
+    shop.start()
 
-    assert shop.read_erp_order() == ("cancelled", [(1, 2)], [500])
+    run_python(shop, "-c", DJANGO_PREAMBLE + DJANGO_CHECKOUT)
+    shop.wait_for("order http_422")
+    for code in (DJANGO_CORRECTION, DJANGO_CHANGES, DJANGO_NIGHT):
+        run_python(shop, "-c", DJANGO_PREAMBLE + code)
+        shop.wait_for()
+        assert shop.describe_records() == shop.describe_rows()
 
 
 @pytest.mark.usefixtures("shop")

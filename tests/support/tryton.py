@@ -18,7 +18,7 @@ from typing import Any
 
 import httpx
 
-from examples.api_destinations.tryton import RECEIVABLE_ACCOUNT, REVENUE_ACCOUNT, call
+from examples.api_destinations.tryton import GUEST, RECEIVABLE_ACCOUNT, REVENUE_ACCOUNT, call
 from outbox_mail.embedded.ports import LOOPBACK, pick_free_port
 from outbox_mail.embedded.process import spawn_child_process
 
@@ -78,7 +78,8 @@ class Tryton:
     def create_master_data(self) -> None:
         """Create a company, a customer, the products, the accounts and a user with only the rights that it needs."""
         [currency] = self.call("currency.currency.create", [{"name": "Euro", "code": "EUR", "symbol": "€"}])
-        owner, _ = self.call("party.party.create", [{"name": "Shop"}, {"name": "Ayşe", "code": CUSTOMER}])
+        parties = [{"name": "Shop"}, {"name": "Ayşe", "code": CUSTOMER}, {"name": "Guest", "code": GUEST}]
+        owner, *_ = self.call("party.party.create", parties)
         [company] = self.call("company.company.create", [{"party": owner, "currency": currency}])
         [unit] = self.call("product.uom.search", [["name", "=", "Unit"]])
         product = {"type": "goods", "default_uom": unit, "sale_uom": unit, "products": [["create", [{}]]]}

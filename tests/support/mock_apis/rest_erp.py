@@ -2,50 +2,151 @@
 
 from __future__ import annotations
 
+import time
+from collections import defaultdict, deque
+from copy import deepcopy
 from typing import Any
+from urllib.parse import urlencode
 
 from tests.support.mock_apis.server import MockApi, Request, Response
 
+Record = dict[str, Any]
+
+INCOMPLETE_NAME = "?"
+"""A name that the ERP accepts for a customer or a product, but with which it rejects their orders."""
+
 
 class MockRestErp(MockApi):
-    """Serves records below ``/api/``, and stores its answer to each idempotency key, including errors."""
+    """Serves records below ``/api/``. It is a kind ERP, until a test gives it the habits of real ones."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.reset()
+        self.search_delay_seconds = 0.0
+        """The age of the data that a search returns."""
+        self.matches_substrings = False
+        self.page_size = 100
+        self.requests_per_second: int | None = None
+        self.has_read_only_records = False
+        """Whether invoices, archived records and cancelled orders cannot be edited."""
+        self.remembers_keys = True
+        """Whether the answer to each idempotency key is stored, including an error."""
+        self._request_times: deque[float] = deque()
+        self.restore(({name: {} for name in ("customers", "products", "orders", "invoices")}, 900))
+        self._empty = self.back_up()
 
-    def reset(self) -> None:
-        """Restore an empty backup, after which ids are assigned again."""
-        self.tables: dict[str, dict[int, dict[str, Any]]] = {
-            name: {} for name in ("customers", "products", "orders", "invoices")
-        }
-        self.answers: dict[str, tuple[bytes, Response]] = {}
-        self._last_id = 900
+    def back_up(self) -> tuple[dict[str, dict[int, Record]], int]:
+        with self.lock:
+            return deepcopy(self.tables), self._last_id
+
+    def restore(self, backup: tuple[dict[str, dict[int, Record]], int] | None = None) -> None:
+        """Restore a backup, or an empty database. The ids of the lost records are assigned again."""
+        with self.lock:
+            self.tables, self._last_id = deepcopy(backup or self._empty)
+            self.answers: dict[str, tuple[bytes, Response]] = {}
+            self._versions: dict[int, list[tuple[float, Record | None]]] = defaultdict(list)
+            """For each record, the times of its changes and what it was before each."""
+
+    def add(self, table: str, **fields: Any) -> None:
+        """Create a record as a clerk would."""
+        self._last_id += 1
+        self.tables[table][self._last_id] = {"id": self._last_id, "status": "open", "archived": False} | fields
 
     def handle(self, request: Request) -> Response:
+        if self._is_over_limit():
+            self.counts["throttled"] += 1
+            return Response(429, {"message": "Too many requests"}, [("Retry-After", "1")])
         table, _, id_ = request.path.removeprefix("/api/").partition("/")
         self.counts[request.method] += 1
-        if request.method == "GET":
-            found = [each for each in self.tables[table].values() if each["reference"] == request.query["reference"]]
-            includes_archived = request.query.get("include_archived") == "true"
-            return Response(200, [each for each in found if includes_archived or not each.get("archived")])
-        if request.method == "PATCH":
-            return self._save(table, self.tables[table][int(id_)] | request.parse_json())
+        if request.method == "POST":
+            return self._create(table, request)
+        if not id_:
+            return self._search(table, request)
+        record = self.tables[table].get(int(id_))
+        if record is None:
+            return Response(404, {"message": "Not found"})
+        return Response(200, record) if request.method == "GET" else self._update(table, record, request.parse_json())
+
+    def _update(self, table: str, record: Record, changes: Record) -> Response:
+        if self._is_read_only(table, record, changes):
+            self.counts["read-only"] += 1
+            return Response(422, {"message": "The record is read-only"})
+        return self._save(table, record | changes)
+
+    def _is_over_limit(self) -> bool:
+        now = time.monotonic()
+        while self._request_times and self._request_times[0] < now - 1:
+            self._request_times.popleft()
+        if self.requests_per_second and len(self._request_times) >= self.requests_per_second:
+            return True
+        self._request_times.append(now)
+        return False
+
+    def _is_read_only(self, table: str, record: Record, changes: Record) -> bool:
+        is_closed = record["archived"] or record["status"] == "cancelled"
+        edits_fields = bool(changes.keys() - {"archived", "status"})
+        return self.has_read_only_records and (table == "invoices" or (is_closed and edits_fields))
+
+    def _search(self, table: str, request: Request) -> Response:
+        references = [value for name, value in request.query_fields if name == "reference"]
+        assert references, "A search without a filter returns every record"
+
+        def matches(record: Record) -> bool:
+            if record["archived"] and request.query.get("include_archived") != "true":
+                return False
+            if self.matches_substrings:
+                return any(reference in record["reference"] for reference in references)
+            return record["reference"] in references
+
+        found = [each for each in map(self._get_indexed_version, self.tables[table].values()) if each and matches(each)]
+        start = int(request.query.get("start", 0))
+        end = start + self.page_size
+        if end >= len(found):
+            return Response(200, found[start:])
+        self.counts["next page"] += 1
+        query = urlencode([*(field for field in request.query_fields if field[0] != "start"), ("start", end)])
+        return Response(200, found[start:end], [("Link", f'<{self.origin}{request.path}?{query}>; rel="next"')])
+
+    def _get_indexed_version(self, record: Record) -> Record | None:
+        indexed_at = time.monotonic() - self.search_delay_seconds
+        return next((before for changed_at, before in self._versions[record["id"]] if changed_at > indexed_at), record)
+
+    def _create(self, table: str, request: Request) -> Response:
         key = request.headers["Idempotency-Key"]
-        if key not in self.answers:
+        if key not in self.answers or not self.remembers_keys:
             self._last_id += 1
-            record = request.parse_json() | {"id": self._last_id, "status": "open"}
-            self.answers[key] = request.body, self._save(table, record)
+            defaults = {"id": self._last_id, "status": "open", "archived": False, "invoices": []}
+            self.answers[key] = request.body, self._save(table, defaults | request.parse_json())
         body, response = self.answers[key]
         if body != request.body:
             self.counts["reused key"] += 1
             return Response(422, {"message": "The key was used with another body"})
         return response
 
-    def _save(self, table: str, record: dict[str, Any]) -> Response:
-        if record.get("name") == "" or any(line["quantity"] < 1 for line in record.get("lines", ())):
-            return Response(422, {"message": "Invalid record"})
-        if table == "invoices" and self.tables["orders"][record["order"]]["status"] == "cancelled":
-            return Response(422, {"message": "The order is cancelled"})
-        self.tables[table][record["id"]] = record
+    def _save(self, table: str, record: Record) -> Response:
+        if error := self._find_error(table, record):
+            self.counts["rejected"] += 1
+            return Response(422, {"message": error})
+        self._store(table, record)
+        if table == "invoices":
+            invoices = [each for each in self.tables["invoices"].values() if each["order"] == record["order"]]
+            self._store("orders", self.tables["orders"][record["order"]] | {"invoices": invoices})
         return Response(200, record)
+
+    def _store(self, table: str, record: Record) -> None:
+        self._versions[record["id"]].append((time.monotonic(), self.tables[table].get(record["id"])))
+        self.tables[table][record["id"]] = record
+
+    def _find_error(self, table: str, record: Record) -> str | None:
+        if table == "invoices":
+            order = self.tables["orders"].get(record["order"])
+            if order is None or (order["status"] == "cancelled" and record["cents"] > 0):
+                return "The order is not open"
+            return "The amount is too large" if record["cents"] >= 10**6 else None
+        if table != "orders":
+            return "The name is empty" if record["name"] == "" else None
+        related = [self.tables["products"].get(line["product"]) for line in record["lines"]]
+        if record["customer"] is not None:
+            related.append(self.tables["customers"].get(record["customer"]))
+        if any(each is None or each["name"] == INCOMPLETE_NAME for each in related):
+            return "The customer or a product is unknown or incomplete"
+        return "A quantity is too small" if any(line["quantity"] < 1 for line in record["lines"]) else None

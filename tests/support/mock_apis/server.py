@@ -19,9 +19,14 @@ class Request:
 
     method: str
     path: str
-    query: dict[str, str]
+    query_fields: list[tuple[str, str]]
     headers: Message
     body: bytes
+
+    @property
+    def query(self) -> dict[str, str]:
+        """The last value of each query field."""
+        return dict(self.query_fields)
 
     def parse_json(self) -> Any:
         """Return the parsed body, which must be declared as JSON."""
@@ -85,7 +90,7 @@ class _Handler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         url, length = urlsplit(self.path), int(self.headers.get("Content-Length", 0))
         # As in OData servers, a plus sign is not a space.
-        query = dict(parse_qsl(url.query.replace("+", "%2B")))
+        query = parse_qsl(url.query.replace("+", "%2B"))
         request = Request(self.command, unquote(url.path), query, self.headers, self.rfile.read(length))
         response = self.server.api.respond(request) if len(request.body) == length else None
         if response is None:

@@ -12,6 +12,7 @@ import psycopg
 import pytest
 from psycopg.types.json import Jsonb
 
+from examples.api_destinations.syncing import sync
 from outbox_mail import emit
 from outbox_mail.testing.command import CommandRunner
 from outbox_mail.testing.deployment import Deployment
@@ -27,7 +28,7 @@ SCHEMA = """
     CREATE TABLE products (LIKE customers INCLUDING ALL);
     CREATE TABLE orders (
         reference text PRIMARY KEY, customer text, lines jsonb, billing_address jsonb, paid_amount numeric,
-        is_cancelled boolean DEFAULT false)"""
+        is_cancelled boolean DEFAULT false, placed_at timestamptz DEFAULT now())"""
 
 
 class Shop:
@@ -45,9 +46,9 @@ class Shop:
                 " ON CONFLICT (code) DO UPDATE SET name = excluded.name, is_archived = excluded.is_archived",
                 [code, name, is_archived],
             )
-            self._emit(f"{kind}.sync", code, {})
+            self._sync(kind, code)
 
-    def place(self, reference: str, skus: list[str] = SKUS[:2], customer: str = CUSTOMER) -> None:
+    def place(self, reference: str, skus: list[str] = SKUS[:2], customer: str | None = CUSTOMER) -> None:
         with self._connection.transaction():
             self._connection.execute("INSERT INTO orders VALUES (%s, %s)", [reference, customer])
             self.change(reference, skus)
@@ -66,14 +67,13 @@ class Shop:
 
     def update(self, reference: str, column: str, value: object) -> None:
         with self._connection.transaction():
-            [(customer, lines)] = self._connection.execute(
-                f"UPDATE orders SET {column} = %s WHERE reference = %s RETURNING customer, lines", [value, reference]
-            )
-            products = [("product", line["sku"]) for line in lines]
-            self._emit("order.sync", reference, {}, requires=[("customer", customer), *products])
+            self._connection.execute(f"UPDATE orders SET {column} = %s WHERE reference = %s", [value, reference])
+            self._sync("order", reference)
 
     def count_stock(self, sku: str, quantity: int) -> None:
-        self._emit("stock.counted", sku, {"quantity": quantity}, requires=[("product", sku)])
+        self.event_count += 1
+        options = {"entity": ("stock", sku), "replaces": ["stock.counted"], "requires": [("product", sku)]}
+        emit(self._connection, "stock.counted", {"quantity": quantity}, **options)
 
     def list_expected_sales(self) -> list[Sale]:
         orders = self._connection.execute("SELECT reference, is_cancelled, lines FROM orders")
@@ -90,9 +90,9 @@ class Shop:
         sql = "SELECT reference, billing_address ->> 'city', paid_amount FROM orders WHERE paid_amount > 0"
         return sorted(self._connection.execute(sql))
 
-    def _emit(self, type_: str, key: str, data: dict[str, Any], **options: Any) -> None:
+    def _sync(self, kind: str, key: str) -> None:
         self.event_count += 1
-        emit(self._connection, type_, data, entity=(type_.partition(".")[0], key), replaces=[type_], **options)
+        sync(self._connection, kind, key)
 
 
 def run_events_command(deployment: Deployment, *arguments: str) -> str:
@@ -143,10 +143,10 @@ def place_first_order(database_url: str, customer: str, reference: str) -> None:
 
 
 def wait_for_deliveries(deployment: Deployment, count: int) -> None:
-    """Wait until there are ``count`` deliveries, and all are SENT or FAILED."""
-    deployment.wait_until(
-        lambda: (counts := count_deliveries(deployment)).keys() <= {"SENT", "FAILED"} and sum(counts.values()) == count
-    )
+    """Wait until there are at least ``count`` deliveries, and all are SENT or FAILED. The function emits some too."""
+    sql = """SELECT FROM outbox_event_deliveries HAVING count(*) >= %s AND bool_and(status IN ('SENT', 'FAILED'))
+        AND NOT EXISTS (SELECT FROM outbox_events WHERE routed_at IS NULL)"""
+    deployment.wait_until(lambda: deployment.query(sql, [count]))
 
 
 def list_errors(deployment: Deployment) -> list[str]:
@@ -288,10 +288,13 @@ def test_events_that_tryton_cannot_apply_fail_or_wait(deployment: Deployment, tr
     postponed = "SELECT history -> -1 ->> 'text' FROM outbox_event_deliveries WHERE error_code = 'event_postponed'"
     deployment.wait_until(lambda: deployment.query(postponed))
 
-    confirmed, not_salable = list_errors(deployment)
+    deployment.wait_until(lambda: len(list_errors(deployment)) == 3)
+
+    unknown, confirmed, not_salable = list_errors(deployment)
+    assert "The product is not in the application's database" in unknown
     assert "its state is confirmed" in confirmed
     assert UNSALABLE_SKU in not_salable
-    assert "no product.product with the code unknown" in deployment.query(postponed)[0][0]
+    assert "tryton does not have product unknown yet" in deployment.query(postponed)[0][0]
     assert [sale[:2] for sale in tryton.read_sales()] == [("A", "confirmed")]
 
 
@@ -379,6 +382,23 @@ def test_paid_order_arrives_although_its_product_and_customer_were_archived_in_a
     assert tryton.query(records) == [("Green tea", True), ("Ada King", True)]
 
 
+def test_cancellation_passes_a_rejected_line_and_a_guests_order_arrives(
+    deployment: Deployment, tryton: Tryton, shop: Shop
+) -> None:
+    deployment.start_worker()
+    shop.place("A", SKUS[:1], customer=None)
+    assert_tryton_matches_shop(deployment, tryton, shop)
+    [(_, _, accepted_lines)] = tryton.read_sales()
+    shop.change("A", [UNSALABLE_SKU])
+    deployment.wait_until(lambda: list_errors(deployment))
+
+    shop.cancel("A")
+    wait_for_deliveries(deployment, shop.event_count)
+
+    assert list_errors(deployment) == []
+    assert tryton.read_sales() == [("A", "cancelled", accepted_lines)]
+
+
 def test_sale_that_a_clerk_deleted_is_created_again(deployment: Deployment, tryton: Tryton, shop: Shop) -> None:
     deployment.start_worker()
     shop.place("A")
@@ -417,7 +437,7 @@ def test_replay_alone_recovers_from_a_restore_that_reuses_ids(
     wait_for_deliveries(deployment, shop.event_count)
     assert tryton.query("SELECT reference FROM sale_sale WHERE state = 'cancelled'") == [("A",)]
 
-    replay = ("replay", "tryton", "--reason", "restored", "--yes")
+    replay = ("replay", "tryton", "--keep-ids", "--reason", "restored", "--yes")
     run_events_command(deployment, *replay, "--since", backed_up_at.isoformat())
     assert_tryton_matches_shop(deployment, tryton, shop)
 
