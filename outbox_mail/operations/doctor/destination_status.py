@@ -38,6 +38,7 @@ from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.operations.status.processes import read_process_health
 from outbox_mail.outbox.holds.kinds import HoldKind
 from outbox_mail.outbox.own_names import describe_name
+from outbox_mail.outbox.stats.outages import list_outages
 from outbox_mail.settings import Settings
 
 _LATE_SECONDS: Final = 900.0
@@ -103,7 +104,7 @@ def _assess_destination(
         return [_report_missing_destination(status), *decisions]
     if not check_health:
         return decisions
-    health = _check_destination_health(status, has_old_pause=has_old_pause)
+    health = _check_destination_health(connection, status, has_old_pause=has_old_pause)
     if health.level is Severity.OK and (is_missing or decisions):
         return decisions
     return [health, *decisions]
@@ -139,7 +140,9 @@ def _report_missing_destination(status: DestinationStatus) -> CheckResult:
     ).about(Topic.DESTINATION, name)
 
 
-def _check_destination_health(status: DestinationStatus, *, has_old_pause: bool) -> CheckResult:
+def _check_destination_health(
+    connection: Connection[Any], status: DestinationStatus, *, has_old_pause: bool
+) -> CheckResult:
     name = f"destination {status.destination}"
     waiting = f"Events waiting: {format_capped_count(status.waiting)}"
     backlog = format_waiting_count(status.waiting, EVENTS)
@@ -152,7 +155,7 @@ def _check_destination_health(status: DestinationStatus, *, has_old_pause: bool)
         ).about(
             Topic.DESTINATION,
             status.destination,
-            commands=f"To retry now: outbox-mail events resume destination {status.destination}",
+            commands=f"To retry now: {_choose_retry_command(connection, status.destination)}",
         )
     if status.state is not DestinationState.OPEN:
         until = f" until {status.until.astimezone(UTC):%Y-%m-%d %H:%M} UTC" if status.until else ""
@@ -182,6 +185,13 @@ def _check_destination_health(status: DestinationStatus, *, has_old_pause: bool)
         failed = f"{format_event_count(status.failed)} failed at {name}"
     sentences = [sentence for sentence in (status.state_description, waiting, failed) if sentence]
     return report_ok(name, ". ".join(sentences), failed)
+
+
+def _choose_retry_command(connection: Connection[Any], destination: str) -> str:
+    """Return the command that ends the outage's circuit breakers or, if none has opened, its events' retry delays."""
+    if any(outage.provider == destination and outage.hold_ids for outage in list_outages(connection, EVENTS)):
+        return f"outbox-mail events resume destination {destination}"
+    return f"outbox-mail events requeue --destination {destination} --status pending --reason fixed"
 
 
 def _check_remote_ids(status: DestinationStatus) -> Iterator[CheckResult]:

@@ -38,7 +38,7 @@ def check_holds(connection: Connection[Any], _settings: Settings) -> list[CheckR
         advice = ". ".join(dict.fromkeys(_get_outage_advice(outage) for outage in outages))
         advice += ". Emails wait or use a fallback provider until a trial send succeeds"
         brief = "; ".join(_summarize_outage(connection, outage) for outage in outages)
-        retry = f"To retry now: outbox-mail resume provider {outages[0].provider}"
+        retry = f"To retry now: outbox-mail resume provider {outages[0].provider}" if outages[0].hold_ids else ""
         results.append(report_problem("holds", details, advice, brief).about(Topic.HOLDS, commands=retry))
     paused = [hold for hold in list_shared_holds(connection) if hold.active and hold.kind != HoldKind.BREAKER]
     results += report_pauses(connection, MAIL, "holds", paused)

@@ -46,9 +46,10 @@ def build_covers_sql(outbox: Outbox) -> str:
     if not outbox.has_destinations:
         # An email has no provider until it is tried, but a worker marks those whose providers are all on hold. If there
         # is only one provider, an unmarked email would use it too, unless its account may have a provider of its own.
+        # That is not assumed within an ordering key, where only the first email reaches a worker.
         uses_provider += f""" OR m.provider IS NULL AND (m.error_code = 'provider_held' OR e.value = ALL (ARRAY(
                 SELECT DISTINCT jsonb_array_elements_text(p.details -> '{PROVIDERS}') FROM outbox_processes p))
-            AND (m.account IS NULL
+            AND (m.account IS NULL OR m.ordering_key IS NOT NULL
                 OR NOT EXISTS (SELECT FROM outbox_processes p WHERE p.details -> '{ACCOUNT_PROVIDER}' IS NOT NULL)))"""
     return f"""CASE e.scope
         WHEN 'all' THEN true

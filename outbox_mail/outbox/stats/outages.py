@@ -50,12 +50,13 @@ def list_outages(connection: Connection[Any], outbox: Outbox) -> list[Outage]:
         OR EXISTS (SELECT FROM (SELECT m.{outbox.provider_column} AS name FROM {outbox.table} m
                 WHERE m.status = '{Status.SENT}' AND m.sent_at > b.since ORDER BY m.sent_at LIMIT {_MAX_SENT_ROWS}) m
             WHERE {build_provider_part_sql("m.name")} = b.provider)"""
-    # An account may have too few messages to open its breaker. The third field of a history is its first failure.
+    # An account may have too few messages to open its breaker. The second and third fields of a history are its latest
+    # and first failures, which differ once a retry has failed too.
     server_errors = f"""SELECT m.provider, NULL, '{ErrorClass.TRANSIENT}', m.error_code,
             to_timestamp((m.failure_history -> m.provider ->> 2)::float8)
         FROM ({build_retrying_sql(outbox)}) m
         WHERE {USED_OWN_PROVIDER} AND starts_with(m.error_code, 'http_5')
-            AND m.failure_history -> m.provider IS NOT NULL"""
+            AND m.failure_history -> m.provider -> 1 > m.failure_history -> m.provider -> 2"""
     with connection.cursor(row_factory=class_row(Outage)) as cursor:
         return cursor.execute(
             f"""WITH breakers AS MATERIALIZED (

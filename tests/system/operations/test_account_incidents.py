@@ -61,13 +61,19 @@ def test_server_errors_of_five_accounts_with_one_event_each_are_an_outage(site) 
     site.store.responders |= dict.fromkeys(accounts, lambda _: 500)
     site.age(5)
     for account in accounts:
-        assert "down" not in read_verdict(site)
         site.emit("stock.changed", account=account)
-        site.deliver()
+    site.deliver()
+    assert "down" not in read_verdict(site)
+    site.age(1)
+    site.deliver()
     assert "Destination store is down (http_500)" in read_verdict(site)
 
-    site.send_other_traffic()
+    site.store.responders.clear()
+    [command] = re.findall(r"To retry now: outbox-mail (.*)", site.build_runner()("doctor").out)
+    site.run(*command.split(), "--yes")
+    site.deliver()
 
+    assert site.count_unfinished() == 0
     assert "down" not in read_verdict(site)
 
 
@@ -92,14 +98,14 @@ def test_account_page_leaves_out_unrouted_events_that_were_cancelled(site, brows
 @pytest.mark.parametrize(("account", "is_late"), [(OWN_ACCOUNT, True), (SHARED_ACCOUNT, False)])
 def test_resuming_the_shared_provider_restarts_only_the_age_of_its_own_email(site, account: str, is_late: bool) -> None:
     site.run("pause", "provider", "smtp", "--reason", "upgrade")
-    site.enqueue(5, account=account)
+    site.enqueue(5, account=account, ordering_key=None if is_late else "thread")
     if not is_late:
         site.deliver()
     site.age(40)
 
     site.run("resume", "provider", "smtp")
 
-    assert ("late" in read_verdict(site)) == is_late
+    assert ("healthy" not in read_verdict(site)) == is_late
 
 
 def test_pause_of_an_ordering_key_does_not_explain_another_key(site) -> None:
