@@ -1,94 +1,19 @@
-"""With the guide's code, an ERP ends equal to the shop, whatever its habits and outages. With 0.7.0's, it does not."""
+"""With the code of the guide to syncing, an ERP ends equal to the shop, whatever its habits and outages."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
-from pathlib import Path
 from random import Random
-from typing import NamedTuple
 
 import pytest
 
-from outbox_mail.events.stalled_deliveries import find_stalled_deliveries
-from tests.compat.conftest import format_19_release
+from tests.support.erp_habits import DEADLINE_SECONDS, HABITS, SEARCH_DELAY_SECONDS, start_shop
 from tests.support.mock_apis.rest_erp import INCOMPLETE_NAME, MockRestErp
 from tests.support.mock_apis.server import Request, Response
-from tests.support.synced_shop import Shop, list_recipe_modules, list_released_modules, open_shop
+from tests.support.synced_shop import Shop, list_recipe_modules, open_shop
 from tests.support.tiers import defer_further_cases
 
-__all__ = ["format_19_release", "open_shop"]
-
-SEARCH_DELAY_SECONDS = 2
-DEADLINE_SECONDS = 5
-
-
-def wait_for_record(shop: Shop, table: str, reference: int) -> None:
-    shop.deployment.wait_until(
-        lambda: any(each.startswith(f"{table} {reference} ") for each in shop.describe_records())
-    )
-
-
-def pay_at_once(shop: Shop) -> None:
-    shop.save("order", 100, customer_id=7, lines=[(1, 1)])
-    wait_for_record(shop, "orders", 100)
-    shop.save("order", 100, paid_cents=500)
-
-
-def register_similar_customers(shop: Shop) -> None:
-    for id_ in (81, 18, 82, 8):
-        shop.save("customer", id_, name=f"Customer {id_}")
-        shop.wait_for()
-    shop.save("order", 100, customer_id=8, lines=[(1, 1)])
-
-
-def place_large_order(shop: Shop) -> None:
-    shop.add_shared_products(range(200, 320))
-    shop.save("order", 101, customer_id=7, lines=[(id_, 1) for id_ in range(200, 320)])
-
-
-def edit_closed_records(shop: Shop) -> None:
-    shop.save("product", 1, archived=True)
-    shop.save("order", 42, paid_cents=500)
-    shop.wait_for()
-    shop.save("product", 1, name="Renamed")
-    shop.save("order", 42, paid_cents=300)
-
-
-def order_lost_product(shop: Shop) -> None:
-    backup = shop.erp.back_up()
-    shop.save("product", 30, name="Lost")
-    shop.wait_for()
-    shop.erp.restore(backup)
-    shop.save("product", 31, name="Takes the lost product's id")
-    shop.wait_for()
-    shop.save("order", 102, customer_id=7, lines=[(30, 1)])
-
-
-class Habit(NamedTuple):
-    attributes: dict[str, object]
-    """The attributes of the mock ERP."""
-    provoke: Callable[[Shop], None]
-    """An everyday use of the shop that meets the habit."""
-
-
-HABITS = {
-    "lagging_search": Habit({"search_delay_seconds": SEARCH_DELAY_SECONDS}, pay_at_once),
-    "substring_filter": Habit({"matches_substrings": True, "page_size": 3}, register_similar_customers),
-    "rate_limit": Habit({"requests_per_second": 15}, place_large_order),
-    "read_only_records": Habit({"has_read_only_records": True}, edit_closed_records),
-    "restore": Habit({}, order_lost_product),
-}
-
-
-def start_shop(shop: Shop, habits: list[str]) -> None:
-    # Idempotency keys would hide a failed lookup.
-    shop.erp.remembers_keys = False
-    for name in habits:
-        vars(shop.erp).update(HABITS[name].attributes)
-    shop.place_first_order()
-    shop.start()
-    shop.wait_for()
+__all__ = ["open_shop"]
 
 
 class History:
@@ -180,36 +105,3 @@ def test_erp_ends_equal_to_the_shop(open_shop, habit: str, seed: int) -> None:
     assert shop.describe_records() == shop.describe_rows()
     # Every operator action is recorded in the audit log, and so is the circuit breaker's work.
     assert shop.deployment.query("SELECT action FROM outbox_journal WHERE done_by <> 'system'") == []
-
-
-@pytest.mark.parametrize("habit", HABITS)
-def test_released_function_fails(open_shop, format_19_release: Path, connection, habit: str) -> None:
-    shop = open_shop(list_released_modules(format_19_release), deadline_seconds=DEADLINE_SECONDS)
-    start_shop(shop, [habit])
-
-    HABITS[habit].provoke(shop)
-    shop.deployment.wait_until(
-        lambda: all("http_422" in each for each in shop.list_unsent()) or find_stalled_deliveries(connection, "erp")
-    )
-
-    assert shop.describe_records() != shop.describe_rows()
-    stalled = [each.is_postponed for each in find_stalled_deliveries(connection, "erp")]
-    assert stalled == {"rate_limit": [False], "restore": [True]}.get(habit, [])
-
-
-def test_released_function_still_works_with_a_kind_erp(open_shop, format_19_release: Path) -> None:
-    shop = open_shop(list_released_modules(format_19_release))
-    start_shop(shop, [])
-
-    for provoke in (
-        register_similar_customers,
-        pay_at_once,
-        place_large_order,
-        edit_closed_records,
-        order_lost_product,
-    ):
-        provoke(shop)
-        if provoke is order_lost_product:
-            shop.sync_everything()
-        shop.wait_for()
-        assert shop.describe_records() == shop.describe_rows()

@@ -1,0 +1,79 @@
+"""The habits of real ERPs that can break a sync, each with an everyday use of the shop that meets it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+from tests.support.synced_shop import Shop
+
+SEARCH_DELAY_SECONDS = 2
+DEADLINE_SECONDS = 5
+
+
+def wait_for_record(shop: Shop, table: str, reference: int) -> None:
+    shop.deployment.wait_until(
+        lambda: any(each.startswith(f"{table} {reference} ") for each in shop.describe_records())
+    )
+
+
+def pay_at_once(shop: Shop) -> None:
+    shop.save("order", 100, customer_id=7, lines=[(1, 1)])
+    wait_for_record(shop, "orders", 100)
+    shop.save("order", 100, paid_cents=500)
+
+
+def register_similar_customers(shop: Shop) -> None:
+    for id_ in (81, 18, 82, 8):
+        shop.save("customer", id_, name=f"Customer {id_}")
+        shop.wait_for()
+    shop.save("order", 100, customer_id=8, lines=[(1, 1)])
+
+
+def place_large_order(shop: Shop) -> None:
+    shop.add_shared_products(range(200, 320))
+    shop.save("order", 101, customer_id=7, lines=[(id_, 1) for id_ in range(200, 320)])
+
+
+def edit_closed_records(shop: Shop) -> None:
+    shop.save("product", 1, archived=True)
+    shop.save("order", 42, paid_cents=500)
+    shop.wait_for()
+    shop.save("product", 1, name="Renamed")
+    shop.save("order", 42, paid_cents=300)
+
+
+def order_lost_product(shop: Shop) -> None:
+    backup = shop.erp.back_up()
+    shop.save("product", 30, name="Lost")
+    shop.wait_for()
+    shop.erp.restore(backup)
+    shop.save("product", 31, name="Takes the lost product's id")
+    shop.wait_for()
+    shop.save("order", 102, customer_id=7, lines=[(30, 1)])
+
+
+class Habit(NamedTuple):
+    attributes: dict[str, object]
+    """The attributes of the mock ERP."""
+    provoke: Callable[[Shop], None]
+    """An everyday use of the shop that meets the habit."""
+
+
+HABITS = {
+    "lagging_search": Habit({"search_delay_seconds": SEARCH_DELAY_SECONDS}, pay_at_once),
+    "substring_filter": Habit({"matches_substrings": True, "page_size": 3}, register_similar_customers),
+    "rate_limit": Habit({"requests_per_second": 15}, place_large_order),
+    "read_only_records": Habit({"has_read_only_records": True}, edit_closed_records),
+    "restore": Habit({}, order_lost_product),
+}
+
+
+def start_shop(shop: Shop, habits: list[str]) -> None:
+    # Idempotency keys would hide a failed lookup.
+    shop.erp.remembers_keys = False
+    for name in habits:
+        vars(shop.erp).update(HABITS[name].attributes)
+    shop.place_first_order()
+    shop.start()
+    shop.wait_for()
