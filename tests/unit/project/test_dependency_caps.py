@@ -15,7 +15,7 @@ from packaging.utils import canonicalize_name
 
 ROOT = Path(__file__).parents[3]
 CONFIGURATION = tomllib.loads((ROOT / "pyproject.toml").read_text())
-SHIPPED = [ROOT / name for name in CONFIGURATION["tool"]["hatch"]["build"]["targets"]["sdist"]["include"]]
+SHIPPED = [ROOT / name for name in CONFIGURATION["tool"]["hatch"]["build"]["targets"]["sdist"]["only-include"]]
 NOT_DEPENDENCIES = {*sys.stdlib_module_names, "_typeshed", *(path.stem for path in SHIPPED)}
 # No extra requires these, so pyproject.toml cannot limit them. An application installs aiohttp for an HTTP attachment
 # store, and chooses between psycopg2 and psycopg2-binary.
