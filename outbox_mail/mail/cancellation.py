@@ -63,8 +63,8 @@ def cancel(
     copies that operators have made of it with ``resend`` are selected too, and are listed in the result.
 
     A cancelled email loses its parameters, and no operator can send it. This includes an email that had already failed,
-    which keeps its error. Emails in the result's ``cancelled`` free their keys. For its ``too_late``, see
-    ``free_sent_keys``. To move an email, cancel it and enqueue it again.
+    which keeps its error. Cancelling an email frees its idempotency key, so to move an email, cancel it and enqueue it
+    again. An email that was too late to cancel frees its key only as ``free_sent_keys`` directs.
 
     An email that a worker is sending is too late to cancel, but is not retried. If its attempt fails, it ends as
     cancelled, and frees its key if it certainly reached nobody.

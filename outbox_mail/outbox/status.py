@@ -1,7 +1,8 @@
 """Defines the four message statuses and the allowed transitions between them.
 
 The UPDATE statements in ``transitions.py``, the CHECK constraints in ``columns.py``, the transition tests and the
-state diagram in the documentation are all derived from these definitions. A test checks ``mail/sql/`` against them.
+state diagram in the documentation are all derived from these definitions. The cancellation functions in
+``mail/sql/`` are written by hand, and a test checks them against these definitions.
 """
 
 from __future__ import annotations

@@ -24,7 +24,8 @@ from tests.support.commands import InProcessRunner
 from tests.support.guides import GUIDES
 from tests.support.http_destinations import Receiver
 
-PAGE = (GUIDES / "send-for-many-accounts.md").read_text()
+NAMES = ("send-for-many-accounts", "give-an-account-a-mail-server", "give-an-account-an-api-token")
+PAGE = "".join((GUIDES / f"{name}.md").read_text() for name in NAMES)
 SNIPPETS = dict(re.findall(r"<!-- tested: ([\w-]+) -->\n```\w+\n(.*?)```", PAGE, re.DOTALL))
 
 

@@ -505,7 +505,7 @@ for host in ("acme.example", "platform.example"):
 
 
 def test_password_reset_goes_through_the_tenants_server_with_its_sender(manage: ManageCommand) -> None:
-    section = read_section("send-for-many-accounts", "Give an account its own mail server")
+    section = read_section("give-an-account-a-mail-server", "In a Django project")
     [code] = re.findall(r"tested: account-django -->\n```python\n(.*?)```", section, re.DOTALL)
     (app := manage.project / "tenants/templates").mkdir(parents=True)
     (app / "reset.txt").write_text("Reset your password")
