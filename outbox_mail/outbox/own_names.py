@@ -29,16 +29,13 @@ _ID_BOUND: Final = 10**MAX_ACCOUNT_CHARS
 class Account:
     """A tenant of your application. Its entities, idempotency keys and ordering keys are its own.
 
-    Args:
-        id: The tenant's id or slug, such as ``"acme"`` or ``42``. It has up to 100 ASCII letters, digits, dots,
-            underscores and hyphens, and starts with a letter or digit. It is logged.
-
-    Raises:
-        InvalidRequestError: The id is invalid.
+    Pass the tenant's id or slug, as in ``Account("acme")`` or ``Account(42)``. An invalid one raises
+    ``InvalidRequestError``.
     """
 
     id: str
-    """The id as a string."""
+    """The id as a string, which is logged. It has up to 100 ASCII letters, digits, dots, underscores and hyphens, and
+    starts with a letter or digit."""
 
     def __init__(self, id: str | int | UUID) -> None:  # noqa: A002 - the usual name
         object.__setattr__(self, "id", validate_account(id))

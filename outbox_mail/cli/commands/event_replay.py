@@ -50,7 +50,11 @@ def replay(
     rate: options.Rate = None,
     keep_ids: Annotated[
         bool,
-        typer.Option("--keep-ids", help="Keep passing the stored remote ids. Use it only if no document was lost."),
+        typer.Option(
+            "--keep-ids",
+            help="Keep passing the stored remote ids. Use it only if no document was lost, or if the function checks "
+            "each id, as the sync recipe does.",
+        ),
     ] = False,
     dry_run: Annotated[
         bool, typer.Option("--dry-run", help="Count the events by type without replaying them.")
