@@ -97,22 +97,22 @@ def test_migration_blocks_no_producer_at_a_million_rows(connection: Connection, 
             SELECT gen_random_uuid(), 'erp', 'order.placed' FROM generate_series(1, 1000000)"""
     )
     builds = set()
+    running_builds = "SELECT command, index_relid FROM pg_stat_progress_create_index WHERE datname = current_database()"
 
     with ThreadPoolExecutor(1) as pool:
         migration = pool.submit(migrate, database_url)
         while not migration.done():
-            with connection.transaction():
-                # This is the lock that a producer needs. NOWAIT turns any wait for it into an error.
-                # The columns are added before the first build, and need a brief lock.
-                if builds:
+            running = connection.execute(running_builds).fetchall()
+            try:
+                with connection.transaction():
+                    # This is the lock that a producer needs. NOWAIT turns any wait for it into an error.
                     connection.execute("LOCK email_messages, outbox_events IN ROW EXCLUSIVE MODE NOWAIT")
-                insert_email(connection)
-                emit(connection, "order.placed", {}, entity=("order", 1))
-            builds.update(
-                connection.execute(
-                    "SELECT command FROM pg_stat_progress_create_index WHERE datname = current_database()"
-                )
-            )
+                    insert_email(connection)
+                    emit(connection, "order.placed", {}, entity=("order", 1))
+            except psycopg.errors.LockNotAvailable:
+                # Adding a column or changing a default needs a brief lock, but a build must not.
+                assert not set(running) & set(connection.execute(running_builds))
+            builds.update((command,) for command, _ in running)
             time.sleep(0.01)
         migration.result()
 

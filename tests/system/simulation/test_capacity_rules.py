@@ -59,13 +59,13 @@ def test_a_destination_that_takes_every_thread_is_noticed(simulator, monkeypatch
 
 def test_a_line_that_blocks_other_destinations_is_noticed(simulator, monkeypatch):
     monkeypatch.setattr(message_queue, "_get_key", lambda _: message_queue._SubqueueKey(0, None))
-    monkeypatch.setattr(message_queue.MessageQueue, "remove_line", lambda *_: [])
+    monkeypatch.setattr(message_queue.MessageQueue, "remove_subqueue", lambda *_: [])
 
     assert invariants.check_providers_are_independent in get_checks_that_fail(simulator, BESIDE_A_SLOW_DESTINATION)
 
 
 def test_a_backlog_that_overtakes_an_urgent_message_is_noticed(simulator, monkeypatch):
-    monkeypatch.setattr(message_queue, "_get_key", lambda _: message_queue._LineKey(0, None))
+    monkeypatch.setattr(message_queue, "_get_key", lambda _: message_queue._SubqueueKey(0, None))
     monkeypatch.setattr(thread_pool, "QUEUED_PER_THREAD", 10)
     scenario = Scenario((*repeat(20, 0, priority=BULK), Message(0.3, priority=HIGH)), rate_per_second=5, stop_at=6)
 
@@ -73,7 +73,7 @@ def test_a_backlog_that_overtakes_an_urgent_message_is_noticed(simulator, monkey
 
 
 def test_urgent_email_behind_a_newsletter_is_noticed(simulator, monkeypatch):
-    monkeypatch.setattr(message_queue, "_get_key", lambda message: message_queue._LineKey(0, message.group))
+    monkeypatch.setattr(message_queue, "_get_key", lambda message: message_queue._SubqueueKey(0, message.group))
     # The urgent email has another template, whose turn would make up for the missing priority.
     monkeypatch.setattr(message_queue, "_arrange_turns", deque)
     scenario = Scenario((*repeat(7, 0, priority=BULK), *trickle(1, 0)), concurrency=1, email_seconds=1, stop_at=10)
