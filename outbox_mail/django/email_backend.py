@@ -101,7 +101,9 @@ class EmailBackend(BaseEmailBackend):
         block_options: Mapping[str, object] = get_block_options()
         if block_options and is_error_report():
             # The block's key and times are meant for the email that it sends, and would delay or drop the report.
-            block_options = {name: value for name, value in block_options.items() if name not in KEYS_AND_TIMES}
+            # Its account would send the traceback and the settings through a tenant's server.
+            ignored = {*KEYS_AND_TIMES, "account"}
+            block_options = {name: value for name, value in block_options.items() if name not in ignored}
         return merge_options(
             reject_keys_and_times(getattr(settings, "OUTBOX_MAIL_OPTIONS", {})),
             {name: getattr(self, name) for name in DefaultOptions.__annotations__},

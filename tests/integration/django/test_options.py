@@ -262,16 +262,16 @@ def test_a_key_cannot_be_a_default_for_all_email(connection: Connection) -> None
 
 
 @pytest.mark.usefixtures("backends")
-def test_an_error_report_ignores_the_keys_and_times_of_a_block(connection: Connection) -> None:
+def test_an_error_report_ignores_the_keys_times_and_account_of_a_block(connection: Connection) -> None:
     class Handler(logging.Handler):
         def emit(self, _record: logging.LogRecord) -> None:
             send("Error", "ops@example.com")
 
     later = datetime.now(UTC) + timedelta(days=1)
-    with transaction.atomic(), email_options(ordering_key="7", send_at=later):
+    with transaction.atomic(), email_options(ordering_key="7", send_at=later, account="acme"):
         send("Reminder")
         Handler().handle(logging.makeLogRecord({}))
         transaction.set_rollback(True)
 
-    rows = connection.execute('SELECT "to", ordering_key, send_at FROM email_messages').fetchall()
-    assert rows == [(["ops@example.com"], None, None)]
+    rows = connection.execute('SELECT "to", ordering_key, send_at, account FROM email_messages').fetchall()
+    assert rows == [(["ops@example.com"], None, None, None)]
