@@ -41,7 +41,7 @@ def sync_everything() -> None:
 def is_rejection(error: Exception) -> bool:
     """Return whether the error is about the data, rather than an outage or a rate limit."""
     if isinstance(error, httpx.HTTPStatusError):
-        return error.response.status_code in {400, 403, 409, 422}
+        return error.response.is_client_error and error.response.status_code not in {401, 408, 429}
     return isinstance(error, EventRefusedError | PostponeEvent)
 
 
@@ -95,7 +95,8 @@ class Syncer(ABC):
                 # A row whose event has an error is retried anyway, or waits for its correction.
                 failing = {each for each, status in statuses.items() if status.error_code}
                 sync_separately([(kind, each) for each in missing[index:] if each not in failing], priority="high")
-                raise PostponeEvent(30, f"{self.destination} does not have {kind} {reference} yet")
+                seconds = 30 if failing else 5
+                raise PostponeEvent(seconds, f"{self.destination} does not have {kind} {reference} yet")
             records[reference] = record
         return [records[reference] for reference in references]
 
@@ -105,11 +106,18 @@ class Syncer(ABC):
             return record
         found = self._search_exactly(kind, [reference])
         if not found and self.event.may_be_duplicate and self.search_delay_seconds:
+            self._require_all()  # An event that would be postponed anyway need not occupy a thread first.
             # An earlier call may have created the record a moment ago, and then failed before it returned the id.
             time.sleep(self.search_delay_seconds)
             found = self._search_exactly(kind, [reference])
         # A search may return outdated fields, so the record is read again.
         return self._fetch_exactly(kind, reference, found[reference]["id"]) if found else None
+
+    def _require_all(self) -> None:
+        with rows.begin() as connection:
+            required = rows.list_required(connection, self.kind, self.reference)
+        for kind in rows.MODELS:
+            self.require(kind, [row_id for row_kind, row_id in required if row_kind == kind])
 
     def _fetch_exactly(self, kind: str, reference: str, remote_id: Any) -> Record | None:
         """Check the reference, because a restored API may have given the id to another record."""

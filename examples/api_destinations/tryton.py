@@ -73,10 +73,13 @@ class Tryton(Syncer):
         if record["name"] != row["name"]:
             # Tryton makes an archived record read-only, so archiving comes last.
             set_active(self.client, model, record, active=True)
-            if self.kind == "product":
-                call(self.client, "product.template.write", [record["template"]], {"name": row["name"]})
-            else:
-                call(self.client, "party.party.write", [record["id"]], {"name": row["name"]})
+            try:
+                if self.kind == "product":
+                    call(self.client, "product.template.write", [record["template"]], {"name": row["name"]})
+                else:
+                    call(self.client, "party.party.write", [record["id"]], {"name": row["name"]})
+            finally:
+                set_active(self.client, model, record, active=not row["is_archived"])
             record["name"] = row["name"]
         set_active(self.client, model, record, active=not row["is_archived"])
         return record

@@ -9,7 +9,7 @@ from importlib import import_module
 from pathlib import Path
 
 import pytest
-from sqlalchemy import update
+from sqlalchemy import text, update
 
 from outbox_mail.constants import Priority
 from outbox_mail.events.retention import apply_event_retention
@@ -55,6 +55,10 @@ class Line(models.Model):
     order = models.ForeignKey(Order, models.CASCADE, related_name="lines")
     product = models.ForeignKey(Product, models.PROTECT)
     quantity = models.IntegerField()
+
+class OpenOrder(Order):
+    class Meta:
+        proxy = True
 """
 DJANGO_SETTINGS = """
 import os
@@ -93,6 +97,29 @@ DJANGO_CHANGES = """
 with transaction.atomic():
     models.Line.objects.get(quantity=3).delete()
     models.Order.objects.create(id=43, status="open", paid_cents=0)
+"""
+DJANGO_MOVE = """
+with transaction.atomic():
+    line = models.Line.objects.get()
+    line.order_id = 43
+    line.save()
+"""
+DJANGO_PROXY = """
+with transaction.atomic():
+    models.OpenOrder(id=43, status="cancelled", paid_cents=0).save()
+"""
+DJANGO_RACE = """
+import threading, time
+def pay():
+    with transaction.atomic():
+        models.Order(id=42, customer_id=7, status="open", paid_cents=900).save()
+with transaction.atomic():
+    models.Line.objects.create(order_id=42, product_id=1, quantity=4)
+    (payment := threading.Thread(target=pay)).start()
+    time.sleep(0.5)
+    models.Order.objects.get(id=42).save()
+payment.join()
+assert models.Order.objects.get(id=42).paid_cents == 900
 """
 DJANGO_NIGHT = """
 models.Customer.objects.update(name="Ada King")
@@ -197,7 +224,7 @@ def test_earlier_event_waits_for_a_product_that_only_a_later_event_requires(shop
     shop.save("product", 2, name="")
     shop.save("order", 42, lines=[(2, 1)])
     shop.start()
-    shop.deployment.wait_until(lambda: "keeps being postponed" in build_runner(shop)("doctor").out)
+    shop.deployment.wait_until(lambda: "was postponed at" in build_runner(shop)("doctor").out)
     _, postponed = shop.get_status("order", 42).waiting_for
     assert postponed.error_detail == "erp postponed the event by 1 s: erp does not have product 2 yet"
     # The postponements do not keep syncing a product that the ERP rejects.
@@ -243,7 +270,7 @@ def test_order_is_not_created_again_after_a_call_that_failed_later(open_shop) ->
     assert shop.read_erp_order() == ("open", [(1, 2)], [500])
 
 
-@pytest.mark.parametrize("cause", ["line", "product", "invoice"])
+@pytest.mark.parametrize("cause", ["line", "lock", "product", "invoice"])
 def test_cancellation_arrives_whatever_else_is_rejected(shop: Shop, cause: str) -> None:
     shop.place_first_order()
     shop.start()
@@ -252,6 +279,12 @@ def test_cancellation_arrives_whatever_else_is_rejected(shop: Shop, cause: str) 
         shop.save("product", 2, name="")
         shop.save("order", 42, lines=[(2, 1)])
         shop.wait_for("product http_422", "order")
+    elif cause == "lock":
+        shop.erp.handle = lambda request: (
+            Response(423) if b"lines" in request.body else MockRestErp.handle(shop.erp, request)
+        )
+        shop.save("order", 42, lines=[(1, 3)])
+        shop.wait_for("order http_423")
     else:
         shop.save("order", 42, **({"lines": [(1, 0)]} if cause == "line" else {"paid_cents": 10**6}))
         shop.wait_for("order http_422")
@@ -259,7 +292,7 @@ def test_cancellation_arrives_whatever_else_is_rejected(shop: Shop, cause: str) 
     shop.save("order", 42, status="cancelled")
 
     shop.deployment.wait_until(lambda: shop.read_erp_order() == ("cancelled", [(1, 2)], []))
-    shop.wait_for(*{"line": [], "product": ["product http_422"], "invoice": ["order http_422"]}[cause])
+    shop.wait_for(*{"line": [], "lock": [], "product": ["product http_422"], "invoice": ["order http_422"]}[cause])
 
 
 def test_read_only_order_is_reopened_before_it_is_edited(shop: Shop) -> None:
@@ -335,10 +368,47 @@ def test_listener_emits_for_every_kind_of_change_and_follows_savepoints(shop: Sh
     with models.Session.begin() as session:
         session.get(models.Customer, 7).name = "Ada"
         savepoint = session.begin_nested()
-        session.get(models.Product, 1).name = "Tea"
+        session.add(models.Product(id=2))
         session.flush()
         savepoint.rollback()
-    assert (shop.count_events("customer", 7), shop.count_events("product", 1)) == (2, 1)
+    assert (shop.count_events("customer", 7), shop.count_events("product", 2)) == (2, 0)
+
+
+def test_moved_line_syncs_both_orders_once(shop: Shop) -> None:
+    shop.place_first_order()
+
+    with shop.models.Session.begin() as session:
+        session.add(shop.models.Order(id=43))
+        session.flush()
+        session.add(shop.models.Line(product_id=1, quantity=1))  # In a cart.
+        session.query(shop.models.Line).filter_by(quantity=2).one().order_id = "43"
+
+    assert (shop.count_events("order", 42), shop.count_events("order", 43)) == (2, 1)
+
+
+def test_new_line_and_payment_do_not_deadlock(shop: Shop) -> None:
+    shop.place_first_order()
+
+    with shop.models.Session.begin() as session:
+        session.add(shop.models.Line(order_id=42, product_id=1, quantity=1))
+        session.flush()
+        with shop.models.Session.begin() as payment:
+            payment.execute(text("SET LOCAL lock_timeout = '10s'"))
+            payment.get(shop.models.Order, 42).paid_cents = 500
+        session.get(shop.models.Order, 42).status = "confirmed"
+
+    assert shop.count_events("order", 42) == 3
+
+
+def test_archived_product_stays_archived_if_its_new_name_is_rejected(shop: Shop) -> None:
+    shop.save("product", 1, archived=True)
+    shop.start()
+    shop.wait_for()
+
+    shop.save("product", 1, name="")
+    shop.wait_for("product http_422")
+
+    assert shop.describe_records() == ["products 1 A name True"]
 
 
 def test_nightly_sync_catches_a_bulk_update_and_restores_what_a_clerk_deleted(shop: Shop) -> None:
@@ -410,7 +480,7 @@ def test_django_application_syncs_every_save(shop: Shop) -> None:
 
     run_python(shop, "-c", DJANGO_PREAMBLE + DJANGO_CHECKOUT)
     shop.wait_for("order http_422")
-    for code in (DJANGO_CORRECTION, DJANGO_CHANGES, DJANGO_NIGHT):
+    for code in (DJANGO_CORRECTION, DJANGO_CHANGES, DJANGO_MOVE, DJANGO_PROXY, DJANGO_RACE, DJANGO_NIGHT):
         run_python(shop, "-c", DJANGO_PREAMBLE + code)
         shop.wait_for()
         assert shop.describe_records() == shop.describe_rows()

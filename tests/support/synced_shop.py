@@ -67,12 +67,12 @@ class Line(Base):
 def list_recipe_modules(*, search_delay_seconds: float = 0, postpone_seconds: float = 1) -> dict[str, str]:
     """Return the guide's modules. Only its two waits are shortened."""
     assert "search_delay_seconds = 5" in ERP
-    assert "PostponeEvent(30," in SYNCING
+    assert "30 if failing else 5" in SYNCING
     return {
         "rows": ROWS,
         "listeners": LISTENERS,
         "erp": ERP.replace("search_delay_seconds = 5", f"search_delay_seconds = {search_delay_seconds}"),
-        "syncing": SYNCING.replace("PostponeEvent(30,", f"PostponeEvent({postpone_seconds},"),
+        "syncing": SYNCING.replace("30 if failing else 5", str(postpone_seconds)),
     }
 
 
