@@ -205,6 +205,17 @@ def list_destination_statuses(connection: Connection[Any]) -> Sequence[Destinati
     return found
 
 
+def find_account_with_changed_url(connection: Connection[Any], destination: str) -> str | None:
+    """Return an account whose event waits because its remote id was assigned under another URL, if there is one."""
+    [(account,)] = connection.execute(
+        f"""SELECT min(m.account) FROM (SELECT m.account, m.error_code FROM {EVENTS.table} m
+                WHERE m.destination = %s AND {_IS_WAITING} LIMIT {MAX_COUNTED_ROWS + 1}) m
+            WHERE m.error_code = '{URL_CHANGED_CODE}'""",
+        [destination],
+    )
+    return None if account is None else str(account)
+
+
 def measure_unrouted_backlog(connection: Connection[Any]) -> UnroutedBacklog:
     """Return the number and maximum age of the events that are waiting to be routed."""
     ((events, age_seconds),) = connection.execute(

@@ -18,12 +18,13 @@ from outbox_mail.cli.help_groups import SectionedHelpGroup
 from outbox_mail.cli.output import build_table, create_console, escape_control_characters, format_time, print_json
 from outbox_mail.cli.parsing import get_operator_name, parse_entity, parse_time
 from outbox_mail.cli.suggestions import check_owners
-from outbox_mail.errors import ConfigurationError, NotFoundError, UsageError
+from outbox_mail.errors import ConfigurationError, DeliveryError, NotFoundError, UsageError
 from outbox_mail.text import format_quantity
 
 if TYPE_CHECKING:
     from psycopg import Connection
 
+    from outbox_mail.events.destinations.config import DestinationConfig
     from outbox_mail.operations.events.remote_ids import RemoteIdFilter
 
 app = typer.Typer(
@@ -57,15 +58,16 @@ def list_ids(
 ) -> None:
     """List a destination's remote ids, newest first.
 
-    An id is valid, stale or url_changed. The last state is detected only if the destinations file can be read.
+    An id is valid, stale or url_changed. The last state is detected only if the destinations file can be read, and
+    for an account's own url only with --account.
     """
     from outbox_mail.operations.events.remote_ids import list_remote_ids
 
     criteria = _parse_filter(entity, account, since, stale=stale or None)
     url_hash = None
     # Support staff may lack the file, and a retired destination is no longer in it.
-    with suppress(ConfigurationError, UsageError):
-        url_hash = _read_url_hash(destination)
+    with suppress(ConfigurationError, DeliveryError, UsageError):
+        url_hash = _read_url_hash(destination, account)
     with connect_database() as connection:
         _check_entity_owners(connection, criteria)
         remote_ids = list_remote_ids(connection, destination, criteria, url_hash=url_hash, limit=limit + 1)
@@ -101,7 +103,7 @@ def set_id(
     from outbox_mail.operations.events.remote_ids import RemoteIdFilter, set_remote_id
 
     parsed_entity = parse_entity(entity)
-    url_hash = _read_url_hash(destination)
+    url_hash = _read_url_hash(destination, account)
     operator = get_operator_name(by)
     with connect_database() as connection:
         _check_entity_owners(connection, RemoteIdFilter(entity=parsed_entity, account=account))
@@ -172,7 +174,13 @@ def confirm(
         criteria = _parse_filter(entity, account, since, stale=None)
     else:
         criteria = _parse_filter(entity, account, since, stale=stale)
-    confirm_ids = partial(confirm_remote_ids, url_hash=_read_url_hash(destination), by=get_operator_name(by))
+    if not (account or entity) and _read_destination(destination).load_account_settings:
+        raise UsageError(
+            "account",
+            f"each account of {destination} can have its own url, so their ids must be confirmed separately",
+            "Pass --account, or --entity for an entity that has no Account",
+        )
+    confirm_ids = partial(confirm_remote_ids, url_hash=_read_url_hash(destination, account), by=get_operator_name(by))
     _change_ids("confirm", confirm_ids, destination, criteria, reason=reason, dry_run=dry_run, yes=yes, json=json)
 
 
@@ -235,11 +243,22 @@ def _parse_filter(entity: str | None, account: str | None, since: str | None, *,
     return RemoteIdFilter(entity=parse_entity(entity), since=parse_time("since", since), stale=stale, account=account)
 
 
-def _read_url_hash(destination: str) -> str | None:
+def _read_destination(name: str) -> DestinationConfig:
     from outbox_mail.events.destinations.config import read_destinations
     from outbox_mail.operations.events.replay import get_destination
 
-    configs = read_destinations(get_destinations_path(), os.environ).configs
-    config = get_destination(configs, destination)
-    # Only a worker knows an account's own URL. It stores the hash with the next id that the function returns.
-    return None if config.load_account_settings else config.compute_url_hash()
+    return get_destination(read_destinations(get_destinations_path(), os.environ).configs, name)
+
+
+def _read_url_hash(destination: str, account: str | None) -> str | None:
+    """Return the hash of the URL that the account's entities, or else the shared ones, are sent to."""
+    from outbox_mail.events.destinations.accounts import load_account_url_hash
+
+    config = _read_destination(destination)
+    if config.load_account_settings is None:
+        return config.compute_url_hash()
+    if account is None:
+        # A shared entity's events may have any plain account id. A worker stores the hash with the next id.
+        return None
+    own_hash = load_account_url_hash(config.name, config.make(), config.load_account_settings(), account)
+    return own_hash or config.compute_url_hash()

@@ -125,11 +125,22 @@ def create_lookups(
 
 def load_account_copy(name: str, destination: Provider, function: SettingsFunction, account: str) -> Provider:
     """Return the destination with an account's current settings. Raises ``DeliveryError`` if they cannot be used."""
+    return _load_account_provider(name, destination, function, account).provider
+
+
+def _load_account_provider(
+    name: str, destination: Provider, function: SettingsFunction, account: str
+) -> AccountProvider:
     client = create_lookups(name, destination, function).find_client(account, read_after=0.0)
-    copy = client.provider.provider if client else destination
-    if isinstance(copy, _RefusingDestination):
-        raise copy.error
-    return copy
+    own = client.provider if client else AccountProvider(name, destination)
+    if isinstance(own.provider, _RefusingDestination):
+        raise own.provider.error
+    return own
+
+
+def load_account_url_hash(name: str, destination: Provider, function: SettingsFunction, account: str) -> str | None:
+    """Return the hash of an account's own URL, or None. Raises ``DeliveryError`` if its settings cannot be used."""
+    return _load_account_provider(name, destination, function, account).url_hash
 
 
 class _Copy(NamedTuple):

@@ -273,11 +273,30 @@ def test_remote_id_of_the_old_url_is_not_used_at_the_new_one(platform):
     assert platform.deliver("acme", 17) == "remote_id_url_changed"
 
     run = InProcessRunner(OUTBOX_MAIL_DATABASE_URL=platform.database_url, OUTBOX_MAIL_DESTINATIONS=str(platform.file))
+    assert "Pass --account" in run("events", "ids", "confirm", "store", "--reason", "moved", "--yes").err
+    assert "url_changed" in run("events", "ids", "list", "store", "--account", "acme").out
+    assert "such as acme" in run("doctor").out
     confirmed = run("events", "ids", "confirm", "store", "--account", "acme", "--reason", "same company", "--yes")
     assert confirmed.code == 0, confirmed.err
     platform.connection.execute(f"UPDATE {EVENTS.table} SET due_at = now()")
     assert platform.retry() == "SENT"
     assert [each.json()["remote_id"] for each in platform.own.received] == [None, "SO-1", "SO-1"]
+
+
+def test_confirmed_remote_id_is_not_used_at_a_third_url(platform):
+    def connect_company(number: int) -> None:
+        platform.answers["acme"] = DestinationAccount(url=f"{platform.own.url}/companies/{number}/", allow=LOCAL)
+
+    platform.deploy(KEYS + CALL)
+    connect_company(1)
+    assert platform.deliver("acme", 17) == "SENT"
+    connect_company(2)
+    run = InProcessRunner(OUTBOX_MAIL_DATABASE_URL=platform.database_url, OUTBOX_MAIL_DESTINATIONS=str(platform.file))
+    assert run("events", "ids", "confirm", "store", "--account", "acme", "--reason", "moved", "--yes").code == 0
+
+    connect_company(3)
+
+    assert platform.deliver("acme", 17) == "remote_id_url_changed"
 
 
 def test_preview_uses_the_accounts_settings(platform):
