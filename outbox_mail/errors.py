@@ -268,6 +268,8 @@ class DeliveryError(OutboxMailError):
     """Whether the text contains SMTP status codes, which tell one reason for a rejection from another."""
     may_quote_message = True
     """Whether the text may repeat part of the message. If so, confidential content is masked before it is stored."""
+    is_conflict: bool = False
+    """Whether a record was locked or has changed. Such a failure never counts towards the circuit breaker."""
     mask_sent_values: Callable[[str], str] | None = None
     """Masks what an API function has sent. It is applied wherever the message's own content is masked."""
     may_still_be_running = False
@@ -354,6 +356,7 @@ def build_account_error(code: str, message: str) -> ProviderError:
 
 
 _COPIED_FIELDS: Final = (
+    "is_conflict",
     "is_connection_failure",
     "is_login_rejected",
     "is_partly_delivered",

@@ -20,7 +20,7 @@ MIN_CALLS: Final = 5
 _STALLED_SQL: Final = f"""
     SELECT DISTINCT ON (is_postponed) m.error_code = '{POSTPONED_CODE}' AS is_postponed,
         count(*) OVER (PARTITION BY m.error_code = '{POSTPONED_CODE}') AS delivery_count,
-        m.event_id, m.entity_type || ':' || m.entity_id AS entity, m.error_message AS error
+        m.event_id, m.entity_type || ':' || m.entity_id AS entity, m.error_message AS error, m.calls
     FROM (
         SELECT m.event_id, m.entity_type, m.entity_id, m.error_code, m.error_message, m.created_at,
             m.claims - coalesce(m.unsent_claims, 0) AS calls
@@ -35,12 +35,14 @@ class StalledDeliveries(NamedTuple):
     """The deliveries of one destination that are stalled for the same cause. The oldest stands for all of them."""
 
     is_postponed: bool
-    """Whether the function keeps postponing them. Otherwise, they keep running out of time under a rate limit."""
+    """Whether the function postponed them at their last call. Otherwise, they ran out of time under a rate limit."""
     delivery_count: int
     event_id: UUID
     entity: str
     """The entity, as a stored ``type:id``."""
     error: str
+    calls: int
+    """The number of calls so far. Only the history, which some roles cannot read, says how the earlier ones ended."""
 
 
 def find_stalled_deliveries(connection: Connection[Any], destination: str) -> list[StalledDeliveries]:

@@ -18,13 +18,16 @@ def test_released_function_fails(open_shop, format_19_release: Path, connection,
     shop = open_shop(list_released_modules(format_19_release), deadline_seconds=DEADLINE_SECONDS)
     start_shop(shop, [habit])
 
+    stalled = []
+
+    def has_ended() -> bool:
+        stalled[:] = [each.is_postponed for each in find_stalled_deliveries(connection, "erp")]
+        return bool(stalled) or all("http_422" in each for each in shop.list_unsent())
+
     HABITS[habit].provoke(shop)
-    shop.deployment.wait_until(
-        lambda: all("http_422" in each for each in shop.list_unsent()) or find_stalled_deliveries(connection, "erp")
-    )
+    shop.deployment.wait_until(has_ended)
 
     assert shop.describe_records() != shop.describe_rows()
-    stalled = [each.is_postponed for each in find_stalled_deliveries(connection, "erp")]
     assert stalled == {"rate_limit": [False], "restore": [True]}.get(habit, [])
 
 

@@ -9,7 +9,12 @@ from typing import Any, Final
 from psycopg import Connection
 
 from outbox_mail.errors import ConfigurationError
-from outbox_mail.events.destination_status import DestinationState, DestinationStatus, list_destination_statuses
+from outbox_mail.events.destination_status import (
+    DestinationState,
+    DestinationStatus,
+    find_account_with_changed_url,
+    list_destination_statuses,
+)
 from outbox_mail.events.destinations.config import load_destinations
 from outbox_mail.events.missing_destinations import ERROR_CODE as DESTINATION_MISSING
 from outbox_mail.events.ordering.stuck_waits import (
@@ -93,7 +98,7 @@ def _assess_destination(
     else:
         is_missing = status.destination not in configured
     decisions = [
-        *_check_remote_ids(status),
+        *_check_remote_ids(connection, status),
         *_check_versions(status),
         *_check_unknown_outcomes(status),
         *_check_blocked_entities(status),
@@ -194,16 +199,20 @@ def _choose_retry_command(connection: Connection[Any], destination: str) -> str:
     return f"outbox-mail events requeue --destination {destination} --status pending --reason fixed"
 
 
-def _check_remote_ids(status: DestinationStatus) -> Iterator[CheckResult]:
+def _check_remote_ids(connection: Connection[Any], status: DestinationStatus) -> Iterator[CheckResult]:
     # The console cannot change remote ids, so these commands are part of the advice that it shows.
     name = status.destination
     if status.waiting_after_url_change:
         events = format_event_count(status.waiting_after_url_change)
+        account = find_account_with_changed_url(connection, name)
+        for_account = (
+            f". If only an account's own url has changed, such as {account}'s, add --account" if account else ""
+        )
         yield report_problem(
             f"destination {name}",
             f"{events} waiting, because remote ids were assigned under another url",
             f"If it is the same system, run outbox-mail events ids confirm {name} --reason moved. "
-            "Otherwise, replay the entities to the new system, or set or clear their ids",
+            f"Otherwise, replay the entities to the new system, or set or clear their ids{for_account}",
             f"{events} waiting for a decision about remote ids, because the url of destination {name} has changed",
         ).about(Topic.DESTINATION, name)
     if status.waiting_for_stale_ids:
@@ -307,17 +316,17 @@ def _check_stalled_deliveries(connection: Connection[Any], status: DestinationSt
     name = f"destination {status.destination}"
     for stalled in find_stalled_deliveries(connection, status.destination):
         if stalled.is_postponed:
-            symptom, advice = "being postponed", _POSTPONED_ADVICE
+            symptom, advice = "was postponed", _POSTPONED_ADVICE
         else:
-            symptom, advice = "running out of time under a rate limit", _OUT_OF_TIME_ADVICE
-        subject = f"event {stalled.event_id} keeps"
+            symptom, advice = "ran out of time under a rate limit", _OUT_OF_TIME_ADVICE
+        summary = f"event {stalled.event_id} {symptom} at {name}, and is unsent after {stalled.calls:,} tries"
         if others := stalled.delivery_count - 1:
-            subject = f"event {stalled.event_id} and {format_capped_count(others)} more keep"
+            summary += f" ({format_capped_count(others)} more like it)"
         yield report_warning(
             name,
-            f"{subject} {symptom}. Its entity is {describe_name(stalled.entity)}, and its error is: {stalled.error}",
+            f"{summary}. Its entity is {describe_name(stalled.entity)}, and its error is: {stalled.error}",
             advice,
-            f"{subject} {symptom} at {name}",
+            summary,
         ).about(Topic.DESTINATION, status.destination, commands=f"Run outbox-mail events show {stalled.event_id}")
 
 

@@ -51,6 +51,7 @@ def classify_error(error: DeliveryError) -> ClassifiedFailure:
         overload=overload,
         used_client=error.used_client,
         stops_provider=error.stops_provider,
+        is_conflict=error.is_conflict,
     )
 
 

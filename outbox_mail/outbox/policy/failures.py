@@ -78,9 +78,10 @@ class FailurePolicy:
             is_evidence = is_provider_evidence(attempt, history, record)
             is_rate_limit = is_ordinary_throttling(history, record, now)
 
-        # Any other failure counts against the provider, and may open its circuit breaker.
+        # Any other failure counts against the provider, and may open its circuit breaker. A conflict does not,
+        # because hundreds of locked records in a row are normal, and must not slow the others.
         circuit = self._schedule_next_probe(record.circuit, attempt, now)
-        if not is_suspect and not is_rate_limit:
+        if not is_suspect and not is_rate_limit and not failure.is_conflict:
             record = self._extend_streak(failure, attempt, record)
             circuit = self._update_circuit(failure, attempt, circuit, record, now)
         record = replace(

@@ -66,6 +66,8 @@ class ClassifiedFailure(NamedTuple):
     """Whether an API function made a request through its client."""
     stops_provider: bool = False
     """Whether no message can succeed until the cause has ended, as with a used-up quota."""
+    is_conflict: bool = False
+    """Whether a record was locked or has changed, which never counts towards the circuit breaker."""
 
     @property
     def needs_operator(self) -> bool:

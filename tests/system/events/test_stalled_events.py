@@ -63,7 +63,7 @@ def test_postponed_event_is_named_with_its_reason(
     id_ = emit(connection, "order.incomplete", {}, entity=("order", 42))
     emit(connection, "order.placed", {}, entity=("order", 43))
 
-    deployment.wait_until(lambda: f"{id_} keeps being postponed at destination erp" in read_verdict(database_url))
+    deployment.wait_until(lambda: f"{id_} was postponed at destination erp" in read_verdict(database_url))
 
     # A status has no error while its event is being sent.
     statuses = (get_event_statuses(connection, ids=[id_])[0] for _ in range(10_000))
@@ -100,10 +100,22 @@ def test_event_that_keeps_running_out_of_time_is_named(
     start()
     id_ = emit(connection, "order.large", {}, entity=("order", 42))
 
-    deployment.wait_until(lambda: f"{id_} keeps running out of time under a rate limit" in read_verdict(database_url))
+    deployment.wait_until(lambda: f"{id_} ran out of time under a rate limit" in read_verdict(database_url))
 
-    assert "increase the destination's deadline_seconds" in run("doctor").out
-    assert deployment.query("SELECT error_code FROM outbox_event_deliveries") == [("http_429",)]
+    # Between two calls, the event may briefly have the error of waiting for its turn.
+    deployment.wait_until(lambda: "increase the destination's deadline_seconds" in run("doctor").out)
+    assert deployment.query("SELECT history -> -1 ->> 'code' FROM outbox_event_deliveries") == [("http_429",)]
+
+
+def test_locked_records_do_not_slow_the_others(deployment, connection, server, start) -> None:
+    server.api.respond = lambda request: Reply(409 if "locked" in request.path else 200, {})
+    for number in range(40):
+        emit(connection, "order.locked", {}, entity=("order", number))
+    start()
+
+    deployment.wait_until(lambda: deployment.query("SELECT FROM outbox_event_deliveries HAVING min(attempt_count) > 0"))
+
+    assert deployment.query("SELECT FROM outbox_event_holds WHERE kind = 'breaker'") == []
 
 
 @pytest.mark.parametrize("status", [423, *(pytest.param(each, marks=pytest.mark.release) for each in (409, 412))])

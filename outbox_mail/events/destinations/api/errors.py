@@ -35,10 +35,13 @@ _log: Final = logging.getLogger("outbox_mail.events.destinations.api_errors")
 
 Redactor = Callable[[str], str]
 
+_CONFLICT: Final = StatusRule(
+    "409 412 423", ErrorClass.TRANSIENT, "the document was changed or is locked", FailureScope.PERHAPS_ALL
+)
 API_STATUSES: Final = (
     StatusRule("404 405 410", ErrorClass.PERMANENT, "the document or the URL does not exist", FailureScope.PERHAPS_ALL),
     StatusRule("403 3xx", ErrorClass.OPERATOR, "the request was forbidden or redirected", FailureScope.PERHAPS_ALL),
-    StatusRule("409 412 423", ErrorClass.TRANSIENT, "the document was changed or is locked", FailureScope.PERHAPS_ALL),
+    _CONFLICT,
 )
 """The rules that take precedence over those for webhooks.
 
@@ -202,6 +205,7 @@ def _clamp_delay(seconds: float) -> float:
 def _classify_status(name: str, response: httpx.Response, redact: Redactor) -> ProviderError:
     request = response.request
     error = classify_response(name, response.extensions[RAW_RESPONSE], redact, overrides=API_STATUSES)
+    error.is_conflict = _CONFLICT.matches(response.status_code)
     error.add_note(f"Request: {request.method} {make_printable(redact(request.url.path))}")
     return error
 
