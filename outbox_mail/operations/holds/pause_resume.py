@@ -320,6 +320,10 @@ def lift_hold(
             cancelled = sorted(begins_at for _, begins_at, _ in ended if begins_at)
         ended = expired + ended
         if not ended:
+            # A script may resume an account and then its provider, although the first call has closed that breaker.
+            is_closed = f"SELECT FROM {outbox.holds} h WHERE {_IS_NAMED} AND {IS_ACCOUNT_BREAKER} AND h.until <= now()"
+            if connection.execute(is_closed, parameters).rowcount:
+                return _build_resume_result(connection, outbox, scope, value, freed=0, cancelled=[])
             raise _build_not_found_error(connection, scope, value, outbox)
         if kind in {None, HoldKind.BREAKER} and (account := get_hold_account(scope, value)):
             allow_next_login(connection, outbox.name, account)

@@ -87,6 +87,7 @@ def test_resuming_an_account_keeps_the_ids_of_other_holds(connection: Connection
     pause(connection, "account", "acme", by="ayse", reason="unpaid")
 
     resume(connection, "account", "acme", by="ayse", reason="paid")
+    assert resume(connection, "provider", "account/acme", by="ayse", reason="fixed") == 0
 
     assert list_holds(connection) == others
     assert list_holds(connection, account="acme") == []
