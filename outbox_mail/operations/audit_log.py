@@ -35,6 +35,7 @@ _VERBATIM_FIELDS: Final = {
     "type",
     "provider",
     "has_provider",
+    "is_shared",
     "error_code",
     "matches_partial_recipients",
     "account",

@@ -166,7 +166,8 @@ def confirm(
 ) -> None:
     """Confirm that remote ids are valid at the url in the local destinations file.
 
-    Events that were waiting for the ids are sent. Stale ids are confirmed only with --stale or --entity.
+    Events that were waiting for the ids are sent. Stale ids are confirmed only with --stale or --entity. At a
+    destination with account_settings, the ids of an account's own entities are confirmed only with --account.
     """
     from outbox_mail.operations.events.remote_ids import confirm_remote_ids
 
@@ -175,11 +176,8 @@ def confirm(
     else:
         criteria = _parse_filter(entity, account, since, stale=stale)
     if not (account or entity) and _read_destination(destination).load_account_settings:
-        raise UsageError(
-            "account",
-            f"each account of {destination} can have its own url, so their ids must be confirmed separately",
-            "Pass --account, or --entity for an entity that has no Account",
-        )
+        # Each account can have its own URL, so one tenant's move says nothing about another's ids.
+        criteria = replace(criteria, is_shared=True)
     confirm_ids = partial(confirm_remote_ids, url_hash=_read_url_hash(destination, account), by=get_operator_name(by))
     _change_ids("confirm", confirm_ids, destination, criteria, reason=reason, dry_run=dry_run, yes=yes, json=json)
 

@@ -66,6 +66,8 @@ class RemoteIdFilter:
     stale: bool | None = None
     account: str | None = None
     """Select only the ids of this account's own entities. Without it, ``entity`` names a shared one."""
+    is_shared: Literal[True] | None = None
+    """Select only the ids of entities that belong to no ``Account``."""
 
     @property
     def stored_entity(self) -> tuple[str, str] | None:
@@ -233,6 +235,8 @@ def _build_condition(destination: str, criteria: RemoteIdFilter) -> tuple[str, d
     if criteria.account is not None:
         conditions.append(f"{build_owner_sql('r.entity_id')} = %(account)s")
         parameters["account"] = criteria.account
+    if criteria.is_shared:
+        conditions.append(f"{build_owner_sql('r.entity_id')} IS NULL")
     if criteria.since is not None:
         conditions.append(f"r.assigned_at >= {build_timestamp_sql('since')}")
         parameters |= build_timestamp_parameters("since", criteria.since)

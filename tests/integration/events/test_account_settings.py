@@ -273,7 +273,7 @@ def test_remote_id_of_the_old_url_is_not_used_at_the_new_one(platform):
     assert platform.deliver("acme", 17) == "remote_id_url_changed"
 
     run = InProcessRunner(OUTBOX_MAIL_DATABASE_URL=platform.database_url, OUTBOX_MAIL_DESTINATIONS=str(platform.file))
-    assert "Pass --account" in run("events", "ids", "confirm", "store", "--reason", "moved", "--yes").err
+    assert "no remote id matches" in run("events", "ids", "confirm", "store", "--reason", "moved", "--yes").err
     assert "url_changed" in run("events", "ids", "list", "store", "--account", "acme").out
     assert "such as acme" in run("doctor").out
     confirmed = run("events", "ids", "confirm", "store", "--account", "acme", "--reason", "same company", "--yes")
