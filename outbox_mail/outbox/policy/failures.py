@@ -65,6 +65,9 @@ class FailurePolicy:
             # A function that returned early, for example for a draft, says nothing about this failure.
             record = replace(record, accepted_at=record.confirmed_at)
         record = _end_streak_after_success(record)
+        if failure.is_conflict:
+            # The provider has answered, so a probe that meets a locked record ends an outage.
+            record = record_reply(attempt, record, now).record
 
         # A message is suspect if it keeps failing while the provider accepts other messages.
         history = _weigh_evidence(failure, attempt, record, now)
@@ -93,7 +96,7 @@ class FailurePolicy:
             settings_checksum=attempt.settings_checksum,
         )
 
-        may_park = self._may_park(attempt, record)
+        may_park = not failure.is_conflict and self._may_park(attempt, record)
         if is_rate_limit and not may_park and failure.error_class is not ErrorClass.UNKNOWN:
             decision, record = decide_throttled_retry(failure, attempt, history, record, now)
         else:

@@ -118,6 +118,20 @@ def test_locked_records_do_not_slow_the_others(deployment, connection, server, s
     assert deployment.query("SELECT FROM outbox_event_holds WHERE kind = 'breaker'") == []
 
 
+def test_locked_record_shows_that_an_outage_has_ended(deployment, connection, server, start) -> None:
+    open_breakers = "SELECT FROM outbox_event_holds WHERE kind = 'breaker' AND until IS NULL"
+    server.always = Reply(503)
+    for number in range(10):
+        emit(connection, "order.locked", {}, entity=("order", number))
+    start()
+    deployment.wait_until(lambda: deployment.query(open_breakers))
+
+    server.always = Reply(409)
+
+    deployment.wait_until(lambda: not deployment.query(open_breakers))
+    assert "FAILED" not in count_deliveries(deployment)
+
+
 @pytest.mark.parametrize("status", [423, *(pytest.param(each, marks=pytest.mark.release) for each in (409, 412))])
 def test_lock_fails_an_event_only_if_others_are_accepted(deployment, connection, server, start, status: int) -> None:
     def has_one_failed_beside_other_traffic() -> bool:
