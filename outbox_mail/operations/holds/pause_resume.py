@@ -327,11 +327,7 @@ def lift_hold(
             raise _build_not_found_error(connection, scope, value, outbox)
         if kind in {None, HoldKind.BREAKER} and (account := get_hold_account(scope, value)):
             allow_next_login(connection, outbox.name, account)
-        about = redact_hold_target(outbox, scope, value)
-        if cancelled:
-            about["cancelled"] = [at.astimezone(UTC).isoformat(timespec="seconds") for at in cancelled]
-        if all(ended_kind == HoldKind.BREAKER for _, _, ended_kind in ended):
-            about["kind"] = HoldKind.BREAKER.value
+        about = redact_hold_target(outbox, scope, value) | _describe_ending([kind for *_, kind in ended], cancelled)
         entry = audit_log.add_entry(
             connection,
             outbox,
@@ -347,6 +343,16 @@ def lift_hold(
     if not cancelled:
         audit_log.complete_entry(connection, entry, freed)
     return _build_resume_result(connection, outbox, scope, value, freed=freed, cancelled=cancelled)
+
+
+def _describe_ending(kinds: Sequence[str], cancelled: Sequence[datetime]) -> dict[str, Any]:
+    """Return the audit log's details of a resume that cancelled planned windows, or only closed circuit breakers."""
+    about: dict[str, Any] = {}
+    if cancelled:
+        about["cancelled"] = [at.astimezone(UTC).isoformat(timespec="seconds") for at in cancelled]
+    if all(kind == HoldKind.BREAKER for kind in kinds):
+        about["kind"] = HoldKind.BREAKER.value
+    return about
 
 
 def _release_and_delete_hold(connection: Connection[Any], outbox: Outbox, hold_id: int) -> int:
