@@ -46,6 +46,7 @@ from outbox_mail.outbox.stats.queue_counts import (
     count_overdue,
     find_longest_blocked_message,
     measure_queue_ages,
+    measure_sending_age,
 )
 from outbox_mail.outbox.status import Status
 from outbox_mail.settings import Settings
@@ -164,7 +165,7 @@ def check_expired_claims(connection: Connection[Any], settings: Settings) -> Che
 
     This means that the periodic job that recovers stuck messages (the reaper) is not running.
     """
-    age = measure_queue_ages(connection, MAIL).oldest_sending_seconds
+    age = measure_sending_age(connection, MAIL)
     bound = settings.lease_seconds + 2 * settings.reap_interval_seconds
     if age is None:
         return report_ok("SENDING", "no email is being sent")

@@ -229,7 +229,8 @@ def _group_failures(connection: Connection[Any], outbox: Outbox, also: Sequence[
         m.failed_at, m.status FROM {outbox.table} m"""
     # Without OFFSET 0, the planner may read every FAILED message and compare its id.
     others = f"UNION ({select} WHERE m.id = ANY (%(ids)s) OFFSET 0)" if also else ""
-    with connection.cursor(row_factory=class_row(DeadLetterGroup)) as cursor:
+    # Each account's own provider has its own groups, so there may be thousands. Binary rows are quicker to load.
+    with connection.cursor(row_factory=args_row(DeadLetterGroup), binary=True) as cursor:
         return cursor.execute(
             f"""SELECT provider, kind, error_code, count(*) AS messages, min(failed_at) AS first_failed_at,
                     max(failed_at) AS last_failed_at

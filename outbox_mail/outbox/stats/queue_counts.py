@@ -298,11 +298,21 @@ def measure_queue_ages(connection: Connection[Any], outbox: Outbox) -> QueueAges
             SELECT now(), extract(epoch FROM now() - (
                 SELECT CASE WHEN o.since < (SELECT max(ended_at) FROM pause_ends) THEN ({after_pause})
                     WHEN o.since IS NOT NULL THEN greatest(o.since, '0001-01-01') END FROM oldest o))::float8,
-            extract(epoch FROM now() - (SELECT m.locked_at FROM {outbox.table} m
-                WHERE m.status = '{Status.SENDING}' ORDER BY m.locked_at LIMIT 1))::float8""",
+            {_build_sending_age_sql(outbox)}""",
         delays,
     ).fetchall()
     return QueueAges(*row)
+
+
+def measure_sending_age(connection: Connection[Any], outbox: Outbox) -> float | None:
+    """Return the age of the oldest SENDING message in seconds, or None if there is none."""
+    [(seconds,)] = connection.execute(f"SELECT {_build_sending_age_sql(outbox)}")
+    return None if seconds is None else float(seconds)
+
+
+def _build_sending_age_sql(outbox: Outbox) -> str:
+    return f"""extract(epoch FROM now() - (SELECT m.locked_at FROM {outbox.table} m
+        WHERE m.status = '{Status.SENDING}' ORDER BY m.locked_at LIMIT 1))::float8"""
 
 
 def _build_oldest_sql(outbox: Outbox, is_counted: str, since: str, limit: int) -> str:
