@@ -52,7 +52,7 @@ def test_empty_outbox_exports_all_gauges(database_url: str) -> None:
     }
     assert {family.name for family in found.collect() if family.samples} == {
         gauge.name for gauge in GAUGES + MAIL_GAUGES
-    } - by_provider - {"outbox_mail_feedback_lately"}
+    } - by_provider - {"outbox_mail_feedback_lately", "outbox_mail_waiting_for_operator"}
     assert found.get_sample_value(UP) == 1
     assert found.get_sample_value("outbox_mail_oldest_due_pending_age_seconds") == 0
     assert found.get_sample_value("outbox_mail_messages", {"status": "FAILED"}) == 0
