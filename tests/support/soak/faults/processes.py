@@ -105,7 +105,9 @@ def _wait_for_crash(
 def _abandon_claim(cluster: Cluster, _child: _Child) -> None:
     """Claim an email and backdate its lease, so that the next reaper run recovers it."""
     with psycopg.connect(cluster.postgres.url, autocommit=True) as connection:
-        for (id_,) in cluster.query("SELECT id FROM email_messages WHERE status = 'PENDING' ORDER BY id DESC LIMIT 5"):
+        # An email whose lease kept expiring would rightly fail as poison, so none is abandoned twice.
+        newest = "SELECT id FROM email_messages WHERE status = 'PENDING' AND reap_count = 0 ORDER BY id DESC LIMIT 5"
+        for (id_,) in cluster.query(newest):
             if claim_message(connection, MAIL, id_, provider="smtp"):
                 connection.execute(
                     "UPDATE email_messages SET locked_at = now() - interval '1 hour' WHERE id = %s", [id_]
