@@ -217,7 +217,8 @@ def test_destination_status_skips_finished_rows(populated_db: Connection, plan_r
     assert found == {"crm": (0, 0), "erp": (9310, 200)}
     read = {index.removeprefix(f"{EVENTS.table}_") for _, _, index in plan_recorder.scans if EVENTS.table in index}
     # Dead letters are rare, so scanning one of their indexes is acceptable. "turn" has only unfinished deliveries.
-    for_outages = {"held", "pkey", "sent"}
+    # So do the indexes in which an outage of accounts is sought, except for a limited range of "sent".
+    for_outages = {"held", "pkey", "sent", "due", "out", "locked"}
     assert "destination" in read <= {"destination", "turn", "blocking", "failed", "unsent", "unreplaced", *for_outages}
 
 
