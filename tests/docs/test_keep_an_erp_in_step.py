@@ -226,8 +226,11 @@ def test_earlier_event_waits_for_a_product_that_only_a_later_event_requires(shop
     shop.save("order", 42, lines=[(2, 1)])
     shop.start()
     shop.deployment.wait_until(lambda: "was postponed at" in build_runner(shop)("doctor").out)
-    _, postponed = shop.get_status("order", 42).waiting_for
-    assert postponed.error_detail == "erp postponed the event by 1 s: erp does not have product 2 yet"
+    # A status has the reason while the delay lasts, but not once the event is due again.
+    reason = "erp postponed the event by 1 s: erp does not have product 2 yet"
+    shop.deployment.wait_until(
+        lambda: reason in [wait.error_detail for wait in shop.get_status("order", 42).waiting_for]
+    )
     # The postponements do not keep syncing a product that the ERP rejects.
     assert shop.count_events("product", 2) <= 2
 
