@@ -138,7 +138,7 @@ def _run_database_checks(
         *events.CHECKS,
     ):
         yield from _run_check_catching_errors(
-            _get_public_name(service_check), partial(_run_with_timeout, connection, service_check, settings)
+            _get_public_name(service_check), partial(_run_without_jit, connection, service_check, settings)
         )
     check_function = partial(_run_with_timeout, connection, accounts.check_same_account_provider, settings, account)
     yield from _run_check_catching_errors("account provider", check_function)
@@ -171,6 +171,13 @@ def _run_with_timeout(connection: psycopg.Connection[Any], check: Callable[..., 
     with connection.transaction():
         connection.execute(f"SET LOCAL statement_timeout = '{_TIMEOUT_SECONDS}s'")
         return check(connection, *arguments)
+
+
+def _run_without_jit(connection: psycopg.Connection[Any], check: Callable[..., Findings], *arguments: Any) -> Findings:
+    """Run a check whose queries would take longer to compile than to run. Behind a pooler, JIT may be on."""
+    with connection.transaction():
+        connection.execute("SET LOCAL jit = off")
+        return _run_with_timeout(connection, check, *arguments)
 
 
 def _get_public_name(check: Callable[..., Findings]) -> str:
