@@ -117,7 +117,9 @@ def pay():
 with transaction.atomic():
     models.Line.objects.create(order_id=42, product_id=1, quantity=4)
     (payment := threading.Thread(target=pay)).start()
-    time.sleep(0.5)
+    with connection.cursor() as cursor:
+        while not cursor.execute("SELECT FROM pg_locks WHERE NOT granted").rowcount and payment.is_alive():
+            time.sleep(0.01)
     models.Order.objects.get(id=42).save()
 payment.join()
 assert models.Order.objects.get(id=42).paid_cents == 900
@@ -474,6 +476,24 @@ def test_missing_row_is_refused_without_a_request(shop: Shop) -> None:
 
     assert result.outcome == "failed"
     assert result.error.code == "event_refused"
+
+
+def test_connection_is_released_before_each_request(shop: Shop) -> None:
+    shop.place_first_order()
+    checked_out = []
+
+    class Erp(import_module("synced_shop.erp").Erp):
+        def search(self, *_):
+            checked_out.append(shop.models.engine.pool.checkedout())
+            return []
+
+        def write(self, *_):
+            checked_out.append(shop.models.engine.pool.checkedout())
+            return {"id": 901}
+
+    result = run_api_function(lambda event, client: Erp(event, client).run(), type="order.sync", entity=("order", 42))
+
+    assert (result.outcome, checked_out) == ("sent", [0, 0])
 
 
 def test_django_application_syncs_every_save(shop: Shop) -> None:

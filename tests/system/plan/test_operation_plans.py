@@ -170,8 +170,10 @@ def test_operator_error_check_reads_a_bounded_number_of_rows(
 
     [found] = delivery.check_operator_errors(populated_db, load_settings(database_url="postgresql://x@127.0.0.1/x"))
 
-    assert int(found.found.split()[0]) <= 300
-    assert ("Index Scan", MAIL.table, "email_messages_due") in plan_recorder.scans
+    assert found.found.startswith("100 emails wait")
+    read = {index.removeprefix(f"{MAIL.table}_") for _, _, index in plan_recorder.scans if MAIL.table in index}
+    # Besides the retries that are not due yet, the check samples the published, sending and parked emails.
+    assert "due" in read <= {"due", "out", "locked", "held"}
 
 
 def test_blocking_message_lookup_reads_one_index_entry(populated_db: Connection, plan_recorder: PlanRecorder) -> None:
