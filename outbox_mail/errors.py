@@ -202,7 +202,7 @@ class ErrorClass(StrEnum):
     """
     OPERATOR = "operator"
     """A problem that an operator must fix, such as an invalid API key or an unverified domain. An alert fires and
-    the message waits. No attempt is counted.
+    the message waits. No attempt is counted, unless an event keeps failing while its destination accepts others.
     """
     UNKNOWN = "unknown"
     """It is not known whether the provider accepted the message. An attempt is counted and the message is retried.
