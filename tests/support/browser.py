@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 import uvicorn
-from playwright.sync_api import Browser, Page, Playwright, expect, sync_playwright
+from playwright.sync_api import Browser, Download, Locator, Page, Playwright, expect, sync_playwright
 
 from outbox_mail.testing.waiting import wait_until
 
@@ -67,8 +67,10 @@ def page(request: pytest.FixtureRequest, browser: Browser) -> Iterator[Page]:
 
 def assert_accessible(page: Page, name: str = "") -> None:
     """Check the page's accessibility and mobile layout. ``name`` identifies a documentation screenshot."""
-    width = page.evaluate("[document.documentElement.scrollWidth, innerWidth]")
-    assert width[0] <= width[1], f"{page.url} is wider than the window"
+    # Clicks and assertions on locators can return before the new page's stylesheet has arrived.
+    page.wait_for_load_state()
+    page_width, window_width = page.evaluate("[document.documentElement.scrollWidth, innerWidth]")
+    assert page_width <= window_width, f"{page.url} is {page_width} pixels wide in a window of {window_width}"
     if AXE.is_file():
         found = page.evaluate(_FIND_VIOLATIONS)
         assert not found, [(one["id"], [node["html"][:200] for node in one["nodes"]]) for one in found]
@@ -90,6 +92,21 @@ def follow_menu_link(page: Page, name: str) -> None:
         page.get_by_role("navigation", name="Pages").get_by_role("link", name=name).click()
 
 
+def download_file(control: Locator) -> Download:
+    """Click a link or button that starts a download."""
+    # A download that starts earlier stops the page from loading, and its load event never fires.
+    control.page.wait_for_load_state()
+    with control.page.expect_download() as download:
+        control.click()
+    return download.value
+
+
+def leave_console(page: Page) -> None:
+    """End the page's requests and its automatic refresh, which would fail when the console stops."""
+    page.wait_for_load_state()
+    page.goto("about:blank")
+
+
 def wait_for_time_zone(page: Page) -> None:
     """Wait for the reload that follows the first visit, when the browser reports its time zone."""
     expect(page.locator("html")).to_have_attribute("data-zone", "Europe/Istanbul")
@@ -106,7 +123,7 @@ def url(request: pytest.FixtureRequest, browse: Callable[..., Any], page: Page) 
         try:
             wait_until(lambda: server.started, what="the console to start")
             yield f"http://127.0.0.1:{listener.getsockname()[1]}{request.param}/"
-            page.goto("about:blank")
+            leave_console(page)
         finally:
             server.should_exit = True
             thread.join()

@@ -33,8 +33,10 @@ from tests.support.browser import (
     PATIENCE_MILLISECONDS,
     assert_accessible,
     browser,
+    download_file,
     expand,
     follow_menu_link,
+    leave_console,
     page,
     wait_for_time_zone,
 )
@@ -236,9 +238,8 @@ def test_support_agent_inspects_emails_and_erases_person(
         page.get_by_label("Address").fill("Ada Lovelace <ada@example.com>")
         page.get_by_role("button", name="Search").click()
         page.get_by_role("link", name="None are theirs").click()
-        with page.expect_download() as download:
-            page.get_by_role("link", name="As text").click()
-        assert "Thank you, Ada Lovelace!" in download.value.path().read_text()
+        download = download_file(page.get_by_role("link", name="As text"))
+        assert "Thank you, Ada Lovelace!" in download.path().read_text()
         assert_accessible(page)
         page.get_by_label("Reason").fill("she asked for it")
         page.get_by_role("button", name="Erase permanently").click()
@@ -314,5 +315,4 @@ def console(page: Page, database_url: str, root: Path) -> Iterator[str]:
     }
     with run_console(database_url, "--act-as=ayse", **settings) as started:
         yield started.address.geturl()
-        # Some pages refresh automatically.
-        page.goto("about:blank")
+        leave_console(page)

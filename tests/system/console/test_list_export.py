@@ -17,7 +17,16 @@ from outbox_mail.console.auth import AccessPolicy
 from outbox_mail.operations.auth.console_users import read_users_file
 from outbox_mail.operations.messages import csv_export
 from outbox_mail.operations.status import queue_contents
-from tests.support.browser import CHROMIUM, assert_accessible, browser, expand, page, url, wait_for_time_zone
+from tests.support.browser import (
+    CHROMIUM,
+    assert_accessible,
+    browser,
+    download_file,
+    expand,
+    page,
+    url,
+    wait_for_time_zone,
+)
 from tests.support.emails import Connection, insert_email, insert_emails
 from tests.support.failed_events import insert_failed_order_event
 from tests.support.fixtures.console import Browser
@@ -50,10 +59,9 @@ def test_one_day_of_a_tag_is_exported_from_the_overview(page: Page, url: str, co
     page.get_by_label("Filters").get_by_role("button", name="Search").click()
     expect(page.locator("tbody tr")).to_have_count(2)
     assert_accessible(page)
-    with page.expect_download() as download:
-        page.get_by_role("link", name="Export all as CSV").click()
+    download = download_file(page.get_by_role("link", name="Export all as CSV"))
 
-    rows = list(csv.DictReader(Path(download.value.path()).read_text("utf-8-sig").splitlines()))
+    rows = list(csv.DictReader(download.path().read_text("utf-8-sig").splitlines()))
     assert {row["id"] for row in rows} == {str(ids[1]), str(ids[2])}
     assert rows[0]["to"] == "Ayşe <ayse@example.com>"
 

@@ -6,7 +6,7 @@ import pytest
 from playwright.sync_api import Page, expect
 from psycopg.types.json import Jsonb
 
-from tests.support.browser import CHROMIUM, assert_accessible, browser, follow_menu_link, page, url
+from tests.support.browser import CHROMIUM, assert_accessible, browser, download_file, follow_menu_link, page, url
 from tests.support.database_files import insert_file
 from tests.support.emails import Connection, insert_email
 from tests.support.sample_emails import insert_sent, insert_waiting, list_pending
@@ -38,9 +38,8 @@ def test_order_email_is_resent_to_a_corrected_address(page: Page, url: str, conn
     assert to == ["ada@example.com"]
     assert page.url.startswith(f"{url}messages/{copy}")
 
-    with page.expect_download() as download:
-        page.get_by_role("button", name="Download .eml").click()
-    assert download.value.suggested_filename == f"{copy}.eml"
+    download = download_file(page.get_by_role("button", name="Download .eml"))
+    assert download.suggested_filename == f"{copy}.eml"
     page.get_by_role("button", name="Show parameters").click()
     expect(page.get_by_text('{"number": 42}')).to_be_visible()
     assert_accessible(page)
