@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 import psycopg
 
-from tests.support.polling import wait_until
+from outbox_mail.testing.waiting import wait_until
 
 
 @contextmanager
