@@ -33,7 +33,7 @@ from outbox_mail.operations.name_owners import (
 from outbox_mail.operations.search_terms import parse_entity
 from outbox_mail.outbox.accounts import ACCOUNT_PATTERN
 from outbox_mail.outbox.own_names import to_stored_name
-from outbox_mail.outbox.records import HAS_ACCEPTED_RECIPIENT, Outbox
+from outbox_mail.outbox.records import HAS_ACCEPTED_RECIPIENT, Outbox, format_uuid_array
 from outbox_mail.outbox.status import Status
 
 if TYPE_CHECKING:
@@ -46,6 +46,7 @@ CANCELLED_CODES: Final = ("cancelled", APPLICATION_CANCEL_CODE)
 _MAX_LIKE_PATTERNS: Final = 50
 """The maximum number of addresses for which a recipient search uses LIKE as a fast pre-filter."""
 _RECIPIENTS_SQL: Final = """array_to_string(m."to" || m.cc || m.bcc, ' ')"""
+HAS_SEVERAL_RECIPIENTS: Final = """(cardinality(m."to" || m.cc || m.bcc) > 1)"""
 Moment = datetime | timedelta
 """A point in time, given as a datetime or as a timedelta relative to the database's current time."""
 
@@ -109,6 +110,11 @@ class MessageFilter:
     """Select only this account's messages. ``entity`` and ``ordering_key`` then also match its own names."""
     is_partly_sent: bool | None = field(default=None, kw_only=True)
     """If True, select only emails whose state is ``partly_sent``. They are SENT or FAILED, and no action takes this."""
+    sent_ids: frozenset[UUID] | None = field(default=None, kw_only=True, repr=False)
+    """Select only the messages that are in this list of what a provider or one destination has accepted.
+
+    An email with several recipients never matches, because it is listed even if only one of them was accepted.
+    """
 
     def __post_init__(self) -> None:
         text_fields = {
@@ -298,6 +304,15 @@ class MessageFilter:
                 {"entity_type": type_, "entity_id": id_, "own_entity_id": to_stored_name(self.account, id_)},
             )
         yield from self._build_time_conditions()
+        yield from self._build_sent_ids_conditions()
+
+    def _build_sent_ids_conditions(self) -> Iterator[tuple[str, dict[str, Any]]]:
+        if self.sent_ids is None:
+            return
+        column = "event_id" if self.outbox.has_destinations else "id"
+        yield f"m.{column} = ANY (%(sent_ids)s::uuid[])", {"sent_ids": format_uuid_array(self.sent_ids)}
+        if self.outbox.has_multiple_recipients:
+            yield f"NOT {HAS_SEVERAL_RECIPIENTS}", {}
 
     def _build_time_conditions(self) -> Iterator[tuple[str, dict[str, Any]]]:
         for name, (column, sign) in _TIME_BOUNDS.items():

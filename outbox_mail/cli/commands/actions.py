@@ -94,6 +94,7 @@ def run_action(
             criteria = _resolve_partial_recipients(connection, action, criteria, bulk_options)
             misses_matches = warn_unsearched_subjects(connection, action, criteria)
             misses_matches |= _warn_about_future_deliveries(connection, action, criteria)
+            _report_emails_with_several_recipients(connection, action, criteria)
         if bulk_options.dry_run:
             _print_dry_run(connection, action, targets, criteria, bulk_options, outbox)
             _report_ineligible_ids(connection, action, targets, outbox)
@@ -150,6 +151,21 @@ def _warn_about_future_deliveries(connection: Connection[Any], action: MessageAc
     if warning:
         sys.stderr.write(f"outbox-mail: {escape_control_characters(warning)}\n")
     return bool(unroutable)
+
+
+def _report_emails_with_several_recipients(
+    connection: Connection[Any], action: MessageAction, criteria: MessageFilter
+) -> None:
+    """List the emails that ``--sent-ids`` leaves out, so that the operator can check them and pass their ids."""
+    from outbox_mail.operations.messages.sent_ids import find_emails_with_several_recipients
+
+    ids = find_emails_with_several_recipients(connection, action, criteria)
+    if ids:
+        sys.stderr.write(
+            f"outbox-mail: --sent-ids leaves out {format_message_count(len(ids))} with several recipients, because "
+            f"only some of them may have been accepted. If all were, pass the id to outbox-mail {action.name}:\n"
+        )
+        sys.stderr.writelines(f"{id_}\n" for id_ in ids)
 
 
 def _resolve_partial_recipients(

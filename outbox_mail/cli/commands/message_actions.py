@@ -6,6 +6,7 @@ The help text comes from the ``MessageAction``, and the filter options are those
 from __future__ import annotations
 
 from dataclasses import replace
+from pathlib import Path
 from typing import Annotated, Any
 
 import typer
@@ -13,6 +14,7 @@ import typer
 from outbox_mail.cli import options
 from outbox_mail.cli.commands.actions import BulkOptions, Ids, Limit, run_action
 from outbox_mail.cli.filter_options import Command, add_filter_options, build_filter
+from outbox_mail.errors import UsageError
 from outbox_mail.operations.messages.action_registry import REQUEUE, MessageAction, list_actions
 from outbox_mail.outbox.status import Status
 
@@ -20,6 +22,14 @@ EventIds = Annotated[
     list[str] | None,
     typer.Argument(
         metavar="[ID]...", help="Event ids or delivery ids. The only filter that applies to ids is --destination."
+    ),
+]
+_SentIds = Annotated[
+    Path | None,
+    typer.Option(
+        metavar="FILE",
+        help="Select only the messages that a provider or --destination has accepted. FILE has an id or a Message-ID "
+        "on each line. Emails with several recipients are left out.",
     ),
 ]
 _IgnoredRate = Annotated[float | None, typer.Option(hidden=True, help="Ignored. Only actions that send have a rate.")]
@@ -62,6 +72,7 @@ def _build_stopping_command(action: MessageAction, channel: str) -> Command:
         *,
         reason: options.ActionReason = None,
         by: options.OperatorName = None,
+        sent_ids: _SentIds = None,
         limit: Limit = None,
         rate: _IgnoredRate = None,
         dry_run: options.DryRun = False,
@@ -71,7 +82,14 @@ def _build_stopping_command(action: MessageAction, channel: str) -> Command:
         **filters: Any,
     ) -> None:
         bulk_options = BulkOptions(limit, rate, dry_run=dry_run, force=force, yes=yes, json=json)
-        run_action(action, ids or [], build_filter(channel, filters), bulk_options, by=by, reason=reason)
+        criteria = build_filter(channel, filters)
+        if sent_ids is not None:
+            from outbox_mail.operations.messages.sent_ids import restrict_to_sent_ids
+
+            if ids:
+                raise UsageError("--sent-ids", "cannot be combined with ids", "Add the ids to the file")
+            criteria = restrict_to_sent_ids(criteria, sent_ids)
+        run_action(action, ids or [], criteria, bulk_options, by=by, reason=reason)
 
     return command
 

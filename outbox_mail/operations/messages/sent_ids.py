@@ -1,0 +1,76 @@
+"""Read the list of messages that a provider or receiver has accepted, which is evidence that they were sent."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Final
+from uuid import UUID
+
+from psycopg import Connection
+
+from outbox_mail.config.files import decode_text, describe_read_error, read_file
+from outbox_mail.errors import UsageError
+from outbox_mail.operations.filters import HAS_SEVERAL_RECIPIENTS, MessageFilter
+from outbox_mail.operations.messages.action_registry import MessageAction
+from outbox_mail.operations.messages.eligibility import build_eligibility_sql
+from outbox_mail.operations.messages.queries import TIMEOUT_SECONDS
+from outbox_mail.outbox.db.timeouts import begin_read_only_transaction
+from outbox_mail.outbox.records import format_uuid_array
+
+MAX_FILE_BYTES: Final = 50_000_000
+# The whole line must be the id, because a line of a raw log may be about a message that was rejected.
+_ID_LINE: Final = re.compile(
+    r"""^[ \t"<]*+ ([0-9a-f]{32} | [0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}) (?:@[\w.-]++)?+ [ \t\r">]*+$""",
+    re.IGNORECASE | re.MULTILINE | re.VERBOSE,
+)
+
+
+def restrict_to_sent_ids(criteria: MessageFilter, path: Path) -> MessageFilter:
+    """Return a filter that also requires a message to be listed in the file.
+
+    The file has an id or a generated Message-ID on each line. Other lines are ignored, because a provider also lists
+    other applications' emails. Raises ``UsageError`` if the file cannot be read, or has no id at all.
+    """
+    if criteria.outbox.has_destinations and criteria.provider is None:
+        raise UsageError(
+            "--sent-ids",
+            "requires --destination, because an event that one destination has may not have reached the others",
+            "Name the destination that accepted these events",
+        )
+    return replace(criteria, sent_ids=_read_ids(path))
+
+
+def _read_ids(path: Path) -> frozenset[UUID]:
+    try:
+        text = decode_text(read_file(path, MAX_FILE_BYTES))
+    except OSError as error:
+        raise UsageError("--sent-ids", f"cannot read {path} ({describe_read_error(error)})", "Check the path") from None
+    except ValueError as error:
+        raise UsageError("--sent-ids", str(error), "Save the ids as UTF-8, in files of at most 50 MB") from None
+    ids = frozenset(UUID(found[1]) for found in _ID_LINE.finditer(text))
+    if not ids:
+        raise UsageError(
+            "--sent-ids",
+            f"no line of {path} is an id or a Message-ID that outbox-mail generated",
+            "Put one on each line, without other columns",
+        )
+    return ids
+
+
+def find_emails_with_several_recipients(
+    connection: Connection[Any], action: MessageAction, criteria: MessageFilter
+) -> list[UUID]:
+    """Return the listed emails that the filter leaves out, because only some recipients may have been accepted."""
+    if not criteria.sent_ids or not criteria.outbox.has_multiple_recipients:
+        return []
+    with begin_read_only_transaction(connection, TIMEOUT_SECONDS, advice="Split the file of --sent-ids"):
+        rows = connection.execute(
+            f"""SELECT m.id FROM {criteria.outbox.table} m
+                WHERE m.id = ANY (%s::uuid[]) AND {build_eligibility_sql(action, criteria)}
+                    AND {HAS_SEVERAL_RECIPIENTS}
+                ORDER BY m.id""",
+            [format_uuid_array(criteria.sent_ids)],
+        ).fetchall()
+    return [id_ for (id_,) in rows]
