@@ -2,11 +2,7 @@
 
 from __future__ import annotations
 
-import os
 import re
-import shlex
-import subprocess
-from pathlib import Path
 from uuid import UUID
 
 import psycopg
@@ -18,25 +14,19 @@ from outbox_mail.events.fan_out import route_events
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.outbox import transitions
-from outbox_mail.testing.command import CommandResult, CommandRunner
 from outbox_mail.testing.deployment import Deployment
 from tests.support.event_receiver import Receiver
-from tests.support.logins import build_role_url
+from tests.support.restore_runbook import RestoreRunbook
 
-DOCS = Path(__file__).parents[2] / "docs/operations"
-RUNBOOK = (DOCS / "runbooks.md").read_text().partition("\n## A backup was restored\n")[2].partition("\n## ")[0]
-STEPS = re.split(r"^\d+\. ", RUNBOOK, flags=re.MULTILINE)
-"""The introduction, followed by the numbered steps."""
-BACK_UP, RESTORE, *_ = re.findall(r"^pg_(?:dump|restore) .*", (DOCS / "database.md").read_text(), re.MULTILINE)
 ADA, BOB, EVE = "ada@lovelace.example", "bob@example.com", "eve@example.com"
 STREET = "12 Ockham Park"
 
 
-class Shop:
+class Shop(RestoreRunbook):
     """An application and its operator, with one destination that receives every event."""
 
     def __init__(self, deployment: Deployment, postgres: PostgresServer, port: int) -> None:
-        self.deployment, self.postgres, self.folder = deployment, postgres, deployment.folder
+        super().__init__(deployment, postgres)
         self.destinations = self.folder / "destinations.toml"
         self.destinations.write_text(
             f'[destinations.crm]\nurl = "http://127.0.0.1:{port}/crm"\nallow = ["127.0.0.1"]\n'
@@ -46,11 +36,7 @@ class Shop:
             "OUTBOX_MAIL_DESTINATIONS": str(self.destinations),
             "OUTBOX_MAIL_SUPPRESSION": "true",
         }
-        self.run = CommandRunner(
-            OUTBOX_MAIL_DATABASE_URL=build_role_url("console", deployment.database_url), USER="ayse"
-        )
-        self.values = {"ADDRESS": ADA, "NAME": "crm"}
-        self.values |= {name: str(self.folder / name) for name in ("erased.jsonl", "suppressions.csv")}
+        self.values["ADDRESS"] = ADA
 
     def connect(self) -> psycopg.Connection[tuple[object, ...]]:
         return psycopg.connect(self.deployment.database_url, autocommit=True)
@@ -73,43 +59,6 @@ class Shop:
         self.deployment.start_relay()
         self.deployment.start_worker()
 
-    def wait_for_backlog(self) -> None:
-        unfinished = f"""SELECT FROM {MAIL.table} WHERE status IN ('PENDING', 'SENDING')
-            UNION ALL SELECT FROM {EVENTS.table} WHERE status IN ('PENDING', 'SENDING')
-            UNION ALL SELECT FROM outbox_events WHERE routed_at IS NULL"""
-        self.deployment.wait_until(lambda: not self.deployment.query(unfinished))
-
-    def run_shell(self, script: str) -> str:
-        [(folder,)] = self.deployment.query("SELECT setting FROM pg_config WHERE name = 'BINDIR'")
-        environment = os.environ | {
-            "PATH": f"{folder}:{os.environ['PATH']}",
-            "OLD": self.deployment.database_url,
-            "NEW_SERVER": self.postgres.get_database_url("postgres"),
-        }
-        command = ["bash", "-euc", script]
-        return subprocess.check_output(command, env=environment, cwd=self.folder, text=True, timeout=120)
-
-    def restore(self) -> None:
-        name = self.deployment.database_url.rpartition("/")[2].partition("?")[0]
-        self.run_shell(f'psql "$NEW_SERVER" -c "DROP DATABASE {name} WITH (FORCE)"\n{RESTORE}')
-
-    def follow(self, *steps: int) -> list[CommandResult]:
-        """Run the commands of the runbook's steps, and confirm their prompts."""
-        results = []
-        for line in (each for step in steps for each in re.findall(r"`outbox-mail ([^`]*)`", STEPS[step])):
-            command, _, output = line.partition(" > ")
-            arguments = [self.values.get(word, word) for word in shlex.split(command)]
-            prompts = {"erase", "cancel", "--erase"}.intersection(arguments)
-            results.append(self.run(*arguments, *(["--yes"] if prompts else [])))
-            if output:
-                (self.folder / output).write_text(results[-1].out, encoding="utf-8")
-        assert results
-        return results
-
-    def complete(self, *steps: int) -> None:
-        for result in self.follow(*steps):
-            assert result.code == 0, result
-
 
 def test_runbook_sends_nothing_erased_or_suppressed(deployment: Deployment, postgres: PostgresServer) -> None:
     with Receiver() as receiver:
@@ -122,35 +71,33 @@ def test_runbook_sends_nothing_erased_or_suppressed(deployment: Deployment, post
         shop.emit(ADA, STREET, route=False)
         kept.append(shop.emit("other", route=False))
         shop.enqueue(ADA, STREET)
-        shop.enqueue(BOB)
-        shop.run_shell(BACK_UP)
+        to_bob = shop.enqueue(BOB)
+        shop.back_up()
 
         shop.start_services()
         shop.wait_for_backlog()
         deployment.end()
         assert len(receiver.requests["crm"]) == 5
         assert len(deployment.sink.accepted) == 2
-        [(now,)] = deployment.query("SELECT now()")
-        shop.values["TIME"] = now.isoformat()
         assert shop.run("person", ADA, "--erase", "--yes").code == 0
         assert shop.run("suppressions", "add", EVE, "--kind", "complaint").code == 0
 
         shop.complete(0)
         shop.restore()
         receiver.requests.clear()
+        shop.complete(1, 3)
         kept.append(shop.emit(ADA, route=False))
-        to_complainer, to_bob = shop.enqueue(EVE), shop.enqueue(BOB)
-        shop.complete(1)
+        to_complainer, new_to_bob = shop.enqueue(EVE), shop.enqueue(BOB)
         shop.start_services()
         deployment.wait_until(lambda: not deployment.query("SELECT FROM outbox_events WHERE routed_at IS NULL"))
-        shop.complete(4, 5, 7, 9, 11)
+        shop.complete(5, 6, 7, 8, 10)
         shop.wait_for_backlog()
 
     assert sorted(UUID(request.id) for request in receiver.requests["crm"]) == sorted(kept)
-    assert [to_bob.hex in mail.message_id for mail in deployment.sink.accepted[2:]] == [True]
+    assert sorted(mail.message_id[1:33] for mail in deployment.sink.accepted[2:]) == [to_bob.hex, new_to_bob.hex]
     assert deployment.query("SELECT error_code FROM email_messages WHERE id = %s", [to_complainer]) == [("suppressed",)]
     assert STREET not in shop.run_shell('pg_dump "$OLD"')
-    shop.complete(12)
+    shop.complete(11)
     assert ADA not in shop.run_shell('pg_dump "$OLD"')
 
 
@@ -163,7 +110,7 @@ def test_erasure_is_reapplied_in_every_state(deployment: Deployment, postgres: P
     kept = [shop.emit("8")]
     shop.emit("7", STREET, route=False)
     kept.append(shop.emit("8", route=False))
-    shop.run_shell(BACK_UP)
+    shop.back_up()
     shop.emit("9")
     for table in (MAIL.table, EVENTS.table):
         shop.update(table, "status = 'SENT', sent_at = now(), locked_at = NULL")
@@ -174,19 +121,19 @@ def test_erasure_is_reapplied_in_every_state(deployment: Deployment, postgres: P
         "customer:7",
         "--erase",
         "--yes",
-        OUTBOX_MAIL_ERASURE_LIST=shop.values["erased.jsonl"],
+        OUTBOX_MAIL_ERASURE_LIST=str(shop.folder / "erased.jsonl"),
     )
     assert erased.code == 0, erased
     shop.restore()
     kept.append(shop.emit("7", route=False))
 
-    [early] = shop.follow(4)
+    [early] = shop.follow(5)
     assert early.code == 1
     assert sorted(re.findall(r"[0-9a-f-]{36}", early.err)) == sorted(map(str, in_flight))
     with shop.connect() as connection:
         for outbox in (MAIL, EVENTS):
             transitions.reap_expired_leases(connection, outbox, lease_seconds=120, max_reaps=5, limit=10)
-    shop.complete(4)
+    shop.complete(5)
 
     assert STREET not in shop.run_shell('pg_dump "$OLD"')
     kept.append(shop.emit("9"))
@@ -195,9 +142,3 @@ def test_erasure_is_reapplied_in_every_state(deployment: Deployment, postgres: P
             WHERE d.status = 'PENDING' OR d.status = 'FAILED' AND d.blocks OR e.data IS NOT NULL ORDER BY e.position"""
     )
     assert [id_ for (id_,) in waiting] == kept
-
-    [(now,)] = deployment.query("SELECT now()")
-    shop.values["TIME"] = now.isoformat()
-    unsent = shop.emit("10")
-    shop.complete(10)
-    assert deployment.query(f"SELECT event_id FROM {EVENTS.table} WHERE status = 'PENDING'") == [(unsent,)]
