@@ -31,9 +31,10 @@ def test_documented_inbox_cleanup_snippets_work(
     assert duplicate_counts() == [0]
     engine.dispose()
 
-    receive("spoilt", "2026-05-01 12:00")
+    receive("01902a5e-8c1f-7000-8000-000000000042", "2026-05-01 12:00")
+    receive("another order", "2026-05-01 12:00")
     finance.execute(read_snippet(root, "forget"))
-    assert finance.execute("SELECT event_id FROM outbox_inbox").fetchall() == [("now",)]
+    assert set(finance.execute("SELECT event_id FROM outbox_inbox")) == {("now",), ("another order",)}
 
 
 def test_documented_upcast_works(root: Path, make_event: Any) -> None:
