@@ -19,6 +19,7 @@ import psycopg
 from outbox_mail.config.platforms import treat_sigquit_as_sigterm
 from outbox_mail.django.service_settings import load_application_settings
 from outbox_mail.errors import MigrationError, OutboxMailError
+from outbox_mail.operations.doctor.read_only import explain_missing_heartbeats
 from outbox_mail.operations.schema.version_check import find_schema_problem, require_migrated_schema, wait_for_schema
 from outbox_mail.operations.status.processes import ProcessRecord, list_processes
 from outbox_mail.outbox.signals import Signals
@@ -114,7 +115,7 @@ def _force_exit(_number: int, _frame: FrameType | None) -> None:
 def _check_health(settings: Settings) -> int:
     """Return exit code 0 if the relays on this host are healthy, or 1 if none is running or any is hung.
 
-    A relay that is waiting for the broker counts as healthy, because a restart would not help.
+    A relay that is waiting for the broker or a read-only database counts as healthy, because a restart would not help.
     """
     host = socket.gethostname()
     try:
@@ -124,12 +125,15 @@ def _check_health(settings: Settings) -> int:
                 print(problem, file=sys.stderr)  # noqa: T201 - the command's output
                 return 1
             local_relays = [each for each in list_processes(connection) if each.kind == "relay" and each.host == host]
+            cause = explain_missing_heartbeats(connection, stale_seconds=settings.health_stale_seconds)
     except psycopg.Error as error:
         print(  # noqa: T201 - the command's output
             f"cannot query the database: {format_redacted_error(error)}. Check OUTBOX_MAIL_DATABASE_URL",
             file=sys.stderr,
         )
         return 1
+    if cause:
+        print(f"{cause.found.capitalize()}. {cause.advice}.", file=sys.stderr)  # noqa: T201 - the command's output
     # Containers on the host network can share a PID. Use the latest heartbeat, so that a killed relay is ignored.
     latest = {relay.pid: relay for relay in sorted(local_relays, key=lambda each: -each.idle_seconds)}
     running = [relay for relay in latest.values() if _is_process_running(relay.pid)]
@@ -138,7 +142,7 @@ def _check_health(settings: Settings) -> int:
         print(problem, file=sys.stderr)  # noqa: T201 - the command's output
         return 1
     hung = [relay for relay in running if relay.idle_seconds > settings.health_stale_seconds]
-    if hung:
+    if hung and not cause:
         print(_describe_relays(hung), file=sys.stderr)  # noqa: T201 - the command's output
         return 1
     print(_describe_relays(running))  # noqa: T201 - the command's output

@@ -58,6 +58,7 @@ from outbox_mail.operations.messages.queries import fetch_message
 from outbox_mail.operations.messages.state import fetch_message_states
 from outbox_mail.operations.schema.version_check import refuse_outdated_schema
 from outbox_mail.outbox.db.pool import Database
+from outbox_mail.outbox.db.read_only import READ_ONLY, is_database_read_only, is_read_only_error
 from outbox_mail.outbox.db.timeouts import set_transaction_parameters
 from outbox_mail.outbox.message_state import MessageState
 from outbox_mail.outbox.process_registry import has_suppressing_worker
@@ -213,9 +214,11 @@ class ApiService:
         return EventList(events=events, truncated=len(events) < len(statuses))
 
     def check_health(self) -> None:
-        """Raise ``ApiProblem`` if the outbox table is unreachable."""
+        """Raise ``ApiProblem`` if the outbox table is unreachable, or the database is read-only."""
         with _translate_errors(), self._database.connection() as connection:
             connection.execute("SELECT FROM email_messages LIMIT 0")
+            if is_database_read_only(connection):
+                raise build_service_unavailable_error(READ_ONLY.capitalize())
 
     def close(self) -> None:
         """Close the database connections."""
@@ -260,7 +263,8 @@ def _translate_errors() -> Iterator[None]:
         raise build_service_unavailable_error("The attachment store is not writable") from None
     except DatabaseUnavailableError as error:
         _log.warning("request_database_unavailable", extra={"error": get_error_class_name(error)})
-        raise build_service_unavailable_error("The database is not responding") from None
+        reason = READ_ONLY.capitalize() if is_read_only_error(error) else "The database is not responding"
+        raise build_service_unavailable_error(reason) from None
     except psycopg.Error as error:
         if is_missing_migration_error(error):
             raise build_service_unavailable_error(

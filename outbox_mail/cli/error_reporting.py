@@ -47,6 +47,10 @@ def report_exception(error: Exception) -> int:
         message = f"database: {first_line}"
         if is_missing_migration_error(error):
             message = _describe_missing_tables(first_line)
+        if isinstance(error, driver.errors.ReadOnlySqlTransaction):
+            message = (
+                f"the database is read-only for this connection ({first_line}). Run outbox-mail doctor for details"
+            )
         if isinstance(error, driver.errors.InsufficientPrivilege):
             message += f". {_suggest_database_role(sys.argv[1:])}, or reapply the SQL from outbox-mail migrate --roles"
         return report_error(message, FAILURE)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -19,6 +20,7 @@ from outbox_mail.events.delivery_mode import EventMode, get_event_mode
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.staging_safeguards import load_staging_restrictions
+from outbox_mail.operations.doctor.read_only import explain_missing_heartbeats
 from outbox_mail.operations.filters import MessageFilter
 from outbox_mail.operations.health import HealthSummary, assess_health
 from outbox_mail.operations.holds.listing import (
@@ -34,7 +36,12 @@ from outbox_mail.operations.status.failure_labels import FailureLabel, read_fail
 from outbox_mail.operations.status.overview import FailedMessage, Overview, list_recent_failures, read_overview
 from outbox_mail.operations.status.processes import ProcessRecord
 from outbox_mail.operations.status.providers import ProviderStatus, RouteDescription, describe_providers
-from outbox_mail.operations.status.queue_contents import QueueContents, read_queue_contents
+from outbox_mail.operations.status.queue_contents import (
+    AccountBacklog,
+    QueueContents,
+    count_pending_by_account,
+    read_queue_contents,
+)
 from outbox_mail.outbox.db.connections import open_session
 from outbox_mail.outbox.holds.kinds import HoldKind
 from outbox_mail.outbox.process_registry import EVENT_MODE, PROVIDERS
@@ -104,6 +111,8 @@ class OverviewState:
     """The active holds that concern no single account, each after a phrase that says what it applies to."""
     queue: QueueContents = field(default_factory=QueueContents)
     """Not part of the JSON version, which viewers may read, because a tag may identify a person."""
+    email_backlog: AccountBacklog = field(default_factory=AccountBacklog)
+    event_backlog: AccountBacklog = field(default_factory=AccountBacklog)
     destination_limits: Sequence[ProviderLimit] = ()
     recent_event_failures: Sequence[DeadLetter] = ()
     failure_labels: Mapping[UUID, FailureLabel] = field(default_factory=dict)
@@ -119,6 +128,8 @@ class OverviewState:
             "verdict": self.verdict,
             **self.overview.as_json(),
             "holds": self.list_json_holds(),
+            "pending_by_account": self.email_backlog.counts,
+            "pending_events_by_account": self.event_backlog.counts,
             "providers": self.providers,
             "destination_limits": self.destination_limits,
             "routes": self.routes,
@@ -144,12 +155,16 @@ class OverviewReader:
     def __call__(self, within_seconds: float = _CACHE_SECONDS) -> OverviewState:
         """Return the overview data, querying the database if the cached copy is older than ``within_seconds``.
 
+        An older copy than usual is not used if the database has become read-only or writable since.
+
         Raises a psycopg error or ``OutboxMailError`` if the query fails.
         """
         with self._lock:
             if isinstance(self._last, Exception):
                 within_seconds = min(within_seconds, _CACHE_SECONDS)
-            if self._last is None or time.monotonic() - self._read_at > within_seconds:
+            age_seconds = time.monotonic() - self._read_at
+            is_expired = age_seconds > within_seconds or (age_seconds > _CACHE_SECONDS and self._has_database_changed())
+            if self._last is None or is_expired:
                 try:
                     self._last = self._query_with_reconnect()
                 except Exception as error:  # noqa: BLE001 - cached, so that waiting requests do not each time out
@@ -158,6 +173,17 @@ class OverviewReader:
             if isinstance(self._last, Exception):
                 raise self._last.with_traceback(None)
             return self._last
+
+    def _has_database_changed(self) -> bool:
+        """Return whether the cached copy is wrong about a read-only database. Every page has a banner for that."""
+        if self._session is None or not isinstance(self._last, OverviewState):
+            return True
+        try:
+            cause = explain_missing_heartbeats(self._session, stale_seconds=self._settings.health_stale_seconds)
+        except psycopg.Error:
+            return True
+        cached = self._last.verdict.database_trouble
+        return (cause and cause.brief) != (cached and cached.brief)
 
     def _query_with_reconnect(self) -> OverviewState:
         if self._session is not None:
@@ -192,8 +218,9 @@ def _read_overview_state(
     event_failures = _list_event_failures(connection) if any(status.failed for status in destinations) else []
     labels = read_failure_labels(connection, outbox, [failure.id for failure in failures])
     labels |= read_failure_labels(connection, EVENTS, [failure.id for failure in event_failures])
+    stale_seconds = math.inf if health.database_trouble else settings.health_stale_seconds
     return OverviewState(
-        _detect_delivery_mode(found.processes, settings, mail_viewer_url),
+        _detect_delivery_mode(found.processes, settings, mail_viewer_url, stale_seconds=stale_seconds),
         health,
         found,
         providers,
@@ -208,6 +235,8 @@ def _read_overview_state(
             if hold.active
         ],
         queue=read_queue_contents(connection),
+        email_backlog=count_pending_by_account(connection, MAIL),
+        event_backlog=count_pending_by_account(connection, EVENTS),
         destination_limits=measure_backlogs(connection, EVENTS, list_limits(connection, EVENTS)),
         recent_event_failures=event_failures,
         failure_labels=labels,
@@ -246,12 +275,10 @@ def redact_provider_responses(holds: Sequence[Hold]) -> list[Hold]:
     return [replace(hold, reason=hold.error_code or "") if hold.kind == HoldKind.BREAKER else hold for hold in holds]
 
 
-def _detect_delivery_mode(processes: Sequence[ProcessRecord], settings: Settings, mail_viewer_url: str) -> DeliveryMode:
-    workers = [
-        process
-        for process in processes
-        if process.kind == "worker" and process.idle_seconds <= settings.health_stale_seconds
-    ]
+def _detect_delivery_mode(
+    processes: Sequence[ProcessRecord], settings: Settings, mail_viewer_url: str, *, stale_seconds: float
+) -> DeliveryMode:
+    workers = [process for process in processes if process.kind == "worker" and process.idle_seconds <= stale_seconds]
     if workers:
         rules = {worker.staging for worker in workers if worker.details.get(PROVIDERS) != []}
         event_modes = {worker.details.get(EVENT_MODE) for worker in workers}

@@ -23,7 +23,7 @@ from starlette.routing import Route
 from outbox_mail.console.auth import AuthContext
 from outbox_mail.console.bulk_jobs import BulkJobRunner, BulkSelection
 from outbox_mail.console.errors import describe_error, get_http_status
-from outbox_mail.console.overview import DeliveryMode, OverviewReader
+from outbox_mail.console.overview import OverviewReader
 from outbox_mail.console.template_watcher import TemplateWatcher
 from outbox_mail.console.token_store import TokenStore
 from outbox_mail.constants import APPLICATION_CANCEL_CODE, DISMISSED_CODES
@@ -33,11 +33,13 @@ from outbox_mail.mail.templates.storage.database_source import DatabaseSource
 from outbox_mail.mail.templates.storage.sources import open_template_sources
 from outbox_mail.operations import formatting
 from outbox_mail.operations.auth.console_roles import Role
+from outbox_mail.operations.doctor.read_only import report_no_writable_host
 from outbox_mail.operations.messages.action_registry import format_rows, list_actions
 from outbox_mail.operations.messages.delivery_report import get_state_label
 from outbox_mail.operations.messages.queries import CUT_SHORT_NOTICE
 from outbox_mail.operations.status.processes import merge_run_records
 from outbox_mail.outbox.db.pool import Database
+from outbox_mail.outbox.db.read_only import is_read_only_host_error
 from outbox_mail.outbox.holds.kinds import HoldKind
 from outbox_mail.outbox.message_state import derive_state
 from outbox_mail.outbox.own_names import describe_name, to_visible_name
@@ -270,7 +272,7 @@ class Console:
             top=request.top,
             notice=None if request.refused.problem else self.notices.find(request.query.get("told", "")),
             refused=request.refused,
-            mode=self._read_delivery_mode(),
+            **self._read_banners(),
             under_way=self.runs.list_running() if user.role.includes(Role.OPERATOR) else {},
             may_support=user.role.includes(Role.SUPPORT),
             may_operate=user.role.includes(Role.OPERATOR),
@@ -292,12 +294,14 @@ class Console:
             return  # Some pages work without the database.
         self._is_schema_supported = True
 
-    def _read_delivery_mode(self) -> DeliveryMode | None:
-        """Return the delivery mode (production or staging), or None if the database is unavailable."""
+    def _read_banners(self) -> dict[str, Any]:
+        """Return the delivery mode (production or staging) and any finding about a read-only database, or None."""
         try:
-            return self.read(_MODE_SECONDS).mode
-        except (OutboxMailError, psycopg.Error):
-            return None
+            state = self.read(_MODE_SECONDS)
+        except (OutboxMailError, psycopg.Error) as error:
+            trouble = report_no_writable_host() if is_read_only_host_error(error) else None
+            return {"mode": None, "database_trouble": trouble}
+        return {"mode": state.mode, "database_trouble": state.verdict.database_trouble}
 
 
 def _parse_time_zone_cookie(name: str) -> tzinfo:

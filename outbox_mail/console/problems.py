@@ -32,6 +32,7 @@ class Problem:
 _PROVIDERS: Final = _Link("providers", "View providers")
 _LINKS: Final = {
     None: _Link("", ""),
+    Topic.DATABASE: _Link("", ""),
     Topic.PROCESSES: _Link("#processes", "View processes"),
     Topic.HOLDS: _Link("holds", "Manage pauses"),
     Topic.ACCOUNTS: _Link("accounts", "View held accounts"),

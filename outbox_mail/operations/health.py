@@ -16,6 +16,7 @@ from outbox_mail.operations.doctor import (
     feedback,
     postgres_settings,
     queues,
+    read_only,
 )
 from outbox_mail.operations.doctor.finding import CheckResult, Severity, Topic
 from outbox_mail.operations.doctor.held_accounts import check_held_accounts
@@ -56,6 +57,11 @@ class HealthSummary:
         return self.parts[0].level if self.parts else Severity.OK
 
     @property
+    def database_trouble(self) -> CheckResult | None:
+        """The finding that says why heartbeats cannot be trusted, such as a read-only database."""
+        return next((part for part in self.parts if part.topic is Topic.DATABASE), None)
+
+    @property
     def troubled_destinations(self) -> set[str]:
         """The names of the event destinations that have a problem, even if their circuit breaker is closed."""
         return {part.subject for part in self.parts if part.topic is Topic.DESTINATION}
@@ -64,12 +70,16 @@ class HealthSummary:
 def assess_health(connection: Connection[Any], settings: Settings) -> HealthSummary:
     """Run the read-only health checks and return a summary of their results.
 
+    If the database rejects writes, the summary says that instead of judging delivery.
+
     Raises ``OutboxMailError`` if a query takes more than 10 seconds.
     """
     with begin_read_only_transaction(
         connection, _TIMEOUT_SECONDS, advice="Run outbox-mail doctor to find out why the database is slow"
     ):
-        results = []
+        if cause := read_only.explain_missing_heartbeats(connection, stale_seconds=settings.health_stale_seconds):
+            return summarize_checks([cause, *postgres_settings.check_disk(connection)])
+        results = read_only.check_replica(connection)
         for run_check in _CHECKS:
             results += _to_list(run_check(connection, settings))
         return summarize_checks([*results, *check_held_accounts(connection, None)])

@@ -177,6 +177,30 @@ def is_recovering_from_outage(connection: Connection[Any], table: str, *, within
     return bool(found)
 
 
+def are_all_processes_silent(connection: Connection[Any]) -> bool:
+    """Return whether no process at all has written a heartbeat lately."""
+    return connection.execute(f"SELECT {_IS_SILENT}").fetchone() != (False,)
+
+
+def has_outage_just_ended(connection: Connection[Any], *, within_seconds: float) -> bool:
+    """Return whether all heartbeats had stopped until lately, and were resumed by a process that had kept running.
+
+    Before that first heartbeat, the sign is that services are connected to a server that has just reloaded its
+    configuration, as it does to accept writes again.
+    """
+    [(found,)] = connection.execute(
+        f"""SELECT EXISTS (SELECT FROM outbox_processes WHERE (details ->> '{RESUMED_AT}')::timestamptz
+                > greatest(started_at, now() - make_interval(secs => %(seconds)s)))
+            OR {_IS_SILENT}
+                AND pg_conf_load_time() > pg_postmaster_start_time()
+                AND pg_conf_load_time() > now() - make_interval(secs => %(seconds)s)
+                AND EXISTS (SELECT FROM pg_stat_activity
+                    WHERE datname = current_database() AND application_name ~ '^outbox-mail (relay|worker|run)')""",
+        {"seconds": within_seconds},
+    ).fetchall()
+    return bool(found)
+
+
 def read_worker_details(
     connection: Connection[Any], *, fresh_seconds: float = FRESH_SECONDS
 ) -> dict[str, dict[str, Any]]:

@@ -107,8 +107,11 @@ def health(
 ) -> None:
     """Check that each process type has a recent heartbeat.
 
-    Exits with 1 if a process type is missing or hung. To check that messages are delivered, run outbox-mail doctor.
+    Exits with 1 if a process type is missing or hung, or if the database is read-only. With --here, a read-only
+    database does not fail the check, because restarting a worker then causes duplicates. To check that messages are
+    delivered, run outbox-mail doctor.
     """
+    from outbox_mail.operations.doctor.read_only import explain_missing_heartbeats
     from outbox_mail.operations.schema.version_check import find_schema_problem
     from outbox_mail.operations.status import processes
 
@@ -121,19 +124,26 @@ def health(
     with connect_database(response_timeout_seconds=_HEALTH_TIMEOUT_SECONDS, allow_outdated=True) as connection:
         state = processes.read_process_health(connection, stale_seconds=stale_seconds, host=host)
         schema_problem = find_schema_problem(connection)
+        cause = explain_missing_heartbeats(connection, stale_seconds=stale_seconds)
+    if cause:
+        typer.echo(f"{cause.found.capitalize()}. {cause.advice}.", err=True)
+        # A failed container check may restart a worker that holds unrecorded results. A new container holds none.
+        healthy = here and all(state.alive[kind] or state.stale[kind] for kind in required_kinds)
+    else:
+        healthy = state.is_healthy(required_kinds)
     # A process that is waiting for a migration must not look healthy because of the previous release's heartbeats.
-    healthy = state.is_healthy(required_kinds) and not (here and schema_problem)
+    healthy = healthy and not (here and schema_problem)
     if schema_problem:
         typer.echo(schema_problem, err=True)
     worker_problem = None
-    if here and "worker" in required_kinds:
+    if here and "worker" in required_kinds and not cause:
         worker_problem = state.find_worker_problem()
     if worker_problem:
         healthy = False
         typer.echo(f"worker: {worker_problem}. Restart the worker if this persists.", err=True)
     if json:
         print_json({"ok": healthy, "stale_seconds": stale_seconds, "alive": state.alive, "stale": state.stale})
-    else:
+    elif not cause:
         _print_health(state, required_kinds, has_worker_problem=bool(worker_problem))
     raise typer.Exit(0 if healthy else 1)
 

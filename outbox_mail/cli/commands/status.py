@@ -41,6 +41,7 @@ if TYPE_CHECKING:
     from outbox_mail.operations.health import HealthSummary
     from outbox_mail.operations.holds.listing import Hold
     from outbox_mail.operations.status.overview import Overview
+    from outbox_mail.operations.status.queue_contents import AccountBacklog
     from outbox_mail.operations.status.throughput import RecentProviderStats
     from outbox_mail.outbox.records import Outbox
     from outbox_mail.outbox.stats.provider_limits import ProviderLimit
@@ -58,9 +59,15 @@ class _StatusSnapshot:
     verdict: HealthSummary
     overview: Overview
     lately: Sequence[RecentProviderStats]
+    backlog: AccountBacklog
 
     def as_json(self) -> dict[str, Any]:
-        return {**self.overview.as_json(), "verdict": self.verdict, "lately": self.lately}
+        return {
+            **self.overview.as_json(),
+            "verdict": self.verdict,
+            "lately": self.lately,
+            "pending_by_account": self.backlog.counts,
+        }
 
 
 def status(watch: Watch = False, json: options.Json = False) -> None:
@@ -118,9 +125,13 @@ def _render_page_or_error(outbox: Outbox) -> RenderableType:
     """Render the status page. If the query fails, render an error message so that ``--watch`` keeps running."""
     import psycopg
 
+    from outbox_mail.outbox.db.read_only import DO_NOT_RESTART, READ_ONLY, is_read_only_host_error
+
     try:
         return _render_page(_read_snapshot(outbox))
-    except psycopg.OperationalError:
+    except psycopg.OperationalError as error:
+        if is_read_only_host_error(error):
+            return build_text(f"{READ_ONLY.capitalize()}. {DO_NOT_RESTART}.", STYLES["problem"])
         return build_text(f"The database is not responding. Retrying every {_WATCH_SECONDS:g} s.", STYLES["problem"])
     except ConfigurationError:
         raise
@@ -131,6 +142,7 @@ def _render_page_or_error(outbox: Outbox) -> RenderableType:
 def _read_snapshot(outbox: Outbox) -> _StatusSnapshot:
     from outbox_mail.operations.health import assess_health
     from outbox_mail.operations.status.overview import read_overview
+    from outbox_mail.operations.status.queue_contents import count_pending_by_account
     from outbox_mail.operations.status.throughput import read_recent_stats
     from outbox_mail.settings import Settings, load_settings
 
@@ -145,6 +157,7 @@ def _read_snapshot(outbox: Outbox) -> _StatusSnapshot:
             assess_health(connection, settings),
             read_overview(connection, outbox),
             read_recent_stats(connection, outbox.name),
+            count_pending_by_account(connection, outbox),
         )
 
 
@@ -163,6 +176,8 @@ def _render_sections(snapshot: _StatusSnapshot) -> Iterator[RenderableType]:
     overview, recent, outbox = snapshot.overview, snapshot.lately, snapshot.outbox
     unit = "deliveries" if outbox.has_destinations else outbox.plural_noun
     yield _render_message_counts(overview, unit)
+    if snapshot.backlog.counts:
+        yield build_table(("PENDING by account", unit), snapshot.backlog.format_counts(), right=(unit,))
     for group, count in overview.recent_feedback.items():
         if count.emails:
             yield build_text(

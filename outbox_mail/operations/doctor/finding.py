@@ -21,6 +21,8 @@ class Severity(StrEnum):
 class Topic(StrEnum):
     """The part of the system that an operator should look at to fix a problem."""
 
+    DATABASE = "database"
+    """The database rejects writes, or has just recovered. Nothing can be concluded from heartbeats meanwhile."""
     PROCESSES = "processes"
     HOLDS = "holds"
     FAILURES = "failures"

@@ -9,35 +9,25 @@ from psycopg.errors import ConfigurationLimitExceeded, DiskFull
 
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.doctor.finding import CheckResult, report_ok, report_problem, report_warning
+from outbox_mail.outbox.db.read_only import is_database_read_only
 
 _SLOW_MILLISECONDS: Final = 20.0
 
 
 def check_database_is_writable(connection: Connection[Any]) -> list[CheckResult]:
-    """Check that the database accepts writes."""
-    [(standby, read_only)] = connection.execute(
-        "SELECT pg_is_in_recovery(), current_setting('transaction_read_only') = 'on'"
-    ).fetchall()
-    if standby:
-        return [
-            report_problem(
-                "writes",
-                "rejected: this server is a standby",
-                "Set OUTBOX_MAIL_DATABASE_URL to the primary server, or list all hosts with "
-                "target_session_attrs=read-write. No email is sent until the database accepts writes",
-            )
-        ]
-    if read_only:
-        return [
-            report_problem(
-                "writes",
-                "rejected: default_transaction_read_only is on",
-                "Managed PostgreSQL services enable this setting when the disk is full, so check the free disk space. "
-                "If it was set manually, run ALTER ROLE or ALTER DATABASE … RESET default_transaction_read_only. "
-                "No email is sent until the database accepts writes",
-            )
-        ]
-    return []
+    """Check that this connection may write. ``read_only.check_read_only()`` reports a whole database that may not."""
+    is_read_only = connection.execute("SHOW transaction_read_only").fetchone() == ("on",)
+    if not is_read_only or is_database_read_only(connection):
+        return []
+    return [
+        report_problem(
+            "writes",
+            "rejected: default_transaction_read_only is on for this connection",
+            "Relays, workers and applications cannot use this role or URL. If they do, remove the option from the URL, "
+            "or run ALTER ROLE … RESET default_transaction_read_only. If it has been reset already, make the pooler "
+            "reconnect (RECONNECT in PgBouncer)",
+        )
+    ]
 
 
 def check_disk(connection: Connection[Any], *_: Any) -> list[CheckResult]:

@@ -68,10 +68,14 @@ def _report_process_kind(state: ProcessHealth, kind: str) -> CheckResult:
     stale = state.stale.get(kind, ())
     if stale:
         last = min(stale, key=lambda process: process.idle_seconds)
+        advice = f"Check the process's log and restart it ({state.get_start_command(last)})"
+        if not any(state.alive.values()):
+            # Until the first heartbeat after an outage, the table looks the same as if every process had died.
+            advice = f"If the database has just been down or read-only, wait a minute instead of restarting. {advice}"
         return report_problem(
             kind,
             f"{last.name} sent no heartbeat for {format_duration(last.idle_seconds)}: {effects[kind]}",
-            f"Check the process's log and restart it ({state.get_start_command(last)})",
+            advice,
             f"no {kind} is running",
         )
     advice = f"Start it: {state.get_command_for_kind(kind)}"

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -11,6 +13,7 @@ import psycopg
 from outbox_mail.operations.doctor import (
     accounts,
     attachments,
+    backlogs,
     broker_checks,
     channels,
     configuration,
@@ -25,12 +28,15 @@ from outbox_mail.operations.doctor import (
     privacy,
     providers,
     queues,
+    read_only,
     sequences,
+    sessions,
     templates,
 )
 from outbox_mail.operations.doctor.finding import CheckResult, Severity, report_ok, report_problem, report_warning
 from outbox_mail.outbox.db.connections import SessionFactory, has_session_options
 from outbox_mail.outbox.db.prepared import PoolerConnection
+from outbox_mail.outbox.db.read_only import DO_NOT_RESTART, is_read_only_host_error
 from outbox_mail.settings import Settings
 
 Findings = CheckResult | list[CheckResult]
@@ -48,6 +54,8 @@ _PRIVILEGES_ADVICE = (
     "Run doctor as a member of the outbox_worker role. If you already do, "
     "run the SQL from outbox-mail migrate --roles as the owner of the tables"
 )
+_FIX_EARLIER_ADVICE = "Fix the problems above first"
+_WAIT_ADVICE = "Leave the processes running, and run doctor again when their heartbeats have resumed"
 _TIMEOUT_SECONDS = 10
 _PUBLIC_NAMES: dict[Callable[..., Findings], str] = {
     attachments.check_leftover_files: "left files",
@@ -68,7 +76,8 @@ _PUBLIC_NAMES: dict[Callable[..., Findings], str] = {
 
 
 def run_checks(settings: Settings, account: str | None = None) -> Iterator[CheckResult]:
-    """Run the configuration checks and then the database checks, yielding each result."""
+    """Yield the results of the configuration checks and then the database checks. A read-only database comes first."""
+    yield from _check_read_only(settings)
     settings_checks = configuration.CHECKS_WITHOUT_MAIL if settings.only_events else configuration.CHECKS
     for check in (*settings_checks, events.check_destinations):
         yield from _run_check_catching_errors(_get_public_name(check), partial(check, settings))
@@ -85,7 +94,18 @@ def run_checks(settings: Settings, account: str | None = None) -> Iterator[Check
                     )
                     return
     except psycopg.Error as error:
-        yield report_problem("database", _get_first_line(error), _get_connection_advice(error))
+        # The first check has advice for a read-only host.
+        advice = _FIX_EARLIER_ADVICE if is_read_only_host_error(error) else _get_connection_advice(error)
+        yield report_problem("database", _get_first_line(error).removesuffix(f". {DO_NOT_RESTART}"), advice)
+
+
+def _check_read_only(settings: Settings) -> list[CheckResult]:
+    try:
+        with sessions.make_connection_factory(settings)() as connection:
+            return read_only.check_read_only(connection)
+    except psycopg.Error as error:
+        # The database check reports any other error.
+        return [read_only.report_no_writable_host()] if is_read_only_host_error(error) else []
 
 
 def _get_connection_advice(error: psycopg.Error) -> str:
@@ -125,6 +145,17 @@ def _run_database_checks(
         yield from _run_check_catching_errors(
             _get_public_name(table_check), partial(_run_with_timeout, connection, table_check)
         )
+    yield from _run_service_checks(connection, settings, account)
+
+
+def _run_service_checks(
+    connection: psycopg.Connection[Any], settings: Settings, account: str | None
+) -> Iterator[CheckResult]:
+    # If the heartbeats cannot be read, each of the checks below says so.
+    with suppress(psycopg.Error):
+        if cause := read_only.explain_missing_heartbeats(connection, stale_seconds=settings.health_stale_seconds):
+            yield replace(cause, name="delivery", found=f"not checked, because {cause.brief}", advice=_WAIT_ADVICE)
+            return
     for service_check in (
         channels.check_relays,
         *queues.CHECKS,
@@ -136,6 +167,7 @@ def _run_database_checks(
         privacy.check_secrets,
         templates.check_templates_in_use,
         *events.CHECKS,
+        backlogs.check_pending_by_account,
     ):
         yield from _run_check_catching_errors(
             _get_public_name(service_check), partial(_run_without_jit, connection, service_check, settings)
@@ -191,7 +223,7 @@ def _run_check_catching_errors(name: str, check: Callable[[], Findings]) -> list
         summary = "some checks were skipped because the database role lacks privileges"
         return [report_warning(name, f"skipped: {_get_first_line(error)}", _PRIVILEGES_ADVICE, summary)]
     except psycopg.Error as error:
-        return [report_problem(name, f"query failed: {_get_first_line(error)}", "Fix the problems above first")]
+        return [report_problem(name, f"query failed: {_get_first_line(error)}", _FIX_EARLIER_ADVICE)]
     except Exception as error:  # noqa: BLE001 - an unexpected error in one check must not hide the others
         advice = "This is a bug in outbox-mail. Please report it"
         return [report_problem(name, f"could not be checked ({type(error).__name__})", advice)]

@@ -20,6 +20,7 @@ from outbox_mail.config.secret_files import get_latest_secret, reload_secret
 from outbox_mail.outbox.db.json import from_json
 from outbox_mail.outbox.db.prepared import PoolerConnection, PreparedStatementSupport, begin_with_settings
 from outbox_mail.outbox.db.qualifying_cursor import use_qualifying_cursors
+from outbox_mail.outbox.db.read_only import DO_NOT_RESTART, NO_WRITABLE_HOST, is_read_only_host_error
 from outbox_mail.outbox.db.timeouts import INDEX_SCAN_SETTINGS
 
 ENCODING: Final = "utf8"
@@ -197,6 +198,9 @@ class TimeoutConnection(PoolerConnection):
         try:
             return super().connect(conninfo, **options)
         except psycopg.OperationalError as error:
+            if is_read_only_host_error(error):
+                # Logs and commands show only the first line, in which psycopg describes the last host that it tried.
+                raise psycopg.OperationalError(f"{NO_WRITABLE_HOST}. {DO_NOT_RESTART}\n{error}") from error
             if not _is_startup_options_error(error):
                 raise
         options["options"] = _build_session_options(conninfo, {}, pooler=True)

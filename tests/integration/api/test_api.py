@@ -26,6 +26,8 @@ from outbox_mail.settings import load_settings
 from tests.support.api_client import ApiClient, ApiResponse
 from tests.support.api_thread import run_api_in_thread
 from tests.support.database_urls import reserve_refusing_url
+from tests.support.logins import build_role_url
+from tests.support.read_only import make_database_read_only
 
 Connection = psycopg.Connection[Any]
 
@@ -344,6 +346,15 @@ def test_rate_limit_returns_retry_after(api: ApiClient) -> None:
 
     assert [answer.status for answer in answers] == [202, 429]
     assert 1 <= int(answers[1].headers["Retry-After"]) <= 50
+
+
+def test_read_only_database_is_named(database_url: str, folder: Path, api_settings: dict[str, str]) -> None:
+    url = build_role_url("api", database_url)
+    with make_database_read_only(database_url), run_api_in_thread(url, folder, **api_settings) as api:
+        responses = [api("GET", "/health", token=None), api.post_email()]
+
+    assert [response.status for response in responses] == [503, 503]
+    assert all(response.json["detail"].startswith("The database is read-only") for response in responses)
 
 
 def test_public_endpoints_need_no_token(api: ApiClient) -> None:

@@ -119,7 +119,7 @@ def test_killed_standalone_process_gets_restart_advice(settings: Settings, conne
     found = run_doctor(settings, broker_url=SecretStr("redis://127.0.0.1:1/0"))
 
     assert found["broker"].level is Severity.OK
-    assert {found[kind].advice for kind in PROCESS_KINDS} == {
+    assert {found[kind].advice.rpartition(". ")[2] for kind in PROCESS_KINDS} == {
         "Check the process's log and restart it (outbox-mail run)"
     }
 

@@ -24,11 +24,11 @@ def encoded_database(request: pytest.FixtureRequest, postgres: PostgresServer) -
         connection.execute("DROP DATABASE encoded WITH (FORCE)")
 
 
-def test_read_only_server_is_reported(database_url: str) -> None:
+def test_read_only_connection_is_reported(database_url: str) -> None:
     check = run_session_checks(database_url, default_transaction_read_only="on")["writes"]
 
     assert check.level is Severity.PROBLEM
-    assert "disk is full" in check.advice
+    assert check.found.endswith("for this connection")
 
 
 def test_full_disk_is_reported_first(database_url: str, connection: psycopg.Connection[Any]) -> None:
