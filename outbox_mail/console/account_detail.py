@@ -16,6 +16,7 @@ from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.routes import has_routes
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.account_names import has_account
+from outbox_mail.operations.accounts.errors import describe_failed_connection
 from outbox_mail.operations.accounts.retry import retry_account
 from outbox_mail.operations.accounts.status import AccountStatus, Wait, read_account_status
 from outbox_mail.operations.accounts.waiting import describe_provider, describe_throttle
@@ -67,6 +68,7 @@ def _show_account(request: PageRequest) -> Response:
         name=name,
         statuses=[_redact_status(status, may_read_messages=may_read_messages) for status in statuses],
         now=datetime.now(UTC),
+        describe_failed_connection=describe_failed_connection,
         describe_hold_target=describe_hold_target,
         describe_provider=describe_provider,
         describe_throttle=describe_throttle,
@@ -77,6 +79,9 @@ def _redact_status(status: AccountStatus, *, may_read_messages: bool) -> Account
     """Remove the addresses from providers' responses. For a viewer, remove everything that may identify a person."""
 
     def redact(wait: Wait) -> Wait:
+        if wait.error:
+            text = redact_text(wait.error.text) if may_read_messages else ""
+            return replace(wait, error=wait.error._replace(text=text))
         if wait.hold is None:
             return wait
         if not may_read_messages:

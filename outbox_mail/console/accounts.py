@@ -15,6 +15,7 @@ from outbox_mail.errors import UsageError
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.account_names import find_accounts
+from outbox_mail.operations.accounts.errors import describe_failed_connection
 from outbox_mail.operations.accounts.waiting import describe_provider, describe_throttle, list_waiting_accounts
 from outbox_mail.operations.holds.listing import describe_hold_target
 
@@ -35,7 +36,15 @@ def _show_accounts(request: PageRequest) -> Response:
         accounts = [*list_waiting_accounts(connection, MAIL), *list_waiting_accounts(connection, EVENTS)]
         named = find_accounts(connection, term)
     accounts = [account for account in accounts if term.lower() in account.name.lower()]
-    accounts.sort(key=lambda account: (not account.is_held, not account.is_stopped, -account.waiting, account.name))
+    accounts.sort(
+        key=lambda account: (
+            not account.is_held,
+            not account.errors,
+            not account.is_stopped,
+            -account.waiting,
+            account.name,
+        )
+    )
     start = int(after)
     end = start + _PAGE_SIZE
     return request.render_page(
@@ -46,6 +55,7 @@ def _show_accounts(request: PageRequest) -> Response:
         waiting_count=sum(account.waiting for account in accounts),
         term=term,
         idle_accounts=sorted(set(named).difference(account.name for account in accounts)),
+        describe_failed_connection=describe_failed_connection,
         describe_provider=describe_provider,
         describe_throttle=describe_throttle,
         next_start=end if end < len(accounts) else None,

@@ -98,6 +98,9 @@ DISMISSED_STATES: Final = {
 }
 """The states that the action of an operator or the application leads to, by the stored error code."""
 
+OPERATOR_NOTES: Final = ("requeued by ", "replayed by ")
+"""The prefixes of the notes that operators' actions store in ``error_message``."""
+
 _ORIGINAL_ERROR: Final = re.compile(r" \(was (\w+): (.*?)\)?$", re.DOTALL)
 
 

@@ -22,7 +22,6 @@ from uuid import UUID
 from outbox_mail.constants import PARTLY_SENT_CODE
 from outbox_mail.errors import InvalidRequestError
 from outbox_mail.outbox.accounts import build_own_provider_sql
-from outbox_mail.outbox.holds.account_errors import build_account_errors_sql, build_error_access_sql
 from outbox_mail.outbox.message_state import (
     MessageState,
     build_pending_state_sql,
@@ -137,31 +136,6 @@ def select_json_rows(sql: str, parameters: Mapping[str, str]) -> JsonRows:
     return [json.loads(text) for (text,) in rows]
 
 
-def add_hold_reasons(
-    outbox: Outbox, rows: Iterable[dict[str, Any]]
-) -> Generator[Statement | CopyStatement, Rows, None]:
-    """Give each held message the error of its own account's circuit breaker. Most have never been tried themselves."""
-    held = [row for row in rows if row["pending_state"] == MessageState.HELD and row["own_provider"]]
-    if not held:
-        return
-    for row in held:
-        # The stored text gives operators advice, but a tenant reads this one.
-        if row["error_code"] == "provider_held":
-            row["error_message"] = "the provider is unavailable"
-    [role] = yield from select_json_rows(build_error_access_sql(outbox), {})
-    if role["access"] is None:
-        return
-    breakers = yield from select_json_rows(
-        build_account_errors_sql(outbox, role["access"]),
-        {"names": encode_array(list({row["own_provider"] for row in held}))},
-    )
-    by_name = {breaker["value"]: breaker for breaker in breakers}
-    for row in held:
-        breaker = by_name.get(row["own_provider"])
-        if breaker and breaker["error_code"] != row["error_code"]:
-            row.update(error_code=breaker["error_code"], error_message=breaker["reason"])
-
-
 def restore_pickled_state(instance: Any, state: list[Any]) -> None:
     """Set a status from a pickle. One that an earlier release wrote lacks the last fields, which become None."""
     for attribute, value in zip_longest(fields(instance), state):
@@ -177,7 +151,11 @@ def read_outcome(row: Mapping[str, Any]) -> Outcome:
         return Outcome(state, PARTLY_SENT_CODE, "cancelled before the other recipients were accepted")
     if row["pending_state"] is not None:
         state = MessageState(row["pending_state"])
-    if state in _STATES_WITH_ERROR or (state is MessageState.WAITING and row["is_postponed"]):
+    is_postponed = state is MessageState.WAITING and row["is_postponed"]
+    # A limit's error would hide the account's, which is what the tenant must act on.
+    if row.get("account_error") and (not is_postponed or row["error_code"] in {"limit_reached", "provider_held"}):
+        return Outcome(state, *row["account_error"])
+    if state in _STATES_WITH_ERROR or is_postponed:
         return Outcome(state, row["error_code"], row["error_message"] or None)
     if original := find_error_before_cancellation(row["error_code"], row["error_message"]):
         return Outcome(state, *original)

@@ -12,6 +12,7 @@ from uuid import UUID
 from psycopg import Connection
 
 from outbox_mail.constants import MAX_COUNTED_ROWS, ORDERING_HOLD_ID
+from outbox_mail.operations.accounts.errors import drop_errors_of_breakers, fetch_errors_of_account
 from outbox_mail.operations.accounts.messages import (
     AccountFailure,
     PendingGroup,
@@ -28,6 +29,7 @@ from outbox_mail.operations.messages.queries import TIMEOUT_SECONDS
 from outbox_mail.operations.status.failure_labels import FailureLabel, read_failure_labels
 from outbox_mail.operations.status.processes import read_process_health
 from outbox_mail.outbox.accounts import parse_provider_name
+from outbox_mail.outbox.connection_errors import AccountError, name_own_provider
 from outbox_mail.outbox.db.timeouts import begin_read_only_transaction
 from outbox_mail.outbox.holds.kinds import HoldKind
 from outbox_mail.outbox.records import Outbox
@@ -48,7 +50,7 @@ class AccountState(StrEnum):
     PARTLY_PAUSED = "partly_paused"
     """A narrower pause, such as that of a template, covers some of its messages."""
     FAILING = "failing"
-    """The account's circuit breaker is open, but no message waits for it."""
+    """The account has a connection error but is not held, or no message waits for its open circuit breaker."""
     SENDING = "sending"
 
 
@@ -57,6 +59,8 @@ class WaitCause(StrEnum):
 
     HOLD = "hold"
     """A pause, maintenance window, circuit breaker or throttle."""
+    CONNECTION = "connection"
+    """The account's latest connection or login failed."""
     RETRY = "retry"
     EARLIER_MESSAGE = "earlier_message"
     QUEUE = "queue"
@@ -65,11 +69,14 @@ class WaitCause(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Wait:
-    """The messages that wait for one cause. A hold that applies to the account is listed even if it has none."""
+    """The messages that wait for one cause. The account's holds and errors are listed even if they have none."""
 
     cause: WaitCause
     groups: Sequence[PendingGroup]
     hold: Hold | None = None
+    provider: str = ""
+    """The full name of the provider that has ``error``."""
+    error: AccountError | None = None
 
     @property
     def messages(self) -> int:
@@ -143,7 +150,8 @@ def read_account_status(
         groups = group_pending_messages(connection, outbox, account)
         holds = [*list_holds(connection, outbox, account=account), *list_shared_holds(connection, outbox)]
         holds += read_throttles(connection, outbox, {group.hold_id for group in groups if group.hold_id})
-        waits = _explain_waits(outbox, groups, holds)
+        errors = fetch_errors_of_account(connection, outbox, account, (group.lane for group in groups))
+        waits = _explain_waits(outbox, account, groups, holds, drop_errors_of_breakers(errors, holds))
         is_running = read_process_health(connection, stale_seconds=stale_seconds).is_healthy(("relay", "worker"))
         state = _choose_state(waits, is_running=is_running)
         has_estimate = state is AccountState.SENDING and any(_is_due(group) for group in groups)
@@ -165,22 +173,40 @@ def _is_due(group: PendingGroup) -> bool:
     return not (group.is_scheduled or group.is_retrying)
 
 
-def _explain_waits(outbox: Outbox, groups: Sequence[PendingGroup], holds: Sequence[Hold]) -> list[Wait]:
+def _explain_waits(
+    outbox: Outbox,
+    account: str,
+    groups: Sequence[PendingGroup],
+    holds: Sequence[Hold],
+    errors: Mapping[str, AccountError],
+) -> list[Wait]:
     """Assign each group to one cause. The holds that stop the account's messages are listed, even without a group."""
     by_hold: dict[int, list[PendingGroup]] = {}
     by_cause: dict[WaitCause, list[PendingGroup]] = {}
+    by_provider: dict[str, list[PendingGroup]] = {name: [] for name in errors}
     relevant = {hold.id for hold in holds if hold.scope == HoldScope.ALL or _is_own_stop(hold)}
     for group in groups:
-        stopping = [hold.id for hold in holds if _stops_group(outbox, hold, group)]
-        throttles = [hold.id for hold in holds if hold.kind == HoldKind.THROTTLE and hold.id == group.hold_id]
-        relevant.update(stopping or throttles)
-        if stopping or throttles:
+        stopping, throttles = _find_holds_of_group(outbox, holds, group)
+        provider = name_own_provider(outbox, account, group.lane)
+        # A server that hangs also fills the account's concurrency limit, so the error comes before a throttle.
+        if provider in errors and not stopping and not group.is_scheduled:
+            by_provider[provider].append(group)
+        elif stopping or throttles:
+            relevant.update(stopping or throttles)
             hold_id = group.hold_id if group.hold_id in stopping else (stopping or throttles)[0]
             by_hold.setdefault(hold_id, []).append(group)
         else:
             by_cause.setdefault(_choose_cause(group), []).append(group)
     waits = [Wait(WaitCause.HOLD, by_hold.get(hold.id, []), hold) for hold in holds if hold.id in relevant]
+    waits += [Wait(WaitCause.CONNECTION, each, None, name, errors[name]) for name, each in by_provider.items()]
     return waits + [Wait(cause, by_cause[cause]) for cause in WaitCause if cause in by_cause]
+
+
+def _find_holds_of_group(outbox: Outbox, holds: Sequence[Hold], group: PendingGroup) -> tuple[list[int], list[int]]:
+    """Return the ids of the holds that stop a group, and of the throttles under which it is parked."""
+    stopping = [hold.id for hold in holds if _stops_group(outbox, hold, group)]
+    throttles = [hold.id for hold in holds if hold.kind == HoldKind.THROTTLE and hold.id == group.hold_id]
+    return stopping, throttles
 
 
 def _is_own_stop(hold: Hold) -> bool:
@@ -218,4 +244,4 @@ def _choose_state(waits: Sequence[Wait], *, is_running: bool) -> AccountState:
         return AccountState.STOPPED
     if pauses:
         return AccountState.PARTLY_PAUSED
-    return AccountState.FAILING if breaker_counts else AccountState.SENDING
+    return AccountState.FAILING if breaker_counts or any(wait.error for wait in waits) else AccountState.SENDING

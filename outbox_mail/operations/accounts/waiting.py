@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any
@@ -11,11 +11,17 @@ from psycopg import Connection
 from psycopg.rows import class_row, tuple_row
 
 from outbox_mail.constants import ORDERING_HOLD_ID
+from outbox_mail.operations.accounts.errors import (
+    drop_errors_of_breakers,
+    fetch_connection_errors,
+    list_providers_in_use,
+)
 from outbox_mail.operations.holds.listing import HOLD_COLUMNS, Hold, list_holds
 from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.operations.messages.queries import TIMEOUT_SECONDS
 from outbox_mail.operations.row_loading import open_tolerant_cursor
 from outbox_mail.outbox.accounts import is_host_name, parse_provider_name
+from outbox_mail.outbox.connection_errors import CONNECTION_ERROR_CODES, AccountError, name_own_provider
 from outbox_mail.outbox.db.timeouts import begin_read_only_transaction
 from outbox_mail.outbox.holds.conditions import IS_REPORTED, build_hold_is_active_sql
 from outbox_mail.outbox.holds.kinds import IS_THROTTLE, STOPS_MESSAGES, HoldKind
@@ -39,6 +45,8 @@ class WaitingAccount:
     """The account's own pauses and circuit breakers, and any other hold under which its messages are parked."""
     is_held: bool = False
     """Whether ``list_held_accounts()`` has the account, so that the list agrees with the overview and the metrics."""
+    errors: Mapping[str, AccountError] = field(default_factory=dict)
+    """The connection errors that none of ``holds`` shows, by the full name of the provider."""
 
     @property
     def is_stopped(self) -> bool:
@@ -47,18 +55,20 @@ class WaitingAccount:
 
 
 def list_waiting_accounts(connection: Connection[Any], outbox: Outbox) -> list[WaitingAccount]:
-    """Return the accounts that are held or have waiting messages. This reads every PENDING message once."""
+    """Return the accounts that are held, failing or have waiting messages. This reads every PENDING message once."""
     with begin_read_only_transaction(connection, TIMEOUT_SECONDS, advice="Filter the message list by account instead"):
         counts = _count_waiting_messages(connection, outbox)
         stops = _read_active_holds(connection, outbox)
-        throttles = read_throttles(connection, outbox, {id_ for *_, hold_ids in counts for id_ in hold_ids if id_})
+        throttles = read_throttles(connection, outbox, {id_ for *_, hold_ids, _ in counts for id_ in hold_ids if id_})
+        names = {name_own_provider(outbox, name, lane) for name, *_, lanes in counts for lane in lanes or ()}
+        errors = fetch_connection_errors(connection, outbox, names | list_providers_in_use(connection, outbox))
         held = set(list_held_accounts(connection, outbox))
         # These accounts are the only ones that fail at a shared provider, so no reported hold has their name.
         for name in held.difference(hold.account for hold in stops):
             stops += list_holds(connection, outbox, account=name)
     holds = {hold.id: hold for hold in (*stops, *throttles)}
     accounts = {}
-    for name, waiting, retrying, blocked, oldest_at, hold_ids in counts:
+    for name, waiting, retrying, blocked, oldest_at, hold_ids, _ in counts:
         parked_under = [holds[id_] for id_ in hold_ids if id_ in holds]
         accounts[name] = WaitingAccount(name, outbox, waiting, retrying, blocked, oldest_at, parked_under)
     # A hold applies before any message is parked under it. A breaker without messages may be that of a former tenant.
@@ -68,7 +78,15 @@ def list_waiting_accounts(connection: Connection[Any], outbox: Outbox) -> list[W
             if hold not in account.holds:
                 account.holds.append(hold)
             account.is_held = hold.account in held
+    _add_errors(accounts, outbox, errors)
     return list(accounts.values())
+
+
+def _add_errors(accounts: dict[str, WaitingAccount], outbox: Outbox, errors: Mapping[str, AccountError]) -> None:
+    for provider, error in sorted(errors.items()):
+        name = parse_provider_name(provider).account or ""
+        account = accounts.setdefault(name, WaitingAccount(name, outbox))
+        account.errors = drop_errors_of_breakers({**account.errors, provider: error}, account.holds)
 
 
 def _read_active_holds(connection: Connection[Any], outbox: Outbox) -> list[Hold]:
@@ -112,19 +130,24 @@ def describe_throttle(hold: Hold, outbox: Outbox) -> str:
 
 
 def _count_waiting_messages(connection: Connection[Any], outbox: Outbox) -> list[tuple[Any, ...]]:
+    """Count by account. The last column has the lanes that may have a connection error, so that no other is read."""
     # The last condition is always true. It repeats the predicates of the partial indexes, so that they can be used.
     with open_tolerant_cursor(connection, tuple_row) as cursor:
         return cursor.execute(
             f"""SELECT account, sum(waiting)::bigint, sum(retrying)::bigint,
                     coalesce(sum(waiting) FILTER (WHERE hold_id = {ORDERING_HOLD_ID}), 0)::bigint,
-                    min(oldest_at), array_agg(hold_id ORDER BY hold_id)
+                    min(oldest_at), array_agg(DISTINCT hold_id ORDER BY hold_id),
+                    array_agg(DISTINCT lane) FILTER (WHERE may_be_failing)
                 FROM (
                     SELECT account, hold_id, count(*) AS waiting, min(greatest(created_at, send_at)) AS oldest_at,
-                        count(*) FILTER (WHERE hold_id IS NULL AND error_code IS NOT NULL) AS retrying
+                        count(*) FILTER (WHERE hold_id IS NULL AND error_code IS NOT NULL) AS retrying,
+                        {outbox.route or "''"} AS lane,
+                        bool_or(error_code = ANY (%s) OR hold_id <> {ORDERING_HOLD_ID}) AS may_be_failing
                     FROM {outbox.table}
                     WHERE status = '{Status.PENDING}' AND account IS NOT NULL AND (send_at > now()) IS NOT TRUE
                         AND (published_at IS NULL AND hold_id IS NULL OR published_at IS NOT NULL
                             OR hold_id IS NOT NULL)
-                    GROUP BY account, hold_id) by_hold
-                GROUP BY account"""
+                    GROUP BY account, hold_id, lane) by_hold
+                GROUP BY account""",
+            [sorted(CONNECTION_ERROR_CODES)],
         ).fetchall()

@@ -1,16 +1,25 @@
-"""Report the accounts that are held."""
+"""Report the accounts that are held, and why one account is not sending."""
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
 from psycopg import Connection
 
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
+from outbox_mail.operations.accounts.errors import (
+    describe_failed_connection,
+    drop_errors_of_breakers,
+    fetch_errors_of_account,
+)
+from outbox_mail.operations.accounts.messages import group_pending_messages
 from outbox_mail.operations.doctor.finding import CheckResult, Topic, pluralize, report_warning
-from outbox_mail.operations.holds.listing import describe_hold_target, list_holds
+from outbox_mail.operations.holds.listing import Hold, describe_hold_target, list_holds
+from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.stats.accounts import list_held_accounts
+from outbox_mail.text import redact_text
 
 _MAX_NAMES: Final = 5
 
@@ -32,9 +41,11 @@ def check_held_accounts(connection: Connection[Any], account: str | None) -> lis
 
 
 def _explain_holds(connection: Connection[Any], account: str) -> list[CheckResult]:
-    results = []
+    results: list[CheckResult] = []
     for outbox in (MAIL, EVENTS):
-        for hold in list_holds(connection, outbox, account=account):
+        holds = list_holds(connection, outbox, account=account)
+        results += _explain_errors(connection, outbox, account, holds)
+        for hold in holds:
             if hold.active:
                 target = describe_hold_target(hold.scope, hold.value, outbox, quoted=False)
                 found = f"{target} is held ({hold.error_code or hold.kind}: {hold.reason})"
@@ -42,3 +53,14 @@ def _explain_holds(connection: Connection[Any], account: str) -> list[CheckResul
                 warning = report_warning(f"account {account}", found, advice, f"account {account} is held")
                 results.append(warning.about(Topic.ACCOUNTS))
     return results
+
+
+def _explain_errors(
+    connection: Connection[Any], outbox: Outbox, account: str, holds: Sequence[Hold]
+) -> Iterator[CheckResult]:
+    lanes = {group.lane for group in group_pending_messages(connection, outbox, account)}
+    errors = fetch_errors_of_account(connection, outbox, account, lanes)
+    for provider, error in drop_errors_of_breakers(errors, holds).items():
+        found = f"{describe_failed_connection(outbox, provider)} ({error.code}: {redact_text(error.text)})"
+        advice = f"Check the account's settings and server. Its {outbox.plural_noun} are tried again automatically"
+        yield report_warning(f"account {account}", found, advice, f"account {account} is failing").about(Topic.ACCOUNTS)

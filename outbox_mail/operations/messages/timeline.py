@@ -20,7 +20,7 @@ from outbox_mail.operations.messages.missing import build_not_found_error
 from outbox_mail.operations.messages.ordering import find_blocking_message
 from outbox_mail.operations.messages.related_waits import list_related_waits
 from outbox_mail.operations.messages.sent_content import SentContent, reconstruct_content
-from outbox_mail.operations.messages.state import fetch_current_hold
+from outbox_mail.operations.messages.state import fetch_current_hold, fetch_message_states
 from outbox_mail.operations.messages.timeline_entries import (
     SortableEntry,
     TimelineEntry,
@@ -34,9 +34,11 @@ from outbox_mail.operations.messages.timeline_entries import (
     make_entry,
 )
 from outbox_mail.operations.row_loading import FAR_FUTURE, open_dict_cursor, read_column_privileges
+from outbox_mail.outbox.connection_errors import AFFECTED_STATES, name_own_provider, read_connection_errors
 from outbox_mail.outbox.holds.audit_entries import IS_PAUSE_END, TARGET_COLUMNS, build_covers_sql
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status
+from outbox_mail.outbox.write.statements import run_statements
 
 __all__ = ["SentContent", "Timeline", "TimelineEntry", "build_timeline", "reconstruct_content"]
 
@@ -98,6 +100,7 @@ def build_timeline(connection: Connection[Any], id_: UUID, outbox: Outbox = MAIL
             entries += _describe_past_holds(cursor, row, outbox, is_held=hold is not None)
             if row["hold_id"] == ORDERING_HOLD_ID:
                 entries.append(_describe_ordering_wait(connection, row, outbox))
+            entries += _describe_account_error(connection, row, outbox)
             if outbox.receives_feedback:
                 entries += _describe_feedback(connection, row)
     return Timeline([entry.step for entry in sorted(entries, key=lambda entry: entry.at)])
@@ -139,6 +142,21 @@ def _describe_feedback(connection: Connection[Any], row: Mapping[str, Any]) -> I
             details = f"for {state.recipient or UNNAMED_RECIPIENT}{format_reason(reason.strip())}"
             step = TimelineEntry(feedback.occurred_at, get_state_label(feedback.kind), details)
             yield SortableEntry(max(at, row["created_at"]), step)
+
+
+def _describe_account_error(
+    connection: Connection[Any], row: Mapping[str, Any], outbox: Outbox
+) -> Iterator[SortableEntry]:
+    """Yield the connection error of the message's account, if it explains why the message has not been sent."""
+    if not row["account"] or row["status"] not in {Status.PENDING, Status.SENDING}:
+        return
+    if fetch_message_states(connection, outbox, [row])[row["id"]] not in AFFECTED_STATES:
+        return
+    name = name_own_provider(outbox, row["account"], row[outbox.route or outbox.kind])
+    if error := run_statements(connection, read_connection_errors(outbox, [name])).connections.get(name):
+        cause = f"the account's latest connection or login failed: {error.text} ({error.code})"
+        details = join_details([describe_destination(row, outbox), cause])
+        yield SortableEntry(FAR_FUTURE, TimelineEntry(None, "account failing", details))
 
 
 def _describe_past_holds(

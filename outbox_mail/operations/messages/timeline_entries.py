@@ -16,7 +16,12 @@ from outbox_mail.operations.messages.action_registry import ACTIONS
 from outbox_mail.operations.messages.delivery_report import select_outcomes
 from outbox_mail.operations.row_loading import FAR_FUTURE
 from outbox_mail.outbox.deliver.provider import RecipientState
-from outbox_mail.outbox.message_state import DISMISSED_STATES, extract_original_error, find_error_before_cancellation
+from outbox_mail.outbox.message_state import (
+    DISMISSED_STATES,
+    OPERATOR_NOTES,
+    extract_original_error,
+    find_error_before_cancellation,
+)
 from outbox_mail.outbox.own_names import to_visible_name
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status
@@ -50,8 +55,6 @@ _JSON_LABELS: Final = {
 }
 """Maps display labels to the labels in JSON output, which must stay stable for scripts."""
 _REPUBLISHED_NOTE: Final = "the latest of several times"
-_OPERATOR_NOTES: Final = ("requeued by ", "replayed by ")
-"""The prefixes of the notes that operators' actions store in ``error_message``."""
 
 
 class TimelineEntry(NamedTuple):
@@ -283,7 +286,7 @@ def _describe_pending_message(
     """Yield the timeline entries that explain why a PENDING message is waiting and when it is due."""
     to = describe_destination(row, outbox)
     error = row["error_message"]
-    if error and not error.startswith(_OPERATOR_NOTES) and error not in {each["error_message"] for each in attempts}:
+    if error and not error.startswith(OPERATOR_NOTES) and error not in {each["error_message"] for each in attempts}:
         yield SortableEntry(FAR_FUTURE, TimelineEntry(None, "deferred", join_details([to, error])))
     if hold is not None:
         since = format_time_with_zone(hold["starts_at"] or hold["created_at"])

@@ -269,7 +269,7 @@ def test_overview_counts_the_held_accounts(connection: Connection, browse: Brows
 
     assert overview.count("2 accounts are held") == 1
     assert "View held accounts" in overview
-    assert "acme" not in overview
+    assert "departed" not in overview
     assert "Held: 2" in listing
     assert "departed" not in listing
     holds = console.get("/status.json").json()["holds"]

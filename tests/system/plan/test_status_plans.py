@@ -10,10 +10,13 @@ import psycopg
 import pytest
 
 from outbox_mail import Account, enqueue, get_email_statuses, get_event_statuses
+from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.routes import register_routes
 from outbox_mail.events.statuses import build_event_status_query, fetch_event_statuses
 from outbox_mail.mail.enqueue import EMAIL_MESSAGES
+from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.statuses import build_email_status_query, fetch_email_statuses
+from outbox_mail.outbox.connection_errors import MAX_RECENT_MESSAGES, read_connection_errors
 from outbox_mail.outbox.write import drivers
 from outbox_mail.outbox.write.scheduled_predecessors import check_scheduled_predecessors
 from outbox_mail.outbox.write.statements import run_statements
@@ -97,12 +100,38 @@ def test_status_queries_read_few_rows_and_avoid_jit(populated_db, plans) -> None
     assert max(plan["Total Cost"] for plan in plans) < JIT_ABOVE_COST / 2
 
 
-def test_pages_and_tags_read_few_rows_beside_a_large_account(populated_db, plans) -> None:
+def assign_accounts(connection: psycopg.Connection[Any]) -> None:
     for table in ("email_messages", "outbox_events"):
-        populated_db.execute(f"UPDATE {table} SET account = CASE WHEN entity_id LIKE '7_' THEN 'quiet' ELSE 'busy' END")
-    populated_db.execute(
+        connection.execute(f"UPDATE {table} SET account = CASE WHEN entity_id LIKE '7_' THEN 'quiet' ELSE 'busy' END")
+    connection.execute(
         "UPDATE outbox_event_deliveries d SET account = e.account FROM outbox_events e WHERE e.id = event_id"
     )
+
+
+@pytest.mark.parametrize("outbox", [MAIL, EVENTS], ids=["mail", "events"])
+def test_connection_errors_are_found_among_an_accounts_newest_messages(populated_db, plans, outbox) -> None:
+    def count_rows(account: str) -> int:
+        name = f"erp/{account}" if outbox is EVENTS else f"account/{account}"
+        run_statements(populated_db, read_connection_errors(outbox, [name]))
+        assert plans[-1]["Total Cost"] < JIT_ABOVE_COST / 2
+        return count_rows_read(plans[-1])
+
+    assign_accounts(populated_db)
+    populated_db.execute(f"VACUUM ANALYZE {outbox.table}, outbox_events")
+    assert count_rows("quiet") < 100
+    assert count_rows("busy") <= 4 * MAX_RECENT_MESSAGES
+
+    populated_db.execute(
+        f"""UPDATE {outbox.table} SET status = 'SENT', sent_at = now(), published_at = NULL, hold_id = NULL,
+            locked_at = NULL, failed_at = NULL"""
+    )
+    assert count_rows("busy") < 10
+
+
+def test_pages_and_tags_read_few_rows_beside_a_large_account(populated_db, plans, monkeypatch) -> None:
+    # The previous test covers the search for an error in a backlog.
+    monkeypatch.setattr("outbox_mail.outbox.connection_errors.MAX_RECENT_MESSAGES", 10)
+    assign_accounts(populated_db)
     populated_db.execute("UPDATE email_messages SET tags = ARRAY['patient:' || entity_id] WHERE entity_id IS NOT NULL")
     populated_db.execute("VACUUM ANALYZE email_messages, outbox_events")
 
