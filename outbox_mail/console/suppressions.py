@@ -2,24 +2,27 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection, Sequence
 from typing import Final
 
 from starlette.responses import Response
 from starlette.routing import Route
 
-from outbox_mail.console.pages import Console, PageRequest
+from outbox_mail.console.pages import Console, Notice, PageRequest
 from outbox_mail.errors import NotFoundError, UsageError
 from outbox_mail.operations.auth.console_roles import Role
 from outbox_mail.operations.feedback.suppressions import (
+    Suppression,
     SuppressionKind,
     build_lookup_key,
+    find_entries,
     list_suppressions,
     merge_suppressions,
     parse_suppression_entries,
     remove_entries,
 )
 from outbox_mail.operations.filters import split_addresses, validate_account_name
-from outbox_mail.outbox.own_names import to_stored_name
+from outbox_mail.outbox.own_names import to_stored_name, to_visible_name
 
 _PATH: Final = "/suppressions"
 _PAGE_SIZE: Final = 50
@@ -104,8 +107,25 @@ def _submit_removal(request: PageRequest) -> Response:
         removed = remove_entries(
             connection, addresses, by=request.auth.user.name, reason=request.form.get("reason", "")
         )
-    notice = f"Removed {removed:,} of {_format_address_count(len(addresses))}. Emails that failed are not sent again."
+        remaining = find_entries(connection, map(to_visible_name, addresses))
+    text = f"Removed {removed:,} of {_format_address_count(len(addresses))}. Emails that failed are not sent again."
+    warning = _describe_remaining_entries(addresses, remaining)
+    notice = Notice(f"{text} {warning}".strip(), is_warning=bool(warning))
     return request.redirect(_PATH, notice, search=request.query.get("search", ""))
+
+
+def _describe_remaining_entries(removed_keys: Collection[str], entries: Sequence[Suppression]) -> str:
+    """Say which of the addresses' other entries still stop emails that the removed ones had stopped."""
+    applicable = [each for each in entries if each.account is None or each.address in removed_keys]
+    if not applicable:
+        return ""
+    accounts = sorted({each.account or "" for each in applicable})
+    scope = f"the account {accounts[0]}" if len(accounts) == 1 else f"{len(accounts):,} accounts"
+    if "" in accounts:
+        scope = "all accounts"
+    count = len({each.address for each in applicable})
+    subject = f"{_format_address_count(count)} {'is' if count == 1 else 'are'}"
+    return f"{subject} still suppressed for {scope}. Search for the address to remove that entry too."
 
 
 def _validate_count(request: PageRequest, count: int) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import sys
 from collections import Counter
 from collections.abc import Iterable
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
 
 _MAX_REPORTED_LINES: Final = 20
 _MAX_CHECKED_FOR_TYPOS: Final = 100
+_MAX_SHARED_ENTRIES_NAMED: Final = 5
 _TRUE_VALUES: Final = frozenset({"1", "on", "t", "true", "y", "yes"})
 """The values that turn a Boolean setting on."""
 
@@ -82,6 +84,7 @@ def list_suppressions(
     filters = _parse_filters(search, kind, source, since, account)
     with connect_database() as connection:
         entries = suppressions.list_suppressions(connection, limit=limit + 1, **filters)
+        shared = _list_shared_entries(connection, filters) if account and not entries else []
     if json:
         print_json(
             [{name: value for name, value in asdict(each).items() if value is not None} for each in entries[:limit]]
@@ -92,6 +95,13 @@ def list_suppressions(
         typer.echo("No suppressed addresses match.")
     else:
         typer.echo("No addresses are suppressed.")
+    if shared:
+        given = {"--search": search, "--kind": kind, "--source": source, "--since": since}
+        command = shlex.join(["list", *(f"{name}={value}" for name, value in given.items() if value is not None)])
+        _warn(
+            f"no entry of the account {account} matches, but {_describe_shared_entry(shared[0])}. "
+            f"To include shared entries: outbox-mail suppressions {command}"
+        )
     if len(entries) > limit:
         typer.echo("More addresses match. Increase --limit, or run outbox-mail suppressions export.", err=True)
 
@@ -153,14 +163,14 @@ def remove(
 ) -> None:
     """Remove the given addresses, or all that match the filters, from the list.
 
-    Without --account, this includes the entries that apply to single accounts.
+    Without --account, this includes the entries that apply to single accounts. With it, an entry that applies to all
+    accounts stays, and a warning names it.
 
     Emails that failed as suppressed stay FAILED until you requeue them. Exits with 1 if nothing was removed. Warns
     about each of the first 100 addresses that are not on the list, and suggests a correction if it looks mistyped.
     """
     from outbox_mail.operations.feedback.suppressions import (
         build_lookup_key,
-        explain_typo,
         find_entry_keys,
         iter_suppressions,
         remove_entries,
@@ -178,17 +188,23 @@ def remove(
             keys = find_entry_keys(connection, given, _parse_account(account))
         else:
             keys = {each.key for each in iter_suppressions(connection, **filters)}
+        if account and filters and not keys:
+            _report_shared_entries(connection, _list_shared_entries(connection, filters))
         if dry_run:
             _print_counts({"matching": len(keys)}, json=json)
             return
         if filters and keys and not yes:
             confirm(f"remove {len(keys):,} of the suppressed addresses?")
-        missing = sorted(given - set(map(to_visible_name, keys)))
+        found = set(map(to_visible_name, keys))
+        missing = given - found
         removed = remove_entries(connection, keys, by=name, reason=reason)
-        hints = {address: explain_typo(connection, address) for address in missing[:_MAX_CHECKED_FOR_TYPOS]}
-    _report_missing_addresses(hints, len(missing))
+        _explain_removal(connection, found, missing, account)
     if not removed:
-        raise NotFoundError("no suppressed address matches. Run outbox-mail suppressions list")
+        raise NotFoundError(
+            f"no entry of the account {account} matches, so nothing was removed"
+            if account
+            else "no suppressed address matches. Run outbox-mail suppressions list"
+        )
     _print_counts({"removed": removed, "not_suppressed": len(missing) + len(keys) - removed}, json=json)
 
 
@@ -340,14 +356,57 @@ def _read_file(path: Path) -> bytes:
         raise UsageError("file", str(error), "Split it into several files") from None
 
 
-def _report_missing_addresses(hints: dict[str, str | None], total: int) -> None:
-    for address, hint in hints.items():
-        line = f"outbox-mail: {address} is not on the list"
-        if hint:
-            line += f". {hint}"
-        typer.echo(escape_control_characters(line), err=True)
-    if total > len(hints):
-        typer.echo(f"outbox-mail: more addresses that are not on the list: {total - len(hints):,}", err=True)
+def _list_shared_entries(connection: Connection[Any], filters: dict[str, Any]) -> list[Suppression]:
+    """Return the first entries for all accounts that match every filter except the account."""
+    from outbox_mail.operations.feedback import suppressions
+
+    filters = {**filters, "account": None, "only_shared": True}
+    return suppressions.list_suppressions(connection, limit=_MAX_SHARED_ENTRIES_NAMED + 1, **filters)
+
+
+def _describe_shared_entry(entry: Suppression) -> str:
+    return f"{entry.address} is suppressed for all accounts ({entry.kind.replace('_', ' ')})"
+
+
+def _report_shared_entries(connection: Connection[Any], shared: Sequence[Suppression]) -> None:
+    """Name the entries that ``--account`` does not remove, each with the command that does."""
+    from outbox_mail.operations.feedback.suppressions import find_entries
+
+    if not shared:
+        return
+    named = shared[:_MAX_SHARED_ENTRIES_NAMED]
+    entries = find_entries(connection, (each.address for each in named))
+    accounts = Counter(each.address for each in entries if each.account)
+    for entry in named:
+        # The command also removes what other tenants' recipients have asked for, which must not be a surprise.
+        count = accounts[entry.address]
+        others = f" and its entries for {format_quantity(count, 'account')}" if count else ""
+        arguments = shlex.join(["--", entry.address] if entry.address.startswith("-") else [entry.address])
+        advice = f"To remove that entry{others}: outbox-mail suppressions remove {arguments}"
+        _warn(f"{_describe_shared_entry(entry)}. {advice}")
+    if len(shared) > len(named):
+        _warn("more of the addresses are suppressed for all accounts. Omit --account to select them")
+
+
+def _explain_removal(connection: Connection[Any], found: set[str], missing: set[str], account: str | None) -> None:
+    """Warn about the addresses that are still suppressed for the account, and about those that are not on the list."""
+    from outbox_mail.operations.feedback.suppressions import explain_typos, find_entries
+
+    remaining = find_entries(connection, found | missing) if account else []
+    shared = [each for each in remaining if each.account is None]
+    _report_shared_entries(connection, shared)
+    addresses = sorted(missing.difference(each.address for each in shared))
+    hints = explain_typos(connection, addresses[:_MAX_CHECKED_FOR_TYPOS], account)
+    scope = f" for the account {account}" if account else ""
+    for address in addresses[:_MAX_CHECKED_FOR_TYPOS]:
+        hint = f". {hints[address]}" if address in hints else ""
+        _warn(f"{address} is not on the list{scope}{hint}")
+    if len(addresses) > _MAX_CHECKED_FOR_TYPOS:
+        _warn(f"more addresses that are not on the list: {len(addresses) - _MAX_CHECKED_FOR_TYPOS:,}")
+
+
+def _warn(text: str) -> None:
+    typer.echo(escape_control_characters(f"outbox-mail: {text}"), err=True)
 
 
 def _report_skipped_rows(parsed: SuppressionFile) -> list[dict[str, object]]:

@@ -80,6 +80,7 @@ def list_suppressions(
     source: str | None = None,
     since: Moment | None = None,
     account: str | None = None,
+    only_shared: bool = False,
     after: str = "",
     limit: int = 100,
 ) -> list[Suppression]:
@@ -101,6 +102,8 @@ def list_suppressions(
         conditions.append(f"strpos({_ADDRESS}, %(search)s) > 0")
     if account is not None:
         conditions.append(f"{_ACCOUNT} = %(account)s")
+    if only_shared:
+        conditions.append(f"{_ACCOUNT} IS NULL")
     if kind:
         conditions.append("reason = %(kind)s")
     if source is not None:
@@ -112,10 +115,11 @@ def list_suppressions(
             WHERE {" AND ".join(conditions)} ORDER BY address LIMIT %(limit)s""",
         parameters,
     )
-    return [
-        Suppression(to_visible_name(key), SuppressionKind(reason), origin, created_at, find_owner(key))
-        for key, reason, origin, created_at in rows
-    ]
+    return [_build_entry(*row) for row in rows]
+
+
+def _build_entry(key: str, reason: str, source: str, created_at: datetime) -> Suppression:
+    return Suppression(to_visible_name(key), SuppressionKind(reason), source, created_at, find_owner(key))
 
 
 def has_account_entries(connection: Connection[Any]) -> bool:
@@ -234,34 +238,38 @@ def remove_entries(connection: Connection[Any], keys: Iterable[str], *, by: str 
 
 def find_entry_keys(connection: Connection[Any], addresses: Iterable[str], account: str | None = None) -> set[str]:
     """Return the keys of the entries for results of ``build_lookup_key()``, of one account or else of any or none."""
+    return {each.key for each in find_entries(connection, addresses) if account in {None, each.account}}
+
+
+def find_entries(connection: Connection[Any], addresses: Iterable[str]) -> list[Suppression]:
+    """Return the shared entries and those of all accounts, for results of ``build_lookup_key()``."""
     # The index cannot find an address among all accounts, so the table is read once.
     rows = connection.execute(
-        f"""SELECT address FROM email_suppressions WHERE {_ADDRESS} IN (SELECT unnest(%(addresses)b::text[]))
-            AND (%(account)s::text IS NULL OR {_ACCOUNT} = %(account)s)""",
-        {"addresses": list(addresses), "account": account},
+        f"""SELECT address, reason, source, created_at FROM email_suppressions
+            WHERE {_ADDRESS} IN (SELECT unnest(%b::text[])) ORDER BY address""",
+        [list(addresses)],
     )
-    return {key for (key,) in rows}
+    return [_build_entry(*row) for row in rows]
 
 
-def find_suppressed(connection: Connection[Any], keys: Iterable[str]) -> set[str]:
-    """Return those of the given results of ``build_lookup_key()`` that are suppressed for all accounts."""
-    suppressed: set[str] = set()
-    for batch in _split_into_batches(keys):
-        rows = connection.execute("SELECT address FROM email_suppressions WHERE address = ANY (%b)", [batch])
-        suppressed.update(address for (address,) in rows)
-    return suppressed
-
-
-def explain_typo(connection: Connection[Any], key: str) -> str | None:
-    """Return a hint if an address that is not on the list is invalid, or one typo away from an address on it."""
-    try:
-        parse_suppression_address(key)
-    except MailboxError:
-        return "It is not a valid address."
-    similar = find_suppressed(connection, _list_typo_corrections(key))
-    if similar:
-        return f"Did you mean {min(similar)}?"
-    return None
+def explain_typos(connection: Connection[Any], keys: Iterable[str], account: str | None = None) -> dict[str, str]:
+    """Return a hint for each address that is invalid, or one typo away from an entry that applies to ``account``."""
+    hints, corrections = {}, {}
+    for key in keys:
+        try:
+            parse_suppression_address(key)
+        except MailboxError:
+            hints[key] = "It is not a valid address."
+        else:
+            corrections[key] = _list_typo_corrections(key) - {key}
+    if not corrections:
+        return hints
+    entries = find_entries(connection, set().union(*corrections.values()))
+    listed = {each.address for each in entries if account is None or each.account in {None, account}}
+    for key, candidates in corrections.items():
+        if similar := candidates & listed:
+            hints[key] = f"Did you mean {min(similar)}?"
+    return hints
 
 
 def _list_typo_corrections(text: str) -> set[str]:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import csv
 import io
+import re
+import shlex
 from typing import Any
 
 import psycopg
@@ -220,3 +222,65 @@ def test_a_known_column_that_overrides_nothing_causes_no_warning(run: InProcessR
     result = run("suppressions", "import", "-", "--dry-run", *options, stdin="email,type\na@x.com,permanent")
 
     assert result.err == ""
+
+
+@pytest.fixture
+def run_with_entries(connection: psycopg.Connection[Any], database_url: str) -> InProcessRunner:
+    """A runner for a list on which Ada has bounced for everyone, and Bob has complained to the gym."""
+    run = InProcessRunner(OUTBOX_MAIL_DATABASE_URL=build_role_url("console", database_url=database_url), USER="ayse")
+    assert run("suppressions", "add", "ada@example.com", "--kind", "hard_bounce").code == 0
+    assert run("suppressions", "add", "bob@example.com", "--kind", "complaint", "--account", "gym").code == 0
+    return run
+
+
+def run_advice(run: InProcessRunner, text: str) -> Any:
+    [command] = re.findall(r": outbox-mail (suppressions .*)", text)
+    return run(*shlex.split(command))
+
+
+@pytest.mark.parametrize(
+    "selection", [["ada@example.com"], ["--search", "@example.com"], ["--kind", "hard_bounce", "--dry-run"]]
+)
+def test_removal_for_an_account_names_the_shared_entry(connection, run_with_entries, selection: list[str]) -> None:
+    result = run_with_entries("suppressions", "remove", *selection, "--account", "florist")
+
+    assert result.code == (0 if "--dry-run" in selection else 1)
+    assert "ada@example.com is suppressed for all accounts (hard bounce)" in result.err
+    assert "Did you mean" not in result.err
+    assert "bob" not in result.err
+    assert run_advice(run_with_entries, result.err).code == 0
+    assert list(fetch_kinds(connection).values()) == ["complaint"]
+
+
+def test_removal_for_an_account_says_that_the_shared_entry_remains(run_with_entries) -> None:
+    for account in ("florist", "gym"):
+        run_with_entries("suppressions", "add", "ada@example.com", "--account", account)
+
+    result = run_with_entries("suppressions", "remove", "ada@example.com", "--account", "florist")
+
+    assert result.code == 0
+    assert "ada@example.com is suppressed for all accounts" in result.err
+    assert "and its entries for 1 account:" in result.err
+
+
+def test_removal_for_an_account_leaves_another_accounts_entry(run_with_entries) -> None:
+    result = run_with_entries("suppressions", "remove", "bob@example.com", "--account", "florist")
+
+    assert "bob@example.com is not on the list for the account florist" in result.err
+    assert "Did you mean" not in result.err
+
+
+def test_empty_list_of_an_account_names_the_shared_entry(run_with_entries) -> None:
+    result = run_with_entries("suppressions", "list", "--search", "ada", "--account", "florist", "--json")
+
+    assert result.json == []
+    assert "ada@example.com is suppressed for all accounts (hard bounce)" in result.err
+    assert "hard_bounce" in run_advice(run_with_entries, result.err).out
+
+
+@pytest.mark.parametrize("options", [[], ["--account", "gym"]])
+def test_typo_of_an_accounts_entry_is_corrected(run_with_entries, options: list[str]) -> None:
+    result = run_with_entries("suppressions", "remove", "bob@exmaple.com", *options)
+
+    assert "Did you mean bob@example.com?" in result.err
+    assert run_with_entries("suppressions", "remove", "bob@example.com", *options).code == 0

@@ -229,3 +229,17 @@ def test_strengthened_suppression_is_not_counted_as_added(connection: Connection
     )
 
     assert "Added 1 of 2 addresses to the list. Essential emails are now also blocked for 1 address" in page.text
+
+
+@pytest.mark.parametrize(
+    ("field", "remaining"),
+    [("account:gym:ada@example.com", "for all accounts"), ("address:ada@example.com", "for the account gym")],
+)
+def test_removal_names_the_entry_that_still_applies(connection, browse, field: str, remaining: str) -> None:
+    console = browse()
+    for account in ("", "gym"):
+        console.submit("/suppressions", "/suppressions/add", addresses="ada@example.com", account=account, reason="a")
+
+    response = console.submit("/suppressions", "/suppressions/remove", **{field: "on"}, reason="ticket 7")
+
+    assert f"still suppressed {remaining}" in response.text
