@@ -9,14 +9,22 @@ from psycopg import Connection
 from outbox_mail.constants import RECENT_MINUTES
 from outbox_mail.errors import ErrorClass
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.operations.doctor.finding import CheckResult, Topic, report_ok, report_problem, report_warning
+from outbox_mail.operations.doctor.finding import (
+    CheckResult,
+    Topic,
+    format_email_count,
+    pluralize,
+    report_ok,
+    report_problem,
+    report_warning,
+)
 from outbox_mail.operations.doctor.pauses import format_waiting_count, report_pauses
 from outbox_mail.operations.holds.listing import list_shared_holds
 from outbox_mail.operations.status.throughput import read_latest_send_seconds, read_recent_stats
 from outbox_mail.outbox.accounts import OWN_EMAIL_PROVIDER
 from outbox_mail.outbox.holds.conditions import IS_REPORTED, build_hold_is_active_sql
 from outbox_mail.outbox.holds.kinds import STOPS_MESSAGES, HoldKind
-from outbox_mail.outbox.stats.failures import find_only_failing_accounts
+from outbox_mail.outbox.stats.failures import AccountRejection, find_only_failing_accounts, read_unfixed_errors
 from outbox_mail.outbox.stats.outages import Outage, list_outages
 from outbox_mail.outbox.stats.provider_limits import ProviderLimit
 from outbox_mail.outbox.stats.queue_counts import count_messages_by_hold, measure_queue_ages
@@ -68,7 +76,7 @@ def _get_outage_advice(outage: Outage) -> str:
 
 
 def check_failing_providers(connection: Connection[Any], _settings: Settings) -> list[CheckResult]:
-    """Warn about providers that fail every attempt, but whose circuit breaker has not opened yet."""
+    """Warn about providers that fail every attempt, but are not down, or that reject a few accounts' emails."""
     rows = connection.execute(
         f"""SELECT m.provider, sum(m.retried) FROM outbox_minutes m
             WHERE m.channel = '{MAIL.name}' AND m.provider NOT IN ('', '{OWN_EMAIL_PROVIDER}')
@@ -90,7 +98,17 @@ def check_failing_providers(connection: Connection[Any], _settings: Settings) ->
         warning = report_warning(f"tries by {provider}", found, advice, brief)
         commands = "Run outbox-mail list --status pending, then outbox-mail show ID"
         results.append(warning.about(Topic.WAITING_EMAIL, commands=commands))
-    return results
+    return results + [_report_rejection(each) for each in read_unfixed_errors(connection, MAIL).for_accounts]
+
+
+def _report_rejection(rejection: AccountRejection) -> CheckResult:
+    code, example = rejection.error_code, rejection.example_id
+    emails = format_email_count(rejection.messages, "waits", "wait")
+    accounts = f"{pluralize(len(rejection.accounts), 'account', 'accounts')} {', '.join(rejection.accounts)}"
+    summary = f"{emails} for a fix to the From address or settings of {accounts} ({code})"
+    advice = "Read the error, and tell the account's owner. The emails are sent once the cause is fixed"
+    warning = report_warning(f"rejections with {code}", summary, advice, summary)
+    return warning.about(Topic.EMAIL, example, commands=f"For an example: outbox-mail show {example}")
 
 
 def check_latency(connection: Connection[Any], settings: Settings) -> list[CheckResult]:

@@ -24,6 +24,8 @@ from outbox_mail.outbox.stats.accounts import USED_OWN_PROVIDER
 from outbox_mail.outbox.status import Status
 
 MAX_COUNTED_FAILURES: Final = 10_000
+MIN_OUTAGE_ACCOUNTS: Final = 5
+"""The number of accounts from which the same trouble counts as the platform's, and pages an operator."""
 ACCOUNT_LOOKUP_CODE: Final = "account_lookup_failed"
 
 WORKER_SETUP_CODES: Final = (ACCOUNT_LOOKUP_CODE, "invalid_default_sender", "parameter_key_missing")
@@ -66,6 +68,22 @@ class OperatorError(NamedTuple):
     error_code: str
     messages: int
     example_id: str
+
+
+class AccountRejection(NamedTuple):
+    """The messages of a few accounts that a shared provider rejects with one error, such as an unverified From."""
+
+    error_code: str
+    messages: int
+    example_id: str
+    accounts: Sequence[str]
+
+
+class UnfixedErrors(NamedTuple):
+    """The errors that only a person can fix, and for which messages are waiting."""
+
+    for_operator: list[OperatorError]
+    for_accounts: list[AccountRejection]
 
 
 def count_recent_failures(connection: Connection[Any], outbox: Outbox, minutes: int = RECENT_MINUTES) -> RecentFailures:
@@ -113,16 +131,32 @@ def build_retrying_sql(outbox: Outbox) -> str:
         WHERE {IS_BREAKER} AND h.until IS NULL AND NOT {IS_REPORTED} AND NOT {IS_ACCOUNT_HOLD}"""
 
 
-def list_operator_errors(connection: Connection[Any], outbox: Outbox) -> list[OperatorError]:
-    """Return the errors for which messages wait although no outage is reported. Only a tenant can fix its provider."""
+def read_unfixed_errors(connection: Connection[Any], outbox: Outbox) -> UnfixedErrors:
+    """Return the errors for which messages wait although no outage is reported, divided by who must fix them.
+
+    A shared provider's error is the accounts' own if it affects only messages with an account, and fewer than five
+    accounts. Errors at an account's own provider are left out, because they hold that account.
+    """
     rows = connection.execute(
-        f"""SELECT m.error_code, count(*), min(m.id::text) FROM ({build_retrying_sql(outbox)}) m
+        f"""SELECT m.error_code, count(*), min(m.id::text), array_agg(DISTINCT m.account ORDER BY m.account)
+            FROM ({build_retrying_sql(outbox)}) m
             WHERE m.error_code = ANY (%s) OR NOT {USED_OWN_PROVIDER}
                 AND starts_with(m.failure_history -> m.provider ->> 0, '{ErrorClass.OPERATOR} ' || m.error_code)
             GROUP BY 1 ORDER BY 1""",
         [list(WORKER_SETUP_CODES)],
     )
-    return [OperatorError(*row) for row in rows]
+    errors = UnfixedErrors([], [])
+    for code, messages, example_id, accounts in rows:
+        if code in WORKER_SETUP_CODES or None in accounts or len(accounts) >= MIN_OUTAGE_ACCOUNTS:
+            errors.for_operator.append(OperatorError(code, messages, example_id))
+        else:
+            errors.for_accounts.append(AccountRejection(code, messages, example_id, accounts))
+    return errors
+
+
+def list_operator_errors(connection: Connection[Any], outbox: Outbox) -> list[OperatorError]:
+    """Return the errors from ``read_unfixed_errors()`` that an operator must fix."""
+    return read_unfixed_errors(connection, outbox).for_operator
 
 
 def find_only_failing_accounts(connection: Connection[Any], outbox: Outbox) -> dict[str, str]:

@@ -16,10 +16,10 @@ from outbox_mail.outbox.holds.conditions import IS_REPORTED, IS_REQUESTED_PAUSE,
 from outbox_mail.outbox.holds.kinds import IS_BREAKER, build_is_maintenance_sql
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.stats.accounts import USED_OWN_PROVIDER
-from outbox_mail.outbox.stats.failures import build_retrying_sql
+from outbox_mail.outbox.stats.failures import MIN_OUTAGE_ACCOUNTS, build_retrying_sql
 from outbox_mail.outbox.status import Status
 
-MIN_OUTAGE_ACCOUNTS: Final = 5
+_MAX_AUDIT_ENTRIES: Final = 20_000
 _MAX_SENT_ROWS: Final = 10_000
 
 
@@ -38,11 +38,32 @@ class Outage:
     """The number of accounts that cannot connect, or 0 if the provider's shared circuit breaker is open."""
 
 
+def _build_first_openings_sql(outbox: Outbox) -> str:
+    """Return a query for the time at which each provider's circuit breaker first opened since it last worked.
+
+    An operator's retry closes a breaker, and its row then says only when it opened again. The audit log has every
+    opening ("hold"), and every recovery that a probe found ("lift"). After a retry, only a sent message shows one.
+    """
+    return f"""
+        WITH events AS (
+            SELECT j.about ->> 'value' AS name, j.noted_at AS at, j.action = 'hold' AS is_opening
+            FROM (SELECT channel, action, noted_at, about FROM outbox_journal
+                ORDER BY id DESC LIMIT {_MAX_AUDIT_ENTRIES}) j
+            WHERE j.channel = '{outbox.name}' AND j.action IN ('hold', 'lift')
+            UNION ALL
+            (SELECT m.provider, m.sent_at, false FROM {outbox.table} m
+                WHERE m.status = '{Status.SENT}' ORDER BY m.sent_at DESC LIMIT {_MAX_SENT_ROWS}))
+        SELECT e.name, min(e.at) AS opened_at
+        FROM (SELECT *, max(at) FILTER (WHERE NOT is_opening) OVER (PARTITION BY name) AS worked_at FROM events) e
+        WHERE e.is_opening AND e.at >= coalesce(e.worked_at, '-infinity') GROUP BY 1"""
+
+
 def list_outages(connection: Connection[Any], outbox: Outbox) -> list[Outage]:
     """Return the providers that are down, except those in a maintenance window, where failures are expected.
 
     A provider is down if its circuit breaker is open, or if five of its accounts cannot connect and none has succeeded
-    since. An account that was already failing while others succeeded proves nothing about the provider.
+    since. An account that was already failing while others succeeded proves nothing about the provider, even if
+    an operator has retried it since.
     """
     # The statistics have whole minutes, so the rest of the first one is read from the messages.
     has_succeeded = f"""EXISTS (SELECT FROM outbox_minutes s
@@ -68,13 +89,20 @@ def list_outages(connection: Connection[Any], outbox: Outbox) -> list[Outage]:
                     WHERE {IS_ACCOUNT_PROVIDER_HOLD} AND h.error_class <> '{ErrorClass.OPERATOR}'
                         AND NOT {IS_REQUESTED_PAUSE} AND {build_has_messages_sql(outbox)}
                     UNION ALL {server_errors}),
+                first_openings AS (
+                    SELECT * FROM ({_build_first_openings_sql(outbox)}) o
+                    WHERE (SELECT count(*) FROM failures) >= {MIN_OUTAGE_ACCOUNTS}),
+                by_account AS (
+                    SELECT DISTINCT ON (f.name) f.name, f.hold_id, f.error_class, f.error_code,
+                        least(f.since, o.opened_at) AS since
+                    FROM failures f LEFT JOIN first_openings o USING (name) ORDER BY f.name, f.hold_id, f.since),
                 by_provider AS MATERIALIZED (
                     SELECT {build_provider_part_sql("f.name")} AS provider, count(*) AS accounts,
                         mode() WITHIN GROUP (ORDER BY f.error_class) AS error_class,
                         mode() WITHIN GROUP (ORDER BY f.error_code) AS error_code,
                         array_remove(array_agg(f.hold_id), NULL) AS hold_ids,
                         (array_agg(f.since ORDER BY f.since DESC))[{MIN_OUTAGE_ACCOUNTS}] AS since
-                    FROM (SELECT DISTINCT ON (name) * FROM failures ORDER BY name, hold_id, since) f
+                    FROM by_account f
                     GROUP BY 1 HAVING count(*) >= {MIN_OUTAGE_ACCOUNTS})
                 SELECT * FROM (
                     SELECT h.provider, h.error_class, h.error_code, h.reason, ARRAY[h.id] AS hold_ids, 0 AS accounts

@@ -97,6 +97,22 @@ def test_outage_needs_five_accounts_and_no_success_since(connection, database_ur
 
 
 @CHANNELS
+@pytest.mark.parametrize("have_recovered", [False, True])
+def test_retried_accounts_are_an_outage_only_if_they_had_recovered(connection, database_url, outbox, have_recovered):
+    accounts = [f"shop{number}" for number in range(5)]
+    for account in accounts:
+        hold_account(connection, outbox, account, UNREACHABLE)
+    resume(connection, "provider", PROVIDERS[outbox], outbox=outbox)
+    for account in accounts if have_recovered else ["healthy"]:
+        send_message(connection, outbox, account)
+
+    for account in accounts:
+        hold_account(connection, outbox, account, UNREACHABLE)
+
+    assert is_down(connection, database_url, outbox) == have_recovered
+
+
+@CHANNELS
 @pytest.mark.parametrize("scope", ["provider", "account"])
 def test_resume_covers_the_breakers_of_its_target(connection, database_url, outbox, scope):
     hold_account(connection, outbox, "fern", REJECTED)
