@@ -11,14 +11,19 @@ receivers:
   - name: nobody
 
 inhibit_rules:
-  # Maintenance for a provider or template suppresses only that provider's or template's alerts.
+  # Maintenance for a provider, template or event type suppresses only its own alerts. The alert rules for a destination
+  # check its maintenance themselves.
   - source_matchers: ['alertname = "OutboxMailMaintenance"', 'scope = "provider"']
     target_matchers: ['service = "outbox-mail"', 'alertname !~ "OutboxMailMaintenance.*"', 'provider != ""']
-    equal: [job, provider]
+    equal: [job, channel, provider]
   - source_matchers: ['alertname = "OutboxMailMaintenance"', 'scope = "template"']
     target_matchers: ['service = "outbox-mail"', 'alertname !~ "OutboxMailMaintenance.*"', 'template != ""']
-    equal: [job, template]
-  # Maintenance for all email suppresses every email alert.
-  - source_matchers: ['alertname = "OutboxMailMaintenance"', 'scope = "all"']
-    target_matchers: ['service = "outbox-mail"', 'alertname !~ "OutboxMailMaintenance.*"', 'channel != "events"']
-    equal: [job]
+    equal: [job, channel, template]
+  - source_matchers: ['alertname = "OutboxMailMaintenance"', 'scope = "type"']
+    target_matchers: ['service = "outbox-mail"', 'alertname !~ "OutboxMailMaintenance.*"', 'kind != ""']
+    equal: [job, channel, kind]
+  # Maintenance for a whole channel suppresses that channel's alerts. Those about the database, the broker and the
+  # processes have no channel, and are suppressed only if every channel in use is in maintenance.
+  - source_matchers: ['alertname = "OutboxMailMaintenance"', 'scope =~ "all|all events"']
+    target_matchers: ['service = "outbox-mail"', 'alertname !~ "OutboxMailMaintenance.*"']
+    equal: [job, channel]

@@ -13,13 +13,14 @@ from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.feedback.counts import count_recent_feedback
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.outbox.accounts import IS_ACCOUNT_HOLD, build_provider_part_sql
+from outbox_mail.outbox.db.read_only import is_database_read_only
 from outbox_mail.outbox.db.timeouts import begin_read_only_transaction
 from outbox_mail.outbox.holds.conditions import build_hold_is_active_sql
 from outbox_mail.outbox.holds.kinds import IS_BREAKER, IS_PAUSE, build_is_maintenance_sql
 from outbox_mail.outbox.process_registry import HEARTBEAT_AGE_SECONDS
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.stats.accounts import count_held_accounts
-from outbox_mail.outbox.stats.failures import count_recent_failures, list_operator_errors
+from outbox_mail.outbox.stats.failures import count_recent_failures, read_unfixed_errors
 from outbox_mail.outbox.stats.outages import list_outages
 from outbox_mail.outbox.stats.provider_limits import list_limits, measure_backlogs
 from outbox_mail.outbox.stats.queue_counts import count_by_state, measure_queue_ages
@@ -87,25 +88,35 @@ def _read_limit_gauges(connection: Connection[Any], outbox: Outbox) -> GaugeValu
     }
 
 
-def _read_mail_gauges(connection: Connection[Any]) -> GaugeValues:
+def _read_maintenance_windows(connection: Connection[Any], outbox: Outbox) -> dict[tuple[str, ...], float]:
     windows = connection.execute(
-        f"""SELECT DISTINCT h.scope, CASE h.scope WHEN 'template' THEN h.value ELSE '' END,
+        f"""SELECT DISTINCT CASE h.scope WHEN 'provider' THEN '{outbox.provider_label}' ELSE h.scope END,
+                CASE h.scope WHEN '{outbox.kind}' THEN h.value ELSE '' END,
                 CASE h.scope WHEN 'provider' THEN h.value ELSE '' END,
                 CASE WHEN h.until IS NULL THEN 'false' ELSE 'true' END
-            FROM {MAIL.holds} h WHERE {_build_maintenance_condition_sql("h")} AND NOT {IS_ACCOUNT_HOLD}
+            FROM {outbox.holds} h WHERE {_build_maintenance_condition_sql("h")} AND NOT {IS_ACCOUNT_HOLD}
             LIMIT {_MAX_SERIES}"""  # noqa: S608 - constants
     ).fetchall()
+    return dict.fromkeys(windows, 1.0)
+
+
+def _read_mail_gauges(connection: Connection[Any]) -> GaugeValues:
+    errors = read_unfixed_errors(connection, MAIL)
     recent = count_recent_failures(connection, MAIL)
     failed = Counter[tuple[str, ...]]()
     for group in recent.groups:
         failed[group.kind, group.cause] += group.messages
     return {
         "outbox_mail_held_accounts": {(): float(count_held_accounts(connection, MAIL, EVENTS))},
-        "outbox_mail_maintenance_active": dict.fromkeys(windows, 1.0),
+        "outbox_mail_maintenance_active": _read_maintenance_windows(connection, MAIL),
+        "outbox_mail_database_read_only": {(): float(is_database_read_only(connection))},
         "outbox_mail_failed_lately": {labels: float(number) for labels, number in failed.most_common(_MAX_SERIES)},
         "outbox_mail_sent_lately": {(): float(recent.sent)},
         "outbox_mail_waiting_for_operator": {
-            (error.error_code,): float(error.messages) for error in list_operator_errors(connection, MAIL)
+            (error.error_code,): float(error.messages) for error in errors.for_operator
+        },
+        "outbox_mail_rejected_accounts": {
+            (each.error_code,): float(len(each.accounts)) for each in errors.for_accounts
         },
         "outbox_mail_feedback_lately": {
             labels: float(count) for labels, count in count_recent_feedback(connection).items()
@@ -116,6 +127,7 @@ def _read_mail_gauges(connection: Connection[Any]) -> GaugeValues:
 def _read_destination_gauges(connection: Connection[Any]) -> GaugeValues:
     found = list_destination_statuses(connection)
     return {
+        "outbox_events_maintenance_active": _read_maintenance_windows(connection, EVENTS),
         "outbox_events_destination_waiting": {(row.destination,): float(row.waiting) for row in found},
         "outbox_events_destination_oldest_waiting_age_seconds": {
             (row.destination,): row.oldest_waiting_age_seconds or 0.0 for row in found

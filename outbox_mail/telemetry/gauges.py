@@ -21,6 +21,7 @@ from psycopg import Connection
 from outbox_mail.errors import get_error_class_name
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
+from outbox_mail.outbox.db.read_only import is_read_only_host_error
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.telemetry.gauge_queries import GaugeValues, read_gauges
 from outbox_mail.telemetry.metric_definitions import get_channel_metric_name
@@ -28,6 +29,7 @@ from outbox_mail.telemetry.metric_definitions import get_channel_metric_name
 CACHE_SECONDS: Final = 5.0
 TIMEOUT_SECONDS: Final = 2.0
 UP: Final = "outbox_mail_table_up"
+READ_ONLY: Final = "outbox_mail_database_read_only"
 
 _log = logging.getLogger(__name__)
 
@@ -111,8 +113,20 @@ MAIL_GAUGES: Final = (
     ),
     Gauge(
         "outbox_mail_waiting_for_operator",
-        "Emails that wait until an operator fixes an error, such as an unverified From address.",
+        "Emails that wait until an operator fixes an error, such as an unverified From address. Those of the accounts "
+        "in outbox_mail_rejected_accounts are excluded.",
         ("error_code",),
+    ),
+    Gauge(
+        "outbox_mail_rejected_accounts",
+        "Accounts whose emails a shared provider rejects with such an error. Absent if the error also affects an email "
+        "without an account, or affects five accounts, because an operator must then fix it.",
+        ("error_code",),
+    ),
+    Gauge(
+        READ_ONLY,
+        "1 if the database rejects writes, otherwise 0. It is also 1 if the relay cannot connect because its URL "
+        "requires a writable host and finds only read-only ones.",
     ),
     Gauge("outbox_mail_held_accounts", "Accounts whose own circuit breaker or pause has waiting emails or events."),
     Gauge("outbox_mail_sent_lately", "Messages sent in the last 15 minutes."),
@@ -123,10 +137,19 @@ MAIL_GAUGES: Final = (
         ("provider", "kind"),
     ),
 )
-"""The email gauges that alert rules use in place of counters, whose first increment Prometheus would miss."""
+"""The gauges that have no counterpart for events under the same name and labels.
+
+Alert rules use several of them in place of counters, whose first increment Prometheus would miss.
+"""
 
 _DESTINATION_LABELS: Final = ("destination",)
 EVENT_GAUGES: Final = (
+    Gauge(
+        "outbox_events_maintenance_active",
+        "1 for each active maintenance window. The labels give the affected event type or destination, and whether the "
+        "window ends automatically.",
+        ("scope", "kind", "destination", "ends"),
+    ),
     Gauge(
         "outbox_events_destination_waiting",
         "Events waiting for delivery to the destination. Counting stops at 100,001.",
@@ -188,44 +211,43 @@ class DatabaseGaugeCollector(Collector):
         self._timeout_seconds = timeout_seconds
         self._lock = threading.Lock()
         self._read_at = float("-inf")
-        self._last: GaugeValues | None = None
+        self._last: GaugeValues = {}
 
     def describe(self) -> Iterable[Metric]:
         """Return the gauges without values, so that registering this collector does not query the database."""
         return [self._build_metric_family(gauge) for gauge in self._gauges]
 
     def collect(self) -> Iterator[Metric]:
-        """Yield the gauges, or only ``outbox_mail_table_up`` if the database query fails."""
+        """Yield the gauges. If the database query fails, yield only those that describe the failure."""
         reading = self._read_cached_values()
         for gauge in self._gauges:
-            family = self._build_metric_family(gauge)
-            if gauge.name == UP:
-                family.add_metric([], 0 if reading is None else 1)
-            elif reading is None:
-                continue
-            else:
+            if gauge.name in reading:
+                family = self._build_metric_family(gauge)
                 for labels, value in reading[gauge.name].items():
                     family.add_metric(labels, value)
-            yield family
+                yield family
 
     def _build_metric_family(self, gauge: Gauge) -> GaugeMetricFamily:
         return GaugeMetricFamily(
             get_channel_metric_name(gauge.name, self._outbox.name), gauge.meaning, labels=gauge.labels
         )
 
-    def _read_cached_values(self) -> GaugeValues | None:
+    def _read_cached_values(self) -> GaugeValues:
         with self._lock:
             if time.monotonic() - self._read_at >= self._cache_seconds:
                 try:
                     with self._connect() as connection:
-                        self._last = read_gauges(
+                        values = read_gauges(
                             connection,
                             self._outbox,
                             stale_seconds=self._stale_seconds,
                             timeout_seconds=self._timeout_seconds,
                         )
+                    self._last = {**values, UP: {(): 1.0}}
                 except Exception as error:  # noqa: BLE001 - a database error must not fail the scrape
                     _log.warning("table_gauges_read_failed", extra={"error": get_error_class_name(error)})
-                    self._last = None
+                    self._last = {UP: {(): 0.0}}
+                    if is_read_only_host_error(error):
+                        self._last = {**self._last, READ_ONLY: {(): 1.0}}
                 self._read_at = time.monotonic()
             return self._last

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, Final, cast
 
 from prometheus_client import CollectorRegistry, Counter, Histogram
@@ -64,14 +64,17 @@ class Metrics:
     Create one instance per process. Forked worker processes may inherit the instance from their parent. If
     ``PROMETHEUS_MULTIPROC_DIR`` is set, each process writes its metrics to files in that directory, and the process
     that serves the metrics aggregates the files.
+
+    The counters of ``channels`` start at zero, so that Prometheus sees their first increase. Those of any other channel
+    appear with its first signal.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, channels: Sequence[str] = ("mail",)) -> None:
         self._multiprocess = MULTIPROCESS_VARIABLE in os.environ
         self._local_registry = CollectorRegistry()
         self._collectors: list[Collector] = []
         self._lock = threading.Lock()
-        self._channels = {"mail": _ChannelMetrics("mail", self._local_registry)}
+        self._channels = {channel: _ChannelMetrics(channel, self._local_registry) for channel in channels}
 
     def __call__(self, signal: Signal) -> None:
         """Update the metrics that correspond to the signal."""

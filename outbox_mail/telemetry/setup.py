@@ -70,13 +70,14 @@ def start_instrumentation(
     if not port and MULTIPROCESS_VARIABLE not in os.environ:
         # Skip collecting metrics that no process would serve.
         return None
-    metrics = Metrics()
+    configured = (MAIL, EVENTS) if settings.destinations else (MAIL,)
+    metrics = Metrics([outbox.name for outbox in configured])
     signals.subscribe(metrics)
     if not port:
         return None
     if table:
         connect = make_connection_factory(settings.database_url.get_secret_value())
-        for outbox in channels or ((MAIL, EVENTS) if settings.destinations else (MAIL,)):
+        for outbox in channels or configured:
             metrics.add_collector(DatabaseGaugeCollector(connect, outbox, stale_seconds=settings.health_stale_seconds))
     return serve_metrics(metrics, settings.metrics_host, port, health)
 

@@ -13,7 +13,7 @@ import pytest
 import yaml
 
 from outbox_mail.telemetry.gauges import EVENT_GAUGES, GAUGES, MAIL_GAUGES
-from outbox_mail.telemetry.metric_definitions import METRICS, MetricType
+from outbox_mail.telemetry.metric_definitions import METRICS, MetricType, get_channel_metric_name
 
 OPERATIONS = Path(__file__).parents[2] / "docs/operations"
 RULES: list[dict[str, Any]] = [
@@ -24,6 +24,8 @@ COUNTED = METRICS + tuple(metric.for_channel("events") for metric in METRICS)
 LABELS = {
     # Prometheus records this for every target.
     "up": set(),
+    "ALERTS": {"alertname"},
+    **{get_channel_metric_name(gauge.name, "events"): set(gauge.labels) for gauge in GAUGES},
     **{gauge.name: set(gauge.labels) for gauge in GAUGES + MAIL_GAUGES + EVENT_GAUGES},
     **{metric.name: set(metric.labels) for metric in COUNTED if metric.kind is MetricType.COUNTER},
     **{
@@ -51,8 +53,8 @@ def find_selectors(node: Any) -> Iterator[Any]:
 def check_expression(expression: str) -> set[str]:
     """Check that the expression's metrics and labels exist, and return the labels that it groups by."""
     found = list(find_selectors(promql_parser.parse(expression)))
-    assert len(found) == len(re.findall(r"outbox_(?:mail|events)_\w+|\bup\b", expression))
-    known: set[str] = set()
+    assert len(found) == len(re.findall(r"outbox_(?:mail|events)_\w+|\bup\b|\bALERTS\b", expression))
+    known = set(re.findall(r'"(\w+)", "[^"]*", "\w*", "\w*"\)', expression))  # Added by label_replace().
     for selector in found:
         assert selector.name in LABELS
         assert {matcher.name for matcher in selector.matchers.matchers} <= LABELS[selector.name] | TARGET_LABELS
@@ -74,7 +76,7 @@ def test_each_rule_uses_existing_metrics_and_links_its_runbook(rule: dict[str, A
     assert shown <= check_expression(rule["expr"])
     assert rule["labels"]["service"] == "outbox-mail"
     assert rule["labels"]["severity"] in {"none", "warning", "critical"}
-    assert set(rule["annotations"]) == {"summary", "action", "runbook_url"}
+    assert set(rule["annotations"]) == {"channels", "summary", "action", "runbook_url"}
     assert rule["annotations"]["runbook_url"] == f"runbooks.md#{rule['alert'].lower()}"
 
 

@@ -52,7 +52,11 @@ def test_empty_outbox_exports_all_gauges(database_url: str) -> None:
     }
     assert {family.name for family in found.collect() if family.samples} == {
         gauge.name for gauge in GAUGES + MAIL_GAUGES
-    } - by_provider - {"outbox_mail_feedback_lately", "outbox_mail_waiting_for_operator"}
+    } - by_provider - {
+        "outbox_mail_feedback_lately",
+        "outbox_mail_waiting_for_operator",
+        "outbox_mail_rejected_accounts",
+    }
     assert found.get_sample_value(UP) == 1
     assert found.get_sample_value("outbox_mail_oldest_due_pending_age_seconds") == 0
     assert found.get_sample_value("outbox_mail_messages", {"status": "FAILED"}) == 0
@@ -244,4 +248,5 @@ def test_one_call_starts_all_telemetry(database_url: str) -> None:
     assert "outbox_mail_publish_errors_total 1.0" in text
     assert "outbox_mail_table_up 1.0" in text
     assert "outbox_events_oldest_unrouted_age_seconds 0.0" in text
+    assert 'outbox_events_reaped_total{result="released"} 0.0' in text
     assert "process_cpu_seconds_total" in text

@@ -24,6 +24,7 @@ from outbox_mail.testing.waiting import wait_until
 from tests.support.incidents.installation import OTHER_TEMPLATE, OWN_ACCOUNT, TEMPLATE, Installation
 from tests.support.incidents.tenants import LOGIN, TENANTS
 from tests.support.leases import claim_message
+from tests.support.read_only import make_database_read_only
 
 Cause = Callable[[Installation], object]
 
@@ -31,6 +32,7 @@ MERCHANTS: Final = ("fern", "gale", "haze", "iris", "jade")
 """Five accounts, which is the smallest number that can show an outage."""
 _SENDER_REJECTION: Final = b"553 5.7.1 <new@example.org>: Sender address rejected: not owned by user shop\r\n"
 _SLOW_SECONDS: Final = 28
+_OUTAGE_MINUTES: Final = 7
 
 
 def keep_failing(site: Installation, *, own_servers: bool = True) -> None:
@@ -194,14 +196,14 @@ def delay_urgent_email(site: Installation) -> None:
 
 
 def _scrape_while_repeating(site: Installation, signal_type: type[Signal]) -> None:
-    """Scrape every three minutes, each time after a further error."""
+    """Scrape every minute, each time after a further error."""
 
     def count_errors() -> int:
         return sum(isinstance(signal, signal_type) for signal in list(site.emitted))
 
-    for _ in range(3):
+    for _ in range(_OUTAGE_MINUTES):
+        site.scrape(1)
         wait_until(partial(lambda earlier: count_errors() > earlier, count_errors()), 120, what="another error")
-        site.scrape(3)
 
 
 def _allow_connections(site: Installation, *, allowed: bool) -> None:
@@ -223,16 +225,36 @@ def accept_database_connections(site: Installation) -> None:
     _allow_connections(site, allowed=True)
 
 
+def reject_writes(site: Installation) -> None:
+    """The database has been read-only for 20 minutes, so no process has sent a heartbeat or recorded a result."""
+    _crash_while_sending(site, site.enqueue())
+    site.enqueue()
+    site.emit("order.placed")
+    site.running.clear()
+    site.age(20)
+    site.read_only.enter_context(make_database_read_only(site.url, end_sessions=True))
+
+
+def accept_writes(site: Installation) -> None:
+    site.read_only.close()
+    start_processes(site)
+    # Stand in for the worker, which has kept trying to record its result.
+    site.connection.execute(
+        "UPDATE email_messages SET status = 'SENT', sent_at = now(), locked_at = NULL WHERE status = 'SENDING'"
+    )
+    site.deliver()
+
+
 def lock_events_table(site: Installation) -> None:
     """Another session takes the lock that CREATE INDEX takes, while email keeps being sent."""
     site.emit("order.placed")
     locker = site.stack.enter_context(closing(psycopg.connect(site.url)))
     locker.execute("LOCK outbox_event_deliveries IN SHARE MODE")
     site.values["PID"] = locker.info.backend_pid
-    for _ in range(3):
+    for _ in range(_OUTAGE_MINUTES):
+        site.scrape(1)
         with pytest.raises(psycopg.errors.LockNotAvailable):
             site.build_relay().run_once()
-        site.scrape(3)
 
 
 def end_locking_session(site: Installation) -> None:
@@ -307,6 +329,16 @@ def reject_sender(site: Installation, *, number: int = 2, account: str | None = 
         keep_failing(site)
 
 
+def reject_sender_of_five_accounts(site: Installation) -> None:
+    """Five accounts use the shared provider, and send from the platform's own unverified address."""
+    for reader, account in enumerate(MERCHANTS):
+        recipient = f"subscriber{reader}@example.com"
+        site.smtp.behaviour.replies[recipient] = _SENDER_REJECTION
+        site.enqueue(to=recipient, sender="new@example.org", account=account)
+        site.send_other_traffic()
+    keep_failing(site)
+
+
 def accept_all_email(site: Installation) -> None:
     site.smtp.behaviour.replies.clear()
     site.own_smtp.behaviour.replies.clear()
@@ -327,8 +359,8 @@ def slow_down_provider(site: Installation, *, account: str | None = None) -> Non
 
     site.stack.enter_context(mock.patch.object(time, "monotonic", read_jumping_clock))
     with mock.patch.object(server, "accept", accept_slowly):
-        for _ in range(3):
-            site.enqueue(4, account=account)
+        for _ in range(4):
+            site.enqueue(3, account=account)
             site.deliver()
             site.scrape(4)
 
@@ -467,6 +499,32 @@ def break_accounts(number: int, *, how: str, event: str = "", others_succeed: bo
             site.send_other_traffic()
 
     return stage
+
+
+def retry_dead_accounts(*command: str, event: str = "", others_succeed: bool = True) -> Cause:
+    """Return a cause in which an operator retries five accounts that have been unreachable for two days."""
+
+    def stage(site: Installation) -> None:
+        break_accounts(5, how="unreachable", event=event, others_succeed=others_succeed)(site)
+        site.age(2 * 24 * 60)
+        site.run(*command)
+        keep_failing(site, own_servers=False)
+
+    return stage
+
+
+def revoke_token_of_busy_account(site: Installation) -> None:
+    """One account's store answers 401 to a stream of events, while another account's store accepts its own."""
+    site.add_tenants(MERCHANTS[0])
+    site.emit("stock.changed", account=MERCHANTS[0])
+    site.deliver()
+    site.store.responders[MERCHANTS[0]] = lambda _: 401
+    for _ in range(3):
+        for _ in range(8):
+            site.emit("stock.changed", account=MERCHANTS[0])
+        site.send_other_traffic()
+        site.age(7)
+    site.send_other_traffic()
 
 
 def repair_accounts(site: Installation) -> None:

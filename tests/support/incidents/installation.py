@@ -116,6 +116,8 @@ class Installation:
         self.prometheus = Prometheus()
         self.redis: RedisServer | None = None
         self.stack = ExitStack()
+        self.read_only = self.stack.enter_context(ExitStack())
+        """Holds the context in which the database is read-only, so that a later step can leave it."""
         self.signals = Signals()
         self.emitted: list[Signal] = []
         self._metrics, self._minutes = Metrics(), MinuteStats()

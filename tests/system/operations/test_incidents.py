@@ -69,6 +69,8 @@ class Incident:
     values: Mapping[str, str] = field(default_factory=dict)
     """The values of the runbook's placeholders."""
     setups: Sequence[str] = BOTH
+    never_says: Sequence[str] = ()
+    """Phrases that would be wrong conclusions in that summary."""
     doctor_adds: tuple[str, str] | None = None
     """The level and text of a finding that ``doctor`` has beyond the summary."""
     invisible: str = ""
@@ -144,6 +146,42 @@ INCIDENTS: Final = (
         minutes=65,
     ),
     Incident(
+        "a pause of a destination is forgotten",
+        "OutboxMailPausedForLong",
+        pause("events", "pause", "destination", "erp", "--reason", "stocktaking", minutes=65, event="order.placed"),
+        alerts=['PausedForLong{channel="events",scope="destination"}'],
+        level="problem",
+        says=["destination erp is paused", "2 events waiting"],
+        remedy=[Run("events resume")],
+        values={"SCOPE": "destination", "NAME": "erp"},
+        minutes=65,
+        release=[WITH_ACCOUNTS],
+    ),
+    Incident(
+        "a pause of all events is forgotten",
+        "OutboxMailPausedForLong",
+        pause("events", "pause", "all", "--reason", "stocktaking", minutes=65, event="order.placed"),
+        alerts=['PausedForLong{channel="events",scope="all"}'],
+        level="problem",
+        says=["is paused", "waiting"],
+        remedy=[Run("events resume")],
+        values={"SCOPE": "all", "NAME": ""},
+        minutes=65,
+        release=[WITHOUT_ACCOUNTS],
+    ),
+    Incident(
+        "maintenance of a destination is forgotten",
+        "OutboxMailMaintenanceOverdue",
+        pause("events", "pause", "destination", "erp", "--reason", "maintenance", minutes=245, event="order.placed"),
+        alerts=['Maintenance{channel="events"}', 'MaintenanceOverdue{channel="events",destination="erp"}'],
+        level="problem",
+        says=["destination erp is in maintenance", "2 events waiting"],
+        remedy=[Run("events resume")],
+        values={"SCOPE": "destination", "NAME": "erp"},
+        minutes=245,
+        release=[WITH_ACCOUNTS],
+    ),
+    Incident(
         "the workers fall behind",
         "OutboxMailWaitsTooLong",
         causes.fall_behind,
@@ -192,8 +230,19 @@ INCIDENTS: Final = (
         has_database=False,
         remedy=[causes.accept_database_connections],
         minutes=1,
-        window_minutes=5,
+        window_minutes=1,
         release=[WITHOUT_ACCOUNTS],
+    ),
+    Incident(
+        "the database is read-only",
+        "OutboxMailDatabaseReadOnly",
+        causes.reject_writes,
+        alerts=["DatabaseReadOnly"],
+        level="problem",
+        says=["the database is read-only"],
+        never_says=["is running", "heartbeat", "stuck", "late"],
+        remedy=[Run("doctor", "Do not restart", 1), causes.accept_writes, Run("status", "healthy")],
+        release=[WITH_ACCOUNTS],
     ),
     Incident(
         "a table is locked",
@@ -204,7 +253,6 @@ INCIDENTS: Final = (
         says=["a lock on outbox_event_deliveries delays events"],
         remedy=[Run("doctor", "PostgreSQL process {PID}", 1), causes.end_locking_session],
         minutes=1,
-        window_minutes=5,
         release=BOTH,
     ),
     Incident(
@@ -302,14 +350,37 @@ INCIDENTS: Final = (
         says=["2 emails wait for a fix"],
         remedy=[Run("list", "subscriber1@example.com"), causes.accept_all_email, wait(3)],
         values={"CODE": "smtp_553"},
+        setups=[WITHOUT_ACCOUNTS],
+    ),
+    Incident(
+        "the From address that five accounts share is not verified",
+        "OutboxMailOperatorsFault",
+        causes.reject_sender_of_five_accounts,
+        alerts=['OperatorsFault{error_code="smtp_553"}'],
+        level="warning",
+        says=["5 emails wait for a fix"],
+        remedy=[Run("list", "subscriber1@example.com"), causes.accept_all_email, wait(3)],
+        values={"CODE": "smtp_553"},
+        setups=ACCOUNTS,
+    ),
+    Incident(
+        "one account's From is not verified at a busy shared provider",
+        "OutboxMailAccountsRejected",
+        partial(causes.reject_sender, account=SHARED_ACCOUNT),
+        alerts=['AccountsRejected{error_code="smtp_553"}'],
+        level="warning",
+        says=["2 emails wait for a fix", f"account {SHARED_ACCOUNT}"],
+        remedy=[Run("list", "subscriber1@example.com"), causes.accept_all_email, wait(3)],
+        values={"CODE": "smtp_553"},
+        setups=ACCOUNTS,
     ),
     Incident(
         "one account's From is not verified at a quiet shared provider",
-        "OutboxMailOperatorsFault",
+        "OutboxMailAccountsRejected",
         partial(causes.reject_sender, number=6, account=SHARED_ACCOUNT, is_quiet=True),
-        alerts=['OperatorsFault{error_code="smtp_553"}', "AccountsHeld"],
+        alerts=['AccountsRejected{error_code="smtp_553"}', "AccountsHeld"],
         level="warning",
-        says=["wait for a fix", "1 account is held"],
+        says=["wait for a fix", f"account {SHARED_ACCOUNT}", "1 account is held"],
         doctor_adds=("warning", f"including {SHARED_ACCOUNT}"),
         remedy=[Run("list", "subscriber1@example.com"), causes.accept_all_email, wait(3)],
         values={"CODE": "smtp_553"},
@@ -538,6 +609,28 @@ INCIDENTS: Final = (
         release=ACCOUNTS,
     ),
     accounts_held(
+        "an operator retries five accounts whose mail servers are long gone",
+        causes.retry_dead_accounts("resume", "provider", "account"),
+        5,
+    ),
+    accounts_held(
+        "an operator retries five accounts whose stores are long gone",
+        causes.retry_dead_accounts("events", "resume", "destination", "store", event="stock.changed"),
+        5,
+        release=ACCOUNTS,
+    ),
+    Incident(
+        "an operator retries five accounts during their outage",
+        "An outage of accounts",
+        causes.retry_dead_accounts("resume", "provider", "account", others_succeed=False),
+        alerts=['ProviderHeld{provider="account"}', "AccountsHeld"],
+        level="problem",
+        says=["provider account is down"],
+        remedy=[causes.repair_accounts, Run("resume provider account")],
+        setups=ACCOUNTS,
+        release=ACCOUNTS,
+    ),
+    accounts_held(
         "an account corrects its password and is resumed",
         break_accounts(1, how="wrong credentials"),
         1,
@@ -554,6 +647,12 @@ INCIDENTS: Final = (
         1,
         remedy=[Run("doctor --account", "http_401"), causes.repair_accounts, Run("events resume account")],
         release=ACCOUNTS,
+    ),
+    accounts_held(
+        "a busy tenant's token is revoked",
+        causes.revoke_token_of_busy_account,
+        1,
+        remedy=[Run("doctor --account", "http_401"), causes.repair_accounts, Run("events resume account"), wait(3)],
     ),
     Incident(
         "a held account has left",
@@ -669,6 +768,7 @@ INCIDENTS: Final = (
 TESTED_ELSEWHERE: Final = {
     "A provider is throttling": "tests/system/delivery/test_throttling.py",
     "A backup was restored": "tests/docs/test_backup_restore_runbook.py",
+    "The database failed over": "tests/system/deployment/test_database_failover.py",
     "The ERP was restored from a backup": "tests/docs/test_erp_restore_runbook.py",
     "An event makes no progress": "tests/system/events/test_stalled_events.py",
     "Rotate a secret": "tests/system/tasks/test_secret_rotation.py",
@@ -702,7 +802,8 @@ def test_incident(incident: Incident, setup: str, connection, database_url, tmp_
 
         incident.cause(site)
         if incident.has_database:
-            check_reports(site, browse(), incident.level, incident.says, incident.doctor_adds)
+            summary = check_reports(site, browse(), incident.level, incident.says, incident.doctor_adds)
+            assert [phrase for phrase in incident.never_says if phrase in summary] == []
         else:
             check_reports_without_database(site, browse())
         site.scrape(incident.minutes)
@@ -725,7 +826,8 @@ def test_incident(incident: Incident, setup: str, connection, database_url, tmp_
 
 def check_reports(
     site: Installation, console: Browser, level: str, phrases: Sequence[str], doctor_adds: tuple[str, str] | None = None
-) -> None:
+) -> str:
+    """Check that the reports agree, and return their summary."""
     status, doctor, overview = read_status(site), read_doctor(site), read_console(site, console)
     doctor_level, finding = doctor_adds or (level, "")
 
@@ -740,6 +842,7 @@ def check_reports(
     for phrase in phrases or [HEALTHY]:
         assert phrase.lower() in status.sentence.lower()
         assert phrase.lower() in overview.health_card.lower()
+    return status.sentence
 
 
 def check_reports_without_database(site: Installation, console: Browser) -> None:

@@ -44,6 +44,16 @@ STATE: Final = EVENTS + 'destination_state{destination="erp",state="%s"}'
 LATE: Final = f'{EVENTS}destination_oldest_waiting_age_seconds{{destination="erp"}}'
 BLOCKED: Final = f'{EVENTS}destination_blocked_entities{{destination="erp"}}'
 PROVIDER: Final = MAIL + 'maintenance_active{scope="provider",template="",provider="smtp",ends="%s"}'
+READ_ONLY: Final = f"{MAIL}database_read_only"
+WITHOUT_WRITES: Final = {
+    f'{MAIL}processes{{kind="worker",state="alive"}}': "2x6 0x99",
+    f"{EVENTS}oldest_sending_age_seconds": "0x5 0+60x99",
+    f"{MAIL}oldest_due_pending_age_seconds": "0x5 0+60x22 0x99",
+    f"{EVENTS}oldest_unrouted_age_seconds": "0x5 0+60x22 0x99",
+    LATE: "0x5 0+60x22 0x99",
+    f'{MAIL}database_errors_total{{process="relay"}}': "0x5 4+4x20 84x99",
+}
+SENDING_SLOWS_DOWN: Final = {f"{MAIL}sent_lately": "1000x8 50x99"}
 
 CASES: Final = {
     "all is well": Case({}, 30),
@@ -60,6 +70,22 @@ CASES: Final = {
     "the provider fails": Case({HELD: "0x5 1x99"}, 8, "ProviderHeld"),
     "an email waits for an operator": Case({WAITING_FOR_OPERATOR: "_x5 1x99"}, 11, "OperatorsFault"),
     "an operator fixes the cause quickly": Case({WAITING_FOR_OPERATOR: "_x5 1 1 stale"}, 11),
+    "one account's From is rejected": Case(
+        {f'{MAIL}rejected_accounts{{error_code="smtp_550"}}': "_x5 1x99"}, 11, "AccountsRejected"
+    ),
+    "the database is read-only": Case(WITHOUT_WRITES | {READ_ONLY: "0x5 1x99"}, 27, "DatabaseReadOnly"),
+    "no host is writable": Case({f"{MAIL}table_up": "1x5 0x99", READ_ONLY: "0x5 1x99"}, 10, "DatabaseReadOnly"),
+    "the database has just become writable": Case(WITHOUT_WRITES | {READ_ONLY: "0x5 1x20 0x99"}, 32),
+    "nothing recovers after the database has become writable": Case(
+        WITHOUT_WRITES | {READ_ONLY: "0x5 1x20 0x99"}, 36, "ProcessMissing StuckSending"
+    ),
+    "a relay restarts while Redis is down": Case(
+        {f"{MAIL}publish_errors_total": "0x5 4+4x5 2+4x99"}, 13, "BrokerUnreachable"
+    ),
+    "failures have ended when sending slows down": Case({FAILED % "other": "_x5 20x14", **SENDING_SLOWS_DOWN}, 16),
+    "bounces have ended when sending slows down": Case(
+        {FEEDBACK % "hard_bounce": "_x5 20x14", **SENDING_SLOWS_DOWN}, 16
+    ),
     "the first failures are many": Case({FAILED % "other": "_x5 90x99"}, 11, "ManyFailures"),
     "a few of many fail": Case({FAILED % "recipient": "11x99"}, 30),
     "few fail at night": Case({FAILED % "recipient": "9x99", f"{MAIL}sent_lately": "0x99"}, 30),
@@ -94,6 +120,9 @@ CASES: Final = {
     "events are late after maintenance": Case(
         {LATE: "0+60x99", STATE % "open": "0x20 1x99", STATE % "maintenance": "1x20 0x99"}, 40
     ),
+    "a backlog drains after a pause": Case(
+        {LATE: "0+60x40 0+60x10 0x99", STATE % "open": "0x40 1x99", STATE % "paused": "1x40 0x99"}, 105
+    ),
     "an event was refused": Case({BLOCKED: "0x5 1x99"}, 12, "EntitiesBlocked"),
     "an event was refused before the maintenance": Case({BLOCKED: "1x99", STATE % "maintenance": "1x99"}, 12),
     "no relay looks at events": Case({f"{EVENTS}oldest_unrouted_age_seconds": "0+60x99"}, 12, "EventsNotRouted"),
@@ -104,12 +133,36 @@ def test_each_alert_fires_on_its_condition(root: Path, tmp_path: Path) -> None:
     rules = root / "docs/operations/alerts.yml"
     known = {rule["alert"] for group in yaml.safe_load(rules.read_text())["groups"] for rule in group["rules"]}
     assert known == {f"OutboxMail{name}" for case in CASES.values() for name in case.alerts.split()}
-    file = tmp_path / "tests.json"
-    tests = [_to_promtool_test(name, case) for name, case in CASES.items()]
+
+    _check_with_promtool(rules, [_to_promtool_test(name, case) for name, case in CASES.items()], tmp_path)
+
+
+def test_maintenance_alert_has_the_labels_that_the_inhibit_rules_need(root: Path, tmp_path: Path) -> None:
+    mail, events, shared = '{channel="mail",scope="all"}', '{channel="events",scope="all events"}', '{scope="all"}'
+    tests = []
+    for in_use, in_maintenance, expected in (
+        ([MAIL], [MAIL], [mail, shared]),
+        ([MAIL, EVENTS], [MAIL], [mail]),
+        ([MAIL, EVENTS], [EVENTS], [events]),
+        ([MAIL, EVENTS], [MAIL, EVENTS], [mail, events, shared]),
+    ):
+        metrics = [f"{prefix}table_up" for prefix in in_use]
+        metrics += [f'{prefix}maintenance_active{{scope="all",ends="true"}}' for prefix in in_maintenance]
+        question = {
+            "expr": 'group by (channel, scope) (ALERTS{alertname="OutboxMailMaintenance"})',
+            "eval_time": "1m",
+            "exp_samples": [{"labels": labels, "value": 1} for labels in expected],
+        }
+        series = [{"series": _of_relay(metric), "values": "1 1"} for metric in metrics]
+        tests.append({"interval": "1m", "input_series": series, "promql_expr_test": [question]})
+
+    _check_with_promtool(root / "docs/operations/alerts.yml", tests, tmp_path)
+
+
+def _check_with_promtool(rules: Path, tests: list[dict[str, Any]], folder: Path) -> None:
+    file = folder / "tests.json"
     file.write_text(json.dumps({"rule_files": [str(rules)], "evaluation_interval": "1m", "tests": tests}))
-
     done = subprocess.run(["promtool", "test", "rules", file], check=False, capture_output=True, text=True, timeout=120)
-
     assert done.returncode == 0, done.stdout + done.stderr
 
 

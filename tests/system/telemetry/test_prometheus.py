@@ -33,6 +33,7 @@ pytestmark = pytest.mark.skipif(
     not (PROMETHEUS and ALERTMANAGER), reason="needs the packages prometheus and prometheus-alertmanager"
 )
 PATIENCE_SECONDS: Final = 90
+SUBJECT_LABELS: Final = ("channel", "template", "provider", "kind")
 
 
 @contextmanager
@@ -70,7 +71,7 @@ class Alertmanager:
             alerts = json.load(answer)
         speaking = [alert for alert in alerts if alert["status"]["state"] != "suppressed"]
         return {
-            " ".join(filter(None, map(alert["labels"].get, ("alertname", "template", "provider")))): receiver["name"]
+            " ".join(filter(None, map(alert["labels"].get, ("alertname", *SUBJECT_LABELS)))): receiver["name"]
             for alert in speaking
             for receiver in alert["receivers"]
             if alert["labels"]["job"] == job
@@ -102,31 +103,34 @@ def test_maintenance_mutes_only_related_alerts(alertmanager: Alertmanager, root:
     def alert(name: str, job: str, **more: str) -> dict[str, str]:
         return {**labels[f"OutboxMail{name}"], "job": job, **more}
 
-    for job, scope in (("a", {"scope": "provider", "provider": "smtp"}), ("b", {"scope": "all"})):
+    mail, events = {"channel": "mail"}, {"channel": "events"}
+    others = {
+        "ProviderSlow mail smtp": {"provider": "smtp"},
+        "ProviderSlow mail ses": {"provider": "ses"},
+        "TemplateFails mail ORDER": {"template": "ORDER"},
+        "StuckSending mail": mail,
+        "StuckSending events": events,
+        "DuplicateSent events order.paid": events | {"kind": "order.paid"},
+        "EventsNotRouted events": {},
+        "BrokerUnreachable": {},
+    }
+    of_mail, of_events = ({name for name in others if channel in name.split()} for channel in ("mail", "events"))
+    windows = {
+        "provider": (mail | {"scope": "provider", "provider": "smtp"}, {"ProviderSlow mail smtp"}),
+        "type": (events | {"scope": "type", "kind": "order.paid"}, {"DuplicateSent events order.paid"}),
+        "mail": (mail | {"scope": "all"}, of_mail),
+        "events": (events | {"scope": "all events"}, of_events),
+        "every channel": ({"scope": "all"}, {"BrokerUnreachable"}),
+    }
+    for job, (window, muted) in windows.items():
         alertmanager.post_alerts(
-            alert("Maintenance", job, **scope),
-            alert("MaintenanceOverdue", job, **scope),
-            alert("ProviderSlow", job, provider="smtp"),
-            alert("ProviderSlow", job, provider="ses"),
-            alert("TemplateFails", job, template="ORDER"),
-            alert("WaitsTooLong", job),
-            alert("EventsNotRouted", job),
+            alert("Maintenance", job, **window),
+            alert("MaintenanceOverdue", job, **window),
+            *(alert(name.split()[0], job, **more) for name, more in others.items()),
         )
-
-    of_a = {
-        "OutboxMailMaintenance smtp": "nobody",
-        "OutboxMailMaintenanceOverdue smtp": "on-call",
-        "OutboxMailProviderSlow ses": "on-call",
-        "OutboxMailTemplateFails ORDER": "on-call",
-        "OutboxMailWaitsTooLong": "on-call",
-        "OutboxMailEventsNotRouted": "on-call",
-    }
-    of_b = {
-        "OutboxMailMaintenance": "nobody",
-        "OutboxMailMaintenanceOverdue": "on-call",
-        "OutboxMailEventsNotRouted": "on-call",
-    }
-    for job, speaking in (("a", of_a), ("b", of_b)):
+        subject = "".join(f" {window[label]}" for label in SUBJECT_LABELS if label in window)
+        speaking = {f"OutboxMail{name}": "on-call" for name in others.keys() - muted}
+        speaking |= {f"OutboxMailMaintenance{subject}": "nobody", f"OutboxMailMaintenanceOverdue{subject}": "on-call"}
         # Alertmanager accepts an alert before it applies that alert's inhibitions.
         with suppress(TimeoutError):
             wait_until(
@@ -165,7 +169,7 @@ def test_first_failures_alert_unless_template_is_in_maintenance(
             log=tmp_path / "prometheus.log",
         ),
     ):
-        wanted = {"OutboxMailTemplateFails NEWS": "on-call", "OutboxMailMaintenance ORDER": "nobody"}
+        wanted = {"OutboxMailTemplateFails mail NEWS": "on-call", "OutboxMailMaintenance mail ORDER": "nobody"}
         wait_until(lambda: alertmanager.get_active_alerts("outbox-mail") == wanted, PATIENCE_SECONDS, "both alerts")
 
 
