@@ -176,8 +176,7 @@ def _render_sections(snapshot: _StatusSnapshot) -> Iterator[RenderableType]:
     overview, recent, outbox = snapshot.overview, snapshot.lately, snapshot.outbox
     unit = "deliveries" if outbox.has_destinations else outbox.plural_noun
     yield _render_message_counts(overview, unit)
-    if snapshot.backlog.counts:
-        yield build_table(("PENDING by account", unit), snapshot.backlog.format_counts(), right=(unit,))
+    yield from _render_backlog(snapshot.backlog, unit)
     for group, count in overview.recent_feedback.items():
         if count.emails:
             yield build_text(
@@ -201,6 +200,11 @@ def _render_sections(snapshot: _StatusSnapshot) -> Iterator[RenderableType]:
     if planned:
         yield _render_holds(("planned", "by", "from", "until", "reason"), planned, outbox)
     yield _render_processes(overview)
+
+
+def _render_backlog(backlog: AccountBacklog, unit: str) -> Iterator[RenderableType]:
+    if backlog.counts:
+        yield build_table(("PENDING by account", unit), backlog.format_counts(), right=(unit,))
 
 
 def _render_event_sections(overview: Overview, troubled: Collection[str]) -> Iterator[RenderableType]:

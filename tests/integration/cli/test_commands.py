@@ -66,6 +66,7 @@ def test_status_prints_counts_as_text_and_json(run: InProcessRunner, failed_id: 
         "at",
         "messages",
         "pending",
+        "pending_by_account",
         "cancelled_by_application",
         "oldest_due_pending_age_seconds",
         "oldest_sending_age_seconds",
