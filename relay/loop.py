@@ -35,6 +35,7 @@ from psycopg import Connection
 
 from outbox_mail.constants import WAITS_FOR_BROKER
 from outbox_mail.outbox import process_registry, relay_state
+from outbox_mail.outbox.db.read_only import is_read_only_error
 from outbox_mail.outbox.signals import DatabaseUnavailable, PublishFailed, Signals
 from outbox_mail.settings import Settings
 from outbox_mail.telemetry.probes import HealthState, compute_stall_limit_seconds
@@ -90,6 +91,8 @@ class Relay:
         self._channel_error: psycopg.Error | None = None
         self._connection: Connection[Any] | None = None
         self._progress_at: float | None = None
+        self._was_read_only = False
+        """Whether the latest database error was a rejected write."""
 
     def check_health(self) -> HealthState:
         """Return the state of the relay for the HTTP probes. It is safe to call this method from another thread."""
@@ -104,7 +107,7 @@ class Relay:
             return HealthState.HUNG
         is_failing = any(job.is_failing for job in self._poll_jobs)
         if is_failing or self._connection is None or self._connection.closed:
-            return HealthState.DATABASE_UNAVAILABLE
+            return HealthState.DATABASE_READ_ONLY if self._was_read_only else HealthState.DATABASE_UNAVAILABLE
         states = {"starting": HealthState.STARTING, WAITS_FOR_BROKER: HealthState.BROKER_UNAVAILABLE}
         return states.get(self._context.activity, HealthState.OK)
 
@@ -206,7 +209,7 @@ class Relay:
         except psycopg.Error as error:
             if job.backoff is None or connection.closed:
                 raise
-            self._channel_error = error
+            self._channel_error, self._was_read_only = error, is_read_only_error(error)
             seconds = job.backoff.record_failure(job, started_at=started_at, now=time.monotonic())
             self._signals.emit(
                 DatabaseUnavailable("relay", f"{job.channel_name}: {format_redacted_error(error)}", seconds)
@@ -243,6 +246,7 @@ class Relay:
 
     def _handle_database_error(self, error: psycopg.Error) -> None:
         seconds = self._compute_backoff_seconds()
+        self._was_read_only = is_read_only_error(error)
         if self._connection is not None:
             self._connection.close()
         self._signals.emit(DatabaseUnavailable("relay", format_redacted_error(error), seconds))

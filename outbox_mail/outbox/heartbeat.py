@@ -13,6 +13,7 @@ import psycopg
 
 from outbox_mail.errors import RUN_MIGRATE, is_missing_migration_error
 from outbox_mail.outbox.db.connections import is_alive, open_session
+from outbox_mail.outbox.db.read_only import is_read_only_error
 from outbox_mail.outbox.process_registry import deregister_process, get_process_name, record_heartbeat
 
 HEARTBEAT_SECONDS: Final = 5.0
@@ -41,6 +42,8 @@ class Heartbeat:
         self._reconnect_at = 0.0
         self.succeeded: bool | None = None
         """Whether the latest heartbeat was stored, or None before the first attempt."""
+        self.was_read_only = False
+        """Whether the latest heartbeat failed because the database rejects writes."""
         self._announced: Mapping[str, Any] = {}
 
     def register_configuration(self) -> None:
@@ -66,9 +69,9 @@ class Heartbeat:
             with self._connect() as connection:
                 details = {**(details or {}), **self._register_config_unless_locked(connection)}
                 record_heartbeat(connection, self._kind, activity, details, started=self._is_first)
-            self._is_first, self.succeeded = False, True
+            self._is_first, self.succeeded, self.was_read_only = False, True, False
         except psycopg.Error as error:
-            self.succeeded = False
+            self.succeeded, self.was_read_only = False, is_read_only_error(error)
             advice = {"advice": RUN_MIGRATE} if is_missing_migration_error(error) else {}
             _log.warning("heartbeat_failed", extra={"error": type(error).__name__, **advice})
 

@@ -32,6 +32,7 @@ class HealthState(StrEnum):
     FAILING = "failing"
     BROKER_UNAVAILABLE = "broker_unavailable"
     DATABASE_UNAVAILABLE = "database_unavailable"
+    DATABASE_READ_ONLY = "database_read_only"
     UNRESPONSIVE = "unresponsive"
     STOPPING = "stopping"
     HUNG = "hung"
@@ -49,6 +50,8 @@ def get_heartbeat_health(heartbeat: Heartbeat) -> HealthState:
     """Return the health state according to whether the latest heartbeat was written successfully."""
     if heartbeat.succeeded is None:
         return HealthState.STARTING
+    if heartbeat.was_read_only:
+        return HealthState.DATABASE_READ_ONLY
     return HealthState.OK if heartbeat.succeeded else HealthState.DATABASE_UNAVAILABLE
 
 

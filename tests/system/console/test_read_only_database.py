@@ -27,7 +27,15 @@ from tests.support.read_only import make_database_read_only
 
 Connection = psycopg.Connection[Any]
 PHRASE = "The database is read-only"
-FALSE_CONCLUSIONS = ("is running", "No heartbeat", "no heartbeat", "restart it", "reaper", "cannot keep up")
+FALSE_CONCLUSIONS = (
+    "is running",
+    "not running",
+    "No heartbeat",
+    "no heartbeat",
+    "restart it",
+    "reaper",
+    "cannot keep up",
+)
 
 
 @pytest.fixture
@@ -39,7 +47,7 @@ def outage(connection: Connection) -> None:
         "UPDATE outbox_processes SET progress_at = now() - interval '10 min', started_at = now() - interval '1 day'"
     )
     insert_email(connection, "SENDING", since=timedelta(minutes=-10))
-    insert_email(connection, due_at=timedelta(minutes=-10), created_at=timedelta(minutes=-10))
+    insert_email(connection, account="florist", due_at=timedelta(minutes=-10), created_at=timedelta(minutes=-10))
 
 
 @pytest.fixture
@@ -135,7 +143,9 @@ def test_console_says_it_on_every_page_until_it_ends(
     assert PHRASE not in console.get("/failures").text
 
     with make_database_read_only(database_url, end_sessions=True):
-        pages = {path: console.get(path).text for path in ("/failures", "/accounts", "/providers", "/")}
+        pages = {
+            path: console.get(path).text for path in ("/failures", "/accounts", "/accounts/florist", "/providers", "/")
+        }
         rejected = console.submit("/suppressions", "/suppressions/add", addresses="ada@example.com", reason="test")
 
     for path, page in pages.items():

@@ -58,13 +58,13 @@ def test_connected_processes_are_not_missing_just_after_a_reload(
     assert connected.sentence == "Heartbeats are resuming after an outage."
 
 
-def probe(port: int, path: str) -> int:
+def probe(port: int, path: str) -> tuple[int, str]:
     try:
         with urllib.request.urlopen(f"http://{LOOPBACK}:{port}{path}", timeout=60) as response:
-            return int(response.status)
+            return response.status, response.read().decode().strip()
     except HTTPError as error:
-        error.close()
-        return error.code
+        with error:
+            return error.code, error.read().decode().strip()
 
 
 @pytest.mark.parametrize(
@@ -94,14 +94,14 @@ def test_delivery_resumes_without_a_restart(
     with make_read_only(deployment.database_url):
         gate.open()
         deployment.wait_until(lambda: len(deployment.sink.accepted) > 5)
-        deployment.wait_until(lambda: all(probe(port, "/readyz") == 503 for port in ports))
+        deployment.wait_until(lambda: all(probe(port, "/readyz") == (503, "database_read_only") for port in ports))
         # Every heartbeat is older than this.
         stale = {"OUTBOX_MAIL_HEALTH_STALE_SECONDS": "0.1"}
         verdict = run("status", "--json", **stale).json["verdict"]
         container_check = run("health", "worker", "--here", **stale)
         relay_check = deployment.start("relay", "--health", **stale)
         relay_check.wait()
-        liveness = [probe(port, "/livez") for port in ports]
+        liveness = [probe(port, "/livez")[0] for port in ports]
         recorded = deployment.count_by_status()["SENT"]
 
     assert recorded == 5
@@ -111,6 +111,6 @@ def test_delivery_resumes_without_a_restart(
     assert "The database is read-only" in deployment.log(relay_check)
     assert liveness == [200, 200]
     deployment.wait_until(deployment.all_sent(_EMAILS))
-    deployment.wait_until(lambda: all(probe(port, "/readyz") == 200 for port in ports))
+    deployment.wait_until(lambda: all(probe(port, "/readyz") == (200, "ok") for port in ports))
     assert run("status", "--json").json["verdict"]["ok"]
     assert deployment.build_delivery_report().copies == 0
