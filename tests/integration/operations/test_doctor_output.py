@@ -37,6 +37,7 @@ def test_skipped_checks_keep_their_released_names(database_url: str, monkeypatch
             "files table",
             "locks",
             "operator errors",
+            "pending by account",
             "pending emails",
             "shared entities",
             "privileges",

@@ -102,7 +102,7 @@ def test_probe_state(
     step._is_solo = is_solo
     pool.describe_activity.return_value = activity
 
-    assert step.check_health(SimpleNamespace(succeeded=True), monitor) == state
+    assert step.check_health(SimpleNamespace(succeeded=True, was_read_only=False), monitor) == state
 
 
 def test_thread_is_not_hung_while_it_retries_the_database(
@@ -111,9 +111,9 @@ def test_thread_is_not_hung_while_it_retries_the_database(
     pool.describe_activity.return_value = None
 
     monitor(DatabaseUnavailable("worker", "OperationalError", 5))
-    assert step.check_health(SimpleNamespace(succeeded=True), monitor) == "database_unavailable"
+    assert step.check_health(SimpleNamespace(succeeded=True, was_read_only=False), monitor) == "database_unavailable"
 
     clock.advance(3600)
     # The event loop is still responsive, so only the delivery thread can be hung.
     step.start(mock.Mock())
-    assert step.check_health(SimpleNamespace(succeeded=True), monitor) == "hung"
+    assert step.check_health(SimpleNamespace(succeeded=True, was_read_only=False), monitor) == "hung"
