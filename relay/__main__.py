@@ -22,6 +22,7 @@ from outbox_mail.errors import MigrationError, OutboxMailError
 from outbox_mail.operations.doctor.read_only import explain_missing_heartbeats
 from outbox_mail.operations.schema.version_check import find_schema_problem, require_migrated_schema, wait_for_schema
 from outbox_mail.operations.status.processes import ProcessRecord, list_processes
+from outbox_mail.outbox.db.read_only import DO_NOT_RESTART, NO_WRITABLE_HOST, is_read_only_host_error
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.outbox.stats.per_minute import MinuteStats, MinuteStatsWriter
 from outbox_mail.settings import Settings, load_settings
@@ -127,6 +128,9 @@ def _check_health(settings: Settings) -> int:
             local_relays = [each for each in list_processes(connection) if each.kind == "relay" and each.host == host]
             cause = explain_missing_heartbeats(connection, stale_seconds=settings.health_stale_seconds)
     except psycopg.Error as error:
+        if is_read_only_host_error(error):
+            print(f"{NO_WRITABLE_HOST}. {DO_NOT_RESTART}.", file=sys.stderr)  # noqa: T201 - the command's output
+            return 0
         print(  # noqa: T201 - the command's output
             f"cannot query the database: {format_redacted_error(error)}. Check OUTBOX_MAIL_DATABASE_URL",
             file=sys.stderr,

@@ -111,15 +111,33 @@ def health(
     database does not fail the check, because restarting a worker then causes duplicates. To check that messages are
     delivered, run outbox-mail doctor.
     """
-    from outbox_mail.operations.doctor.read_only import explain_missing_heartbeats
-    from outbox_mail.operations.schema.version_check import find_schema_problem
-    from outbox_mail.operations.status import processes
+    import psycopg
+
+    from outbox_mail.outbox.db.read_only import DO_NOT_RESTART, NO_WRITABLE_HOST, is_read_only_host_error
 
     if stale_seconds is None:
         from outbox_mail.settings import load_settings
 
         stale_seconds = load_settings().health_stale_seconds
     required_kinds = [kind.value for kind in kinds or ProcessKind]
+    try:
+        healthy = _report_health(required_kinds, stale_seconds, here=here, json=json)
+    except psycopg.OperationalError as error:
+        if not (here and is_read_only_host_error(error)):
+            raise
+        healthy = True
+        typer.echo(f"outbox-mail: {NO_WRITABLE_HOST}. {DO_NOT_RESTART}.", err=True)
+        if json:
+            print_json({"ok": healthy, "stale_seconds": stale_seconds, "alive": {}, "stale": {}})
+    raise typer.Exit(0 if healthy else 1)
+
+
+def _report_health(required_kinds: list[str], stale_seconds: float, *, here: bool, json: bool) -> bool:
+    """Print the state of the processes, and return whether the check passes."""
+    from outbox_mail.operations.doctor.read_only import explain_missing_heartbeats
+    from outbox_mail.operations.schema.version_check import find_schema_problem
+    from outbox_mail.operations.status import processes
+
     host = socket.gethostname() if here else None
     with connect_database(response_timeout_seconds=_HEALTH_TIMEOUT_SECONDS, allow_outdated=True) as connection:
         state = processes.read_process_health(connection, stale_seconds=stale_seconds, host=host)
@@ -145,7 +163,7 @@ def health(
         print_json({"ok": healthy, "stale_seconds": stale_seconds, "alive": state.alive, "stale": state.stale})
     elif not cause:
         _print_health(state, required_kinds, has_worker_problem=bool(worker_problem))
-    raise typer.Exit(0 if healthy else 1)
+    return healthy
 
 
 def _print_health(state: ProcessHealth, kinds: list[str], *, has_worker_problem: bool) -> None:

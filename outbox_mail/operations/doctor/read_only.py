@@ -54,6 +54,16 @@ def _report_read_only(summary: str, advice: str) -> CheckResult:
     return report_problem(_NAME, summary, f"{DO_NOT_RESTART}. {advice}", summary).about(Topic.DATABASE)
 
 
+def _report_silent_standby() -> CheckResult:
+    """Return the problem for a standby that cannot tell a lost primary from services that have stopped."""
+    summary = f"{READ_ONLY}: this server is a standby, and receives no heartbeats"
+    advice = (
+        "Check the primary with outbox-mail status, because either it or the services may have stopped. If the "
+        "primary is lost, promote a standby, and do not restart the workers"
+    )
+    return report_problem(_NAME, summary, advice, summary).about(Topic.DATABASE)
+
+
 def check_replica(connection: Connection[Any]) -> list[CheckResult]:
     """Note that this server is a standby, if it receives heartbeats. They show that its primary is writable."""
     if not is_standby(connection) or are_all_processes_silent(connection):
@@ -68,7 +78,7 @@ def explain_missing_heartbeats(connection: Connection[Any], *, stale_seconds: fl
     While there is such a reason, late and unfinished messages are only its symptoms, so reports do not judge delivery.
     """
     if (problems := check_read_only(connection)) and not check_replica(connection):
-        return problems[0]
+        return _report_silent_standby() if is_standby(connection) else problems[0]
     if not has_outage_just_ended(connection, within_seconds=_RESUMPTION_SECONDS):
         return None
     processes = read_process_health(connection, stale_seconds=stale_seconds)

@@ -17,8 +17,10 @@ from outbox_mail.embedded.ports import LOOPBACK, pick_free_port
 from outbox_mail.operations.doctor import Severity, read_only
 from outbox_mail.operations.health import assess_health
 from outbox_mail.operations.status.processes import PROCESS_KINDS
+from outbox_mail.outbox.db.read_only import DO_NOT_RESTART
 from outbox_mail.outbox.process_registry import record_heartbeat
 from outbox_mail.settings import load_settings
+from relay.__main__ import main as run_relay
 from tests.support.commands import InProcessRunner
 from tests.support.emails import insert_email
 from tests.support.fixtures.console import Browser
@@ -199,5 +201,21 @@ def test_standby_is_a_problem_only_if_it_receives_no_heartbeats(
         cut_off = assess_health(connection, settings)
 
     assert replica.sentence == "The outbox is healthy; this server is a standby, so the report may be out of date."
-    assert cut_off.sentence == f"{PHRASE}: this server is a standby."
+    assert cut_off.sentence == f"{PHRASE}: this server is a standby, and receives no heartbeats."
+    assert cut_off.parts[0].advice.startswith("Check the primary")
     assert cut_off.level is Severity.PROBLEM
+
+
+def test_container_checks_pass_while_no_host_is_writable(
+    run: InProcessRunner, database_url: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    url = urlsplit(database_url)._replace(query="target_session_attrs=read-write").geturl()
+    monkeypatch.setenv("OUTBOX_MAIL_DATABASE_URL", url)
+
+    with make_database_read_only(database_url):
+        worker = run("health", "worker", "--here", "--json", OUTBOX_MAIL_DATABASE_URL=url)
+        relay_code = run_relay(["--health"])
+
+    assert (worker.code, worker.json["ok"], relay_code) == (0, True, 0)
+    assert DO_NOT_RESTART in worker.err
+    assert DO_NOT_RESTART in capsys.readouterr().err
