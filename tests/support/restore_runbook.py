@@ -47,6 +47,8 @@ class RestoreRunbook:
     def restore(self) -> None:
         name = self.deployment.database_url.rpartition("/")[2].partition("?")[0]
         self.run_shell(f'psql "$NEW_SERVER" -c "DROP DATABASE {name} WITH (FORCE)"\n{_RESTORE}')
+        [(now,)] = self.deployment.query("SELECT now()")
+        self.values["RESTORE"] = now.isoformat()
 
     def run_shell(self, script: str) -> str:
         environment = os.environ | {
@@ -67,7 +69,7 @@ class RestoreRunbook:
         command, _, output = line.partition(" > ")
         words = shlex.split(command)[1:]
         arguments = [str(self.folder / word) if word.endswith(_FILE_SUFFIXES) else word for word in words]
-        prompts = {"erase", "cancel", "--erase"}.intersection(arguments)
+        prompts = {"erase", "cancel", "discard", "--erase"}.intersection(arguments)
         result = self.run(*arguments, *(["--yes"] if prompts else []))
         if output:
             (self.folder / output).write_text(result.out, encoding="utf-8")

@@ -139,7 +139,13 @@ def _print_replay_plan(plan: ReplayPlan) -> None:
 
 
 def _warn_about_replay(destination: str, plan: ReplayPlan, *, keep_ids: bool) -> None:
-    """Warn about events that would arrive out of order, stale remote ids and duplicate documents."""
+    """Warn about omitted events, events that would arrive out of order, stale remote ids and duplicate documents."""
+    if plan.failed:
+        sys.stderr.write(
+            f"outbox-mail: warning: the replay leaves out {format_quantity(plan.failed, 'event')} whose delivery "
+            f"failed or was cancelled, skipped or discarded. If {destination} needs those too, pause it, replay, "
+            "requeue them and then resume.\n"
+        )
     if plan.out_of_order:
         sys.stderr.write(
             f"outbox-mail: warning: {plan.out_of_order:,} of these events would arrive out of order, because "

@@ -5,9 +5,10 @@ The help text comes from the ``MessageAction``, and the filter options are those
 
 from __future__ import annotations
 
+import sys
 from dataclasses import replace
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -17,6 +18,10 @@ from outbox_mail.cli.filter_options import Command, add_filter_options, build_fi
 from outbox_mail.errors import UsageError
 from outbox_mail.operations.messages.action_registry import REQUEUE, MessageAction, list_actions
 from outbox_mail.outbox.status import Status
+from outbox_mail.text import format_quantity
+
+if TYPE_CHECKING:
+    from outbox_mail.operations.filters import MessageFilter
 
 EventIds = Annotated[
     list[str] | None,
@@ -84,14 +89,31 @@ def _build_stopping_command(action: MessageAction, channel: str) -> Command:
         bulk_options = BulkOptions(limit, rate, dry_run=dry_run, force=force, yes=yes, json=json)
         criteria = build_filter(channel, filters)
         if sent_ids is not None:
-            from outbox_mail.operations.messages.sent_ids import restrict_to_sent_ids
-
             if ids:
                 raise UsageError("--sent-ids", "cannot be combined with ids", "Add the ids to the file")
-            criteria = restrict_to_sent_ids(criteria, sent_ids)
+            criteria = _restrict_to_sent_ids(criteria, sent_ids)
         run_action(action, ids or [], criteria, bulk_options, by=by, reason=reason)
 
     return command
+
+
+def _restrict_to_sent_ids(criteria: MessageFilter, path: Path) -> MessageFilter:
+    """Return a filter that also requires a message to be listed in the file. Warn about lines that are not ids."""
+    from outbox_mail.operations.messages.sent_ids import read_sent_ids
+
+    if criteria.outbox.has_destinations and criteria.provider is None:
+        raise UsageError(
+            "--sent-ids",
+            "requires --destination, because an event that one destination has may not have reached the others",
+            "Name the destination that accepted these events",
+        )
+    ids, ignored_lines = read_sent_ids(path)
+    if ignored_lines:
+        sys.stderr.write(
+            f"outbox-mail: --sent-ids read {format_quantity(len(ids), 'id')}, and ignored "
+            f"{format_quantity(len(ignored_lines), 'line')} with other text, starting at line {ignored_lines[0]:,}\n"
+        )
+    return replace(criteria, sent_ids=ids)
 
 
 def add_commands(app: typer.Typer, channel: str) -> None:

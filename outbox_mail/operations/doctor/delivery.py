@@ -195,13 +195,13 @@ def check_ordering_keys(connection: Connection[Any], _settings: Settings) -> Che
     return report_warning(
         "ordering keys",
         f"email {waiting.id} has waited for {waited} behind {first.id}, which is {first.description}",
-        "Inspect the blocking email, and cancel it to release the others. If it has been sent by now, too many emails "
-        "share one ordering key: use a separate key for each customer or order",
+        "Inspect the blocking email, and resume or retry it. Cancel it only if the others cannot wait. If it has been "
+        "sent by now, too many emails share one ordering key: use a separate key for each customer or order",
         f"an email has waited for {waited} behind an earlier one with the same ordering key",
     ).about(
         Topic.EMAIL,
         str(first.id),
-        commands=f'Run outbox-mail show {first.id}, then outbox-mail cancel {first.id} --reason "…"',
+        commands=f'Run outbox-mail show {first.id}. To drop it, run outbox-mail cancel {first.id} --reason "…"',
     )
 
 

@@ -46,12 +46,15 @@ _BATCH_SIZE: Final = 1000
 _FIND_SQL: Final = f"""
     SELECT e.id, e.type, e.position FROM outbox_events e LEFT JOIN {EVENTS.table} d
         ON d.event_id = e.id AND d.destination = %(destination)s
-    WHERE e.routed_at IS NOT NULL AND e.data IS NOT NULL AND (d.id IS NULL OR d.status = '{Status.SENT}')
+    WHERE e.routed_at IS NOT NULL AND e.data IS NOT NULL
         AND {build_is_subscribed_sql("e", "%(wanted)s")} AND e.type LIKE %(type)s
         AND NOT EXISTS (SELECT FROM {EVENTS.archive} a WHERE a.event_id = e.id AND a.destination = %(destination)s
             AND a.error_code = '{REPLACED_CODE}' OFFSET 0)
         AND {{conditions}}
     ORDER BY e.position LIMIT %(limit)s"""
+
+_IS_REPLAYABLE: Final = f"(d.id IS NULL OR d.status = '{Status.SENT}')"
+_NEEDS_REQUEUE: Final = f"d.status = '{Status.FAILED}' AND d.error_code <> '{REPLACED_CODE}'"
 
 # A restore also loses older events that arrived after the backup, such as a backlog or a requeued dead letter.
 # routed_at is indexed, and is never earlier than created_at. The archive has no index on sent_at, so it is scanned only
@@ -150,6 +153,8 @@ class ReplayPlan:
     """The number of remote ids that would no longer be passed on, because the destination may have reused them."""
     unrenewed_ids: int = 0
     """The number of those ids whose creating event is not replayed, so that their entities' events would wait."""
+    failed: int = 0
+    """The number of matching events that are left out, because their deliveries failed or were cancelled."""
 
 
 def plan_replay(
@@ -198,11 +203,14 @@ def plan_replay(
     with extend_timeout(connection), connection.transaction():
         connection.execute("SET TRANSACTION READ ONLY")
         connection.execute("SELECT set_config('statement_timeout', %s, true)", [timeout])
-        rows = connection.execute(_FIND_SQL.format(conditions=" AND ".join(conditions)), parameters).fetchall()
+        find_sql = _FIND_SQL.format(conditions=" AND ".join([_IS_REPLAYABLE, *conditions]))
+        rows = connection.execute(find_sql, parameters).fetchall()
         if limit and len(rows) > limit:
             raise RefusedError(
                 f"events: more than {limit:,} events match. Narrow the filter, or use outbox-mail events replay"
             )
+        failed_sql = _FIND_SQL.format(conditions=" AND ".join([_NEEDS_REQUEUE, *conditions]))
+        [(failed,)] = connection.execute(f"SELECT count(*) FROM ({failed_sql}) failed", parameters).fetchall()
         ids = sort_for_replay(connection, destination.name, {id_: position for id_, _, position in rows})
         stale = find_stale_ids(connection, destination.name, ids, criteria)
         set_transaction_parameters(connection, INDEX_SCAN_SETTINGS)
@@ -214,6 +222,7 @@ def plan_replay(
         out_of_order=out_of_order,
         stale_ids=len(stale),
         unrenewed_ids=sum(not is_renewable for is_renewable in stale.values()),
+        failed=failed,
     )
 
 

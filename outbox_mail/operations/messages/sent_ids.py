@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import re
-from dataclasses import replace
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from uuid import UUID
 
 from psycopg import Connection
@@ -21,42 +20,43 @@ from outbox_mail.outbox.records import format_uuid_array
 
 MAX_FILE_BYTES: Final = 50_000_000
 # The whole line must be the id, because a line of a raw log may be about a message that was rejected.
-_ID_LINE: Final = re.compile(
-    r"""^[ \t"<]*+ ([0-9a-f]{32} | [0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}) (?:@[\w.-]++)?+ [ \t\r">]*+$""",
-    re.IGNORECASE | re.MULTILINE | re.VERBOSE,
-)
+_ID_LINE: Final = re.compile(r"([0-9a-f]{32}|[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12})(?:@[\w.-]+)?", re.IGNORECASE)
+_PADDING: Final = ' \t\xa0\ufeff"<>'
 
 
-def restrict_to_sent_ids(criteria: MessageFilter, path: Path) -> MessageFilter:
-    """Return a filter that also requires a message to be listed in the file.
+class SentIds(NamedTuple):
+    """The content of a file of ids."""
 
-    The file has an id or a generated Message-ID on each line. Other lines are ignored, because a provider also lists
-    other applications' emails. Raises ``UsageError`` if the file cannot be read, or has no id at all.
+    ids: frozenset[UUID]
+    ignored_lines: list[int]
+    """The numbers of the lines that are neither blank nor an id, such as another application's Message-ID."""
+
+
+def read_sent_ids(path: Path) -> SentIds:
+    """Read a file that has an id or a generated Message-ID on each line.
+
+    Raises ``UsageError`` if the file cannot be read, or has no id at all.
     """
-    if criteria.outbox.has_destinations and criteria.provider is None:
-        raise UsageError(
-            "--sent-ids",
-            "requires --destination, because an event that one destination has may not have reached the others",
-            "Name the destination that accepted these events",
-        )
-    return replace(criteria, sent_ids=_read_ids(path))
-
-
-def _read_ids(path: Path) -> frozenset[UUID]:
     try:
         text = decode_text(read_file(path, MAX_FILE_BYTES))
     except OSError as error:
         raise UsageError("--sent-ids", f"cannot read {path} ({describe_read_error(error)})", "Check the path") from None
     except ValueError as error:
         raise UsageError("--sent-ids", str(error), "Save the ids as UTF-8, in files of at most 50 MB") from None
-    ids = frozenset(UUID(found[1]) for found in _ID_LINE.finditer(text))
+    ids, ignored_lines = [], []
+    for number, line in enumerate(text.splitlines(), start=1):
+        value = line.strip(_PADDING)
+        if found := _ID_LINE.fullmatch(value):
+            ids.append(UUID(found[1]))
+        elif value:
+            ignored_lines.append(number)
     if not ids:
         raise UsageError(
             "--sent-ids",
             f"no line of {path} is an id or a Message-ID that outbox-mail generated",
             "Put one on each line, without other columns",
         )
-    return ids
+    return SentIds(frozenset(ids), ignored_lines)
 
 
 def find_emails_with_several_recipients(

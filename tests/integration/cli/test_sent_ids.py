@@ -44,7 +44,9 @@ def test_only_the_listed_emails_are_cancelled(connection, cancel, file):
 
     result = cancel()
 
-    assert (result.code, result.out, result.err) == (0, "2 messages cancelled.\n", "")
+    assert (result.code, result.out) == (0, "2 messages cancelled.\n")
+    assert "ignored 2 lines" in result.err
+    assert "line 6" in result.err
     assert read_statuses(connection) == {
         by_header: "cancelled",
         by_id: "cancelled",
@@ -59,7 +61,9 @@ def test_only_the_listed_emails_are_cancelled(connection, cancel, file):
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
 def test_file_may_come_from_a_spreadsheet(connection, cancel, file, encoding):
     first, second = insert_emails(connection, 2)
-    file.write_bytes(f'Message-ID\r\n"<{first.hex}@example.com>"\r\n\r\n {str(second).upper()} \r\n'.encode(encoding))
+    file.write_bytes(
+        f'Message-ID\r\n"<{first.hex}@example.com>"\r\n\r\n {str(second).upper()}\xa0\r\n'.encode(encoding)
+    )
 
     assert cancel().code == 0
     assert set(read_statuses(connection).values()) == {"cancelled"}
@@ -146,3 +150,19 @@ def test_events_are_cancelled_only_at_the_destination_that_has_them(connection, 
         (unlisted, "crm", "PENDING"),
         *((id_, "erp", "PENDING") for id_ in (routed, unrouted, unlisted)),
     }
+
+
+def test_replay_says_that_it_leaves_out_the_cancelled_events(connection, run, cancel, file, tmp_path):
+    destinations = tmp_path / "destinations.toml"
+    destinations.write_text('[destinations.crm]\nurl = "https://crm.example/"\nevents = ["*"]\n')
+    cancelled, *_ = (emit(connection, "order.placed", {}, entity=("order", number)) for number in (1, 2, 3))
+    route_events(connection, configure("crm"))
+    file.write_text(str(cancelled))
+    cancel("--destination", "crm", command=["events", "cancel"])
+    connection.execute("UPDATE outbox_event_deliveries SET status = 'SENT', sent_at = now() WHERE status = 'PENDING'")
+
+    def replay(*arguments):
+        return run("events", "replay", "crm", "--dry-run", *arguments, OUTBOX_MAIL_DESTINATIONS=str(destinations))
+
+    assert "leaves out 1 event" in replay("--since", "1d").err
+    assert replay("--entity", "order:2").err == ""

@@ -282,6 +282,7 @@ def test_every_message_in_the_backup_arrives(deployment, postgres, has_logs):
         for number, step in enumerate(STEPS[1:-1], start=1):
             if step.startswith("Start "):
                 platform.start_services()
+                platform.emit("sent", None, "invoice.issued")
                 later_event = platform.emit("sent", None, "order.paid", entity="busy")
             for line in cancellations if has_logs and "#cancel-what-was-already-sent" in step else ():
                 assert (result := platform.run_command(line)).code == 0, result
@@ -301,6 +302,7 @@ def test_every_message_in_the_backup_arrives(deployment, postgres, has_logs):
         assert {name for _, name in duplicated} == {"store", "books"}
     else:
         assert {str(id_) for id_, _ in duplicated} >= in_old_database
-    assert [line.split()[1] for line in platform.read_invoices()] == ["False", "True"]
+    # The backup's invoice is sent twice, and a new one must not be taken for a duplicate.
+    assert [line.split()[1] for line in sorted(platform.read_invoices())] == ["False", "True", "False"]
     numbers = {UUID(request.id): request.sequence for request in platform.receiver.list_accepted("crm")}
     assert numbers.pop(later_event) > max(numbers.values())
