@@ -66,6 +66,8 @@ GRANT SELECT (id, entity_type, entity_id, status, due_at, sent_at, failed_at, at
     hold_id, ordering_key, tags, created_at, send_at, provider_message_id) ON email_messages TO outbox_producer;
 GRANT SELECT (outcomes) ON email_messages TO outbox_producer;
 GRANT SELECT (message_id, error_code, failed_at) ON email_attempts TO outbox_producer;
+GRANT SELECT (provider) ON email_messages, outbox_event_deliveries TO outbox_producer;
+GRANT SELECT (message_id, failed_at) ON outbox_event_attempts TO outbox_producer;
 GRANT SELECT (id, entity_type, entity_id, status, due_at, sent_at, failed_at, attempt_count, error_code, error_message,
     hold_id, ordering_key, tags, event_id, destination, type, ordering_seq, blocks) ON outbox_event_deliveries TO
     outbox_producer;
@@ -94,6 +96,8 @@ GRANT SELECT (id, entity_type, entity_id, status, due_at, sent_at, failed_at, at
     hold_id, ordering_key, tags, created_at, send_at, provider_message_id) ON email_messages TO outbox_api;
 GRANT SELECT (outcomes) ON email_messages TO outbox_api;
 GRANT SELECT (message_id, error_code, failed_at) ON email_attempts TO outbox_api;
+GRANT SELECT (provider) ON email_messages, outbox_event_deliveries TO outbox_api;
+GRANT SELECT (message_id, failed_at) ON outbox_event_attempts TO outbox_api;
 GRANT SELECT (id, entity_type, entity_id, status, due_at, sent_at, failed_at, attempt_count, error_code, error_message,
     hold_id, ordering_key, tags, event_id, destination, type, ordering_seq, blocks) ON outbox_event_deliveries TO
     outbox_api;

@@ -122,18 +122,24 @@ def read_connection_errors(
 ) -> Generator[Statement | CopyStatement, Rows, AccountErrors]:
     """Return the errors of the providers with these full names.
 
-    An open circuit breaker has the provider's latest error. Until one opens, the account's own messages tell.
+    An open circuit breaker has the provider's latest error. Until one opens, the account's messages show it, if the
+    role may read where they were tried.
     """
     if not names:
         return AccountErrors({}, {})
     breakers = {}
-    [role] = yield from select_json_rows(build_error_access_sql(outbox), {})
+    [role] = yield from select_json_rows(
+        f"""{build_error_access_sql(outbox)}, has_column_privilege('{outbox.table}', 'provider', 'SELECT')
+            AND has_column_privilege('{outbox.attempts}', 'failed_at', 'SELECT') AS may_read_attempts""",
+        {},
+    )
     if role["access"] is not None:
         sql = build_account_errors_sql(outbox, role["access"])
         rows = yield from select_json_rows(sql, {"names": encode_array(list(names))})
         breakers = {row["value"]: AccountError(row["error_code"], row["reason"]) for row in rows}
     found = {name: error for name, error in breakers.items() if error.code in _BREAKER_CODES}
-    if others := [name for name in names if name not in breakers]:
+    others = [name for name in names if name not in breakers]
+    if others and role["may_read_attempts"]:
         parameters = {"names": encode_array(others), "codes": encode_array(sorted(CONNECTION_ERROR_CODES))}
         rows = yield from select_json_rows(_build_message_errors_sql(outbox), parameters)
         found |= {row["name"]: AccountError(row["error_code"], row["error_message"]) for row in rows}
@@ -150,7 +156,7 @@ def _generalize_error(error: AccountError) -> AccountError:
 
 def _build_recent_messages_sql(outbox: Outbox) -> str:
     """Return a query for the recent messages of the provider ``requested``, newest first."""
-    columns = "m.status, m.error_code, m.error_message, m.due_at, m.sent_at"
+    columns = "m.id AS row_id, m.status, m.provider, m.error_code, m.error_message, m.sent_at"
     # The row comparison is always true. Only the account's index supports it, so other accounts' rows are never read.
     newest = f"""WHERE m.account = requested.account AND (m.account, m.created_at) >= (requested.account, '-infinity')
         ORDER BY m.created_at DESC, m.id DESC LIMIT {MAX_RECENT_MESSAGES}"""
@@ -165,8 +171,12 @@ def _build_message_errors_sql(outbox: Outbox) -> str:
     """Return a query for the error of each provider's newest failed message, unless a success has followed it."""
     recent = _build_recent_messages_sql(outbox)
     is_operator_note = " OR ".join(f"starts_with(m.error_message, '{prefix}')" for prefix in OPERATOR_NOTES)
-    # The search ends at a sent message, so a healthy account costs a few rows. The time of a failure is not stored, but
-    # it is not after the due time that the failure set.
+    # A shared provider's error is the platform's. Settings that cannot be looked up reach no provider at all.
+    is_own_error = "(m.provider = requested.name OR starts_with(m.error_code, 'account_'))"
+    # Only a failure that uses an attempt has its time stored. Assuming the earliest time blames no healthy account.
+    failed_at = f"""greatest(newest.created_at,
+        (SELECT max(a.failed_at) FROM {outbox.attempts} a WHERE a.message_id = newest.row_id))"""
+    # The search ends at a sent message, so a healthy account costs a few rows.
     return f"""
         SELECT requested.name, newest.error_code, newest.error_message
         FROM (SELECT name, {build_provider_part_sql("name")} AS provider, {build_account_part_sql("name")} AS account
@@ -174,10 +184,10 @@ def _build_message_errors_sql(outbox: Outbox) -> str:
         CROSS JOIN LATERAL (
             SELECT m.* FROM ({recent}) m
             WHERE (m.status = '{Status.SENT}' OR m.status <> '{Status.FAILED}'
-                AND m.error_code = ANY (%(codes)s::text[]) AND NOT ({is_operator_note})) IS TRUE
+                AND m.error_code = ANY (%(codes)s::text[]) AND {is_own_error} AND NOT ({is_operator_note})) IS TRUE
             ORDER BY m.created_at DESC, m.id DESC LIMIT 1) newest
         WHERE CASE WHEN newest.status <> '{Status.SENT}'
-            THEN NOT EXISTS (SELECT FROM ({recent}) m WHERE m.sent_at > newest.due_at OFFSET 0) END"""
+            THEN NOT EXISTS (SELECT FROM ({recent}) m WHERE m.sent_at > {failed_at} OFFSET 0) END"""
 
 
 def add_account_errors(

@@ -380,7 +380,7 @@ def _report_shared_entries(connection: Connection[Any], shared: Sequence[Suppres
     for entry in named:
         # The command also removes what other tenants' recipients have asked for, which must not be a surprise.
         count = accounts[entry.address]
-        others = f" and its entries for {format_quantity(count, 'account')}" if count else ""
+        others = f", and also the separate entries of {format_quantity(count, 'account')}" if count else ""
         arguments = shlex.join(["--", entry.address] if entry.address.startswith("-") else [entry.address])
         advice = f"To remove that entry{others}: outbox-mail suppressions remove {arguments}"
         _warn(f"{_describe_shared_entry(entry)}. {advice}")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 from psycopg import Connection
@@ -16,7 +16,9 @@ from outbox_mail.operations.accounts.errors import (
 )
 from outbox_mail.operations.accounts.messages import group_pending_messages
 from outbox_mail.operations.doctor.finding import CheckResult, Topic, pluralize, report_warning
-from outbox_mail.operations.holds.listing import Hold, describe_hold_target, list_holds
+from outbox_mail.operations.holds.listing import describe_hold_target, list_holds
+from outbox_mail.outbox.connection_errors import AccountError
+from outbox_mail.outbox.holds.kinds import HoldKind
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.stats.accounts import list_held_accounts
 from outbox_mail.text import redact_text
@@ -44,7 +46,12 @@ def _explain_holds(connection: Connection[Any], account: str) -> list[CheckResul
     results: list[CheckResult] = []
     for outbox in (MAIL, EVENTS):
         holds = list_holds(connection, outbox, account=account)
-        results += _explain_errors(connection, outbox, account, holds)
+        lanes = {group.lane for group in group_pending_messages(connection, outbox, account)}
+        errors = fetch_errors_of_account(connection, outbox, account, lanes)
+        if account not in list_held_accounts(connection, outbox):
+            # A circuit breaker slows an account down before the other reports count it as held.
+            holds = [hold for hold in holds if hold.kind != HoldKind.BREAKER or hold.value not in errors]
+        results += _explain_errors(outbox, account, drop_errors_of_breakers(errors, holds))
         for hold in holds:
             if hold.active:
                 target = describe_hold_target(hold.scope, hold.value, outbox, quoted=False)
@@ -55,12 +62,8 @@ def _explain_holds(connection: Connection[Any], account: str) -> list[CheckResul
     return results
 
 
-def _explain_errors(
-    connection: Connection[Any], outbox: Outbox, account: str, holds: Sequence[Hold]
-) -> Iterator[CheckResult]:
-    lanes = {group.lane for group in group_pending_messages(connection, outbox, account)}
-    errors = fetch_errors_of_account(connection, outbox, account, lanes)
-    for provider, error in drop_errors_of_breakers(errors, holds).items():
+def _explain_errors(outbox: Outbox, account: str, errors: Mapping[str, AccountError]) -> Iterator[CheckResult]:
+    for provider, error in errors.items():
         found = f"{describe_failed_connection(outbox, provider)} ({error.code}: {redact_text(error.text)})"
         advice = f"Check the account's settings and server. Its {outbox.plural_noun} are tried again automatically"
         yield report_warning(f"account {account}", found, advice, f"account {account} is failing").about(Topic.ACCOUNTS)

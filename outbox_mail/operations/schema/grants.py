@@ -211,6 +211,9 @@ _READ_STATUSES: Final = (
     # Needed to tell whether and when a cancelled email was accepted for a recipient.
     Grant(_READ, (MAIL.table,), ("outcomes",)),
     Grant(_READ, (MAIL.attempts,), ("message_id", "error_code", "failed_at")),
+    # Needed to tell whether an error came from an account's own provider, and whether a success has followed it.
+    Grant(_READ, _MESSAGES, ("provider",)),
+    Grant(_READ, (EVENTS.attempts,), ("message_id", "failed_at")),
     Grant(_READ, (EVENTS.table,), (*_STATUS_COLUMNS, "event_id", "destination", "type", "ordering_seq", "blocks")),
     Grant(_READ, _HOLDS, ("id", "kind", "scope", "value", "starts_at", "until", "probe_id", "early_probe_at")),
     Grant(

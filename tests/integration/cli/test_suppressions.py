@@ -260,7 +260,7 @@ def test_removal_for_an_account_says_that_the_shared_entry_remains(run_with_entr
 
     assert result.code == 0
     assert "ada@example.com is suppressed for all accounts" in result.err
-    assert "and its entries for 1 account:" in result.err
+    assert "the separate entries of 1 account:" in result.err
 
 
 def test_removal_for_an_account_leaves_another_accounts_entry(run_with_entries) -> None:

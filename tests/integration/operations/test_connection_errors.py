@@ -17,7 +17,7 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.accounts.status import read_account_status
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.testing.sink import Fault, FaultAction, SmtpStep
-from tests.support.account_states import insert_message, start_processes
+from tests.support.account_states import insert_message, name_own_provider, start_processes
 from tests.support.commands import InProcessRunner
 from tests.support.fixtures.console import browse
 from tests.support.incidents.installation import OWN_ACCOUNT, Installation
@@ -48,6 +48,7 @@ def read_status(connection, outbox: Outbox, id_: UUID) -> tuple[str, str | None]
 
 def insert(connection, outbox: Outbox, account: str = "acme", status: str = "PENDING", **columns) -> UUID:
     """Insert the account's newest message, and return the id that the application knows."""
+    columns.setdefault("provider", name_own_provider(outbox, account) if "error_code" in columns else None)
     id_ = insert_message(connection, outbox, account, status, **columns)
     if outbox is MAIL:
         return id_
@@ -97,6 +98,7 @@ def test_reports_show_the_error_until_the_account_succeeds(
 
         assert len(list_reports_with_error(OWN_ACCOUNT)) == 6
         assert read_account_status(connection, outbox, OWN_ACCOUNT, stale_seconds=3600).state == "failing"
+        assert "is failing" in site.build_runner()("doctor", "--account", OWN_ACCOUNT).out
         assert "Waiting for a worker" not in read_text(console.get(f"/accounts/{OWN_ACCOUNT}"))
         assert list_reports_with_error("fern") == []
 
@@ -145,9 +147,10 @@ def test_account_whose_only_message_hangs_is_failing(connection, browse, outbox:
         {"error_code": "recipients_deferred", "error_message": "mailbox full"},
         {"error_code": "http_403", "error_message": "this order is locked"},
         {"error_code": "timeout", "error_message": "requeued by ayse: a private note"},
+        {"provider": "erp", **TIMED_OUT},
         {"status": "FAILED", **TIMED_OUT},
     ],
-    ids=["recipient", "event", "requeued", "failed"],
+    ids=["recipient", "event", "requeued", "shared provider", "failed"],
 )
 def test_error_of_one_message_is_not_the_accounts(connection, outbox: Outbox, columns) -> None:
     insert(connection, outbox, **columns)
@@ -157,7 +160,7 @@ def test_error_of_one_message_is_not_the_accounts(connection, outbox: Outbox, co
 
 @both_channels
 @pytest.mark.parametrize(
-    ("is_newer", "sent_at", "code"), [(False, -2 * HOUR, "timeout"), (False, timedelta(0), None), (True, -HOUR, None)]
+    ("is_newer", "sent_at", "code"), [(False, -2 * HOUR, "timeout"), (False, HOUR, None), (True, -HOUR, None)]
 )
 def test_only_a_later_success_ends_the_error(connection, outbox: Outbox, is_newer, sent_at, code) -> None:
     messages = [{"status": "SENT", "sent_at": sent_at}, {"due_at": HOUR if is_newer else -HOUR, **TIMED_OUT}]
@@ -165,6 +168,33 @@ def test_only_a_later_success_ends_the_error(connection, outbox: Outbox, is_newe
         insert(connection, outbox, **columns)
 
     assert read_status(connection, outbox, insert(connection, outbox)) == ("waiting", code)
+
+
+@both_channels
+@pytest.mark.parametrize(("failed_at", "code"), [(-2 * HOUR, None), (timedelta(0), "timeout")])
+def test_success_of_an_older_message_ends_the_error(connection, producer, outbox: Outbox, failed_at, code) -> None:
+    insert(connection, outbox, status="SENT", sent_at=-HOUR)
+    insert(connection, outbox, due_at=HOUR, **TIMED_OUT)
+    connection.execute(
+        f"""INSERT INTO {outbox.attempts} (message_id, claim, error_class, error_code, error_message, failed_at)
+            SELECT id, 1, 'transient', 'timeout', '', now() + %s FROM {outbox.table} WHERE status = 'PENDING'""",
+        [failed_at],
+    )
+    for table in (outbox.table, "outbox_events"):
+        connection.execute(f"UPDATE {table} SET created_at = created_at - interval '3 hours'")
+
+    assert read_status(producer, outbox, insert(connection, outbox)) == ("waiting", code)
+
+
+@both_channels
+def test_role_with_earlier_grants_reads_only_a_messages_own_error(connection, outbox: Outbox) -> None:
+    insert(connection, outbox, **TIMED_OUT)
+    waiting = insert(connection, outbox)
+
+    with connection.transaction(force_rollback=True):
+        connection.execute(f"REVOKE SELECT (provider) ON {outbox.table} FROM outbox_producer")
+        connection.execute("SET LOCAL ROLE outbox_producer")
+        assert read_status(connection, outbox, waiting) == ("waiting", None)
 
 
 @both_channels
