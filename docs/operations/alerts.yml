@@ -18,7 +18,8 @@ groups:
   - name: outbox-mail
     rules:
       # The last two lines add an alert without a channel if every channel in use is in maintenance.
-      # Events do not use the scope "all", so that an inhibit rule that matches only this scope never mutes email for them.
+      # Maintenance of all events has the scope "all events". An inhibit rule that matches scope="all" without comparing
+      # channels would otherwise mute the alerts about email too.
       - alert: OutboxMailMaintenance
         expr: |
           max by (job, channel, scope, template, provider, kind, destination) (
@@ -122,10 +123,18 @@ groups:
           action: Run outbox-mail health, check the process log, and restart the process.
           runbook_url: runbooks.md#outboxmailprocessmissing
 
-      # With the default settings, a process retries at least every 40 seconds, so an outage has an error in every minute.
+      # The alert starts if there is an error in the last minute and there was one 5 to 10 minutes ago, so one short outage
+      # is silent. It then continues until five minutes pass without an error.
       - alert: OutboxMailBrokerUnreachable
-        expr: count by (job) (outbox_mail_publish_errors_total != outbox_mail_publish_errors_total offset 1m)
-        for: 5m
+        expr: |
+          sum by (job) (increase(outbox_mail_publish_errors_total[5m])) > 0
+          and on (job) (
+            (
+              outbox_mail_publish_errors_total > outbox_mail_publish_errors_total offset 1m
+              and on (job) increase(outbox_mail_publish_errors_total[5m] offset 5m) > 0
+            )
+            or ALERTS{alertname="OutboxMailBrokerUnreachable"}
+          )
         labels: {service: outbox-mail, severity: warning}
         annotations:
           channels: mail, events
@@ -142,11 +151,18 @@ groups:
           action: Find out why Redis was restarted or flushed, and check that maxmemory-policy is noeviction.
           runbook_url: runbooks.md#outboxmailbrokerlostcontents
 
+      # The alert starts and ends like OutboxMailBrokerUnreachable.
       - alert: OutboxMailDatabaseErrors
         expr: |
-          count by (job, process) (outbox_mail_database_errors_total != outbox_mail_database_errors_total offset 1m)
+          sum by (job, process) (increase(outbox_mail_database_errors_total[5m])) > 0
+          and on (job, process) (
+            (
+              outbox_mail_database_errors_total > outbox_mail_database_errors_total offset 1m
+              and on (job, process) increase(outbox_mail_database_errors_total[5m] offset 5m) > 0
+            )
+            or ALERTS{alertname="OutboxMailDatabaseErrors"}
+          )
           unless on (job) max_over_time(outbox_mail_database_read_only[5m]) == 1
-        for: 5m
         labels: {service: outbox-mail, severity: warning}
         annotations:
           channels: mail, events
@@ -185,7 +201,7 @@ groups:
           runbook_url: runbooks.md#outboxmailaccountsrejected
 
       # The ratio also rises when sent emails leave the gauge's 15 minutes. So the alert starts only in a minute with new
-      # failures, and then continues while the ratio is high.
+      # failures, and then continues while the ratio is high. last_over_time() bridges a missed scrape or a relay's restart.
       - alert: OutboxMailManyFailures
         expr: |
           sum by (job) (max by (job, template, cause) (outbox_mail_failed_lately))
@@ -193,7 +209,11 @@ groups:
           > 0.05
           and sum by (job) (max by (job, template, cause) (outbox_mail_failed_lately)) > 10
           and on (job) (
-            (outbox_mail_failed_lately unless outbox_mail_failed_lately <= outbox_mail_failed_lately offset 1m)
+            (
+              max by (job, template, cause) (outbox_mail_failed_lately)
+              unless max by (job, template, cause) (outbox_mail_failed_lately)
+                <= max by (job, template, cause) (last_over_time(outbox_mail_failed_lately[2m] offset 1m))
+            )
             or ALERTS{alertname="OutboxMailManyFailures"}
           )
         labels: {service: outbox-mail, channel: mail, severity: warning}
@@ -217,7 +237,11 @@ groups:
               > on (job) group_left () (0.003 * clamp_max(max by (job) (outbox_mail_sent_lately), 100000))
           )
           and on (job, kind) (
-            (outbox_mail_feedback_lately unless outbox_mail_feedback_lately <= outbox_mail_feedback_lately offset 1m)
+            (
+              max by (job, provider, kind) (outbox_mail_feedback_lately)
+              unless max by (job, provider, kind) (outbox_mail_feedback_lately)
+                <= max by (job, provider, kind) (last_over_time(outbox_mail_feedback_lately[2m] offset 1m))
+            )
             or ALERTS{alertname="OutboxMailManyBounces"}
           )
         labels: {service: outbox-mail, channel: mail, severity: warning}
@@ -271,11 +295,13 @@ groups:
           action: Check the workers' logs and memory use. The given_up result counts messages that failed for this reason.
           runbook_url: runbooks.md#outboxmailleasesrunout
 
-      # The provider is slow now, and was slow ten minutes ago. The alert starts only in a minute with slow sends.
+      # The provider is slow now, and was slow in each of the last ten minutes. The alert starts only in a minute with slow sends.
       - alert: OutboxMailProviderSlow
         expr: |
           histogram_quantile(0.95, sum by (job, provider, le) (rate(outbox_mail_send_seconds_bucket{provider!="account"}[10m]))) > 20
-          and histogram_quantile(0.95, sum by (job, provider, le) (rate(outbox_mail_send_seconds_bucket[10m] offset 10m))) > 20
+          and count_over_time(
+            (histogram_quantile(0.95, sum by (job, provider, le) (rate(outbox_mail_send_seconds_bucket[10m]))) > 20)[10m:1m]
+          ) >= 10
           and on (job, provider) (
             histogram_quantile(0.95, sum by (job, provider, le) (
               outbox_mail_send_seconds_bucket - outbox_mail_send_seconds_bucket offset 1m

@@ -119,8 +119,9 @@ MAIL_GAUGES: Final = (
     ),
     Gauge(
         "outbox_mail_rejected_accounts",
-        "Accounts whose emails a shared provider rejects with such an error. Absent if the error also affects an email "
-        "without an account, or affects five accounts, because an operator must then fix it.",
+        "Accounts whose emails a shared provider rejects with a configuration error, such as an unverified From "
+        "address. Absent if the error also affects an email without an account, or affects five accounts, because an "
+        "operator must then fix it.",
         ("error_code",),
     ),
     Gauge(

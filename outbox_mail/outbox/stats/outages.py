@@ -10,7 +10,7 @@ from psycopg import Connection
 from psycopg.rows import class_row
 
 from outbox_mail.errors import ErrorClass
-from outbox_mail.outbox.accounts import IS_ACCOUNT_PROVIDER_HOLD, build_provider_part_sql
+from outbox_mail.outbox.accounts import IS_ACCOUNT_PROVIDER_HOLD, build_account_part_sql, build_provider_part_sql
 from outbox_mail.outbox.holds.account_breakers import build_has_messages_sql
 from outbox_mail.outbox.holds.conditions import IS_REPORTED, IS_REQUESTED_PAUSE, build_hold_is_active_sql
 from outbox_mail.outbox.holds.kinds import IS_BREAKER, build_is_maintenance_sql
@@ -19,6 +19,7 @@ from outbox_mail.outbox.stats.accounts import USED_OWN_PROVIDER
 from outbox_mail.outbox.stats.failures import MIN_OUTAGE_ACCOUNTS, build_retrying_sql
 from outbox_mail.outbox.status import Status
 
+_MAX_ACCOUNT_ROWS: Final = 200
 _MAX_AUDIT_ENTRIES: Final = 20_000
 _MAX_SENT_ROWS: Final = 10_000
 
@@ -38,24 +39,48 @@ class Outage:
     """The number of accounts that cannot connect, or 0 if the provider's shared circuit breaker is open."""
 
 
+def _build_newest_messages_sql(outbox: Outbox, name: str) -> str:
+    """Return a query for the newest messages of the account in ``name``, the SQL for a provider's full name.
+
+    An event that was not routed to that destination is a row of NULLs.
+    """
+    account = build_account_part_sql(name)
+    # The row comparison is always true. Only the account's index supports it, so other accounts' rows are never read.
+    newest = f"""WHERE m.account = {account} AND (m.account, m.created_at) >= ({account}, '-infinity')
+        ORDER BY m.created_at DESC, m.id DESC LIMIT {_MAX_ACCOUNT_ROWS}"""
+    columns = "m.status, m.provider, m.created_at, m.sent_at"
+    if not outbox.has_destinations:
+        return f"SELECT {columns} FROM {outbox.table} m {newest}"
+    return f"""SELECT m.* FROM (SELECT m.id FROM outbox_events m {newest}) e
+        LEFT JOIN LATERAL (SELECT {columns} FROM {outbox.table} m
+            WHERE m.event_id = e.id AND m.destination = {build_provider_part_sql(name)} LIMIT 1) m ON true"""
+
+
 def _build_first_openings_sql(outbox: Outbox) -> str:
-    """Return a query for the time at which each provider's circuit breaker first opened since it last worked.
+    """Return a query for the time at which each account in ``failures`` began to fail, if that was before a retry.
 
     An operator's retry closes a breaker, and its row then says only when it opened again. The audit log has every
-    opening ("hold"), and every recovery that a probe found ("lift"). After a retry, only a sent message shows one.
+    opening ("hold"), and every recovery that a probe found ("lift"). An earlier opening counts only if the account has
+    not recovered or sent anything since, and a message from that time is still unsent, because sent ones may have been
+    deleted. If the account's newest messages do not show this, its failure counts as new.
     """
     return f"""
-        WITH events AS (
-            SELECT j.about ->> 'value' AS name, j.noted_at AS at, j.action = 'hold' AS is_opening
+        WITH audited AS (
+            SELECT j.about ->> 'value' AS name, array_agg(j.noted_at) FILTER (WHERE j.action = 'hold') AS openings,
+                max(j.noted_at) FILTER (WHERE j.action = 'lift') AS recovered_at
             FROM (SELECT channel, action, noted_at, about FROM outbox_journal
                 ORDER BY id DESC LIMIT {_MAX_AUDIT_ENTRIES}) j
-            WHERE j.channel = '{outbox.name}' AND j.action IN ('hold', 'lift')
-            UNION ALL
-            (SELECT m.provider, m.sent_at, false FROM {outbox.table} m
-                WHERE m.status = '{Status.SENT}' ORDER BY m.sent_at DESC LIMIT {_MAX_SENT_ROWS}))
-        SELECT e.name, min(e.at) AS opened_at
-        FROM (SELECT *, max(at) FILTER (WHERE NOT is_opening) OVER (PARTITION BY name) AS worked_at FROM events) e
-        WHERE e.is_opening AND e.at >= coalesce(e.worked_at, '-infinity') GROUP BY 1"""
+            WHERE j.channel = '{outbox.name}' AND j.action IN ('hold', 'lift') GROUP BY 1),
+        reopened AS MATERIALIZED (
+            SELECT * FROM audited a WHERE EXISTS (SELECT FROM failures f
+                WHERE f.name = a.name AND f.since > ANY (a.openings)))
+        SELECT r.name, (SELECT min(at) FROM unnest(r.openings) at WHERE at >= newest.unsent_since
+            AND at >= greatest(r.recovered_at, newest.sent_at, '-infinity')) AS opened_at
+        FROM reopened r CROSS JOIN LATERAL (
+            SELECT count(*) AS messages, max(m.sent_at) FILTER (WHERE m.provider = r.name) AS sent_at,
+                min(m.created_at) FILTER (WHERE m.status NOT IN ('{Status.SENT}', '{Status.FAILED}')) AS unsent_since
+            FROM ({_build_newest_messages_sql(outbox, "r.name")}) m) newest
+        WHERE newest.sent_at IS NOT NULL OR newest.messages < {_MAX_ACCOUNT_ROWS}"""
 
 
 def list_outages(connection: Connection[Any], outbox: Outbox) -> list[Outage]:

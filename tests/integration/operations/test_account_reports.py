@@ -23,6 +23,7 @@ from outbox_mail.operations.messages.timeline import build_timeline
 from outbox_mail.outbox.holds.account_breakers import delete_unused_breakers
 from outbox_mail.outbox.holds.parking import get_or_create_throttle
 from outbox_mail.outbox.records import AttemptFailure
+from outbox_mail.outbox.stats import outages
 from outbox_mail.outbox.stats.provider_limits import estimate_account_seconds, list_limits, measure_backlogs
 from outbox_mail.outbox.stats.queue_counts import measure_queue_ages
 from outbox_mail.settings import Settings
@@ -110,6 +111,35 @@ def test_retried_accounts_are_an_outage_only_if_they_had_recovered(connection, d
         hold_account(connection, outbox, account, UNREACHABLE)
 
     assert is_down(connection, database_url, outbox) == have_recovered
+
+
+@CHANNELS
+@pytest.mark.parametrize("successes", ["behind other messages", "behind their own backlog", "deleted"])
+def test_second_outage_is_reported_when_the_recovery_is_hard_to_find(
+    connection, database_url, monkeypatch, outbox, successes
+):
+    monkeypatch.setattr(outages, "_MAX_SENT_ROWS", 1)
+    monkeypatch.setattr(outages, "_MAX_ACCOUNT_ROWS", 4)
+    accounts = [f"shop{number}" for number in range(5)]
+    for account in accounts:
+        hold_account(connection, outbox, account, UNREACHABLE)
+        if successes == "behind their own backlog":
+            for number in range(4):
+                add_message(connection, outbox, account, entity=f"order{number}")
+    connection.execute(
+        f"""UPDATE {outbox.table} SET status = 'SENT', sent_at = now(), provider = %s || account, hold_id = NULL
+            WHERE hold_id IS NOT NULL""",
+        [f"{PROVIDERS[outbox]}/"],
+    )
+    resume(connection, "provider", PROVIDERS[outbox], outbox=outbox)
+    if successes == "deleted":
+        connection.execute(f"DELETE FROM {outbox.table}")
+    send_message(connection, outbox, "healthy")
+
+    for account in accounts:
+        hold_account(connection, outbox, account, UNREACHABLE)
+
+    assert is_down(connection, database_url, outbox)
 
 
 @CHANNELS

@@ -230,7 +230,7 @@ INCIDENTS: Final = (
         has_database=False,
         remedy=[causes.accept_database_connections],
         minutes=1,
-        window_minutes=1,
+        window_minutes=5,
         release=[WITHOUT_ACCOUNTS],
     ),
     Incident(
@@ -253,6 +253,7 @@ INCIDENTS: Final = (
         says=["a lock on outbox_event_deliveries delays events"],
         remedy=[Run("doctor", "PostgreSQL process {PID}", 1), causes.end_locking_session],
         minutes=1,
+        window_minutes=5,
         release=BOTH,
     ),
     Incident(

@@ -7,6 +7,7 @@ import re
 import shutil
 import subprocess
 from collections.abc import Mapping
+from itertools import accumulate
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -108,6 +109,14 @@ CASES: Final = {
         20,
         "ProviderSlow",
     ),
+    "two single sends are slow": Case(
+        {
+            f'{MAIL}send_seconds_bucket{{provider="smtp",le="10"}}': "0x99",
+            f'{MAIL}send_seconds_bucket{{provider="smtp",le="30"}}': "0x4 1x14 2x99",
+            f'{MAIL}send_seconds_bucket{{provider="smtp",le="+Inf"}}': "0x4 1x14 2x99",
+        },
+        21,
+    ),
     "an account is held": Case({f"{MAIL}held_accounts": "0x5 1x200"}, 30, "AccountsHeld"),
     "a pause is forgotten": Case(
         {f'{MAIL}hold_active{{scope="all",maintenance="false"}}': "0x5 1x200"}, 70, "PausedForLong"
@@ -135,6 +144,37 @@ def test_each_alert_fires_on_its_condition(root: Path, tmp_path: Path) -> None:
     assert known == {f"OutboxMail{name}" for case in CASES.values() for name in case.alerts.split()}
 
     _check_with_promtool(rules, [_to_promtool_test(name, case) for name, case in CASES.items()], tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("alert", "metric"),
+    [("BrokerUnreachable", "publish_errors_total"), ("DatabaseErrors", 'database_errors_total{process="worker"}')],
+)
+def test_intermittent_errors_raise_one_lasting_alert(root: Path, tmp_path: Path, alert: str, metric: str) -> None:
+    patterns = {
+        f"one quiet minute in {period}": list(accumulate(int(minute % period > 0) for minute in range(40)))
+        for period in (2, 4, 5, 10)
+    }
+    series = {name: " ".join(map(str, totals)) for name, totals in patterns.items()}
+    series["one failed scrape in 12"] = " ".join("stale" if minute % 12 == 11 else str(minute) for minute in range(40))
+    tests = [
+        _to_promtool_test(name, Case({MAIL + metric: values}, minutes, alert))
+        for name, values in series.items()
+        for minutes in range(8, 26)
+    ]
+    tests.append(_to_promtool_test("the errors have ended", Case({MAIL + metric: "0+1x10 10x30"}, 16)))
+
+    _check_with_promtool(root / "docs/operations/alerts.yml", tests, tmp_path)
+
+
+def test_new_relay_does_not_make_old_failures_or_bounces_new(root: Path, tmp_path: Path) -> None:
+    old = {FAILED % "other": "_x5 20x6 stale", FEEDBACK % "hard_bounce": "_x5 20x6 stale"}
+    test = _to_promtool_test("a relay is replaced", Case(old | SENDING_SLOWS_DOWN, 14))
+    test["input_series"] += [
+        {"series": _of_relay(metric).replace("relay:", "new-relay:"), "values": "_x13 20x5"} for metric in old
+    ]
+
+    _check_with_promtool(root / "docs/operations/alerts.yml", [test], tmp_path)
 
 
 def test_maintenance_alert_has_the_labels_that_the_inhibit_rules_need(root: Path, tmp_path: Path) -> None:
