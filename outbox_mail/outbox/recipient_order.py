@@ -75,7 +75,7 @@ def _build_later_sql(outbox: Outbox) -> str:
         {_FIRST_DUE_AT} AS first_due_at) later"""
 
 
-def build_has_other_kind_sql(outbox: Outbox) -> str:
+def build_may_have_to_wait_sql(outbox: Outbox) -> str:
     """Return a condition that is true if the recipient of ``m`` has a due message of another kind.
 
     Otherwise ``m`` need not wait. The two searches skip the index entries of its own kind, whether live or dead.
@@ -102,7 +102,7 @@ def build_earlier_message_sql(outbox: Outbox, *, counts_despite_hold: str | None
             ELSE m.id <> ALL (%(passed_ids)s::uuid[]) AND ({is_free})
                 AND (m.expires_at IS NULL OR m.expires_at > now())
                 AND {build_is_first_of_key_sql(outbox)} AND NOT {IS_SUSPECT} END"""
-    return f"""CASE WHEN {build_has_other_kind_sql(outbox)} THEN (
+    return f"""CASE WHEN {build_may_have_to_wait_sql(outbox)} THEN (
         SELECT (array_agg(d.id ORDER BY d.first_due_at, d.id) FILTER (WHERE d.is_ahead))[1]
         FROM {_build_later_sql(outbox)} CROSS JOIN LATERAL (
             SELECT m.id, {_FIRST_DUE_AT} AS first_due_at, m.{outbox.kind} <> later.kind AS is_other_kind,

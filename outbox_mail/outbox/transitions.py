@@ -41,7 +41,7 @@ from outbox_mail.outbox.holds.conditions import (
     build_provider_holds_sql,
     build_seconds_until_maintenance_sql,
 )
-from outbox_mail.outbox.recipient_order import build_earlier_message_sql, build_has_other_kind_sql
+from outbox_mail.outbox.recipient_order import build_earlier_message_sql, build_may_have_to_wait_sql
 from outbox_mail.outbox.records import (
     CLAIMED_COLUMNS,
     HAS_ACCEPTED_RECIPIENT,
@@ -88,7 +88,7 @@ def _build_claim_sql(
     if keeps_recipient_order and with_related:
         claimable += f" AND {build_earlier_message_sql(outbox)} IS NULL"
     elif keeps_recipient_order:
-        claimable += f" AND NOT {build_has_other_kind_sql(outbox)}"
+        claimable += f" AND NOT {build_may_have_to_wait_sql(outbox)}"
     lease = ""
     if outbox.tracks_calls:
         lease = f", lease_seconds = (%(leases)s::jsonb ->> m.{outbox.route})::float8"
