@@ -144,7 +144,7 @@ def _time_call(do: Callable[..., None], *ids: UUID) -> float:
 def open_sessions(url: str) -> Iterator[DatabaseSessions]:
     """Enqueue the due rows and open a relay and a worker connection."""
     with psycopg.connect(url) as connection:
-        enqueue_many(connection, (service.mail("a@example.com") for _ in range(DUE_ROWS)))
+        enqueue_many(connection, (service.mail(service.make_address()) for _ in range(DUE_ROWS)))
         connection.commit()
         connection.autocommit = True
         connection.execute("VACUUM (ANALYZE) email_messages")
@@ -191,7 +191,7 @@ class ContinuousBacklog:
         began, before = time.perf_counter(), self._seen()
         while (past := time.perf_counter() - began) < seconds:
             if self.asked - self._seen() < _MIN_BACKLOG:
-                enqueue_many(self.connection, (service.mail("a@example.com") for _ in range(1000)))
+                enqueue_many(self.connection, (service.mail(service.make_address()) for _ in range(1000)))
                 self.connection.commit()
                 self.asked += 1000
             else:

@@ -81,7 +81,7 @@ def measure_broker_latency(connection: Connection, client: redis.Redis, mails: i
 def _time_publish(connection: Connection, client: redis.Redis) -> tuple[float, float]:
     pause()
     wait_until(lambda: _is_relay_asleep(connection), 60, "the relay asleep")
-    id_ = enqueue(connection, **service.mail("a@example.com"))
+    id_ = enqueue(connection, **service.mail(service.make_address()))
     began = time.perf_counter()
     connection.commit()
     committed = time.perf_counter()
@@ -181,7 +181,7 @@ def wait_for_arrival(journal: Journal, address: str) -> float:
 
 def measure_urgent_latency(connection: Connection, journal: Journal, mails: int, bulk: int) -> list[float]:
     """Return the latencies of urgent emails sent at random times during a bulk backlog."""
-    enqueue_many(connection, (service.mail("bulk@example.com", Priority.BULK) for _ in range(bulk)))
+    enqueue_many(connection, (service.mail(service.make_address(), Priority.BULK) for _ in range(bulk)))
     connection.commit()
     before = journal.count
     wait_until(

@@ -230,7 +230,7 @@ def _time_round(connection: Connection) -> tuple[float, float]:
     ids = []
     for _ in range(_TURN):
         with connection.transaction():
-            ids.append(enqueue(connection, **service.mail("a@example.com")))
+            ids.append(enqueue(connection, **service.mail(service.make_address())))
     enqueued = time.perf_counter()
     connection.execute("UPDATE email_messages SET published_at = now() WHERE id = ANY (%s)", [ids])
     for id_ in ids:

@@ -80,7 +80,7 @@ def measure_our_relay(testbed: Testbed, version: Version, rows: int) -> tuple[fl
     ):
         client.flushall()
         connection.execute("TRUNCATE email_messages CASCADE")
-        requests = [{"to": "a@example.com", "template": "HELLO", "parameters": {"n": 1}}] * rows
+        requests = [{"to": f"reader{n}@example.com", "template": "HELLO", "parameters": {"n": 1}} for n in range(rows)]
         version.fill_backlog(environment, "enqueue_many", "email_messages", requests)
         # No worker is running, so a heartbeat must report enough threads for the queue to hold the whole backlog.
         record_heartbeat(connection, "worker", "idle", {THREADS: rows}, started=True)

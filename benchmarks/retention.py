@@ -132,7 +132,7 @@ def compare_claim_times(testbed: Testbed, first: int, rounds: int) -> dict[str, 
         psycopg.connect(testbed.postgres.url, autocommit=True) as keeper,
     ):
         for number in range(first, first + rounds):
-            ids = enqueue_many(worker, (service.mail("a@example.com") for _ in range(10_000)))
+            ids = enqueue_many(worker, (service.mail(service.make_address()) for _ in range(10_000)))
             idle += time_claims(worker, ids, partial(_is_past, time.monotonic() + 1.5))
             removing = threading.Thread(target=ours, args=(keeper, number))
             removing.start()

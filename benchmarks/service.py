@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import signal
 import subprocess
@@ -33,11 +34,17 @@ PARAMETERS: Final[dict[str, Any]] = json.loads((MAIL / "parameters.json").read_t
 WORKER: Final = (str(Path(sys.executable).with_name("outbox-mail")), "worker")
 PROCESSES: Final = 2
 """One worker process per core, as the deployment guide recommends."""
+_recipient_numbers = itertools.count()
 
 
 def mail(address: str, priority: Priority = Priority.NORMAL) -> MessageRequest:
     """Return the ``enqueue`` arguments for the sample email."""
     return {"to": address, "template": TEMPLATE, "parameters": PARAMETERS, "priority": priority}
+
+
+def make_address() -> str:
+    """Return a new address. Emails to one address would wait for each other, which no benchmark means to measure."""
+    return f"recipient{next(_recipient_numbers)}@example.com"
 
 
 class Journal:

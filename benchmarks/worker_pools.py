@@ -137,7 +137,10 @@ def measure(variant: Variant, url: str, broker: str, folder: Path, *, latency_ms
             )
             enqueue_many(
                 connection,
-                [{"to": "a@example.com", "template": "HELLO", "parameters": {"name": "x" * 50}} for _ in range(mails)],
+                [
+                    {"to": f"reader{n}@example.com", "template": "HELLO", "parameters": {"name": "x" * 50}}
+                    for n in range(mails)
+                ],
             )
             before = sum(cpu_seconds(worker.pid) for worker in workers)
             began = time.monotonic()

@@ -1,4 +1,4 @@
-"""The queries that keep one recipient's messages in order, although their kinds take turns.
+"""The queries that keep one recipient's messages in order, although kinds take turns and threads run concurrently.
 
 A message does not start before an earlier due message to the same recipient. The claim enforces this, so it holds
 whichever relay or worker has the two messages. ``deliver/thread_pool.py`` then gives the turn to the earlier one.
@@ -25,6 +25,8 @@ MAX_WAIT_SECONDS: Final = 1.0
 """The longest wait for an earlier message that is being sent, or that cannot take its turn."""
 MAX_DUE_MESSAGES: Final = 20
 """A recipient with more due messages is probably a shared mailbox, whose order would delay other people's email."""
+MAX_DUE_MESSAGES_OF_ONE_KIND: Final = 5
+"""The bound if only messages of the same kind are ahead. A burst of alerts to one address must not go one at a time."""
 _FIRST_DUE_AT: Final = "greatest(m.created_at, m.send_at)"
 
 
@@ -76,15 +78,9 @@ def _build_later_sql(outbox: Outbox) -> str:
 
 
 def build_may_have_to_wait_sql(outbox: Outbox) -> str:
-    """Return a condition that is true if the recipient of ``m`` has a due message of another kind.
-
-    Otherwise ``m`` need not wait. The two searches skip the index entries of its own kind, whether live or dead.
-    """
-    searches = " OR ".join(
-        f"(SELECT true {_build_due_messages_sql(outbox, f'AND m.{outbox.kind} {operator} later.kind', limit=1)})"
-        for operator in "<>"
-    )
-    return f"EXISTS (SELECT FROM {_build_later_sql(outbox)} WHERE {searches})"
+    """Return a condition that is true if the recipient of ``m`` has another due message, so that ``m`` may wait."""
+    other = _build_due_messages_sql(outbox, "AND m.id <> later.id", limit=1)
+    return f"EXISTS (SELECT FROM {_build_later_sql(outbox)} WHERE (SELECT true {other}))"
 
 
 def build_earlier_message_sql(outbox: Outbox, *, counts_despite_hold: str | None = None) -> str:
@@ -102,13 +98,14 @@ def build_earlier_message_sql(outbox: Outbox, *, counts_despite_hold: str | None
             ELSE m.id <> ALL (%(passed_ids)s::uuid[]) AND ({is_free})
                 AND (m.expires_at IS NULL OR m.expires_at > now())
                 AND {build_is_first_of_key_sql(outbox)} AND NOT {IS_SUSPECT} END"""
-    return f"""CASE WHEN {build_may_have_to_wait_sql(outbox)} THEN (
+    return f"""(
         SELECT (array_agg(d.id ORDER BY d.first_due_at, d.id) FILTER (WHERE d.is_ahead))[1]
         FROM {_build_later_sql(outbox)} CROSS JOIN LATERAL (
             SELECT m.id, {_FIRST_DUE_AT} AS first_due_at, m.{outbox.kind} <> later.kind AS is_other_kind,
                 {is_ahead} AS is_ahead
             {_build_due_messages_sql(outbox, limit=MAX_DUE_MESSAGES + 1)}) d
-        HAVING count(*) <= {MAX_DUE_MESSAGES} AND bool_or(d.is_ahead AND d.is_other_kind)) END"""
+        HAVING count(*) <= CASE WHEN bool_or(d.is_ahead AND d.is_other_kind)
+            THEN {MAX_DUE_MESSAGES} ELSE {MAX_DUE_MESSAGES_OF_ONE_KIND} END)"""
 
 
 @cache

@@ -281,7 +281,7 @@ def test_worker_keeps_the_order_once_the_migration_has_run(harness, start, datab
         ({"to": ["other@example.com"], "cc": ["ada@example.com"]}, False),
         ({"account": "acme"}, False),
         ({"priority": Priority.BULK}, False),
-        ({"template": "LATER"}, False),
+        ({"template": "LATER"}, True),
         ({"send_at": HOUR, "due_at": HOUR}, False),
         ({"send_at": HOUR}, False),
         ({"attempt_count": 1, "due_at": HOUR}, False),
@@ -333,6 +333,15 @@ def test_address_with_over_twenty_due_emails_keeps_no_order(connection, due_emai
     insert_emails(connection, 30, send_at=HOUR, due_at=HOUR)
 
     assert can_claim(connection, insert_email(connection, template="LATER")) is not keeps_order
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(("due_emails", "keeps_order"), [(2, True), (5, True), (6, False)])
+def test_up_to_five_due_emails_of_one_template_keep_their_order(connection, due_emails, keeps_order):
+    insert_emails(connection, due_emails - 1)
+    insert_emails(connection, 30, send_at=HOUR, due_at=HOUR)
+
+    assert can_claim(connection, insert_email(connection)) is not keeps_order
 
 
 def test_emails_of_one_sql_statement_keep_the_order_of_its_rows(connection):

@@ -6,23 +6,29 @@ import itertools
 import json
 import random
 import time
-from collections import defaultdict
+from collections import Counter, defaultdict
 from contextlib import ExitStack
 from typing import NamedTuple
 from uuid import UUID
 
 import pytest
+from django.core.mail import EmailMessage
+from django.db import connections, transaction
 
 from outbox_mail import enqueue, enqueue_many
+from outbox_mail.django import EmailBackend
 from outbox_mail.embedded import ports
 from outbox_mail.outbox.process_registry import read_worker_details
 from outbox_mail.testing.sink import Fault, FaultAction, Sink, SinkBehaviour, SmtpStep
+from tests.support.handles import django_connection
 from tests.support.logins import build_role_url
 
 TEMPLATES = ("INVITED", "MOVED", "CANCELLED", "RECEIPT")
+NO_TEMPLATE = "no template"
 ACCOUNTS = (None, "acme", "bolt")
 PEOPLE_PER_PHASE = 25
 OTHER_READERS = 80
+MAX_EMAILS_OF_ONE_TEMPLATE = 5
 LONGEST_WAIT_SECONDS = 1
 LONGEST_COMMIT_SECONDS = 0.5
 """A change is logged with the time at which its transaction began, and becomes visible later."""
@@ -75,9 +81,15 @@ class Histories:
         """Write two transactions for each person, in random order, with one to three emails each."""
         for person in self.random.sample(2 * people, 2 * len(people)):
             templates = self.random.choices(TEMPLATES, k=self.random.randint(1, 3))
-            write = self.random.choice((self.write_singly, self.write_batch, self.write_sql))
+            write = self.random.choice(
+                (self.write_singly, self.write_batch, self.write_sql, self.write_plain, self.write_with_django)
+            )
+            if self.random.random() < 0.25:
+                templates = len(templates) * templates[:1]
             with self.connection.transaction():
                 ids = write([self.build_request(person, each) for each in templates])
+            if write in {self.write_plain, self.write_with_django}:
+                templates = len(templates) * [NO_TEMPLATE]
             self.emails[person] += map(Email, ids, templates)
             time.sleep(self.random.uniform(0, 0.02))
 
@@ -96,6 +108,23 @@ class Histories:
         statement = """INSERT INTO email_messages ("to", template, account)
             VALUES (ARRAY[%(to)s], %(template)s, %(account)s) RETURNING id"""
         return [self.connection.execute(statement, each).fetchone()[0] for each in requests]
+
+    def write_plain(self, requests):
+        return [
+            enqueue(self.connection, to=each["to"], subject=each["template"], text="Hello", account=each["account"])
+            for each in requests
+        ]
+
+    def write_with_django(self, requests):
+        messages = [EmailMessage(each["template"], "Hello", "shop@example.com", [each["to"]]) for each in requests]
+        # The first email takes longer to send, as a receipt with a PDF does.
+        messages[0].attach("receipt.pdf", self.random.randbytes(200_000), "application/pdf")
+        with transaction.atomic():
+            for message, request in zip(messages, requests, strict=True):
+                message.outbox_options = {"account": request["account"], "tags": [f"email{next(self.numbers)}"]}
+                EmailBackend().send_messages([message])
+        query = "SELECT id FROM email_messages WHERE tags @> %s::text[]"
+        return [self.connection.execute(query, [each.outbox_options["tags"]]).fetchone()[0] for each in messages]
 
     def count(self):
         return sum(map(len, self.emails.values()))
@@ -196,7 +225,7 @@ def find_reversed_pairs(histories, attempted_at):
         (earlier, later)
         for emails in histories.emails.values()
         for earlier, later in itertools.combinations(emails, 2)
-        if earlier.template != later.template
+        if earlier.template != later.template or len(emails) <= MAX_EMAILS_OF_ONE_TEMPLATE
     ]
     return pairs, [
         (earlier, later)
@@ -245,6 +274,9 @@ def test_first_attempts_keep_each_persons_order(deployment, connection, tmp_path
         histories.write(people)
 
     with ExitStack() as stack:
+        connections["default"] = stack.enter_context(django_connection(deployment.database_url))
+        stack.callback(connections.__delitem__, "default")
+        connections["default"].set_autocommit(True)
         shared, own = stack.enter_context(ThrottlingSink()), stack.enter_context(ThrottlingSink())
         configure(deployment, tmp_path, shared, own if seed % 2 == 0 else None)
         workers = start_services(deployment, setup, request)
@@ -270,6 +302,8 @@ def test_first_attempts_keep_each_persons_order(deployment, connection, tmp_path
 
     pairs, reversed_pairs = find_reversed_pairs(histories, read_first_attempts(connection, (shared, own)))
     assert len(pairs) > 10 * PEOPLE_PER_PHASE
+    alike = Counter(earlier.template == NO_TEMPLATE for earlier, later in pairs if earlier.template == later.template)
+    assert min(alike[True], alike[False]) > PEOPLE_PER_PHASE
     assert not reversed_pairs, describe_pairs(connection, reversed_pairs)
     assert len(shared.accepted) + len(own.accepted) == histories.count()
     assert bool(own.accepted) == (seed % 2 == 0)

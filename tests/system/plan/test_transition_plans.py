@@ -93,7 +93,7 @@ def test_updates_by_id_use_primary_key(populated_db: Connection, statement: str)
 def test_claim_reads_few_emails_of_a_busy_address(
     populated_db: Connection, database_url: str, others: str, is_generic: bool
 ) -> None:
-    """Live emails of any template end the search after 21 rows, and those of the claimed template are skipped."""
+    """Live emails end the search after 21 rows. The address's dead index entries are read once."""
     if is_generic:
         populated_db.prepare_threshold = 0
         populated_db.execute("SET plan_cache_mode = force_generic_plan")
@@ -115,7 +115,7 @@ def test_claim_reads_few_emails_of_a_busy_address(
 
             assert list(claimed) == [id_]
             assert count_rows_read(populated_db) - rows_before < 100
-            assert entries_after - entries_before < 30
+            assert entries_after - entries_before < 30 + (0 if others == "live" else 2000)
 
 
 def test_event_claim_finds_failed_calls_through_the_partial_index(populated_db: Connection) -> None:
