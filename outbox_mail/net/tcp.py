@@ -190,6 +190,14 @@ class DeadlineSocket:
         wrapped.do_handshake()
         wrapped.setblocking(False)
 
+    def receive_after_failed_tls(self, max_bytes: int) -> bytes:
+        """Return the unencrypted data that a failed TLS handshake has left unread, without waiting for more."""
+        try:
+            self.socket.setblocking(False)
+            return socket.socket.recv(self.socket, max_bytes)
+        except OSError:
+            return b""
+
     def close(self) -> None:
         """Close the socket without sending anything. Safe to call twice or in a forked child."""
         with contextlib.suppress(OSError):

@@ -97,7 +97,7 @@ class Connection:
                 if not self._reserve_connection_slot(SmtpStep.CONNECT):
                     reply = self._behaviour.connection_limit_reply
                     await self._reply_and_close(_LIMIT_GREETING if reply is None else reply)
-                self._queue_reply(b"220 sink.test ESMTP\r\n")
+                self._queue_reply(self._behaviour.greeting)
             while True:
                 line = await self._read_line()
                 await self._enforce_error_limits()

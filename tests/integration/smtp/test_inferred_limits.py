@@ -1,11 +1,14 @@
 """Inferring connection and session limits neither hides a real failure nor multiplies the calls."""
 
+import ssl
 from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import Mock
 
 import pytest
 
-from outbox_mail.errors import ErrorClass, ProviderError
+from outbox_mail.errors import ErrorClass, Overload, ProviderError
 from outbox_mail.mail.providers.base import Deadline, RecipientState
+from outbox_mail.net.tcp import DeadlineSocket
 from outbox_mail.testing.sample_emails import build_composed_email
 from outbox_mail.testing.sink import Fault, FaultAction, SmtpStep
 from outbox_mail.testing.waiting import wait_until
@@ -94,6 +97,25 @@ def test_failed_login_is_reported_although_another_connection_works(connect, sin
     assert error.code == "smtp_535"
     assert error.error_class == ErrorClass.OPERATOR
     assert sink.connections == 2
+
+
+def test_failed_handshake_is_a_connection_limit_while_another_connection_works(
+    connect, sink, server_tls, ca_file, monkeypatch
+):
+    sink.behaviour.tls = server_tls
+    provider = connect(f"{sink.url}?ca_file={ca_file}")
+    failure = ssl.SSLError()
+    failure.reason = "WRONG_VERSION_NUMBER"
+    busy = Fault(SmtpStep.END, FaultAction.SILENCE)
+    sink.behaviour.faults.append(busy)
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(send, provider)
+        wait_until(lambda: busy.struck)
+        monkeypatch.setattr(DeadlineSocket, "start_tls", Mock(side_effect=failure))
+        error = send(provider)
+        sink.drop_connections()
+
+    assert (error.code, error.overload) == ("smtp_tls_failed", Overload.CONCURRENCY)
 
 
 def test_single_refused_greeting_does_not_limit_the_pool_permanently(provider, sink):

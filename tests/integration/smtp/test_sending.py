@@ -100,6 +100,25 @@ def test_connection_carries_no_more_emails_than_allowed(sink: Sink, connect: Cal
     assert sink.connections == 3
 
 
+@pytest.mark.parametrize(
+    ("greeting", "option", "connections"),
+    [
+        (b"220 mail.example ESMTP Exim 4.96 Mon, 04 Jan 2027 10:00:00 +0000\r\n", "", 3),
+        (b"220-mail.example ESMTP Exim 4.98 #2\r\n220 We do not authorize unsolicited email\r\n", "", 3),
+        (b"220 mail.example ESMTP Exim 4.96\r\n", "&max_mails=100", 1),
+        (b"220 exim.example ESMTP Postfix\r\n", "", 1),
+    ],
+)
+def test_connection_to_exim_carries_ten_emails_by_default(
+    sink: Sink, connect: Callable[[str], Provider], greeting: bytes, option: str, connections: int
+) -> None:
+    sink.behaviour.greeting = greeting
+    provider = connect(f"{sink.url}{option}")
+    for _ in range(21):
+        provider.send(build_composed_email(), make_deadline())
+    assert sink.connections == connections
+
+
 def test_connection_that_idled_too_long_is_not_used_again(sink: Sink, connect: Callable[[str], Provider]) -> None:
     provider = connect(f"{sink.url}&keep_seconds=0")
     provider.send(build_composed_email(), make_deadline())

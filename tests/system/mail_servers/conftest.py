@@ -14,6 +14,7 @@ from email.parser import BytesHeaderParser
 from pathlib import Path
 
 import pytest
+import trustme
 
 from outbox_mail.embedded import ports
 from outbox_mail.testing.waiting import wait_until
@@ -145,15 +146,33 @@ anvil unix - - n - 1 anvil
 
 
 class Exim(MailServer):
-    """The binary from Debian's ``exim4-daemon-light``. The package itself conflicts with Postfix."""
+    """The binary from Debian's ``exim4-daemon-light``. The package itself conflicts with Postfix.
+
+    It has Debian's limits: 20 connections, and immediate delivery of only the first ten emails of each. The others wait
+    for a queue run, which Debian starts every 30 minutes and the tests never start.
+    """
 
     user = "Debian-exim"
     queues = ("spool/input/*",)
     program = shutil.which("exim4", path=f"{Path(__file__).parents[3] / '.state/exim/usr/sbin'}:/usr/sbin")
     missing = None if program else "there is no Exim on this machine (.ci/mail_servers installs it)"
 
+    def __init__(self, folder: Path, services: str) -> None:
+        super().__init__(folder, services)
+        self.tls_port = ports.pick_free_port()
+        self.tls_urls = {
+            "starttls": f"smtp://127.0.0.1:{self.port}?ca_file={folder}/ca.pem",
+            "implicit": f"smtps://127.0.0.1:{self.tls_port}?ca_file={folder}/ca.pem",
+        }
+
+    def _listens(self) -> bool:
+        return super()._listens() and not ports.is_port_free(self.tls_port)
+
     def _run(self, settings: str) -> subprocess.Popen[bytes]:
         self._folders("spool")
+        authority = trustme.CA()
+        authority.cert_pem.write_to_path(self.folder / "ca.pem")
+        authority.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(self.folder / "server.pem")
         # Copy the binary, without setuid, to a folder that Exim's user can access.
         program = self.folder / "exim4"
         shutil.copyfile(self.program, program)
@@ -165,10 +184,11 @@ spool_directory = {self.folder}/spool
 log_file_path = {self.folder}/log/%slog
 keep_environment =
 primary_hostname = mail.example
-local_interfaces = 127.0.0.1.{self.port}
+local_interfaces = 127.0.0.1.{self.port} : 127.0.0.1.{self.tls_port}
 host_lookup =
 helo_lookup_domains =
-tls_advertise_hosts =
+tls_on_connect_ports = {self.tls_port}
+tls_certificate = {self.folder}/server.pem
 acl_smtp_rcpt = check_rcpt
 acl_smtp_data = check_data
 {settings}
@@ -194,9 +214,8 @@ inbox:
   headers_add = Delivered-To: $local_part@$domain
   user = {self.user}
 """)
-        # Exim delivers ten messages per connection immediately and leaves the rest to the next queue run.
         return subprocess.Popen(
-            [program, "-C", config, "-bdf", "-q1s"],
+            [program, "-C", config, "-bdf"],
             user=self.user,
             group=self.user,
             extra_groups=[],

@@ -71,6 +71,22 @@ def test_connection_limit_costs_no_attempt(
     assert claims <= 150 + 2 * 60 + 50
 
 
+@pytest.mark.parametrize("tls", ["starttls", "implicit"])
+def test_default_limits_of_exim_delay_no_email(burst: Burst, deployment: Deployment, serve: Serve, tls: str) -> None:
+    server = serve("exim")
+    server.url = server.tls_urls[tls]
+    holds = "SELECT error_code FROM outbox_holds WHERE kind <> 'pace'"
+    burst(server, 400)
+
+    # A circuit breaker's hold disappears when it closes, so it is looked for throughout.
+    deployment.wait_until(lambda: deployment.query(holds) or deployment.count_by_status() == {"SENT": 400}, 180)
+
+    assert deployment.query(holds) == []
+    assert deployment.count_by_status() == {"SENT": 400}
+    assert "no immediate delivery" not in server.log()
+    assert list_recipients(server) == sorted(f"reader-{number}@example.com" for number in range(400))
+
+
 def test_client_slows_down_at_server_rate_limit(burst: Burst, deployment: Deployment, serve: Serve) -> None:
     # The window is long enough for a machine of any speed to reach the limit. A reload starts the next one.
     server = serve("postfix", smtpd_client_message_rate_limit=35, anvil_rate_time_unit="1h")

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from typing import Any
 
 import pytest
 
+from outbox_mail.errors import Overload, ProviderError
 from outbox_mail.mail.providers.base import ComposedEmail, Deadline, RecipientState, SendResult
 from outbox_mail.mail.providers.registry import provider_from_url
 from outbox_mail.testing.sample_emails import build_composed_email
@@ -41,6 +43,20 @@ def test_excess_recipients_are_sent_in_another_transaction(
     assert {outcome.state for outcome in send(mail).outcomes.values()} == {RecipientState.ACCEPTED}
 
     assert server.copies() == dict.fromkeys([(address, mail.message_id) for address in readers], 1)
+
+
+def test_connection_limit_over_implicit_tls_is_recognised_without_a_connection(
+    serve: Serve, sender: Callable[[MailServer], Sender]
+) -> None:
+    server = serve("exim", smtp_accept_max=1)
+    server.url = server.tls_urls["implicit"]
+    with socket.create_connection(("127.0.0.1", server.port), 60) as other_worker:
+        assert other_worker.recv(3) == b"220"
+
+        with pytest.raises(ProviderError) as raised:
+            sender(server)(build_composed_email())
+
+    assert raised.value.overload is Overload.CONCURRENCY
 
 
 def test_session_limit_causes_reconnect(serve: Serve, sender: Callable[[MailServer], Sender]) -> None:

@@ -29,6 +29,9 @@ def may_be_connection_limit(error: ProviderError) -> bool:
     """Return whether a failed connection attempt shows a connection limit, provided that other connections work."""
     if error.overload is not None:
         return False
+    # Exim refuses a connection in plain text even on its implicit TLS port, which fails the handshake.
+    if error.code == "smtp_tls_failed":
+        return True
     return error.error_class is ErrorClass.UNAVAILABLE or (
         error.quotes_smtp_reply and error.code not in _LOGIN_FAILURES
     )

@@ -27,6 +27,7 @@ class EstablishedConnection:
     """A connection that is ready to send. ``extensions`` maps uppercase EHLO keywords to their parameters."""
 
     transport: Transport
+    greeting: SmtpReply
     extensions: dict[str, str]
 
 
@@ -54,13 +55,15 @@ def _connect_and_handshake(
 ) -> EstablishedConnection:
     transport = connect(options.host, options.port, deadline, options.address_filter)
     try:
-        return EstablishedConnection(transport, _perform_handshake(transport, options, context))
+        return _perform_handshake(transport, options, context)
     except BaseException:
         transport.close()
         raise
 
 
-def _perform_handshake(transport: Transport, options: SmtpOptions, context: ssl.SSLContext | None) -> dict[str, str]:
+def _perform_handshake(
+    transport: Transport, options: SmtpOptions, context: ssl.SSLContext | None
+) -> EstablishedConnection:
     encrypted = options.tls is TlsMode.IMPLICIT
     if context and encrypted:
         transport.start_tls(context, options.host)
@@ -86,7 +89,7 @@ def _perform_handshake(transport: Transport, options: SmtpOptions, context: ssl.
             )
     if options.username is not None:
         _authenticate(transport, options, extensions, encrypted=encrypted)
-    return extensions
+    return EstablishedConnection(transport, greeting, extensions)
 
 
 def _read_greeting(transport: Transport, options: SmtpOptions) -> SmtpReply:

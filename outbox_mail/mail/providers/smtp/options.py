@@ -87,8 +87,8 @@ class SmtpOptions:
     keep_seconds: float = 2.0
     """The idle time after which a connection is discarded."""
     max_age_seconds: float = 600.0
-    max_mails: int = 100
-    """The maximum number of emails per connection."""
+    max_mails: int | None = None
+    """The maximum number of emails per connection. By default, it depends on the server's greeting."""
     bounces_to: str | None = None
     """The envelope sender to use instead of the From address. ``{id}`` stands for the email's id."""
     password_is_token: bool = False
@@ -162,7 +162,7 @@ def parse_smtp_options(url: SplitResult) -> SmtpOptions:
         noop_seconds=query.number("noop_seconds", 10.0, lowest=0, highest=3600),
         keep_seconds=query.number("keep_seconds", 2.0, lowest=0, highest=3600),
         max_age_seconds=query.number("max_age_seconds", 600.0, lowest=0, highest=86400),
-        max_mails=int(query.number("max_mails", 100, lowest=1, highest=1_000_000)),
+        max_mails=int(query.number("max_mails", 0, lowest=1, highest=1_000_000)) or None,
         bounces_to=query.address("bounces_to"),
     )
     if options.bounces_to is not None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import ssl
 import time
 from collections.abc import Sequence
@@ -34,6 +35,13 @@ _MAX_REFUSALS: Final = 5
 
 The count is reset whenever an email is accepted. Postfix slows down after 10 errors and disconnects after 20.
 """
+_MAX_MAILS: Final = 100
+_MAX_MAILS_TO_EXIM: Final = 10
+"""Exim accepts further emails on a connection, but leaves them for its next queue run, up to 30 minutes on Debian.
+
+No reply reveals this, so the greeting is the only sign. The limit is Exim's ``smtp_accept_queue_per_connection``.
+"""
+_EXIM_GREETING: Final = re.compile(rb"\sExim(?:\s|$)", re.IGNORECASE)
 _NOOP_SECONDS: Final = 5.0
 _QUIT_SECONDS: Final = 1.0
 _EARLY_REPLY_SECONDS: Final = 0.2
@@ -46,6 +54,8 @@ class SmtpSession:
         """Connect to the SMTP server and authenticate. Raises ``TransportError`` or ``ProviderError`` on failure."""
         self._options = options
         self._ready = open_connection(options, context, cap_deadline(deadline, options.connect_seconds))
+        is_exim = _EXIM_GREETING.search(self._ready.greeting.raw) is not None
+        self._max_mails = options.max_mails or (_MAX_MAILS_TO_EXIM if is_exim else _MAX_MAILS)
         self._opened_at = self._used_at = time.monotonic()
         self._dirty = False
         self._refusals = 0
@@ -117,7 +127,7 @@ class SmtpSession:
         """Return whether the connection is too old, has been idle too long or has sent its maximum number of emails."""
         options = self._options
         return (
-            self.mails >= options.max_mails
+            self.mails >= self._max_mails
             or now - self._opened_at > options.max_age_seconds
             or now - self._used_at > options.keep_seconds
         )

@@ -7,9 +7,10 @@ import ssl
 from enum import Enum
 from typing import Final
 
-from outbox_mail.errors import ErrorClass, FailureScope, ProviderError, build_setup_error
+from outbox_mail.errors import ErrorClass, FailureScope, Overload, ProviderError, build_setup_error
 from outbox_mail.mail.providers.base import Deadline
 from outbox_mail.mail.providers.response_redaction import ResponseRedactor
+from outbox_mail.mail.providers.smtp.classify import RejectionCause, SmtpStage, find_rejection_cause
 from outbox_mail.mail.providers.smtp.replies import SmtpReply
 from outbox_mail.net.tcp import (
     AddressFilter,
@@ -121,6 +122,14 @@ class Transport:
                 "certificate, or pass the CA certificate as ?ca_file=…",
             ) from None
         except ssl.SSLError as error:
+            if self._is_refused_in_plain_text():
+                raise ProviderError(
+                    "smtp_421",
+                    f"{host} refused the connection before the TLS handshake, because it has too many connections",
+                    error_class=ErrorClass.UNAVAILABLE,
+                    reach=FailureScope.ALL,
+                    overload=Overload.CONCURRENCY,
+                ) from None
             raise build_setup_error(
                 "smtp_tls_failed",
                 f"TLS negotiation with {host} failed ({describe_os_error(error)}). Use smtps:// for implicit TLS "
@@ -139,6 +148,15 @@ class Transport:
     def close(self) -> None:
         """Close the socket without sending anything. Safe to call twice or in a forked child."""
         self._socket.close()
+
+    def _is_refused_in_plain_text(self) -> bool:
+        """Return whether the server answered the TLS handshake with a reply about its connection limit, as Exim does.
+
+        If other processes have all of the connections, this is the only evidence of the limit. OpenSSL has consumed the
+        first five bytes, which include the reply code, so only the wording remains.
+        """
+        text = self._socket.receive_after_failed_tls(_MAX_LINE_BYTES).partition(b"\n")[0].decode("ascii", "replace")
+        return find_rejection_cause(421, text, SmtpStage.CONNECT) is RejectionCause.CONNECTIONS
 
     def _read_line(self) -> bytes:
         searched = 0
