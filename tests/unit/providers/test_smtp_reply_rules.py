@@ -73,6 +73,26 @@ def test_unknown_text_is_classified_by_code_and_stage(stage, reply, fault):
     assert find_rejection_cause(int(reply[:3]), reply[4:], stage) is fault
 
 
+@pytest.mark.parametrize("stage", list(SmtpStage))
+@pytest.mark.parametrize(
+    "reply",
+    [
+        "550 5.2.251 Sender throttled due to continuous mailbox full errors.",
+        "550 5.2.252 Sender throttled due to continuous send as denied errors.",
+        "550 5.2.253 Sender throttled due to continuous invalid license errors.",
+        "550 5.2.254 Sender throttled due to continuous too many recipients errors.",
+        "550 5.2.255 Sender throttled due to continuous invalid recipients errors.",
+        "554 5.2.253 InvalidLicenseException; Sender rejected, daily limit exceeded",
+        "554 5.2.0 STOREDRV.Submission.Exception:InvalidLicenseException; Failed to process message",
+    ],
+)
+def test_mailbox_that_microsoft_has_blocked_needs_a_person(reply, stage):
+    error = refused(reply, stage)
+
+    assert error.error_class is ErrorClass.OPERATOR
+    assert error.overload is None
+
+
 @pytest.mark.parametrize(("fault", "example"), EXAMPLES)
 def test_wording_can_report_an_outage_but_never_pauses_the_provider(fault, example):
     error = refused(example, SmtpStage.DATA)

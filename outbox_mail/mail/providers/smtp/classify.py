@@ -213,6 +213,8 @@ _ENHANCED_CODE: Final = re.compile(r"[245]\.(\d{1,3}\.\d{1,3})(?:\s|$)")
 _RECIPIENT_CODE: Final = re.compile(r"[45]\.(?:1\.(?:[12346]|10)|2\.(?:[12]|12[12]))(?:\s|$)")
 _ACCOUNT_MAILBOX: Final = re.compile(r"storedrv\.submission|peak smtp relay limit", re.IGNORECASE)
 """Matches Microsoft and Google replies that use a recipient status code for a problem with the sender's mailbox."""
+_MAILBOX_BLOCKED: Final = re.compile(r"^5\.2\.25[1-5](?:\s|$)|invalidlicenseexception", re.IGNORECASE)
+"""Matches Microsoft's replies for a mailbox that a person must repair. They may say "throttled" or "mailbox full"."""
 _SENDER_REJECTED: Final = re.compile(
     r"""^[45]\.1\.[78]\b
     # Postfix
@@ -237,6 +239,8 @@ def find_rejection_cause(code: int, text: str, stage: SmtpStage) -> RejectionCau
 
     Pass ``SmtpReply.sanitized_text`` as ``text``, so that user-supplied text cannot affect the result.
     """
+    if _MAILBOX_BLOCKED.search(text):
+        return RejectionCause.OPERATOR
     has_recipient = stage in {SmtpStage.RCPT, SmtpStage.DATA}
     found: RejectionCause | None
     if has_recipient and _is_sender_rejected(text):
