@@ -8,8 +8,21 @@ import sys
 from contextlib import closing
 from functools import partial
 from types import ModuleType, SimpleNamespace
+from urllib.parse import parse_qs
 
-from outbox_mail import Account, DestinationAccount, SmtpAccount, emit, enqueue, get_email_statuses, get_event_statuses
+import httpx
+import pytest
+
+from outbox_mail import (
+    Account,
+    AccountUnavailableError,
+    DestinationAccount,
+    SmtpAccount,
+    emit,
+    enqueue,
+    get_email_statuses,
+    get_event_statuses,
+)
 from outbox_mail.events.destinations.config import read_destinations
 from outbox_mail.events.fan_out import route_events
 from outbox_mail.events.outbox import EVENTS
@@ -115,9 +128,13 @@ def release_probes(connection, outbox):
 
 
 class TokenService(FakeApi):
+    """Answers a refresh token other than ``granted`` with the error and Microsoft codes that it names."""
+
     def answer(self, received):
-        if b"refresh_token=granted" not in received.body:
-            return Reply(400, {"error": "invalid_grant"})
+        [token] = parse_qs(received.body.decode())["refresh_token"]
+        if token != "granted":
+            error, *codes = token.split()
+            return Reply(400, {"error": error} | ({"error_codes": list(map(int, codes))} if codes else {}))
         return Reply(200, {"access_token": "fresh-token", "expires_in": 3600})
 
 
@@ -129,7 +146,7 @@ def test_revoked_grant_holds_the_account_until_the_tenant_reconnects(connection,
             smtp_host="127.0.0.1",
             smtp_port=server.port,
             mailbox="shop@acme.example",
-            refresh_token="revoked",
+            refresh_token="invalid_grant",
             token_expires_at=0,
         )
         names = {"CLIENT": {"client_id": "shop"}, "TOKEN_URL": tokens.url, "save_tenant": lambda _: None}
@@ -151,6 +168,31 @@ def test_revoked_grant_holds_the_account_until_the_tenant_reconnects(connection,
 
     assert [email.sender for email in server.accepted] == ["shop@acme.example"] * 2
     assert (len(tokens.received), server.connections) == (2, 1)
+
+
+@pytest.mark.parametrize(
+    ("error", "exception"),
+    [
+        ("interaction_required", AccountUnavailableError),
+        ("consent_required", AccountUnavailableError),
+        ("login_required", AccountUnavailableError),
+        ("access_denied", AccountUnavailableError),
+        ("admin_policy_enforced", AccountUnavailableError),
+        ("unauthorized_client 7000112", AccountUnavailableError),
+        ("invalid_client", httpx.HTTPStatusError),
+        ("unauthorized_client 700016", httpx.HTTPStatusError),
+        ("temporarily_unavailable", httpx.HTTPStatusError),
+    ],
+)
+def test_only_an_oauth_error_that_the_tenant_must_fix_holds_the_account(monkeypatch, error, exception):
+    monkeypatch.delenv("SSL_CERT_FILE", raising=False)
+    tenant = SimpleNamespace(refresh_token=error, token_expires_at=0)
+    with ApiServer(TokenService()) as tokens:
+        names = {"CLIENT": {"client_id": "shop"}, "TOKEN_URL": tokens.url, "save_tenant": None}
+        install_snippet(monkeypatch, "account-oauth", "shop_oauth", find_tenant=lambda _: tenant, **names)
+
+        with pytest.raises(exception):
+            sys.modules["shop_oauth"].find_provider("acme")
 
 
 class Store(FakeApi):
