@@ -67,7 +67,7 @@ class Inbox:
         closed the connection. Without this check, the commit would appear to succeed and the receiver would
         acknowledge a lost event.
 
-        If the event is ``mail.failed`` or ``event.failed``, messages written in the block emit no such event.
+        If it is a failure event, such as ``mail.failed``, messages written in the block emit no such event.
         """
         event = self.accept(handle, headers, body)
         with prevent_failure_loops(follows_failure=_is_failure_event(event)):

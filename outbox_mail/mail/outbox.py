@@ -5,12 +5,20 @@ from __future__ import annotations
 from functools import partial
 from typing import Final
 
-from outbox_mail.constants import APPLICATION_CANCELLING_CODE, PRERENDERED_NAMES
+from outbox_mail.constants import APPLICATION_CANCELLING_CODE, PARTLY_SENT_CODE, PRERENDERED_NAMES
 from outbox_mail.mail.cancel_function import read_statement
 from outbox_mail.mail.copies import build_has_unsent_copy_sql
+from outbox_mail.mail.missed_recipients import describe_partial_delivery
 from outbox_mail.mail.recipient_index import RECIPIENT_INDEX
 from outbox_mail.outbox.limits.byte_budget import SMALL_MESSAGE_BYTES
-from outbox_mail.outbox.records import HAS_ACCEPTED_RECIPIENT, MAIL_FAILED, FailureEventSql, Outbox
+from outbox_mail.outbox.records import (
+    HAS_ACCEPTED_RECIPIENT,
+    MAIL_FAILED,
+    MAIL_PARTLY_SENT,
+    FailureEventSql,
+    Outbox,
+    PartialDeliveryRules,
+)
 
 # The empty path yields the whole value, decompressed.
 _PARAMETER_BYTES: Final = "pg_column_size(m.parameters #> '{}')"
@@ -23,6 +31,7 @@ _REDACT_TYPES: Final = """parameter_types = CASE jsonb_typeof(m.parameter_types)
 # In a RETURNING clause, a subquery sees the row as it was before the update replaced the mark.
 _WAS_MARKED_BY_APPLICATION: Final = f"""((SELECT earlier.error_code FROM email_messages earlier WHERE earlier.id = m.id)
     IS NOT DISTINCT FROM '{APPLICATION_CANCELLING_CODE}')"""
+_EVENT_FIELDS: Final = "'message_id', m.id, 'template', m.template"
 
 MAIL: Final = Outbox(
     name="mail",
@@ -66,7 +75,17 @@ MAIL: Final = Outbox(
         type=MAIL_FAILED,
         # In the same transaction, a partly delivered email becomes SENT, and a marked one is cancelled.
         condition=f"({HAS_ACCEPTED_RECIPIENT}) IS NOT TRUE AND NOT {_WAS_MARKED_BY_APPLICATION}",
-        fields="'message_id', m.id, 'template', m.template",
+        fields=_EVENT_FIELDS,
         idempotency_key="m.idempotency_key",
+    ),
+    partial_delivery=PartialDeliveryRules(
+        event=FailureEventSql(
+            type=MAIL_PARTLY_SENT,
+            condition=f"m.error_code = '{PARTLY_SENT_CODE}'",
+            fields=_EVENT_FIELDS,
+            idempotency_key="m.idempotency_key",
+        ),
+        recipient_columns=("to", "cc", "bcc"),
+        describe=describe_partial_delivery,
     ),
 )

@@ -1,4 +1,4 @@
-"""Emits ``mail.failed`` and ``event.failed`` in the statement that marks a message FAILED.
+"""Emits a failure event in the statement that marks a message FAILED, or SENT for only some of its recipients.
 
 A statement mentions the events table only if a destination subscribes, so other installations neither need privileges
 on that table nor wait for its locks.
@@ -12,7 +12,7 @@ import psycopg
 from psycopg import Connection
 
 from outbox_mail.outbox.own_names import build_visible_name_sql
-from outbox_mail.outbox.records import FAILURE_ENTITY_TYPE, FOLLOWS_FAILURE_KEY, Outbox
+from outbox_mail.outbox.records import FAILURE_ENTITY_TYPE, FOLLOWS_FAILURE_KEY, FailureEventSql
 from outbox_mail.outbox.write.insert import build_notify_sql
 
 SUBSCRIPTIONS_KEY: Final = "failure_events"
@@ -24,35 +24,37 @@ _NEW_ID: Final = """(lpad(to_hex((extract(epoch FROM clock_timestamp()) * 1000):
 _HAS_ADDRESS: Final = "~ '@|%%40'"
 
 
-def has_failure_subscriber(connection: Connection[Any], outbox: Outbox) -> bool:
-    """Return whether an active route names the channel's failure event exactly.
+def has_failure_subscriber(connection: Connection[Any], event: FailureEventSql | None) -> bool:
+    """Return whether an active route names the failure event exactly.
 
     If the routes table is locked or forbidden, the workers' heartbeats decide, so that email never waits for it.
     """
-    if outbox.failure_event is None:
+    if event is None:
         return False
     try:
         with connection.transaction():
             connection.execute("LOCK TABLE outbox_event_routes IN ACCESS SHARE MODE NOWAIT")
             subscribers = connection.execute(
                 "SELECT FROM outbox_event_routes WHERE retired_at IS NULL AND %s = ANY (events) LIMIT 1",
-                [outbox.failure_event.type],
+                [event.type],
             )
     except (psycopg.errors.LockNotAvailable, psycopg.errors.InsufficientPrivilege):
         subscribers = connection.execute(
             f"SELECT FROM outbox_processes WHERE details -> '{SUBSCRIPTIONS_KEY}' ? %s LIMIT 1",
-            [outbox.failure_event.type],
+            [event.type],
         )
     return subscribers.rowcount > 0
 
 
-def build_emission_sql(outbox: Outbox, failed: str, *, emits: bool) -> tuple[str, str]:
-    """Return the two fragments that make a statement emit a failure event for each row that it marks FAILED.
+def build_emission_sql(
+    event: FailureEventSql | None, failed: str, *, emits: bool, extra_data: str | None = None
+) -> tuple[str, str]:
+    """Return the two fragments that make a statement emit a failure event for each row that it updates.
 
     The first continues the RETURNING clause of the UPDATE, which must be the CTE named ``failed``. The second
-    continues the list of CTEs. Both are empty unless ``emits`` is true.
+    continues the list of CTEs. Both are empty unless ``emits`` is true. ``extra_data`` is an expression for a JSON
+    object whose keys are added to the event's data.
     """
-    event = outbox.failure_event
     if event is None or not emits:
         return "", ""
     is_reported = f"{event.condition} AND (m.trace_context ? '{FOLLOWS_FAILURE_KEY}') IS NOT TRUE"
@@ -63,9 +65,12 @@ def build_emission_sql(outbox: Outbox, failed: str, *, emits: bool) -> tuple[str
             'idempotency_key', CASE WHEN NOT {event.idempotency_key} {_HAS_ADDRESS}
                 THEN {build_visible_name_sql(event.idempotency_key)} END,
             'error_code', m.error_code"""
+    data = f"""CASE WHEN m.account IS NULL THEN json_build_object({fields})
+                ELSE json_build_object({fields}, 'account', m.account) END"""
+    if extra_data:
+        data = f"(({data})::jsonb || ({extra_data}))::json"
     columns = f""", m.priority, CASE WHEN {is_reported} THEN
-            CASE WHEN m.account IS NULL THEN json_build_object({fields})
-                ELSE json_build_object({fields}, 'account', m.account) END END AS failure_data"""
+            {data} END AS failure_data"""
     # Each event is an entity of its own, so it needs no sequence counter and waits for no other event.
     ctes = f""",
         failures AS MATERIALIZED (

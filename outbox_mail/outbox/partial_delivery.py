@@ -10,7 +10,7 @@ from uuid import UUID
 from psycopg import Connection
 
 from outbox_mail.outbox import transitions
-from outbox_mail.outbox.records import Outbox
+from outbox_mail.outbox.records import HAS_ACCEPTED_RECIPIENT, Outbox, format_uuid_array
 from outbox_mail.outbox.signals import Accepted, Failed
 
 SecretRemover = Callable[[Connection[Any], Sequence[UUID]], None]
@@ -42,9 +42,18 @@ def finalize_partial_deliveries(
     """
     if not failures:
         return []
-    accepted = transitions.mark_partial_deliveries_sent(connection, outbox, [failed.message_id for failed in failures])
-    if accepted and remove_secrets:
-        remove_secrets(connection, list(accepted))
+    rows = connection.execute(
+        f"SELECT m.id FROM {outbox.table} m WHERE m.id = ANY (%s::uuid[]) AND {HAS_ACCEPTED_RECIPIENT}",
+        [format_uuid_array(failed.message_id for failed in failures)],
+    )
+    ids = [id_ for (id_,) in rows]
+    deliveries = transitions.describe_partial_deliveries(connection, outbox, dict.fromkeys(ids))
+    if not deliveries:
+        return list(failures)
+    accepted = transitions.mark_partial_deliveries_sent(connection, outbox, deliveries)
+    finished = [id_ for id_ in accepted if not deliveries[id_].keeps_content]
+    if finished and remove_secrets:
+        remove_secrets(connection, finished)
     return [accepted.get(failed.message_id, failed) for failed in failures]
 
 

@@ -7,12 +7,15 @@ from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
+from outbox_mail.constants import PARTLY_SENT_CODE
+
 MAX_ERROR_MESSAGE_CHARS: Final = 1000
 MAX_HISTORY_TEXT_CHARS: Final = 500
 
 MAIL_FAILED: Final = "mail.failed"
+MAIL_PARTLY_SENT: Final = "mail.partly_sent"
 EVENT_FAILED: Final = "event.failed"
-FAILURE_EVENT_TYPES: Final = (MAIL_FAILED, EVENT_FAILED)
+FAILURE_EVENT_TYPES: Final = (MAIL_FAILED, MAIL_PARTLY_SENT, EVENT_FAILED)
 FAILURE_ENTITY_TYPE: Final = "outbox_mail.failure"
 """The reserved entity type that distinguishes failure events from an application's own events of the same type."""
 FOLLOWS_FAILURE_KEY: Final = "follows_failure"
@@ -29,6 +32,24 @@ class FailureEventSql(NamedTuple):
     """The arguments of ``json_build_object`` that identify the message."""
     idempotency_key: str
     """An expression for the key that the application passed."""
+
+
+class PartialDelivery(NamedTuple):
+    """What it means for a message that it missed some of its recipients."""
+
+    event_data: Mapping[str, Any]
+    """The values to add to the data of its failure event."""
+    keeps_content: bool
+    """Whether its secrets are kept, as those of a FAILED message are, so that it can be sent again."""
+
+
+class PartialDeliveryRules(NamedTuple):
+    """How a channel reports a message that becomes SENT although it missed some of its recipients."""
+
+    event: FailureEventSql
+    recipient_columns: tuple[str, ...]
+    describe: Callable[[Mapping[str, Any]], PartialDelivery]
+    """Takes a row with the ``recipient_columns`` and the final ``outcomes``."""
 
 
 class RelatedSql(NamedTuple):
@@ -112,6 +133,8 @@ class Outbox:
     """The index with which one recipient's messages are kept in order, if the channel does that."""
     failure_event: FailureEventSql | None = None
     """The event that reports a final failure to the destinations that subscribe to it, if the channel has one."""
+    partial_delivery: PartialDeliveryRules | None = None
+    """The rules for partly sent messages, if the channel has multiple recipients."""
     is_still_needed_sql: str | None = None
     """The SQL condition under which retention keeps the FAILED message ``m``, if the channel has one."""
 
@@ -245,6 +268,11 @@ class ProviderAcceptance(NamedTuple):
     """The call to add to the message's history, if any."""
     remote_id_context: Mapping[str, Any] | None = None
     """Further values for the statement that stores ``remote_id``."""
+
+    @property
+    def is_partial(self) -> bool:
+        """Whether the message missed some of its recipients."""
+        return self.note is not None and self.note[0] == PARTLY_SENT_CODE
 
 
 def build_acceptance_parameters(acceptances: Sequence[ProviderAcceptance]) -> dict[str, Any]:

@@ -47,6 +47,7 @@ from outbox_mail.outbox.records import (
     HAS_ACCEPTED_RECIPIENT,
     AttemptFailure,
     Outbox,
+    PartialDelivery,
     ProviderAcceptance,
     build_acceptance_parameters,
     format_uuid_array,
@@ -205,9 +206,41 @@ def resolve_failed_claim(connection: Connection[Any], outbox: Outbox, id_: UUID,
     return str(reason)
 
 
+def describe_partial_deliveries(
+    connection: Connection[Any], outbox: Outbox, new_outcomes: Mapping[UUID, Mapping[str, Any] | None]
+) -> dict[UUID, PartialDelivery]:
+    """Describe the messages that are about to become partly sent, given the outcomes that are not yet stored."""
+    rules = outbox.partial_delivery
+    if rules is None or not new_outcomes:
+        return {}
+    columns = ", ".join(f'm."{column}"' for column in rules.recipient_columns)
+    with connection.cursor(row_factory=dict_row) as cursor:
+        rows = cursor.execute(
+            f"SELECT m.id, m.outcomes, {columns} FROM {outbox.table} m WHERE m.id = ANY (%s::uuid[])",
+            [format_uuid_array(new_outcomes)],
+        ).fetchall()
+    for row in rows:
+        row["outcomes"] = {**(row["outcomes"] or {}), **(new_outcomes[row["id"]] or {})}
+    return {row["id"]: rules.describe(row) for row in rows}
+
+
+def _has_partly_sent_subscriber(connection: Connection[Any], outbox: Outbox) -> bool:
+    return outbox.partial_delivery is not None and has_failure_subscriber(connection, outbox.partial_delivery.event)
+
+
+def _build_partly_sent_emission_sql(outbox: Outbox, *, emits: bool) -> tuple[str, str]:
+    """Return the fragments of ``build_emission_sql()`` for a CTE named ``sent``. They need ``event_data``."""
+    event = outbox.partial_delivery.event if outbox.partial_delivery else None
+    return build_emission_sql(event, "sent", emits=emits, extra_data="%(event_data)s::jsonb -> m.id::text")
+
+
+def _format_event_data(deliveries: Mapping[UUID, PartialDelivery]) -> Jsonb:
+    return Jsonb({str(id_): delivery.event_data for id_, delivery in deliveries.items()})
+
+
 @cache
 def _build_mark_sent_sql(
-    outbox: Outbox, *, wait_for_lock: bool, with_secrets: bool = False, with_ids: bool = False
+    outbox: Outbox, *, wait_for_lock: bool, with_secrets: bool = False, with_ids: bool = False, emits: bool = False
 ) -> str:
     set_snapshot = set_content = extra_array = extra_column = ""
     if outbox.template_snapshot_column:
@@ -242,6 +275,9 @@ def _build_mark_sent_sql(
     if with_ids and outbox.store_remote_ids:
         columns = f"m.id, m.{outbox.route}, m.entity_type, m.entity_id, m.ordering_seq, m.provider_message_id"
         return f"WITH sent AS ({update} RETURNING {columns}), stored AS ({outbox.store_remote_ids}) SELECT id FROM sent"
+    if emits:
+        event_columns, emission = _build_partly_sent_emission_sql(outbox, emits=True)
+        return f"WITH sent AS ({update} RETURNING m.id{event_columns}){emission} SELECT id FROM sent"
     return f"{update} RETURNING m.id"
 
 
@@ -255,20 +291,31 @@ def mark_messages_sent(
     """Mark messages SENT and remove their secrets, regardless of which worker has claimed them.
 
     Returns the ids of the updated messages. Messages that are already SENT or have been deleted are skipped. Locked
-    messages are also skipped, unless ``wait_for_lock`` is true.
+    messages are also skipped, unless ``wait_for_lock`` is true. A partly sent message emits its failure event, and
+    keeps its secrets if the channel says so.
     """
-    parameters = build_acceptance_parameters(acceptances)
+    partly_sent = describe_partial_deliveries(
+        connection, outbox, {each.id: each.outcomes for each in acceptances if each.is_partial}
+    )
+    kept = {id_ for id_, delivery in partly_sent.items() if delivery.keeps_content}
+    parameters = build_acceptance_parameters(
+        [each._replace(redacted_parameters=None) if each.id in kept else each for each in acceptances]
+    )
+    emits = bool(partly_sent) and _has_partly_sent_subscriber(connection, outbox)
+    if emits:
+        parameters["event_data"] = _format_event_data(partly_sent)
     sql = _build_mark_sent_sql(
         outbox,
         wait_for_lock=wait_for_lock,
         with_secrets="redacted_parameters" in parameters,
         with_ids="remote_ids" in parameters,
+        emits=emits,
     )
     return {id_ for (id_,) in connection.execute(sql, parameters)}
 
 
 def mark_partial_deliveries_sent(
-    connection: Connection[Any], outbox: Outbox, ids: Sequence[UUID]
+    connection: Connection[Any], outbox: Outbox, deliveries: Mapping[UUID, PartialDelivery]
 ) -> dict[UUID, Accepted]:
     """Change FAILED messages to SENT if a recipient was accepted. Return an ``Accepted`` signal for each changed id.
 
@@ -277,25 +324,29 @@ def mark_partial_deliveries_sent(
     """
     deferral = f"""FROM {outbox.attempts} a WHERE a.message_id = m.id AND a.error_code = 'recipients_deferred'
         ORDER BY a.id DESC LIMIT 1"""
+    emits = _has_partly_sent_subscriber(connection, outbox)
+    event_columns, emission = _build_partly_sent_emission_sql(outbox, emits=emits)
     rows = connection.execute(
-        f"""UPDATE {outbox.table} m
+        f"""WITH sent AS (UPDATE {outbox.table} m
             SET {build_set_clause(status.ACCEPT, at=f"coalesce((SELECT a.failed_at {deferral}), now())")},
                 provider = coalesce((SELECT a.provider {deferral}), m.provider), error_code = 'some_recipients_refused',
                 error_message = concat_ws(': ', 'Gave up on the other recipients', m.error_code, m.error_message),
                 outcomes = (SELECT jsonb_object_agg(o.key, CASE o.value ->> 'state' WHEN 'deferred'
                     THEN o.value || '{{"state": "refused"}}' ELSE o.value END) FROM jsonb_each(m.outcomes) o)
-            WHERE m.id = ANY (%s::uuid[]) AND {build_guard_sql(status.ACCEPT)}
+            WHERE m.id = ANY (%(ids)s::uuid[]) AND {build_guard_sql(status.ACCEPT)}
                 AND {HAS_ACCEPTED_RECIPIENT}
-            RETURNING m.id, m.{outbox.kind}, coalesce(m.provider, ''), 0::float8, m.attempt_count,
-                (SELECT count(*) FROM jsonb_each(m.outcomes) o WHERE o.value ->> 'state' = 'refused'), m.error_code""",
-        [format_uuid_array(ids)],
+            RETURNING m.id, m.{outbox.kind} AS kind, m.provider, m.attempt_count, m.error_code,
+                (SELECT count(*) FROM jsonb_each(m.outcomes) o WHERE o.value ->> 'state' = 'refused') AS refused
+                {event_columns}){emission}
+        SELECT id, kind, coalesce(provider, ''), 0::float8, attempt_count, refused, error_code FROM sent""",
+        {"ids": format_uuid_array(deliveries), "event_data": _format_event_data(deliveries)},
     )
     return {row[0]: Accepted(*row) for row in rows}
 
 
 def _build_record_attempt_sql(outbox: Outbox, update: str, *, emits: bool = False) -> str:
     """Return SQL that runs the given UPDATE and also inserts a row into the table of failed attempts."""
-    event_columns, emission = build_emission_sql(outbox, "changed", emits=emits)
+    event_columns, emission = build_emission_sql(outbox.failure_event, "changed", emits=emits)
     return f"""
         WITH changed AS ({update} RETURNING m.id, m.claims{event_columns}){emission}
         INSERT INTO {outbox.attempts} (message_id, claim, error_class, error_code, error_message, provider)
@@ -367,7 +418,7 @@ def fail(
     An event that is requeued within ``requeue_delay_seconds`` waits for the rest of that time.
     """
     parameters = {"id": id_, "claims": claims, "requeue_delay_seconds": requeue_delay_seconds}
-    sql = _build_fail_sql(outbox, emits=has_failure_subscriber(connection, outbox))
+    sql = _build_fail_sql(outbox, emits=has_failure_subscriber(connection, outbox.failure_event))
     return connection.execute(sql, failure.to_sql_parameters() | parameters).rowcount == 1
 
 
@@ -402,7 +453,7 @@ def release(
 
 @cache
 def _build_reap_sql(outbox: Outbox, *, emits: bool = False) -> str:
-    event_columns, emission = build_emission_sql(outbox, "given_up", emits=emits)
+    event_columns, emission = build_emission_sql(outbox.failure_event, "given_up", emits=emits)
     # Only suspected poison messages run in isolation, so only they can be blamed for a crash.
     is_poison = f"({IS_SUSPECT} AND m.reap_count + 1 >= %(max_reaps)s)"
     lease = "%(lease_seconds)s"
@@ -456,7 +507,7 @@ def reap_expired_leases(
     A message that was cancelled during its attempt is recovered and then cancelled, so call this in a transaction.
     """
     rows = connection.execute(
-        _build_reap_sql(outbox, emits=has_failure_subscriber(connection, outbox)),
+        _build_reap_sql(outbox, emits=has_failure_subscriber(connection, outbox.failure_event)),
         {
             "lease_seconds": lease_seconds,
             "max_reaps": max_reaps,
@@ -478,7 +529,7 @@ _EXPIRY_ERROR: Final = "error_code = 'expired', error_message = 'not sent before
 
 @cache
 def _build_expire_sql(outbox: Outbox, condition: str, *, emits: bool = False) -> str:
-    event_columns, emission = build_emission_sql(outbox, "expired", emits=emits)
+    event_columns, emission = build_emission_sql(outbox.failure_event, "expired", emits=emits)
     return f"""
         WITH expired AS (
             UPDATE {outbox.table} m SET {build_set_clause(status.EXPIRE)}, {_EXPIRY_ERROR}
@@ -501,7 +552,7 @@ def fail_expired_messages(
     if as_relay:
         condition += f" AND {build_relay_can_expire_sql(outbox)}"
     parameters = {"limit": limit, "id": id_}
-    emits = has_failure_subscriber(connection, outbox)
+    emits = has_failure_subscriber(connection, outbox.failure_event)
     if as_relay and emits:
         sql = f"UPDATE {outbox.table} m SET {_EXPIRY_ERROR} WHERE {build_expired_rows_sql(outbox, condition)}"
         connection.execute(sql, parameters)

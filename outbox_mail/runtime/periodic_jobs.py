@@ -224,11 +224,13 @@ class PeriodicJobs:
     def _remove_old_secrets(self, connection: Connection[Any], templates: Templates) -> None:
         """Remove sensitive template parameters from emails that are about to be archived.
 
-        If parameter encryption is enabled, also remove them from old FAILED emails.
+        If parameter encryption is enabled, also remove them from old FAILED emails. A partly sent email that has kept
+        them loses them no later than a FAILED one.
         """
         settings, encrypts = self.settings, bool(self.settings.parameter_keys.get_secret_value())
         archives = settings.retention_mode == "archive"
-        if not (encrypts or archives):
+        outlives_failed = settings.retention_sent_days > settings.retention_failed_days
+        if not (encrypts or archives or outlives_failed):
             return
         remove = partial(
             remove_old_secrets, connection, load_sensitive_manifests(connection, templates), wait=self.wait
@@ -236,8 +238,13 @@ class PeriodicJobs:
         if encrypts:
             days = min(settings.retention_secret_days, settings.retention_failed_days)
             remove(status=Status.FAILED, older_than_days=days, include_expired=True)
-        elif archives:
-            remove(status=Status.FAILED, older_than_days=settings.retention_failed_days - _MARGIN_DAYS)
+            remove(status=Status.SENT, only_partly_sent=True, older_than_days=days, include_expired=True)
+        else:
+            days = settings.retention_failed_days - _MARGIN_DAYS
+            if archives:
+                remove(status=Status.FAILED, older_than_days=days)
+            if outlives_failed:
+                remove(status=Status.SENT, only_partly_sent=True, older_than_days=days)
         if archives:
             # 0.1.0 workers leave secrets in SENT rows.
             remove(status=Status.SENT, older_than_days=settings.retention_sent_days - _MARGIN_DAYS)

@@ -17,6 +17,7 @@ from outbox_mail.events.fan_out import route_events
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.routes import register_routes
 from outbox_mail.mail.providers.memory import MemoryProvider
+from outbox_mail.outbox.deliver.provider import RecipientOutcome, RecipientState
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.runtime.wiring import build_event_delivery
 from outbox_mail.settings import Settings
@@ -63,17 +64,27 @@ def test_the_guides_consumer_learns_of_a_failed_invoice_and_a_rejected_order(
     assert events
     destinations = events.dispatch.providers
     destinations["erp"] = RejectingErp(destinations["erp"].capabilities)
-    register_routes(connection, configure("failures", "mail.failed", "event.failed") | configure("erp"))
-    connection.execute("CREATE TABLE orders AS SELECT generate_series(1, 2) AS id, NULL AS problem")
+    register_routes(
+        connection, configure("failures", "mail.failed", "mail.partly_sent", "event.failed") | configure("erp")
+    )
+    connection.execute("CREATE TABLE orders AS SELECT generate_series(1, 3) AS id, NULL AS problem")
 
     with closing(mail.database), closing(destinations["failures"]):
         mail.deliver(enqueue(connection, to="ada@example.com", template="INVOICE", entity=("order", 1)))
+        provider.answer("bob@example.com", RecipientOutcome(RecipientState.REFUSED, "550", "No such user"))
+        mail.deliver(
+            enqueue(connection, to="bob@example.com", bcc="books@example.com", template="INVOICE", entity=("order", 3))
+        )
         emit(connection, "order.placed", {}, entity=("order", 2))
         while route_events(connection, {}):
             for (id_,) in connection.execute(f"SELECT id FROM {EVENTS.table} WHERE status = 'PENDING'").fetchall():
                 events.deliver(id_)
 
     problems = connection.execute("SELECT problem FROM orders ORDER BY id").fetchall()
-    assert problems == [("mail.failed: smtp_552",), ("event.failed: http_422",)]
+    assert problems == [
+        ("mail.failed: smtp_552",),
+        ("event.failed: http_422",),
+        ("mail.partly_sent: some_recipients_refused",),
+    ]
     deliveries = connection.execute(f"SELECT destination, status FROM {EVENTS.table} ORDER BY 1").fetchall()
-    assert deliveries == [("erp", "FAILED"), ("failures", "SENT"), ("failures", "SENT")]
+    assert deliveries == [("erp", "FAILED"), *[("failures", "SENT")] * 3]

@@ -32,8 +32,9 @@ def is_subscribed(patterns: Iterable[str], type_: str, entity_type: str) -> bool
 
 def build_is_subscribed_sql(event: str, like_patterns: str) -> str:
     """Return ``is_subscribed()`` as a SQL condition, given the event's alias and an array of ``LIKE`` patterns."""
+    exact_pattern = rf"replace({event}.type, '_', E'\\_')"
     return f"""({event}.type LIKE ANY ({like_patterns})
-        AND ({event}.entity_type <> '{FAILURE_ENTITY_TYPE}' OR {event}.type = ANY ({like_patterns})))"""
+        AND ({event}.entity_type <> '{FAILURE_ENTITY_TYPE}' OR {exact_pattern} = ANY ({like_patterns})))"""
 
 
 def to_like_pattern(pattern: str) -> str:

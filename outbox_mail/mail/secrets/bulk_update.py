@@ -13,7 +13,7 @@ from psycopg import Connection
 from psycopg.rows import class_row
 from psycopg.types.json import Jsonb, set_json_loads
 
-from outbox_mail.constants import APPLICATION_CANCEL_CODE
+from outbox_mail.constants import APPLICATION_CANCEL_CODE, PARTLY_SENT_CODE
 from outbox_mail.errors import DeliveryError, TemplateError
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.secrets.keys import KeyRing
@@ -109,14 +109,16 @@ def remove_old_secrets(
     status: Status,
     older_than_days: float,
     include_expired: bool = False,
+    only_partly_sent: bool = False,
     wait: Callable[[float], bool] = sleep,
 ) -> int:
     """Remove the sensitive parameters from old messages, and return the number of messages updated.
 
     This applies to messages that have had the given status for ``older_than_days`` days, and also to expired
     messages if ``include_expired`` is true. The run stops early if the ``wait`` callback returns True.
+    ``only_partly_sent`` limits a run over SENT messages to those that may have kept their secrets.
     """
-    sql = _build_removable_secrets_sql(status, include_expired=include_expired)
+    sql = _build_removable_secrets_sql(status, include_expired=include_expired, only_partly_sent=only_partly_sent)
     arguments = {
         "templates": list(manifests),
         "ttl_seconds": [manifest.expires_after_seconds for manifest in manifests.values()],
@@ -135,7 +137,7 @@ def remove_old_secrets(
 
 
 @cache
-def _build_removable_secrets_sql(status: Status, *, include_expired: bool) -> str:
+def _build_removable_secrets_sql(status: Status, *, include_expired: bool, only_partly_sent: bool = False) -> str:
     """Return SQL that selects the next page of message ids whose secrets can be removed, and a pagination cursor.
 
     The query returns no row after the last page.
@@ -144,11 +146,13 @@ def _build_removable_secrets_sql(status: Status, *, include_expired: bool) -> st
     old = f"{stamp} <= now() - make_interval(secs => %(older_than_seconds)s)"
     expired = "m.expires_at <= now() OR greatest(m.created_at, m.send_at) + make_interval(secs => w.seconds) <= now()"
     removable = f"({old} OR {expired})" if include_expired else old
+    partly_sent = f"AND m.error_code = '{PARTLY_SENT_CODE}'" if only_partly_sent else ""
     return f"""
         SELECT coalesce(array_agg(m.id) FILTER (WHERE {_MAY_HAVE} AND {_STILL_HAS} AND {removable}), '{{}}'),
             max({stamp})::text
         FROM (SELECT * FROM {MAIL.table} m
             WHERE m.status = '{status}' AND {stamp} > %(after)s::timestamptz {"" if include_expired else f"AND {old}"}
+                {partly_sent}
             ORDER BY {stamp} FETCH FIRST {_PAGE} ROWS WITH TIES) m
         LEFT JOIN unnest(%(templates)s::text[], %(ttl_seconds)s::float8[]) w (template, seconds)
             ON w.template = m.template

@@ -88,6 +88,27 @@ def decrypt_parameter_types(row_id: UUID | str, stored: object, keys: KeyRing | 
     return result
 
 
+def reencrypt_for_copy(
+    row_id: UUID, copy_id: UUID, stored: Mapping[str, Any], parameter_types: object, keys: KeyRing | None
+) -> tuple[dict[str, str], dict[str, Any]]:
+    """Return the ``$secrets`` and ``parameter_types`` of a copy, because a ciphertext is valid for one message only.
+
+    Raises ``UnknownKeyError`` if a key is not configured, and ``ValueError`` if a value was tampered with.
+    """
+    ring = keys or NO_KEYS
+    ciphertexts = {
+        name: ring.encrypt(copy_id, name, ring.decrypt(row_id, name, str(ciphertext)))
+        for name, ciphertext in stored.items()
+    }
+    types = decrypt_parameter_types(row_id, parameter_types, ring) or {}
+    return ciphertexts, encrypt_parameter_types(copy_id, types, ciphertexts, ring)
+
+
+def has_removed_secrets(parameters: Any) -> bool:
+    """Return whether a sensitive parameter has been replaced by a placeholder."""
+    return any(parameters[SECRETS][name] is None for name in get_secret_names(parameters))
+
+
 def strip_secrets(parameters: Mapping[str, Any], placeholders: Mapping[str, Any]) -> dict[str, Any]:
     """Return a copy of the parameters with sensitive values replaced by placeholders and ciphertexts removed."""
     return {**parameters, **placeholders, SECRETS: dict.fromkeys([*get_secret_names(parameters), *placeholders])}

@@ -13,7 +13,7 @@ from psycopg import Connection
 from psycopg.types.json import Jsonb
 from uuid_utils import uuid7
 
-from outbox_mail.constants import APPLICATION_CANCEL_CODE
+from outbox_mail.constants import APPLICATION_CANCEL_CODE, PARTLY_SENT_CODE
 from outbox_mail.errors import (
     AttachmentError,
     ConfigurationError,
@@ -30,7 +30,13 @@ from outbox_mail.mail.enqueue import EMAIL_MESSAGES
 from outbox_mail.mail.feedback.model import FeedbackKind, normalize_recipient
 from outbox_mail.mail.message import ESSENTIAL_TAG, is_erased_mailbox
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.mail.secrets.stored_parameters import get_secret_names
+from outbox_mail.mail.secrets.keys import SETTING, UnknownKeyError, parse_encryption_keys
+from outbox_mail.mail.secrets.stored_parameters import (
+    SECRETS,
+    get_secret_names,
+    has_removed_secrets,
+    reencrypt_for_copy,
+)
 from outbox_mail.mail.suppression_screen import SUPPRESSION_REASONS_SQL
 from outbox_mail.mail.templates.names import PLAIN, PRERENDERED, PRERENDERED_READABLE
 from outbox_mail.operations.actor_validation import validate_actor, validate_reason
@@ -59,8 +65,11 @@ _COPY_SQL: Final = f"""
         'n', 0, 'trace_context', NULL,
         'send_at', CASE WHEN m.send_at > now() THEN m.send_at END,
         'expires_at', CASE WHEN m.expires_at > now() THEN m.expires_at END,
-        'parameters', CASE m.template WHEN '{PRERENDERED_READABLE}' THEN m.parameters - 'message_id'
-            ELSE m.parameters END,
+        'parameters', CASE
+            WHEN m.template = '{PRERENDERED_READABLE}' THEN m.parameters - 'message_id'
+            WHEN m.template = '{PRERENDERED}'
+                THEN (m.parameters - 'message_id') || coalesce(%(secrets)s::jsonb, '{{{{}}}}')
+            ELSE coalesce(m.parameters || %(secrets)s::jsonb, m.parameters) END,
         'headers', CASE WHEN jsonb_typeof(m.headers) = 'object' THEN (
             SELECT jsonb_object_agg(h.key, h.value) FROM jsonb_each(m.headers) h WHERE lower(h.key) <> 'message-id') END
         ) || %(changes)s)::text
@@ -126,8 +135,12 @@ def resend_email(
     if row["sender"] is None or is_erased_mailbox(row["sender"]):
         # Routing rules would otherwise match the From address of the current template.
         changes["sender"] = template.sender
+    secrets = None
+    if get_secret_names(row["parameters"]):
+        secrets, types = _reencrypt_secrets(connection, row, new_id, settings)
+        changes["parameter_types"] = types or None
     with connection.transaction():
-        rows = _build_copy(connection, row, changes)
+        rows = _build_copy(connection, row, changes, secrets)
         sql = build_insert_sql(EMAIL_MESSAGES, keyed=True, ordered=row["ordering_key"] is not None)
         connection.execute(sql, {"rows": rows})
         # Only a new statement can see the message that a concurrent request has just committed.
@@ -176,6 +189,31 @@ def _require_resendable(row: Mapping[str, Any], to: str | None, templates: Templ
             problem = find_resend_problem(row)
     if problem:
         raise RefusedError(problem)
+
+
+def _reencrypt_secrets(
+    connection: Connection[Any], row: Mapping[str, Any], copy_id: UUID, settings: Settings
+) -> tuple[dict[str, str], dict[str, Any]]:
+    """Return the copy's ciphertexts and parameter types. Raises ``RefusedError`` if they cannot be decrypted here."""
+    # fetch_message() hides some of these values.
+    stored = connection.execute(
+        f"SELECT parameters -> '{SECRETS}', parameter_types FROM {MAIL.table} WHERE id = %s", [row["id"]]
+    ).fetchone()
+    if stored is None:
+        raise NotFoundError(f"id: the message {row['id']} has just been changed or removed. Check it and try again")
+    ciphertexts, types = stored
+    keys = parse_encryption_keys(settings.parameter_keys.get_secret_value())
+    try:
+        return reencrypt_for_copy(row["id"], copy_id, ciphertexts, types, keys)
+    except UnknownKeyError as error:
+        raise RefusedError(
+            f"This email cannot be resent from here, because its content is encrypted with the key {error}. "
+            f"Run outbox-mail resend where {SETTING} has that key, such as on a worker"
+        ) from None
+    except ValueError:
+        raise RefusedError(
+            "This email cannot be resent because its encrypted content was changed. Have the application send a new one"
+        ) from None
 
 
 def _discard(connection: Connection[Any], id_: UUID, by: str, reason: str) -> bool:
@@ -239,7 +277,8 @@ def find_resend_problem(row: Mapping[str, Any]) -> str:
         if row["status"] == Status.FAILED:
             problem += ". Requeue it, or resend it to a corrected address"
         return problem
-    if row["template"] == PRERENDERED or get_secret_names(row["parameters"]):
+    has_kept_content = row["error_code"] == PARTLY_SENT_CODE and not has_removed_secrets(row["parameters"])
+    if not has_kept_content and (row["template"] == PRERENDERED or get_secret_names(row["parameters"])):
         return (
             "This email cannot be resent because its sensitive content is removed after sending. "
             "Have the application send a new one"
@@ -291,15 +330,23 @@ def _require_attachments(connection: Connection[Any], row: Mapping[str, Any], se
                 )
 
 
-def _build_copy(connection: Connection[Any], row: Mapping[str, Any], changes: Mapping[str, Any]) -> str:
-    """Return the ``rows`` parameter that inserts a copy of the email with the given changes."""
+def _build_copy(
+    connection: Connection[Any], row: Mapping[str, Any], changes: Mapping[str, Any], secrets: Mapping[str, str] | None
+) -> str:
+    """Return the ``rows`` parameter that inserts a copy of the email with the given changes and ciphertexts."""
     if "archived_at" in row:
         sql = _COPY_SQL.format(table=MAIL.archive)
     else:
         # The lock stops retention from releasing the attachment files before the copy references them. It is
         # exclusive, because two resends that shared it would deadlock when they discard the original.
         sql = f"{_COPY_SQL.format(table=MAIL.table)} FOR NO KEY UPDATE OF m"
-    copy = connection.execute(sql, {"id": row["id"], "status": row["status"], "changes": Jsonb(changes)}).fetchone()
+    parameters = {
+        "id": row["id"],
+        "status": row["status"],
+        "changes": Jsonb(changes),
+        "secrets": Jsonb({SECRETS: secrets}) if secrets else None,
+    }
+    copy = connection.execute(sql, parameters).fetchone()
     if copy is None:
         raise NotFoundError(f"id: the message {row['id']} has just been changed or removed. Check it and try again")
     return str(copy[0])

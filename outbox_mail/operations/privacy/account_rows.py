@@ -11,7 +11,7 @@ from outbox_mail.outbox.accounts import build_account_part_sql
 from outbox_mail.outbox.own_names import build_owner_sql
 from outbox_mail.outbox.records import FAILURE_ENTITY_TYPE
 
-_REPORT_TYPES: Final = "('mail.bounced', 'mail.complained', 'mail.failed', 'event.failed')"
+_REPORT_TYPES: Final = "('mail.bounced', 'mail.complained', 'mail.failed', 'mail.partly_sent', 'event.failed')"
 
 
 def build_belongs_to_account_sql(table: str, account: str | None, row: str = "t") -> str:

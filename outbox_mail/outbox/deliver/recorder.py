@@ -239,7 +239,12 @@ class DeliveryStateWriter:
         """
         if next_job:
             next_job.at_most_once_kinds = job.at_most_once_kinds
-        written = self._submit_to_group_commit(_WriteRequest(acceptance, next_job, message.ordering_key))
+        written: _WriteResult | None
+        if acceptance.is_partial:
+            # Its extra queries, and a wait for the events table, must not delay the other threads' messages.
+            written = _WriteResult(accepted=False, claim=None, next_in_order=None)
+        else:
+            written = self._submit_to_group_commit(_WriteRequest(acceptance, next_job, message.ordering_key))
         if written and next_job:
             next_job.claim = written.claim
 

@@ -384,17 +384,18 @@ def test_check_reports_who_receives_failures(connection: Connection, worker: Con
 
 
 @pytest.mark.parametrize(
-    ("name", "patterns", "is_warned"),
+    ("name", "patterns", "missed"),
     [
-        ("mail.failed", '"*"', True),
-        ("any-mail", '"mail.*"', True),
-        ("mail.failed", '"mail.*", "mail.failed"', False),
-        ("everything", '"*"', False),
-        ("payments", '"*.failed"', False),
+        ("mail.failed", '"*"', "mail.failed"),
+        ("any-mail", '"mail.*"', "mail.failed or mail.partly_sent"),
+        ("mail.failed", '"mail.*", "mail.failed", "mail.partly_sent"', ""),
+        ("mail.failed", '"mail.failed"', ""),
+        ("everything", '"*"', ""),
+        ("payments", '"*.failed"', ""),
     ],
 )
 def test_check_warns_if_a_wildcard_seems_meant_for_failures(
-    connection: Connection, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, patterns: str, is_warned: bool
+    connection: Connection, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, patterns: str, missed: str
 ) -> None:
     emit(connection, "payment.failed", {}, entity=ORDER)
     module = ModuleType("shop_checked")
@@ -406,8 +407,8 @@ def test_check_warns_if_a_wildcard_seems_meant_for_failures(
     report = check_destinations_file(path, {}, connection)
 
     assert report.destinations[0].error is None
-    warning = "app does not receive mail.failed. No wildcard matches it, so add it to events"
-    assert list(report.warnings) == [warning] * is_warned
+    warning = f"app does not receive {missed}. No wildcard matches it, so add it to events"
+    assert list(report.warnings) == [warning] * bool(missed)
 
 
 @pytest.mark.usefixtures("subscribed")

@@ -1,0 +1,24 @@
+"""Counts the recipients that a partly sent email reached and missed."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from outbox_mail.mail.feedback.model import normalize_recipient
+from outbox_mail.outbox.records import PartialDelivery
+
+
+def describe_partial_delivery(row: Mapping[str, Any]) -> PartialDelivery:
+    """Describe a partly sent email, given its ``to``, ``cc``, ``bcc`` and ``outcomes`` columns."""
+    to, cc, bcc = ({normalize_recipient(each) for each in row[name] or () if each} for name in ("to", "cc", "bcc"))
+    outcomes = row["outcomes"] or {}
+    accepted = {normalize_recipient(address) for address, each in outcomes.items() if each.get("state") == "accepted"}
+    # A lost connection leaves the remaining recipients without an outcome.
+    missed = (to | cc | bcc) - accepted
+    if not accepted or not missed:
+        # A provider such as SparkPost may report a refusal without naming the recipient.
+        return PartialDelivery({"accepted_count": None, "missed_count": None, "reached_to": None}, keeps_content=True)
+    reached_to = not to.isdisjoint(accepted)
+    data = {"accepted_count": len(accepted), "missed_count": len(missed), "reached_to": reached_to}
+    return PartialDelivery(data, keeps_content=not reached_to)
