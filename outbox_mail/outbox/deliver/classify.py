@@ -52,6 +52,7 @@ def classify_error(error: DeliveryError) -> ClassifiedFailure:
         used_client=error.used_client,
         stops_provider=error.stops_provider,
         is_conflict=error.is_conflict,
+        may_still_be_running=error.may_still_be_running,
     )
 
 

@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from psycopg import Connection
+from psycopg.types.json import Jsonb
 
 from outbox_mail.constants import Priority
 from outbox_mail.errors import ErrorClass
 from outbox_mail.outbox import audit_log
 from outbox_mail.outbox.accounts import IS_ACCOUNT_PROVIDER_HOLD, build_is_host_name_sql
-from outbox_mail.outbox.claim_conditions import build_first_unfinished_sql, build_related_filter_sql
+from outbox_mail.outbox.claim_conditions import (
+    build_first_unfinished_sql,
+    build_match_ids_sql,
+    build_related_filter_sql,
+)
 from outbox_mail.outbox.holds.conditions import IS_REPORTED, ON_HOLD_CONFLICT, build_hold_is_active_sql
 from outbox_mail.outbox.holds.kinds import IS_BREAKER, STOPS_MESSAGES, HoldKind
 from outbox_mail.outbox.policy.failures import choose_message_to_retry, choose_probe_message
@@ -104,6 +109,26 @@ def close_circuit(connection: Connection[Any], outbox: Outbox, provider: str, ci
     if circuit.is_reported:
         seconds = round(now - circuit.opened_at, 1)
         _add_audit_entry(connection, outbox, "lift", provider, "the provider responded", held_seconds=seconds)
+
+
+def make_delayed_messages_due(
+    connection: Connection[Any], outbox: Outbox, provider: str, delayed: Mapping[str, tuple[int, float]]
+) -> None:
+    """End the backoff of the messages in ``ProviderRecord.delayed``, unless they have been claimed again.
+
+    Like a parked message, each is due from the time of its failure, and so keeps its place. Locked messages are
+    skipped, because all workers wait for the caller's lock on the provider.
+    """
+    if not delayed:
+        return
+    entry = "%(delayed)s::jsonb -> m.id::text"
+    # IS TRUE keeps the planner on the primary key.
+    connection.execute(
+        f"""UPDATE {outbox.table} m SET due_at = to_timestamp(({entry} ->> 1)::float8), published_at = NULL
+            WHERE {build_match_ids_sql(outbox, wait_for_lock=False)} AND m.claims = ({entry} ->> 0)::int
+                AND (m.status = '{Status.PENDING}' AND m.due_at > now() AND m.provider = %(provider)s) IS TRUE""",
+        {"delayed": Jsonb(delayed), "ids": list(delayed), "provider": provider},
+    )
 
 
 def _add_audit_entry(

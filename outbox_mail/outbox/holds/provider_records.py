@@ -125,6 +125,7 @@ class LockedProviderRecord:
         before, after = self.record.circuit, update.record.circuit
         if before and (after is None or after.opened_at != before.opened_at):
             circuit_breaker.close_circuit(connection, outbox, provider, before, self.now)
+            circuit_breaker.make_delayed_messages_due(connection, outbox, provider, self.record.delayed)
             if before.is_reported:
                 self.signals.append(ProviderRecovered(provider, self.now - before.opened_at))
             self.has_closed = True

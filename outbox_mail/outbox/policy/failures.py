@@ -84,7 +84,8 @@ class FailurePolicy:
         # Any other failure counts against the provider, and may open its circuit breaker. A conflict does not,
         # because hundreds of locked records in a row are normal, and must not slow the others.
         circuit = self._schedule_next_probe(record.circuit, attempt, now)
-        if not is_suspect and not is_rate_limit and not failure.is_conflict:
+        counts_against_provider = not is_suspect and not is_rate_limit and not failure.is_conflict
+        if counts_against_provider:
             record = self._extend_streak(failure, attempt, record)
             circuit = self._update_circuit(failure, attempt, circuit, record, now)
         record = replace(
@@ -101,6 +102,8 @@ class FailurePolicy:
             decision, record = decide_throttled_retry(failure, attempt, history, record, now)
         else:
             decision = _decide_action(failure, attempt, history, record, now, may_park=may_park)
+        if counts_against_provider:
+            record = _remember_delay(failure, attempt, decision, record, now)
         if is_evidence:
             decision = decision._replace(overload=failure.overload)
         if failure.is_throttling and (is_evidence or not is_suspect):
@@ -197,6 +200,9 @@ class FailurePolicy:
             return True
         if _count_failed_messages(record) >= self.threshold:
             return True
+        if failure.is_connection_failure and failure.needs_operator:
+            # The message would otherwise wait for the operator's delay, and no probe would notice the repair.
+            return True
         blames_provider = failure.is_connection_failure or failure.reach is FailureScope.ALL or failure.needs_operator
         return blames_provider and _is_idle(record, now)
 
@@ -259,7 +265,7 @@ def record_reply(attempt: DeliveryAttempt, record: ProviderRecord, now: float) -
     """Close the circuit breaker if this message is its probe, and the provider accepted or explicitly rejected it."""
     # A send that was already in flight does not end a stop.
     if record.circuit and record.circuit.probe_id == attempt.message_id and record.circuit.probe_at <= now:
-        record = replace(record, circuit=None, streak={}, shared_traits={}, failed_accounts=())
+        record = replace(record, circuit=None, streak={}, shared_traits={}, failed_accounts=(), delayed={})
     return PolicyUpdate(record)
 
 
@@ -374,7 +380,21 @@ def _end_streak_after_success(record: ProviderRecord) -> ProviderRecord:
     circuit = record.circuit
     if circuit and circuit.is_slowed:
         circuit = None
-    return replace(record, streak={}, shared_traits={}, failed_accounts=(), circuit=circuit)
+    delayed = record.delayed if circuit else {}
+    return replace(record, streak={}, shared_traits={}, failed_accounts=(), circuit=circuit, delayed=delayed)
+
+
+def _remember_delay(
+    failure: ClassifiedFailure, attempt: DeliveryAttempt, decision: FailureDecision, record: ProviderRecord, now: float
+) -> ProviderRecord:
+    """Note a message that waits only because of the provider, so that it is due when the circuit breaker closes."""
+    may_duplicate = (
+        failure.error_class is ErrorClass.UNKNOWN or failure.may_still_be_running or failure.is_partly_delivered
+    )
+    was_asked_to_wait = failure.retry_after_seconds > 0 or failure.code == "recipients_deferred"
+    if decision.action not in {FailureAction.RETRY, FailureAction.WAIT} or may_duplicate or was_asked_to_wait:
+        return record
+    return replace(record, delayed=_remember(record.delayed, attempt.message_id, (attempt.claim, now)))
 
 
 def _has_outdated_parked_kinds(record: ProviderRecord) -> bool:

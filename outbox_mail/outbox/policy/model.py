@@ -68,6 +68,8 @@ class ClassifiedFailure(NamedTuple):
     """Whether no message can succeed until the cause has ended, as with a used-up quota."""
     is_conflict: bool = False
     """Whether a record was locked or has changed, which never counts towards the circuit breaker."""
+    may_still_be_running: bool = False
+    """Whether the provider may still be processing the request, so that the retry must wait for it."""
 
     @property
     def needs_operator(self) -> bool:
@@ -209,6 +211,8 @@ class ProviderRecord:
     """Maps each key of ``streak`` to the traits that all of its failed messages have in common."""
     failed_accounts: Sequence[str] = ()
     """The first few accounts that have failed since the last success. Messages without an account count as one."""
+    delayed: Mapping[str, tuple[int, float]] = field(default_factory=dict)
+    """Maps the id of each message that this run of failures has delayed to its claim and time of failure."""
     failed_at: float = 0.0
     accepted_at: float = 0.0
     """The time of the latest acceptance that counts as evidence that the provider works."""

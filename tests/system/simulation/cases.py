@@ -109,6 +109,15 @@ def a_rejected_domain_does_not_delay_another(simulator):
 
 
 @case
+def messages_that_failed_before_the_breaker_opened_are_due_when_it_closes(simulator):
+    for kind, provider, reply in ("ORDER", PRIMARY, LOCAL_ERROR), (PLACED, ERP, Reply("HTTP", 500)):
+        messages = [Message(0, kind), *repeat(8, 0.5, at=6, kind=kind)]
+        run = play(simulator, messages, Fault(provider, 5, 6, reply), stop_at=60)
+
+        assert measure_longest_delay(run, range(1, 9)) < 15
+
+
+@case
 def a_resolver_outage_fails_no_email(simulator):
     outage = Fault(PRIMARY, 0, 3600, parse_smtp_reply("RCPT", "450 4.1.2 Domain not found"))
     run = play(simulator, repeat(30, 0), outage, stop_at=3800)
