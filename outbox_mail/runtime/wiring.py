@@ -320,7 +320,12 @@ def build_dispatcher(
         providers = {name: GuardedProvider(provider, staging) for name, provider in providers.items()}
     breakers = build_circuit_breakers(settings, database, MAIL, signals)
     create_gate = partial(LoginGate, database, MAIL.name, settings.probe_first_seconds)
-    accounts = EmailAccountProviders(settings, create_gate) if settings.account_provider else None
+
+    # The limiter and the accounts need each other.
+    def was_denied(provider: str, within_seconds: float) -> bool:
+        return limiter.was_denied(provider, within_seconds)
+
+    accounts = EmailAccountProviders(settings, create_gate, was_denied) if settings.account_provider else None
     most_threads = threads or settings.worker_concurrency
     thread_limits = dict.fromkeys(providers, most_threads)
     if accounts:
@@ -328,11 +333,14 @@ def build_dispatcher(
     elif len(providers) == 1:
         # A single provider has all of the channel's threads, and needs no limit.
         thread_limits = {}
+    limiter: RateLimiter = RateLimiter(
+        config.limits, limit_store, thread_limits, accounts.get_limit if accounts else None
+    )
     return Dispatcher(
         providers,
         config.routes,
         breakers,
-        RateLimiter(config.limits, limit_store, thread_limits, accounts.get_limit if accounts else None),
+        limiter,
         EmailSender(),
         settings.max_retry_after_seconds,
         accounts=accounts,

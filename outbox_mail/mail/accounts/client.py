@@ -56,6 +56,8 @@ class AccountClient:
         self._provider = provider if is_signed else UnsignedProvider(provider)
         # Invalid settings reach no server that could repeat them.
         self._secrets = [] if isinstance(provider, _InvalidProvider) else _list_encodings(_get_secret(settings))
+        self.refused_at = -math.inf
+        """The time at which the server last refused a connection because it had too many."""
         self._gate = gate
         self._login_lock = threading.Lock()
         self._login_failure: ProviderError | None = None
@@ -98,14 +100,15 @@ class AccountClient:
         try:
             self._smtp.check_connection(deadline)
         except ProviderError as error:
+            self._record_refusal(error)
             self._reword_error(error)
             raise
         return True
 
     def close_surplus(self, idle_seconds: float) -> None:
-        """Close the connections that an active account no longer needs. The HTTP client does that as it sends."""
+        """Close the idle connections, except the account's last one. The HTTP client does that as it sends."""
         if self._smtp:
-            self._smtp.close_idle(idle_seconds)
+            self._smtp.close_idle(idle_seconds, keep=1)
 
     def close(self) -> None:
         """Close the connections that are not in use, without waiting for the server."""
@@ -141,6 +144,7 @@ class AccountClient:
             self._login_lock.release()
 
     def _handle_send_error(self, error: ProviderError) -> None:
+        self._record_refusal(error)
         self._reword_error(error)
         # The password may be changed while connections that have logged in with it are still open.
         if self._gate and error.is_login_rejected:
@@ -148,6 +152,10 @@ class AccountClient:
             self._gate.record_rejection(error)
         elif not error.is_connection_failure:
             self._extend_login()
+
+    def _record_refusal(self, error: ProviderError) -> None:
+        if isinstance(error, ConnectionLimitError):
+            self.refused_at = monotonic()
 
     def _extend_login(self) -> None:
         # A send on an old connection does not undo a rejection.

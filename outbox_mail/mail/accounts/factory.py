@@ -30,6 +30,7 @@ from outbox_mail.net.http.options import HttpOptions
 from outbox_mail.net.ssrf import AddressAllowlist, parse_account_allowlist
 from outbox_mail.net.tcp import AddressFilter
 from outbox_mail.outbox.accounts import DEFAULT_ACCOUNT_CONCURRENCY, OWN_EMAIL_PROVIDER, format_full_name
+from outbox_mail.outbox.deliver.account_connections import WAITING_SECONDS
 from outbox_mail.outbox.deliver.account_logins import LoginGate, LoginGateFactory
 from outbox_mail.outbox.deliver.account_lookups import UnavailableAccount, compute_checksum
 from outbox_mail.outbox.deliver.account_providers import build_invalid_settings_error, build_unavailable_error
@@ -112,6 +113,7 @@ class ClientFactory:
             tls,
             username=settings.username or None,
             password=secret or None,
+            keep_seconds=WAITING_SECONDS,
             password_is_token=bool(settings.access_token),
             address_filter=build_address_filter(host, settings.allow, exposes_secret=exposes_secret),
             shared_ssl_context=self._smtp_context,

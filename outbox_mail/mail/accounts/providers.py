@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import math
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from functools import partial
 from time import monotonic
 from typing import Final
 
@@ -14,7 +16,7 @@ from outbox_mail.mail.accounts.factory import ClientFactory
 from outbox_mail.mail.accounts.settings import ApiAccount, SmtpAccount
 from outbox_mail.mail.staging_safeguards import GuardedProvider, load_staging_restrictions
 from outbox_mail.outbox.accounts import OWN_EMAIL_PROVIDER, format_full_name, parse_provider_name
-from outbox_mail.outbox.deliver.account_connections import AccountConnections
+from outbox_mail.outbox.deliver.account_connections import WAITING_SECONDS, AccountConnections
 from outbox_mail.outbox.deliver.account_logins import LoginGateFactory
 from outbox_mail.outbox.deliver.account_lookups import AccountLookups, load_settings_function
 from outbox_mail.outbox.deliver.account_providers import AccountProvider
@@ -36,8 +38,19 @@ def create_lookups(reference: str, create_gate: LoginGateFactory | None = None) 
 class EmailAccountProviders:
     """Implements ``AccountProviders`` with the function that ``OUTBOX_MAIL_ACCOUNT_PROVIDER`` names."""
 
-    def __init__(self, settings: Settings, create_gate: LoginGateFactory | None = None) -> None:
-        """Import the function. Raises ``ConfigurationError`` if it is missing or unsuitable."""
+    def __init__(
+        self,
+        settings: Settings,
+        create_gate: LoginGateFactory | None = None,
+        was_denied: Callable[[str, float], bool] | None = None,
+    ) -> None:
+        """Import the function. Raises ``ConfigurationError`` if it is missing or unsuitable.
+
+        ``was_denied`` is the rate limiter's method of that name, which shows that an account has waiting email.
+        """
+        self._was_denied = was_denied
+        self._refused_at: dict[str | None, float] = {}
+        """The time at which each host last refused an account's connection because it had too many."""
         self._lookups = create_lookups(settings.account_provider, create_gate)
         self._staging = load_staging_restrictions(settings)
         self._connections = AccountConnections()
@@ -83,15 +96,20 @@ class EmailAccountProviders:
         if client is None:
             yield None
             return
-        with self._connections.use(client):
-            yield AccountProvider(
-                format_full_name(OWN_EMAIL_PROVIDER, account),
-                GuardedProvider(client, self._staging) if self._staging else client,
-                default_sender=client.default_sender,
-                sender=client.sender,
-                host=client.host,
-                settings_checksum=client.settings_checksum,
-            )
+        name = format_full_name(OWN_EMAIL_PROVIDER, account)
+        try:
+            with self._connections.use(client, partial(self._should_keep_connection, name, client.host)):
+                yield AccountProvider(
+                    name,
+                    GuardedProvider(client, self._staging) if self._staging else client,
+                    default_sender=client.default_sender,
+                    sender=client.sender,
+                    host=client.host,
+                    settings_checksum=client.settings_checksum,
+                )
+        finally:
+            if client.refused_at > self._refused_at.get(client.host, -math.inf):
+                self._refused_at[client.host] = client.refused_at
 
     def close_idle(self) -> None:
         """Close idle connections, and forget the settings of idle accounts."""
@@ -100,3 +118,8 @@ class EmailAccountProviders:
     def close(self) -> None:
         """Close the connections of all accounts that are not sending."""
         self._connections.close()
+
+    def _should_keep_connection(self, name: str, host: str | None) -> bool:
+        """Return whether the account has waiting email, and no other account needs its place at the server."""
+        is_host_full = monotonic() - self._refused_at.get(host, -math.inf) < WAITING_SECONDS
+        return not is_host_full and self._was_denied is not None and self._was_denied(name, WAITING_SECONDS)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Container, Iterator
+from collections.abc import Callable, Container, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from time import monotonic
@@ -11,6 +11,8 @@ from typing import Final, Protocol
 
 IDLE_SECONDS: Final = 2.0
 """The time without a send after which an account's connections are closed."""
+WAITING_SECONDS: Final = 10.0
+"""The same for an account whose messages wait for a limit. Microsoft 365 allows only one email every two seconds."""
 _MAX_CONNECTIONS: Final = 300
 """Above this total, idle accounts are disconnected early. A process is often limited to 1,024 file descriptors."""
 
@@ -31,6 +33,11 @@ class _Usage:
     connections: int = 0
     """The highest number of concurrent senders, which is the most connections that the client can have."""
     used_at: float = 0.0
+    is_needed_soon: Callable[[], bool] | None = None
+
+    def is_expired(self, now: float, idle_seconds: float, waiting_seconds: float) -> bool:
+        is_waiting = self.is_needed_soon is not None and self.is_needed_soon()
+        return self.used_at <= now - (waiting_seconds if is_waiting else idle_seconds)
 
 
 class AccountConnections:
@@ -43,17 +50,21 @@ class AccountConnections:
         self._lock = threading.Lock()
 
     @contextmanager
-    def use(self, client: Connectable) -> Iterator[None]:
-        """Count the client as sending inside the ``with`` block."""
+    def use(self, client: Connectable, is_needed_soon: Callable[[], bool] | None = None) -> Iterator[None]:
+        """Count the client as sending inside the ``with`` block.
+
+        Afterwards, it may stay idle for ``WAITING_SECONDS`` while ``is_needed_soon()``, which must not block, is true.
+        """
         with self._lock:
             usage = self._connected[client] = self._connected.pop(client, _Usage())
             usage.senders += 1
+            usage.is_needed_soon = is_needed_soon
             if usage.senders > usage.connections:
                 usage.connections += 1
                 self._connections += 1
         try:
             if self._connections > _MAX_CONNECTIONS:
-                self._disconnect_unused(IDLE_SECONDS)
+                self._disconnect_unused(IDLE_SECONDS, WAITING_SECONDS)
             yield
         finally:
             with self._lock:
@@ -62,7 +73,7 @@ class AccountConnections:
 
     def close_idle(self) -> Container[object]:
         """Close idle connections, and return the clients that may still have some."""
-        self._disconnect_unused(IDLE_SECONDS)
+        self._disconnect_unused(IDLE_SECONDS, WAITING_SECONDS)
         with self._lock:
             connected = set(self._connected)
         for client in connected:
@@ -71,15 +82,17 @@ class AccountConnections:
 
     def close(self) -> None:
         """Close the connections of all accounts that are not sending."""
-        self._disconnect_unused(0)
+        self._disconnect_unused(0, 0)
 
-    def _disconnect_unused(self, idle_seconds: float) -> None:
+    def _disconnect_unused(self, idle_seconds: float, waiting_seconds: float) -> None:
         """Close the clients that have been idle for this long, and further idle ones if there are too many."""
         unused = []
         with self._lock:
-            cutoff_at = monotonic() - idle_seconds
+            now = monotonic()
             for client, usage in list(self._connected.items()):
-                if not usage.senders and (usage.used_at <= cutoff_at or self._connections > _MAX_CONNECTIONS):
+                if usage.senders:
+                    continue
+                if self._connections > _MAX_CONNECTIONS or usage.is_expired(now, idle_seconds, waiting_seconds):
                     self._connections -= self._connected.pop(client).connections
                     unused.append(client)
         # A sender may take one of these clients meanwhile. Closing leaves a connection that is in use alone.

@@ -122,6 +122,8 @@ class RateLimiter:
         self._failing: set[str] = set()
         """The providers whose latest send in this process has failed."""
         self._pause_ends_at: dict[str, float] = {}
+        self._denied_at: dict[str, float] = {}
+        """The time at which a message last had to wait for a slot of each provider."""
         self._connection_limits: dict[str, ConnectionLimit] = {}
         self._accepted: defaultdict[str, RecentCount] = defaultdict(RecentCount)
         self._learners: dict[str, dict[Overload, LimitLearner]] = {}
@@ -166,11 +168,16 @@ class RateLimiter:
             else:
                 slot.busy_providers = group.providers[: len(errors)]
                 return slot
+        self._denied_at[group.providers[0]] = time.monotonic()
         try:
             raise min(errors, key=lambda busy: busy.retry_after_seconds)
         finally:
             # The traceback refers to this frame. That cycle would keep the callers' frames, and so their last message.
             errors.clear()
+
+    def was_denied(self, provider: str, within_seconds: float) -> bool:
+        """Return whether a message that prefers this provider has recently had to wait for a slot. It does no I/O."""
+        return time.monotonic() - self._denied_at.get(provider, -math.inf) < within_seconds
 
     def wait_for_reservation(self, group: LimitGroup) -> Slot:
         """Return a slot as ``reserve_slot()`` does, but ahead of other messages and after waiting up to a second."""

@@ -13,6 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 from uuid import uuid4
 
@@ -22,13 +23,14 @@ from outbox_mail import AccountNotFoundError, AccountUnavailableError, ApiAccoun
 from outbox_mail.dev.sink.behaviour import Fault, FaultAction, SinkBehaviour, SmtpStep
 from outbox_mail.dev.sink.server import Sink
 from outbox_mail.errors import ConfigurationError, DeliveryError, ErrorClass, ProviderError
-from outbox_mail.mail.accounts import factory, providers
+from outbox_mail.mail.accounts import client, factory, providers
 from outbox_mail.mail.accounts.providers import EmailAccountProviders
 from outbox_mail.net.http.options import HttpOptions
 from outbox_mail.operations.doctor.accounts import check_account_provider
 from outbox_mail.outbox.deliver import account_connections, account_lookups
 from outbox_mail.outbox.deliver.claimed_row import ClaimedMessage
 from outbox_mail.outbox.deliver.provider import Deadline
+from outbox_mail.outbox.limits.connection_limit import ConnectionLimitError
 from outbox_mail.outbox.limits.rate_limits import SendLimit
 from outbox_mail.settings import Settings
 from outbox_mail.testing.apis.mailgun import MailgunApi
@@ -43,7 +45,7 @@ EMAIL = build_composed_email()
 
 def create_providers(reference: str = "tenants:find_provider", **settings: Any) -> EmailAccountProviders:
     settings.update(database_url="postgresql://127.0.0.1/unused", account_provider=reference)
-    return EmailAccountProviders(Settings(**settings))
+    return EmailAccountProviders(Settings(**settings), was_denied=lambda name, _: name.startswith("account/waiting"))
 
 
 class Application:
@@ -78,7 +80,7 @@ def app(monkeypatch: pytest.MonkeyPatch, ca_file: Path) -> Iterator[Application]
     app = Application()
     monkeypatch.setenv("SSL_CERT_FILE", str(ca_file))
     monkeypatch.setitem(sys.modules, "tenants", app)
-    for module in (account_lookups, account_connections, providers):
+    for module in (account_lookups, account_connections, providers, client):
         monkeypatch.setattr(module, "monotonic", lambda: app.now)
     with closing(create_providers()) as app.providers:
         yield app
@@ -269,7 +271,9 @@ def test_echoed_password_is_masked(app: Application, smtp: SmtpAccount, sink: Si
         ("resend", None, "/api.resend.com/"),
         ("sendgrid", None, "/api.sendgrid.com/"),
         ("sendgrid", "eu", "/api.eu.sendgrid.com/"),
-        ("postmark", "us", "/api.postmarkapp.com/"),
+        ("postmark", "eu", "/api.postmarkapp.com/"),
+        ("resend", "eu", "/api.resend.com/"),
+        ("brevo", "us", "/api.brevo.com/"),
         ("ses", "eu-west-1", "/email.eu-west-1.amazonaws.com/"),
         ("sparkpost", None, "/api.sparkpost.com/"),
     ],
@@ -301,8 +305,7 @@ def test_api_gets_the_key_and_cannot_echo_it(
         {"key": "a\nb"},
         {"domain": "example.com/../x"},
         {"region": "eu&api=x"},
-        {"provider": "postmark", "region": "eu"},
-        {"provider": "brevo", "region": "us"},
+        {"provider": "sendgrid", "region": "asia"},
         {"provider": "ses", "region": "eu-west-1"},
     ],
 )
@@ -381,12 +384,49 @@ def test_idle_accounts_hold_nothing(app: Application, sink: Sink, monkeypatch: p
     wait_until(lambda: quits.struck == 2)
     with app.providers.use_account("a4") as own:
         assert own
-        client = weakref.ref(vars(own.provider)["_smtp"])
+        smtp_provider = weakref.ref(vars(own.provider)["_smtp"])
     del own
     app.now = 61
     app.providers.close_idle()
     wait_until(lambda: quits.struck == 5)
-    assert client() is None
+    assert smtp_provider() is None
+
+
+@pytest.mark.usefixtures("smtp")
+@pytest.mark.parametrize(
+    ("account", "idle_seconds", "connections"), [("waiting", 9, 1), ("waiting", 10, 2), ("acme", 1, 1), ("acme", 2, 2)]
+)
+def test_waiting_email_keeps_the_connection(
+    app: Application, sink: Sink, monkeypatch: pytest.MonkeyPatch, account: str, idle_seconds: int, connections: int
+) -> None:
+    for module in ("connections", "session"):
+        monkeypatch.setattr(
+            f"outbox_mail.mail.providers.smtp.{module}.time", SimpleNamespace(monotonic=lambda: app.now)
+        )
+    app.send(account)
+    app.now = idle_seconds
+    app.providers.close_idle()
+    app.send(account)
+    assert sink.connections == connections
+
+
+@pytest.mark.usefixtures("smtp")
+def test_waiting_accounts_stay_within_the_cap(app: Application, sink: Sink, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(account_connections, "_MAX_CONNECTIONS", 2)
+    for number in (0, 1, 2, 0):
+        app.send(f"waiting{number}")
+    assert sink.connections == 4
+
+
+@pytest.mark.usefixtures("smtp")
+def test_waiting_account_gives_up_its_connection_to_a_full_server(app: Application, sink: Sink) -> None:
+    sink.behaviour.connections = 1
+    app.send("waiting")
+    assert isinstance(app.fail("acme"), ConnectionLimitError)
+    app.now = 2
+    app.providers.close_idle()
+    wait_until(lambda: not sink.placed)
+    assert app.send("acme")
 
 
 def test_doctor_logs_in_without_sending(app: Application, smtp: SmtpAccount, sink: Sink) -> None:

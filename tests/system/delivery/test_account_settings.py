@@ -35,7 +35,8 @@ def find_provider(account):
         return None
     host, port, password = tenant
     login = {"username": "shop", "password": password} if password else {}
-    return SmtpAccount(host=host, port=port, tls="none", allow=[host], **login)
+    rate = 0.3 if account == "paced" else None
+    return SmtpAccount(host=host, port=port, tls="none", allow=[host], rate_per_second=rate, **login)
 
 
 def find_settings(account):
@@ -103,6 +104,20 @@ def platform(request, deployment, database_url, connection, tmp_path):
     deployment.end()
     with psycopg.connect(database_url, autocommit=True) as cleanup:
         cleanup.execute("DROP TABLE tenants")
+
+
+def test_emails_that_wait_for_a_rate_limit_share_a_connection(platform):
+    platform.start()
+    with Sink(SinkBehaviour(credentials=("shop", "right"))) as own:
+        with platform.connection.transaction():
+            platform.save("paced", own.port, "right")
+            ids = [platform.enqueue("paced", f"reader-{number}") for number in range(3)]
+        platform.deployment.wait_until(lambda: own.accepted)
+        opened = own.connections
+
+        platform.wait_for("sent", *ids)
+
+        assert own.connections == opened
 
 
 def test_saved_settings_apply_to_the_test_and_a_wrong_password_is_tried_once(platform):

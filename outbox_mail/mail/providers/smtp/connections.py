@@ -139,11 +139,15 @@ class ConnectionPool:
         for session in self._take_all_idle_sessions():
             session.quit(wait=deadline.remaining_seconds() > 0)
 
-    def close_idle(self, idle_seconds: float) -> None:
-        """Close the connections that have been idle for at least this long, without waiting for the server."""
-        expired = []
+    def close_idle(self, idle_seconds: float, *, keep: int = 0) -> None:
+        """Close the connections that have been idle for at least this long, without waiting for the server.
+
+        At least ``keep`` connections, busy or idle, stay open.
+        """
+        expired: list[SmtpSession] = []
         with self._lock:
-            while self._idle and self._idle[0].released_at <= time.monotonic() - idle_seconds:
+            cutoff_at = time.monotonic() - idle_seconds
+            while self._idle and self._idle[0].released_at <= cutoff_at and self._open - len(expired) > keep:
                 expired.append(self._idle.popleft().session)
         for session in expired:
             self.disconnect(session)

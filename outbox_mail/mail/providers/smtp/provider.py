@@ -204,9 +204,12 @@ class SmtpProvider:
         """Close all idle connections with QUIT, waiting at most about two seconds."""
         self._get_pool().close()
 
-    def close_idle(self, idle_seconds: float) -> None:
-        """Close the connections that have been idle for at least this long, without waiting for the server."""
-        self._get_pool().close_idle(idle_seconds)
+    def close_idle(self, idle_seconds: float, *, keep: int = 0) -> None:
+        """Close the connections that have been idle for at least this long, without waiting for the server.
+
+        At least ``keep`` connections, busy or idle, stay open.
+        """
+        self._get_pool().close_idle(idle_seconds, keep=keep)
 
     def _create_pool(self) -> ConnectionPool:
         # A reference cycle would keep an account's password in memory until the next full garbage collection.
