@@ -41,6 +41,7 @@ def _build_postmark(kind: FeedbackKind, id_: str, to: str, reply: str, metadata:
         return {"RecordType": "Delivery", "Recipient": to, "DeliveredAt": "2025-03-04T00:06:07.0000000-05:00", **common}
     return {
         "RecordType": "SpamComplaint" if kind is FeedbackKind.COMPLAINT else "Bounce",
+        # Postmark has no type for a delay.
         "Type": _choose(kind, "Transient", "SoftBounce", None, "ManuallyDeactivated", "HardBounce", "SpamComplaint"),
         "ID": 4_000_000_000_000_000_001,
         "Email": to,

@@ -89,6 +89,11 @@ def test_reported_soft_bounce_never_becomes_hard(provider: str) -> None:
     assert parse(provider, notification) == [(SOFT, "a@example.com")]
 
 
+def test_postmark_has_stopped_trying_after_a_transient_bounce() -> None:
+    notification = build_notification("postmark", SOFT, "p1", "a@example.com", "4.4.7 Delivery time expired")
+    assert parse("postmark", notification | {"Type": "Transient"}) == [(SOFT, "a@example.com")]
+
+
 @pytest.mark.parametrize("contradiction", [{"status": "5.7.1"}, {"bounce_classification": "Reputation"}])
 def test_sendgrid_fields_contradict_the_diagnostic(contradiction: dict[str, str]) -> None:
     event = build_notification("sendgrid", HARD, "p1", "a@example.com", "550 5.1.1 No")

@@ -21,6 +21,7 @@ class FeedbackKind(StrEnum):
     """
 
     DEFERRED = "deferred"
+    """Delivery is delayed, and the provider says that it will try again."""
     SOFT_BOUNCE = "soft_bounce"
     """Delivery failed for a reason other than the address, such as a full mailbox or a spam filter."""
     DELIVERED = "delivered"

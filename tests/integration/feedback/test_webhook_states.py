@@ -174,6 +174,18 @@ def test_foreign_message_id_is_matched_as_the_providers_id(connection: Connectio
     assert _fetch_states(connection, id_) == ["hard_bounce"]
 
 
+def test_later_delivery_overrides_postmarks_transient_bounce(connection: Connection) -> None:
+    id_ = _enqueue(connection)
+    _mark_sent(connection, id_, "p1")
+    bounce = build_notification("postmark", FeedbackKind.SOFT_BOUNCE, "p1", ADA) | {"Type": "Transient"}
+    delivery = build_notification("postmark", FeedbackKind.DELIVERED, "p1", ADA)
+
+    _receive(connection, "postmark", bounce)
+    assert _fetch_states(connection, id_) == ["soft_bounce"]
+    _receive(connection, "postmark", delivery | {"DeliveredAt": (OCCURRED_AT + timedelta(hours=1)).isoformat()})
+    assert _fetch_states(connection, id_) == ["delivered"]
+
+
 def test_metadata_header_is_not_added_twice_or_for_other_hosts() -> None:
     mail = build_composed_email()
     own = replace(mail, data=b"x-msys-api: {}\r\n" + mail.data)

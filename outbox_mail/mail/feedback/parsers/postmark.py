@@ -11,7 +11,8 @@ from outbox_mail.mail.feedback.parsers import fields
 # Auto-replies, subscription requests and challenges also arrive as bounces, and are ignored.
 _KINDS: Final[dict[str, FeedbackKind | BounceLabel]] = {
     "Delivery": FeedbackKind.DELIVERED,
-    "Transient": FeedbackKind.DEFERRED,
+    # Postmark shows this type as "Undeliverable", and has stopped trying.
+    "Transient": BounceLabel.SOFT,
     "HardBounce": BounceLabel.HARD,
     "BadEmailAddress": BounceLabel.HARD,
     "SoftBounce": BounceLabel.SOFT,
