@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from types import MappingProxyType
 from typing import Any, Final, Self
 from urllib.parse import urlsplit
 
@@ -44,6 +45,14 @@ class PostmarkProvider(HttpProvider):
     )
     api = "https://api.postmarkapp.com"
     supports_forwarding = True
+    smtp_only_headers = MappingProxyType(
+        {
+            "X-PM-Message-Stream": "Set ?stream=… in the provider URL, and configure one provider for each stream",
+            "X-PM-Tag": "Pass tags, and set forward_tags=true in the provider URL",
+            "X-PM-Metadata-": "Set forward_id=true in the provider URL to send the email's id, or use SMTP",
+            "X-PM-Track": "Set tracking in template.toml, or use SMTP",
+        }
+    )
     rules = (
         ErrorRule(
             error_class=ErrorClass.OPERATOR,

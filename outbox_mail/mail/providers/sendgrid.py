@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator
+from types import MappingProxyType
 from typing import Any, Final
 
 from outbox_mail.errors import ErrorClass, FailureScope
@@ -39,6 +40,9 @@ class SendGridProvider(HttpProvider):
     api = "https://api.sendgrid.com"
     rate_headers = "x-ratelimit"
     supports_forwarding = True
+    smtp_only_headers = MappingProxyType(
+        {"X-SMTPAPI": "For categories, pass tags and set forward_tags=true in the provider URL. Otherwise use SMTP"}
+    )
     rules = (
         ErrorRule(
             error_class=ErrorClass.OPERATOR,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from types import MappingProxyType
 from typing import Any, Final, Self
 from urllib.parse import urlsplit
 
@@ -48,6 +49,9 @@ class SparkPostProvider(HttpProvider):
     )
     api = API_URLS["us"]
     supports_forwarding = True
+    smtp_only_headers = MappingProxyType(
+        {"X-MSYS-API": "For tags, pass tags and set forward_tags=true in the provider URL. Otherwise use SMTP"}
+    )
     reuse_conflict_code = "1600"
     rules = (
         ErrorRule(

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import json
+import logging
 import re
 from abc import ABC, abstractmethod
 from binascii import b2a_base64
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from hashlib import sha256
+from types import MappingProxyType
 from typing import Any, Final, Self
 from urllib.parse import urlsplit
 from uuid import UUID, uuid5
@@ -33,6 +35,8 @@ from outbox_mail.net.http.refusals import (
 from outbox_mail.net.http.response import HttpResponse
 from outbox_mail.outbox.deliver.pre_send_errors import translate_pre_send_errors
 from outbox_mail.text import make_printable
+
+_log = logging.getLogger(__name__)
 
 _MAX_ID_LENGTH: Final = 200
 _JSON_ENCODER: Final = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"))
@@ -94,12 +98,15 @@ class HttpProvider(ABC):
     """Whether the provider URL takes the ``forward_id`` and ``forward_tags`` options."""
     controls_tracking = True
     """Whether the API can turn open and click tracking on or off for one email."""
+    smtp_only_headers: Mapping[str, str] = MappingProxyType({})
+    """Maps each header that only the provider's SMTP server obeys to advice. A key matches the start of a name."""
     forwarding = ForwardingOptions()
     """The data that the provider receives in addition to the email."""
 
     def __init__(self, options: HttpOptions) -> None:
         """Create the client without connecting. Raises ``ConfigurationError`` if ``ca_file`` is unreadable."""
         self.options = options
+        self._warned_headers: set[str] = set()
         with prefix_errors("provider URL: "):
             self._client = HttpClient(options)
 
@@ -128,6 +135,7 @@ class HttpProvider(ABC):
         If the API rejects specific addresses, the email is resent without those addresses. Raises ``ProviderError``
         if the request fails, the email is rejected or the response cannot be parsed.
         """
+        self._warn_about_smtp_only_headers(mail)
         with translate_pre_send_errors():
             request = self.request(mail)
         answer = self.post_request(request, deadline)
@@ -228,6 +236,17 @@ class HttpProvider(ABC):
         )
 
     unreadable = build_unreadable_response_error  # Alias for compatibility with 0.2.
+
+    def _warn_about_smtp_only_headers(self, mail: ComposedEmail) -> None:
+        """Log each such header once. Obeying it could make the API reject an email, as for an unknown stream."""
+        if not self.smtp_only_headers:
+            return
+        head = b"\r\n" + mail.data[: mail.data.find(b"\r\n\r\n")].lower()
+        for header, advice in self.smtp_only_headers.items():
+            if header not in self._warned_headers and f"\r\n{header.lower()}".encode() in head:
+                self._warned_headers.add(header)
+                extra = {"provider": self.name, "message_id": str(mail.id), "header": header, "advice": advice}
+                _log.warning("email_header_ignored", extra=extra)
 
     def _build_error(self, answer: HttpResponse, refusal: ApiRejection) -> ProviderError:
         code = _NON_ALPHANUMERIC.sub("_", str(refusal.code).lower())[:60].strip("_") or str(answer.status)
