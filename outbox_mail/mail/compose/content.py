@@ -52,3 +52,5 @@ class RenderedContent:
     """The names and values of a prerendered email's own headers, already encoded and folded."""
     envelope_sender: str | None = None
     """A prerendered email's ``MAIL FROM`` address, if it is not the From address. Empty for the null sender."""
+    inlined_css_chars: int = field(default=0, repr=False, compare=False)
+    """How much longer the HTML became when its CSS was inlined."""

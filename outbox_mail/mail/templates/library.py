@@ -34,6 +34,7 @@ from outbox_mail.mail.templates.render_errors import convert_image_error, conver
 from outbox_mail.mail.templates.render_limits import RenderLimitError, RenderLimits
 from outbox_mail.mail.templates.storage.file_cache import FileBackedCache, FileChangeTracker, ReloadIntervals
 from outbox_mail.mail.templates.storage.layout import SUBJECT
+from outbox_mail.mail.templates.storage.locale_folders import find_locale_folder, parse_folder_locale
 from outbox_mail.mail.templates.storage.lookup import TemplateSearchPath, list_content_folders, list_locales
 from outbox_mail.mail.templates.storage.sources import InMemoryPath, open_template_sources
 from outbox_mail.mail.templates.subjects import NO_SUBJECT, clean_subject, reads_variables
@@ -143,14 +144,15 @@ class Templates:
         text = None if loaded.text is None else self._render_file(loaded, loaded.text, values)
         html = None if loaded.html is None else self._render_file(loaded, loaded.html, values)
         images: Mapping[str, LoadedAttachment] = {}
+        inlined_css_chars = 0
         if text is not None and is_blank(text) and not loaded.is_subject_only:
             text = None
         if html is not None:
             if is_urgent or len(html) < _LARGE_HTML_CHARS:
-                text, html, images = self._postprocess_html(loaded, text, html)
+                text, html, images, inlined_css_chars = self._postprocess_html(loaded, text, html)
             else:
                 with self._large_html_lock:
-                    text, html, images = self._postprocess_html(loaded, text, html)
+                    text, html, images, inlined_css_chars = self._postprocess_html(loaded, text, html)
         unique_images: Sequence[LoadedAttachment] = ()
         if images:
             # Several paths may refer to the same image.
@@ -168,6 +170,7 @@ class Templates:
             images=unique_images,
             template_snapshot=snapshot,
             placeholders=placeholders,
+            inlined_css_chars=inlined_css_chars,
         )
 
     def render_subject(
@@ -294,18 +297,20 @@ class Templates:
     locales = list_locales  # Alias for compatibility with 0.2.
 
     def find_misnamed_locale_folders(self, name: str) -> dict[str, str]:
-        """Return a dict that maps each misnamed locale folder of the template to the name that it should have.
+        """Return a dict that maps each locale folder that is ignored during rendering to the folder that is used.
 
-        Misnamed folders are ignored during rendering. The suggested name is empty if the folder is not named after a
-        known language. Raises ``TemplateError`` if the template does not exist.
+        The value is empty if the folder is not named after a known language.
+        Raises ``TemplateError`` if the template does not exist.
         """
         self._validate_template_name(name)
-        found = list_content_folders(self._folders.find_template_folder(name, FileChangeTracker()))
+        watch = FileChangeTracker()
+        template_folder = self._folders.find_template_folder(name, watch)
         misnamed = {}
-        for folder in found:
+        for folder in list_content_folders(template_folder):
             if folder.startswith("_"):
                 continue
-            expected = build_locale_chain(folder)[0] if is_known_locale(folder) else ""
+            locale = parse_folder_locale(folder)
+            expected = find_locale_folder(template_folder, locale, watch) if is_known_locale(locale) else ""
             if folder != expected:
                 misnamed[folder] = expected
         return misnamed
@@ -373,10 +378,10 @@ class Templates:
 
     def _postprocess_html(
         self, loaded: LoadedTemplate, text: str | None, html: str
-    ) -> tuple[str | None, str | None, Mapping[str, LoadedAttachment]]:
+    ) -> tuple[str | None, str | None, Mapping[str, LoadedAttachment], int]:
         """Inline the CSS, embed the images and generate a text body if there is none.
 
-        Returns ``(text, html, images)``. A body that has no visible content is returned as None.
+        Returns ``(text, html, images, inlined_css_chars)``. A body that has no visible content is returned as None.
         """
         inlines = loaded.manifest.inline_css and loaded.loader.may_contain("<style")
         # Hidden elements can be detected only after their styles are inlined.
@@ -392,13 +397,15 @@ class Templates:
         else:
             is_empty = is_blank_html(styled)
         if is_empty:
-            return text, None, {}
+            return text, None, {}, 0
+        inlined_css_chars = 0
         if inlines:
+            inlined_css_chars = len(inlined) - len(html)
             html = inlined
         if not loaded.loader.may_contain(*IMAGE_KEYWORDS):
-            return text, html, {}
+            return text, html, {}, inlined_css_chars
         try:
             html, images = self._images.embed(html, loaded.image_folders, list(loaded.loader.sources.values()))
         except ImageEmbeddingError as error:
             raise convert_image_error(error, loaded.name, loaded.html_file) from None
-        return text, html, images
+        return text, html, images, inlined_css_chars

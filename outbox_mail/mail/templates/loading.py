@@ -24,6 +24,7 @@ from outbox_mail.mail.templates.render_errors import convert_render_error, sugge
 from outbox_mail.mail.templates.render_limits import RenderLimits
 from outbox_mail.mail.templates.storage.file_cache import FileChangeTracker
 from outbox_mail.mail.templates.storage.layout import HTML, SUBJECT, TEXT
+from outbox_mail.mail.templates.storage.locale_folders import find_locale_folder
 from outbox_mail.mail.templates.storage.lookup import CompiledTemplateCache, LocaleLoader, TemplateSearchPath
 from outbox_mail.mail.templates.storage.sources import AnyPath
 from outbox_mail.mail.templates.storage.version import build_snapshot
@@ -170,7 +171,8 @@ class TemplateLoader:
             text_locale = find_text_locale(environment, own_sources, other_translations, resolve_locale(default_locale))
             if text_locale and text_locale.language != filters.text_locale.language:
                 filters.text_locale = filters.plural_locale = text_locale
-        image_folders = (*(root / f"{name}/{tag}" for tag in lookup_order), root / name, root)
+        locale_folders = [find_locale_folder(root / name, tag, watch) for tag in lookup_order]
+        image_folders = (*(root / f"{name}/{folder}" for folder in locale_folders), root / name, root)
         return LoadedTemplate(
             name=name,
             loader=loader,

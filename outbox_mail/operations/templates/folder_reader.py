@@ -14,6 +14,7 @@ from outbox_mail.mail.templates.names import has_includable_extension, is_valid_
 from outbox_mail.mail.templates.storage.catalog_files import CATALOG_SUFFIXES, MAX_CATALOG_BYTES, parse_catalog
 from outbox_mail.mail.templates.storage.encoding import decode_template_file
 from outbox_mail.mail.templates.storage.layout import SUBJECT, find_layout_problem
+from outbox_mail.mail.templates.storage.locale_folders import parse_folder_locale
 from outbox_mail.mail.templates.storage.lookup import TemplateSearchPath
 
 MAX_TEXT_BYTES: Final = 256_000
@@ -153,7 +154,10 @@ def _read_file(target: Path, display_name: str) -> bytes:
     path = Path(display_name)
     is_text = path.name == FILE_NAME or has_includable_extension(path.name)
     if is_text:
-        has_valid_name = is_valid_include_path(display_name)
+        # Includes never name the locale folder, which may contain other characters, as in sr@latin.
+        locale = parse_folder_locale(path.parent.name)
+        checked_name = (path.parent.with_name(locale) / path.name).as_posix() if locale else display_name
+        has_valid_name = is_valid_include_path(checked_name)
     else:
         has_valid_name = is_valid_image_path(unicodedata.normalize("NFC", display_name))
     if not has_valid_name:

@@ -14,6 +14,7 @@ from outbox_mail.mail.templates.inspection.analysis import ParameterUse, Templat
 from outbox_mail.mail.templates.inspection.expressions import ITEM
 from outbox_mail.mail.templates.manifest import FILE_NAME, Manifest
 from outbox_mail.mail.templates.storage.layout import is_common_locale
+from outbox_mail.mail.templates.storage.locale_folders import parse_folder_locale
 from outbox_mail.operations.templates.lint_findings import (
     LintFinding,
     convert_error_to_finding,
@@ -107,16 +108,14 @@ class _TemplateLinter:
                 f"Move the files of the default locale into {parent}",
                 error=False,
             )
-        for folder, locale in self.templates.find_misnamed_locale_folders(self.name).items():
-            new_name = locale or "a language tag, such as tr or tr-TR"
-            yield LintFinding(
-                self.name,
-                "locale_unread",
-                f"the folder {folder!r} matches no locale and is never used",
-                f"Rename the folder to {new_name}",
-                error=False,
-                file=f"{self.name}/{folder}",
-            )
+        for folder, used in self.templates.find_misnamed_locale_folders(self.name).items():
+            if used:
+                problem = f"the folder {folder!r} is never used, because {used!r} has the same locale"
+                advice = f"Move its files into {used}, or remove it"
+            else:
+                problem = f"the folder {folder!r} matches no locale and is never used"
+                advice = "Rename the folder to a language tag, such as tr or tr-TR"
+            yield LintFinding(self.name, "locale_unread", problem, advice, error=False, file=f"{self.name}/{folder}")
 
     def _check_missing_files(self, analysis: TemplateAnalysis, locale: str) -> Iterator[LintFinding]:
         for absent in analysis.absent:
@@ -193,11 +192,14 @@ class _TemplateLinter:
         default = sorted(file for file, folder in folders.items() if folder == self.name)
         untranslated = [file for file in default if f"{self.name}/{file}" not in analysis.translated_files]
         if locale and untranslated and len(default) < len(folders):
+            # A new folder with the standard spelling would hide the existing one.
+            names = (folder.removeprefix(f"{self.name}/") for folder in folders.values() if folder != self.name)
+            locale_folder = next((name for name in names if parse_folder_locale(name) == locale), locale)
             yield LintFinding(
                 self.name,
                 "two_languages",
                 f"locale {locale} mixes two languages: {untranslated[0]} falls back to the default locale",
-                f"Add {self.name}/{locale}/{untranslated[0]}",
+                f"Add {self.name}/{locale_folder}/{untranslated[0]}",
                 locale=locale,
                 file=f"{self.name}/{untranslated[0]}",
             )

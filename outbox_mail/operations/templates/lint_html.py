@@ -47,8 +47,8 @@ class HtmlIssue:
     """If true, the issue is reported only when the value is hard-coded in the template, not passed as a parameter."""
 
 
-def check_html(html: str) -> list[HtmlIssue]:
-    """Return the distinct problems in ``html``, in document order."""
+def check_html(html: str, *, inlined_css_chars: int = 0) -> list[HtmlIssue]:
+    """Return the distinct problems in ``html``, in document order. CSS inlining added ``inlined_css_chars`` to it."""
     collector = _IssueCollector()
     # The standard library's parser takes cubic time on an unterminated tag.
     parser = etree.HTMLParser(encoding="utf-8", no_network=True, huge_tree=True, target=cast("Any", collector))
@@ -60,11 +60,24 @@ def check_html(html: str) -> list[HtmlIssue]:
             HtmlIssue(
                 "html_too_large",
                 f"the HTML has {size:,} bytes, and Gmail clips emails after 102 KB",
-                "Shorten the email, or move repeated styles into <style>",
+                _suggest_smaller_html(size, inlined_css_chars),
                 error=False,
             )
         )
     return list(dict.fromkeys(collector.issues))
+
+
+def _suggest_smaller_html(size_bytes: int, inlined_css_chars: int) -> str:
+    if inlined_css_chars <= 0:
+        return "Shorten the email, or move repeated styles into <style>"
+    # CSS is almost entirely ASCII, so its characters count as bytes.
+    original_bytes = size_bytes - inlined_css_chars
+    if original_bytes > MAX_HTML_BYTES:
+        return "Shorten the email"
+    return (
+        f"It has about {original_bytes:,} bytes before its CSS is inlined. "
+        "Set inline_css = false in template.toml, or shorten the email"
+    )
 
 
 class _IssueCollector:

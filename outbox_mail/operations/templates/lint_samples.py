@@ -77,7 +77,8 @@ class SampleLinter:
     ) -> Iterator[LintFinding]:
         issues = []
         if content.html is not None:
-            issues = [_replace_cid_with_filename(issue, content) for issue in check_html(content.html)]
+            found = check_html(content.html, inlined_css_chars=content.inlined_css_chars)
+            issues = [_replace_cid_with_filename(issue, content) for issue in found]
         has_own_placeholder = any(NO_SUBJECT in source for source in analysis.files.values())
         if content.subject == NO_SUBJECT and not has_own_placeholder:
             yield LintFinding(

@@ -124,7 +124,8 @@ def test_valid_template_passes(write: Any, check: Check) -> None:
         ),
         ({"tr/subject.txt": "Merhaba {{ name }}"}, ("two_languages", True, "tr", "X/body.html", None)),
         ({"body.html": "<p>{{ name }}</p>\n{ name }"}, ("brace_missing", False, "", "X/body.html", 2)),
-        ({"tr_TR/subject.txt": "Merhaba {{ name }}"}, ("locale_unread", False, "", "X/tr_TR", None)),
+        ({"tr_TR/subject.txt": "Merhaba {{ name }}"}, ("two_languages", True, "tr-TR", "X/body.html", None)),
+        ({"tr_TR/subject.txt": "x", "tr-TR/subject.txt": "x"}, ("locale_unread", False, "", "X/tr_TR", None)),
         ({"turkish/subject.txt": "Merhaba {{ name }}"}, ("locale_unread", False, "", "X/turkish", None)),
         (
             {"tr/body.html": "<p>{{ name }}</p><a>x</a>", "tr/subject.txt": "x"},
@@ -144,6 +145,20 @@ def test_finding_includes_location(
     assert all(one["problem"] and one["advice"] for one in ran.json["findings"])
     assert "requeue" not in ran.out
     assert not any(one["advice"].endswith(("and", ",")) for one in ran.json["findings"])
+
+
+@pytest.mark.parametrize(("paragraphs", "blames_inlining"), [(1000, True), (1, False)])
+def test_clipping_advice_names_inlining_if_it_crossed_the_limit(
+    write: Any, check: Check, paragraphs: int, *, blames_inlining: bool
+) -> None:
+    style = f"<style>p {{ font-family: {'a' * 120} }}</style>"
+    text = "x" if blames_inlining else "x" * 110_000
+    write("X", GOOD | {"body.html": style + "{{ name }}" + f"<p>{text}</p>" * paragraphs})
+
+    [advice] = [one["advice"] for one in check("--json").json["findings"] if one["code"] == "html_too_large"]
+
+    assert ("inline_css = false" in advice) == blames_inlining
+    assert "<style>" not in advice
 
 
 def test_missing_file_is_reported_once(write: Any, check: Check) -> None:

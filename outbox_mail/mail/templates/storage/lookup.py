@@ -19,7 +19,6 @@ from outbox_mail.errors import ErrorClass, TemplateError
 from outbox_mail.mail.templates.manifest import FILE_NAME
 from outbox_mail.mail.templates.names import (
     IN_HTML,
-    build_locale_chain,
     has_includable_extension,
     is_html_filename,
     is_template_name,
@@ -28,6 +27,7 @@ from outbox_mail.mail.templates.names import (
 from outbox_mail.mail.templates.render_limits import RenderLimitError
 from outbox_mail.mail.templates.storage.file_cache import FileChangeTracker, Signature
 from outbox_mail.mail.templates.storage.layout import HTML, SUBJECT, TEXT, find_layout_problem
+from outbox_mail.mail.templates.storage.locale_folders import find_locale_folder, parse_folder_locale
 from outbox_mail.mail.templates.storage.sources import AnyPath, InMemoryPath, get_latest_version_path
 from outbox_mail.text import suggest_close_match
 
@@ -163,8 +163,8 @@ def _iter_template_names(folder: AnyPath, prefix: str) -> Iterator[str]:
 
 
 def list_locales(folder: AnyPath) -> tuple[str, ...]:
-    """Return the sorted locales that a template folder has files for."""
-    return tuple(name for name in list_content_folders(folder) if build_locale_chain(name)[:1] == (name,))
+    """Return the sorted locales that a template folder has files for, in their standard spelling."""
+    return tuple(sorted({locale for name in list_content_folders(folder) if (locale := parse_folder_locale(name))}))
 
 
 def list_content_folders(folder: AnyPath) -> list[str]:
@@ -249,7 +249,9 @@ class LocaleLoader(BaseLoader):
         roots = self._folders.roots
         if not has_includable_extension(file):
             if any(
-                missed.track(root / _localize_path(file, locale)) for root in roots for locale in (*self._locales, "")
+                missed.track(root / _localize_path(root, file, locale, missed))
+                for root in roots
+                for locale in (*self._locales, "")
             ):
                 raise DisallowedFileError(file)
             raise TemplateNotFound(file)
@@ -262,6 +264,8 @@ class LocaleLoader(BaseLoader):
                     # Watch the earlier candidates, which would take precedence if created. Names with no match are not
                     # watched: parameters could generate any number of them, and the next render searches again anyway.
                     self.watch.seen.update(missed.seen)
+                    for folder, names in missed.listings.items():
+                        self.watch.listings.setdefault(folder, names)
                     if len(self.watch.seen) > _MAX_WATCHED:
                         raise TemplateRuntimeError(
                             f"the template includes more than {_MAX_WATCHED} files. Reduce the number of included files"
@@ -306,7 +310,7 @@ class LocaleLoader(BaseLoader):
 
         The file is added to the ``watch`` tracker so that later changes are detected.
         """
-        relative_path = _localize_path(name.removesuffix(IN_HTML), locale)
+        relative_path = _localize_path(root, name.removesuffix(IN_HTML), locale, watch)
         path = root / relative_path
         if not watch.track(path):
             return None
@@ -346,10 +350,11 @@ def _compile_file(environment: Environment, source: str, name: str, relative_pat
         raise TemplateTooComplexError(relative_path, str(error)) from None
 
 
-def _localize_path(name: str, locale: str) -> str:
+def _localize_path(root: AnyPath, name: str, locale: str, watch: FileChangeTracker) -> str:
     """Insert the locale folder into a path. For example, ``welcome/body.txt`` becomes ``welcome/tr/body.txt``."""
     folder, _, file = name.rpartition("/")
-    return "/".join(part for part in (folder, locale, file) if part)
+    locale_folder = find_locale_folder(root / folder if folder else root, locale, watch) if locale else ""
+    return "/".join(part for part in (folder, locale_folder, file) if part)
 
 
 class DisallowedFileError(TemplateRuntimeError):

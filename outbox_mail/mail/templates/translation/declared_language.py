@@ -15,6 +15,7 @@ from outbox_mail.mail.templates.jinja.allowlist import is_hook_filter
 from outbox_mail.mail.templates.jinja.filters import add_filters
 from outbox_mail.mail.templates.jinja.gettext_functions import find_message_keys
 from outbox_mail.mail.templates.jinja.sandbox import ResourceLimitedEnvironment
+from outbox_mail.mail.templates.storage.locale_folders import parse_folder_locale
 from outbox_mail.mail.templates.storage.lookup import LocaleLoader, UnreadableFileError
 from outbox_mail.mail.templates.translation.catalogs import LocaleCatalogs
 from outbox_mail.mail.templates.translation.locale_filters import LocaleFilters, resolve_locale
@@ -128,7 +129,7 @@ class FileLanguages:
         literals = {node.value for node in tree.find_all(nodes.Const) if isinstance(node.value, str)}
         translations = self._find_translations(tree)
         folder = name.rpartition("/")[0]
-        if folder != self._name and folder.rpartition("/")[2] in self._chain:
+        if folder != self._name and parse_folder_locale(folder.rpartition("/")[2]) in self._chain:
             locale = self._requested
             forms = dict.fromkeys(literals, self._requested)
         else:

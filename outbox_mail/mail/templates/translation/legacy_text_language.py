@@ -16,6 +16,7 @@ from babel import Locale
 from jinja2 import Environment
 
 from outbox_mail.mail.templates.inspection.analysis import analyze_template
+from outbox_mail.mail.templates.storage.locale_folders import parse_folder_locale
 from outbox_mail.mail.templates.storage.lookup import LocaleLoader, TemplateSearchPath, list_locales
 from outbox_mail.mail.templates.storage.sources import AnyPath
 from outbox_mail.mail.templates.translation.catalogs import list_catalog_locales
@@ -53,7 +54,7 @@ def find_other_translations(
     if resolve_locale(chain[0]).language in _list_languages(translations):
         return frozenset()
     # A layout or an included file may be translated where the template itself is not.
-    if any(PurePosixPath(file).parent.name in chain for file in analysis.files):
+    if any(parse_folder_locale(PurePosixPath(file).parent.name) in chain for file in analysis.files):
         return frozenset()
     if _mentions_locale(environment, analysis.files.values(), chain):
         return frozenset()
