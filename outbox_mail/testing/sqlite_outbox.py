@@ -19,7 +19,10 @@ from outbox_mail.mail.enqueue import EMAIL_MESSAGES
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.outbox.message_state import append_original_error
 from outbox_mail.outbox.write.idempotency import Conflicts, require_distinct_keys, require_same_request
-from outbox_mail.outbox.write.scheduled_predecessors import warn_about_scheduled_predecessors
+from outbox_mail.outbox.write.scheduled_predecessors import (
+    warn_about_less_urgent_predecessors,
+    warn_about_scheduled_predecessors,
+)
 from outbox_mail.outbox.write.skipped_requests import warn_if_send_at_differs
 from outbox_mail.outbox.write.table_spec import Row, TableSpec
 from outbox_mail.outbox.write.text_encoding import decode_array
@@ -88,7 +91,9 @@ class SqliteOutbox:
         for id_ in new:
             self.update(id_, created_at=datetime.now(UTC))
         stored.update(new)
-        warn_about_scheduled_predecessors(list_scheduled(visible), [row for row in rows if UUID(row["id"]) in new])
+        inserted = [row for row in rows if UUID(row["id"]) in new]
+        warn_about_scheduled_predecessors(list_scheduled(visible), inserted)
+        warn_about_less_urgent_predecessors(_list_priorities(visible), inserted)
         warn_about_shared_entities(list_own_related_entities(rows), set(map(_format_entity, sequences)))
         return ids
 
@@ -210,6 +215,15 @@ def _decode(text: str | None, kind: str) -> Any:
     if kind == "timestamptz" and text == "now":
         return datetime.now(UTC).isoformat()
     return json.loads(text) if kind in {"json", "jsonb", "smallint"} else text
+
+
+def _list_priorities(rows: Iterable[StoredRow]) -> list[tuple[str, int]]:
+    """Return the ordering key and priority of each unfinished message that has a key."""
+    return [
+        (row["ordering_key"], int(row["priority"]))
+        for row in rows
+        if row.get("ordering_key") and not row.get("sent_at") and not row.get("failed_at")
+    ]
 
 
 def list_scheduled(rows: Iterable[StoredRow]) -> list[tuple[str, datetime]]:

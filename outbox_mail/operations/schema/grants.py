@@ -243,6 +243,8 @@ _PRODUCER: Final = (
     Grant("INSERT", _ATTACHMENTS, ("id", "content")),
     # Needed to recognise a repeated request by its idempotency key.
     Grant(_READ, (MAIL.table,), ("id", "idempotency_key", "template", "to", "cc", "bcc")),
+    # Needed only to warn that an email waits behind a less urgent one with its ordering key.
+    Grant(_READ, (MAIL.table,), ("priority",)),
     Grant("INSERT", ("outbox_events",), (*_EMIT_COLUMNS, "data")),
     Grant(_READ, ("outbox_events",), ("id", "idempotency_key", "type", "entity_type", "entity_id", "account")),
     Grant(_READ_WRITE, ("outbox_event_entities",)),

@@ -61,7 +61,7 @@ def build_insert_sql(
     do not depend on each other.
 
     Pass ``ordered=True`` if any row has an ordering key. The statement then locks those keys, so that sequence
-    numbers are assigned in commit order. Each result row then ends with the value of ``build_can_check_sql()``.
+    numbers are assigned in commit order. Each result row then ends with the values of ``build_can_check_sql()``.
     The statement does not name the ``omitted`` columns.
 
     ``related_sql`` is another INSERT to run in the same statement. See ``RelatedRows``.
@@ -80,7 +80,7 @@ def build_insert_sql(
         seq = f"CASE WHEN r.ordering_key IS NOT NULL THEN nextval('{ORDERING_SEQUENCE}') END"
         # The join ensures that the advisory locks are taken before nextval is called.
         source = "(SELECT requested.* FROM ordering_locks CROSS JOIN requested ORDER BY requested.n) r"
-        can_check = f", (SELECT {build_can_check_sql(table)})"
+        can_check = f", {build_can_check_sql(table)}"
 
     notify = build_notify_sql(table.name, "EXISTS (SELECT FROM requested WHERE send_at IS NULL OR send_at <= now())")
     unless = ""

@@ -31,7 +31,7 @@ from outbox_mail.outbox.write.insert import (
     build_insert_sql,
     encode_rows,
 )
-from outbox_mail.outbox.write.scheduled_predecessors import check_scheduled_predecessors
+from outbox_mail.outbox.write.scheduled_predecessors import check_predecessors
 from outbox_mail.outbox.write.serializable import SERIALIZABLE_TRANSACTION_SQL, try_insert_without_lookup
 from outbox_mail.outbox.write.skipped_requests import warn_about_skipped_requests
 from outbox_mail.outbox.write.statements import Statements, run_statements, run_statements_async
@@ -139,8 +139,7 @@ def _insert_or_find_existing(
     yield from require_lock_capacity(rows)
     if not any("idempotency_key" in row for row in rows):
         [(_notified, *can_check)] = yield _build_insert(table, rows, related, keyed=False, lookup=False)
-        if any(can_check):
-            yield from check_scheduled_predecessors(table, rows)
+        yield from _check_ordering_keys(table, rows, can_check)
         return [UUID(row["id"]) for row in rows]
     if conflicts is None:
         require_distinct_keys(table, rows)
@@ -152,8 +151,17 @@ def _insert_or_find_existing(
     yield from _check_skipped_rows(table, rows, ids, conflicts)
     if can_check_keys:
         inserted = [row for row, id_ in zip(rows, ids, strict=True) if row["id"] == str(id_)]
-        yield from check_scheduled_predecessors(table, inserted)
+        yield from _check_ordering_keys(table, inserted, can_check_keys)
     return ids
+
+
+def _check_ordering_keys(
+    table: TableSpec, inserted: Sequence[Row], can_check: Sequence[bool]
+) -> Generator[Statement, Rows]:
+    """Check the rows' predecessors. ``can_check`` has the values of ``build_can_check_sql()``, if a row has a key."""
+    can_read_keys, can_read_priority = can_check or (False, False)
+    if can_read_keys:
+        yield from check_predecessors(table, inserted, can_read_priority=can_read_priority)
 
 
 def _check_skipped_rows(
@@ -199,10 +207,10 @@ def _build_insert(
 
 def _insert_keyed_rows(
     table: TableSpec, rows: Sequence[Row], related: RelatedRows | None, conflicts: Conflicts | None
-) -> Generator[Statement, Rows, tuple[list[UUID], bool]]:
+) -> Generator[Statement, Rows, tuple[list[UUID], list[bool]]]:
     """Repeat the INSERT until each row has been inserted, or matched to an existing message with the same key.
 
-    Return the ids, and whether the rows have ordering keys that ``check_scheduled_predecessors()`` can check.
+    Return the ids, and the values of ``build_can_check_sql()`` if a row has an ordering key.
     """
     # The lookup makes a reused key reject all the rows of a batch. A single row needs no such protection.
     lookup = len(rows) > 1 and conflicts is None
@@ -210,7 +218,7 @@ def _insert_keyed_rows(
     if lookup and not has_account_column:
         [has_account_column] = yield from look_up_columns(table.name, "account")
     ids: dict[int, UUID] = {}
-    can_check_keys = False
+    can_check_keys: list[bool] = []
     for _ in range(_MAX_ATTEMPTS):
         missing = [index for index in range(len(rows)) if index not in ids]
         written = yield _build_insert(
@@ -223,7 +231,7 @@ def _insert_keyed_rows(
         )
         for position, id_, _notified, has_column, *can_check in written:
             has_account_column |= has_column
-            can_check_keys |= any(can_check)
+            can_check_keys = can_check_keys or can_check
             if id_:
                 ids[missing[position]] = UUID(id_)
         if len(ids) < len(rows):

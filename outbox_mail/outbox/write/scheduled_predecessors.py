@@ -1,4 +1,4 @@
-"""Finds the messages that wait because an earlier message with the same ordering key has a later ``send_at``."""
+"""Finds the messages that wait behind a scheduled or less urgent message with the same ordering key."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from collections.abc import Generator, Iterable, Sequence
 from datetime import UTC, datetime
 from typing import Final
 
+from outbox_mail.constants import Priority
 from outbox_mail.outbox.status import Status
 from outbox_mail.outbox.write.caller_warnings import warn_caller
 from outbox_mail.outbox.write.drivers import Rows, Statement
@@ -17,11 +18,16 @@ _MAX_READ_MESSAGES: Final = 100
 
 
 def build_can_check_sql(table: TableSpec) -> str:
-    """Return a SQL condition that is true if ``check_scheduled_predecessors()`` cannot abort the transaction."""
+    """Return two SQL conditions, separated by a comma.
+
+    The first is true if ``check_predecessors()`` cannot abort the transaction, and the second if it may also read
+    priorities.
+    """
     columns = ("id", "ordering_key", "status", "send_at")
     may_read = " AND ".join(f"has_column_privilege('{table.name}', '{column}', 'SELECT')" for column in columns)
     # At SERIALIZABLE, reading an index page would make transactions with unrelated keys fail each other.
-    return f"current_setting('transaction_isolation') <> 'serializable' AND {may_read}"
+    return f"""(SELECT current_setting('transaction_isolation') <> 'serializable' AND {may_read}),
+        (SELECT has_column_privilege('{table.name}', 'priority', 'SELECT'))"""
 
 
 def build_unfinished_of_key_sql(table: str, ordering_key: str, columns: str) -> str:
@@ -34,28 +40,57 @@ def build_unfinished_of_key_sql(table: str, ordering_key: str, columns: str) -> 
         ORDER BY e.ordering_key LIMIT {_MAX_READ_MESSAGES}"""
 
 
-def check_scheduled_predecessors(table: TableSpec, inserted: Sequence[Row]) -> Generator[Statement, Rows]:
-    """Warn if one of the rows that were just inserted waits for a later ``send_at``.
+def check_predecessors(
+    table: TableSpec, inserted: Sequence[Row], *, can_read_priority: bool
+) -> Generator[Statement, Rows]:
+    """Warn if one of the rows that were just inserted waits for a later ``send_at``, or behind a lower priority.
 
     The INSERT cannot do this itself. PostgreSQL would reject all of it for a role that may not read the columns, and
     its snapshot lacks the messages that were committed while it waited for the key's lock.
     """
-    keys = {row["ordering_key"] for row in inserted if "ordering_key" in row}
-    if not keys:
+    ordered = [row for row in inserted if "ordering_key" in row]
+    if not ordered:
         return
-    unfinished = build_unfinished_of_key_sql(table.name, "requested.key", "e.id, e.send_at")
-    # The LIMIT removes no row. It makes the planner expect one key, which keeps the cost below the JIT threshold.
-    scheduled = yield Statement(
-        f"""SELECT e.id::text, requested.key, to_json(e.send_at AT TIME ZONE 'UTC') #>> '{{}}'
-            FROM (SELECT unnest((SELECT CAST(%(keys)s AS text[]))) AS key LIMIT (SELECT NULL::bigint)) requested
-            CROSS JOIN LATERAL ({unfinished}) e WHERE e.send_at IS NOT NULL""",
-        {"keys": encode_array(list(keys))},
+    priority_sql = "e.priority" if can_read_priority else "NULL::smallint"
+    unfinished = build_unfinished_of_key_sql(
+        table.name, "requested.key", f"e.id, e.send_at, {priority_sql} AS priority"
     )
-    new_ids = {row["id"] for row in inserted}
-    earlier = [
-        (key, datetime.fromisoformat(at).replace(tzinfo=UTC)) for id_, key, at in scheduled if id_ not in new_ids
-    ]
-    warn_about_scheduled_predecessors(earlier, inserted)
+    # The LIMIT removes no row. It makes the planner expect one key, which keeps the cost below the JIT threshold.
+    found = yield Statement(
+        f"""SELECT e.id::text, requested.key, to_json(e.send_at AT TIME ZONE 'UTC') #>> '{{}}', e.priority
+            FROM (SELECT unnest((SELECT CAST(%(keys)s AS text[]))) AS key LIMIT (SELECT NULL::bigint)) requested
+            CROSS JOIN LATERAL ({unfinished}) e
+            WHERE e.send_at IS NOT NULL OR e.priority > CAST(%(most_urgent)s AS smallint)""",
+        {
+            "keys": encode_array(list({row["ordering_key"] for row in ordered})),
+            "most_urgent": min(row["priority"] for row in ordered),
+        },
+    )
+    new_ids = {row["id"] for row in ordered}
+    earlier = [(key, at, priority) for id_, key, at, priority in found if id_ not in new_ids]
+    scheduled = [(key, datetime.fromisoformat(at).replace(tzinfo=UTC)) for key, at, _ in earlier if at]
+    warn_about_scheduled_predecessors(scheduled, ordered)
+    warn_about_less_urgent_predecessors([(key, priority) for key, _, priority in earlier if priority], ordered)
+
+
+def warn_about_less_urgent_predecessors(earlier: Iterable[tuple[str, int]], inserted: Sequence[Row]) -> None:
+    """Warn once if any new row waits. ``earlier`` has the ordering key and priority of each earlier message."""
+    least_urgent: dict[str, int] = {}
+    for key, priority in earlier:
+        least_urgent[key] = max(least_urgent.get(key, priority), priority)
+    for row in inserted:
+        if "ordering_key" not in row:
+            continue
+        key, priority = row["ordering_key"], int(row["priority"])
+        if least_urgent.get(key, priority) > priority:
+            # The text has no id, so that Python shows it once for each line of the application.
+            warn_caller(
+                f"ordering_key: an email with {Priority(priority).name.lower()} priority waits for an earlier email "
+                f"with the same key and {Priority(least_urgent[key]).name.lower()} priority, which may be at the end "
+                "of a backlog. Give each purpose its own key, such as 'login:7', or use the same priority"
+            )
+            return
+        least_urgent[key] = priority
 
 
 def warn_about_scheduled_predecessors(earlier: Iterable[tuple[str, datetime]], inserted: Sequence[Row]) -> None:

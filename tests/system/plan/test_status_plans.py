@@ -18,7 +18,7 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.statuses import build_email_status_query, fetch_email_statuses
 from outbox_mail.outbox.connection_errors import MAX_RECENT_MESSAGES, read_connection_errors
 from outbox_mail.outbox.write import drivers
-from outbox_mail.outbox.write.scheduled_predecessors import check_scheduled_predecessors
+from outbox_mail.outbox.write.scheduled_predecessors import check_predecessors
 from outbox_mail.outbox.write.statements import run_statements
 from tests.support.emails import insert_emails
 from tests.support.event_routes import configure
@@ -172,7 +172,8 @@ def test_scheduled_predecessors_are_found_among_few_rows(populated_db, plans, mo
         unrecorded.setattr(drivers, "_execute", EXECUTE)
         id_ = enqueue(populated_db, to="a@example.com", template="T", ordering_key=key)
 
-    run_statements(populated_db, check_scheduled_predecessors(EMAIL_MESSAGES, [{"id": str(id_), "ordering_key": key}]))
+    row = {"id": str(id_), "ordering_key": key, "priority": "2"}
+    run_statements(populated_db, check_predecessors(EMAIL_MESSAGES, [row], can_read_priority=True))
     get_email_statuses(populated_db, ids=[id_])
 
     assert len(plans) == 3
