@@ -52,12 +52,21 @@ def test_enqueue_example_stores_one_email_when_repeated(session, connection):
 
 
 def test_priority_example(connection):
-    user = SimpleNamespace(email="ayse@example.com")
+    user = SimpleNamespace(id=7, email="ayse@example.com")
 
     exec(EXAMPLES["priority"], {"enqueue": enqueue, "session": connection, "user": user, "code": "123456"})
 
     rows = connection.execute("SELECT priority, expires_at > created_at FROM email_messages").fetchall()
     assert rows == [(Priority.HIGH, True)]
+
+
+def test_thread_example(connection):
+    user, ticket = SimpleNamespace(id=7, email="ayse@example.com"), SimpleNamespace(id=1)
+
+    exec(EXAMPLES["thread"], {"enqueue": enqueue, "session": connection, "user": user, "ticket": ticket})
+
+    [(first,), (second,)] = connection.execute("SELECT headers FROM email_messages ORDER BY id")
+    assert first["Message-ID"] == second["In-Reply-To"]
 
 
 def test_attachment_example_needs_no_store(connection):

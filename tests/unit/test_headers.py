@@ -47,7 +47,7 @@ def test_headers_are_stored_trimmed(headers: Any, stored: dict[str, str]) -> Non
     assert validate_headers("headers", headers) == stored
 
 
-@pytest.mark.parametrize("name", ["From", "TO", "cc", "Bcc", "bCC", "Subject", "Date", "Message-Id", "MIME-Version"])
+@pytest.mark.parametrize("name", ["From", "TO", "cc", "Bcc", "bCC", "Subject", "Date", "MIME-Version"])
 @pytest.mark.parametrize("value", ["x"])
 def test_reserved_headers_are_rejected(name: str, value: str) -> None:
     with pytest.raises(InvalidRequestError, match="is reserved") as caught:

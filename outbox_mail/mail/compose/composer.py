@@ -49,8 +49,9 @@ def compose(
 
     ``recipients`` holds the deduplicated to, cc and bcc addresses that ``message.outcomes`` does not mark as accepted
     or refused, and may be empty. The headers list every to and cc address, and never the bcc addresses. The From
-    address, which is also the envelope sender, comes from the row, then the template, then ``default_sender``. If
-    ``message_id_domain`` is empty, the Message-ID uses the domain of the From address.
+    address, which is also the envelope sender, comes from the row, then the template, then ``default_sender``. Unless
+    the producer supplied a Message-ID, it is built from the row's id and ``message_id_domain``, or the domain of the
+    From address if that is empty.
 
     The MIME structure is as follows, omitting any multipart level with a single child::
 
@@ -96,7 +97,8 @@ def compose(
         headers = headers | redirect_headers
     recipients = _find_pending_recipients((*to, *cc, *bcc), message.outcomes)
     _validate_content(message, content, attachments)
-    message_id = content.message_id or _build_message_id(message, sender, message_id_domain)
+    own_message_id = _pop_message_id(headers) if headers else None
+    message_id = content.message_id or own_message_id or _build_message_id(message, sender, message_id_domain)
     entity = content.entity or _build_mime_tree(content, attachments, message.id.hex)
     head = build_header_block(
         sender=sender,
@@ -129,6 +131,11 @@ def compose(
         template_snapshot_id=content.template_snapshot.id if content.template_snapshot else None,
         is_urgent=message.priority == Priority.HIGH,
     )
+
+
+def _pop_message_id(headers: dict[str, str]) -> str | None:
+    name = next((name for name in headers if name.lower() == "message-id"), None)
+    return None if name is None else headers.pop(name)
 
 
 def _build_message_id(message: Message, sender: Mailbox, configured_domain: str) -> str:

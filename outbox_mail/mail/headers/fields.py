@@ -48,7 +48,6 @@ _RESERVED: Final[Mapping[str, str]] = {
     "apparently-to": "Use the bcc argument instead",
     "subject": "Set the subject in the template's subject.txt",
     "date": "Remove the header, which is set to the enqueue time or send_at",
-    "message-id": _FROM_ROW,
     "mime-version": _FROM_ROW,
     "received": _BY_SERVERS,
     "return-path": _BY_SERVERS,
@@ -74,6 +73,10 @@ _ANY: Final = re.compile(r".*")
 _URLS_ADVICE: Final = "Write URLs in angle brackets, with commas between them (RFC 2369)"
 _ADDRESS_ADVICE: Final = "Use an email address with an ASCII (punycode) domain"
 _STRUCTURED_HEADERS: Final[Mapping[str, tuple[re.Pattern[str], str]]] = {
+    "message-id": (
+        re.compile(rf"(?={_ID.pattern}$)<[^@]+@[^@]+>"),
+        "Write one id of at most 250 characters in angle brackets, such as <comment-7@example.com>",
+    ),
     "list-unsubscribe": (_URLS, _URLS_ADVICE),
     "list-unsubscribe-post": (re.compile("List-Unsubscribe=One-Click"), "Write List-Unsubscribe=One-Click (RFC 8058)"),
     "list-help": (_URLS, _URLS_ADVICE),

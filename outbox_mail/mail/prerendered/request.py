@@ -164,7 +164,8 @@ def _split_headers(mail: SerializedEmail, replaced: set[str]) -> tuple[dict[str,
             continue
         # Django 4.2 writes an overridden address header twice.
         pending.discard(key)
-        if counts[key] == 1 and len(column) < MAX_HEADERS:
+        # A Message-ID that is still here is not a plain id, and is sent as it was written.
+        if counts[key] == 1 and len(column) < MAX_HEADERS and key != "message-id":
             text = decode_header_text(value)
             # The column would tidy a thread header, but a finished email is sent as it was written.
             if key not in THREAD_HEADERS or is_tidy_thread_header(text):

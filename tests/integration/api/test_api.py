@@ -469,3 +469,9 @@ def test_thread_headers_are_tidied(api: ApiClient, api_connection: Connection) -
 
     assert fetch_row(api_connection, answer, "headers") == ({"References": "<a@x.test> <b@x.test>"},)
     assert api.post_email(headers={"X-Tag": None}).status == 422
+
+
+def test_own_message_id_is_stored(api: ApiClient, api_connection: Connection) -> None:
+    headers = {"Message-ID": "<comment-7@example.com>"}
+
+    assert fetch_row(api_connection, api.post_email(headers=headers), "headers") == (headers,)
