@@ -41,6 +41,11 @@ _log: Final = logging.getLogger(__name__)
 _API_PROVIDERS: Final = ("brevo", "mailgun", "postmark", "resend", "sendgrid", "ses", "sparkpost")
 _HOST: Final = r"(?=.{1,253}\Z)[a-z0-9_-]{1,63}(?:\.[a-z0-9_-]{1,63})*"
 _CREDENTIAL: Final = r"[^\x00-\x1f\x7f\ud800-\udfff]{1,16384}"
+_PROVIDERS_BY_FIELD: Final = {
+    "access_key_id": ("ses",),
+    "domain": ("mailgun",),
+    "region": ("mailgun", "sendgrid", "ses", "sparkpost"),
+}
 _COPY_AGAIN: Final = "Check that it was copied correctly"
 
 
@@ -82,10 +87,10 @@ class ClientFactory:
 
     def _warn_about_unused_fields(self, account: str, settings: ApiAccount) -> None:
         # An application may pass these fields for every provider, so they cannot be rejected.
-        for name, provider in {"access_key_id": "ses", "domain": "mailgun"}.items():
-            if getattr(settings, name) and settings.provider != provider and name not in self._warned_fields:
+        for name, providers in _PROVIDERS_BY_FIELD.items():
+            if getattr(settings, name) and settings.provider not in providers and name not in self._warned_fields:
                 self._warned_fields.add(name)
-                extra = {"account": account, "setting": name, "reason": f"only {provider} uses this field"}
+                extra = {"account": account, "setting": name, "reason": f"the field is only for {', '.join(providers)}"}
                 _log.warning("account_setting_ignored", extra=extra)
 
     def _create_login_gate(self, account: str, settings: SmtpAccount, host: str) -> LoginGate | None:
@@ -136,10 +141,11 @@ class ClientFactory:
             arguments = {"region": region, "access_key": key_id}
             # botocore would take the endpoint from the worker's AWS settings.
             api = f"https://email.{region}.amazonaws.{'eu' if region.startswith('eusc-') else 'com'}"
-        else:
-            urls = _list_regions(name, provider_class.api)
+        elif urls := _list_regions(name, provider_class.api):
             region = str(settings.region or next(iter(urls))).strip().lower()
             api = urls[_require(region, "|".join(urls), "the region", f"Use {' or '.join(urls)}")]
+        else:
+            api = provider_class.api
         if name == "mailgun":
             arguments = {"domain": _parse_host(settings.domain, "the domain")}
         options = HttpOptions(api, key, shared_ssl_context=self._http_context)
@@ -147,16 +153,15 @@ class ClientFactory:
 
 
 def _list_regions(name: str, default_url: str) -> Mapping[str, str]:
-    """Return the URL of each region of a provider other than Amazon SES, with the default first."""
+    """Return the URL of each region, with the default first. The result is empty if the provider has one host."""
     from outbox_mail.mail.providers import mailgun, sparkpost  # noqa: PLC0415 - requires an optional extra
 
     regions = {
-        "brevo": {"eu": default_url},
         "mailgun": mailgun.API_URLS,
         "sendgrid": {"us": default_url, "eu": "https://api.eu.sendgrid.com"},
         "sparkpost": sparkpost.API_URLS,
     }
-    return regions.get(name, {"us": default_url})
+    return regions.get(name, {})
 
 
 def build_address_filter(host: str, allow: Sequence[str], *, exposes_secret: bool) -> AddressFilter:

@@ -56,7 +56,7 @@ class ApiAccount:
     region: str | None = None
     """The AWS region, which Amazon SES requires. For Mailgun, SendGrid and SparkPost, ``us`` (the default) or ``eu``.
 
-    The others have one region, which is ``eu`` for Brevo and ``us`` for Postmark and Resend. Any other is invalid.
+    Brevo, Postmark and Resend have one host, so for them it is ignored with a warning.
     """
     default_sender: str | None = None
     """The From address to use instead of ``OUTBOX_MAIL_DEFAULT_SENDER``."""
