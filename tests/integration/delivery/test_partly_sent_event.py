@@ -128,6 +128,16 @@ def test_an_email_whose_deferred_recipient_is_accepted_emits_nothing(harness: De
     assert list_failures(harness.connection) == []
 
 
+@pytest.mark.usefixtures("subscribed")
+def test_a_to_recipient_with_an_international_domain_counts_as_reached(harness: DeliveryHarness) -> None:
+    id_ = harness.enqueue(to="Ada <ada@Bücher.example>", bcc=[ARCHIVE])
+
+    miss_recipient(harness, id_, ARCHIVE)
+
+    [data] = list_failures(harness.connection)
+    assert (data["reached_to"], data["missed_count"]) == (True, 1)
+
+
 def test_neither_a_wildcard_nor_mail_failed_subscribes(harness: DeliveryHarness) -> None:
     set_workers(harness.connection, configure("app", "*", "mail.*", "mail.failed"))
 

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from uuid import UUID
 
 import pytest
 
+from outbox_mail.dev.sink.server import Sink
 from outbox_mail.errors import ErrorClass, FailureScope, ProviderError
 from outbox_mail.mail.providers.memory import MemoryProvider
+from outbox_mail.mail.providers.registry import provider_from_url
 from outbox_mail.outbox.deliver.provider import RecipientOutcome, RecipientState
 from tests.support.fixtures.delivery import DeliveryHarness
 
@@ -42,13 +45,21 @@ def recover(harness: DeliveryHarness) -> None:
         harness.run_relay_round()
 
 
-@pytest.mark.usefixtures("provider")
 @pytest.mark.parametrize("count", [2, 8])
 def test_emails_are_sent_with_the_first_probe_after_a_rejected_password(harness: DeliveryHarness, count: int) -> None:
-    rejection = build_error(ErrorClass.OPERATOR, is_connection_failure=True, reach=FailureScope.ALL)
-    ids = fail_emails(harness, count, rejection)
+    with Sink() as sink, closing(provider_from_url(f"smtp://shop:secret@127.0.0.1:{sink.port}?tls=none")) as smtp:
+        sink.behaviour.credentials = ("shop", "secret")
+        harness.use_provider(smtp)
+        harness.deliver_healthy_email()
+        harness.connection.execute("UPDATE email_messages SET sent_at = now() - interval '10 s'")
+        smtp.close()
+        sink.behaviour.credentials = ("shop", "another")
+        ids = [harness.enqueue(to=f"user{number}@example.com") for number in range(count)]
+        harness.deliver(*ids)
+        assert harness.fetch_row(ids[0])["error_code"] == "smtp_535"
+        sink.behaviour.credentials = ("shop", "secret")
 
-    recover(harness)
+        recover(harness)
 
     assert {state.status for state in harness.fetch_states(*ids)} == {"SENT"}
 
