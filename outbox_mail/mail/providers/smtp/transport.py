@@ -124,7 +124,7 @@ class Transport:
         except ssl.SSLError as error:
             if self._is_refused_in_plain_text():
                 raise ProviderError(
-                    "smtp_421",
+                    "smtp_connect_failed",
                     f"{host} refused the connection before the TLS handshake, because it has too many connections",
                     error_class=ErrorClass.UNAVAILABLE,
                     reach=FailureScope.ALL,
