@@ -55,6 +55,7 @@ GRANT INSERT (id, priority, send_at, expires_at, tags, entity_type, entity_id, o
     trace_context, "to", cc, bcc, template, parameters, parameter_types, schema_version, attachments, locale, sender,
     reply_to, headers, due_at, ordering_seq) ON email_messages TO outbox_producer;
 GRANT SELECT (id, idempotency_key, template, "to", cc, bcc) ON email_messages TO outbox_producer;
+GRANT SELECT (priority) ON email_messages TO outbox_producer;
 GRANT INSERT (id, type, version, entity_type, entity_id, seq, priority, occurred_at, idempotency_key, trace_context,
     related_entities, data) ON outbox_events TO outbox_producer;
 GRANT SELECT (id, idempotency_key, type, entity_type, entity_id) ON outbox_events TO outbox_producer;
@@ -85,6 +86,7 @@ GRANT INSERT (id, priority, send_at, expires_at, tags, entity_type, entity_id, o
     trace_context, "to", cc, bcc, template, parameters, parameter_types, schema_version, attachments, locale, sender,
     reply_to, headers, due_at, ordering_seq) ON email_messages TO outbox_api;
 GRANT SELECT (id, idempotency_key, template, "to", cc, bcc) ON email_messages TO outbox_api;
+GRANT SELECT (priority) ON email_messages TO outbox_api;
 GRANT INSERT (id, type, version, entity_type, entity_id, seq, priority, occurred_at, idempotency_key, trace_context,
     related_entities, data) ON outbox_events TO outbox_api;
 GRANT SELECT (id, idempotency_key, type, entity_type, entity_id) ON outbox_events TO outbox_api;

@@ -208,7 +208,8 @@ def _format_samples(tag: str) -> list[str]:
     """Return dates, times and amounts in a locale's formats, or the tag itself if the locale is unknown."""
     from babel import dates, numbers  # noqa: PLC0415 - only the cli extra installs Babel
 
-    from outbox_mail.mail.templates.translation.locale_filters import is_known_locale, resolve_locale  # noqa: PLC0415
+    from outbox_mail.mail.templates.known_locales import is_known_locale  # noqa: PLC0415
+    from outbox_mail.mail.templates.translation.locale_filters import resolve_locale  # noqa: PLC0415
 
     if not is_known_locale(tag):
         return [tag]

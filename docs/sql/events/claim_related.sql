@@ -281,7 +281,7 @@ WHERE
                                       )
                                       AND (
                                         e.entity_type <> 'outbox_mail.failure'
-                                        OR e.type = ANY (
+                                        OR replace(e.type, '_', E'\\_') = ANY (
                                           string_to_array(
                                             replace(replace(array_to_string(r.events, ' '), '_', E'\\_'), '*', chr(37)), ' '
                                           )

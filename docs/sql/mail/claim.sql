@@ -124,7 +124,7 @@ WHERE
         IS TRUE
       )
   )
-  -- If this person has a due email with another template, mail/claim_in_order.sql decides which of them goes first.
+  -- If this person has another due email, mail/claim_in_order.sql decides which of them goes first.
   AND NOT EXISTS (
     SELECT
     FROM
@@ -159,27 +159,7 @@ WHERE
           AND m.status IN ('PENDING', 'SENDING')
           AND coalesce(m."to"[1], m.cc[1], m.bcc[1]) IS NOT NULL
           AND m.due_at <= now()
-          AND m.template < later.kind
-        ORDER BY m.template DESC, m.due_at DESC
-        LIMIT 1
-      )
-      OR (
-        SELECT true
-        FROM email_messages m
-        WHERE
-          hashtextextended(
-            (coalesce(m.account, '') || ' ') || lower(
-              btrim(
-                split_part(coalesce(m."to"[1], m.cc[1], m.bcc[1]), '<', '-1'::integer), '> '
-              ) COLLATE "C"
-            ),
-            m.priority
-          )
-          = later.recipient
-          AND m.status IN ('PENDING', 'SENDING')
-          AND coalesce(m."to"[1], m.cc[1], m.bcc[1]) IS NOT NULL
-          AND m.due_at <= now()
-          AND m.template > later.kind
+          AND m.id <> later.id
         ORDER BY m.template DESC, m.due_at DESC
         LIMIT 1
       )

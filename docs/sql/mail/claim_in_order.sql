@@ -1,5 +1,5 @@
--- The claim for an email whose first recipient has due emails with other templates. It runs only if claim.sql has
--- left some ids unclaimed. Read that file first: this one adds the CASE that looks for an earlier email.
+-- The claim for an email whose first recipient has other due emails. It runs only if claim.sql has left some ids
+-- unclaimed. Read that file first: this one adds the subquery that looks for an earlier email.
 --
 -- Built by _build_claim_sql() in outbox/transitions.py and by outbox/recipient_order.py, with the same variants as
 -- claim.sql.
@@ -99,159 +99,96 @@ WHERE
         IS TRUE
       )
   )
-  AND CASE
-    WHEN
-      EXISTS (
-        SELECT
-        FROM
-          (
-            SELECT
-              hashtextextended(
-                (coalesce(m.account, '') || ' ') || lower(
-                  btrim(
-                    split_part(coalesce(m."to"[1], m.cc[1], m.bcc[1]), '<', '-1'::integer), '> '
-                  ) COLLATE "C"
-                ),
-                m.priority
-              ) AS recipient,
-              m.id,
-              m.template AS kind,
-              greatest(m.created_at, m.send_at) AS first_due_at
-          ) later
-        WHERE
-          (
-            SELECT true
-            FROM email_messages m
-            WHERE
-              hashtextextended(
-                (coalesce(m.account, '') || ' ') || lower(
-                  btrim(
-                    split_part(coalesce(m."to"[1], m.cc[1], m.bcc[1]), '<', '-1'::integer), '> '
-                  ) COLLATE "C"
-                ),
-                m.priority
-              )
-              = later.recipient
-              AND m.status IN ('PENDING', 'SENDING')
-              AND coalesce(m."to"[1], m.cc[1], m.bcc[1]) IS NOT NULL
-              AND m.due_at <= now()
-              AND m.template < later.kind
-            ORDER BY m.template DESC, m.due_at DESC
-            LIMIT 1
-          )
-          OR (
-            SELECT true
-            FROM email_messages m
-            WHERE
-              hashtextextended(
-                (coalesce(m.account, '') || ' ') || lower(
-                  btrim(
-                    split_part(coalesce(m."to"[1], m.cc[1], m.bcc[1]), '<', '-1'::integer), '> '
-                  ) COLLATE "C"
-                ),
-                m.priority
-              )
-              = later.recipient
-              AND m.status IN ('PENDING', 'SENDING')
-              AND coalesce(m."to"[1], m.cc[1], m.bcc[1]) IS NOT NULL
-              AND m.due_at <= now()
-              AND m.template > later.kind
-            ORDER BY m.template DESC, m.due_at DESC
-            LIMIT 1
-          )
-      )
-    THEN
+  AND (
+    -- The oldest email that is ahead. Below, the email to claim is later, and m is another one.
+    SELECT (array_agg(d.id ORDER BY d.first_due_at, d.id) FILTER (WHERE d.is_ahead))[1]
+    FROM
       (
-        -- The oldest email that is ahead. Below, the email to claim is later, and m is another one.
-        SELECT (array_agg(d.id ORDER BY d.first_due_at, d.id) FILTER (WHERE d.is_ahead))[1]
-        FROM
-          (
-            SELECT
-              hashtextextended(
-                (coalesce(m.account, '') || ' ') || lower(
-                  btrim(
-                    split_part(coalesce(m."to"[1], m.cc[1], m.bcc[1]), '<', '-1'::integer), '> '
-                  ) COLLATE "C"
-                ),
-                m.priority
-              ) AS recipient,
-              m.id,
-              m.template AS kind,
-              greatest(m.created_at, m.send_at) AS first_due_at
-          ) later
-        CROSS JOIN
-          LATERAL (
-            SELECT
-              m.id,
-              greatest(m.created_at, m.send_at) AS first_due_at,
-              m.template <> later.kind AS is_other_kind,
-              (greatest(m.created_at, m.send_at), m.id) < (later.first_due_at, later.id)
-              AND CASE
-                m.status
-                WHEN 'SENDING'
-                -- An email that is being sent delays a later one by at most a second.
-                THEN m.locked_at > now() - interval '1 s'
-                ELSE
-                  -- A worker lists the emails that could not start within a second of getting their turn.
-                  m.id <> ALL (%(passed_ids)s::uuid[])
-                  AND (
-                    m.hold_id IS NULL
-                    OR m.hold_id <> ALL (
-                      ARRAY(
-                        SELECT h.id
-                        FROM outbox_holds h
-                        WHERE
-                          (h.kind IN ('pause', 'breaker', 'maintenance')) IS TRUE
-                          AND (h.starts_at IS NULL OR h.starts_at <= now())
-                          AND (h.until IS NULL OR h.until > now())
-                      )
-                    )
+        SELECT
+          hashtextextended(
+            (coalesce(m.account, '') || ' ') || lower(
+              btrim(
+                split_part(coalesce(m."to"[1], m.cc[1], m.bcc[1]), '<', '-1'::integer), '> '
+              ) COLLATE "C"
+            ),
+            m.priority
+          ) AS recipient,
+          m.id,
+          m.template AS kind,
+          greatest(m.created_at, m.send_at) AS first_due_at
+      ) later
+    CROSS JOIN
+      LATERAL (
+        SELECT
+          m.id,
+          greatest(m.created_at, m.send_at) AS first_due_at,
+          m.template <> later.kind AS is_other_kind,
+          (greatest(m.created_at, m.send_at), m.id) < (later.first_due_at, later.id)
+          AND CASE
+            m.status
+            WHEN 'SENDING'
+            -- An email that is being sent delays a later one by at most a second.
+            THEN m.locked_at > now() - interval '1 s'
+            ELSE
+              -- A worker lists the emails that could not start within a second of getting their turn.
+              m.id <> ALL (%(passed_ids)s::uuid[])
+              AND (
+                m.hold_id IS NULL
+                OR m.hold_id <> ALL (
+                  ARRAY(
+                    SELECT h.id
+                    FROM outbox_holds h
+                    WHERE
+                      (h.kind IN ('pause', 'breaker', 'maintenance')) IS TRUE
+                      AND (h.starts_at IS NULL OR h.starts_at <= now())
+                      AND (h.until IS NULL OR h.until > now())
                   )
-                  AND (m.expires_at IS NULL OR m.expires_at > now())
-                  AND (
-                    m.ordering_key IS NULL
-                    OR NOT EXISTS (
-                      SELECT
-                      FROM email_messages e
-                      WHERE
-                        e.ordering_key = m.ordering_key
-                        AND e.ordering_seq < m.ordering_seq
-                        AND e.ordering_key IS NOT NULL
-                        AND e.status IN ('PENDING', 'SENDING')
-                    )
-                  )
-                  AND NOT (
-                    m.reap_count > 1
-                    AND coalesce(m.error_code, 'lease_expired') IN (
-                      'lease_expired',
-                      'limit_reached',
-                      'provider_held',
-                      'late',
-                      'waiting_for_template'
-                    )
-                  )
-              END AS is_ahead
-            FROM email_messages m
-            WHERE
-              hashtextextended(
-                (coalesce(m.account, '') || ' ') || lower(
-                  btrim(
-                    split_part(coalesce(m."to"[1], m.cc[1], m.bcc[1]), '<', '-1'::integer), '> '
-                  ) COLLATE "C"
-                ),
-                m.priority
+                )
               )
-              = later.recipient
-              AND m.status IN ('PENDING', 'SENDING')
-              AND coalesce(m."to"[1], m.cc[1], m.bcc[1]) IS NOT NULL
-              AND m.due_at <= now()
-            ORDER BY m.template DESC, m.due_at DESC
-            LIMIT 21
-          ) d
-        -- An address with more due emails keeps no order, and nor do the emails of one template.
-        HAVING count(*) <= 20 AND bool_or(d.is_ahead AND d.is_other_kind)
-      )
-  END
+              AND (m.expires_at IS NULL OR m.expires_at > now())
+              AND (
+                m.ordering_key IS NULL
+                OR NOT EXISTS (
+                  SELECT
+                  FROM email_messages e
+                  WHERE
+                    e.ordering_key = m.ordering_key
+                    AND e.ordering_seq < m.ordering_seq
+                    AND e.ordering_key IS NOT NULL
+                    AND e.status IN ('PENDING', 'SENDING')
+                )
+              )
+              AND NOT (
+                m.reap_count > 1
+                AND coalesce(m.error_code, 'lease_expired') IN (
+                  'lease_expired',
+                  'limit_reached',
+                  'provider_held',
+                  'late',
+                  'waiting_for_template'
+                )
+              )
+          END AS is_ahead
+        FROM email_messages m
+        WHERE
+          hashtextextended(
+            (coalesce(m.account, '') || ' ') || lower(
+              btrim(
+                split_part(coalesce(m."to"[1], m.cc[1], m.bcc[1]), '<', '-1'::integer), '> '
+              ) COLLATE "C"
+            ),
+            m.priority
+          )
+          = later.recipient
+          AND m.status IN ('PENDING', 'SENDING')
+          AND coalesce(m."to"[1], m.cc[1], m.bcc[1]) IS NOT NULL
+          AND m.due_at <= now()
+        ORDER BY m.template DESC, m.due_at DESC
+        LIMIT 21
+      ) d
+    -- An address with more due emails keeps no order. The bound is lower within one template.
+    HAVING count(*) <= CASE WHEN bool_or(d.is_ahead AND d.is_other_kind) THEN 20 ELSE 5 END
+  )
   IS NULL
   AND NOT (
     m.reap_count > 1

@@ -133,7 +133,7 @@ class SinkBehaviour:
     """A custom reply for connections that exceed the limit. At CONNECT, an empty value disconnects without a reply."""
     session_limit: tuple[int, Fault] | None = None
     """A ``(count, fault)`` pair. The fault is injected after ``count`` emails have been accepted on one connection."""
-    greeting: bytes = b"220 sink.test ESMTP\r\n"
+    greeting: bytes = field(default=b"220 sink.test ESMTP\r\n", kw_only=True)
     _greylisted: Counter[str] = field(default_factory=Counter, repr=False)
     _lock: threading.Lock = field(default_factory=threading.Lock, repr=False)
 

@@ -25,6 +25,7 @@ from outbox_mail.mail.templates.html.text_from_html import extract_visible_conte
 from outbox_mail.mail.templates.inspection.analysis import TemplateAnalysis, analyze_template
 from outbox_mail.mail.templates.jinja.filters import install_resource_limited_filters
 from outbox_mail.mail.templates.jinja.sandbox import ResourceLimitedEnvironment
+from outbox_mail.mail.templates.known_locales import is_known_locale
 from outbox_mail.mail.templates.loading import LoadedTemplate, TemplateLoader
 from outbox_mail.mail.templates.manifest import FILE_NAME, RESERVED_MANIFESTS, Manifest
 from outbox_mail.mail.templates.names import PLAIN, build_locale_chain, is_html_filename, is_template_name
@@ -39,7 +40,6 @@ from outbox_mail.mail.templates.storage.lookup import TemplateSearchPath, list_c
 from outbox_mail.mail.templates.storage.sources import InMemoryPath, open_template_sources
 from outbox_mail.mail.templates.subjects import NO_SUBJECT, clean_subject, reads_variables
 from outbox_mail.mail.templates.translation.catalogs import list_catalog_locales
-from outbox_mail.mail.templates.translation.locale_filters import is_known_locale
 from outbox_mail.outbox.deliver.channel import DeliveryPolicy
 
 logger = logging.getLogger(__name__)

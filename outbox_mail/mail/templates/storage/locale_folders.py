@@ -6,10 +6,10 @@ import re
 from functools import lru_cache
 from typing import Final
 
+from outbox_mail.mail.templates.known_locales import is_known_locale
 from outbox_mail.mail.templates.names import build_locale_chain
 from outbox_mail.mail.templates.storage.file_cache import FileChangeTracker
 from outbox_mail.mail.templates.storage.sources import AnyPath
-from outbox_mail.mail.templates.translation.locale_filters import is_known_locale
 
 # This is stricter than the syntax of a message's locale, so that de.bak and de_old do not become translations.
 _OTHER_SPELLING: Final = re.compile(

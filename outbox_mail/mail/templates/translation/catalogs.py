@@ -10,6 +10,7 @@ from typing import Final
 
 from babel.messages.plurals import get_plural
 
+from outbox_mail.mail.templates.known_locales import is_known_locale
 from outbox_mail.mail.templates.names import build_locale_chain
 from outbox_mail.mail.templates.render_limits import RenderCostMeter
 from outbox_mail.mail.templates.storage.catalog_files import (
@@ -21,7 +22,7 @@ from outbox_mail.mail.templates.storage.catalog_files import (
 from outbox_mail.mail.templates.storage.file_cache import FileChangeTracker
 from outbox_mail.mail.templates.storage.lookup import TemplateSearchPath, UnreadableFileError
 from outbox_mail.mail.templates.storage.sources import AnyPath
-from outbox_mail.mail.templates.translation.locale_filters import build_lookup_order, is_known_locale, resolve_locale
+from outbox_mail.mail.templates.translation.locale_filters import build_lookup_order, resolve_locale
 
 _FOLDER: Final = "_translations"
 _MESSAGES: Final = "LC_MESSAGES"

@@ -16,11 +16,12 @@ from babel import Locale
 from jinja2 import Environment
 
 from outbox_mail.mail.templates.inspection.analysis import analyze_template
+from outbox_mail.mail.templates.known_locales import is_known_locale
 from outbox_mail.mail.templates.storage.locale_folders import parse_folder_locale
 from outbox_mail.mail.templates.storage.lookup import LocaleLoader, TemplateSearchPath, list_locales
 from outbox_mail.mail.templates.storage.sources import AnyPath
 from outbox_mail.mail.templates.translation.catalogs import list_catalog_locales
-from outbox_mail.mail.templates.translation.locale_filters import is_known_locale, resolve_locale
+from outbox_mail.mail.templates.translation.locale_filters import resolve_locale
 
 _ENGLISH_WORDS: Final = frozenset(
     """

@@ -9,14 +9,14 @@ from __future__ import annotations
 import logging
 import re
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from datetime import UTC, date, datetime, time
 from decimal import Context, Decimal, InvalidOperation
 from functools import cache, lru_cache, partial
 from typing import Any, Final
 from zoneinfo import ZoneInfo, available_timezones
 
-from babel import Locale, UnknownLocaleError, dates, numbers, units
+from babel import Locale, dates, numbers, units
 from jinja2 import Undefined
 from jinja2.exceptions import TemplateRuntimeError
 
@@ -24,6 +24,7 @@ from outbox_mail.config.timestamps import parse_timestamp
 from outbox_mail.mail.templates.data.typed_values import DecimalText, UtcWithDisplayZone, unwrap_value
 from outbox_mail.mail.templates.data.untyped_numbers import reject_joined_digits
 from outbox_mail.mail.templates.jinja.allowlist import FilterValueError
+from outbox_mail.mail.templates.known_locales import find_cldr_locale
 from outbox_mail.mail.templates.names import build_locale_chain
 from outbox_mail.mail.templates.placeholders import HIDDEN
 from outbox_mail.mail.templates.translation.patterns import normalize_date_pattern, validate_number_pattern
@@ -69,7 +70,7 @@ def resolve_locale(locale: str | None, default: str = DEFAULT_LOCALE) -> Locale:
 
     For ``tr-TR``, this tries ``tr-TR``, then ``tr``, and then the default locale.
     """
-    return _find_cldr_locale(locale) or _find_cldr_locale(default) or Locale(DEFAULT_LOCALE)
+    return find_cldr_locale(locale) or find_cldr_locale(default) or Locale(DEFAULT_LOCALE)
 
 
 @lru_cache(maxsize=1024)
@@ -79,21 +80,9 @@ def build_lookup_order(locale: str | None) -> tuple[str, ...]:
     They include the script that the locale implies: ``zh-TW`` gives ``zh-Hant-TW``, ``zh-TW``, ``zh-Hant`` and ``zh``.
     """
     tags = build_locale_chain(locale)
-    if known := _find_cldr_locale(locale):
+    if known := find_cldr_locale(locale):
         tags += build_locale_chain(str(known))
     return tuple(sorted(dict.fromkeys(tags), key=lambda tag: -tag.count("-")))
-
-
-def is_known_locale(locale: str) -> bool:
-    """Return whether Babel has formatting data for the locale's language."""
-    return _find_cldr_locale(locale) is not None
-
-
-def _find_cldr_locale(locale: str | None) -> Locale | None:
-    for tag in build_locale_chain(locale):
-        with suppress(UnknownLocaleError, ValueError):
-            return Locale.parse(tag, sep="-")
-    return None
 
 
 class LocaleFilters:
