@@ -18,6 +18,7 @@ from outbox_mail.mail.templates.html.text_from_html import is_blank
 from outbox_mail.mail.templates.jinja.filters import add_filters
 from outbox_mail.mail.templates.jinja.hook import HOOK_VARIABLE, apply_hook_options, load_template_hook
 from outbox_mail.mail.templates.jinja.sandbox import ResourceLimitedEnvironment
+from outbox_mail.mail.templates.known_locales import is_known_locale
 from outbox_mail.mail.templates.manifest import FILE_NAME, Manifest, parse_manifest
 from outbox_mail.mail.templates.names import build_locale_chain
 from outbox_mail.mail.templates.render_errors import convert_render_error, suggest_fix
@@ -35,7 +36,6 @@ from outbox_mail.mail.templates.translation.locale_filters import (
     DEFAULT_LOCALE,
     LocaleFilters,
     build_lookup_order,
-    is_known_locale,
     resolve_locale,
 )
 
