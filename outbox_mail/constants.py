@@ -146,3 +146,6 @@ ORDERING_HOLD_ID: Final = 0
 
 It cannot be confused with an id in ``outbox_holds``, because those start at 1.
 """
+
+OUTBOX_ID_HEADER: Final = "X-Outbox-Message-ID"
+"""The header that holds the generated Message-ID of an email whose ``headers`` replace it."""

@@ -94,7 +94,7 @@ class Settings(BaseSettings):
         (), description="domains allowed in the From address. Email from other domains fails. If empty, all are allowed"
     )
     message_id_domain: str = Field(
-        "", description="domain part of every Message-ID. If empty, the domain of the email's From address"
+        "", description="domain part of every generated Message-ID. If empty, the domain of the email's From address"
     )
     dkim_keys: SecretStr = Field(
         SecretStr(""),

@@ -11,7 +11,7 @@ from functools import lru_cache
 from io import BytesIO
 from typing import Any, Final
 
-from outbox_mail.constants import MAX_RECIPIENTS, MAX_SUBJECT_CHARS, Priority
+from outbox_mail.constants import MAX_RECIPIENTS, MAX_SUBJECT_CHARS, OUTBOX_ID_HEADER, Priority
 from outbox_mail.errors import ComposeError, ErrorClass
 from outbox_mail.mail.addresses import Mailbox, MailboxError, parse_mailbox
 from outbox_mail.mail.attachments.content import LoadedAttachment
@@ -98,6 +98,9 @@ def compose(
     recipients = _find_pending_recipients((*to, *cc, *bcc), message.outcomes)
     _validate_content(message, content, attachments)
     own_message_id = _pop_message_id(headers) if headers else None
+    if own_message_id:
+        # A bounce returns the email's headers, and must name the row.
+        headers[OUTBOX_ID_HEADER] = _build_message_id(message, sender, message_id_domain)
     message_id = content.message_id or own_message_id or _build_message_id(message, sender, message_id_domain)
     entity = content.entity or _build_mime_tree(content, attachments, message.id.hex)
     head = build_header_block(

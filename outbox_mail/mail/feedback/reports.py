@@ -18,6 +18,7 @@ from itertools import islice, pairwise
 from typing import Final
 from uuid import UUID
 
+from outbox_mail.constants import OUTBOX_ID_HEADER
 from outbox_mail.errors import OutboxMailError
 from outbox_mail.mail.feedback import notices
 from outbox_mail.mail.feedback.classifier import classify_bounce, find_status_code, is_rejected_after_data
@@ -142,7 +143,7 @@ def _find_message_ids(headers: Message, parts: _ReportParts, envelope_recipient:
         envelope_recipient,
         *(_get_value(headers, name) for name in ("X-Original-To", "Envelope-To", "Delivered-To", "To")),
         _get_value(parts.field_groups[0], "Original-Mail-From"),
-        *(_get_value(parts.returned_headers, name) for name in ("Return-Path", "Message-ID")),
+        *(_get_value(parts.returned_headers, name) for name in ("Return-Path", OUTBOX_ID_HEADER, "Message-ID")),
         _get_value(headers, "In-Reply-To"),
         *(value for text in parts.texts for value in _ID_HEADER.findall(text)),
     ]

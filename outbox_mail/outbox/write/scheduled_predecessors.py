@@ -82,7 +82,7 @@ def warn_about_less_urgent_predecessors(earlier: Iterable[tuple[str, int]], inse
         if "ordering_key" not in row:
             continue
         key, priority = row["ordering_key"], int(row["priority"])
-        if least_urgent.get(key, priority) > priority:
+        if least_urgent.get(key, priority) > priority and not row.get("send_at"):
             # The text has no id, so that Python shows it once for each line of the application.
             warn_caller(
                 f"ordering_key: an email with {Priority(priority).name.lower()} priority waits for an earlier email "
@@ -90,7 +90,7 @@ def warn_about_less_urgent_predecessors(earlier: Iterable[tuple[str, int]], inse
                 "of a backlog. Give each purpose its own key, such as 'login:7', or use the same priority"
             )
             return
-        least_urgent[key] = priority
+        least_urgent[key] = max(least_urgent.get(key, priority), priority)
 
 
 def warn_about_scheduled_predecessors(earlier: Iterable[tuple[str, datetime]], inserted: Sequence[Row]) -> None:

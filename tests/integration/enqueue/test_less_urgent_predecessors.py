@@ -54,3 +54,13 @@ def test_role_that_cannot_read_priorities_keeps_the_other_warnings(connection):
         enqueue(connection, **EMAIL, priority="high")
 
     assert ["send_at" in warning for warning in warnings] == [True]
+
+
+def test_scheduled_email_is_not_warned_about_a_backlog(connection):
+    later = connection.execute("SELECT now() + interval '1 day'").fetchone()[0]
+    enqueue(connection, **EMAIL, priority="bulk")
+
+    with collect_warnings() as warnings:
+        enqueue(connection, **EMAIL, priority="high", send_at=later)
+
+    assert warnings == []

@@ -13,6 +13,7 @@ from outbox_mail import InvalidRequestError, enqueue
 from outbox_mail.django.convert import convert_email_message
 from outbox_mail.mail.compose.content import RenderedContent
 from outbox_mail.mail.enqueue import EMAIL_MESSAGES
+from outbox_mail.mail.feedback.reports import parse_report
 from outbox_mail.mail.prerendered.rows import build_email_rows
 from outbox_mail.mail.request import build_message_row
 from outbox_mail.operations.messages.resend import resend_email
@@ -90,3 +91,17 @@ def test_invalid_one_is_refused(value):
         build_message_row({"to": ADA, **HELLO, "headers": {"Message-ID": value}})
 
     assert caught.value.field == "headers['Message-ID']"
+
+
+def test_bounce_still_names_the_email(connection, server):
+    id_ = enqueue(connection, to=ADA, **HELLO, headers={"Message-ID": OWN})
+    server.deliver_pending()
+    returned_headers = server.received.pop().content.partition(b"\r\n\r\n")[0].decode()
+    bounce = (
+        "From: MAILER-DAEMON@mx.example\nContent-Type: multipart/report; report-type=delivery-status; boundary=B\n\n"
+        "--B\nContent-Type: message/delivery-status\n\nReporting-MTA: dns; mx.example\n\n"
+        f"Final-Recipient: rfc822; {ADA}\nAction: failed\nStatus: 5.1.1\n\n"
+        f"--B\nContent-Type: text/rfc822-headers\n\n{returned_headers}\n\n--B--\n"
+    )
+
+    assert parse_report(bounce.encode()).message_ids == (id_,)

@@ -17,7 +17,7 @@ DEFAULT = {"T/subject.txt": "Hello", "T/body.txt": "Hello"}
 
 @pytest.mark.parametrize(
     ("name", "locale"),
-    [("pt_BR", "pt-BR"), ("pt-br", "pt-BR"), ("PT", "pt"), ("pt_BR.UTF-8", "pt-BR"), ("sr@latin", "sr-Latn")],
+    [("pt_BR", "pt-BR"), ("pt-br", "pt-BR"), ("zh_hant", "zh-Hant"), ("pt_BR.UTF-8", "pt-BR"), ("sr@latin", "sr-Latn")],
 )
 def test_spelling_works_on_disk_in_storage_and_in_a_snapshot(write, folder, name, locale):
     files = {f"T/{name}/subject.txt": "Olá", "T/body.txt": "{% include '_shared/end.txt' %}"}
@@ -42,8 +42,8 @@ def test_standard_spelling_hides_the_others(write):
     assert templates.find_misnamed_locale_folders("T") == {"pt_BR": "pt-BR"}
 
 
-@pytest.mark.parametrize("name", ["de.bak", "de_old", "Old"])
-def test_backup_is_not_a_translation(write, name):
+@pytest.mark.parametrize("name", ["de.bak", "de_old", "Old", "DE", "IT", "no_auth"])
+def test_backup_or_department_is_not_a_translation(write, name):
     templates = write(DEFAULT | {f"T/{name}/subject.txt": "Hallo"})
 
     assert templates.render("T", {}, locale="de").subject == "Hello"

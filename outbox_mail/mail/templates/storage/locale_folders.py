@@ -11,10 +11,10 @@ from outbox_mail.mail.templates.names import build_locale_chain
 from outbox_mail.mail.templates.storage.file_cache import FileChangeTracker
 from outbox_mail.mail.templates.storage.sources import AnyPath
 
-# This is stricter than the syntax of a message's locale, so that de.bak and de_old do not become translations.
+# This is stricter than the syntax of a message's locale, so that de.bak, no_auth and IT do not become translations.
 _OTHER_SPELLING: Final = re.compile(
-    r"""[a-z]{2,3}
-    (?: [-_] [a-z]{4} )?                                      # script
+    r"""(?-i: [a-z]{2,3} )                                    # language, in lowercase
+    (?: [-_] (?:arab|cyrl|hans|hant|latn) )?                  # script
     (?: [-_] (?:[a-z]{2}|\d{3}) (?: [-_] [a-z\d]{5,8} )? )?   # region and variant
     (?: \.utf-?8 )? (?: @latin | @cyrillic )?""",
     re.VERBOSE | re.IGNORECASE,
