@@ -200,8 +200,8 @@ class FailurePolicy:
             return True
         if _count_failed_messages(record) >= self.threshold:
             return True
-        if failure.is_connection_failure and failure.needs_operator:
-            # The message would otherwise wait for the operator's delay, and no probe would notice the repair.
+        if failure.is_connection_failure and failure.needs_operator and _count_failed_messages(record) > 1:
+            # Without a probe, nothing would notice the repair. A single rejection may be the server's mistake.
             return True
         blames_provider = failure.is_connection_failure or failure.reach is FailureScope.ALL or failure.needs_operator
         return blames_provider and _is_idle(record, now)

@@ -103,3 +103,13 @@ def test_a_message_with_a_reason_of_its_own_keeps_its_delay(
 
     assert {state.status for state in harness.fetch_states(*others)} == {"SENT"}
     assert harness.fetch_row(waiting)["due_at"] == due_at
+
+
+@pytest.mark.usefixtures("provider")
+def test_one_rejected_login_does_not_stop_a_provider_that_is_in_use(harness: DeliveryHarness) -> None:
+    fail_emails(harness, 1, build_error(ErrorClass.OPERATOR, is_connection_failure=True, reach=FailureScope.ALL))
+    urgent = harness.enqueue(priority="high")
+
+    harness.deliver(urgent)
+
+    assert harness.fetch_row(urgent)["status"] == "SENT"
