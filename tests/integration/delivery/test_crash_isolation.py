@@ -68,7 +68,7 @@ def pool(harness: DeliveryHarness, request: pytest.FixtureRequest) -> Iterator[P
 
 @pytest.mark.quick
 def test_suspects_in_a_backlog_run_alone(harness: DeliveryHarness, pool: Pool) -> None:
-    ids = [harness.enqueue() for _ in range(160)]
+    ids = [harness.enqueue_unrelated() for _ in range(160)]
     suspects = [make_suspect(harness, id_) for id_ in ids[::8]]
 
     pool.submit(*ids, *suspects)
@@ -80,7 +80,7 @@ def test_suspects_in_a_backlog_run_alone(harness: DeliveryHarness, pool: Pool) -
 
 
 def test_one_crash_isolates_nothing(harness: DeliveryHarness, pool: Pool) -> None:
-    first, second = (crash(harness, harness.enqueue()) for _ in range(2))
+    first, second = (crash(harness, harness.enqueue_unrelated()) for _ in range(2))
 
     pool.block(first)
     pool.block(second)
@@ -89,11 +89,11 @@ def test_one_crash_isolates_nothing(harness: DeliveryHarness, pool: Pool) -> Non
 
 
 def test_only_urgent_mail_starts_beside_a_suspect(harness: DeliveryHarness, pool: Pool) -> None:
-    first, other = (make_suspect(harness, harness.enqueue()) for _ in range(2))
+    first, other = (make_suspect(harness, harness.enqueue_unrelated()) for _ in range(2))
     release = pool.block(first)
 
-    pool.submit(other, normal := harness.enqueue())
-    pool.submit(urgent := harness.enqueue(), priority=Priority.HIGH)
+    pool.submit(other, normal := harness.enqueue_unrelated())
+    pool.submit(urgent := harness.enqueue_unrelated(), priority=Priority.HIGH)
 
     wait_until(lambda: harness.fetch_row(urgent)["status"] == "SENT")
     assert list(pool.in_flight) == [first, urgent]
@@ -105,9 +105,9 @@ def test_only_urgent_mail_starts_beside_a_suspect(harness: DeliveryHarness, pool
 def test_a_waiting_suspect_has_no_lease_and_returns_to_the_relay_at_shutdown(
     harness: DeliveryHarness, pool: Pool
 ) -> None:
-    suspect = make_suspect(harness, harness.enqueue())
+    suspect = make_suspect(harness, harness.enqueue_unrelated())
     harness.connection.execute("UPDATE email_messages SET published_at = now()")
-    release = pool.block(harness.enqueue())
+    release = pool.block(harness.enqueue_unrelated())
     pool.submit(suspect)
     wait_until(lambda: Withdrawn(suspect, "suspect") in harness.signals)
     assert harness.fetch_row(suspect)["published_at"] is not None
@@ -127,7 +127,7 @@ def test_a_waiting_suspect_has_no_lease_and_returns_to_the_relay_at_shutdown(
 def test_a_hung_delivery_blocks_nothing_after_its_lease(
     harness: DeliveryHarness, pool: Pool, suspect_hangs: bool
 ) -> None:
-    ids = [make_suspect(harness, harness.enqueue()), harness.enqueue()]
+    ids = [make_suspect(harness, harness.enqueue_unrelated()), harness.enqueue_unrelated()]
     hung, other = ids if suspect_hangs else reversed(ids)
     pool.block(hung)
 
@@ -138,7 +138,7 @@ def test_a_hung_delivery_blocks_nothing_after_its_lease(
 
 
 def test_a_message_is_poison_only_after_a_crash_in_isolation(harness: DeliveryHarness) -> None:
-    id_ = harness.enqueue()
+    id_ = harness.enqueue_unrelated()
     for _ in range(2):
         crash(harness, id_, max_reaps=1)
     assert harness.fetch_row(id_)["status"] == "PENDING"
@@ -149,7 +149,7 @@ def test_a_message_is_poison_only_after_a_crash_in_isolation(harness: DeliveryHa
 
 @pytest.mark.parametrize(("code", "is_suspect"), [("limit_reached", True), ("provider_held", True), ("timeout", False)])
 def test_only_a_finished_attempt_clears_a_suspect(harness: DeliveryHarness, code: str, is_suspect: bool) -> None:
-    id_ = make_suspect(harness, harness.enqueue())
+    id_ = make_suspect(harness, harness.enqueue_unrelated())
     claim_message(harness.connection, MAIL, id_, provider=None)
     assert transitions.release(
         harness.connection, MAIL, id_, 3, AttemptFailure("transient", code, ""), delay_seconds=None
@@ -161,7 +161,7 @@ def test_only_a_finished_attempt_clears_a_suspect(harness: DeliveryHarness, code
 
 
 def test_a_suspect_that_is_not_due_does_not_drain_the_process(harness: DeliveryHarness) -> None:
-    id_ = make_suspect(harness, harness.enqueue())
+    id_ = make_suspect(harness, harness.enqueue_unrelated())
     harness.connection.execute("UPDATE email_messages SET due_at = now() + interval '1 hour'")
 
     harness.delivery.run_job(job := DeliveryJob(id_))

@@ -51,7 +51,7 @@ def _without_polling(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def enqueue_published(harness: DeliveryHarness, count: int, **message: Any) -> list[UUID]:
-    ids = [harness.enqueue(**message) for _ in range(count)]
+    ids = [harness.enqueue_unrelated(**message) for _ in range(count)]
     harness.connection.execute("UPDATE email_messages SET published_at = now()")
     return ids
 
@@ -89,12 +89,12 @@ def test_subqueue_at_a_limit_takes_neither_threads_nor_room_from_other_subqueues
     routes = parse_provider_routes([{"tags": ["bulk"], "providers": ["slow"]}], ("quick", "slow"))
     harness.use_limits(RateLimits({"slow": ONE_AT_A_TIME}), routes)
     gate, pool = BlockingProvider(harness.delivery.dispatch.providers["slow"]), start(2)
-    slow = [harness.enqueue(tags=["bulk"]) for _ in range(4 * QUEUED_PER_THREAD)]
+    slow = [harness.enqueue_unrelated(tags=["bulk"]) for _ in range(4 * QUEUED_PER_THREAD)]
     batch = submit_batch(pool, harness.delivery, *slow)
     wait_until(lambda: gate.asked)
 
     for priority in Priority:
-        other = harness.enqueue()
+        other = harness.enqueue_unrelated()
         assert wait_for_summary(submit_batch(pool, harness.delivery, other, priority=priority)) == {
             "sent": [str(other)]
         }
@@ -116,7 +116,7 @@ def test_blocked_submission_continues_when_the_queued_messages_meet_a_limit(
     wait_until(lambda: gate.asked)
 
     with ThreadPoolExecutor(2) as executor:
-        batches = [executor.submit(submit_batch, pool, harness.delivery, harness.enqueue()) for _ in range(2)]
+        batches = [executor.submit(submit_batch, pool, harness.delivery, harness.enqueue_unrelated()) for _ in range(2)]
         wait_until(lambda: len(pool._channels[id(harness.delivery)].not_full._waiters) == 2)
         gate.places.release(3)
 
@@ -141,8 +141,8 @@ def test_messages_take_room_until_they_are_parked(
     assert parking.wait(60)
 
     try:
-        batch = submit_batch(pool, harness.delivery, harness.enqueue())
-        submit_batch(pool, harness.delivery, harness.enqueue(), priority=Priority.HIGH)
+        batch = submit_batch(pool, harness.delivery, harness.enqueue_unrelated())
+        submit_batch(pool, harness.delivery, harness.enqueue_unrelated(), priority=Priority.HIGH)
         assert pool.is_overfilled(harness.delivery, Priority.NORMAL)
         assert not pool.is_overfilled(harness.delivery, Priority.HIGH)
     finally:
@@ -158,7 +158,7 @@ def test_urgent_email_gets_the_next_free_slot(harness: DeliveryHarness, start: A
     gate, pool = BlockingProvider(harness.provider), start(2)
     batch = submit_batch(pool, harness.delivery, *enqueue_published(harness, 3))
     wait_until(lambda: gate.asked)
-    submit_batch(pool, harness.delivery, urgent := harness.enqueue(), priority=Priority.HIGH)
+    submit_batch(pool, harness.delivery, urgent := harness.enqueue_unrelated(), priority=Priority.HIGH)
     wait_until(lambda: len(pool._channels[id(harness.delivery)].idle_threads) == 1)
 
     gate.places.release(4)
@@ -215,7 +215,7 @@ def test_email_for_two_limited_domains_needs_a_slot_only_at_the_slower(connect_s
 def test_groups_that_reach_the_same_limit_are_parked_separately(harness: DeliveryHarness, start: Any) -> None:
     harness.use_limits(RateLimits({"memory": SendLimit(RARELY)}, {"slow.example": RATE}))
     pool = start(2, max_wait_seconds=0)
-    wait_for_summary(submit_batch(pool, harness.delivery, harness.enqueue()))
+    wait_for_summary(submit_batch(pool, harness.delivery, harness.enqueue_unrelated()))
 
     ids = [harness.enqueue(to=f"a@{domain}") for domain in ("slow.example", "other.example")]
     wait_for_summary(submit_batch(pool, harness.delivery, *ids))
@@ -228,7 +228,7 @@ def test_groups_that_reach_the_same_limit_are_parked_separately(harness: Deliver
 @pytest.mark.usefixtures("_without_polling")
 def test_freed_slot_wakes_its_subqueue_without_polling(harness: DeliveryHarness, start: Any, template: str) -> None:
     harness.use_limits(RateLimits({"memory": ONE_AT_A_TIME}))
-    ids, pool = [harness.enqueue(template=template) for _ in range(30)], start(8)
+    ids, pool = [harness.enqueue_unrelated(template=template) for _ in range(30)], start(8)
 
     for batch in [submit_batch(pool, harness.delivery, id_) for id_ in ids]:
         wait_for_summary(batch)
@@ -245,8 +245,8 @@ def test_subqueue_is_not_forgotten_while_the_thread_that_watched_it_is_busy(
     gate, pool = BlockingProvider(harness.delivery.dispatch.providers["hung"]), start(3)
 
     with RateLimiter(limits, connect_store()).acquire_slot("limited", [], timeout_seconds=0):
-        batch = submit_batch(pool, harness.delivery, waiting := harness.enqueue(tags=["bulk"]))
-        submit_batch(pool, harness.delivery, harness.enqueue(), harness.enqueue())
+        batch = submit_batch(pool, harness.delivery, waiting := harness.enqueue_unrelated(tags=["bulk"]))
+        submit_batch(pool, harness.delivery, harness.enqueue_unrelated(), harness.enqueue_unrelated())
         wait_until(lambda: len(gate.asked) == 2)
 
     assert wait_for_summary(batch) == {"sent": [str(waiting)]}
@@ -389,7 +389,7 @@ def test_tasks_that_wait_for_room_enter_in_order(harness: DeliveryHarness, start
 
     with ThreadPoolExecutor(8) as executor:
         for count in range(1, 9):
-            ids.append(harness.enqueue())
+            ids.append(harness.enqueue_unrelated())
             executor.submit(submit_batch, pool, harness.delivery, ids[-1])
             wait_until(lambda count=count: len(waiters) == count)
         gate.places.release(len(ids))

@@ -35,7 +35,7 @@ def fetch_statuses(harness: DeliveryHarness, ids: list[UUID]) -> list[str]:
 
 def test_queue_that_stays_full_is_overfilled_until_it_drains(harness: DeliveryHarness, start: Start) -> None:
     gate, senders = BlockingProvider(harness.provider), start(1, timeout_seconds=0)
-    running, extra, *queued = (harness.enqueue() for _ in range(2 + QUEUED_PER_THREAD))
+    running, extra, *queued = (harness.enqueue_unrelated() for _ in range(2 + QUEUED_PER_THREAD))
     submit_batch(senders, harness.delivery, running, *queued)
     wait_until(lambda: gate.asked)
     assert not senders.is_overfilled(harness.delivery, Priority.NORMAL)
@@ -50,7 +50,7 @@ def test_queue_that_stays_full_is_overfilled_until_it_drains(harness: DeliveryHa
 
 
 def test_batch_waits_for_isolated_message_and_ignores_its_copy(harness: DeliveryHarness, start: Start) -> None:
-    suspect = make_suspect(harness, harness.enqueue())
+    suspect = make_suspect(harness, harness.enqueue_unrelated())
 
     assert wait_for_summary(submit_batch(start(2), harness.delivery, suspect, suspect)) == {"sent": [str(suspect)]}
 
@@ -61,14 +61,14 @@ def test_full_batch_continues_ordering_key_in_new_task(
     monkeypatch.setattr("outbox_mail.outbox.deliver.batch.MAX_BATCH_SIZE", 2)
     published: list[Any] = []
     delivery = replace(harness.delivery, countdowns=SimpleNamespace(send=lambda *task: not published.append(task)))
-    first, second, third = (harness.enqueue(ordering_key="order 1") for _ in range(3))
+    first, second, third = (harness.enqueue_unrelated(ordering_key="order 1") for _ in range(3))
 
     assert wait_for_summary(submit_batch(start(1), delivery, first)) == {"sent": [str(first), str(second)]}
     assert published == [(third, Priority.NORMAL, 0)]
 
 
 def test_submitted_messages_are_sent_once(harness: DeliveryHarness, start: Start) -> None:
-    ids = [harness.enqueue() for _ in range(40)]
+    ids = [harness.enqueue_unrelated() for _ in range(40)]
     senders = start(4)
 
     for first in range(0, 40, 10):
@@ -80,10 +80,10 @@ def test_submitted_messages_are_sent_once(harness: DeliveryHarness, start: Start
 
 
 def test_highest_priority_is_sent_first(harness: DeliveryHarness, start: Start) -> None:
-    ids = {priority: harness.enqueue() for priority in Priority}
+    ids = {priority: harness.enqueue_unrelated() for priority in Priority}
     gate = BlockingProvider(harness.provider)
     senders = start(1)
-    first = harness.enqueue()
+    first = harness.enqueue_unrelated()
     senders.submit(harness.delivery, Priority.BULK, [first])
     wait_until(lambda: gate.asked == [first])
 
@@ -98,13 +98,13 @@ def test_highest_priority_is_sent_first(harness: DeliveryHarness, start: Start) 
 def test_full_queue_blocks_all_but_urgent_submissions(harness: DeliveryHarness, start: Start) -> None:
     gate = BlockingProvider(harness.provider)
     senders = start(1)
-    under_way, *waiting = [harness.enqueue() for _ in range(1 + QUEUED_PER_THREAD)]
+    under_way, *waiting = [harness.enqueue_unrelated() for _ in range(1 + QUEUED_PER_THREAD)]
     senders.submit(harness.delivery, Priority.NORMAL, [under_way])
     wait_until(lambda: gate.asked == [under_way])
     senders.submit(harness.delivery, Priority.NORMAL, waiting)
     with ThreadPoolExecutor(1) as pool:
-        more = pool.submit(senders.submit, harness.delivery, Priority.NORMAL, [harness.enqueue()])
-        senders.submit(harness.delivery, Priority.HIGH, [urgent := harness.enqueue()])
+        more = pool.submit(senders.submit, harness.delivery, Priority.NORMAL, [harness.enqueue_unrelated()])
+        senders.submit(harness.delivery, Priority.HIGH, [urgent := harness.enqueue_unrelated()])
         assert not more.done()
         gate.places.release(2)
         wait_until(lambda: gate.asked[1:2] == [urgent])
@@ -116,7 +116,7 @@ def test_full_queue_blocks_all_but_urgent_submissions(harness: DeliveryHarness, 
 def test_urgent_email_overtakes_waiting_bulk_submission(harness: DeliveryHarness, start: Start) -> None:
     gate = BlockingProvider(harness.provider)
     senders = start(1)
-    under_way, *ids = [harness.enqueue() for _ in range(4 + 2 * QUEUED_PER_THREAD)]
+    under_way, *ids = [harness.enqueue_unrelated() for _ in range(4 + 2 * QUEUED_PER_THREAD)]
     senders.submit(harness.delivery, Priority.NORMAL, [under_way])
     wait_until(lambda: gate.asked == [under_way])
     senders.submit(harness.delivery, Priority.BULK, ids[:QUEUED_PER_THREAD])
@@ -134,7 +134,7 @@ def test_urgent_email_overtakes_waiting_bulk_submission(harness: DeliveryHarness
 
 def test_only_messages_that_wait_in_the_process_are_renewed(harness: DeliveryHarness, start: Start) -> None:
     gate, senders = BlockingProvider(harness.provider), start(1)
-    running, queued, returned, elsewhere = (harness.enqueue() for _ in range(4))
+    running, queued, returned, elsewhere = (harness.enqueue_unrelated() for _ in range(4))
     harness.connection.execute("UPDATE email_messages SET published_at = '2001-01-01' WHERE id <> %s", [returned])
     senders.submit(harness.delivery, Priority.NORMAL, [running, queued, returned])
     wait_until(lambda: gate.asked)
@@ -152,7 +152,7 @@ def test_only_messages_that_wait_in_the_process_are_renewed(harness: DeliveryHar
 def test_shutdown_stops_claiming_and_records_in_flight_results(harness: DeliveryHarness, start: Start) -> None:
     gate = BlockingProvider(harness.provider)
     senders = start(2)
-    ids = [harness.enqueue() for _ in range(5)]
+    ids = [harness.enqueue_unrelated() for _ in range(5)]
     harness.connection.execute("UPDATE email_messages SET published_at = now()")
     senders.submit(harness.delivery, Priority.NORMAL, ids[:4])
     wait_until(lambda: len(gate.asked) == 2)
@@ -173,7 +173,7 @@ def test_shutdown_stops_claiming_and_records_in_flight_results(harness: Delivery
 def test_concurrent_writes_share_statement(
     harness: DeliveryHarness, start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    ids = [harness.enqueue() for _ in range(5)]
+    ids = [harness.enqueue_unrelated() for _ in range(5)]
     groups: dict[str, list[int]] = {"claim_messages": [], "mark_messages_sent": []}
 
     def watch(name: str) -> None:
@@ -203,7 +203,7 @@ def test_concurrent_writes_share_statement(
 def test_prefetched_claim_survives_error_between_deliveries(
     harness: DeliveryHarness, start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    ids = [harness.enqueue() for _ in range(3)]
+    ids = [harness.enqueue_unrelated() for _ in range(3)]
     steps = harness.delivery._recorder._group_commit
     submitted: list[Any] = []
     submit = steps.submit
@@ -243,7 +243,7 @@ def test_failed_group_commit_falls_back_to_single_writes(
         raise error
 
     monkeypatch.setattr(transitions, name, broken)
-    id_ = harness.enqueue()
+    id_ = harness.enqueue_unrelated()
     harness.deliver(id_)
 
     assert harness.fetch_row(id_)["status"] == "SENT"
@@ -253,7 +253,7 @@ def test_failed_group_commit_falls_back_to_single_writes(
 def test_contended_message_is_sent_once(
     harness: DeliveryHarness, start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    first, wanted = harness.enqueue(), harness.enqueue()
+    first, wanted = harness.enqueue_unrelated(), harness.enqueue_unrelated()
     claim_messages = transitions.claim_messages
 
     def when_others_wait(connection: Any, outbox: Any, ids: Any, **options: Any) -> Any:
@@ -276,7 +276,7 @@ def test_contended_message_is_sent_once(
 
 
 def test_ordering_key_advances_without_relay(harness: DeliveryHarness, start: Start) -> None:
-    ids = [harness.enqueue(ordering_key="k") for _ in range(20)]
+    ids = [harness.enqueue_unrelated(ordering_key="k") for _ in range(20)]
 
     start(4).submit(harness.delivery, Priority.NORMAL, ids[:1])
 
@@ -285,7 +285,7 @@ def test_ordering_key_advances_without_relay(harness: DeliveryHarness, start: St
 
 
 def test_busy_ordering_key_does_not_starve_others(harness: DeliveryHarness, start: Start) -> None:
-    keyed, other = [harness.enqueue(ordering_key="k") for _ in range(5)], harness.enqueue()
+    keyed, other = [harness.enqueue_unrelated(ordering_key="k") for _ in range(5)], harness.enqueue_unrelated()
     gate = BlockingProvider(harness.provider)
     senders = start(1)
     senders.submit(harness.delivery, Priority.NORMAL, keyed[:1])
@@ -298,7 +298,7 @@ def test_busy_ordering_key_does_not_starve_others(harness: DeliveryHarness, star
 
 
 def test_shutdown_releases_next_message_of_ordering_key(harness: DeliveryHarness, start: Start) -> None:
-    first, following = harness.enqueue(ordering_key="k"), harness.enqueue(ordering_key="k")
+    first, following = harness.enqueue_unrelated(ordering_key="k"), harness.enqueue_unrelated(ordering_key="k")
     gate = BlockingProvider(harness.provider)
     senders = start(1)
     senders.submit(harness.delivery, Priority.NORMAL, [first])
@@ -328,7 +328,7 @@ def test_thread_continues_after_error(
     senders = start(1)
     batch = submit_batch(senders, broken, id_ := uuid4())
     assert wait_for_summary(batch) == {group: {code: [str(id_)]}}
-    wait_for_summary(submit_batch(senders, harness.delivery, harness.enqueue()))
+    wait_for_summary(submit_batch(senders, harness.delivery, harness.enqueue_unrelated()))
 
     assert len(harness.provider.sent) == 1
     # Another channel's success does not hide the failure, but the failure expires.
@@ -343,8 +343,8 @@ def test_pool_reports_activity_until_thread_hangs(harness: DeliveryHarness, star
     assert quick.describe_activity() == "idle"
     assert slow.describe_activity() == "idle"
 
-    quick.submit(harness.delivery, Priority.NORMAL, [harness.enqueue(), harness.enqueue()])
-    slow.submit(harness.delivery, Priority.NORMAL, [harness.enqueue()])
+    quick.submit(harness.delivery, Priority.NORMAL, [harness.enqueue_unrelated(), harness.enqueue_unrelated()])
+    slow.submit(harness.delivery, Priority.NORMAL, [harness.enqueue_unrelated()])
     wait_until(lambda: len(gate.asked) == 3)
 
     assert quick.describe_activity() == "delivering 2 at once"
@@ -353,7 +353,7 @@ def test_pool_reports_activity_until_thread_hangs(harness: DeliveryHarness, star
 
 
 def test_idle_thread_does_not_keep_its_last_row_in_memory(harness: DeliveryHarness, start: Start) -> None:
-    id_, senders = harness.enqueue(), start(1)
+    id_, senders = harness.enqueue_unrelated(), start(1)
     wait_for_summary(submit_batch(senders, harness.delivery, id_))
     wait_until(lambda: senders.describe_activity() == "idle")
 
@@ -365,7 +365,7 @@ def test_idle_thread_does_not_keep_its_last_row_in_memory(harness: DeliveryHarne
 def test_cancelled_messages_are_dismissed_within_the_group_commit(
     harness: DeliveryHarness, start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    ids = [harness.enqueue() for _ in range(6)]
+    ids = [harness.enqueue_unrelated() for _ in range(6)]
     cancelled, wanted = ids[::2], ids[1::2]
     with harness.delivery.database.connection() as connection:
         transitions.cancel_messages(connection, MAIL, cancelled, reason="wrong campaign")
@@ -381,7 +381,7 @@ def test_cancelled_messages_are_dismissed_within_the_group_commit(
 def test_failed_lookup_of_finished_messages_keeps_the_claims_of_its_group(
     harness: DeliveryHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    wanted, missing = DeliveryJob(harness.enqueue()), DeliveryJob(uuid4())
+    wanted, missing = DeliveryJob(harness.enqueue_unrelated()), DeliveryJob(uuid4())
     monkeypatch.setattr(recorder, "format_uuid_array", Mock(side_effect=psycopg.OperationalError("connection lost")))
 
     claimed, unclaimed = harness.delivery._recorder._write_batch(

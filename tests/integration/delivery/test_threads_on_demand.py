@@ -24,7 +24,7 @@ DeliveryHarness = Any
 
 
 def send(harness: DeliveryHarness, pool: DeliveryThreadPool, count: int) -> None:
-    batch = submit_batch(pool, harness.delivery, *(harness.enqueue() for _ in range(count)))
+    batch = submit_batch(pool, harness.delivery, *(harness.enqueue_unrelated() for _ in range(count)))
     assert len(wait_for_summary(batch)["sent"]) == count
 
 
@@ -32,7 +32,7 @@ def send_concurrently(harness: DeliveryHarness, pool: DeliveryThreadPool, count:
     """Send emails that are all in flight at once, and return the threads that the pool had at that time."""
     original = harness.provider.send
     gate = BlockingProvider(harness.provider)
-    batch = submit_batch(pool, harness.delivery, *(harness.enqueue() for _ in range(count)))
+    batch = submit_batch(pool, harness.delivery, *(harness.enqueue_unrelated() for _ in range(count)))
     wait_until(lambda: len(gate.asked) == count)
     threads = list(pool._workers.values())
     gate.places.release(count)
@@ -119,7 +119,7 @@ def test_running_thread_delivers_if_no_other_can_start(
 
 
 def test_pool_without_a_thread_returns_its_messages_and_is_failing(harness: DeliveryHarness, start: Any) -> None:
-    pool, id_ = start(4), harness.enqueue()
+    pool, id_ = start(4), harness.enqueue_unrelated()
     harness.connection.execute("UPDATE email_messages SET published_at = now()")
 
     with pytest.MonkeyPatch.context() as patch:

@@ -220,7 +220,8 @@ def test_destination_status_skips_finished_rows(populated_db: Connection, plan_r
     read = {index.removeprefix(f"{EVENTS.table}_") for _, _, index in plan_recorder.scans if EVENTS.table in index}
     # Dead letters are rare, so scanning one of their indexes is acceptable. "turn" has only unfinished deliveries.
     # So do the indexes in which an outage of accounts is sought, except for a limited range of "sent".
-    for_outages = {"held", "pkey", "sent", "due", "out", "locked"}
+    # "event" finds the deliveries of a failing account's newest events.
+    for_outages = {"held", "pkey", "sent", "due", "out", "locked", "event"}
     assert "destination" in read <= {"destination", "turn", "blocking", "failed", "unsent", "unreplaced", *for_outages}
 
 
