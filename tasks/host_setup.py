@@ -7,7 +7,7 @@ The process belongs to the application, so no problem of the outbox stops it. Th
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
@@ -20,6 +20,8 @@ from kombu import Exchange, Queue  # type: ignore[attr-defined]  # exported lazi
 
 from outbox_mail import constants
 from outbox_mail.errors import ConfigurationError, OutboxMailError
+
+from .tenant_schedulers import publish_once_for_all_tenants
 
 ALL_QUEUES: Final = (constants.UPKEEP_QUEUE, *constants.QUEUES.values(), *constants.EVENT_QUEUES.values())
 _POOLS: Final = {f"celery.concurrency.{name}": name for name in ("prefork", "thread", "solo")}
@@ -45,14 +47,16 @@ def prepare_worker(worker: Any, options: Mapping[str, Any]) -> None:
             _decline_delivery(worker, str(error))
 
 
-def prepare_beat(app: Celery, scheduler: Any, job_names: Iterable[str]) -> None:
+def prepare_beat(app: Celery, scheduler: Any, job_names: Collection[str]) -> None:
     """Let a starting beat schedule the outbox's periodic jobs, or print what prevents that."""
     if not _uses_redis(app):
-        for name in job_names:
+        # A tenant-aware scheduler renames the entries.
+        for name in [name for name, entry in scheduler.schedule.items() if entry.task in job_names]:
             scheduler.schedule.pop(name, None)
         _print_line(f"beat schedules no outbox jobs: {_BROKER_PROBLEM}")
         return
     app.amqp.queues.add(get_queue(app, constants.UPKEEP_QUEUE))
+    publish_once_for_all_tenants(scheduler, job_names)
     try:
         import_hosted().prepare_beat(app)
     except OutboxMailError as error:
