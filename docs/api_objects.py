@@ -77,6 +77,8 @@ def _register_description(domain: PythonDomain, section: nodes.Element, heading:
     name = f"{module}.{heading}"
     if isinstance(section[1], nodes.literal_block):
         kind = "method" if "." in heading else "function"
+    elif heading.isupper():
+        kind = "data"
     else:
         kind = "exception" if heading.endswith("Error") else "class"
     _register(domain, section, name, kind)

@@ -28,9 +28,17 @@ from outbox_mail.outbox.status_queries import (
     read_outcome,
     select_json_rows,
 )
+from outbox_mail.outbox.write.column_lookup import build_has_column_sql
 from outbox_mail.outbox.write.drivers import CopyStatement, Rows, Statement
 from outbox_mail.outbox.write.scheduled_predecessors import build_unfinished_of_key_sql
 from outbox_mail.outbox.write.text_encoding import encode_array
+
+EMAIL_COLUMN_LOOKUP: Final = Statement(
+    f"""SELECT {build_has_column_sql(MAIL.table, "account")},
+        has_column_privilege(to_regclass('{MAIL.table}'), 'to', 'SELECT')""",
+    {},
+)
+"""Asks whether ``account`` exists and the role may read ``to``. A refused query would abort the transaction."""
 
 # created_at is the start of a transaction, so a replacement can be older than the email that its transaction cancelled.
 _AGE: Final = f"""least(m.created_at, CASE WHEN m.error_code = '{APPLICATION_CANCEL_CODE}' THEN m.failed_at END)"""
@@ -109,7 +117,9 @@ def build_email_page_sql(parameter_names: Collection[str]) -> str:
     return build_account_page_sql(MAIL.table, _build_filters_sql(parameter_names, "account"))
 
 
-def build_email_statuses_sql(parameter_names: Collection[str], *, latest: bool, has_account_column: bool) -> str:
+def build_email_statuses_sql(
+    parameter_names: Collection[str], *, latest: bool, has_account_column: bool, can_read_to: bool
+) -> str:
     """Return a query for the emails that match all the named parameters, oldest first."""
     sources = _build_sources_sql(parameter_names)
     source = next(name for name in sources if name in parameter_names)
@@ -120,10 +130,11 @@ def build_email_statuses_sql(parameter_names: Collection[str], *, latest: bool, 
     elif "limit" in parameter_names:
         place = f"row_number() OVER (PARTITION BY {_GROUP} ORDER BY m.age DESC, m.id DESC)"
         ids = f"SELECT m.id FROM (SELECT m.id, {place} AS place {matches}) m WHERE m.place <= %(limit)s::text::int"
+    to = 'm."to"' if can_read_to else 'NULL AS "to"'
     return f"""
         SELECT m.*, ({_CAN_READ_ACCEPTANCES}) AS can_read_acceptances
         FROM unnest(ARRAY({ids})) AS chosen (id) CROSS JOIN LATERAL (
-            SELECT m.id, m.entity_type, m.entity_id, m.template, m.idempotency_key, {_AGE} AS age,
+            SELECT m.id, m.entity_type, m.entity_id, m.template, m.idempotency_key, {to}, {_AGE} AS age,
                 m.created_at AT TIME ZONE 'UTC' AS created_at, m.send_at AT TIME ZONE 'UTC' AS send_at,
                 m.sent_at AT TIME ZONE 'UTC' AS sent_at, m.failed_at AT TIME ZONE 'UTC' AS failed_at,
                 {build_outcome_columns_sql(MAIL, has_account_column=has_account_column)},

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime
 from typing import Any
 from urllib.parse import urlsplit
-from uuid import uuid4
+from uuid import UUID, uuid4
 
 import httpx
 
@@ -19,6 +19,8 @@ from outbox_mail.events.destinations.api.session import ApiSession
 from outbox_mail.events.destinations.http_config import read_http_config
 from outbox_mail.events.destinations.upcasting import UpcastingDestination
 from outbox_mail.events.event import OutgoingEvent
+from outbox_mail.outbox.own_names import Account, validate_account
+from outbox_mail.outbox.write.current_account import NO_ACCOUNT, NoAccount
 from outbox_mail.outbox.write.text_encoding import encode_json
 from outbox_mail.text import format_quantity
 
@@ -40,7 +42,7 @@ def run_api_function(
     related_remote_ids: Mapping[tuple[str, Any], str] | None = None,
     may_be_duplicate: bool = False,
     at_most_once: bool = False,
-    account: str | None = None,
+    account: Account | NoAccount | str | int | UUID | None = None,
     credentials: Mapping[str, str] | None = None,
 ) -> ApiFunctionResult:
     """Deliver one event through the function as a worker's first attempt would, and return the outcome and requests.
@@ -51,8 +53,8 @@ def run_api_function(
 
     ``related_remote_ids`` maps the entities in ``emit(after=...)``, such as ``("customer", 7)``, to their remote ids.
     ``upcasts`` names the module with the upcasters, like the destination's key of that name.
-    ``account`` becomes ``event.account``, and ``client.account`` in ``login``. ``credentials`` becomes
-    ``client.credentials``.
+    The id of ``account`` becomes the string ``event.account``, and ``client.account`` in ``login``. ``credentials``
+    becomes ``client.credentials``.
     """
     validate_function("call", function)
     if login:
@@ -60,6 +62,7 @@ def run_api_function(
     table = {"url": url, "allow": [urlsplit(url).hostname]}
     script, config = ResponseScript(responses), read_http_config(TomlKeys(table, {}), table, {})
     related = related_remote_ids or {}
+    account_id = _convert_account(account)
     event = OutgoingEvent(
         id=uuid4(),
         source="/outbox-mail",
@@ -74,7 +77,7 @@ def run_api_function(
         remote_id=remote_id,
         related_remote_ids={(type_, str(id_)): related[type_, id_] for type_, id_ in related},
         at_most_once=at_most_once,
-        account=account,
+        account=account_id,
     )
     session = ApiSession(
         event.destination,
@@ -82,7 +85,7 @@ def run_api_function(
         login,
         base_url=config.url,
         sender=script.answer,
-        account=account,
+        account=account_id,
         credentials=credentials,
     )
     destination: Any = ApiDestination(event.destination, function, session)
@@ -97,3 +100,11 @@ def run_api_function(
             f"Its outcome was: {result.error or result.outcome}"
         ) from result.error
     return result
+
+
+def _convert_account(account: object) -> str | None:
+    """Return the account as a worker passes it."""
+    if account is None or account is NO_ACCOUNT:
+        return None
+    # Any plain string is accepted, even one that emit() would reject.
+    return account if type(account) is str else validate_account(account)

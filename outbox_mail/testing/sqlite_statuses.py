@@ -61,6 +61,7 @@ def _build_email_status(
         error=error,
         account=row.get("account"),
         blocked_until=_find_blocked_until(row, emails),
+        to=tuple(row["to"]),
     )
 
 

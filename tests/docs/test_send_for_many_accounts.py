@@ -22,6 +22,7 @@ from outbox_mail import (
     enqueue,
     get_email_statuses,
     get_event_statuses,
+    set_current_account_function,
 )
 from outbox_mail.events.destinations.config import read_destinations
 from outbox_mail.events.fan_out import route_events
@@ -50,9 +51,24 @@ def install_application(monkeypatch, tenant):
     sys.modules["shop_accounts"].SmtpAccount = partial(SmtpAccount, tls="none", allow=["127.0.0.1"])
 
 
-def test_account_waits_for_a_shared_product_and_reads_its_log(connection):
-    names = {"session": connection}
-    for snippet in ("account-enqueue", "account-shared"):
+@pytest.fixture
+def names(connection):
+    """The globals of an application that has named its current account function."""
+    exec(SNIPPETS["account-current"], names := {"session": connection})
+    yield names
+    set_current_account_function(None)
+
+
+def test_argument_overrides_the_function(connection, names):
+    for snippet in ("account-enqueue", "account-override"):
+        exec(SNIPPETS[snippet], names)
+
+    accounts = connection.execute("SELECT account FROM email_messages ORDER BY id").fetchall()
+    assert accounts == [("acme",), (None,), ("bolt",)]
+
+
+def test_account_waits_for_a_shared_product_and_reads_its_log(connection, names):
+    for snippet in ("account-enqueue", "account-override", "account-shared"):
         exec(SNIPPETS[snippet], names)
     campaign = {"to": "ayse@example.com", "subject": "Spring", "text": "Sale", "tags": ["campaign:spring"]}
     newsletter, _ = [enqueue(connection, **campaign, account=Account(name)) for name in ("acme", "bolt")]
@@ -67,7 +83,7 @@ def test_account_waits_for_a_shared_product_and_reads_its_log(connection):
 
 
 def test_tenant_reads_why_its_email_is_held_and_corrects_its_password(
-    connection, database_url, tmp_path, monkeypatch, capsys
+    connection, database_url, tmp_path, monkeypatch, capsys, names
 ):
     with Sink(SinkBehaviour(credentials=("acme", "corrected"))) as server, ApiServer(Receiver()) as api:
         tenant = SimpleNamespace(
@@ -90,7 +106,7 @@ def test_tenant_reads_why_its_email_is_held_and_corrects_its_password(
         mail = build_email_delivery(settings, Signals(), process="worker")
         events = build_event_delivery(settings, Signals(), mail.database)
         with closing(mail.database), closing(mail.dispatch), closing(events.dispatch):
-            exec(SNIPPETS["account-enqueue"], names := {"session": connection})
+            exec(SNIPPETS["account-enqueue"], names)
             route_events(connection, read_destinations(file, {}).configs)
             events.deliver(*connection.execute("SELECT id FROM outbox_event_deliveries").fetchone())
             mail.deliver(names["email_id"])

@@ -6,6 +6,8 @@ from uuid import uuid4
 
 import pytest
 
+from outbox_mail import set_current_account_function
+
 
 @pytest.fixture
 def accounts():
@@ -75,3 +77,20 @@ def test_invalid_page_is_refused(api, query, field):
     response = api("GET", f"/messages?{query}")
 
     assert (response.status, response.json["field"]) == (422, field)
+
+
+def test_api_never_calls_the_current_account_function(api):
+    calls = []
+    set_current_account_function(lambda: calls.append("called"))
+    try:
+        entity = ["order", uuid4().hex]
+        id_ = api.post_email(entity=entity).json["id"]
+        assert "id" in api("POST", "/events", {"type": "order.paid", "data": {}, "entity": entity}).json
+        [listed] = api("GET", f"/messages?entity={':'.join(entity)}").json["messages"]
+        assert api("GET", f"/events?entity={':'.join(entity)}").status == 200
+        assert api("POST", "/messages/cancel", {"id": id_}).json["cancelled"] == [id_]
+    finally:
+        set_current_account_function(None)
+
+    assert calls == []
+    assert listed.keys().isdisjoint({"account", "to"})
