@@ -25,6 +25,7 @@ _SECTIONS: Final = {
     "mail": "Enqueue emails",
     "mail.cancellation": "Cancel emails",
     "events": "Emit events",
+    "outbox.write.current_account": "Name the current account",
     "mail.statuses": "Read statuses",
     "events.statuses": "Read statuses",
     "outbox": "Read statuses",
@@ -33,10 +34,12 @@ _SECTIONS: Final = {
 }
 """Section headings, keyed by the module or package that defines a name."""
 _OTHER_MODULES: Final = {
+    "accounts": "See [Manage accounts](../how-to/manage-accounts.md).",
     "alembic": "See [Use your own Alembic](../how-to/use-your-own-alembic.md).",
     "celery": "See [Use with Celery](../how-to/use-with-celery.md).",
     "destinations": "See [Write a plug-in](../how-to/add-a-provider.md).",
     "django": "See [Use with Django](../how-to/use-with-django.md).",
+    "django.tenants": "See [Use django-tenants](../how-to/use-with-django.md#use-django-tenants).",
     "embedded": "Local servers for development and tests.",
     "errors": "See [Errors](errors.md).",
     "events": "See [Call an API](../how-to/call-an-api.md) and [Receive events](../how-to/receive-events.md).",
@@ -81,8 +84,8 @@ def parse_docstring(function: Callable[..., Any]) -> Docstring:
 def render_python_api() -> str:
     """Render the names that ``outbox_mail`` exports, grouped by topic."""
     groups: dict[str, list[str]] = {heading: [] for heading in _SECTIONS.values()}
-    exports = [getattr(outbox_mail, name) for name in outbox_mail.__all__]
-    for export in sorted(exports, key=lambda each: (inspect.isclass(each), each.__name__)):
+    exports = {name: getattr(outbox_mail, name) for name in outbox_mail.__all__}
+    for name, export in sorted(exports.items(), key=lambda each: (not inspect.isfunction(each[1]), each[0])):
         # An async function is described with its synchronous version.
         if inspect.iscoroutinefunction(export):
             continue
@@ -90,9 +93,11 @@ def render_python_api() -> str:
         group = groups[_SECTIONS.get(module) or _SECTIONS[module.partition(".")[0]]]
         if inspect.isclass(export):
             group.append(_render_class(export))
+        elif inspect.isfunction(export):
+            group.append(_render_function(export, name, "###"))
         else:
-            group.append(_render_function(export, export.__name__, "###"))
-        async_name = f"a{export.__name__}"
+            group.append(_render_constant(name, import_module(export.__module__)))
+        async_name = f"a{name}"
         if async_name in outbox_mail.__all__:
             group.append(_render_async_version(getattr(outbox_mail, async_name)))
     return "\n\n".join("\n\n".join((f"## {heading}", *entries)) for heading, entries in groups.items())
@@ -109,9 +114,25 @@ def render_other_modules() -> str:
             groups[_classify(getattr(module, export))].append(export)
         if any(groups.values()):
             parts.append("\n".join(f"- {kind}: {format_names(names)}" for kind, names in groups.items() if names))
+        if module.__name__ == "outbox_mail.accounts":
+            parts += _render_exports(module)
         if module.__name__ == "outbox_mail.django":
             parts.append(_render_function(email_options, "email_options", "####"))
     return "\n\n".join(parts)
+
+
+def _render_exports(module: ModuleType) -> list[str]:
+    """Render an entry for each function and class of a module other than ``outbox_mail``."""
+    parts = []
+    for name in sorted(module.__all__, key=lambda each: (each[0].isupper(), each)):
+        export = getattr(module, name)
+        if inspect.isclass(export):
+            parts.append(f"#{_render_class(export)}")
+        elif not inspect.iscoroutinefunction(export):
+            parts.append(_render_function(export, name, "####"))
+            if f"a{name}" in module.__all__:
+                parts.append(_render_async_version(getattr(module, f"a{name}")))
+    return parts
 
 
 def _list_exports(module: ModuleType) -> list[str]:
@@ -172,6 +193,16 @@ def _format_default(value: object) -> str:
 def _render_async_version(function: Callable[..., Any]) -> str:
     details = parse_docstring(function).description.partition("\n\n")[2]
     return f"In async code, use `await {function.__name__}(…)`. {details}".rstrip()
+
+
+def _render_constant(name: str, module: ModuleType) -> str:
+    """Render a constant with the docstring that follows it, which only the source contains."""
+    [docstring] = [
+        ast.literal_eval(following.value)
+        for statement, following in itertools.pairwise(ast.parse(inspect.getsource(module)).body)
+        if isinstance(statement, ast.AnnAssign) and statement.target.id == name
+    ]
+    return f"### `{name}`\n\n{render_prose(docstring)}"
 
 
 def _render_class(class_: type) -> str:

@@ -21,5 +21,6 @@ DROP TABLE
     outbox_provider_records, outbox_relay_state, outbox_turns;
 DROP TABLE IF EXISTS email_outbox_files;
 DROP FUNCTION IF EXISTS outbox_cancel_emails, outbox_cancel_emails_v2, outbox_cancel_emails_v3, outbox_journal_guard(),
-    outbox_emails_without_secrets(uuid[]), outbox_event_error_details(uuid[]), outbox_account_errors;
+    outbox_emails_without_secrets(uuid[]), outbox_event_error_details(uuid[]), outbox_account_errors,
+    outbox_change_remote_ids;
 COMMIT;

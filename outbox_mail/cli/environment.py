@@ -90,6 +90,11 @@ def _read_template_locations() -> list[str]:
     return [location.strip() for location in raw.split(",") if location.strip()]
 
 
+def read_owned_attachment_stores() -> list[str]:
+    """Return the attachment store URLs in ``OUTBOX_MAIL_OWNED_STORES``, from which the outbox may delete files."""
+    return [store.strip() for store in (read_setting("OUTBOX_MAIL_OWNED_STORES") or "").split(",") if store.strip()]
+
+
 def read_default_locale() -> str:
     """Read the default locale from the environment. It is empty if it is not set."""
     return read_setting("OUTBOX_MAIL_DEFAULT_LOCALE") or ""

@@ -18,7 +18,14 @@ from outbox_mail.events.destinations.base import DestinationCapabilities
 from outbox_mail.events.event import OutgoingEvent
 from outbox_mail.events.missing_destinations import ERROR_CODE
 from outbox_mail.events.outbox import EVENTS, REPLAY_TAG
-from outbox_mail.events.remote_ids import StoredRemoteId, choose_remote_id
+from outbox_mail.events.remote_ids import (
+    FORGOTTEN_CODE,
+    URL_CHANGED_CODE,
+    StoredRemoteId,
+    build_forgotten_at_sql,
+    choose_remote_id,
+)
+from outbox_mail.outbox.accounts import format_full_name
 from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.deliver.account_providers import AccountProvider
 from outbox_mail.outbox.deliver.channel import DeliveryPolicy, MessageRoute
@@ -47,6 +54,15 @@ class EventMessage(ClaimedMessage):
     """The value of ``related_entities.CLAIM_SQL``."""
     url_hash: str | None = None
     """The hash of the destination's URL on this worker."""
+    ids_forgotten_at: str | None = None
+    """When the application had last forgotten the account's ids at the destination, at the time of the claim."""
+    own_provider: AccountProvider | None = None
+    """The account's copy of a destination with ``per_account = true``."""
+
+    @property
+    def owner(self) -> str | None:
+        """The account, if the entity is its own."""
+        return find_owner(self.event["entity_id"]) if self.account else None
 
     @property
     def kind(self) -> str:
@@ -59,21 +75,28 @@ class EventMessage(ClaimedMessage):
 
     def apply_account(self, own: AccountProvider) -> Self:
         """Return the delivery with the hash of its account's URL, so that it gets no remote id of another system."""
-        return replace(self, url_hash=own.url_hash) if own.url_hash else self
+        return replace(self, url_hash=own.url_hash or self.url_hash, own_provider=own)
 
     def get_remote_id_context(self) -> Mapping[str, Any]:
         """Return the values that ``remote_ids.STORE_SQL`` needs to decide whether a returned id is stored."""
+        context: dict[str, Any] = {"url_hash": self.url_hash}
+        if owner := self.owner:
+            lock_name = format_full_name(self.destination, owner)
+            context |= {"owner": owner, "forgotten_at": self.ids_forgotten_at, "lock_name": lock_name}
         if (stored := self.stored_id) is None:
-            return {"url_hash": self.url_hash}
+            return context
         replaces = stored.remote_id if stored.stale or REPLAY_TAG in (self.tags or ()) else None
-        return {"url_hash": self.url_hash, "revision": stored.revision, "replaces": replaces}
+        return context | {"revision": stored.revision, "replaces": replaces}
 
 
 _COLUMNS: Final = tuple(
-    each.name for each in fields(EventMessage) if each.name not in {"stored_id", "related_ids", "url_hash"}
+    each.name
+    for each in fields(EventMessage)
+    if each.name not in {"stored_id", "related_ids", "url_hash", "own_provider"}
 )
 _MISSING_RETRY_SECONDS: Final = 1.0
 _DATA_SQL: Final = "SELECT data::text FROM outbox_events WHERE id = %s"
+_FORGOTTEN_AT_SQL: Final = f"SELECT {build_forgotten_at_sql('%s::text', '%s')}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,9 +160,7 @@ class EventChannel:
                 may_be_duplicate=message.may_be_duplicate
                 or bool(event.get("passed_failed_call"))
                 or (stored is not None and stored.stale),
-                remote_id=choose_remote_id(
-                    stored, sequence=message.ordering_seq, url_hash=message.url_hash, claims=message.claims
-                ),
+                remote_id=_choose_remote_id(message, stored, message.ordering_seq),
                 at_most_once=message.at_most_once,
                 related_remote_ids=_choose_related_remote_ids(message),
                 renewed_idempotency_key=event.get("renewed_idempotency_key"),
@@ -150,9 +171,26 @@ class EventChannel:
                 f"The event cannot be sent because its database row is missing or malformed ({type(error).__name__}). "
                 "Emit the event again",
             ) from None
+        # Only API destinations have a URL hash, and only their accounts' settings are read after the claim.
+        if outgoing.owner and message.own_provider and message.url_hash:
+            self._raise_if_ids_were_forgotten(message)
         if self.budget:
             self.budget.watch((message.id, message.claims), outgoing)
         return outgoing
+
+    def _raise_if_ids_were_forgotten(self, message: EventMessage) -> None:
+        """Raise ``DeliveryError`` if the claim's remote ids may belong to other settings than the worker has read."""
+        if self.database is None:
+            return
+        code, text = "content_unreadable", "the remote ids could not be read from the database"
+        with suppress(DatabaseUnavailableError), self.database.connection() as connection:
+            [(forgotten_at,)] = connection.execute(_FORGOTTEN_AT_SQL, [message.account, message.destination])
+            if forgotten_at == message.ids_forgotten_at:
+                return
+            code, text = FORGOTTEN_CODE, "the account has just been connected again"
+        raise DeliveryError(
+            code, f"{text}. The event will be retried", error_class=ErrorClass.UNAVAILABLE, retry_after_seconds=1.0
+        )
 
     def _load_data(self, message: EventMessage) -> str | None:
         """Return the data, or None if it was erased. If the claim left it in the database, first reserve memory."""
@@ -184,6 +222,20 @@ class EventChannel:
         return [MessageRoute(id_, (destination,), account=account) for id_, destination, account in rows]
 
 
+def _choose_remote_id(message: EventMessage, stored: StoredRemoteId | None, sequence: int) -> str | None:
+    own = message.own_provider
+    is_own_url = bool(own and own.url_hash)
+    try:
+        return choose_remote_id(
+            stored, sequence=sequence, url_hash=message.url_hash, claims=message.claims, is_own_url=is_own_url
+        )
+    except DeliveryError as error:
+        if own and error.code == URL_CHANGED_CODE:
+            # Reports tell from the provider whether the tenant or an operator has changed the URL.
+            error.provider = own.name if is_own_url else message.destination
+        raise
+
+
 def _choose_related_remote_ids(message: EventMessage) -> dict[tuple[str, str], str]:
     """Return the remote ids of the related entities. Raise ``DeliveryError`` if one of them is in doubt."""
     remote_ids = {}
@@ -198,16 +250,16 @@ def _choose_related_remote_ids(message: EventMessage) -> dict[tuple[str, str], s
         if stored is None or stored["awaits_this_event"]:
             continue
         try:
-            remote_id = choose_remote_id(
-                StoredRemoteId(*stored["id"]), sequence=sys.maxsize, url_hash=message.url_hash, claims=message.claims
-            )
+            remote_id = _choose_remote_id(message, StoredRemoteId(*stored["id"]), sys.maxsize)
         except DeliveryError as error:
-            raise DeliveryError(
+            related_error = DeliveryError(
                 error.code,
                 f"The event waits for its related entity {to_visible_name(entity)}. {error}",
                 error_class=error.error_class,
                 retry_after_seconds=error.retry_after_seconds,
-            ) from None
+            )
+            related_error.provider = error.provider
+            raise related_error from None
         if remote_id is not None:
             remote_ids[entity_type, to_visible_name(entity_id)] = remote_id
     return remote_ids

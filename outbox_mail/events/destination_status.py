@@ -21,7 +21,7 @@ from outbox_mail.outbox.claim_conditions import build_is_first_of_key_sql
 from outbox_mail.outbox.holds.audit_entries import build_age_start_sql, build_pause_ends_sql
 from outbox_mail.outbox.holds.conditions import IS_REQUESTED_PAUSE, build_hold_is_active_sql
 from outbox_mail.outbox.holds.kinds import IS_DELIBERATE, build_is_maintenance_sql
-from outbox_mail.outbox.stats.accounts import build_is_delayed_sql, find_account_delays
+from outbox_mail.outbox.stats.accounts import USED_OWN_PROVIDER, build_is_delayed_sql, find_account_delays
 from outbox_mail.outbox.stats.outages import list_outages
 from outbox_mail.outbox.status import Status
 
@@ -58,7 +58,7 @@ class DestinationStatus:
 
     Events are ignored while an earlier event blocks them, or while their type, tag or ordering key is paused (for at
     most an hour if the pause has no end time). The value is None if the 100,000 oldest events are all ignored.
-    Events that wait for their own account's circuit breaker, limit or pause are ignored too.
+    Events that wait for their own account's circuit breaker, limit, pause or changed URL are ignored too.
     """
     blocked_entities: int
     """The number of entities whose failed event blocks later ones (up to 100,001), plus ``stuck_related_entities``."""
@@ -101,6 +101,8 @@ class UnroutedBacklog(NamedTuple):
 
 _MAX_SCANNED_ROWS: Final = 1000
 _IS_WAITING: Final = f"m.status <> '{Status.FAILED}' AND m.sent_at IS NULL"
+WAITS_FOR_OWN_URL: Final = f"(m.error_code = '{URL_CHANGED_CODE}' AND {USED_OWN_PROVIDER}) IS TRUE"
+"""The SQL condition that the delivery ``m`` waits because its account has changed its own URL."""
 _IS_BLOCKING: Final = f"m.status = '{Status.FAILED}' AND m.blocks"
 
 
@@ -123,7 +125,7 @@ _PARTIAL_PAUSES: Final = f"""SELECT h.id FROM {EVENTS.holds} h
         AND (h.until IS NOT NULL OR coalesce(h.starts_at, h.created_at) > now() - interval '1 hour')"""
 _OLDEST_WAITING: Final = f"""SELECT min({build_age_start_sql(EVENTS, "m.created_at")})
     FROM (SELECT * FROM (SELECT m.created_at, m.hold_id, m.{EVENTS.kind}, m.tags, m.ordering_key, m.account,
-                m.destination, {build_is_delayed_sql(EVENTS)} AS waits_for_account
+                m.destination, {build_is_delayed_sql(EVENTS)} OR {WAITS_FOR_OWN_URL} AS waits_for_account
             FROM {EVENTS.table} m
             WHERE m.destination = n.name AND {_IS_WAITING} ORDER BY m.created_at LIMIT {MAX_COUNTED_ROWS}) m
         WHERE NOT m.waits_for_account
@@ -205,15 +207,15 @@ def list_destination_statuses(connection: Connection[Any]) -> Sequence[Destinati
     return found
 
 
-def find_account_with_changed_url(connection: Connection[Any], destination: str) -> str | None:
-    """Return an account whose event waits because its remote id was assigned under another URL, if there is one."""
-    [(account,)] = connection.execute(
-        f"""SELECT min(m.account) FROM (SELECT m.account, m.error_code FROM {EVENTS.table} m
+def count_own_url_waits(connection: Connection[Any], destination: str) -> dict[str, int]:
+    """Return the number of events that wait because their account has changed its own URL, by account."""
+    rows = connection.execute(
+        f"""SELECT m.account, count(*) FROM (SELECT m.account, m.error_code, m.provider FROM {EVENTS.table} m
                 WHERE m.destination = %s AND {_IS_WAITING} LIMIT {MAX_COUNTED_ROWS + 1}) m
-            WHERE m.error_code = '{URL_CHANGED_CODE}'""",
+            WHERE {WAITS_FOR_OWN_URL} GROUP BY 1""",
         [destination],
     )
-    return None if account is None else str(account)
+    return dict(rows.fetchall())
 
 
 def measure_unrouted_backlog(connection: Connection[Any]) -> UnroutedBacklog:

@@ -65,6 +65,7 @@ EVENTS: Final = Outbox(
           FROM outbox_events e WHERE e.id = m.event_id) AS event""",
         _MAY_BE_DUPLICATE,
         remote_ids.CLAIM_SQL,
+        remote_ids.FORGOTTEN_AT_CLAIM_SQL,
     ),
     route="destination",
     blocks=True,

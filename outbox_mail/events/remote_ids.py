@@ -1,4 +1,12 @@
-"""The rules for passing a destination's own id for an entity to later events, and for storing a returned id."""
+"""The rules for passing a destination's own id for an entity to later events, and for storing a returned id.
+
+A call uses and stores an account's ids only if the application has not forgotten them since the delivery was claimed.
+Forgetting sets the time in the account's *marker*, a row that looks like a deleted entity. The claim reads that time:
+
+- A worker that sees a new time discards the account's settings and session, which may be the old company's.
+- It reads the time again once it has the settings, so that the new token never goes out with an old id.
+- ``STORE_SQL`` compares it again, under the lock in ``remote_id_locks.py``, which covers an open transaction.
+"""
 
 from __future__ import annotations
 
@@ -11,6 +19,7 @@ from urllib.parse import urlsplit
 from outbox_mail.config.toml_table import TomlKeys
 from outbox_mail.constants import REPLACED_CODE
 from outbox_mail.errors import ConfigurationError, DeliveryError, ErrorClass
+from outbox_mail.outbox.own_names import build_stored_name_sql
 
 DELETED: Final = "<deleted>"
 """The value that an API function returns instead of an id when the destination no longer has the entity."""
@@ -22,6 +31,13 @@ IS_NOT_DELETED_SQL: Final = f"r.remote_id <> '{DELETED}'"
 MAX_REMOTE_ID_LENGTH: Final = 255
 STALE_CODE: Final = "remote_id_stale"
 URL_CHANGED_CODE: Final = "remote_id_url_changed"
+FORGOTTEN_CODE: Final = "remote_ids_forgotten"
+MARKER_ENTITY_TYPE: Final = "outbox.account"
+OWN_URL_CHANGED_TEXT: Final = (
+    "This record was sent to a different URL before. Confirm that the new URL leads to the same system, or connect it "
+    "as a new one"
+)
+"""The error after an account has changed its own URL. Tenants read it."""
 _RECHECK_STEP_SECONDS: Final = 5.0
 _MAX_RECHECK_SECONDS: Final = 300.0
 _LONG_WORD: Final = re.compile(r"[\w-]{16,}")
@@ -36,6 +52,22 @@ STORED_ID_SQL: Final = (
 CLAIM_SQL: Final = f"""(
     SELECT {STORED_ID_SQL} FROM outbox_event_remote_ids r
     WHERE r.entity_type = m.entity_type AND r.entity_id = m.entity_id AND r.destination = m.destination) AS stored_id"""
+
+
+def build_marker_id_sql(account: str) -> str:
+    """Return the SQL for the entity id of an account's marker. No entity has this id, because its name is empty."""
+    return build_stored_name_sql(account, "''")
+
+
+def build_forgotten_at_sql(account: str, destination: str) -> str:
+    """Return a subquery for the Unix time, as text, at which an account's ids were last forgotten. It may be NULL."""
+    return f"""(SELECT extract(epoch FROM marker.assigned_at)::text FROM outbox_event_remote_ids marker
+        WHERE marker.entity_type = '{MARKER_ENTITY_TYPE}' AND marker.entity_id = {build_marker_id_sql(account)}
+            AND marker.destination = {destination})"""
+
+
+FORGOTTEN_AT_CLAIM_SQL: Final = f"""CASE WHEN m.account IS NOT NULL
+    THEN {build_forgotten_at_sql("m.account", "m.destination")} END AS ids_forgotten_at"""
 
 _SAME_KEY: Final = "(n.entity_type, n.entity_id, n.destination) = (r.entity_type, r.entity_id, r.destination)"
 
@@ -62,9 +94,10 @@ STORE_SQL: Final = f"""
         SELECT DISTINCT ON (1, 2, 3) s.entity_type, s.entity_id, s.destination, s.ordering_seq AS seq, c.*,
             {_WAS_REPLACED.format("s")}
         FROM sent s, jsonb_to_record(%(remote_ids)s::jsonb -> s.id::text)
-            AS c (remote_id text, url_hash text, revision integer, replaces text)
+            AS c (remote_id text, url_hash text, revision integer, replaces text, owner text, forgotten_at text)
         WHERE c.remote_id IS NOT NULL AND s.entity_type IS NOT NULL AND s.ordering_seq IS NOT NULL
-            AND s.provider_message_id IS NOT NULL
+            AND s.provider_message_id IS NOT NULL AND (c.owner IS NULL
+                OR c.forgotten_at IS NOT DISTINCT FROM {build_forgotten_at_sql("c.owner", "s.destination")})
         ORDER BY 1, 2, 3, 4 DESC, was_replaced)
     INSERT INTO outbox_event_remote_ids AS r
         (entity_type, entity_id, destination, seq, first_seq, assigned_seq, remote_id, url_hash, stale)
@@ -96,7 +129,9 @@ class StoredRemoteId(NamedTuple):
     """The number of times that a replay or an operator has replaced the id or marked it as stale."""
 
 
-def choose_remote_id(stored: StoredRemoteId | None, *, sequence: int, url_hash: str | None, claims: int) -> str | None:
+def choose_remote_id(
+    stored: StoredRemoteId | None, *, sequence: int, url_hash: str | None, claims: int, is_own_url: bool = False
+) -> str | None:
     """Return the id to pass with an event. Raise ``DeliveryError`` to make the event wait if the id is in doubt."""
     if stored is None or stored.remote_id == DELETED:
         return None
@@ -115,6 +150,8 @@ def choose_remote_id(stored: StoredRemoteId | None, *, sequence: int, url_hash: 
             "The entity's remote id was assigned under another url. If it is the same system, run outbox-mail events "
             "ids confirm. Otherwise, run outbox-mail events ids set or clear"
         )
+        if is_own_url:
+            message = OWN_URL_CHANGED_TEXT
     else:
         return stored.remote_id
     seconds = min(claims * _RECHECK_STEP_SECONDS, _MAX_RECHECK_SECONDS)

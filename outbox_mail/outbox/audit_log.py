@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any, Final
@@ -12,6 +11,8 @@ import psycopg
 from psycopg import Connection
 from psycopg.types.json import Jsonb
 
+from outbox_mail.outbox.audit_redaction import REDACTED_VALUE as REDACTED_VALUE  # noqa: PLC0414 - a re-export
+from outbox_mail.outbox.audit_redaction import redact_addresses
 from outbox_mail.outbox.records import Outbox, format_uuid_array
 
 SYSTEM: Final = "outbox-mail"
@@ -24,9 +25,6 @@ UNKNOWN_ACTOR: Final = "unknown"
 """The actor recorded when the caller does not name one."""
 MAX_IDS: Final = 100_000
 """The maximum number of message ids stored per entry. Further messages are only counted."""
-REDACTED_VALUE: Final = "(not kept)"
-# Requiring a top-level domain keeps names such as worker@host and ORDER@3 readable.
-_ADDRESS: Final = re.compile(r"(?<![\w.+'%=-])[\w.+'%=-]+(?:@|%40)(?:[\w-]+\.)+[^\W\d][\w-]+")
 
 
 def add_entry(
@@ -46,24 +44,14 @@ def add_entry(
     used, but omit the address. Omit provider responses too. As a safeguard, email addresses in ``reason`` and
     ``about`` are redacted.
     """
-    reason = _redact_addresses(reason)
-    details = Jsonb(_redact_addresses(about or {}))
+    reason = redact_addresses(reason)
+    details = Jsonb(redact_addresses(about or {}))
     [(entry,)] = connection.execute(
         """INSERT INTO outbox_journal (channel, action, done_by, reason, about, messages, message_ids)
             VALUES (%s, %s, %s, %s, %s, %s, %s::uuid[]) RETURNING id""",
         [outbox.name, action, by, reason, details, messages, format_uuid_array(message_ids[:MAX_IDS])],
     ).fetchall()
     return int(entry)
-
-
-def _redact_addresses(value: Any) -> Any:
-    if isinstance(value, Mapping):
-        return {name: _redact_addresses(item) for name, item in value.items()}
-    if isinstance(value, list | tuple):
-        return [_redact_addresses(item) for item in value]
-    if isinstance(value, str):
-        return _ADDRESS.sub(REDACTED_VALUE, value)
-    return value
 
 
 @contextmanager

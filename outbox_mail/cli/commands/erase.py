@@ -10,7 +10,7 @@ import typer
 
 from outbox_mail.cli import options
 from outbox_mail.cli.commands.actions import Ids, confirm, list_reasons, print_refusals, require_ids_or_filter
-from outbox_mail.cli.environment import connect_database, read_setting
+from outbox_mail.cli.environment import connect_database, read_owned_attachment_stores, read_setting
 from outbox_mail.cli.filter_options import build_filter
 from outbox_mail.cli.output import (
     create_console,
@@ -233,11 +233,6 @@ def _print_erasure(
 
 def _read_erasure_log_path() -> str:
     return read_setting("OUTBOX_MAIL_ERASURE_LIST") or ""
-
-
-def read_owned_attachment_stores() -> list[str]:
-    """Return the attachment store URLs in ``OUTBOX_MAIL_OWNED_STORES``, from which the outbox may delete files."""
-    return [store.strip() for store in (read_setting("OUTBOX_MAIL_OWNED_STORES") or "").split(",") if store.strip()]
 
 
 def warn_leftover_files(files: int) -> None:

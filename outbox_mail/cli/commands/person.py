@@ -13,8 +13,8 @@ import typer
 
 from outbox_mail.cli import options
 from outbox_mail.cli.commands.actions import confirm
-from outbox_mail.cli.commands.erase import read_owned_attachment_stores, warn_leftover_files
-from outbox_mail.cli.environment import connect_database, read_setting
+from outbox_mail.cli.commands.erase import warn_leftover_files
+from outbox_mail.cli.environment import connect_database, read_owned_attachment_stores, read_setting
 from outbox_mail.cli.output import (
     build_field_grid,
     create_console,

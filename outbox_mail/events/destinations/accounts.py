@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -72,7 +73,8 @@ class AccountDestination:
         # The HTTP client needs the http extra, which a service without HTTP destinations may lack.
         from outbox_mail.events.destinations.account_http import AccountHttp  # noqa: PLC0415
 
-        self.settings = settings
+        self.settings: DestinationAccount | UnavailableAccount | None = settings
+        self.created_at = time.monotonic()
         self._http: AccountHttp | None = None
         full_name, salt = format_full_name(name, account), account or ""
         if isinstance(settings, UnavailableAccount):
@@ -100,6 +102,10 @@ class AccountDestination:
             ),
             url_hash=hash_url(http.url, ignore_tokens=False) if http.url else None,
         )
+
+    def end_session(self) -> None:
+        """Make the next lookup create a new copy, even if it finds the same settings."""
+        self.settings = None
 
     def close_surplus(self, idle_seconds: float) -> None:
         """Do nothing, because the HTTP client closes surplus connections as it sends."""
@@ -148,6 +154,12 @@ class _Copy(NamedTuple):
     used_at: float
 
 
+class _Forgetting(NamedTuple):
+    forgotten_at: str
+    noticed_at: float
+    """The monotonic time at which this process first claimed a delivery with that value."""
+
+
 class AccountDestinations:
     """The ``AccountProviders`` of the event channel. Accounts with the same origin share its connections."""
 
@@ -171,6 +183,7 @@ class AccountDestinations:
         self._lock = threading.Lock()
         self._copies: dict[str, _Copy] = {}
         """The copies that need no lookup, by full name."""
+        self._forgettings: dict[str, _Forgetting] = {}
 
     def predict_name(self, provider: str, account: str | None) -> str | None:
         """Return the account's full name at a destination, or None if accounts share that destination."""
@@ -196,8 +209,13 @@ class AccountDestinations:
         """Provide the account's copy of the delivery's destination, or None if accounts share that destination."""
         name, account = message.destination, message.account
         client = None
+        noticed_at = self._notice_forgetting(message) if message.ids_forgotten_at else -math.inf
         if account and name in self._lookups:
-            client = self._lookups[name].find_client(account, read_after)
+            client = self._lookups[name].find_client(account, max(read_after, noticed_at))
+            if client and client.created_at < noticed_at:
+                # The settings are unchanged if the login function finds the credentials elsewhere.
+                client.end_session()
+                client = self._lookups[name].find_client(account, time.monotonic())
         if client:
             with self._connections.use(client):
                 yield client.provider
@@ -218,6 +236,16 @@ class AccountDestinations:
     def close(self) -> None:
         """Close the connections to accounts' own hosts."""
         self._connections.close()
+
+    def _notice_forgetting(self, message: Any) -> float:
+        """Return the monotonic time before which the account's settings and session may be those of forgotten ids."""
+        full_name = format_full_name(message.destination, message.account)
+        with self._lock:
+            known = self._forgettings.get(full_name)
+            if known is None or known.forgotten_at != message.ids_forgotten_at:
+                known = self._forgettings[full_name] = _Forgetting(message.ids_forgotten_at, time.monotonic())
+                self._copies.pop(full_name, None)
+        return known.noticed_at
 
     def _get_or_create_copy(self, name: str, account: str | None) -> AccountProvider:
         full_name, destination = format_full_name(name, account), self._destinations[name]

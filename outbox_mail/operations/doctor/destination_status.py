@@ -12,7 +12,7 @@ from outbox_mail.errors import ConfigurationError
 from outbox_mail.events.destination_status import (
     DestinationState,
     DestinationStatus,
-    find_account_with_changed_url,
+    count_own_url_waits,
     list_destination_statuses,
 )
 from outbox_mail.events.destinations.config import load_destinations
@@ -202,17 +202,23 @@ def _choose_retry_command(connection: Connection[Any], destination: str) -> str:
 def _check_remote_ids(connection: Connection[Any], status: DestinationStatus) -> Iterator[CheckResult]:
     # The console cannot change remote ids, so these commands are part of the advice that it shows.
     name = status.destination
-    if status.waiting_after_url_change:
-        events = format_event_count(status.waiting_after_url_change)
-        account = find_account_with_changed_url(connection, name)
-        for_account = (
-            f". If only an account's own url has changed, such as {account}'s, add --account" if account else ""
-        )
+    by_account = count_own_url_waits(connection, name) if status.waiting_after_url_change else {}
+    if by_account:
+        events, account = format_event_count(sum(by_account.values())), min(by_account)
+        yield report_warning(
+            f"destination {name}",
+            f"{events} waiting, because an account has changed its own url, such as {account}",
+            "The application can confirm or forget the account's remote ids. To decide for the tenant, run "
+            f"outbox-mail events ids confirm {name} --account {account} --reason moved, or clear the ids",
+            f"{events} waiting for tenants to confirm their new url at destination {name}",
+        ).about(Topic.ACCOUNTS)
+    if (others := status.waiting_after_url_change - sum(by_account.values())) > 0:
+        events = format_event_count(others)
         yield report_problem(
             f"destination {name}",
             f"{events} waiting, because remote ids were assigned under another url",
             f"If it is the same system, run outbox-mail events ids confirm {name} --reason moved. "
-            f"Otherwise, replay the entities to the new system, or set or clear their ids{for_account}",
+            "Otherwise, replay the entities to the new system, or set or clear their ids",
             f"{events} waiting for a decision about remote ids, because the url of destination {name} has changed",
         ).about(Topic.DESTINATION, name)
     if status.waiting_for_stale_ids:

@@ -241,7 +241,7 @@ _READ_STATUSES: Final = (
 _PRODUCER: Final = (
     _INSERT_EMAIL,
     Grant("INSERT", _ATTACHMENTS, ("id", "content")),
-    # Needed to recognise a repeated request by its idempotency key.
+    # Needed to recognise a repeated request by its idempotency key, and for the addresses in an email's status.
     Grant(_READ, (MAIL.table,), ("id", "idempotency_key", "template", "to", "cc", "bcc")),
     # Needed only to warn that an email waits behind a less urgent one with its ordering key.
     Grant(_READ, (MAIL.table,), ("priority",)),
@@ -413,7 +413,8 @@ _CONSOLE: Final = (
 
 DATABASE_ROLES: Final[Mapping[str, DatabaseRole]] = {
     "producer": DatabaseRole(
-        "Your applications: `enqueue`, `emit`, `cancel`, the status calls, and the inbox for received events",
+        "Your applications: `enqueue`, `emit`, `cancel`, the status calls, the calls on an account's remote ids, and "
+        "the inbox for received events",
         "cannot read parameters or event data, or change messages except by cancelling emails",
         _PRODUCER,
         ("send-test",),
@@ -437,7 +438,7 @@ DATABASE_ROLES: Final[Mapping[str, DatabaseRole]] = {
         "`outbox-mail beat`", "cannot read messages", (Grant(_ALL, ("outbox_processes",)),), ("beat", "run")
     ),
     "console": DatabaseRole(
-        "`outbox-mail console`, and operators who use the CLI",
+        "`outbox-mail console`, operators who use the CLI, and code that pauses or erases accounts",
         "cannot change the template of an email, or store templates",
         _CONSOLE,
     ),

@@ -15,6 +15,7 @@ from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.cancel_function import build_grant_function_sql
 from outbox_mail.mail.feedback.secrecy import FUNCTION_NAME, build_without_secrets_sql
 from outbox_mail.mail.outbox import MAIL
+from outbox_mail.operations.accounts.remote_ids import build_change_function_sql
 from outbox_mail.operations.schema.audit_log_guard import AUDIT_LOG_GUARD_SQL
 from outbox_mail.operations.schema.grants import ALL_SEQUENCES, DATABASE_ROLES, PREFIX, Grant, list_granted_tables
 from outbox_mail.operations.schema.version import LATEST_VERSION, OPTIONAL_TABLES
@@ -152,6 +153,7 @@ def _generate_role_statements(schema: str, prefix: str) -> Iterator[str]:
     yield build_grant_function_sql([f"{prefix}producer", f"{prefix}api"])
     yield build_error_details_function_sql(f"{prefix}producer")
     yield build_account_errors_function_sql(f"{prefix}producer", MAIL, EVENTS)
+    yield build_change_function_sql(f"{prefix}producer")
     yield AUDIT_LOG_GUARD_SQL
     yield "END $grants$;"
     yield "COMMIT;"

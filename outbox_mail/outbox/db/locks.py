@@ -26,3 +26,5 @@ class AdvisoryLock(IntEnum):
     """Serializes event routing, so that the events of one entity cannot become visible out of order."""
     CANCELLATION = 7_035_617
     """The hash seed that turns the selector of an application's cancellation into a lock key."""
+    REMOTE_IDS = 7_035_618
+    """The hash seed that turns an account's full name at a destination into the lock key for its remote ids."""

@@ -75,6 +75,7 @@ OBJECT_NAMES: Final = frozenset(
         "outbox_cancel_emails",
         "outbox_cancel_emails_v2",
         "outbox_cancel_emails_v3",
+        "outbox_change_remote_ids",
         "outbox_emails_without_secrets",
         "outbox_event_error_details",
         "outbox_journal_guard",

@@ -1,11 +1,13 @@
-"""Creates the functions through which a role reads some values of a column that it may not select."""
+"""Creates the functions through which a role runs one fixed statement on columns that it may not otherwise use."""
 
 from __future__ import annotations
 
 import textwrap
 
 
-def build_reader_function_sql(signature: str, columns: str, query: str, *, role: str, comment: str) -> str:
+def build_reader_function_sql(
+    signature: str, columns: str, query: str, *, role: str, comment: str, volatility: str = "STABLE"
+) -> str:
     """Return PL/pgSQL that lets ``role`` run a query as the owner. ``format()`` gives the query the schema's name."""
     # Default privileges may grant a new function to any role, so the first run revokes every grant. Later runs keep
     # those of other role prefixes, and those made by hand.
@@ -20,7 +22,7 @@ DECLARE
     holder regrole;
 BEGIN
     EXECUTE format('CREATE OR REPLACE FUNCTION %s RETURNS TABLE ({columns})
-        LANGUAGE sql STABLE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS %L', target, body);
+        LANGUAGE sql {volatility} SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS %L', target, body);
     FOR holder IN SELECT grantee FROM pg_proc, aclexplode(proacl)
         WHERE is_new AND oid = to_regprocedure(target) AND grantee NOT IN (0, proowner)
     LOOP

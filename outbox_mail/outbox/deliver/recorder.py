@@ -29,6 +29,7 @@ from outbox_mail.outbox.db.pool import WRITE_TIMEOUT_SECONDS, Database
 from outbox_mail.outbox.deliver.claimed_row import ClaimedMessage
 from outbox_mail.outbox.deliver.group_commit import GroupCommit
 from outbox_mail.outbox.deliver.job import Claim, ClaimResult, DeliveryJob, NotClaimed
+from outbox_mail.outbox.deliver.remote_id_locks import mark_batch_sent, mark_one_sent
 from outbox_mail.outbox.deliver.row_locks import LockAwareWriter, RowLockedError
 from outbox_mail.outbox.holds.parking import reserve_next_in_order
 from outbox_mail.outbox.partial_delivery import (
@@ -259,7 +260,7 @@ class DeliveryStateWriter:
                 self._record_late_call(job)
 
         def write_alone(connection: Connection[Any]) -> bool:
-            return bool(transitions.mark_messages_sent(connection, self._outbox, [acceptance], wait_for_lock=True))
+            return mark_one_sent(connection, self._outbox, acceptance)
 
         def report_single_write(moved: bool, tries: int) -> None:
             self._reserve_next_in_order(job, message)
@@ -446,7 +447,7 @@ class DeliveryStateWriter:
         jobs = [request.job_to_claim for request in requests if request.job_to_claim]
         keys = [request.ordering_key for request in requests if request.ordering_key is not None]
         with self._database.connection(is_urgent=True) as connection:
-            accepted = transitions.mark_messages_sent(connection, self._outbox, acceptances) if acceptances else set()
+            accepted = mark_batch_sent(connection, self._outbox, acceptances) if acceptances else set()
             successors = reserve_next_in_order(connection, self._outbox, keys) if keys else {}
             claims = self._claim_messages(connection, jobs) if jobs else {}
             unclaimed: dict[UUID, ClaimResult] = {}
