@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -28,6 +28,7 @@ from outbox_mail.operations.messages.state import fetch_current_hold, read_messa
 from outbox_mail.operations.name_owners import read_accounts
 from outbox_mail.operations.schema.version import REQUIRED_VERSION, read_table_revision
 from outbox_mail.operations.search_terms import find_entities, may_be_subject
+from outbox_mail.outbox.accounts import is_host_name, parse_provider_name
 from outbox_mail.outbox.db.qualified_names import qualify_sql
 from outbox_mail.outbox.db.schema_location import describe_outbox_elsewhere
 from outbox_mail.outbox.message_state import MessageState, derive_state
@@ -68,6 +69,8 @@ class MessageDetails:
     """None if the subject is secret or comes from a template."""
     entity: str | None = None
     account: str | None = None
+    is_for_tenant: bool = False
+    """Whether a tenant reads the page, rather than the platform's staff."""
 
 
 def find_database_problem() -> str | None:
@@ -141,7 +144,7 @@ def _matches(id_: UUID, criteria: MessageFilter) -> bool:
         return bool(cursor.execute(sql, parameters | {"id": id_}).rowcount)
 
 
-def add_details(messages: Iterable[Message]) -> None:
+def add_details(messages: Iterable[Message], *, is_for_tenant: bool = False) -> None:
     """Set the ``details`` attribute of each message, with a fixed number of queries."""
     by_id = {message.id: message for message in messages}
     if not by_id:
@@ -153,7 +156,9 @@ def add_details(messages: Iterable[Message]) -> None:
         feedback, states = read_delivery_states(cursor, rows), read_message_states(cursor, MAIL, rows.values())
     for id_, message in by_id.items():
         if (row := rows.get(id_)) is None:  # Retention has just removed the email.
-            message.details = MessageDetails(derive_state(message.status, message.error_code))
+            message.details = MessageDetails(
+                derive_state(message.status, message.error_code), is_for_tenant=is_for_tenant
+            )
             continue
         message.details = MessageDetails(
             states[id_],
@@ -162,6 +167,7 @@ def add_details(messages: Iterable[Message]) -> None:
             row["subject"],
             row["entity"] and to_visible_name(row["entity"]),
             row["account"],
+            is_for_tenant,
         )
 
 
@@ -173,8 +179,17 @@ def fetch_hold_reason(message: Message) -> str | None:
         hold = fetch_current_hold(cursor, {"id": message.id}, MAIL)
     if hold is None:
         return None
+    # The reason for a shared hold may name another tenant, or quote the response to its email.
+    if message.details.is_for_tenant and not _is_hold_of_one_account(hold):
+        return "Delayed by the platform"
     # The reason of a circuit breaker is the provider's response to another email.
     return redact_text(hold["reason"])
+
+
+def _is_hold_of_one_account(hold: Mapping[str, Any]) -> bool:
+    if hold["scope"] == "provider":
+        return parse_provider_name(hold["value"]).account is not None and not is_host_name(hold["value"])
+    return bool(hold["scope"] == "account")
 
 
 @contextmanager

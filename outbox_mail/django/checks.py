@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import os
 from collections.abc import Iterator
 from contextlib import suppress
@@ -11,14 +12,17 @@ from typing import Any, Final
 
 from django.conf import settings
 from django.core import checks, mail
+from django.core.exceptions import ImproperlyConfigured
 from django.db import connections, router
 
 from outbox_mail.config.django_project import UNREAD_SETTINGS_ADVICE, UNREAD_SETTINGS_CHECK_ID, describe_unread_settings
 from outbox_mail.config.environment import clean_environment_value
+from outbox_mail.django.accounts import ACCOUNT_ADDRESSES, CURRENT_ACCOUNT, is_set, load_function
 from outbox_mail.django.anymail import validate_send_defaults
 from outbox_mail.django.database import get_outbox_alias
 from outbox_mail.django.mailers import find_attachment_stores, find_outbox_mailers
 from outbox_mail.django.options import merge_options, reject_keys_and_times
+from outbox_mail.django.tenants import find_schema, get_current_account
 from outbox_mail.errors import ConfigurationError, InvalidRequestError
 from outbox_mail.mail.attachments.storage_ref import StorageRef
 from outbox_mail.mail.secrets.keys import load_producer_keys
@@ -37,6 +41,7 @@ def check_settings(**_: Any) -> list[checks.CheckMessage]:
     return [
         *_check_unread_settings(),
         *_check_mailers(),
+        *_check_account_functions(),
         *_check_send_defaults(),
         *_check_routers(),
         *_check_attachment_stores(),
@@ -90,6 +95,29 @@ def _check_mailers() -> Iterator[checks.CheckMessage]:
             mail.mailers[alias].resolve_options()
         except (mail.InvalidMailer, InvalidRequestError) as problem:
             yield checks.Warning(f"Cannot send email with the mailer {alias!r}: {problem}", id="outbox_mail.W005")
+
+
+def _check_account_functions() -> Iterator[checks.CheckMessage]:
+    for setting, arguments in ((CURRENT_ACCOUNT, ()), (ACCOUNT_ADDRESSES, ("account",))):
+        if is_set(setting) and (problem := _describe_function_problem(setting, arguments)):
+            yield checks.Warning(f"Cannot send email: {problem}.", id="outbox_mail.W009")
+
+
+def _describe_function_problem(setting: str, arguments: tuple[str, ...]) -> str | None:
+    """Return what is wrong with the function that a setting names. It is not called, because there is no tenant."""
+    try:
+        function = load_function(setting)
+    except ImproperlyConfigured as problem:
+        return str(problem)
+    if setting == CURRENT_ACCOUNT and function is get_current_account and find_schema() is None:
+        return f"{setting} names the function for django-tenants, but the database does not use its ENGINE"
+    try:
+        # Some built-in functions, such as ContextVar.get, have no signature.
+        with suppress(ValueError):
+            inspect.signature(function).bind(*arguments)
+    except TypeError:
+        return f"{setting} must name a function that can be called as function({', '.join(arguments)})"
+    return None
 
 
 def _check_send_defaults() -> Iterator[checks.CheckMessage]:

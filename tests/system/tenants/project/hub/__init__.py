@@ -1,0 +1,1 @@
+"""A django-tenants project. The test adds the snippets of the Django guide."""

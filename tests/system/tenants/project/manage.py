@@ -1,0 +1,9 @@
+"""The sample project's management script."""
+
+import os
+import sys
+
+from django.core.management import execute_from_command_line
+
+os.environ.setdefault("DJANGO_SETTINGS_MODULE", "hub.settings")
+execute_from_command_line(sys.argv)
