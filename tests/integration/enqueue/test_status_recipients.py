@@ -44,9 +44,8 @@ def test_erased_person_is_in_no_status(connection, database_url):
     ids = [insert_sent_email(connection, to=ada), insert_sent_email(connection, to=[ada, "bob@example.com"])]
     run = InProcessRunner(OUTBOX_MAIL_DATABASE_URL=database_url, USER="ayse")
 
-    result = run("person", ada.address, "--erase", "--reason", "ticket 7", "--yes")
+    result = run("person", ada.address, "--erase", "--owns", "none", "--reason", "ticket 7", "--yes")
 
     assert result.code == 0, result.err
     [status] = get_email_statuses(connection, ids=ids)
-    assert status.to[0].endswith("@erased.invalid")
-    assert status.to[1:] == ("bob@example.com",)
+    assert status.to == ("bob@example.com",)
