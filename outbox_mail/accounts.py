@@ -305,7 +305,7 @@ def _build_change(
     return change_remote_ids(action, account.id, destination, url_hash=url_hash, **_validate_audit_fields(by, reason))
 
 
-def _hash_url(url: str) -> str:
+def _hash_url(url: object) -> str:
     if isinstance(url, str) and url.strip().lower().startswith(("http://", "https://")):
         try:
             return hash_url(url.strip(), ignore_tokens=False)

@@ -472,6 +472,54 @@ BEGIN
     EXECUTE format('GRANT EXECUTE ON FUNCTION %s TO outbox_producer', target);
 END;
 
+-- Applications forget or confirm one account's remote ids through this audited function.
+DECLARE
+    place regnamespace := (SELECT relnamespace FROM pg_class WHERE oid = 'outbox_event_deliveries'::regclass);
+    target text := place || '.outbox_change_remote_ids(text, text, text, text, text, text)';
+    is_new boolean := to_regprocedure(target) IS NULL;
+    body text := format($query$
+        WITH forgotten AS (
+            DELETE FROM %1$s.outbox_event_remote_ids r
+            WHERE $1 = 'clear_ids' AND r.destination = $3 AND nullif(split_part(r.entity_id, chr(31), 1), r.entity_id) = $2
+                AND r.entity_id <> (coalesce($2 || chr(31), '') || '')
+            RETURNING r.remote_id <> '<deleted>' AS is_id),
+        marker AS (
+            INSERT INTO %1$s.outbox_event_remote_ids AS r (entity_type, entity_id, destination, remote_id, seq, stale)
+            SELECT 'outbox.account', (coalesce($2 || chr(31), '') || ''), $3, '<deleted>', 0, true
+            WHERE $1 = 'clear_ids'
+            ON CONFLICT (entity_type, entity_id, destination)
+            DO UPDATE SET assigned_at = greatest(now(), r.assigned_at + interval '1 ms')),
+        confirmed AS (
+            UPDATE %1$s.outbox_event_remote_ids r SET url_hash = nullif($4, '')
+            WHERE $1 = 'confirm_ids' AND r.destination = $3 AND nullif(split_part(r.entity_id, chr(31), 1), r.entity_id) = $2 AND NOT r.stale
+            RETURNING true AS is_id),
+        resumed AS (
+            UPDATE %1$s.outbox_event_deliveries SET due_at = least(due_at, now()), error_code = NULL, error_message = NULL
+            WHERE id = ANY (ARRAY(
+                SELECT m.id FROM %1$s.outbox_event_deliveries m
+                WHERE m.destination = $3 AND m.account = $2
+                    AND m.status = 'PENDING' AND m.sent_at IS NULL
+                    AND m.error_code IN ('remote_id_stale', 'remote_id_url_changed')
+                FOR UPDATE SKIP LOCKED)))
+        INSERT INTO %1$s.outbox_journal (channel, action, done_by, reason, about, messages)
+        SELECT 'events', $1, $5, $6,
+            jsonb_build_object('destination', $3, 'account', $2),
+            (SELECT count(*) FROM (TABLE forgotten UNION ALL TABLE confirmed) changed WHERE is_id)
+        WHERE $1 IN ('clear_ids', 'confirm_ids')
+        RETURNING messages::bigint$query$, place);
+    holder regrole;
+BEGIN
+    EXECUTE format('CREATE OR REPLACE FUNCTION %s RETURNS TABLE (changed bigint)
+        LANGUAGE sql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS %L', target, body);
+    FOR holder IN SELECT grantee FROM pg_proc, aclexplode(proacl)
+        WHERE is_new AND oid = to_regprocedure(target) AND grantee NOT IN (0, proowner)
+    LOOP
+        EXECUTE format('REVOKE ALL ON FUNCTION %s FROM %s CASCADE', target, holder);
+    END LOOP;
+    EXECUTE format('REVOKE ALL ON FUNCTION %s FROM PUBLIC', target);
+    EXECUTE format('GRANT EXECUTE ON FUNCTION %s TO outbox_producer', target);
+END;
+
 -- The result of an action can be added to its audit log entry once. Nothing else in an entry can change.
 DO $$
 BEGIN

@@ -142,13 +142,29 @@ WITH
         FROM
           sent s,
           jsonb_to_record(%(remote_ids)s::jsonb -> s.id::text) AS c (
-            remote_id text, url_hash text, revision integer, replaces text
+            remote_id text,
+            url_hash text,
+            revision integer,
+            replaces text,
+            owner text,
+            forgotten_at text
           )
         WHERE
           c.remote_id IS NOT NULL
           AND s.entity_type IS NOT NULL
           AND s.ordering_seq IS NOT NULL
           AND s.provider_message_id IS NOT NULL
+          AND (
+            c.owner IS NULL
+            OR c.forgotten_at IS NOT DISTINCT FROM (
+              SELECT extract(epoch FROM marker.assigned_at)::text
+              FROM outbox_event_remote_ids marker
+              WHERE
+                marker.entity_type = 'outbox.account'
+                AND marker.entity_id = (coalesce(c.owner || chr(31), '') || '')
+                AND marker.destination = s.destination
+            )
+          )
         ORDER BY 1, 2, 3, 4 DESC, was_replaced
       )
     INSERT

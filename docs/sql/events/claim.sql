@@ -253,6 +253,18 @@ RETURNING
     FROM outbox_event_remote_ids r
     WHERE r.entity_type = m.entity_type AND r.entity_id = m.entity_id AND r.destination = m.destination
   ) AS stored_id,
+  CASE
+    WHEN m.account IS NOT NULL
+    THEN
+      (
+        SELECT extract(epoch FROM marker.assigned_at)::text
+        FROM outbox_event_remote_ids marker
+        WHERE
+          marker.entity_type = 'outbox.account'
+          AND marker.entity_id = (coalesce(m.account || chr(31), '') || '')
+          AND marker.destination = m.destination
+      )
+  END AS ids_forgotten_at,
   extract(epoch FROM now() - greatest(m.due_at, m.created_at))::float8 AS waited_seconds,
   extract(epoch FROM now() - greatest(m.created_at, m.send_at))::float8 AS age_seconds,
   m.account,
