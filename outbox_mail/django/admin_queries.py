@@ -179,17 +179,17 @@ def fetch_hold_reason(message: Message) -> str | None:
         hold = fetch_current_hold(cursor, {"id": message.id}, MAIL)
     if hold is None:
         return None
-    # The reason for a shared hold may name another tenant, or quote the response to its email.
-    if message.details.is_for_tenant and not _is_hold_of_one_account(hold):
+    # An operator's reason may name another tenant, and that of a shared provider may quote the response to its email.
+    if message.details.is_for_tenant and not _is_for_own_provider(hold):
         return "Delayed by the platform"
     # The reason of a circuit breaker is the provider's response to another email.
     return redact_text(hold["reason"])
 
 
-def _is_hold_of_one_account(hold: Mapping[str, Any]) -> bool:
-    if hold["scope"] == "provider":
-        return parse_provider_name(hold["value"]).account is not None and not is_host_name(hold["value"])
-    return bool(hold["scope"] == "account")
+def _is_for_own_provider(hold: Mapping[str, Any]) -> bool:
+    if hold["scope"] != "provider" or is_host_name(hold["value"]):
+        return False
+    return parse_provider_name(hold["value"]).account is not None
 
 
 @contextmanager

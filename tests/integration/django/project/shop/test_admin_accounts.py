@@ -106,15 +106,26 @@ class BlockAccountTests(TestCase):
                 assert self.read_rows([self.own]) != own
                 assert self.read_rows(self.others) == others
 
-    def test_reason_of_a_shared_hold_is_hidden(self) -> None:
-        page = f"{MESSAGES}{self.own}/change/"
-        hold = "INSERT INTO outbox_holds (scope, value, reason, held_by) VALUES (%s, %s, %s, 'ops')"
-        self.execute(hold, "all", "", "birch is sending spam")
-        assert "birch" not in self.client.get(page).content.decode()
+    def test_only_the_error_of_the_tenants_own_server_is_shown(self) -> None:
+        for scope, value, kind, is_shown in (
+            ("all", "", "pause", False),
+            ("account", "oak", "pause", False),
+            ("provider", "default", "breaker", False),
+            ("provider", "account/oak", "breaker", True),
+        ):
+            self.execute(
+                """WITH hold AS (INSERT INTO outbox_holds (scope, value, kind, reason, held_by)
+                    VALUES (%s, %s, %s, 'the cause', 'ops') RETURNING id)
+                UPDATE email_messages SET hold_id = (SELECT id FROM hold)""",
+                *(scope, value, kind),
+            )
 
-        self.execute("DELETE FROM outbox_holds")
-        self.execute(hold, "account", "oak", "unpaid subscription")
-        assert "unpaid subscription" in self.client.get(page).content.decode()
+            page = self.client.get(f"{MESSAGES}{self.own}/change/").content.decode()
+
+            assert ("the cause" in page) is is_shown, value
+            assert ("Delayed by the platform" in page) is not is_shown, value
+            self.execute("UPDATE email_messages SET hold_id = NULL")
+            self.execute("DELETE FROM outbox_holds")
 
 
 @override_settings(OUTBOX_MAIL_CURRENT_ACCOUNT="shop.test_admin_accounts:current_account.get")
