@@ -92,6 +92,7 @@ REMOVED_NAMES = {
     "outbox_mail.mail.providers.smtp.oauth_tokens": "TokenSource",
     "outbox_mail.mail.providers.smtp.refusals": "TooManyConnectionsError",
     "outbox_mail.mail.providers.smtp.tokens": "TokenSource",
+    "outbox_mail.mail.templates.locale_filters": "is_known_locale",
     "outbox_mail.mail.templates.render_errors": "convert_html_error",
     "outbox_mail.dev.stack": "select_port",
     "outbox_mail.events.destinations.connections": "DeadlineSocket",
