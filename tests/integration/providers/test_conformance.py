@@ -11,11 +11,13 @@ from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import pytest
 import trustme
 
 from outbox_mail.errors import ErrorClass
+from outbox_mail.mail.feedback.model import FeedbackKind
 from outbox_mail.mail.feedback.parsers.registry import find_parser
 from outbox_mail.mail.providers.console import ConsoleProvider
 from outbox_mail.mail.providers.memory import MemoryProvider
@@ -294,6 +296,13 @@ APPLICABLE_CASES = {
 }
 
 
+def build_reported_notification(provider: str, kind: FeedbackKind, id_: str, recipient: str) -> Any:
+    """Return None for a delay at Postmark, which does not report one."""
+    if (provider, kind) == ("postmark", FeedbackKind.DEFERRED):
+        return None
+    return build_notification(provider, kind, id_, recipient)
+
+
 class TestProviders(ProviderConformance):
     """Run the conformance suite against every built-in provider."""
 
@@ -306,7 +315,7 @@ class TestProviders(ProviderConformance):
         with ExitStack() as stack:
             made: ProviderCase = CASES[case_name](stack, tmp_path)
             if made.provider.name in BUILDERS:
-                made.build_notification = partial(build_notification, made.provider.name)
+                made.build_notification = partial(build_reported_notification, made.provider.name)
             yield made
             made.provider.close()
 

@@ -271,7 +271,7 @@ def test_neither_logs_nor_flower_see_addresses_or_parameters(deployment: Deploym
 @pytest.mark.bounds(cpu_seconds=8, memory_mb=400)
 def test_worker_rejects_or_ignores_unexpected_task_options(deployment: Deployment, connection: Connection) -> None:
     id_, hurried = (
-        enqueue(connection, to="a@example.com", template="HELLO", parameters={"name": "x"}) for _ in range(2)
+        enqueue(connection, to=f"a{n}@example.com", template="HELLO", parameters={"name": "x"}) for n in range(2)
     )
     deployment.sink.behaviour.latency_seconds = 1
     arguments = [[[str(id_)]], {}, {}]

@@ -22,7 +22,7 @@ def fill(deployment: Deployment, count: int) -> None:
     with psycopg.connect(deployment.database_url, autocommit=True) as connection:
         enqueue_many(
             connection,
-            [{"to": "a@example.com", "template": "HELLO", "parameters": {"name": "x"}} for _ in range(count)],
+            [{"to": f"a{n}@example.com", "template": "HELLO", "parameters": {"name": "x"}} for n in range(count)],
         )
 
 
