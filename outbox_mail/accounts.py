@@ -46,7 +46,7 @@ _CONNECT_SECONDS: Final = 10
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HeldAccount:
-    """An account whose emails, or whose events for one destination, wait until the tenant fixes something."""
+    """An account whose emails, or whose events for one destination, wait for its own server or login."""
 
     account: str
     """The account's id."""
@@ -141,7 +141,7 @@ def list_held_accounts(*, database_url: str | None = None) -> list[HeldAccount]:
 
 
 def forget_remote_ids(handle: Any, account: Account, *, destination: str, reason: str, by: str = _APPLICATION) -> int:
-    """Delete the remote ids of an account's own entities at a destination, and return their number.
+    """Forget the remote ids of an account's own entities at a destination, and return their number.
 
     Call this in the transaction that saves the account's new settings. It never commits. A call to the destination
     that was claimed before the commit stores no id afterwards.

@@ -479,10 +479,10 @@ DECLARE
     is_new boolean := to_regprocedure(target) IS NULL;
     body text := format($query$
         WITH forgotten AS (
-            DELETE FROM %1$s.outbox_event_remote_ids r
+            UPDATE %1$s.outbox_event_remote_ids r
+            SET remote_id = '<deleted>', stale = true, url_hash = NULL, assigned_seq = 0, revision = r.revision + 1
             WHERE $1 = 'clear_ids' AND r.destination = $3 AND nullif(split_part(r.entity_id, chr(31), 1), r.entity_id) = $2
-                AND r.entity_id <> (coalesce($2 || chr(31), '') || '')
-            RETURNING r.remote_id <> '<deleted>' AS is_id),
+                AND r.entity_id <> (coalesce($2 || chr(31), '') || '')),
         marker AS (
             INSERT INTO %1$s.outbox_event_remote_ids AS r (entity_type, entity_id, destination, remote_id, seq, stale)
             SELECT 'outbox.account', (coalesce($2 || chr(31), '') || ''), $3, '<deleted>', 0, true
@@ -491,8 +491,7 @@ DECLARE
             DO UPDATE SET assigned_at = greatest(now(), r.assigned_at + interval '1 ms')),
         confirmed AS (
             UPDATE %1$s.outbox_event_remote_ids r SET url_hash = nullif($4, '')
-            WHERE $1 = 'confirm_ids' AND r.destination = $3 AND nullif(split_part(r.entity_id, chr(31), 1), r.entity_id) = $2 AND NOT r.stale
-            RETURNING true AS is_id),
+            WHERE $1 = 'confirm_ids' AND r.destination = $3 AND nullif(split_part(r.entity_id, chr(31), 1), r.entity_id) = $2 AND NOT r.stale),
         resumed AS (
             UPDATE %1$s.outbox_event_deliveries SET due_at = least(due_at, now()), error_code = NULL, error_message = NULL
             WHERE id = ANY (ARRAY(
@@ -504,7 +503,8 @@ DECLARE
         INSERT INTO %1$s.outbox_journal (channel, action, done_by, reason, about, messages)
         SELECT 'events', $1, $5, $6,
             jsonb_build_object('destination', $3, 'account', $2),
-            (SELECT count(*) FROM (TABLE forgotten UNION ALL TABLE confirmed) changed WHERE is_id)
+            (SELECT count(*) FROM %1$s.outbox_event_remote_ids r
+                WHERE r.destination = $3 AND nullif(split_part(r.entity_id, chr(31), 1), r.entity_id) = $2 AND r.remote_id <> '<deleted>' AND ($1 = 'clear_ids' OR NOT r.stale))
         WHERE $1 IN ('clear_ids', 'confirm_ids')
         RETURNING messages::bigint$query$, place);
     holder regrole;

@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, fields, replace
 from datetime import datetime
+from functools import partial
 from typing import Any, Final, Self
 from uuid import UUID
 
@@ -138,6 +139,8 @@ class EventChannel:
         Raises ``BudgetExceededError`` if it must wait until other large events release their memory.
         """
         stored = message.stored_id
+        # Only API destinations have a URL hash, and only their accounts' settings are read after the claim.
+        may_get_new_token = message.own_provider is not None and message.url_hash is not None
         try:
             event = message.event
             data = self._load_data(message)
@@ -164,6 +167,9 @@ class EventChannel:
                 at_most_once=message.at_most_once,
                 related_remote_ids=_choose_related_remote_ids(message),
                 renewed_idempotency_key=event.get("renewed_idempotency_key"),
+                check_remote_ids=partial(self._raise_if_ids_were_forgotten, message)
+                if may_get_new_token and message.owner
+                else None,
             )
         except (TypeError, KeyError, ValueError) as error:
             raise DeliveryError(
@@ -171,9 +177,8 @@ class EventChannel:
                 f"The event cannot be sent because its database row is missing or malformed ({type(error).__name__}). "
                 "Emit the event again",
             ) from None
-        # Only API destinations have a URL hash, and only their accounts' settings are read after the claim.
-        if outgoing.owner and message.own_provider and message.url_hash:
-            self._raise_if_ids_were_forgotten(message)
+        if outgoing.check_remote_ids:
+            outgoing.check_remote_ids()
         if self.budget:
             self.budget.watch((message.id, message.claims), outgoing)
         return outgoing

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any
@@ -60,6 +60,8 @@ class OutgoingEvent:
     """The key that an API function receives instead of the id, once the API has rejected the event."""
     owner: str | None = None
     """The account, if the entity is its own. Other accounts can then have an entity with the same type and id."""
+    check_remote_ids: Callable[[], None] | None = field(default=None, repr=False, compare=False)
+    """Raises ``DeliveryError`` if the application has forgotten the account's remote ids since the claim."""
 
     @property
     def stored_entity(self) -> tuple[str, str]:

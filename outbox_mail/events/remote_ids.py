@@ -4,7 +4,7 @@ A call uses and stores an account's ids only if the application has not forgotte
 Forgetting sets the time in the account's *marker*, a row that looks like a deleted entity. The claim reads that time:
 
 - A worker that sees a new time discards the account's settings and session, which may be the old company's.
-- It reads the time again once it has the settings, so that the new token never goes out with an old id.
+- It reads the time again once it has the settings or a login, so that the new token never goes out with an old id.
 - ``STORE_SQL`` compares it again, under the lock in ``remote_id_locks.py``, which covers an open transaction.
 """
 

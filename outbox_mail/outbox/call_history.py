@@ -6,14 +6,16 @@ deleted with its row.
 
 from __future__ import annotations
 
-from typing import Any, Final
+import json
+from typing import TYPE_CHECKING, Any, Final
 from uuid import UUID
-
-from psycopg import Connection
-from psycopg.types.json import Jsonb
 
 from outbox_mail.outbox.records import Outbox, ProviderCall
 from outbox_mail.outbox.status import Status
+
+if TYPE_CHECKING:
+    # The status functions load this module, also in applications that have another driver.
+    from psycopg import Connection
 
 MAX_ENTRIES: Final = 30
 FIRST_ENTRIES_KEPT: Final = 10
@@ -66,5 +68,5 @@ def record_late_call(connection: Connection[Any], outbox: Outbox, id_: UUID, cal
     connection.execute(
         f"UPDATE {outbox.table} m SET history = {build_append_entry_sql('m.history', '%(call)s::jsonb')} "
         "WHERE m.id = %(id)s AND m.history IS NOT NULL",
-        {"id": id_, "call": Jsonb(entry)},
+        {"id": id_, "call": json.dumps(entry)},
     )

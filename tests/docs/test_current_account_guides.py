@@ -15,6 +15,7 @@ from fastapi import Header
 
 from outbox_mail import (
     Account,
+    IdempotencyKeyError,
     acancel,
     aemit,
     aenqueue,
@@ -138,6 +139,8 @@ def test_adopting_the_function_sends_no_email_twice_and_cancels_earlier_ones(con
     set_current_account_function(lambda: Account("acme"))
 
     assert enqueue_once(connection, **receipt) == sent
+    with pytest.raises(IdempotencyKeyError):
+        enqueue_once(connection, **receipt | {"to": "another.tenants.customer@example.com"})
     assert enqueue_once(connection, idempotency_key="acme-first", **reminder) == old
     new = enqueue_once(connection, idempotency_key="acme-second", **reminder)
     assert enqueue_once(connection, idempotency_key="acme-second", **reminder) == new

@@ -227,7 +227,13 @@ class Connection:
         self._queue_reply(b"220 2.0.0 go ahead\r\n")
         await self._flush_replies()
         self._buffer.clear()
-        await self._writer.start_tls(self._behaviour.tls)
+        plain_transport = self._writer.transport
+        try:
+            await self._writer.start_tls(self._behaviour.tls)
+        except AttributeError:
+            # If the connection is lost as the handshake ends, asyncio leaves a writer that cannot even be closed.
+            vars(self._writer)["_transport"] = plain_transport
+            raise _SessionClosedError from None
         self._encrypted = True
 
     async def _on_auth(self, line: bytes) -> None:

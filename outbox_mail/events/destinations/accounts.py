@@ -211,7 +211,7 @@ class AccountDestinations:
         client = None
         noticed_at = self._notice_forgetting(message) if message.ids_forgotten_at else -math.inf
         if account and name in self._lookups:
-            client = self._lookups[name].find_client(account, max(read_after, noticed_at))
+            client = self._lookups[name].find_client(account, read_after)
             if client and client.created_at < noticed_at:
                 # The settings are unchanged if the login function finds the credentials elsewhere.
                 client.end_session()

@@ -1,4 +1,4 @@
-"""List the accounts whose messages wait for something that only the tenant can fix."""
+"""List the accounts whose messages wait for their own server, login or decision."""
 
 from __future__ import annotations
 

@@ -36,17 +36,19 @@ _INSPECT_SQL: Final = f"""
     SELECT CASE WHEN has_table_privilege('outbox_event_remote_ids', 'DELETE') THEN 'table'
             WHEN has_function_privilege(to_regprocedure('{_SIGNATURE}'), 'EXECUTE') THEN 'function' END,
         current_setting('transaction_isolation'), pg_current_xact_id()::text"""
+_DESTINATIONS_SQL: Final = "SELECT DISTINCT destination FROM outbox_event_routes ORDER BY 1"
 _LOCK_SQL: Final = f"""SELECT pg_current_xact_id()::text
     FROM pg_advisory_xact_lock(hashtextextended(%(lock_name)s::text, {AdvisoryLock.REMOTE_IDS}))"""
 
 _IS_OWN: Final = f"r.destination = {{destination}} AND {build_owner_sql('r.entity_id')} = {{account}}"
+# A forgotten id becomes a deleted one. Without its row, `requires` would count the old company's accepted events.
 # The error of a waiting event is cleared, because reports show it as a decision that is still outstanding.
 _CHANGE_SQL: Final = f"""\
 WITH forgotten AS (
-    DELETE FROM {{schema}}outbox_event_remote_ids r
+    UPDATE {{schema}}outbox_event_remote_ids r
+    SET remote_id = '{DELETED}', stale = true, url_hash = NULL, assigned_seq = 0, revision = r.revision + 1
     WHERE {{action}} = 'clear_ids' AND {_IS_OWN}
-        AND r.entity_id <> {build_marker_id_sql("{account}")}
-    RETURNING {IS_NOT_DELETED_SQL} AS is_id),
+        AND r.entity_id <> {build_marker_id_sql("{account}")}),
 marker AS (
     INSERT INTO {{schema}}outbox_event_remote_ids AS r (entity_type, entity_id, destination, remote_id, seq, stale)
     SELECT '{MARKER_ENTITY_TYPE}', {build_marker_id_sql("{account}")}, {{destination}}, '{DELETED}', 0, true
@@ -55,8 +57,7 @@ marker AS (
     DO UPDATE SET assigned_at = greatest(now(), r.assigned_at + interval '1 ms')),
 confirmed AS (
     UPDATE {{schema}}outbox_event_remote_ids r SET url_hash = nullif({{url_hash}}, '')
-    WHERE {{action}} = 'confirm_ids' AND {_IS_OWN} AND NOT r.stale
-    RETURNING true AS is_id),
+    WHERE {{action}} = 'confirm_ids' AND {_IS_OWN} AND NOT r.stale),
 resumed AS (
     UPDATE {{schema}}outbox_event_deliveries SET due_at = least(due_at, now()), error_code = NULL, error_message = NULL
     WHERE id = ANY (ARRAY(
@@ -68,7 +69,8 @@ resumed AS (
 INSERT INTO {{schema}}outbox_journal (channel, action, done_by, reason, about, messages)
 SELECT 'events', {{action}}, {{by}}, {{reason}},
     jsonb_build_object('destination', {{destination}}, 'account', {{account}}),
-    (SELECT count(*) FROM (TABLE forgotten UNION ALL TABLE confirmed) changed WHERE is_id)
+    (SELECT count(*) FROM {{schema}}outbox_event_remote_ids r
+        WHERE {_IS_OWN} AND {IS_NOT_DELETED_SQL} AND ({{action}} = 'clear_ids' OR NOT r.stale))
 WHERE {{action}} IN ('clear_ids', 'confirm_ids')
 RETURNING messages::bigint"""
 
@@ -88,6 +90,12 @@ def change_remote_ids(
         raise ConfigurationError(
             "This database role may not change remote ids: run outbox-mail migrate --roles, "
             "and grant outbox_producer to the role"
+        )
+    # A mistyped name would leave the old ids in use. Before any service has run, as in a test, no name is known.
+    known_names = [name for (name,) in (yield Statement(_DESTINATIONS_SQL, {}))]
+    if known_names and destination not in known_names:
+        raise InvalidRequestError(
+            "destination", "no service has used this name", f"Use one of {', '.join(known_names)}"
         )
     # The change must see every id that a worker stored before the lock was taken.
     if isolation not in {"read committed", "read uncommitted"}:

@@ -16,6 +16,7 @@ from psycopg import Connection
 from outbox_mail.errors import RefusedError, UsageError
 from outbox_mail.events.fan_out import build_ordering_key_sql
 from outbox_mail.events.outbox import EVENTS
+from outbox_mail.events.remote_ids import IS_NOT_DELETED_SQL
 from outbox_mail.events.routes import lock_routing
 from outbox_mail.operations.actor_validation import validate_actor, validate_reason
 from outbox_mail.operations.events.rename_checks import require_idle_destinations, require_no_conflicts
@@ -37,7 +38,7 @@ _IS_UNSENT: Final = f"({_IS_WAITING} OR m.status = '{Status.FAILED}')"
 _COUNT: Final = f"""
     SELECT count(*) FILTER (WHERE {_IS_WAITING}), count(*) FILTER (WHERE m.status = '{Status.FAILED}'),
         count(m.sent_at) + (SELECT count(*) FROM {EVENTS.archive} WHERE destination = %(old)s),
-        (SELECT count(*) FROM outbox_event_remote_ids WHERE destination = %(old)s)
+        (SELECT count(*) FROM outbox_event_remote_ids r WHERE destination = %(old)s AND {IS_NOT_DELETED_SQL})
     FROM {EVENTS.table} m WHERE m.destination = %(old)s"""
 
 _WAS_CALLED: Final = "{0}.claims > coalesce({0}.unsent_claims, 0)"

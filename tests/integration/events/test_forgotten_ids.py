@@ -9,15 +9,16 @@ from types import SimpleNamespace
 import psycopg
 import pytest
 
-from outbox_mail import Account, DestinationAccount, emit
+from outbox_mail import Account, DestinationAccount, InvalidRequestError, emit
 from outbox_mail.accounts import forget_remote_ids
 from outbox_mail.events.destinations.config import read_destinations
 from outbox_mail.events.fan_out import route_events
+from outbox_mail.events.routes import register_routes
 from outbox_mail.outbox.deliver.job import DeliveryJob
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.runtime.wiring import build_database, build_event_delivery
 from outbox_mail.settings import Settings
-from outbox_mail.testing.apis.server import ApiServer
+from outbox_mail.testing.apis.server import ApiServer, Reply
 from tests.support.company_api import CompanyApi
 from tests.support.logins import build_role_url
 
@@ -31,6 +32,7 @@ class Application:
         self.api = CompanyApi(real={"1": "the accountant's"})
         self.view = stack.enter_context(psycopg.connect(build_role_url("producer", database_url)))
         self.token, self.has_login, self.before_lookup = "trial", False, []
+        self.before_request = []
 
     def deploy(self, keys=SETTINGS):
         self.has_login = LOGIN in keys
@@ -53,6 +55,8 @@ class Application:
         client.headers["Authorization"] = self.token
 
     def send(self, event, client):
+        while self.before_request:
+            self.before_request.pop()()
         if event.remote_id:
             return client.put(f"documents/{event.remote_id}", json=event.data).json()["id"]
         return client.post("documents", json=event.data).json()["id"]
@@ -65,8 +69,9 @@ class Application:
         self.view.commit()
         self.token = token
 
-    def receive(self, text, number=1, account="acme"):
-        event = emit(self.connection, "saved", {"text": text}, entity=("invoice", number), account=Account(account))
+    def receive(self, text, number=1, account="acme", **options):
+        entity = ("invoice", number)
+        event = emit(self.connection, "saved", {"text": text}, entity=entity, account=Account(account), **options)
         route_events(self.connection, read_destinations(self.file, {}).configs)
         [(id_,)] = self.connection.execute("SELECT id FROM outbox_event_deliveries WHERE event_id = %s", [event])
         return DeliveryJob(id_, is_isolated=True)
@@ -135,3 +140,54 @@ def test_call_during_the_open_transaction_stores_its_id_only_after_a_rollback(ap
     assert application.deliver("edit") == "SENT"
     assert application.list_real_documents() == ["the accountant's", *(["edit"] if commits else [])]
     assert list(application.api.documents["trial"].values()) == ["first" if commits else "edit", "of another account"]
+
+
+def test_old_id_is_not_sent_after_a_login_with_the_new_token(application, monkeypatch):
+    application.deploy(LOGIN)
+    application.deliver("first")
+    answer = application.api.answer
+
+    def connect_and_expire_the_session():
+        application.connect()
+        monkeypatch.setattr(
+            application.api, "answer", lambda each: Reply(401, {}) if "trial" in each.headers.values() else answer(each)
+        )
+
+    application.before_request.append(connect_and_expire_the_session)
+
+    assert application.run(job := application.receive("edit")) == "remote_ids_forgotten"
+    application.connection.execute("UPDATE outbox_event_deliveries SET due_at = now()")
+    assert application.run(DeliveryJob(job.id, is_isolated=True)) == "SENT"
+    assert application.list_real_documents() == ["the accountant's", "edit"]
+
+
+def test_event_waits_until_the_new_company_has_the_entity_that_it_requires(application):
+    application.deploy()
+    application.deliver("customer", 7)
+    application.connect()
+
+    customer = application.receive("customer", 7)
+    invoice = application.receive("invoice", 8, requires=[("invoice", 7)])
+
+    assert application.run(invoice) == "PENDING"
+    assert application.run(customer) == "SENT"
+
+
+def test_forgetting_releases_the_events_that_waited_for_a_decision(application):
+    application.deploy()
+    application.deliver("first")
+    application.connection.execute("UPDATE outbox_event_remote_ids SET url_hash = 'of another URL'")
+    assert application.deliver("edit") == "remote_id_url_changed"
+
+    application.connect()
+
+    query = "SELECT error_code, due_at <= now() FROM outbox_event_deliveries WHERE status = 'PENDING'"
+    assert application.connection.execute(query).fetchall() == [(None, True)]
+
+
+def test_unknown_destination_is_refused(application):
+    application.deploy()
+    register_routes(application.connection, read_destinations(application.file, {}).configs)
+
+    with pytest.raises(InvalidRequestError, match=r"destination: .*books"):
+        forget_remote_ids(application.view, Account("acme"), destination="Books", reason="another company")

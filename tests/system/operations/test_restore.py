@@ -194,7 +194,8 @@ class Platform(RestoreRunbook):
         return arrivals
 
     def read_invoices(self):
-        return (self.folder / "invoices.txt").read_text().splitlines()
+        file = self.folder / "invoices.txt"
+        return file.read_text().splitlines() if file.exists() else []
 
     def list_expected_arrivals(self):
         return set(

@@ -6,7 +6,7 @@ import logging
 import os
 import threading
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from copy import copy
 from dataclasses import replace
@@ -21,6 +21,7 @@ from outbox_mail.errors import (
     AccountNotFoundError,
     AccountUnavailableError,
     ConfigurationError,
+    DeliveryError,
     ErrorClass,
     EventRefusedError,
     FailureScope,
@@ -97,6 +98,9 @@ class ApiDestination:
         """Call the function with the event. Raises ``ProviderError`` unless it returns a remote id or None."""
         deadline.check_remaining("before the function was called")
         transport = self.session.create_transport(deadline) if self.session else None
+        if transport and event.check_remote_ids:
+            # A login function may read the token of a company that the account has connected since the claim.
+            transport.check_login = partial(_check_remote_ids, event.check_remote_ids)
         with self._reserve_entity(event), release_application_connections():
             try:
                 with prevent_failure_loops(follows_failure=event.follows_failure):
@@ -249,6 +253,19 @@ class ApiDestination:
         if self.session and transport:
             return self.session.redact(text, transport.secrets)
         return mask_credentials(text, self._environment_secrets)
+
+
+def _check_remote_ids(check: Callable[[], None]) -> None:
+    try:
+        check()
+    except DeliveryError as error:
+        raise ProviderError(
+            error.code,
+            str(error),
+            error_class=error.error_class,
+            retry_after_seconds=error.retry_after_seconds,
+            reach=FailureScope.ONE,
+        ) from None
 
 
 def _is_refused_write(error: BaseException, failure: ProviderError, transport: ApiTransport | None) -> bool:

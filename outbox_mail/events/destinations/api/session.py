@@ -178,7 +178,9 @@ class ApiSession:
         if self._pid != os.getpid():
             # The lock may be held by a parent thread that does not exist in the child.
             self._lock, self._state, self._pid = threading.Lock(), None, os.getpid()
-        return SessionClient(transport, self._state or self.renew(None, deadline), (self, deadline))
+        state = self._state or self.renew(None, deadline)
+        transport.check_login()
+        return SessionClient(transport, state, (self, deadline))
 
     def renew(self, expired: LoginState | None, deadline: Deadline) -> LoginState:
         """Log in and return the new state, unless another thread has already replaced the expired state.
@@ -335,7 +337,9 @@ class SessionClient(httpx.Client):
             if self._renewal and response.status_code not in accepted and _is_denied(response):
                 response.read()
                 session, deadline = self._renewal
-                self._switch_state(session.renew(self.login_state, deadline), request)
+                state = session.renew(self.login_state, deadline)
+                self._api_transport.check_login()
+                self._switch_state(state, request)
                 if _is_repeatable(request, response):
                     response = self._send_within_limit(request, accepted, options, throttled)
         finally:

@@ -57,6 +57,8 @@ class ApiTransport(httpx.BaseTransport):
         self.last_response: HttpResponse | None = None
         self.secrets: set[str] = set()
         """The credentials that were seen in requests and in response headers."""
+        self.check_login: Callable[[], None] = lambda: None
+        """Raises ``ProviderError`` if the attempt must not use the login that it has just been given."""
 
     def handle_request(self, request: httpx.Request) -> httpx.Response:
         """Send the request. A network failure raises an httpx exception whose cause is a ``ProviderError``."""

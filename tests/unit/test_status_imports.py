@@ -1,0 +1,22 @@
+"""The status functions load no driver, because the application may have psycopg2 or asyncpg instead of psycopg 3."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+PROGRAM = """
+import sys
+
+sys.modules["psycopg"] = None
+import outbox_mail.events.status_rows
+import outbox_mail.mail.status_rows
+import outbox_mail.outbox.connection_errors
+import outbox_mail.outbox.status_pages
+"""
+
+
+def test_status_queries_load_without_psycopg() -> None:
+    result = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, check=False)
+
+    assert (result.returncode, result.stderr) == (0, "")
