@@ -112,10 +112,10 @@ def render_other_modules() -> str:
         groups: dict[str, list[str]] = {"Functions": [], "Classes": [], "Exceptions": [], "Constants": []}
         for export in _list_exports(module):
             groups[_classify(getattr(module, export))].append(export)
-        if any(groups.values()):
-            parts.append("\n".join(f"- {kind}: {format_names(names)}" for kind, names in groups.items() if names))
         if module.__name__ == "outbox_mail.accounts":
             parts += _render_exports(module)
+        elif any(groups.values()):
+            parts.append("\n".join(f"- {kind}: {format_names(names)}" for kind, names in groups.items() if names))
         if module.__name__ == "outbox_mail.django":
             parts.append(_render_function(email_options, "email_options", "####"))
     return "\n\n".join(parts)

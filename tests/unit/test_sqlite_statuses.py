@@ -9,7 +9,14 @@ from outbox_mail.mail.statuses import build_email_status_query
 from outbox_mail.testing.sqlite_statuses import list_email_statuses
 
 SEND_AT = datetime(2099, 1, 1, tzinfo=UTC)
-EMAIL = {"template": "T", "ordering_key": "k", "entity_type": None, "idempotency_key": None, "created_at": SEND_AT}
+EMAIL = {
+    "template": "T",
+    "to": ["ada@example.com"],
+    "ordering_key": "k",
+    "entity_type": None,
+    "idempotency_key": None,
+    "created_at": SEND_AT,
+}
 
 
 def test_ids_decide_which_email_of_an_ordering_key_is_earlier() -> None:
