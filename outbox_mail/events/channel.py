@@ -16,7 +16,7 @@ from psycopg import Connection
 
 from outbox_mail.errors import DatabaseUnavailableError, DeliveryError, ErrorClass, HeldError, ProviderError
 from outbox_mail.events.destinations.base import DestinationCapabilities
-from outbox_mail.events.event import OutgoingEvent
+from outbox_mail.events.event import DeliveryDetails, OutgoingEvent
 from outbox_mail.events.missing_destinations import ERROR_CODE
 from outbox_mail.events.outbox import EVENTS, REPLAY_TAG
 from outbox_mail.events.remote_ids import (
@@ -170,6 +170,13 @@ class EventChannel:
                 check_remote_ids=partial(self._raise_if_ids_were_forgotten, message)
                 if may_get_new_token and message.owner
                 else None,
+                delivery=DeliveryDetails(
+                    message.destination,
+                    message.owner,
+                    message.url_hash,
+                    REPLAY_TAG in (message.tags or ()),
+                    message.ids_forgotten_at,
+                ),
             )
         except (TypeError, KeyError, ValueError) as error:
             raise DeliveryError(

@@ -6,7 +6,7 @@ import json
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import Any
+from typing import Any, NamedTuple
 from uuid import UUID
 
 from outbox_mail.outbox.own_names import to_stored_name
@@ -30,6 +30,18 @@ class Event:
     data: Any
     account: str | None = None
     """The id of the event's account. Webhooks and brokers receive it only if ``emit()`` was given an ``Account``."""
+
+
+class DeliveryDetails(NamedTuple):
+    """What a ``Sync`` needs to know about a claimed delivery."""
+
+    destination: str
+    owner: str | None
+    """The account, if the entity is its own."""
+    url_hash: str | None = None
+    is_replay: bool = False
+    ids_forgotten_at: str | None = None
+    """When the application had last forgotten the account's remote ids, at the time of the claim."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, weakref_slot=True)
@@ -62,6 +74,8 @@ class OutgoingEvent:
     """The account, if the entity is its own. Other accounts can then have an entity with the same type and id."""
     check_remote_ids: Callable[[], None] | None = field(default=None, repr=False, compare=False)
     """Raises ``DeliveryError`` if the application has forgotten the account's remote ids since the claim."""
+    delivery: DeliveryDetails | None = None
+    """Internal. It is None in a preview or a test, where there is no delivery."""
 
     @property
     def stored_entity(self) -> tuple[str, str]:

@@ -167,6 +167,7 @@ def _build_awaited_events_sql(names: Collection[str], *, latest: bool) -> str:
 
 
 def _build_remote_ids_sql(names: Collection[str]) -> str:
+    # A sync keeps its state in a stale row with the number 0 until an event has returned an id.
     # Once retention has deleted an event, only the pattern for all types matches it, and only the entity's owner.
     account = f"coalesce(e.account, {build_owner_sql('r.entity_id')})"
     columns = "e.id, e.type, e.account" if "account" in names else "e.id, e.type"
@@ -175,6 +176,7 @@ def _build_remote_ids_sql(names: Collection[str]) -> str:
         LEFT JOIN LATERAL (
             SELECT {columns} FROM outbox_events e WHERE {_OF_ENTITY} AND e.seq = r.seq LIMIT 1) e ON true
         WHERE r.entity_type = requested.entity_type AND r.entity_id = requested.entity_id
+            AND (r.seq > 0 OR NOT r.stale)
             AND {_match_destination(names, "r")} AND {_match_type(names, "coalesce(e.type, '')")}
             AND {_match_account(names, account)} OFFSET 0) r"""
 

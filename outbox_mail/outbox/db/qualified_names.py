@@ -79,6 +79,7 @@ OBJECT_NAMES: Final = frozenset(
         "outbox_emails_without_secrets",
         "outbox_event_error_details",
         "outbox_journal_guard",
+        "outbox_sync_notes",
     }
 )
 """The objects in the outbox's schema. They are listed here because producers do not import the table definitions."""

@@ -173,6 +173,8 @@ def can_copy(handle: Any, *, needs_transaction: bool = False) -> bool:
     if _isinstance_if_imported(handle, "sqlalchemy.orm", "Session", "scoped_session"):
         handle = get_session_connection(handle)
     if _isinstance_if_imported(handle, "sqlalchemy", "Connection"):
+        if handle.dialect.is_async:
+            return False  # Inside run_sync(), only SQLAlchemy can wait for the driver.
         handle = handle.connection.driver_connection
     if not _isinstance_if_imported(handle, "psycopg", "Connection", "AsyncConnection"):
         return False

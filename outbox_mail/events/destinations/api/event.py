@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, fields
 from typing import Self
 from uuid import UUID
 
-from outbox_mail.events.event import Event, OutgoingEvent
+from outbox_mail.events.event import DeliveryDetails, Event, OutgoingEvent
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -26,6 +26,8 @@ class ApiEvent(Event):
     """The time by which the function must return, as a ``time.monotonic()`` value."""
     idempotency_key: str = ""
     """The key to send to the API. It is ``id`` at first, and changes only after a definite rejection."""
+    delivery: DeliveryDetails | None = field(default=None, repr=False, compare=False)
+    """Internal, for ``Sync``."""
 
     def __post_init__(self) -> None:
         if not self.idempotency_key:
@@ -42,6 +44,7 @@ class ApiEvent(Event):
             related_remote_ids=dict(event.related_remote_ids),
             deadline_at=deadline_at,
             idempotency_key=event.renewed_idempotency_key or received.id,
+            delivery=event.delivery,
         )
 
     def get_related_remote_id(self, entity_type: str, entity_id: str | int | UUID) -> str | None:

@@ -1,0 +1,8 @@
+"""Keeps the records of an API, such as an ERP's, in step with the application's rows."""
+
+from outbox_mail.sync.api import Api
+from outbox_mail.sync.kinds import Kind, OnCreate, Ref
+from outbox_mail.sync.scan import SyncCounts
+from outbox_mail.sync.syncer import Sync
+
+__all__ = ["Api", "Kind", "OnCreate", "Ref", "Sync", "SyncCounts"]

@@ -1,0 +1,59 @@
+"""The base class for the requests that a ``Sync`` needs from an API."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Any
+
+from outbox_mail.errors import EventRefusedError
+
+if TYPE_CHECKING:
+    import httpx
+
+    from outbox_mail.events.destinations.api.event import ApiEvent
+
+Record = dict[str, Any]
+
+
+class Api(ABC):
+    """Makes the requests of a ``Sync``. A worker creates one instance for each event.
+
+    A *record* is a dict with the API's ``"id"``, and with the row's primary key as ``"reference"``. That is None if the
+    record has no reference. If the dict also has the mapped fields, a value that it already has is not written.
+    """
+
+    search_delay_seconds: float = 5
+    """The longest time for which a search may miss a new record."""
+    references_per_search: int = 50
+    """The most references to pass to ``search()``."""
+    event: ApiEvent
+    """The event that is being delivered. It has the ``account`` and an ``idempotency_key``."""
+    client: httpx.Client
+    """The destination's client, which raises an exception for any status outside 2xx."""
+
+    def __init__(self, event: ApiEvent, client: httpx.Client) -> None:
+        self.event, self.client = event, client
+
+    @abstractmethod
+    def fetch(self, kind: str, remote_id: str) -> Record | None:
+        """Return the record that has this id, or None if there is none."""
+
+    @abstractmethod
+    def search(self, kind: str, references: list[str]) -> Iterable[Record]:
+        """Return the records that have these references, including archived ones. Any other record is ignored."""
+
+    @abstractmethod
+    def create(self, kind: str, fields: Record) -> Any:
+        """Create a record, and return its id. ``fields`` includes ``"reference"``."""
+
+    @abstractmethod
+    def update(self, kind: str, record: Record, changes: Record) -> None:
+        """Write the changed fields to the record that ``fetch()`` returned, and leave its other fields alone."""
+
+    def delete(self, kind: str, record: Record) -> None:  # noqa: ARG002 - for subclasses
+        """Delete or archive the record of a deleted row. To keep the record, return without making a request.
+
+        By default, the event becomes a dead letter.
+        """
+        raise EventRefusedError(f"The {kind} was deleted, and {type(self).__name__} has no delete() method")

@@ -1,0 +1,148 @@
+"""Resolves a row's links to the ids of their records, and gets the missing records created."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Mapping
+from typing import Any, Final, NoReturn
+
+from outbox_mail.constants import Priority
+from outbox_mail.errors import PostponeEvent
+from outbox_mail.events.remote_ids import has_other_url
+from outbox_mail.events.statuses import EventStatus
+from outbox_mail.sync.api import Api, Record
+from outbox_mail.sync.emission import SyncEvent, build_event, emit_separately, is_valid_entity
+from outbox_mail.sync.kinds import Ref
+from outbox_mail.sync.notes import Note, Reason
+from outbox_mail.sync.records import build_rejection, fetch_known_record, get_only_record, search_records
+from outbox_mail.sync.rows import Key, Row
+from outbox_mail.sync.source import Source
+from outbox_mail.sync.state import SyncState, is_behind
+from outbox_mail.sync.store import Entry, Store, is_dead_letter, is_dismissed, is_on_its_way
+
+_WAIT_SECONDS: Final = 2
+_WAIT_FOR_PERSON_SECONDS: Final = 30
+"""The interval of an event that waits for a correction or a decision."""
+
+
+class LinkResolver:
+    """Resolves the links of one row. It holds no database connection during a request."""
+
+    def __init__(self, source: Source, api: Api, key: Key, url_hash: str | None) -> None:
+        self._source, self._api, self._key, self._url_hash = source, api, key, url_hash
+
+    def wait_for(self, links: Collection[Ref]) -> None:
+        """Postpone the event, without a request, while a linked row without a record is on its way or rejected."""
+        if not links:
+            return
+        keys = self._list_keys(links).values()
+        with self._source.orm.begin() as handle:
+            store = Store(handle, self._source.destination)
+            entries = store.read(keys)
+            absent = [key for key in keys if _get_state(entries, key).record_id is None and key != self._key]
+            self._postpone_for_open_events(store.read_statuses(absent))
+
+    def resolve(self, links: Collection[Ref]) -> dict[Ref, Any]:
+        """Return the checked id of each link's record. If one is missing, postpone or reject the event."""
+        if not links:
+            return {}
+        keys = self._list_keys(links)
+        with self._source.orm.begin() as handle:
+            entries = Store(handle, self._source.destination).read(keys.values())
+        for key, entry in entries.items():
+            if entry.stored.is_stale or has_other_url(entry.stored.url_hash, self._url_hash):
+                reason = f"The remote id of {key} is in doubt. Run outbox-mail events ids confirm, set or clear"
+                raise PostponeEvent(_WAIT_FOR_PERSON_SECONDS, reason)
+        records = self._find_records(keys.values(), entries)
+        if missing := [key for key in keys.values() if key not in records]:
+            self._request_records(missing)
+        return {link: records[key]["id"] for link, key in keys.items()}
+
+    def _list_keys(self, links: Collection[Ref]) -> dict[Ref, Key]:
+        keys = {link: self._source.get_link_key(link, self._key.account) for link in links}
+        for key in keys.values():
+            if not is_valid_entity(key):
+                self._reject(f"The row links to a {key.kind} whose key is empty, too long or not printable")
+        return keys
+
+    def _find_records(self, keys: Collection[Key], entries: Mapping[Key, Entry]) -> dict[Key, Record]:
+        """Return the records that exist. One search checks many stored ids, which would each need a fetch."""
+        keys_by_kind = defaultdict(list)
+        for key in keys:
+            keys_by_kind[key.kind].append(key)
+        records = {}
+        for kind, of_kind in keys_by_kind.items():
+            matches = search_records(self._api, kind, [key.reference for key in of_kind])
+            for key in of_kind:
+                state, found = _get_state(entries, key), matches[key.reference]
+                record = next((each for each in found if str(each["id"]) == state.record_id), None)
+                if record := record or fetch_known_record(self._api, key, state) or get_only_record(key, found):
+                    records[key] = record
+        return records
+
+    def _request_records(self, keys: Collection[Key]) -> NoReturn:
+        """Emit the events of the rows whose records are missing, and raise the reason why this event cannot go on."""
+        if self._key in keys:
+            self._reject("The row links to itself, so its record cannot be created. Leave that link out")
+        with self._source.orm.begin() as handle:
+            store = Store(handle, self._source.destination)
+            statuses, entries = store.read_statuses(keys), store.read(keys)
+            self._postpone_for_open_events(statuses)
+            rows = self._source.load_keys(handle, keys)
+        for key, row in rows.items():
+            if obstacle := self._find_obstacle(key, row, _get_state(entries, key), statuses.get(key)):
+                self._reject(f"The row links to {key}, which {obstacle}")
+        events = [build_event(self._source, row, Reason.RECORD_MISSING) for row in rows.values()]
+        emit_separately(self._source, events, Priority.HIGH)
+        raise PostponeEvent(_WAIT_SECONDS, self._describe_wait(events[0].key, None))
+
+    def _find_obstacle(self, key: Key, row: Row, state: SyncState, status: EventStatus | None) -> str | None:
+        """Return the reason why an event for a linked row would not create its record."""
+        if not row.exists:
+            return "does not exist"
+        if row.key != key:
+            return "belongs to another account"
+        if not row.is_wanted:
+            return "has no record, and is left out by its kind's when function"
+        if is_dismissed(status) or row.fingerprint == state.tried_fingerprint:
+            return "has no record, and was given up. Change or repair that row"
+        if key.account != self._key.account and not is_behind(state, row):
+            return "is shared, and has no record that this account can read"
+        return None
+
+    def _postpone_for_open_events(self, statuses: Mapping[Key, EventStatus]) -> None:
+        for key, status in statuses.items():
+            if is_dead_letter(status) or any(wait.state == "failed" for wait in status.waiting_for):
+                raise PostponeEvent(_WAIT_FOR_PERSON_SECONDS, self._describe_wait(key, status))
+        for key, status in statuses.items():
+            if is_on_its_way(status):
+                raise PostponeEvent(_WAIT_SECONDS, self._describe_wait(key, status))
+
+    def _describe_wait(self, key: Key, status: EventStatus | None) -> str:
+        """Return the reason for a postponement, which ends with the row that the event finally waits for."""
+        text = f"{self._source.destination} does not have {key} yet"
+        if status and status.waiting_for:
+            cause = status.waiting_for[0]
+            text = f"{text}, which waits for {cause.entity[0]} {cause.entity[1]}"
+            return f"{text}: {cause.error}" if cause.error else text
+        return f"{text}: {status.error}" if status and status.error else text
+
+    def _reject(self, message: str) -> NoReturn:
+        raise build_rejection("sync_link_unavailable", message)
+
+
+def retry_linking_rows(source: Source, key: Key) -> None:
+    """Emit events for the rows that were rejected, or are about to be, perhaps because of this record."""
+    with source.orm.begin() as handle:
+        store = Store(handle, source.destination)
+        statuses = store.read_statuses([each for each in store.list_linking(key) if each != key])
+    events = [
+        SyncEvent(each, Note(Reason.BEHIND), required_keys=[key])
+        for each, status in statuses.items()
+        if each.kind in source.kinds and status.state in {"failed", "retrying", "sending"}
+    ]
+    emit_separately(source, events)
+
+
+def _get_state(entries: Mapping[Key, Entry], key: Key) -> SyncState:
+    return entries[key].state if key in entries else SyncState()

@@ -1,0 +1,57 @@
+"""Finds the record of a row through the user's ``Api``, and checks that it is the right one."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+from outbox_mail.errors import ErrorClass, ProviderError
+from outbox_mail.sync.api import Api, Record
+from outbox_mail.sync.rows import Key
+from outbox_mail.sync.state import SyncState
+
+_MAX_LISTED_IDS: Final = 5
+
+
+def build_rejection(code: str, message: str) -> ProviderError:
+    """Return the error that makes an event a dead letter."""
+    return ProviderError(code, message, error_class=ErrorClass.PERMANENT)
+
+
+def fetch_known_record(api: Api, key: Key, state: SyncState) -> Record | None:
+    """Return the record that the state names, unless it is gone or a restored API has given its id to another."""
+    if state.record_id is None:
+        return None
+    record = api.fetch(key.kind, state.record_id)
+    if record is None:
+        return None
+    reference = get_reference(record, "fetch")
+    return record if state.is_chosen or reference in {key.reference, state.record_reference} else None
+
+
+def search_records(api: Api, kind: str, references: Sequence[str]) -> dict[str, list[Record]]:
+    """Return the distinct records with exactly each reference, because a search for 7 may also return 71."""
+    found: dict[str, dict[str, Record]] = {reference: {} for reference in references}
+    for start in range(0, len(references), api.references_per_search):
+        for record in api.search(kind, list(references[start : start + api.references_per_search])):
+            reference = get_reference(record, "search")
+            if reference in found:
+                found[reference][str(record["id"])] = record
+    return {reference: list(records.values()) for reference, records in found.items()}
+
+
+def get_only_record(key: Key, records: Sequence[Record]) -> Record | None:
+    """Return the only record that has a row's reference, or None. Two make the event a dead letter."""
+    if len(records) > 1:
+        ids = ", ".join(str(record["id"]) for record in records[:_MAX_LISTED_IDS])
+        message = f"The records {ids} all have the reference of {key}. Choose one with outbox-mail events ids set"
+        raise build_rejection("sync_ambiguous_record", message)
+    return records[0] if records else None
+
+
+def get_reference(record: Any, method: str) -> str:
+    """Return the reference of a record that a method of the ``Api`` has returned, or "" if it has none."""
+    if not isinstance(record, Mapping) or "id" not in record or "reference" not in record:
+        message = f'{method}() must return each record as a dict with the keys "id" and "reference"'
+        raise build_rejection("sync_invalid_record", message)
+    return "" if record["reference"] is None else str(record["reference"])

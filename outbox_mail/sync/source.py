@@ -1,0 +1,116 @@
+"""Reads a sync's rows from the application's database, and decides which account each belongs to."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Mapping
+from contextlib import AbstractContextManager, nullcontext, suppress
+from dataclasses import dataclass
+from typing import Any
+
+from outbox_mail.errors import InvalidRequestError
+from outbox_mail.outbox.own_names import validate_account
+from outbox_mail.outbox.write.current_account import NO_ACCOUNT, resolve_account
+from outbox_mail.sync.kinds import Kind, Ref
+from outbox_mail.sync.orm import Orm
+from outbox_mail.sync.rows import Key, Row, build_failed_row, map_instance
+
+AccountContext = Callable[[str], AbstractContextManager[Any]]
+
+
+@dataclass(frozen=True)
+class Source:
+    """The application's side of one sync."""
+
+    destination: str
+    kinds: Mapping[str, Kind]
+    orm: Orm
+    account_context: AccountContext | None
+
+    def get_kind(self, name: str) -> Kind:
+        """Return the kind with this name. Raises ``InvalidRequestError`` if there is none."""
+        if name not in self.kinds:
+            advice = f"Use one of {', '.join(self.kinds)}"
+            raise InvalidRequestError("kind", f"the Sync of {self.destination} has no kind {name!r}", advice)
+        return self.kinds[name]
+
+    def get_event_type(self, kind_name: str) -> str:
+        """Return the type of a kind's events."""
+        return f"sync.{self.destination}.{kind_name}"
+
+    def enter_account(self, account: str | None) -> AbstractContextManager[Any]:
+        """Return a context in which the account's rows are visible."""
+        return self.account_context(account) if account and self.account_context else nullcontext()
+
+    def find_default_account(self, kind: Kind) -> str | None:
+        """Return the account of the kind's rows in the caller's context, unless the kind says otherwise."""
+        current = resolve_account(None) if kind.account is None else None
+        return None if current is None else validate_account(current)
+
+    def get_link_key(self, link: Ref, account: str | None) -> Key:
+        """Return the key of the row to which a row of ``account`` links."""
+        kind = self.kinds[link.kind]
+        is_shared = kind.account is NO_ACCOUNT or (kind.account is None and self.account_context is None)
+        return Key(link.kind, str(link.id), None if is_shared else account)
+
+    def parse_references(self, kind: Kind, ids: Iterable[Any]) -> list[str]:
+        """Return the distinct references of an argument's primary keys. Raises ``InvalidRequestError`` for others."""
+        if isinstance(ids, str | bytes) or not isinstance(ids, Iterable):
+            raise InvalidRequestError("ids", "must be a list of primary keys", "Pass a list, as in [42]")
+        try:
+            return list(dict.fromkeys(str(self.orm.parse_id(kind, each)) for each in ids))
+        except ValueError:
+            advice = "If the database assigns the key, call session.flush() first"
+            raise InvalidRequestError("ids", f"contains a value that is not a key of {kind.name}", advice) from None
+
+    def load(
+        self, handle: Any, kind: Kind, ids: Collection[Any], default_account: str | None, *, lock: bool = False
+    ) -> dict[str, Row]:
+        """Return the rows that exist, by reference. An exception of the kind's functions is kept in its row."""
+
+        def map_safely(reference: str, instance: Any) -> Row:
+            key = Key(kind.name, reference, default_account)
+            try:
+                key = find_key(kind, reference, instance, default_account)
+                return map_instance(kind, key, instance, self.kinds)
+            except Exception as error:  # noqa: BLE001 - the row's event fails instead of the application's save
+                return build_failed_row(key, error)
+
+        parsed = self._parse_valid_ids(kind, ids)
+        rows = self.orm.load(handle, kind, parsed, map_safely, lock=lock) if parsed else []
+        return {row.key.reference: row for row in rows}
+
+    def load_keys(self, handle: Any, keys: Collection[Key]) -> dict[Key, Row]:
+        """Return a row for each key, in the context of its account. A row that has moved has another key."""
+        references = defaultdict(list)
+        for key in keys:
+            references[key.kind, key.account].append(key.reference)
+        rows = {}
+        for (name, account), of_account in references.items():
+            kind = self.kinds[name]
+            # Without a context, nothing shows that a row belongs to the account that was current when it was saved.
+            default_account = account if self.account_context or callable(kind.account) else None
+            found = self.load(handle, kind, of_account, default_account)
+            for reference in of_account:
+                key = Key(name, reference, account)
+                rows[key] = found.get(reference) or Row(key)
+        return rows
+
+    def list_existing(self, handle: Any, kind: Kind, references: Collection[str]) -> set[str]:
+        """Return those of the references that have a row, without mapping it."""
+        parsed = self._parse_valid_ids(kind, references)
+        return {str(each) for each in self.orm.list_existing_ids(handle, kind, parsed)} if parsed else set()
+
+    def _parse_valid_ids(self, kind: Kind, ids: Iterable[Any]) -> list[Any]:
+        parsed = []
+        for each in ids:
+            with suppress(ValueError):  # No row has such a key.
+                parsed.append(self.orm.parse_id(kind, each))
+        return parsed
+
+
+def find_key(kind: Kind, reference: str, instance: Any, default_account: str | None) -> Key:
+    """Return the key of a model instance. An exception of the kind's ``account`` function propagates."""
+    account = kind.account(instance) if callable(kind.account) else kind.account or default_account
+    has_account = account is not None and account is not NO_ACCOUNT
+    return Key(kind.name, reference, validate_account(account) if has_account else None)

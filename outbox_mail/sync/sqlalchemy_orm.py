@@ -1,0 +1,204 @@
+"""Reads SQLAlchemy models for a sync."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from typing import Any, Final
+from uuid import UUID
+
+from sqlalchemy import Connection, TypeDecorator, inspect, select
+from sqlalchemy.orm import ONETOMANY, Mapper, Session, scoped_session, selectinload, sessionmaker
+from sqlalchemy.orm.attributes import set_committed_value
+
+from outbox_mail.errors import InvalidRequestError
+from outbox_mail.outbox.write.sessions import get_session_connection
+from outbox_mail.sync.kinds import Kind
+from outbox_mail.sync.orm import InstanceMapper, Result, SaveListener
+from outbox_mail.sync.rows import Row
+from outbox_mail.sync.sqlalchemy_watcher import SessionWatcher, get_key_attribute
+
+_IDS_PER_QUERY: Final = 5000
+_KEY_TYPES: Final = (int, str, UUID)
+
+
+class SqlAlchemyOrm:
+    """Loads rows through a session of its own, which sees the database and not the application's unsaved objects."""
+
+    def __init__(self, kinds: Sequence[Kind], sessions: Any) -> None:
+        if isinstance(sessions, scoped_session):
+            sessions = sessions.session_factory
+        if not isinstance(sessions, sessionmaker):
+            advice = "Pass a synchronous sessionmaker, because workers are threads. Pass an async one to watch()"
+            raise InvalidRequestError("sessions", f"is a {type(sessions).__name__}", advice)
+        self._kinds, self._sessions = kinds, sessions
+        self._key_types = {kind.name: _validate_model(kind) for kind in kinds}
+        self._watched: list[Any] = []
+
+    @contextmanager
+    def begin(self) -> Iterator[Connection]:
+        """Open a transaction on the primary database, and return its connection."""
+        with self._sessions.begin() as session:
+            # A test may bind its sessions to a connection whose transaction is already open.
+            if session.bind is not None and not isinstance(session.bind, Connection):
+                # Each statement must see what was committed before it, whatever the engine's default is.
+                session.connection(execution_options={"isolation_level": "READ COMMITTED"})
+            yield get_session_connection(session)
+
+    def flush(self, handle: Any) -> None:
+        """Write a session's pending changes."""
+        if _is_async(handle):
+            advice = "Await the async variant, such as achanged(), or use areceiving()"
+            raise InvalidRequestError("handle", "is asynchronous", advice)
+        if not isinstance(handle, Connection):
+            _check_session(handle).flush()
+
+    def is_postgresql(self, handle: Any) -> bool:
+        """Return whether the handle is connected to PostgreSQL."""
+        return _get_connection(handle).dialect.name == "postgresql"
+
+    def parse_id(self, kind: Kind, value: Any) -> Any:
+        """Return a primary key or a reference as the model's own type. Raises ``ValueError`` if it is not one."""
+        if isinstance(value, bool) or not isinstance(value, _KEY_TYPES):
+            raise ValueError("not a primary key")  # noqa: TRY004 - callers treat both faults alike
+        return self._key_types[kind.name](str(value))
+
+    def list_ids(self, handle: Any, kind: Kind, after: Any, limit: int) -> list[Any]:
+        """Return a page of primary keys in order."""
+        key = get_key_attribute(kind.model)
+        query = select(key).order_by(key).limit(limit)
+        return list(_get_connection(handle).scalars(query if after is None else query.where(key > after)))
+
+    def list_existing_ids(self, handle: Any, kind: Kind, ids: Collection[Any]) -> list[Any]:
+        """Return those of the primary keys that have a row."""
+        key = get_key_attribute(kind.model)
+        return list(_get_connection(handle).scalars(select(key).where(key.in_(ids))))
+
+    def load(self, handle: Any, kind: Kind, ids: Collection[Any], mapper: InstanceMapper, *, lock: bool) -> list[Row]:
+        """Read and map the rows that exist. A query that fails in the mapping leaves the transaction usable."""
+        connection, key, ordered_ids = _get_connection(handle), get_key_attribute(kind.model), sorted(ids)
+        query = select(kind.model).order_by(key)
+        query = query.options(*[selectinload(getattr(kind.model, name)) for name in kind.children])
+        if lock:
+            query = query.with_for_update(key_share=True, of=key)
+        rows = []
+        for start in range(0, len(ordered_ids), _IDS_PER_QUERY):
+            with Session(connection, autoflush=False, join_transaction_mode="rollback_only") as session:
+                page = query.where(key.in_(ordered_ids[start : start + _IDS_PER_QUERY]))
+                instances = session.scalars(page).unique().all()
+                for instance in instances:
+                    _sort_children(kind, instance)
+                rows += _map_in_savepoint(
+                    connection, [(str(getattr(each, key.key)), each) for each in instances], mapper
+                )
+        return rows
+
+    @contextmanager
+    def mark_as_receiving(self, handle: Any) -> Iterator[None]:
+        """Make ``is_receiving()`` true for this session within a block."""
+        info, was_receiving = handle.info, self.is_receiving(handle)
+        info[self] = True
+        try:
+            yield
+        finally:
+            info[self] = was_receiving
+
+    def is_receiving(self, handle: Any) -> bool:
+        """Return whether the handle's changes come from the destination."""
+        return bool(handle.info.get(self))
+
+    def join_transaction(self, handle: Any) -> AbstractContextManager[None]:  # noqa: ARG002 - part of the interface
+        """Do nothing, because a session is always in a transaction."""
+        return nullcontext()
+
+    async def run_sync(self, handle: Any, function: Callable[[Any], Result]) -> Result:
+        """Call a function with the synchronous form of an asynchronous session or connection."""
+        if not _is_async(handle):
+            raise InvalidRequestError("handle", "is not asynchronous", "Pass an AsyncSession, or call the plain method")
+        if callable(handle):
+            handle = handle()  # A scoped session.
+        result: Result = await handle.run_sync(function)
+        return result
+
+    def watch(self, listener: SaveListener, sessions: Any) -> None:
+        """Report each flush of the sessions to the listener."""
+        sessions = self._sessions if sessions is None else getattr(sessions, "session_factory", sessions)
+        if sessions not in self._watched:
+            SessionWatcher(self._kinds, listener).listen(sessions)
+            self._watched.append(sessions)
+
+
+def _validate_model(kind: Kind) -> type:
+    """Return the type of the model's primary key. Raises ``InvalidRequestError`` if the model is not supported."""
+    field = f"kind {kind.name}"
+    mapper = inspect(kind.model, raiseerr=False)
+    if not isinstance(mapper, Mapper):
+        raise InvalidRequestError(field, "its model is not a mapped class", "For Django models, omit sessions")
+    if len(mapper.primary_key) != 1:
+        raise InvalidRequestError(field, "its model has a composite primary key", "Sync a model with one key column")
+    for name in kind.children:
+        relationship = mapper.relationships.get(name)
+        if relationship is None:
+            raise InvalidRequestError(field, f"its model has no relationship {name!r}", "Correct children")
+        columns = [mapper.get_property_by_column(local) for local, _ in relationship.local_remote_pairs or ()]
+        if relationship.direction is not ONETOMANY or columns != [mapper.get_property_by_column(mapper.primary_key[0])]:
+            advice = "For many-to-many, name the relationship to the association's model"
+            raise InvalidRequestError(field, f"the rows of {name} have no foreign key to its primary key", advice)
+        if relationship.lazy in {"dynamic", "write_only"}:
+            raise InvalidRequestError(field, f"{name} cannot be loaded", f"Remove lazy={relationship.lazy!r}")
+    return _find_key_type(field, mapper.primary_key[0].type)
+
+
+def _find_key_type(field: str, column_type: Any) -> type:
+    """Return the Python type of a key column. A ``TypeDecorator`` may leave it to the type that it wraps."""
+    candidates = [column_type, column_type.impl] if isinstance(column_type, TypeDecorator) else [column_type]
+    for candidate in candidates:
+        try:
+            if candidate.python_type in _KEY_TYPES:
+                return candidate.python_type
+        except NotImplementedError:
+            continue
+    raise InvalidRequestError(field, "its primary key is not an integer, a string or a UUID", "Sync another model")
+
+
+def _sort_children(kind: Kind, instance: Any) -> None:
+    """Give children without an ``order_by`` a stable order, or a new order would count as a change."""
+    for name in kind.children:
+        relationship = inspect(kind.model).relationships[name]
+        children = getattr(instance, name)
+        if not relationship.order_by and isinstance(children, list):
+            set_committed_value(instance, name, sorted(children, key=lambda each: inspect(each).identity))
+
+
+def _map_in_savepoint(
+    connection: Connection, instances: Sequence[tuple[str, Any]], mapper: InstanceMapper
+) -> list[Row]:
+    is_autocommit = getattr(connection.connection.dbapi_connection, "autocommit", False)
+    if not instances or is_autocommit or connection.dialect.name != "postgresql":
+        return [mapper(reference, instance) for reference, instance in instances]
+    with connection.begin_nested() as savepoint:
+        rows = [mapper(reference, instance) for reference, instance in instances]
+        if any(row.error for row in rows):
+            savepoint.rollback()
+    return rows
+
+
+def _get_connection(handle: Any) -> Connection:
+    connection: Connection = (
+        handle if isinstance(handle, Connection) else get_session_connection(_check_session(handle))
+    )
+    return connection
+
+
+def _check_session(handle: Any) -> Any:
+    if not isinstance(handle, Session | scoped_session):
+        raise InvalidRequestError("handle", f"is a {type(handle).__name__}", "Pass a SQLAlchemy Session or Connection")
+    return handle
+
+
+def _is_async(handle: Any) -> bool:
+    module = sys.modules.get("sqlalchemy.ext.asyncio")
+    return module is not None and isinstance(
+        handle, module.AsyncSession | module.async_scoped_session | module.AsyncConnection
+    )

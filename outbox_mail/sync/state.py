@@ -1,0 +1,228 @@
+"""The state that a sync keeps for each row, and the pure functions that change it.
+
+The state is the column ``sync_state`` in the row of the entity's remote id. It is changed under that row's lock. Only
+the delivery core stores remote ids, so a new id waits in ``record_id`` until an event has returned it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, fields, replace
+from itertools import groupby
+from typing import Any, NamedTuple
+
+from outbox_mail.sync.notes import EmittedNote, Note, Reason
+from outbox_mail.sync.rows import Row
+
+
+@dataclass(frozen=True, kw_only=True)
+class SyncState:
+    """The state of one row at one destination. The names of its fields are stored."""
+
+    record_id: str | None = None
+    """The id of the row's record, or None if no record is known."""
+    is_chosen: bool = False
+    """Whether ``link()`` or an operator has chosen the record, and no write has read it since."""
+    record_reference: str | None = None
+    """The reference that a chosen record had when it was first read. It need not be the row's."""
+    digests: Mapping[str, str | None] = field(default_factory=dict)
+    """The digest of each field as it was last written or received, or None if the field is to be written."""
+    has_baseline: bool = False
+    """Whether ``digests`` is complete. If it is, a field that it lacks is new to the mapping, and is to be written."""
+    must_find_record: bool = False
+    """Whether to look for the record even if no field has changed."""
+    is_deleted: bool = False
+    """Whether the application's transaction has deleted the row."""
+    creation_ends_at: float | None = None
+    """The latest time at which a creation without a result may take effect, in seconds by the database's clock."""
+
+    sequence: int = 0
+    """The number of the last event whose note has been applied."""
+    noted_fingerprint: str | None = None
+    """The row's fingerprint in the last note."""
+    tried_fingerprint: str | None = None
+    """The row's fingerprint at an attempt that has not succeeded, or when an operator gave it up."""
+    links: Sequence[str] = ()
+    """The entities that the row linked to at that attempt."""
+    attempt_id: str | None = None
+    """Identifies the latest attempt, so that one that has outlived its lease stores nothing."""
+
+    stored_id: str | None = None
+    """The remote id that the delivery core had stored when this state was saved."""
+    stored_revision: int = 0
+    """The revision of that id."""
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the fields that differ from their defaults."""
+        values = {each.name: getattr(self, each.name) for each in fields(self)}
+        return {name: value for name, value in values.items() if value or value == ""}
+
+    @classmethod
+    def from_json(cls, values: Mapping[str, Any]) -> SyncState:
+        """Return the stored state, without any keys that a later release has added."""
+        return cls(**{each.name: values[each.name] for each in fields(cls) if each.name in values})
+
+
+class StoredId(NamedTuple):
+    """The remote id that the delivery core has stored for a row."""
+
+    remote_id: str | None
+    """None if there is no id, or if it was deleted or forgotten."""
+    revision: int
+    is_stale: bool
+    """Whether a replay has put the id in doubt."""
+    url_hash: str | None
+
+
+def adopt_stored_id(state: SyncState, stored: StoredId) -> SyncState:
+    """Return the state after any change that an operator, a replay or an earlier function has made to the stored id."""
+    is_revised = stored.revision != state.stored_revision
+    if is_revised or stored.remote_id not in {state.stored_id, state.record_id}:
+        if stored.remote_id is None:
+            state = SyncState(sequence=state.sequence, is_deleted=state.is_deleted)
+        else:
+            # The digests stay, because they say which of the application's changes have not been sent yet.
+            is_chosen = is_revised and not stored.is_stale
+            state = replace(state, record_id=stored.remote_id, is_chosen=is_chosen, record_reference=None)
+    return replace(state, stored_id=stored.remote_id, stored_revision=stored.revision)
+
+
+def apply_notes(state: SyncState, emitted: Sequence[EmittedNote]) -> SyncState:
+    """Return the state after the notes that it has not seen. They must be in order."""
+    # An operator who sets an id and gives up an event has entered that event's changes by hand.
+    if state.record_id and not state.has_baseline:
+        dismissed = [each.sequence for each in emitted if each.is_dismissed]
+        if dismissed:
+            state = replace(state, digests={}, sequence=max(state.sequence, *dismissed))
+    new = [each for each in emitted if each.sequence > state.sequence]
+    # Only a transaction's net change counts, so deleting an order's lines and adding them again changes nothing.
+    for (_, reason), group in groupby(new, key=lambda each: (each.transaction, each.note.reason)):
+        events = list(group)
+        digests = {name: digest for each in events for name, digest in each.note.digests.items()}
+        if not (reason is Reason.REPAIR and events[-1].is_dismissed):
+            state = apply_note(state, Note(reason, digests=digests))
+        fingerprint = events[-1].note.fingerprint or state.noted_fingerprint
+        state = replace(state, sequence=events[-1].sequence, noted_fingerprint=fingerprint)
+    return state
+
+
+def apply_note(state: SyncState, note: Note) -> SyncState:
+    """Return the state after one note."""
+    match note.reason:
+        case Reason.SAVED:
+            # The mark stays if a later save restores the value, because the record may have been edited meanwhile.
+            changed = [name for name, digest in note.digests.items() if state.digests.get(name) != digest]
+            state = replace(_mark_unwritten(state, changed), is_deleted=False)
+        case Reason.RECEIVED:
+            # A field that is to be written stays so. It may be a list, of which the application changed another part.
+            unwritten = {name: None for name, digest in state.digests.items() if digest is None}
+            state = replace(state, digests={**state.digests, **note.digests, **unwritten}, is_deleted=False)
+        case Reason.DELETED:
+            state = replace(state, is_deleted=True, must_find_record=True)
+        case Reason.DELETION_RECEIVED:
+            state = replace(_point_to(state, None), is_deleted=True, must_find_record=False, creation_ends_at=None)
+        case Reason.REPAIR:
+            state = replace(state, digests={}, has_baseline=True, must_find_record=True)
+        case Reason.RECORD_MISSING:
+            state = replace(state, must_find_record=True)
+    return state
+
+
+def assume_baseline(state: SyncState, row: Row) -> SyncState:
+    """Assume that a record which the sync has never written is in step, apart from the changes that notes report."""
+    if state.has_baseline or not state.record_id or not row.exists or row.error:
+        return state
+    return replace(state, digests={**row.digests, **state.digests}, has_baseline=True)
+
+
+def link_record(state: SyncState, row: Row, record_id: str, sequence: int) -> SyncState:
+    """Return the state of a row that the application has declared to be in step with a record."""
+    return SyncState(
+        record_id=record_id,
+        is_chosen=True,
+        digests=row.digests,
+        has_baseline=not row.error,
+        sequence=sequence,
+        stored_id=state.stored_id,
+        stored_revision=state.stored_revision,
+    )
+
+
+def is_behind(state: SyncState, row: Row) -> bool:
+    """Return whether an event for the row has anything to write or to report."""
+    may_have_record = bool(state.record_id or state.creation_ends_at)
+    if not row.exists:
+        return not state.is_deleted or may_have_record or state.must_find_record
+    if row.error:
+        return True
+    if state.record_id is None:
+        return row.is_wanted or may_have_record
+    return state.must_find_record or bool(row.list_changed_names(state.digests))
+
+
+def is_given_up(state: SyncState, row: Row, *, is_dismissed: bool) -> bool:
+    """Return whether the row is unchanged since an attempt failed, or since its dismissed event was emitted."""
+    return row.fingerprint == state.tried_fingerprint or (is_dismissed and row.fingerprint == state.noted_fingerprint)
+
+
+def choose_names(state: SyncState, row: Row, record_id: str | None) -> list[str]:
+    """Return the fields to write to a record, or to create one with if ``record_id`` is None."""
+    if record_id is None:
+        return list(row.fields)
+    return row.list_changed_names(state.digests if record_id == state.record_id else {})
+
+
+def start_attempt(state: SyncState, row: Row, attempt_id: str, links: Sequence[str]) -> SyncState:
+    """Return the state in which an attempt makes its first request."""
+    if state.record_id is None:
+        # If the attempt fails and an operator sets an id, a requeue writes these fields to that record.
+        state = _mark_unwritten(state, row.fields)
+    return replace(
+        state,
+        is_deleted=state.is_deleted and not row.exists,
+        tried_fingerprint=row.fingerprint,
+        links=links,
+        attempt_id=attempt_id,
+    )
+
+
+def start_update(state: SyncState, record_id: str, record_reference: str, names: Iterable[str]) -> SyncState:
+    """Return the state in which an update is sent. If it has no result, its fields are written again."""
+    if record_id != state.record_id:
+        state = _point_to(state, record_id)
+    elif state.is_chosen:
+        state = replace(state, is_chosen=False, record_reference=record_reference)
+    return replace(_mark_unwritten(state, names), has_baseline=True, creation_ends_at=None)
+
+
+def start_creation(state: SyncState, names: Iterable[str], ends_at: float) -> SyncState:
+    """Return the state in which a creation is sent."""
+    return replace(_mark_unwritten(_point_to(state, None), names), creation_ends_at=ends_at)
+
+
+def finish_attempt(
+    state: SyncState, record_id: str | None, written: Mapping[str, str], later: Sequence[EmittedNote]
+) -> SyncState:
+    """Return the state after a successful attempt. ``later`` has the notes that were committed during it."""
+    if record_id != state.record_id:
+        state = replace(_mark_unwritten(_point_to(state, record_id), written), has_baseline=record_id is not None)
+    # The written fields are still marked here. A value that was received during the write may have been overwritten by
+    # it, so its note is ignored, and its event writes it back.
+    state = apply_notes(end_attempt(state), later)
+    return replace(state, digests={**state.digests, **written})
+
+
+def end_attempt(state: SyncState) -> SyncState:
+    """Return the state of a row that is in step."""
+    return replace(
+        state, must_find_record=False, creation_ends_at=None, tried_fingerprint=None, links=(), attempt_id=None
+    )
+
+
+def _mark_unwritten(state: SyncState, names: Iterable[str]) -> SyncState:
+    return replace(state, digests={**state.digests, **dict.fromkeys(names)})
+
+
+def _point_to(state: SyncState, record_id: str | None) -> SyncState:
+    """Return the state with another record, about whose fields nothing is known."""
+    return replace(state, record_id=record_id, is_chosen=False, record_reference=None, digests={}, has_baseline=False)

@@ -1,0 +1,241 @@
+"""Reads and writes the states and notes of one destination, on the application's connection."""
+
+from __future__ import annotations
+
+import json
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Mapping
+from functools import cached_property
+from typing import Any, Final, NamedTuple
+
+from outbox_mail.constants import OPERATOR_ACTION_CODES
+from outbox_mail.errors import ConfigurationError
+from outbox_mail.events.remote_ids import DELETED, build_forgotten_at_sql
+from outbox_mail.events.statuses import EventStatus, get_event_statuses
+from outbox_mail.outbox.accounts import format_full_name
+from outbox_mail.outbox.db.locks import AdvisoryLock
+from outbox_mail.outbox.own_names import Account, to_stored_name
+from outbox_mail.outbox.write.current_account import NO_ACCOUNT
+from outbox_mail.outbox.write.drivers import Rows, Statement, make_statement_runner
+from outbox_mail.sync.note_reader import NOTES_FUNCTION_SIGNATURE, build_notes_sql
+from outbox_mail.sync.notes import EmittedNote, Note
+from outbox_mail.sync.rows import Key
+from outbox_mail.sync.state import StoredId, SyncState, adopt_stored_id
+
+# A refused query would abort the caller's transaction, so the catalog is asked first.
+_ACCESS_SQL: Final = f"""
+    SELECT has_column_privilege(attrelid, attnum, 'SELECT') AND has_column_privilege(attrelid, attnum, 'UPDATE'),
+        has_column_privilege('outbox_events', 'data', 'SELECT'),
+        has_function_privilege(to_regprocedure('{NOTES_FUNCTION_SIGNATURE}'), 'EXECUTE')
+    FROM pg_attribute WHERE attrelid = to_regclass('outbox_event_remote_ids') AND attname = 'sync_state'"""
+
+# Sorting makes this lock rows in the order in which workers store remote ids. OFFSET 0 keeps the planner to one index
+# lookup for each key, whatever the statistics say.
+_READ_SQL: Final = """
+    SELECT wanted.type, wanted.id, found.*
+    FROM (
+        SELECT * FROM json_to_recordset(CAST(%(keys)s AS json)) AS keys (type text, id text) ORDER BY type, id
+    ) wanted CROSS JOIN LATERAL (
+        SELECT r.remote_id, r.revision, r.stale, r.url_hash, CAST(r.sync_state AS text),
+            CAST(extract(epoch FROM clock_timestamp()) AS float8)
+        FROM outbox_event_remote_ids r
+        WHERE r.entity_type = wanted.type AND r.entity_id = wanted.id AND r.destination = %(destination)s
+        OFFSET 0 {lock}) found"""
+
+# An entity without a record gets the row of a deleted one, so the delivery core knows that the destination lacks it.
+_INSERT_SQL: Final = f"""
+    INSERT INTO outbox_event_remote_ids (entity_type, entity_id, destination, remote_id, seq, stale)
+    SELECT type, id, %(destination)s, '{DELETED}', 0, true
+    FROM json_to_recordset(CAST(%(keys)s AS json)) AS keys (type text, id text) ORDER BY type, id
+    ON CONFLICT DO NOTHING"""
+
+_SAVE_SQL: Final = """
+    UPDATE outbox_event_remote_ids r SET sync_state = saved.state
+    FROM json_to_recordset(CAST(%(states)s AS json)) AS saved (type text, id text, state jsonb)
+    WHERE r.entity_type = saved.type AND r.entity_id = saved.id AND r.destination = %(destination)s"""
+
+# Other syncs have events for the same entity. After a destination was renamed, its earlier events have another type.
+_READ_NOTES_SQL: Final = """
+    SELECT wanted.type, wanted.id, e.seq, CAST(e.occurred_at AS text), CAST(e.data AS text), delivery.error_code
+    FROM json_to_recordset(CAST(%(keys)s AS json)) AS wanted (type text, id text, seq bigint)
+    CROSS JOIN LATERAL ({notes} OFFSET 0) e
+    LEFT JOIN LATERAL (
+        SELECT d.id, d.error_code FROM outbox_event_deliveries d
+        WHERE d.event_id = e.id AND d.destination = %(destination)s LIMIT 1) delivery ON true
+    WHERE e.type = 'sync.' || %(destination)s || '.' || wanted.type OR delivery.id IS NOT NULL
+    ORDER BY e.seq"""
+
+# This reads only what the producer role of 0.8.0 may read, so that a save works before the migration.
+_LIST_KNOWN_SQL: Final = """
+    SELECT wanted.type, wanted.id FROM json_to_recordset(CAST(%(keys)s AS json)) AS wanted (type text, id text)
+    WHERE EXISTS (
+        SELECT FROM outbox_event_remote_ids r
+        WHERE r.entity_type = wanted.type AND r.entity_id = wanted.id AND r.destination = %(destination)s OFFSET 0)"""
+
+_LIST_LINKING_SQL: Final = """
+    SELECT entity_type, entity_id FROM outbox_event_remote_ids
+    WHERE sync_state -> 'links' IS NOT NULL AND sync_state -> 'links' @> CAST(%(links)s AS jsonb)
+        AND destination = %(destination)s"""
+
+# In the C collation, the entities of one account are adjacent.
+_LIST_SYNCED_SQL: Final = """
+    SELECT entity_id FROM outbox_event_remote_ids
+    WHERE sync_state IS NOT NULL AND destination = %(destination)s AND entity_type = %(kind)s
+        AND entity_id COLLATE "C" > %(after)s
+    ORDER BY entity_id COLLATE "C" LIMIT CAST(%(limit)s AS int)"""
+
+_TRY_ACCOUNT_LOCK_SQL: Final = f"""
+    SELECT pg_try_advisory_xact_lock_shared(hashtextextended(%(name)s, {AdvisoryLock.REMOTE_IDS}))"""
+_FORGOTTEN_AT_SQL: Final = f"SELECT {build_forgotten_at_sql('CAST(%(account)s AS text)', '%(destination)s')}"
+
+_LAST_SEQUENCE_SQL: Final = (
+    "SELECT last_seq FROM outbox_event_entities WHERE entity_type = %(type)s AND entity_id = %(id)s"
+)
+
+
+class Entry(NamedTuple):
+    """What the table of remote ids holds for a row."""
+
+    state: SyncState
+    stored: StoredId
+    read_at: float
+    """The time at which the entry was read, in seconds by the database's clock."""
+
+
+class Store:
+    """Runs a sync's statements in the current transaction of ``handle``."""
+
+    def __init__(self, handle: Any, destination: str) -> None:
+        self.handle, self.destination = handle, destination
+        self._run = make_statement_runner(handle)
+
+    def check_access(self) -> None:
+        """Raise ``ConfigurationError`` if the column of the states is missing, or the role lacks a privilege."""
+        _ = self._notes_sql
+
+    def lock_account(self, account: str, forgotten_at: str | None) -> bool:
+        """Keep the account's ids from being forgotten until the transaction ends.
+
+        Return False if that is happening now, or has happened since ``forgotten_at``. See ``events/remote_ids.py``.
+        """
+        name = format_full_name(self.destination, account)
+        [(is_locked,)] = self._run(Statement(_TRY_ACCOUNT_LOCK_SQL, {"name": name}))
+        return bool(is_locked) and self._query(_FORGOTTEN_AT_SQL, account=account)[0][0] == forgotten_at
+
+    def read(self, keys: Collection[Key]) -> dict[Key, Entry]:
+        """Return the entries that exist."""
+        return self._read(keys, lock="")
+
+    def lock(self, keys: Collection[Key], *, create: bool = False) -> dict[Key, Entry]:
+        """Lock and return the entries that exist. With ``create``, insert the others first."""
+        if create and keys:
+            self._execute(_INSERT_SQL, keys=_encode_keys(keys))
+        return self._read(keys, lock="FOR NO KEY UPDATE")
+
+    def save(self, states: Mapping[Key, SyncState]) -> None:
+        """Store the states of entries that this transaction has locked."""
+        if states:
+            values = [{"type": key.kind, "id": key.entity_id, "state": each.to_json()} for key, each in states.items()]
+            self._execute(_SAVE_SQL, states=json.dumps(values))
+
+    def read_notes(self, first_sequences: Mapping[Key, int]) -> defaultdict[Key, list[EmittedNote]]:
+        """Return each row's notes in order, from the given event number on."""
+        notes: defaultdict[Key, list[EmittedNote]] = defaultdict(list)
+        if not first_sequences:
+            return notes
+        keys = [{"type": key.kind, "id": key.entity_id, "seq": first} for key, first in first_sequences.items()]
+        for type_, id_, sequence, transaction, data, error_code in self._query(self._notes_sql, keys=json.dumps(keys)):
+            note = Note.from_data(data and json.loads(data))
+            is_dismissed = error_code in OPERATOR_ACTION_CODES
+            notes[Key.from_entity(type_, id_)].append(EmittedNote(note, sequence, transaction, is_dismissed))
+        return notes
+
+    def read_last_sequence(self, key: Key) -> int:
+        """Return the number of the last event of a row that has one."""
+        [(sequence,)] = self._run(Statement(_LAST_SEQUENCE_SQL, {"type": key.kind, "id": key.entity_id}))
+        return int(sequence)
+
+    def read_statuses(self, keys: Iterable[Key]) -> dict[Key, EventStatus]:
+        """Return the status of each row's latest event, if it has one."""
+        entities_by_account = defaultdict(list)
+        for key in keys:
+            entities_by_account[key.account].append((key.kind, key.reference))
+        statuses = {}
+        for account, entities in entities_by_account.items():
+            for status in get_event_statuses(
+                self.handle,
+                entities=entities,
+                destination=self.destination,
+                account=Account(account) if account else NO_ACCOUNT,
+                latest=True,
+            ):
+                statuses[Key(status.entity[0], str(status.entity[1]), account)] = status
+        return statuses
+
+    def list_known(self, keys: Collection[Key]) -> list[Key]:
+        """Return the rows that have an entry, and so may have a record."""
+        return [Key.from_entity(*each) for each in self._query(_LIST_KNOWN_SQL, keys=_encode_keys(keys))]
+
+    def list_linking(self, key: Key) -> list[Key]:
+        """Return the rows that linked to this one at an attempt that has not succeeded."""
+        return [Key.from_entity(*each) for each in self._query(_LIST_LINKING_SQL, links=json.dumps([key.entity]))]
+
+    def list_synced(self, kind: str, account: str | None, after: Key | None, limit: int) -> list[Key]:
+        """Return a page of the rows that have a state. With ``account``, return only that account's."""
+        first = after.entity_id if after else to_stored_name(account, "")
+        found = self._query(_LIST_SYNCED_SQL, kind=kind, after=first, limit=str(limit))
+        keys = [Key.from_entity(kind, entity_id) for (entity_id,) in found]
+        return [key for key in keys if account in {None, key.account}]
+
+    @cached_property
+    def _notes_sql(self) -> str:
+        access = self._run(Statement(_ACCESS_SQL, {}))
+        if not access:
+            raise ConfigurationError("A Sync needs the column sync_state. Run outbox-mail migrate")
+        [(can_use_states, can_read_table, can_call_function)] = access
+        if not can_use_states or not (can_read_table or can_call_function):
+            raise ConfigurationError(
+                "The application's database role lacks the privileges that a Sync needs. Make it a member of "
+                "outbox_producer, and apply the output of outbox-mail migrate --roles"
+            )
+        notes_sql = build_notes_sql("wanted.type", "wanted.id", "wanted.seq", can_read_table=can_read_table)
+        return _READ_NOTES_SQL.format(notes=notes_sql)
+
+    def _read(self, keys: Collection[Key], lock: str) -> dict[Key, Entry]:
+        if not keys:
+            return {}
+        entries = {}
+        for found in self._query(_READ_SQL.format(lock=lock), keys=_encode_keys(keys)):
+            type_, id_, remote_id, revision, is_stale, url_hash, state_json, read_at = found
+            if remote_id == DELETED:
+                stored = StoredId(None, revision, is_stale=False, url_hash=None)
+            else:
+                stored = StoredId(remote_id, revision, is_stale, url_hash)
+            state = adopt_stored_id(SyncState.from_json(json.loads(state_json or "{}")), stored)
+            entries[Key.from_entity(type_, id_)] = Entry(state, stored, read_at)
+        return entries
+
+    def _query(self, sql: str, **parameters: str) -> Rows:
+        return self._run(Statement(sql, {"destination": self.destination, **parameters}))
+
+    def _execute(self, sql: str, **parameters: str) -> None:
+        self._run(Statement(sql, {"destination": self.destination, **parameters}, returns_rows=False))
+
+
+def is_dismissed(status: EventStatus | None) -> bool:
+    """Return whether an operator has cancelled, skipped or discarded the event."""
+    return status is not None and status.state in OPERATOR_ACTION_CODES
+
+
+def is_dead_letter(status: EventStatus | None) -> bool:
+    """Return whether the event has failed, and awaits a correction or an operator."""
+    return status is not None and status.state == "failed"
+
+
+def is_on_its_way(status: EventStatus | None) -> bool:
+    """Return whether a worker will yet take the event, or has it now."""
+    return status is not None and status.state.status in {"PENDING", "SENDING"}
+
+
+def _encode_keys(keys: Iterable[Key]) -> str:
+    return json.dumps([{"type": key.kind, "id": key.entity_id} for key in keys])

@@ -1,0 +1,257 @@
+"""The ``Sync`` class, through which the application and the workers use a sync."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, asynccontextmanager, contextmanager
+from typing import TYPE_CHECKING, Any
+from uuid import UUID
+
+from outbox_mail.errors import InvalidRequestError
+from outbox_mail.events.request import build_event_row
+from outbox_mail.outbox.own_names import Account
+from outbox_mail.outbox.write.current_account import NO_ACCOUNT, NoAccount
+from outbox_mail.sync.api import Api
+from outbox_mail.sync.kinds import Kind
+from outbox_mail.sync.orm import Orm
+from outbox_mail.sync.saves import SaveReporter
+from outbox_mail.sync.scan import Scan, SyncCounts
+from outbox_mail.sync.source import Source
+
+if TYPE_CHECKING:
+    import httpx
+
+    from outbox_mail.events.destinations.api.event import ApiEvent
+
+
+class Sync:
+    """Keeps the records of one destination in step with the rows of some models. Name it in the destination's ``call``.
+
+    The destination receives what the application has changed, and nothing else. Only ``repair()`` and a replay
+    overwrite what its own users did.
+
+    Args:
+        destination: The name in the destinations file. The destination must subscribe to ``sync.NAME.*``.
+        api: Your subclass of ``Api``, which makes the requests.
+        kinds: The models. List those that others link to first.
+        sessions: A synchronous SQLAlchemy ``sessionmaker`` for the primary database. Workers, ``catch_up()`` and
+            ``repair()`` read the rows through it. Omit it for Django models.
+        account_context: A function that takes an account's id, and returns a context manager in which that account's
+            rows are visible, such as ``schema_context`` of django-tenants. Workers enter it for each event.
+
+    Raises:
+        InvalidRequestError: An argument is invalid, or a model is not supported.
+    """
+
+    def __init__(
+        self,
+        destination: str,
+        api: type[Api],
+        kinds: Sequence[Kind],
+        *,
+        sessions: Any = None,
+        account_context: Callable[[str], AbstractContextManager[Any]] | None = None,
+    ) -> None:
+        _validate_api(api)
+        _validate_kinds(destination, kinds)
+        if account_context is not None and not callable(account_context):
+            raise InvalidRequestError("account_context", "must be a function", "Pass it without calling it")
+        self.api = api
+        self.source = Source(
+            destination, {kind.name: kind for kind in kinds}, _open_orm(kinds, sessions), account_context
+        )
+        self._reporter = SaveReporter(self.source)
+
+    def __call__(self, event: ApiEvent, client: httpx.Client) -> str | None:
+        """Bring the record of the event's row in step, and return its id. Workers call this."""
+        from outbox_mail.sync.attempt import deliver_event  # noqa: PLC0415 - loads httpx, which only workers need
+
+        return deliver_event(self.source, self.api, event, client)
+
+    def watch(self, sessions: Any = None) -> None:
+        """Emit an event whenever the ORM saves a change to a row's mapped fields, in the same transaction.
+
+        Call it when the application starts. In Django, do so in ``AppConfig.ready()``.
+
+        Args:
+            sessions: The SQLAlchemy ``sessionmaker``, ``async_sessionmaker`` or scoped session to watch. By default, it
+                is that of the ``Sync``. Call the method once for each.
+        """
+        self.source.orm.watch(self._reporter, sessions)
+
+    def changed(self, handle: Any, kind: str, ids: Iterable[Any]) -> None:
+        """Emit the events for rows that a bulk statement or raw SQL has inserted or updated, in the same transaction.
+
+        Args:
+            handle: The SQLAlchemy session or connection, or the Django connection, that ran the statement.
+            kind: The name of the rows' ``Kind``. If you have changed children, name their parents.
+            ids: The primary keys of the rows.
+
+        Raises:
+            InvalidRequestError: One of the rows does not exist. Nothing is emitted.
+        """
+        self._reporter.report_changed(handle, self.source.get_kind(kind), ids)
+
+    async def achanged(self, handle: Any, kind: str, ids: Iterable[Any]) -> None:
+        """Like ``changed()``, but for an asynchronous session or an async Django view."""
+        await self.source.orm.run_sync(handle, lambda each: self.changed(each, kind, ids))
+
+    def deleted(
+        self,
+        handle: Any,
+        kind: str,
+        ids: Iterable[Any],
+        *,
+        account: Account | NoAccount | str | int | UUID | None = None,
+    ) -> None:
+        """Emit the events for rows that a bulk statement, raw SQL or the database's cascade deletes.
+
+        Call it in the transaction of the statement, before or after it. A row that still exists keeps its record.
+
+        Args:
+            handle: As in ``changed()``.
+            kind: The name of the rows' ``Kind``.
+            ids: The primary keys of the rows.
+            account: The account of those rows that are already gone. It is required if the kind has an ``account``
+                function.
+        """
+        self._reporter.report_deleted(handle, self.source.get_kind(kind), ids, account)
+
+    async def adeleted(
+        self,
+        handle: Any,
+        kind: str,
+        ids: Iterable[Any],
+        *,
+        account: Account | NoAccount | str | int | UUID | None = None,
+    ) -> None:
+        """Like ``deleted()``, but for an asynchronous session or an async Django view."""
+        await self.source.orm.run_sync(handle, lambda each: self.deleted(each, kind, ids, account=account))
+
+    @contextmanager
+    def receiving(self, handle: Any) -> Iterator[None]:
+        """Return a context in which to apply changes that came from the destination. They are not sent back to it.
+
+        Args:
+            handle: The SQLAlchemy session or the Django connection that saves the changes. A session is flushed when
+                the block starts and when it ends. In Django, the block is atomic.
+        """
+        orm = self.source.orm
+        orm.flush(handle)
+        with orm.join_transaction(handle), orm.mark_as_receiving(handle):
+            yield
+            orm.flush(handle)
+
+    @asynccontextmanager
+    async def areceiving(self, handle: Any) -> AsyncIterator[None]:
+        """Like ``receiving()``, but for an asynchronous session or an async Django view, where it is not atomic."""
+        orm = self.source.orm
+        await orm.run_sync(handle, orm.flush)
+        with orm.mark_as_receiving(handle):
+            yield
+            await orm.run_sync(handle, orm.flush)
+
+    def link(self, handle: Any, kind: str, id: Any, remote_id: str | int | UUID) -> None:  # noqa: A002 - the usual name
+        """Declare that the destination already has a row as it is now, for example because the record began there.
+
+        Call it in the transaction that inserts the row. Otherwise a worker may create a second record first.
+
+        Args:
+            handle: As in ``changed()``.
+            kind: The name of the row's ``Kind``.
+            id: The primary key of the row.
+            remote_id: The id of the record. It need not have the row's reference.
+        """
+        self._reporter.link(handle, self.source.get_kind(kind), id, remote_id)
+
+    async def alink(self, handle: Any, kind: str, id: Any, remote_id: str | int | UUID) -> None:  # noqa: A002
+        """Like ``link()``, but for an asynchronous session or an async Django view."""
+        await self.source.orm.run_sync(handle, lambda each: self.link(each, kind, id, remote_id))
+
+    def catch_up(
+        self,
+        *,
+        account: Account | NoAccount | str | int | UUID | None = None,
+        progress: Callable[[SyncCounts], object] | None = None,
+    ) -> SyncCounts:
+        """Emit events at bulk priority for the rows that have changed without one. It makes no request.
+
+        Run it once to load your existing rows, and then every night. It uses transactions of its own.
+
+        Args:
+            account: The account whose rows to read. By default, it reads all rows, or the current account's if the
+                ``Sync`` has an ``account_context``.
+            progress: A function that receives the counts so far, after every 500 rows.
+        """
+        return Scan(self.source, None, account, progress).catch_up()
+
+    def repair(
+        self,
+        kind: str | None = None,
+        ids: Iterable[Any] | None = None,
+        *,
+        account: Account | NoAccount | str | int | UUID | None = None,
+        progress: Callable[[SyncCounts], object] | None = None,
+    ) -> SyncCounts:
+        """Emit events that overwrite whatever differs in the destination, including what its own users have changed.
+
+        Args:
+            kind: The name of the only ``Kind`` to repair.
+            ids: The primary keys of the only rows to repair, at their kind's priority. Without it, the events have bulk
+                priority, and a row that an operator has given up is skipped.
+            account: As in ``catch_up()``.
+            progress: As in ``catch_up()``.
+        """
+        if ids is not None and kind is None:
+            raise InvalidRequestError("kind", "is required with ids", "Pass the name of the rows' Kind")
+        scan = Scan(self.source, kind, account, progress)
+        return scan.repair() if ids is None else scan.repair_rows(ids)
+
+
+def _open_orm(kinds: Sequence[Kind], sessions: Any) -> Orm:
+    if sessions is not None:
+        from outbox_mail.sync.sqlalchemy_orm import SqlAlchemyOrm  # noqa: PLC0415 - a Django project does not need it
+
+        return SqlAlchemyOrm(kinds, sessions)
+    for kind in kinds:
+        if not hasattr(kind.model, "_meta"):
+            advice = "For SQLAlchemy models, pass your sessionmaker"
+            raise InvalidRequestError("sessions", f"is required, because {kind.name} is not a Django model", advice)
+    from outbox_mail.sync.django_orm import DjangoOrm  # noqa: PLC0415 - an optional dependency
+
+    return DjangoOrm(kinds)
+
+
+def _validate_api(api: Any) -> None:
+    if not (isinstance(api, type) and issubclass(api, Api)):
+        raise InvalidRequestError("api", "must be a subclass of Api", "Pass the class, not an instance")
+    if missing := sorted(api.__abstractmethods__):
+        raise InvalidRequestError("api", f"{api.__name__} lacks {', '.join(missing)}", "Define these methods")
+    for name in ("fetch", "search", "create", "update", "delete"):
+        method = getattr(api, name)
+        if inspect.iscoroutinefunction(method) or inspect.isasyncgenfunction(method):
+            raise InvalidRequestError("api", f"{api.__name__}.{name}() is async", "Define it with def")
+
+
+def _validate_kinds(destination: str, kinds: Sequence[Kind]) -> None:
+    if not isinstance(kinds, list | tuple) or not kinds or not all(isinstance(kind, Kind) for kind in kinds):
+        raise InvalidRequestError("kinds", "must be a list of Kind objects", "Pass at least one")
+    if len({kind.name for kind in kinds}) < len(kinds):
+        raise InvalidRequestError("kinds", "has two kinds with the same name", "Give each a name of its own")
+    for index, kind in enumerate(kinds):
+        field = f"kinds[{index}]"
+        # A name or priority that emit() would refuse must not first show in the application's save.
+        event = {"type": f"sync.{destination}.{kind.name}", "data": {}, "entity": (kind.name, 1)}
+        try:
+            build_event_row(event | {"priority": kind.priority, "account": NO_ACCOUNT})
+        except InvalidRequestError as error:
+            raise InvalidRequestError(field, f"its events would be invalid ({error})", "Correct that value") from None
+        if not callable(kind.fields) or not (kind.when is None or callable(kind.when)):
+            raise InvalidRequestError(field, "fields and when must be functions", "Pass functions that take a row")
+        if not (kind.account is None or kind.account is NO_ACCOUNT or callable(kind.account)):
+            raise InvalidRequestError(
+                f"{field}.account", "is not a function", "Pass one that takes a row, or NO_ACCOUNT"
+            )
+        if isinstance(kind.children, str) or isinstance(kind.volatile, str):
+            raise InvalidRequestError(field, "children and volatile must be lists", "Pass a list, as in ['lines']")
