@@ -30,6 +30,8 @@ FORMAT_17_RELEASE: Final = "fd3a97e933834888a16f20fb6436d1dcd383760a"
 """Version 0.6.0."""
 FORMAT_19_RELEASE: Final = "a9bf992e84bace61b0d842292c35a5d0b52544ab"
 """Version 0.7.0."""
+FORMAT_20_RELEASE: Final = "9031fa9308c51ba9e78cad7cdfee2c5261fbeb01"
+"""Version 0.8.0."""
 
 
 @pytest.fixture(scope="session")
@@ -78,6 +80,12 @@ def format_17_release(root: Path, tmp_path_factory: pytest.TempPathFactory) -> P
 def format_19_release(root: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A checkout of the release with database format 19, in which messages can belong to accounts."""
     return _check_out(root, FORMAT_19_RELEASE, tmp_path_factory)
+
+
+@pytest.fixture(scope="session")
+def format_20_release(root: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A checkout of the release with database format 20, whose manual has a sync recipe to copy."""
+    return _check_out(root, FORMAT_20_RELEASE, tmp_path_factory)
 
 
 @pytest.fixture

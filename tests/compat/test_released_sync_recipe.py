@@ -1,4 +1,4 @@
-"""The sync recipe of 0.7.0 still works, but fails under each habit that the current recipe survives."""
+"""The sync recipe of 0.7.0 still works, but fails under each habit that the recipe of 0.8.0 survives."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from tests.support.synced_shop import list_released_modules, open_shop
 __all__ = ["open_shop"]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("habit", HABITS)
 def test_released_function_fails(open_shop, format_19_release: Path, connection, habit: str) -> None:
     shop = open_shop(list_released_modules(format_19_release), deadline_seconds=DEADLINE_SECONDS)

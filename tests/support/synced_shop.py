@@ -1,4 +1,4 @@
-"""The application of the guide to syncing, which runs the guide's own modules in a real relay and worker."""
+"""The application of the sync recipes in released manuals, which runs their modules in a real relay and worker."""
 
 from __future__ import annotations
 
@@ -14,19 +14,23 @@ import pytest
 
 from outbox_mail import EventStatus, get_event_statuses
 from outbox_mail.testing.deployment import Deployment
-from tests.support.guides import GUIDES
 from tests.support.mock_apis.example_deployment import SECRETS, redirect_to_mock
 from tests.support.mock_apis.rest_erp import MockRestErp
 
 
-def read_snippets(language: str, guides: Path = GUIDES) -> list[str]:
+def read_snippets(language: str, checkout: Path) -> list[str]:
     """Return the guide's code blocks. The package is renamed, because other tests import packages named "shop"."""
-    page = re.sub(r"\bshop(?=\.\w)", "synced_shop", (guides / "keep-an-erp-in-step.md").read_text())
+    page = re.sub(r"\bshop(?=\.\w)", "synced_shop", (checkout / "docs/how-to/keep-an-erp-in-step.md").read_text())
     return re.findall(rf"```{language}\n(.*?)```", page, re.DOTALL)
 
 
-ROWS, LISTENERS, DJANGO_ROWS, DJANGO_LISTENERS, ERP, UNIT_TEST, SYNCING = read_snippets("python")
-[DESTINATIONS] = read_snippets("toml")
+DESTINATIONS = """
+[destinations.erp]
+url = "https://erp.example/api/"
+call = "synced_shop.erp:send"
+headers = { Authorization = "env:ERP_AUTHORIZATION" }
+events = ["*.sync"]
+"""
 MODELS = """
 import os
 import psycopg
@@ -64,21 +68,24 @@ class Line(Base):
 """
 
 
-def list_recipe_modules(*, search_delay_seconds: float = 0, postpone_seconds: float = 1) -> dict[str, str]:
-    """Return the guide's modules. Only its two waits are shortened."""
-    assert "search_delay_seconds = 5" in ERP
-    assert "30 if failing else 5" in SYNCING
+def list_recipe_modules(
+    checkout: Path, *, search_delay_seconds: float = 0, postpone_seconds: float = 1
+) -> dict[str, str]:
+    """Return the modules of 0.8.0's guide. Only its two waits are shortened."""
+    rows, listeners, _, _, erp, _, syncing = read_snippets("python", checkout)
+    assert "search_delay_seconds = 5" in erp
+    assert "30 if failing else 5" in syncing
     return {
-        "rows": ROWS,
-        "listeners": LISTENERS,
-        "erp": ERP.replace("search_delay_seconds = 5", f"search_delay_seconds = {search_delay_seconds}"),
-        "syncing": SYNCING.replace("30 if failing else 5", str(postpone_seconds)),
+        "rows": rows,
+        "listeners": listeners,
+        "erp": erp.replace("search_delay_seconds = 5", f"search_delay_seconds = {search_delay_seconds}"),
+        "syncing": syncing.replace("30 if failing else 5", str(postpone_seconds)),
     }
 
 
 def list_released_modules(checkout: Path) -> dict[str, str]:
     """Return the modules of 0.7.0's guide, whose application calls ``sync_order()`` and the like itself."""
-    sync, rows, _, erp, load, _ = read_snippets("python", checkout / "docs/how-to")
+    sync, rows, _, erp, load, _ = read_snippets("python", checkout)
     return {"sync": sync, "rows": rows, "erp": erp.replace("PostponeEvent(30,", "PostponeEvent(1,"), "load": load}
 
 

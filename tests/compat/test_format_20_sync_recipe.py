@@ -1,4 +1,4 @@
-"""The modules in the guide to syncing run in a real relay and worker, against a mock ERP."""
+"""The sync recipe that users copied from the manual of 0.8.0 still runs in a real relay and worker."""
 
 from __future__ import annotations
 
@@ -21,10 +21,6 @@ from tests.support.mock_apis.example_deployment import count_deliveries
 from tests.support.mock_apis.rest_erp import INCOMPLETE_NAME, MockRestErp
 from tests.support.mock_apis.server import Request, Response
 from tests.support.synced_shop import (
-    DJANGO_LISTENERS,
-    DJANGO_ROWS,
-    SYNCING,
-    UNIT_TEST,
     Shop,
     list_recipe_modules,
     open_shop,
@@ -33,8 +29,6 @@ from tests.support.synced_shop import (
 )
 
 __all__ = ["open_shop"]
-
-NIGHTLY, REPLAY = read_snippets("sh")
 
 DJANGO_MODELS = """
 from django.db import models
@@ -132,8 +126,8 @@ assert connection.connection is None
 
 
 @pytest.fixture
-def shop(open_shop) -> Shop:
-    return open_shop(list_recipe_modules())
+def shop(open_shop, format_20_release: Path) -> Shop:
+    return open_shop(list_recipe_modules(format_20_release))
 
 
 def build_runner(shop: Shop) -> InProcessRunner:
@@ -153,10 +147,6 @@ def fail_once(shop: Shop, method: str, path: str, response: Response) -> None:
         return response
 
     shop.erp.handle = handle
-
-
-def test_example_contains_the_module_to_copy(root: Path) -> None:
-    assert (root / "examples/api_destinations/syncing.py").read_text() == SYNCING
 
 
 def test_rejected_order_arrives_with_its_payment_once_corrected(shop: Shop) -> None:
@@ -194,6 +184,7 @@ def test_order_waits_for_a_rejected_customer_only_if_the_customer_is_new(shop: S
     assert shop.read_erp_order() == ("open", [(1, 2), (1, 3)], [])
 
 
+@pytest.mark.release
 def test_order_that_is_placed_cancelled_and_edited_in_an_outage_is_cancelled(shop: Shop) -> None:
     shop.place_first_order()
     shop.save("order", 42, status="cancelled")
@@ -209,6 +200,7 @@ def test_order_that_is_placed_cancelled_and_edited_in_an_outage_is_cancelled(sho
     ) == [(2,)]
 
 
+@pytest.mark.release
 def test_paid_order_arrives_although_its_product_and_customer_were_archived_in_an_outage(shop: Shop) -> None:
     shop.place_first_order()
     shop.save("order", 42, paid_cents=500)
@@ -222,6 +214,7 @@ def test_paid_order_arrives_although_its_product_and_customer_were_archived_in_a
     assert [each["archived"] for each in shop.erp.tables["products"].values()] == [True]
 
 
+@pytest.mark.release
 def test_earlier_event_waits_for_a_product_that_only_a_later_event_requires(shop: Shop) -> None:
     shop.place_first_order()
     shop.save("product", 2, name="")
@@ -242,6 +235,7 @@ def test_earlier_event_waits_for_a_product_that_only_a_later_event_requires(shop
     assert shop.read_erp_order() == ("open", [(2, 1)], [])
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("was_created", [True, False])
 def test_row_that_changes_between_two_attempts_is_created_once(shop: Shop, was_created: bool) -> None:
     def fail_first_order(request: Request) -> Response:
@@ -263,8 +257,9 @@ def test_row_that_changes_between_two_attempts_is_created_once(shop: Shop, was_c
     assert shop.erp.counts["reused key"] == (0 if was_created else 1)
 
 
-def test_order_is_not_created_again_after_a_call_that_failed_later(open_shop) -> None:
-    shop = open_shop(list_recipe_modules(search_delay_seconds=4))
+@pytest.mark.release
+def test_order_is_not_created_again_after_a_call_that_failed_later(open_shop, format_20_release: Path) -> None:
+    shop = open_shop(list_recipe_modules(format_20_release, search_delay_seconds=4))
     shop.erp.search_delay_seconds, shop.erp.remembers_keys = 4, False
     fail_once(shop, "POST", "/api/invoices", Response(500))
     shop.place_first_order()
@@ -276,6 +271,7 @@ def test_order_is_not_created_again_after_a_call_that_failed_later(open_shop) ->
     assert shop.read_erp_order() == ("open", [(1, 2)], [500])
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("cause", ["line", "lock", "product", "invoice"])
 def test_cancellation_arrives_whatever_else_is_rejected(shop: Shop, cause: str) -> None:
     shop.place_first_order()
@@ -301,6 +297,7 @@ def test_cancellation_arrives_whatever_else_is_rejected(shop: Shop, cause: str) 
     shop.wait_for(*{"line": [], "lock": [], "product": ["product http_422"], "invoice": ["order http_422"]}[cause])
 
 
+@pytest.mark.release
 def test_read_only_order_is_reopened_before_it_is_edited(shop: Shop) -> None:
     shop.erp.has_read_only_records = True
     shop.place_first_order()
@@ -314,6 +311,7 @@ def test_read_only_order_is_reopened_before_it_is_edited(shop: Shop) -> None:
     assert shop.read_erp_order() == ("open", [(1, 3)], [500])
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("entity", [("customer", 7), ("product", 1)], ids=["customer", "product"])
 def test_correction_releases_only_the_rejected_orders(shop: Shop, entity: tuple[str, int]) -> None:
     shop.place_first_order()
@@ -332,6 +330,7 @@ def test_correction_releases_only_the_rejected_orders(shop: Shop, entity: tuple[
     assert shop.count_events("order", 42) == events_of_sent_order
 
 
+@pytest.mark.release
 def test_order_of_120_lines_takes_five_requests_and_a_guests_order_arrives(shop: Shop) -> None:
     shop.add_shared_products(range(1, 121))
     shop.save("order", 42, lines=[(id_, 1) for id_ in range(1, 121)])
@@ -343,8 +342,9 @@ def test_order_of_120_lines_takes_five_requests_and_a_guests_order_arrives(shop:
     assert shop.erp.counts.total() == 5
 
 
-def test_orders_restore_all_the_products_that_a_clerk_deleted_at_once(open_shop) -> None:
-    shop = open_shop(list_recipe_modules(postpone_seconds=600))
+@pytest.mark.release
+def test_orders_restore_all_the_products_that_a_clerk_deleted_at_once(open_shop, format_20_release: Path) -> None:
+    shop = open_shop(list_recipe_modules(format_20_release, postpone_seconds=600))
     shop.add_shared_products(range(1, 4))
     shop.erp.tables["products"].clear()
     shop.save("order", 42, lines=[(1, 1), (2, 1), (3, 1)])
@@ -357,6 +357,7 @@ def test_orders_restore_all_the_products_that_a_clerk_deleted_at_once(open_shop)
     ]
 
 
+@pytest.mark.release
 def test_listener_emits_for_every_kind_of_change_and_follows_savepoints(shop: Shop) -> None:
     models = shop.models
     shop.place_first_order()
@@ -381,6 +382,7 @@ def test_listener_emits_for_every_kind_of_change_and_follows_savepoints(shop: Sh
     assert (shop.count_events("customer", 7), shop.count_events("product", 2)) == (2, 0)
 
 
+@pytest.mark.release
 def test_moved_line_syncs_both_orders(shop: Shop) -> None:
     shop.place_first_order()
 
@@ -393,6 +395,7 @@ def test_moved_line_syncs_both_orders(shop: Shop) -> None:
     assert (shop.count_events("order", 42), shop.count_events("order", 43)) == (2, 2)
 
 
+@pytest.mark.release
 def test_new_line_and_payment_do_not_deadlock(shop: Shop) -> None:
     shop.place_first_order()
 
@@ -407,6 +410,7 @@ def test_new_line_and_payment_do_not_deadlock(shop: Shop) -> None:
     assert shop.count_events("order", 42) == 4
 
 
+@pytest.mark.release
 def test_archived_product_stays_archived_if_its_new_name_is_rejected(shop: Shop) -> None:
     shop.save("product", 1, archived=True)
     shop.start()
@@ -418,7 +422,10 @@ def test_archived_product_stays_archived_if_its_new_name_is_rejected(shop: Shop)
     assert shop.describe_records() == ["products 1 A name True"]
 
 
-def test_nightly_sync_catches_a_bulk_update_and_restores_what_a_clerk_deleted(shop: Shop) -> None:
+def test_nightly_sync_catches_a_bulk_update_and_restores_what_a_clerk_deleted(
+    shop: Shop, format_20_release: Path
+) -> None:
+    nightly, _ = read_snippets("sh", format_20_release)
     shop.place_first_order()
     shop.start()
     shop.wait_for()
@@ -432,12 +439,13 @@ def test_nightly_sync_catches_a_bulk_update_and_restores_what_a_clerk_deleted(sh
     assert shop.list_unsent() == []
     shop.erp.tables["orders"].clear()
     shop.erp.tables["products"].clear()
-    run_python(shop, *shlex.split(NIGHTLY)[1:])
+    run_python(shop, *shlex.split(nightly)[1:])
     shop.wait_for()
 
     assert shop.describe_records() == shop.describe_rows()
 
 
+@pytest.mark.release
 def test_synced_row_reads_as_sent_after_retention(shop: Shop, connection) -> None:
     shop.place_first_order()
     shop.start()
@@ -455,7 +463,11 @@ def test_synced_row_reads_as_sent_after_retention(shop: Shop, connection) -> Non
     assert [shop.get_status(*entity).state for entity in [("order", 42), ("customer", 7)]] == ["sent", "sent"]
 
 
-def test_replay_restores_records_whose_first_events_were_removed(shop: Shop, connection) -> None:
+@pytest.mark.release
+def test_replay_restores_records_whose_first_events_were_removed(
+    shop: Shop, connection, format_20_release: Path
+) -> None:
+    _, replay = read_snippets("sh", format_20_release)
     shop.place_first_order()
     shop.start()
     shop.wait_for()
@@ -465,12 +477,13 @@ def test_replay_restores_records_whose_first_events_were_removed(shop: Shop, con
     shop.wait_for()
     shop.erp.restore()
 
-    assert build_runner(shop)(*shlex.split(REPLAY)[1:], "--yes").code == 0
+    assert build_runner(shop)(*shlex.split(replay)[1:], "--yes").code == 0
     shop.wait_for()
 
     assert shop.read_erp_order() == ("cancelled", [(1, 2)], [500])
 
 
+@pytest.mark.release
 def test_missing_row_is_refused_without_a_request(shop: Shop) -> None:
     result = run_api_function(import_module("synced_shop.erp").send, type="order.sync", entity=("order", 42))
 
@@ -478,6 +491,7 @@ def test_missing_row_is_refused_without_a_request(shop: Shop) -> None:
     assert result.error.code == "event_refused"
 
 
+@pytest.mark.release
 def test_connection_is_released_before_each_request(shop: Shop) -> None:
     shop.place_first_order()
     checked_out = []
@@ -496,10 +510,10 @@ def test_connection_is_released_before_each_request(shop: Shop) -> None:
     assert (result.outcome, checked_out) == ("sent", [0, 0])
 
 
-def test_django_application_syncs_every_save(shop: Shop) -> None:
-    write_modules(
-        shop.package, models=DJANGO_MODELS, settings=DJANGO_SETTINGS, rows=DJANGO_ROWS, listeners=DJANGO_LISTENERS
-    )
+@pytest.mark.release
+def test_django_application_syncs_every_save(shop: Shop, format_20_release: Path) -> None:
+    rows, listeners = read_snippets("python", format_20_release)[2:4]
+    write_modules(shop.package, models=DJANGO_MODELS, settings=DJANGO_SETTINGS, rows=rows, listeners=listeners)
     shop.deployment.environment["DJANGO_SETTINGS_MODULE"] = "synced_shop.settings"
     shop.start()
 
@@ -512,5 +526,6 @@ def test_django_application_syncs_every_save(shop: Shop) -> None:
 
 
 @pytest.mark.usefixtures("shop")
-def test_example_test_passes() -> None:
-    exec(f"{UNIT_TEST}\ntest_existing_customer_is_updated()", {})
+def test_example_test_passes(format_20_release: Path) -> None:
+    unit_test = read_snippets("python", format_20_release)[5]
+    exec(f"{unit_test}\ntest_existing_customer_is_updated()", {})

@@ -1,8 +1,9 @@
-"""With the code of the guide to syncing, an ERP ends equal to the shop, whatever its habits and outages."""
+"""With the sync recipe of 0.8.0, an ERP ends equal to the shop, whatever its habits and outages."""
 
 from __future__ import annotations
 
 import time
+from pathlib import Path
 from random import Random
 
 import pytest
@@ -11,7 +12,6 @@ from tests.support.erp_habits import DEADLINE_SECONDS, HABITS, SEARCH_DELAY_SECO
 from tests.support.mock_apis.rest_erp import INCOMPLETE_NAME, MockRestErp
 from tests.support.mock_apis.server import Request, Response
 from tests.support.synced_shop import Shop, list_recipe_modules, open_shop
-from tests.support.tiers import defer_further_cases
 
 __all__ = ["open_shop"]
 
@@ -78,12 +78,13 @@ class History:
         return None if is_faulty else response
 
 
-@pytest.mark.parametrize("seed", defer_further_cases(range(4), keep=1))
-@pytest.mark.parametrize("habit", [*HABITS, pytest.param("all", marks=pytest.mark.release)])
-def test_erp_ends_equal_to_the_shop(open_shop, habit: str, seed: int) -> None:
+@pytest.mark.release
+@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("habit", [*HABITS, "all"])
+def test_erp_ends_equal_to_the_shop(open_shop, format_20_release: Path, habit: str, seed: int) -> None:
     habits = list(HABITS) if habit == "all" else [habit]
     delay_seconds = SEARCH_DELAY_SECONDS if "lagging_search" in habits else 0
-    modules = list_recipe_modules(search_delay_seconds=delay_seconds)
+    modules = list_recipe_modules(format_20_release, search_delay_seconds=delay_seconds)
     shop = open_shop(modules, deadline_seconds=DEADLINE_SECONDS + delay_seconds)
     start_shop(shop, habits)
     for name in habits:
