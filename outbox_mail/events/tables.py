@@ -218,6 +218,24 @@ outbox_event_remote_ids: Final = Table(
         server_default="0",
         comment="A counter that stops a call in progress from overwriting a later change",
     ),
+    Column(
+        "sync_state",
+        JSONB,
+        comment="Digests of the fields that a Sync has written, and its last attempt; NULL without a Sync",
+    ),
+    Index(
+        "outbox_event_remote_ids_links",
+        text("(sync_state -> 'links')"),
+        postgresql_using="gin",
+        postgresql_where=text("sync_state -> 'links' IS NOT NULL"),
+    ),
+    Index(
+        "outbox_event_remote_ids_synced",
+        "destination",
+        "entity_type",
+        text('entity_id COLLATE "C"'),
+        postgresql_where=text("sync_state IS NOT NULL"),
+    ),
     comment="Each destination's own id for an entity. Retention never deletes these rows",
 )
 

@@ -43,10 +43,22 @@ _PREBUILT_INDEXES: Final = {
     f"email_messages_account_ahead ON email_messages {_ACCOUNT_INDEX}": "0022",
     "email_messages_tags_ahead ON email_messages USING gin (tags) WHERE tags <> '{}'::text[]": "0022",
     f"outbox_events_account_ahead ON outbox_events {_ACCOUNT_INDEX}": "0022",
+    "outbox_event_remote_ids_links_ahead ON outbox_event_remote_ids USING gin ((sync_state -> 'links')) "
+    "WHERE sync_state -> 'links' IS NOT NULL": "0023",
+    "outbox_event_remote_ids_synced_ahead ON outbox_event_remote_ids "
+    '(destination, entity_type, entity_id COLLATE "C") WHERE sync_state IS NOT NULL': "0023",
 }
 """The indexes that are built concurrently before migrating, so that building them does not block writes.
 
 Each key is an index definition, and each value is the revision that needs the index.
+"""
+_REVISIONS_WITH_COLUMNS: Final = {
+    "email_messages_lane_ahead": "0021_index_lanes_and_waits",
+    "outbox_event_remote_ids_links_ahead": "0023_remember_synced_fields",
+}
+"""Maps the first index of each revision that indexes its own new columns to the revision's module.
+
+The columns are added just before that index is built, so earlier builds wait for old transactions without blocking.
 """
 _CANCEL_BLOCKED_SQL: Final = """
     SELECT pg_cancel_backend(pid) FROM pg_stat_activity a JOIN pg_locks l USING (pid)
@@ -59,7 +71,7 @@ def list_indexes_to_prebuild(run_query: QueryRunner, pending: Sequence[Revision]
     if "0001" in ids:
         return []
     # A table that is created or recreated by this run is empty, so its index can be built in the transaction.
-    missing = list_missing_tables(run_query, ["email_messages", "outbox_event_deliveries", "outbox_events"])
+    missing = list_missing_tables(run_query, {index.split()[2] for index in _PREBUILT_INDEXES})
     # The caller finds the schema through the email table.
     if "email_messages" in missing:
         return []
@@ -101,9 +113,9 @@ def prebuild_indexes(
         )
         try:
             for statement in statements:
-                # This is the first index of revision 0021. Earlier builds wait for old transactions without blocking.
-                if statement.startswith("CREATE INDEX CONCURRENTLY email_messages_lane_ahead"):
-                    _add_indexed_columns(connection, quoted_schema, lock_timeout_seconds)
+                index_name = statement.removeprefix("CREATE INDEX CONCURRENTLY ").split()[0]
+                if module := _REVISIONS_WITH_COLUMNS.get(index_name):
+                    _add_indexed_columns(connection, module, quoted_schema, lock_timeout_seconds)
                 connection.execute(statement.encode())
         except psycopg.errors.LockNotAvailable as error:
             raise MigrationError(
@@ -117,9 +129,11 @@ def prebuild_indexes(
             ) from error
 
 
-def _add_indexed_columns(connection: psycopg.Connection[Any], quoted_schema: str, lock_timeout_seconds: float) -> None:
-    """Add the columns of revision 0021, which must be committed before they can be indexed concurrently."""
-    revision = run_path(str(find_migrations_folder() / "versions" / "0021_index_lanes_and_waits.py"))
+def _add_indexed_columns(
+    connection: psycopg.Connection[Any], module: str, quoted_schema: str, lock_timeout_seconds: float
+) -> None:
+    """Add the columns of a revision, which must be committed before they can be indexed concurrently."""
+    revision = run_path(str(find_migrations_folder() / "versions" / f"{module}.py"))
     # Applications lock these tables in any order, so one transaction for all of them could deadlock.
     for table, statement in revision["ALTER_TABLES"].items():
         try:

@@ -136,6 +136,21 @@ _EMIT_COLUMNS: Final = (
     "account",
 )
 _EVENT_COLUMNS: Final = (*_EMIT_COLUMNS, "position", "created_at", "routed_at")
+# Support staff cannot read sync_state, because a short value can be guessed from its digest.
+_REMOTE_ID_COLUMNS: Final = (
+    "entity_type",
+    "entity_id",
+    "destination",
+    "remote_id",
+    "seq",
+    "id",
+    "first_seq",
+    "assigned_seq",
+    "assigned_at",
+    "url_hash",
+    "stale",
+    "revision",
+)
 
 # The columns that change during delivery.
 _TRANSITION_COLUMNS: Final = (
@@ -254,6 +269,13 @@ _PRODUCER: Final = (
     *_READ_STATUSES,
 )
 
+# A Sync uses the application's connections, even in a worker. The API's role runs no Sync.
+_SYNC: Final = (
+    Grant(_READ, _REMOTE_IDS, ("revision", "url_hash", "assigned_at", "sync_state")),
+    Grant("INSERT", _REMOTE_IDS, ("entity_type", "entity_id", "destination", "remote_id", "seq", "stale")),
+    Grant("UPDATE", _REMOTE_IDS, ("sync_state",)),
+)
+
 _RELAY: Final = (
     Grant(_READ, (MAIL.table,), (*_STATE_COLUMNS, *_EMAIL_COLUMNS)),
     Grant(_READ, (EVENTS.table,), (*_STATE_COLUMNS, *_DELIVERY_COLUMNS, "waits_for")),
@@ -330,7 +352,8 @@ _SUPPORT: Final = (
         _READ,
         (*_ATTEMPTS, *_HOLDS, *_SEARCH, "outbox_journal", "outbox_minutes", "outbox_processes", "outbox_relay_state"),
     ),
-    Grant(_READ, (*_ROUTES, *_REMOTE_IDS, VERSION_TABLE)),
+    Grant(_READ, (*_ROUTES, VERSION_TABLE)),
+    Grant(_READ, _REMOTE_IDS, _REMOTE_ID_COLUMNS),
     Grant(_READ, (*_FEEDBACK, *_SUPPRESSIONS)),
 )
 
@@ -413,10 +436,10 @@ _CONSOLE: Final = (
 
 DATABASE_ROLES: Final[Mapping[str, DatabaseRole]] = {
     "producer": DatabaseRole(
-        "Your applications: `enqueue`, `emit`, `cancel`, the status calls, the calls on an account's remote ids, and "
-        "the inbox for received events",
+        "Your applications: `enqueue`, `emit`, `cancel`, the status calls, the calls on an account's remote ids, a "
+        "`Sync`, and the inbox for received events",
         "cannot read parameters or event data, or change messages except by cancelling emails",
-        _PRODUCER,
+        (*_PRODUCER, *_SYNC),
         ("send-test",),
     ),
     "api": DatabaseRole(

@@ -21,6 +21,7 @@ from outbox_mail.operations.schema.grants import ALL_SEQUENCES, DATABASE_ROLES, 
 from outbox_mail.operations.schema.version import LATEST_VERSION, OPTIONAL_TABLES
 from outbox_mail.outbox.db.locks import AdvisoryLock
 from outbox_mail.outbox.holds.account_errors import build_account_errors_function_sql
+from outbox_mail.sync.note_reader import build_notes_function_sql
 
 _MAX_PREFIX_CHARS: Final = 40
 
@@ -28,6 +29,7 @@ _COLUMNS_BY_REVISION: Final = {
     "0017": ("replaced_types", "required_entities", "is_replacing"),
     "0019": ("retried_types",),
     "0021": ("waits_for", "account"),
+    "0023": ("sync_state",),
 }
 """The columns that are granted only if they exist, because producers also use the roles on an older schema."""
 _RECENT_COLUMNS: Final = frozenset(column for columns in _COLUMNS_BY_REVISION.values() for column in columns)
@@ -55,7 +57,8 @@ END IF;"""
 _RECENT_GRANTS_SQL: Final = """\
 -- These columns exist from migration {version}, and producers also work without them.
 IF EXISTS (SELECT FROM pg_attribute WHERE attname = '{column}'
-    AND attrelid IN ('outbox_events'::regclass, 'outbox_event_deliveries'::regclass)) THEN
+    AND attrelid IN ('outbox_events'::regclass, 'outbox_event_deliveries'::regclass, 'outbox_event_remote_ids'::regclass)
+) THEN
 {grants}
 END IF;"""
 
@@ -154,6 +157,7 @@ def _generate_role_statements(schema: str, prefix: str) -> Iterator[str]:
     yield build_error_details_function_sql(f"{prefix}producer")
     yield build_account_errors_function_sql(f"{prefix}producer", MAIL, EVENTS)
     yield build_change_function_sql(f"{prefix}producer")
+    yield build_notes_function_sql(f"{prefix}producer")
     yield AUDIT_LOG_GUARD_SQL
     yield "END $grants$;"
     yield "COMMIT;"

@@ -45,12 +45,15 @@ _LANES_VERSION: Final = "0021"
 """The revision that adds the lane indexes, ``account`` and ``waits_for``."""
 _RECIPIENT_ORDER_VERSION: Final = "0022"
 """The revision from which one person's emails keep their order, and ``cancel()`` finds copies, accounts and tags."""
+_SYNC_VERSION: Final = "0023"
+"""The revision that adds the column in which a ``Sync`` remembers what it has written."""
 REQUIRED_VERSION: Final = _LANES_VERSION
 """The oldest revision that services and commands support, which is the last one of the previous release."""
 OPTIONAL_FEATURES: Final = {
     _RECIPIENT_ORDER_VERSION: (
         "ordered delivery of one person's emails, or cancel() by account, by tag or on the copies of an email"
     ),
+    _SYNC_VERSION: "outbox_mail.sync",
 }
 """Maps each revision that no process requires to the feature that does."""
 OPTIONAL_OBJECTS: Final = {
@@ -60,6 +63,7 @@ OPTIONAL_OBJECTS: Final = {
         "email_messages_tags",
         "outbox_events_account",
     ),
+    _SYNC_VERSION: ("outbox_event_remote_ids_links", "outbox_event_remote_ids_synced"),
 }
 """Maps each optional revision to the indexes and CHECK constraints that it creates."""
 OPTIONAL_TABLES: Final = {"email_outbox_files": _ATTACHMENTS_VERSION}
@@ -82,6 +86,10 @@ _HAS_LANES_SQL: Final = """
 _HAS_RECIPIENT_INDEX_SQL: Final = """
     SELECT true FROM pg_index JOIN pg_class c ON c.oid = indexrelid
     WHERE indrelid = to_regclass('email_messages') AND c.relname = 'email_messages_recipient'"""
+# The column does not show this, because it is added before its indexes are built.
+_HAS_SYNC_INDEX_SQL: Final = """
+    SELECT true FROM pg_index JOIN pg_class c ON c.oid = indexrelid
+    WHERE indrelid = to_regclass('outbox_event_remote_ids') AND c.relname = 'outbox_event_remote_ids_synced'"""
 
 
 def find_newer_revision(applied: Sequence[str]) -> str | None:
@@ -179,7 +187,9 @@ def _find_index_revision(run_query: QueryRunner) -> str:
         return _IN_FLIGHT_CANCEL_VERSION
     if not any(run_query(_HAS_RECIPIENT_INDEX_SQL)) or not _has_function(run_query, V3_FUNCTION_SIGNATURE):
         return _LANES_VERSION
-    return _RECIPIENT_ORDER_VERSION
+    if not any(run_query(_HAS_SYNC_INDEX_SQL)):
+        return _RECIPIENT_ORDER_VERSION
+    return _SYNC_VERSION
 
 
 def _find_intact_revision(run_query: QueryRunner, recorded: str) -> str:
