@@ -32,6 +32,7 @@ NAMES = (
     "snapshot",
     "steady",
     "suppression",
+    "sync",
     "throttling",
 )
 _COMPARABLE = ("application", "backlogs", "ceiling", "enqueue", "events", "relay", "send", "snapshot", "steady")

@@ -141,13 +141,17 @@ def _validate_model(kind: Kind) -> type:
         relationship = mapper.relationships.get(name)
         if relationship is None:
             raise InvalidRequestError(field, f"its model has no relationship {name!r}", "Correct children")
-        columns = [mapper.get_property_by_column(local) for local, _ in relationship.local_remote_pairs or ()]
-        if relationship.direction is not ONETOMANY or columns != [mapper.get_property_by_column(mapper.primary_key[0])]:
+        if relationship.direction is not ONETOMANY or not _refers_to_primary_key(mapper, relationship):
             advice = "For many-to-many, name the relationship to the association's model"
             raise InvalidRequestError(field, f"the rows of {name} have no foreign key to its primary key", advice)
         if relationship.lazy in {"dynamic", "write_only"}:
             raise InvalidRequestError(field, f"{name} cannot be loaded", f"Remove lazy={relationship.lazy!r}")
     return _find_key_type(field, mapper.primary_key[0].type)
+
+
+def _refers_to_primary_key(mapper: Mapper[Any], relationship: Any) -> bool:
+    properties = [mapper.get_property_by_column(local) for local, _ in relationship.local_remote_pairs]
+    return properties == [mapper.get_property_by_column(mapper.primary_key[0])]
 
 
 def _find_key_type(field: str, column_type: Any) -> type:

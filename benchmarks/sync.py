@@ -1,0 +1,152 @@
+"""Measure what a Sync costs the application: the nightly ``catch_up()``, and what ``watch()`` adds to a save.
+
+The rows are orders with three lines each, which are in step with their records. Saves with and without ``watch()``
+are interleaved, each in a transaction of its own. No worker runs.
+"""
+
+from __future__ import annotations
+
+import statistics
+import sys
+import time
+import tracemalloc
+from collections.abc import Callable, Mapping
+from typing import Any, Final
+
+import psycopg
+from sqlalchemy import Column, ForeignKey, Integer, Numeric, Text, create_engine
+from sqlalchemy.orm import declarative_base, relationship, sessionmaker
+
+from benchmarks.harness import AtMost, Target, build_parser, report
+from benchmarks.infrastructure import start_testbed
+from outbox_mail.sync import Api, Kind, Sync
+
+ROWS: Final = 100_000
+SAVES: Final = 500
+TARGETS: Final[Mapping[str, Target]] = {"catch_up_seconds": AtMost(60), "memory_vs_a_tenth_of_the_rows": AtMost(1.2)}
+LIMITS: Final[Mapping[str, Target]] = {"catch_up_events": AtMost(0), "catch_up_api_calls": AtMost(0)}
+
+Base: Any = declarative_base()
+Connection = psycopg.Connection[Any]
+
+
+class Order(Base):
+    """An order. ``views`` is not mapped to the API."""
+
+    __tablename__ = "shop_order"
+    id = Column(Integer, primary_key=True)
+    status = Column(Text)
+    note = Column(Text)
+    views = Column(Integer)
+    lines = relationship("Line")
+
+
+class Line(Base):
+    """A line of an order."""
+
+    __tablename__ = "shop_line"
+    id = Column(Integer, primary_key=True)
+    order_id = Column(ForeignKey(Order.id), index=True)
+    sku = Column(Text)
+    price = Column(Numeric(10, 2))
+
+
+class CountingApi(Api):
+    """Counts the calls that would be requests."""
+
+    calls = 0
+
+    def _count(self, *_: Any) -> Any:
+        CountingApi.calls += 1
+
+    fetch = search = create = update = _count
+
+
+def describe_order(order: Any) -> dict[str, Any]:
+    """Return the API's fields for an order."""
+    lines = [{"sku": line.sku, "price": line.price} for line in order.lines]
+    return {"status": order.status, "note": order.note, "lines": lines}
+
+
+def add_orders(connection: Connection, sync: Sync, first: int, last: int) -> None:
+    """Insert orders that have a remote id. The first ``catch_up()`` stores that they are in step."""
+    series = f"generate_series({first}, {last}) AS n"
+    for sql in (
+        f"INSERT INTO shop_order SELECT n, 'open', 'Leave it at door ' || n, 0 FROM {series}",
+        f"""INSERT INTO shop_line (order_id, sku, price)
+            SELECT n, 'SKU-' || line, 9.90 * line FROM {series}, generate_series(1, 3) AS line""",
+        f"""INSERT INTO outbox_event_remote_ids (entity_type, entity_id, destination, remote_id, seq)
+            SELECT 'order', n, 'erp', 'r' || n, 1 FROM {series}""",
+        "ANALYZE",
+    ):
+        connection.execute(sql.encode())
+    sync.catch_up()
+    connection.execute("VACUUM ANALYZE")
+
+
+def measure_peak_bytes(sync: Sync) -> int:
+    """Return the most memory that Python allocates during ``catch_up()``."""
+    tracemalloc.start()
+    try:
+        sync.catch_up()
+        return tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+
+
+def time_saves(plain: Any, watched: Any, change: Callable[[Any, int], None], count: int) -> tuple[float, float]:
+    """Return the median milliseconds of a transaction that reads and changes an order, without and with a watcher."""
+    times: dict[Any, list[float]] = {plain: [], watched: []}
+    for number in range(2 * count):
+        sessions = (plain, watched, watched, plain)[number % 4]
+        began = time.perf_counter()
+        with sessions.begin() as session:
+            change(session.get(Order, number % count + 1), number)
+        times[sessions].append(1000 * (time.perf_counter() - began))
+    return statistics.median(times[plain]), statistics.median(times[watched])
+
+
+def main(arguments: list[str] | None = None) -> int:
+    """Run the benchmark, and return its exit code."""
+    options = build_parser("sync", "The time and memory of catch_up(), and what watch() adds to a save.")
+    options.add_argument("--rows", type=int, default=ROWS, help="orders; goals need at least the default")
+    args = options.parse_args(arguments)
+    with start_testbed() as testbed, psycopg.connect(testbed.postgres.url, autocommit=True) as connection:
+        engine = create_engine(testbed.postgres.url.replace("postgresql:", "postgresql+psycopg:"))
+        Base.metadata.create_all(engine)
+        plain, watched = sessionmaker(engine), sessionmaker(engine)
+        sync = Sync("erp", CountingApi, [Kind("order", Order, describe_order, children=["lines"])], sessions=watched)
+        sync.watch()
+
+        add_orders(connection, sync, 1, args.rows // 10)
+        small_peak_bytes = measure_peak_bytes(sync)
+        add_orders(connection, sync, args.rows // 10 + 1, args.rows)
+        began = time.perf_counter()
+        counts = sync.catch_up()
+        seconds = time.perf_counter() - began
+        if counts.checked != args.rows:
+            raise RuntimeError(f"catch_up() checked {counts.checked} of {args.rows} rows")
+        peak_bytes = measure_peak_bytes(sync)
+        [(events,)] = connection.execute("SELECT count(*) FROM outbox_events")
+        figures = {
+            "catch_up_seconds": seconds,
+            "catch_up_events": events,
+            "catch_up_api_calls": CountingApi.calls,
+            "catch_up_peak_mb": peak_bytes / 1e6,
+            "memory_vs_a_tenth_of_the_rows": peak_bytes / small_peak_bytes,
+        }
+        for name, change in (
+            ("mapped", lambda order, number: setattr(order, "note", f"Note {number}")),
+            ("unmapped", lambda order, number: setattr(order, "views", number + 1)),
+        ):
+            without_ms, with_ms = time_saves(plain, watched, change, min(SAVES, args.rows))
+            figures |= {
+                f"{name}_save_added_ms": with_ms - without_ms,
+                f"{name}_save_vs_unwatched": with_ms / without_ms,
+            }
+        engine.dispose()
+    return report("sync", figures, TARGETS, as_json=args.json, full_size=args.rows >= ROWS, limits=LIMITS)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

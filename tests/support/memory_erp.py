@@ -1,0 +1,109 @@
+"""An ERP without HTTP, and a real delivery pipeline in the test's own thread, for tests of the ORM side of a sync."""
+
+from __future__ import annotations
+
+import sys
+from contextlib import ExitStack, closing
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from types import SimpleNamespace
+from typing import Any
+
+import psycopg
+
+from outbox_mail.events.destinations.config import read_destinations
+from outbox_mail.events.fan_out import route_events
+from outbox_mail.outbox.deliver.job import DeliveryJob
+from outbox_mail.outbox.signals import Signals
+from outbox_mail.runtime.wiring import build_database, build_event_delivery
+from outbox_mail.settings import Settings
+from outbox_mail.sync import Api, Sync
+
+_DESTINATIONS = '[destinations.erp]\ncall = "memory_erp_app:erp"\nevents = ["sync.erp.*"]\n'
+_PENDING_SQL = "SELECT id FROM outbox_event_deliveries WHERE status = 'PENDING' ORDER BY created_at, id"
+
+
+class MemoryErp:
+    """Keeps each account's records apart. ``api`` is the class to give a ``Sync``."""
+
+    def __init__(self, database_url: str) -> None:
+        self.database_url = database_url
+        self.records: dict[tuple[str | None, str, str], dict[str, Any]] = {}
+        """The records by account, kind and id."""
+        self.writes: list[tuple[str, str, Any]] = []
+        self.api = type("Erp", (_MemoryApi,), {"erp": self})
+
+    def get_record(self, kind: str, reference: object, account: str | None = None) -> dict[str, Any]:
+        [record] = [
+            each
+            for key, each in self.records.items()
+            if key[:2] == (account, kind) and each["reference"] == str(reference)
+        ]
+        return record
+
+    def list_notes(self) -> list[tuple[str, str, list[str]]]:
+        """Return the entity, the reason and the field names of each event."""
+        with psycopg.connect(self.database_url) as connection:
+            rows = connection.execute("SELECT entity_type, entity_id, data FROM outbox_events ORDER BY position")
+            return [
+                (f"{kind} {id_}".replace("\x1f", "/"), reason, sorted(digests))
+                for kind, id_, data in rows
+                for reason, digests in data.items()
+                if reason != "fingerprint"
+            ]
+
+    def deliver(self, sync: Sync) -> list[tuple[str, str]]:
+        """Deliver whatever can be delivered, and return the code and text of each dead letter."""
+        with ExitStack() as stack:
+            file = Path(stack.enter_context(TemporaryDirectory())) / "destinations.toml"
+            file.write_text(_DESTINATIONS)
+            sys.modules["memory_erp_app"] = SimpleNamespace(erp=sync)
+            stack.callback(sys.modules.pop, "memory_erp_app")
+            settings = Settings(database_url=self.database_url, destinations=str(file))
+            database = stack.enter_context(closing(build_database(settings, Signals(), process="worker")))
+            pipeline = build_event_delivery(settings, Signals(), database)
+            stack.callback(pipeline.dispatch.close)
+            connection = stack.enter_context(psycopg.connect(self.database_url, autocommit=True))
+            previous = None
+            while True:
+                route_events(connection, read_destinations(file, {}).configs)
+                pending = connection.execute(_PENDING_SQL).fetchall()
+                if pending == previous:
+                    break
+                # The relay would release the waiting deliveries. Each claim checks again whether one must wait.
+                connection.execute(
+                    "UPDATE outbox_event_deliveries SET due_at = now(), hold_id = NULL, waits_for = NULL "
+                    "WHERE status = 'PENDING'"
+                )
+                for (id_,) in pending:
+                    pipeline.run_job(DeliveryJob(id_, is_isolated=True))
+                previous = pending
+            query = """SELECT error_code, error_message FROM outbox_event_deliveries
+                WHERE status <> 'SENT' AND error_code IS DISTINCT FROM 'replaced' ORDER BY created_at"""
+            return connection.execute(query).fetchall()
+
+
+class _MemoryApi(Api):
+    erp: MemoryErp
+    search_delay_seconds = 0
+
+    def fetch(self, kind, remote_id):
+        return self.erp.records.get((self.event.account, kind, remote_id))
+
+    def search(self, kind, references):
+        records = [each for key, each in self.erp.records.items() if key[:2] == (self.event.account, kind)]
+        return [each for each in records if each["reference"] in references]
+
+    def create(self, kind, fields):
+        self.erp.writes.append(("create", kind, fields))
+        id_ = f"r{len(self.erp.writes)}"
+        self.erp.records[self.event.account, kind, id_] = {"id": id_, **fields}
+        return id_
+
+    def update(self, kind, record, changes):
+        self.erp.writes.append(("update", kind, changes))
+        record.update(changes)
+
+    def delete(self, kind, record):
+        self.erp.writes.append(("delete", kind, record["reference"]))
+        del self.erp.records[self.event.account, kind, record["id"]]
