@@ -39,8 +39,8 @@ class SqlAlchemyOrm:
     @contextmanager
     def begin(self) -> Iterator[Connection]:
         """Open a transaction on the primary database, and return its connection."""
-        with self._sessions.begin() as session:
-            # A test may bind its sessions to a connection whose transaction is already open.
+        # A test may bind its sessions to a connection whose transaction is already open, and must outlive an exception.
+        with self._sessions(join_transaction_mode="create_savepoint") as session, session.begin():
             if session.bind is not None and not isinstance(session.bind, Connection):
                 # Each statement must see what was committed before it, whatever the engine's default is.
                 session.connection(execution_options={"isolation_level": "READ COMMITTED"})
