@@ -49,9 +49,12 @@ _INSERT_SQL: Final = f"""
     FROM json_to_recordset(CAST(%(keys)s AS json)) AS keys (type text, id text) ORDER BY type, id
     ON CONFLICT DO NOTHING"""
 
+# The LIMIT removes no row. It makes the planner expect few, so that it does not scan the table to join them.
 _SAVE_SQL: Final = """
     UPDATE outbox_event_remote_ids r SET sync_state = saved.state
-    FROM json_to_recordset(CAST(%(states)s AS json)) AS saved (type text, id text, state jsonb)
+    FROM (
+        SELECT * FROM json_to_recordset(CAST(%(states)s AS json)) AS states (type text, id text, state jsonb)
+        LIMIT (SELECT CAST(NULL AS bigint))) saved
     WHERE r.entity_type = saved.type AND r.entity_id = saved.id AND r.destination = %(destination)s"""
 
 # Other syncs have events for the same entity. After a destination was renamed, its earlier events have another type.
