@@ -37,23 +37,48 @@ class Api(ABC):
 
     @abstractmethod
     def fetch(self, kind: str, remote_id: str) -> Record | None:
-        """Return the record that has this id, or None if there is none."""
+        """Return the record that has this id, or None if there is none.
+
+        Args:
+            kind: The name of the row's ``Kind``.
+            remote_id: The record's id as a string.
+        """
 
     @abstractmethod
     def search(self, kind: str, references: list[str]) -> Iterable[Record]:
-        """Return the records that have these references, including archived ones. Any other record is ignored."""
+        """Return the records that have these references, including archived ones. Any other record is ignored.
+
+        Args:
+            kind: The name of the rows' ``Kind``.
+            references: The rows' primary keys as strings.
+        """
 
     @abstractmethod
     def create(self, kind: str, fields: Record) -> Any:
-        """Create a record, and return its id. ``fields`` includes ``"reference"``."""
+        """Create a record, and return its id.
+
+        Args:
+            kind: The name of the row's ``Kind``.
+            fields: All of the row's fields, and its ``"reference"``. Each ``Ref`` has become the id of a record.
+        """
 
     @abstractmethod
     def update(self, kind: str, record: Record, changes: Record) -> None:
-        """Write the changed fields to the record that ``fetch()`` returned, and leave its other fields alone."""
+        """Write the changed fields to a record, and leave its other fields alone.
+
+        Args:
+            kind: The name of the row's ``Kind``.
+            record: The record as ``fetch()`` has just returned it.
+            changes: The fields to write. There is at least one.
+        """
 
     def delete(self, kind: str, record: Record) -> None:  # noqa: ARG002 - for subclasses
         """Delete or archive the record of a deleted row. To keep the record, return without making a request.
 
         By default, the event becomes a dead letter.
+
+        Args:
+            kind: The name of the row's ``Kind``.
+            record: The record as ``fetch()`` has just returned it.
         """
         raise EventRefusedError(f"The {kind} was deleted, and {type(self).__name__} has no delete() method")
