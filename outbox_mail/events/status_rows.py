@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Final
 
+from outbox_mail.constants import ORDERING_HOLD_ID
 from outbox_mail.events.error_details import DETAIL_ACCESS_SQL
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.related_entities import AWAITING_BACKFILL_SQL, build_blockers_sql
@@ -39,6 +40,14 @@ _IS_AWAITING_BACKFILL: Final = """EXISTS (
 _HAS_BACKFILL: Final = """(SELECT count(*) > 0 FROM outbox_event_routes b JOIN outbox_event_routes r USING (destination)
     WHERE b.backfill_cursor IS NOT NULL AND r.retired_at IS NULL)"""
 
+# The related entities for which the delivery m waits.
+_RELATED_CAUSES: Final = f"""
+    SELECT b.entity, b.event_id FROM ({{blockers}} OFFSET 0) b
+    UNION ALL SELECT b.entity, NULL FROM ({AWAITING_BACKFILL_SQL} OFFSET 0) b"""
+_AWAITED_DELIVERY: Final = f"""
+    SELECT m.id, m.hold_id = {ORDERING_HOLD_ID} AS is_parked, {{outcome_columns}} FROM {EVENTS.table} m
+    WHERE m.event_id = causes.event_id AND m.destination = s.destination LIMIT 1"""
+
 # The first unfinished event of the own entity, and the related entities for which it or this event waits.
 _WAITS: Final = f"""
     SELECT json_agg(w) FROM (
@@ -48,12 +57,19 @@ _WAITS: Final = f"""
             SELECT related.entity, related.event_id FROM (
                 SELECT s.event_id, s.destination UNION ALL
                 SELECT head.event_id, s.destination WHERE head.ordering_seq < s.seq AND head.status = '{Status.PENDING}'
-            ) m CROSS JOIN LATERAL (
-                SELECT b.entity, b.event_id FROM ({{blockers}} OFFSET 0) b
-                UNION ALL SELECT b.entity, NULL FROM ({AWAITING_BACKFILL_SQL} OFFSET 0) b) related) causes
-        LEFT JOIN LATERAL (
-            SELECT m.id, {{outcome_columns}} FROM {EVENTS.table} m
-            WHERE m.event_id = causes.event_id AND m.destination = s.destination LIMIT 1) delivery ON true) w"""
+            ) m CROSS JOIN LATERAL ({_RELATED_CAUSES}) related) causes
+        LEFT JOIN LATERAL ({_AWAITED_DELIVERY}) delivery ON true) w"""
+
+# An awaited delivery is the first unfinished one of its entity, so it can wait only for related entities. The subquery
+# hides the number of ids from the planner, which keeps the cost below the JIT threshold.
+_DELIVERY_WAITS: Final = f"""
+    SELECT s.id, (
+        SELECT json_agg(w) FROM (
+            SELECT causes.entity, causes.event_id, to_json(delivery) AS delivery
+            FROM (SELECT s.event_id, s.destination) m CROSS JOIN LATERAL ({_RELATED_CAUSES}) causes
+            LEFT JOIN LATERAL ({_AWAITED_DELIVERY}) delivery ON true) w) AS waits
+    FROM unnest((SELECT %(ids)s::uuid[])) AS wanted (id) CROSS JOIN LATERAL (
+        SELECT d.id, d.event_id, d.destination FROM {EVENTS.table} d WHERE d.id = wanted.id LIMIT 1) s"""
 
 # Only a worker knows the destination's URL, so its error is the only sign that the id belongs to another system.
 _REMOTE_ID: Final = f"""
@@ -96,6 +112,14 @@ def build_event_statuses_sql(
             FROM {EVENTS.table} m WHERE m.event_id = s.event_id AND m.destination = s.destination LIMIT 1
         ) delivery ON true
         LEFT JOIN LATERAL ({_FIRST_UNFINISHED}) head ON true"""
+
+
+def build_delivery_waits_sql(*, has_account_column: bool, has_requires_column: bool) -> str:
+    """Return a query for the ``id`` and ``waits`` of the awaited deliveries in the parameter ``ids``."""
+    return _DELIVERY_WAITS.format(
+        blockers=build_blockers_sql(has_requires_column=has_requires_column),
+        outcome_columns=build_outcome_columns_sql(EVENTS, has_account_column=has_account_column),
+    )
 
 
 def build_event_page_sql(parameter_names: Collection[str]) -> str:

@@ -66,20 +66,28 @@ class RelatedWait(NamedTuple):
     """Whether the entity was named in ``requires``, so that any accepted event of it ends the wait."""
     cycle: str | None = None
     """A description of the cycle of waiting events that this event is part of, if any."""
+    through: str | None = None
+    """If this entity is at the end of a chain of waits, the first entity of that chain, as a stored ``type:id``."""
+    error: str | None = None
+    """The masked error of the awaited event, if it has one that was read."""
 
     @property
     def description(self) -> str:
         """The cause of the wait as display text, which continues the words "waiting for"."""
+        name = describe_name(self.entity)
+        if self.through:
+            name += f" (through {describe_name(self.through)})"
         if self.event_id is None:
-            return f"the backfill to reach {describe_name(self.entity)}"
-        cause = f"{describe_name(self.entity)}, whose event {self.event_id}"
+            return f"the backfill to reach {name}"
+        cause = f"{name}, whose event {self.event_id}"
+        reason = f" ({self.error})" if self.error else ""
         if self.cycle:
             return f"{cause} is part of a cycle: {self.cycle}. {CYCLE_ADVICE}"
         if self.status != Status.FAILED:
-            return f"{cause} is {self.status}"
+            return f"{cause} is {self.status}{reason}"
         if self.is_required:
-            return f"{cause} failed, so the destination does not have it. {MISSING_ENTITY_ADVICE}"
-        return f"{cause} failed and must be requeued or skipped"
+            return f"{cause} failed{reason}, so the destination does not have it. {MISSING_ENTITY_ADVICE}"
+        return f"{cause} failed{reason} and must be requeued or skipped"
 
 
 class StuckWaits(NamedTuple):
@@ -91,13 +99,23 @@ class StuckWaits(NamedTuple):
     """The events of one cycle. Each waits for the next, and the last for the first."""
 
 
+class WaitChains(NamedTuple):
+    """Where the waits of one delivery lead."""
+
+    ends: Sequence[RelatedWait]
+    """The events that it waits for only through others, and that wait for no other event themselves."""
+    cycle: Sequence[RelatedWait]
+    """The events of a cycle that it is part of or waits for, if there is one."""
+
+
 _WaitGraph = dict[UUID, dict[UUID, RelatedWait]]
 """The deliveries that each delivery waits for, by id."""
 
 
-def find_cycle_from(connection: Connection[Any], delivery_id: UUID) -> list[RelatedWait]:
-    """Return the events of a cycle that a delivery is part of or waits for, or an empty list."""
-    return _find_cycle(_load_wait_graph(connection, [delivery_id]))
+def follow_waits(connection: Connection[Any], delivery_id: UUID) -> WaitChains:
+    """Follow the waits of a delivery, and of those that it waits for."""
+    graph = _load_wait_graph(connection, [delivery_id])
+    return WaitChains(_list_chain_ends(graph, delivery_id), _find_cycle(graph))
 
 
 def find_stuck_waits(connection: Connection[Any], destination: str) -> StuckWaits:
@@ -145,6 +163,21 @@ def _load_wait_graph(connection: Connection[Any], delivery_ids: Collection[UUID]
         blocker_ids = [blocker_id for id_ in batch for blocker_id in graph[id_]]
         unvisited = [id_ for id_ in dict.fromkeys(blocker_ids + unvisited) if id_ not in graph]
     return graph
+
+
+def _list_chain_ends(graph: _WaitGraph, delivery_id: UUID) -> list[RelatedWait]:
+    seen = {delivery_id, *graph[delivery_id]}
+    unvisited = [(id_, wait.entity) for id_, wait in graph[delivery_id].items()]
+    ends = []
+    while unvisited:
+        waiting_id, first_entity = unvisited.pop()
+        for id_, wait in graph.get(waiting_id, {}).items():
+            if id_ not in seen:
+                seen.add(id_)
+                unvisited.append((id_, first_entity))
+                if not graph.get(id_):
+                    ends.append(wait._replace(through=first_entity))
+    return ends
 
 
 def _find_cycle(graph: _WaitGraph) -> list[RelatedWait]:

@@ -10,6 +10,7 @@ from uuid import UUID
 from psycopg import Connection, Cursor
 
 from outbox_mail.errors import RefusedError
+from outbox_mail.events.ordering.stuck_waits import RelatedWait
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.remote_ids import IS_NOT_DELETED_SQL
 from outbox_mail.operations.messages.missing import build_not_found_error
@@ -90,10 +91,7 @@ def fetch_event(connection: Connection[Any], id_: UUID, *, data: bool = False) -
             delivery["remote_id_is_stale"] = delivery["destination"] in stale
             if delivery["history"]:
                 delivery["history"] = [_parse_history_entry(entry) for entry in delivery["history"]]
-            delivery["waiting_for"] = [
-                {**wait._asdict(), "entity": to_visible_name(wait.entity), "description": wait.description}
-                for wait in list_related_waits(connection, delivery["id"])
-            ]
+            delivery["waiting_for"] = [_format_wait(wait) for wait in list_related_waits(connection, delivery["id"])]
             delivery["attempts"] = cursor.execute(
                 f"""SELECT claim, error_class, error_code, error_message, failed_at
                     FROM {EVENTS.attempts} WHERE message_id = %s ORDER BY id""",
@@ -149,6 +147,11 @@ def list_stale_destinations(connection: Connection[Any], entity: tuple[str, str]
     sql = f"""SELECT destination FROM outbox_event_remote_ids r
         WHERE entity_type = %s AND entity_id = %s AND stale AND {IS_NOT_DELETED_SQL}"""
     return [name for (name,) in connection.execute(sql, entity)]
+
+
+def _format_wait(wait: RelatedWait) -> dict[str, Any]:
+    names = {"entity": to_visible_name(wait.entity), "through": wait.through and to_visible_name(wait.through)}
+    return wait._asdict() | names | {"description": wait.description}
 
 
 def _parse_history_entry(entry: dict[str, Any]) -> dict[str, Any]:

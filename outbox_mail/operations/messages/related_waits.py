@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Sequence
+from operator import attrgetter
 from typing import Any, Final
 from uuid import UUID
 
@@ -11,7 +12,7 @@ from psycopg import Connection
 from psycopg.rows import dict_row
 
 from outbox_mail.errors import OutboxMailError
-from outbox_mail.events.ordering.stuck_waits import RelatedWait, describe_cycle, find_cycle_from, find_stuck_waits
+from outbox_mail.events.ordering.stuck_waits import RelatedWait, describe_cycle, find_stuck_waits, follow_waits
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.related_entities import AWAITING_BACKFILL_SQL, BLOCKERS_SQL
 from outbox_mail.operations.messages.action_registry import SKIPPED, MessageAction, format_rows
@@ -24,13 +25,22 @@ from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status
 
 _MAX_COUNTED_WAITS: Final = 1000
+_MAX_LISTED_WAITS: Final = 20
 
 _WAITS_SQL: Final = f"""
     SELECT w.* FROM {EVENTS.table} m CROSS JOIN LATERAL (
         SELECT b.entity, b.event_id, b.status, b.is_required FROM ({BLOCKERS_SQL}) b
         UNION ALL SELECT b.entity, NULL, NULL, false FROM ({AWAITING_BACKFILL_SQL}) b) w
     WHERE m.id = %s AND m.status = '{Status.PENDING}' AND m.has_related_entities
-    ORDER BY w.status = '{Status.FAILED}' DESC NULLS LAST, w.entity LIMIT 20"""
+    ORDER BY w.status = '{Status.FAILED}' DESC NULLS LAST, w.entity LIMIT {_MAX_LISTED_WAITS}"""
+
+# As in an event's status, an account's event does not show another account's error.
+_AWAITED_ERRORS_SQL: Final = f"""
+    SELECT awaited.event_id, awaited.error_message FROM {EVENTS.table} waiting
+    CROSS JOIN unnest(%s::uuid[]) AS wanted (event_id) CROSS JOIN LATERAL (
+        SELECT d.event_id, d.error_message, d.account FROM {EVENTS.table} d
+        WHERE d.event_id = wanted.event_id AND d.destination = waiting.destination LIMIT 1) awaited
+    WHERE waiting.id = %s AND (awaited.account <> waiting.account) IS NOT TRUE"""
 
 # The waiting deliveries need not be parked yet: their destination may be paused, or the relay may be behind.
 _REMAINING_WAITS_SQL: Final = f"""
@@ -52,11 +62,18 @@ _REMAINING_WAITS_SQL: Final = f"""
 
 
 def list_related_waits(connection: Connection[Any], delivery_id: UUID) -> list[RelatedWait]:
-    """Return the first 20 related entities that a PENDING delivery waits for, starting with the dead letters."""
+    """Return the first 20 entities that a PENDING delivery waits for, starting with the dead letters.
+
+    They are its related entities and, if those wait too, the ones at the end of the chain.
+    """
     waits = [RelatedWait(*row) for row in connection.execute(_WAITS_SQL, [delivery_id])]
     if not waits:
         return []
-    cycle = find_cycle_from(connection, delivery_id)
+    ends, cycle = follow_waits(connection, delivery_id)
+    waits += sorted(ends, key=attrgetter("entity"))
+    waits = sorted(waits, key=lambda wait: wait.status != Status.FAILED)[:_MAX_LISTED_WAITS]
+    errors = dict(connection.execute(_AWAITED_ERRORS_SQL, [[wait.event_id for wait in waits], delivery_id]).fetchall())
+    waits = [wait._replace(error=errors.get(wait.event_id)) for wait in waits]
     members = {wait.event_id for wait in cycle}
     for index, wait in enumerate(waits):
         if wait.event_id in members:

@@ -6,6 +6,7 @@ import json
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 from uuid import UUID
 
 import psycopg
@@ -13,6 +14,7 @@ import pytest
 
 from outbox_mail import Priority, emit, get_event_statuses
 from outbox_mail.errors import ErrorClass, FailureScope, ProviderError
+from outbox_mail.events import wait_chains
 from outbox_mail.events.destinations.config import read_destinations
 from outbox_mail.events.fan_out import route_events
 from outbox_mail.events.ordering.priority_inheritance import (
@@ -325,7 +327,10 @@ def test_show_names_the_skipped_event_and_the_remedy(worker: Worker) -> None:
 
     output = worker.run("show", str(order), role="support").out
 
-    assert f"waits for customer:7, whose event {customer} failed, so the destination does not have it. Emit" in output
+    assert (
+        f"waits for customer:7, whose event {customer} failed (invalid), so the destination does not have it. Emit"
+        in output
+    )
 
 
 def test_status_counts_the_events_that_wait_for_a_related_entity(worker: Worker, relay: Connection) -> None:
@@ -499,3 +504,71 @@ def test_pages_reach_every_urgent_event_of_one_transaction(worker: Worker, relay
         counts.append(raised)
 
     assert (counts, cursor) == ([2, 2, 1], Cursor())
+
+
+def build_chain(worker: Worker, relay: Connection, length: int, **options: Any) -> list[UUID]:
+    """Return events that each require the entity of the one before. The first was rejected."""
+    events = [emit_routed(worker, ("part", 0), **options)]
+    worker.deliver(events[0], REJECTION)
+    events += [emit_routed(worker, ("part", number), requires=[("part", number - 1)]) for number in range(1, length)]
+    poll(relay)
+    return events
+
+
+@pytest.mark.parametrize(("length", "chain_queries"), [(2, 0), (3, 1), (12, 10), (15, 10)])
+def test_each_step_of_a_chain_costs_one_query_up_to_a_limit(
+    worker: Worker, relay: Connection, monkeypatch: pytest.MonkeyPatch, length: int, chain_queries: int
+) -> None:
+    events = build_chain(worker, relay, length)
+    monkeypatch.setattr(wait_chains, "select_json_rows", select := Mock(wraps=wait_chains.select_json_rows))
+
+    [status] = get_event_statuses(worker.connection, ids=events[-1:])
+
+    assert select.call_count == chain_queries
+    assert {wait.event_id for wait in status.waiting_for} == {events[-2], events[-2 - chain_queries]}
+
+
+def test_end_of_several_chains_is_listed_once(worker: Worker, relay: Connection) -> None:
+    rejected, first = build_chain(worker, relay, 2)
+    second = emit_routed(worker, PRODUCT, requires=[("part", 0)])
+    order = place_order(worker, ("part", 1), PRODUCT)
+    poll(relay)
+
+    [status] = get_event_statuses(worker.connection, ids=[order])
+    [delivery] = worker.run("show", str(order), "--json").json["deliveries"]
+
+    assert [wait.event_id for wait in status.waiting_for] == [rejected, first, second]
+    assert [UUID(wait["event_id"]) for wait in delivery["waiting_for"]] == [rejected, first, second]
+
+
+def test_chain_that_leads_into_a_cycle_has_no_end(worker: Worker, relay: Connection) -> None:
+    order, customer = create_cycle(worker)
+    invoice = emit_routed(worker, ("invoice", 1), requires=[ORDER])
+    poll(relay)
+
+    statuses = get_event_statuses(worker.connection, ids=[invoice, order])
+
+    assert [[wait.event_id for wait in status.waiting_for] for status in statuses] == [[order], [customer]]
+
+
+def test_chain_leaves_out_another_accounts_error(worker: Worker, relay: Connection) -> None:
+    rejected, _ = build_chain(worker, relay, 2, account="bolt")
+    order = emit_routed(worker, ORDER, requires=[("part", 1)], account="acme")
+
+    [status] = get_event_statuses(worker.connection, ids=[order], account="acme")
+    [delivery] = worker.run("show", str(order), "--json").json["deliveries"]
+
+    assert status.waiting_for[0].event_id == rejected
+    assert (status.waiting_for[0].error, status.waiting_for[0].error_detail) == (None, None)
+    assert delivery["waiting_for"][0]["error"] is None
+
+
+def test_chain_stops_at_another_accounts_event(worker: Worker, relay: Connection) -> None:
+    reject(worker, CUSTOMER)
+    product = emit_routed(worker, PRODUCT, requires=[CUSTOMER], account="bolt")
+    order = emit_routed(worker, ORDER, requires=[PRODUCT], account="acme")
+    poll(relay)
+
+    [status] = get_event_statuses(worker.connection, ids=[order], account="acme")
+
+    assert [wait.event_id for wait in status.waiting_for] == [product]
