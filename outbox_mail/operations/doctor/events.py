@@ -24,6 +24,7 @@ from outbox_mail.operations.doctor.finding import (
 )
 from outbox_mail.operations.doctor.oauth import check_access_tokens
 from outbox_mail.operations.doctor.sessions import list_destinations_of_other_hosts
+from outbox_mail.operations.doctor.syncs import check_syncs
 from outbox_mail.operations.events.rename_checks import find_possible_renames
 from outbox_mail.operations.status.processes import list_processes
 from outbox_mail.outbox.process_registry import FRESH_SECONDS
@@ -35,7 +36,7 @@ _UNROUTED_SECONDS: Final = 60.0
 
 
 def check_destinations(settings: Settings) -> CheckResult | list[CheckResult]:
-    """Validate the destinations file, if one is configured, and obtain OAuth tokens. No event is sent."""
+    """Validate the destinations file, if there is one, check its syncs, and obtain OAuth tokens. No event is sent."""
     if not settings.destinations:
         return []
     try:
@@ -58,12 +59,12 @@ def check_destinations(settings: Settings) -> CheckResult | list[CheckResult]:
         for name, destination in created.items()
         if not settings.dry_run and (not settings.dry_run_remote_events or config.configs[name].is_local())
     }
-    tokens = check_access_tokens(live, settings)
+    others = [*check_access_tokens(live, settings), *check_syncs(created, config.configs)]
     for destination in created.values():
         destination.close()
     result = report_ok("destinations", ", ".join(config.configs))
-    if tokens:
-        return [result, *tokens]
+    if others:
+        return [result, *others]
     return result
 
 
