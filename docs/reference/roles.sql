@@ -30,7 +30,7 @@ BEGIN
 
 -- After a rollback, keep the privileges on the newer schema. The statements below would revoke those on new columns.
 IF to_regclass('outbox_alembic_version') IS NOT NULL AND has_table_privilege('outbox_worker', 'email_messages', 'SELECT') THEN
-    IF EXISTS (SELECT FROM outbox_alembic_version WHERE version_num > '0022') THEN
+    IF EXISTS (SELECT FROM outbox_alembic_version WHERE version_num > '0023') THEN
         RAISE NOTICE 'A newer release has migrated the outbox, so the privileges of the roles were left as they are.';
         RETURN;
     END IF;
@@ -80,6 +80,8 @@ GRANT SELECT (seq, position, created_at, routed_at, related_entities) ON outbox_
 GRANT SELECT (destination, events, backfill_cursor, registered_at, retired_at) ON outbox_event_routes TO
     outbox_producer;
 GRANT SELECT (entity_type, entity_id, destination, remote_id, seq, stale) ON outbox_event_remote_ids TO outbox_producer;
+GRANT SELECT (revision, url_hash, assigned_at) ON outbox_event_remote_ids TO outbox_producer;
+GRANT INSERT (entity_type, entity_id, destination, remote_id, seq, stale) ON outbox_event_remote_ids TO outbox_producer;
 
 -- outbox_api cannot read parameters or event data, or change messages except by cancelling emails.
 GRANT INSERT (id, priority, send_at, expires_at, tags, entity_type, entity_id, ordering_key, idempotency_key,
@@ -134,7 +136,9 @@ GRANT SELECT (id, type, version, entity_type, entity_id, seq, priority, occurred
     related_entities, position, created_at, routed_at) ON outbox_events TO outbox_api;
 GRANT SELECT ON email_attempts, outbox_event_attempts, outbox_holds, outbox_event_holds, email_search,
     email_search_progress, outbox_journal, outbox_minutes, outbox_processes, outbox_relay_state TO outbox_api;
-GRANT SELECT ON outbox_event_routes, outbox_event_remote_ids, outbox_alembic_version TO outbox_api;
+GRANT SELECT ON outbox_event_routes, outbox_alembic_version TO outbox_api;
+GRANT SELECT (entity_type, entity_id, destination, remote_id, seq, id, first_seq, assigned_seq, assigned_at, url_hash,
+    stale, revision) ON outbox_event_remote_ids TO outbox_api;
 GRANT SELECT ON email_feedback, email_suppressions TO outbox_api;
 GRANT SELECT, INSERT ON email_feedback TO outbox_api;
 GRANT SELECT, INSERT, UPDATE ON email_suppressions TO outbox_api;
@@ -289,7 +293,9 @@ GRANT SELECT (id, type, version, entity_type, entity_id, seq, priority, occurred
     related_entities, position, created_at, routed_at) ON outbox_events TO outbox_support;
 GRANT SELECT ON email_attempts, outbox_event_attempts, outbox_holds, outbox_event_holds, email_search,
     email_search_progress, outbox_journal, outbox_minutes, outbox_processes, outbox_relay_state TO outbox_support;
-GRANT SELECT ON outbox_event_routes, outbox_event_remote_ids, outbox_alembic_version TO outbox_support;
+GRANT SELECT ON outbox_event_routes, outbox_alembic_version TO outbox_support;
+GRANT SELECT (entity_type, entity_id, destination, remote_id, seq, id, first_seq, assigned_seq, assigned_at, url_hash,
+    stale, revision) ON outbox_event_remote_ids TO outbox_support;
 GRANT SELECT ON email_feedback, email_suppressions TO outbox_support;
 
 -- outbox_author cannot read messages or change existing template versions.
@@ -298,8 +304,8 @@ GRANT SELECT ON outbox_journal TO outbox_author;
 GRANT INSERT (channel, action, done_by, reason, about, messages, message_ids) ON outbox_journal TO outbox_author;
 
 -- These columns exist from migration 0017, and producers also work without them.
-IF EXISTS (SELECT FROM pg_attribute WHERE attname = 'replaced_types'
-    AND attrelid IN ('outbox_events'::regclass, 'outbox_event_deliveries'::regclass)) THEN
+IF EXISTS (SELECT FROM pg_attribute WHERE attname = 'replaced_types' AND attrelid IN (
+    'outbox_events'::regclass, 'outbox_event_deliveries'::regclass, 'outbox_event_remote_ids'::regclass)) THEN
 GRANT INSERT (required_entities, replaced_types) ON outbox_events TO outbox_producer;
 GRANT SELECT (required_entities, replaced_types) ON outbox_events TO outbox_producer;
 GRANT INSERT (required_entities, replaced_types) ON outbox_events TO outbox_api;
@@ -320,8 +326,8 @@ GRANT SELECT (required_entities, replaced_types) ON outbox_events TO outbox_supp
 END IF;
 
 -- These columns exist from migration 0019, and producers also work without them.
-IF EXISTS (SELECT FROM pg_attribute WHERE attname = 'retried_types'
-    AND attrelid IN ('outbox_events'::regclass, 'outbox_event_deliveries'::regclass)) THEN
+IF EXISTS (SELECT FROM pg_attribute WHERE attname = 'retried_types' AND attrelid IN (
+    'outbox_events'::regclass, 'outbox_event_deliveries'::regclass, 'outbox_event_remote_ids'::regclass)) THEN
 GRANT INSERT (retried_types) ON outbox_events TO outbox_producer;
 GRANT SELECT (retried_types) ON outbox_events TO outbox_producer;
 GRANT INSERT (retried_types) ON outbox_events TO outbox_api;
@@ -332,8 +338,8 @@ GRANT SELECT (retried_types) ON outbox_events TO outbox_support;
 END IF;
 
 -- These columns exist from migration 0021, and producers also work without them.
-IF EXISTS (SELECT FROM pg_attribute WHERE attname = 'waits_for'
-    AND attrelid IN ('outbox_events'::regclass, 'outbox_event_deliveries'::regclass)) THEN
+IF EXISTS (SELECT FROM pg_attribute WHERE attname = 'waits_for' AND attrelid IN (
+    'outbox_events'::regclass, 'outbox_event_deliveries'::regclass, 'outbox_event_remote_ids'::regclass)) THEN
 GRANT INSERT (account) ON email_messages TO outbox_producer;
 GRANT INSERT (account) ON outbox_events TO outbox_producer;
 GRANT SELECT (account) ON outbox_events TO outbox_producer;
@@ -361,6 +367,13 @@ GRANT SELECT (account) ON email_messages_archive TO outbox_support;
 GRANT SELECT (account, waits_for) ON outbox_event_deliveries TO outbox_support;
 GRANT SELECT (account, waits_for) ON outbox_event_deliveries_archive TO outbox_support;
 GRANT SELECT (account) ON outbox_events TO outbox_support;
+END IF;
+
+-- These columns exist from migration 0023, and producers also work without them.
+IF EXISTS (SELECT FROM pg_attribute WHERE attname = 'sync_state' AND attrelid IN (
+    'outbox_events'::regclass, 'outbox_event_deliveries'::regclass, 'outbox_event_remote_ids'::regclass)) THEN
+GRANT SELECT (sync_state) ON outbox_event_remote_ids TO outbox_producer;
+GRANT UPDATE (sync_state) ON outbox_event_remote_ids TO outbox_producer;
 END IF;
 
 -- This table exists from migration 0018, and producers also work without it.
@@ -472,6 +485,8 @@ BEGIN
     EXECUTE format('GRANT EXECUTE ON FUNCTION %s TO outbox_producer', target);
 END;
 
+-- This function reads a column that exists from migration 0021.
+IF EXISTS (SELECT FROM pg_attribute WHERE attname = 'account' AND attrelid = 'outbox_event_deliveries'::regclass) THEN
 -- Applications forget or confirm one account's remote ids through this audited function.
 DECLARE
     place regnamespace := (SELECT relnamespace FROM pg_class WHERE oid = 'outbox_event_deliveries'::regclass);
@@ -511,6 +526,29 @@ DECLARE
 BEGIN
     EXECUTE format('CREATE OR REPLACE FUNCTION %s RETURNS TABLE (changed bigint)
         LANGUAGE sql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS %L', target, body);
+    FOR holder IN SELECT grantee FROM pg_proc, aclexplode(proacl)
+        WHERE is_new AND oid = to_regprocedure(target) AND grantee NOT IN (0, proowner)
+    LOOP
+        EXECUTE format('REVOKE ALL ON FUNCTION %s FROM %s CASCADE', target, holder);
+    END LOOP;
+    EXECUTE format('REVOKE ALL ON FUNCTION %s FROM PUBLIC', target);
+    EXECUTE format('GRANT EXECUTE ON FUNCTION %s TO outbox_producer', target);
+END;
+END IF;
+
+-- A Sync reads its own events through this function. It reveals the data of no other event.
+DECLARE
+    place regnamespace := (SELECT relnamespace FROM pg_class WHERE oid = 'outbox_event_deliveries'::regclass);
+    target text := place || '.outbox_sync_notes(text, text, bigint)';
+    is_new boolean := to_regprocedure(target) IS NULL;
+    body text := format($query$
+        SELECT e.id, e.type, e.seq, e.occurred_at, e.data FROM %s.outbox_events e
+        WHERE e.entity_type = $1 AND e.entity_id = $2 AND e.seq >= $3
+            AND starts_with(e.type, 'sync.')$query$, place);
+    holder regrole;
+BEGIN
+    EXECUTE format('CREATE OR REPLACE FUNCTION %s RETURNS TABLE (id uuid, type text, seq bigint, occurred_at timestamptz, data json)
+        LANGUAGE sql STABLE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS %L', target, body);
     FOR holder IN SELECT grantee FROM pg_proc, aclexplode(proacl)
         WHERE is_new AND oid = to_regprocedure(target) AND grantee NOT IN (0, proowner)
     LOOP

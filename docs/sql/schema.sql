@@ -822,8 +822,14 @@ CREATE TABLE outbox_event_remote_ids (
   stale BOOLEAN DEFAULT 'false' NOT NULL,
   -- A counter that stops a call in progress from overwriting a later change
   revision INTEGER DEFAULT '0' NOT NULL,
+  -- Digests of the fields that a Sync has written, and its last attempt; NULL without a Sync
+  sync_state JSONB,
   PRIMARY KEY (entity_type, entity_id, destination)
 );
+CREATE INDEX outbox_event_remote_ids_links ON outbox_event_remote_ids USING gin ((sync_state -> 'links'))
+  WHERE sync_state -> 'links' IS NOT NULL;
+CREATE INDEX outbox_event_remote_ids_synced ON outbox_event_remote_ids (destination, entity_type, entity_id COLLATE "C")
+  WHERE sync_state IS NOT NULL;
 
 -- Each version of a destination's routing settings, without URLs or secrets
 CREATE TABLE outbox_event_routes (

@@ -33,6 +33,11 @@ STALE_CODE: Final = "remote_id_stale"
 URL_CHANGED_CODE: Final = "remote_id_url_changed"
 FORGOTTEN_CODE: Final = "remote_ids_forgotten"
 MARKER_ENTITY_TYPE: Final = "outbox.account"
+IS_PLACEHOLDER_SQL: Final = (
+    f"({{0}}.remote_id = '{DELETED}' AND {{0}}.seq = 0 AND {{0}}.revision = 0 "
+    f"AND {{0}}.entity_type <> '{MARKER_ENTITY_TYPE}')"
+)
+"""The condition that a row only holds a sync's state, and has never had an id. Format it with the row's alias."""
 OWN_URL_CHANGED_TEXT: Final = (
     "This record was sent to a different URL before. Confirm that the new URL leads to the same system, or connect it "
     "as a new one"

@@ -233,7 +233,9 @@ outbox_event_remote_ids: Final = Table(
         "outbox_event_remote_ids_synced",
         "destination",
         "entity_type",
-        text('entity_id COLLATE "C"'),
+        "entity_id",
+        # Reflection omits the collation, so Alembic's autogenerate would report an expression as a change.
+        postgresql_ops={"entity_id": 'COLLATE "C"'},
         postgresql_where=text("sync_state IS NOT NULL"),
     ),
     comment="Each destination's own id for an entity. Retention never deletes these rows",

@@ -12,6 +12,7 @@ from outbox_mail.errors import RefusedError, UsageError
 from outbox_mail.events.destinations.config import MAX_NAME_LENGTH, DestinationConfig
 from outbox_mail.events.destinations.patterns import build_is_subscribed_sql, matches_any_pattern, to_like_pattern
 from outbox_mail.events.outbox import EVENTS, REPLAY_TAG
+from outbox_mail.events.remote_ids import IS_NOT_DELETED_SQL, IS_PLACEHOLDER_SQL
 from outbox_mail.events.routes import HEARTBEAT_KEY, IS_RUNNING_SQL, list_routes
 from outbox_mail.outbox.holds.conditions import build_hold_is_active_sql
 from outbox_mail.outbox.holds.kinds import IS_PAUSE
@@ -33,12 +34,14 @@ _IS_PAUSED: Final = f"""
 
 _HAS_SENT: Final = f"""
     SELECT FROM {EVENTS.table} WHERE destination = %(new)s AND status <> '{Status.FAILED}' AND sent_at IS NOT NULL
-    UNION ALL SELECT FROM outbox_event_remote_ids WHERE destination = %(new)s LIMIT 1"""
+    UNION ALL SELECT FROM outbox_event_remote_ids r WHERE destination = %(new)s AND NOT {IS_PLACEHOLDER_SQL.format("r")}
+    LIMIT 1"""
 
-_CONFLICTING_IDS: Final = """
+_CONFLICTING_IDS: Final = f"""
     SELECT n.entity_type, n.entity_id, o.remote_id, n.remote_id, count(*) OVER ()
     FROM outbox_event_remote_ids n JOIN outbox_event_remote_ids o USING (entity_type, entity_id)
     WHERE n.destination = %(new)s AND o.destination = %(old)s AND n.remote_id <> o.remote_id
+        AND NOT {IS_PLACEHOLDER_SQL.format("n")} AND NOT {IS_PLACEHOLDER_SQL.format("o")}
     ORDER BY 1, 2 LIMIT %(limit)s"""
 
 # If the other name subscribed to an event but has no delivery for it, retention has removed that delivery.
@@ -95,12 +98,18 @@ def find_possible_renames(connection: Connection[Any], configured: Mapping[str, 
         candidates = [
             name
             for name, wanted in configured.items()
-            if (name not in added_at or added_at[name] > added_at[old]) and _overlap(patterns, wanted)
+            if (name not in added_at or added_at[name] > added_at[old])
+            and _overlap(_rename_sync_patterns(patterns, old, name), wanted)
         ]
-        has_ids = "SELECT FROM outbox_event_remote_ids WHERE destination = %s LIMIT 1"
+        has_ids = f"SELECT FROM outbox_event_remote_ids r WHERE destination = %s AND {IS_NOT_DELETED_SQL} LIMIT 1"
         if old not in configured and candidates and connection.execute(has_ids, [old]).rowcount:
             renames.append(PossibleRename(old, candidates))
     return renames
+
+
+def _rename_sync_patterns(patterns: Sequence[str], old: str, new: str) -> list[str]:
+    """Return the patterns under either name, because the type of a sync's events contains its destination."""
+    return [*patterns, *(each.replace(f"sync.{old}.", f"sync.{new}.", 1) for each in patterns)]
 
 
 def _overlap(first: Sequence[str], second: Sequence[str]) -> bool:

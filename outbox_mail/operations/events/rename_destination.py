@@ -16,7 +16,7 @@ from psycopg import Connection
 from outbox_mail.errors import RefusedError, UsageError
 from outbox_mail.events.fan_out import build_ordering_key_sql
 from outbox_mail.events.outbox import EVENTS
-from outbox_mail.events.remote_ids import IS_NOT_DELETED_SQL
+from outbox_mail.events.remote_ids import IS_NOT_DELETED_SQL, IS_PLACEHOLDER_SQL
 from outbox_mail.events.routes import lock_routing
 from outbox_mail.operations.actor_validation import validate_actor, validate_reason
 from outbox_mail.operations.events.rename_checks import require_idle_destinations, require_no_conflicts
@@ -87,10 +87,15 @@ _HAS_NO_COPY: Final = f"""NOT EXISTS (
     SELECT FROM {EVENTS.table} n WHERE n.event_id = m.event_id AND n.destination = %(new)s OFFSET 0)"""
 _MOVE_EARLIER: Final = f"{_MOVE_UNSENT} AND {_HAS_NO_COPY}"
 
+_IS_SAME_ENTITY: Final = """n.destination = %(new)s AND o.destination = %(old)s
+    AND (n.entity_type, n.entity_id) = (o.entity_type, o.entity_id)"""
+
+# A sync's placeholder gives way to an id. The old name wins a tie.
 _MOVE_REMOTE_IDS: Final = (
-    """DELETE FROM outbox_event_remote_ids n USING outbox_event_remote_ids o
-        WHERE n.destination = %(new)s AND o.destination = %(old)s
-            AND (n.entity_type, n.entity_id, n.remote_id) = (o.entity_type, o.entity_id, o.remote_id)""",
+    f"""DELETE FROM outbox_event_remote_ids n USING outbox_event_remote_ids o
+        WHERE {_IS_SAME_ENTITY} AND (n.remote_id = o.remote_id OR {IS_PLACEHOLDER_SQL.format("n")})""",
+    f"""DELETE FROM outbox_event_remote_ids o USING outbox_event_remote_ids n
+        WHERE {_IS_SAME_ENTITY} AND {IS_PLACEHOLDER_SQL.format("o")}""",
     "UPDATE outbox_event_remote_ids SET destination = %(new)s WHERE destination = %(old)s",
 )
 

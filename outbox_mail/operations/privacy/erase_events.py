@@ -17,7 +17,7 @@ from outbox_mail.events.routes import HEARTBEAT_KEY, IS_RUNNING_SQL
 from outbox_mail.operations.actor_validation import validate_actor, validate_reason
 from outbox_mail.operations.filters import validate_text
 from outbox_mail.operations.privacy import erasure_log
-from outbox_mail.operations.privacy.mentions import begin_unlimited_transaction
+from outbox_mail.operations.privacy.mentions import begin_unlimited_transaction, fetch_column_types
 from outbox_mail.outbox import audit_log
 from outbox_mail.outbox.db.connections import extend_timeout
 from outbox_mail.outbox.db.locks import AdvisoryLock
@@ -109,6 +109,12 @@ _ERASE_REMOTE_IDS_SQL: Final = f"""
             AND (e.routed_at IS NULL OR EXISTS (SELECT FROM {EVENTS.table} d
                 WHERE d.event_id = e.id AND d.destination = r.destination AND {_UNFINISHED})))
     RETURNING r.id"""
+
+# After a failed attempt, the state of a synced row names the entities that the row links to.
+_REMOVE_SYNC_LINKS_SQL: Final = """
+    UPDATE outbox_event_remote_ids
+    SET sync_state = jsonb_set(sync_state, '{links}', (sync_state -> 'links') - %(old)s::text)
+    WHERE sync_state -> 'links' IS NOT NULL AND sync_state -> 'links' ? %(old)s::text"""
 
 # The second column names the other entity, and is NULL for the entity's own events.
 _UNDELIVERED_SQL: Final = f"""
@@ -382,5 +388,7 @@ def _rename_erased_entity(connection: Connection[Any], parameters: Mapping[str, 
     )
     assignment = "required_entities = array_replace(required_entities, %(old)s, %(new)s)"
     update_requiring_events(connection, [id_ for (id_,) in renamed], assignment, **names)
+    if fetch_column_types(connection, "outbox_event_remote_ids", ["sync_state"]):
+        connection.execute(_REMOVE_SYNC_LINKS_SQL, names)
     for table in ("outbox_events", "outbox_event_entities"):
         connection.execute(f"UPDATE {table} e SET entity_id = %(new_id)s WHERE {entity}", parameters)

@@ -56,10 +56,15 @@ END IF;"""
 
 _RECENT_GRANTS_SQL: Final = """\
 -- These columns exist from migration {version}, and producers also work without them.
-IF EXISTS (SELECT FROM pg_attribute WHERE attname = '{column}'
-    AND attrelid IN ('outbox_events'::regclass, 'outbox_event_deliveries'::regclass, 'outbox_event_remote_ids'::regclass)
-) THEN
+IF EXISTS (SELECT FROM pg_attribute WHERE attname = '{column}' AND attrelid IN (
+    'outbox_events'::regclass, 'outbox_event_deliveries'::regclass, 'outbox_event_remote_ids'::regclass)) THEN
 {grants}
+END IF;"""
+
+_WITH_ACCOUNTS_SQL: Final = """\
+-- This function reads a column that exists from migration 0021.
+IF EXISTS (SELECT FROM pg_attribute WHERE attname = 'account' AND attrelid = 'outbox_event_deliveries'::regclass) THEN
+{statements}
 END IF;"""
 
 _OPTIONAL_TABLE_SQL: Final = """\
@@ -156,7 +161,7 @@ def _generate_role_statements(schema: str, prefix: str) -> Iterator[str]:
     yield build_grant_function_sql([f"{prefix}producer", f"{prefix}api"])
     yield build_error_details_function_sql(f"{prefix}producer")
     yield build_account_errors_function_sql(f"{prefix}producer", MAIL, EVENTS)
-    yield build_change_function_sql(f"{prefix}producer")
+    yield _WITH_ACCOUNTS_SQL.format(statements=build_change_function_sql(f"{prefix}producer"))
     yield build_notes_function_sql(f"{prefix}producer")
     yield AUDIT_LOG_GUARD_SQL
     yield "END $grants$;"

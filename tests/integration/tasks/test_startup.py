@@ -18,7 +18,7 @@ Connection = psycopg.Connection[Any]
 
 
 def test_every_migration_is_required_unless_it_only_changes_comments_or_adds_a_feature() -> None:
-    assert {revision.id for revision in list_revisions_after([REQUIRED_VERSION])} <= {"0022"}
+    assert {revision.id for revision in list_revisions_after([REQUIRED_VERSION])} <= {"0022", "0023"}
 
 
 @pytest.mark.parametrize("role", ["worker", "relay"])

@@ -1,0 +1,57 @@
+"""Migration 0023 adds its column with a brief lock, and builds its indexes concurrently."""
+
+from __future__ import annotations
+
+import psycopg
+import pytest
+
+from outbox_mail.errors import MigrationError
+from outbox_mail.operations.migrate import migrate
+from tests.support.downgrades import downgrade
+from tests.support.event_worker import Connection
+
+INDEXES = {"outbox_event_remote_ids_links": True, "outbox_event_remote_ids_synced": True}
+
+
+def read_validity(connection: Connection) -> dict[str, bool]:
+    query = """SELECT relname, indisvalid FROM pg_index JOIN pg_class ON oid = indexrelid
+        WHERE indrelid = 'outbox_event_remote_ids'::regclass AND NOT indisprimary"""
+    return dict(connection.execute(query).fetchall())
+
+
+@pytest.mark.parametrize("has_version_table", [True, False])
+def test_migration_runs_again_after_an_interrupted_build(
+    connection: Connection, database_url: str, has_version_table: bool
+) -> None:
+    downgrade(database_url, "0022")
+    if not has_version_table:
+        connection.execute("DROP TABLE outbox_alembic_version")
+    with connection.transaction():
+        # The build waits for every older snapshot.
+        connection.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+        connection.execute("SELECT 1")
+        with pytest.raises(MigrationError, match="blocked an index build"):
+            migrate(database_url, wait_seconds=0.1)
+    assert read_validity(connection) == {"outbox_event_remote_ids_links_ahead": False}
+
+    assert migrate(database_url)[0].id == "0023"
+
+    assert read_validity(connection) == INDEXES
+
+
+def test_migration_gives_up_on_a_locked_table(database_url: str) -> None:
+    downgrade(database_url, "0022")
+
+    with psycopg.connect(database_url) as reader:
+        reader.execute("LOCK outbox_event_remote_ids IN ACCESS SHARE MODE")
+        with pytest.raises(MigrationError, match="kept outbox_event_remote_ids locked"):
+            migrate(database_url, lock_timeout_seconds=0.1)
+
+
+def test_missing_table_is_recreated_with_the_indexes(connection: Connection, database_url: str) -> None:
+    downgrade(database_url, "0022")
+    connection.execute("DROP TABLE outbox_event_remote_ids")
+
+    migrate(database_url)
+
+    assert read_validity(connection) == INDEXES

@@ -1,0 +1,85 @@
+"""A sync's statements read only the rows that they ask for, and are too cheap for JIT compilation."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import psycopg
+import pytest
+
+from outbox_mail import get_event_statuses
+from outbox_mail.outbox.write import drivers
+from outbox_mail.sync.rows import Key
+from outbox_mail.sync.state import SyncState
+from outbox_mail.sync.store import Store
+
+EXECUTE = drivers._execute
+JIT_ABOVE_COST = 100_000
+KEYS = [Key("order", str(number), None) for number in range(1, 51)]
+
+# Each order is parked, and requires the previous one.
+FILL = """
+    INSERT INTO outbox_events
+        (id, type, entity_type, entity_id, seq, data, routed_at, related_entities, required_entities)
+    SELECT gen_random_uuid(), 'sync.books.order', 'order', n, 1, '{}', now(), ARRAY['order:' || n - 1],
+        ARRAY['order:' || n - 1] FROM generate_series(1, 5000) n;
+    INSERT INTO outbox_event_entities (entity_type, entity_id, last_seq)
+    SELECT 'order', entity_id, 1 FROM outbox_events;
+    INSERT INTO outbox_event_deliveries
+        (event_id, destination, type, entity_type, entity_id, ordering_key, ordering_seq, hold_id, has_related_entities)
+    SELECT id, 'books', type, 'order', entity_id, 'books:order:' || entity_id, 1, 0, true FROM outbox_events;
+    INSERT INTO outbox_event_remote_ids (entity_type, entity_id, destination, remote_id, seq, stale, sync_state)
+    SELECT 'order', account || n, 'books', '<deleted>', 0, true, CASE WHEN n % 10 = 0
+        THEN jsonb_build_object('links', ARRAY['customer:' || account || n]) ELSE '{"sequence": 1}' END
+    FROM generate_series(1, 5000) n, unnest(ARRAY['', 'acme' || chr(31), 'bolt' || chr(31)]) account"""
+
+
+@pytest.fixture
+def plans(populated_db, request, monkeypatch) -> list[tuple[str, dict[str, Any]]]:
+    """Each statement that uses the outbox's tables, with its executed plan."""
+    populated_db.execute(FILL)
+    if "fresh" in request.node.name:
+        populated_db.execute("ANALYZE")
+    recorded = []
+
+    def explain(cursor: psycopg.Cursor[Any], statement: drivers.Statement) -> drivers.Rows:
+        if "pg_attribute" not in statement.sql:
+            sql = f"EXPLAIN (ANALYZE, FORMAT JSON) {statement.sql}"
+            [([explained],)] = EXECUTE(cursor, statement._replace(sql=sql, returns_rows=True))
+            recorded.append((statement.sql, explained["Plan"]))
+        return EXECUTE(cursor, statement)
+
+    monkeypatch.setattr(drivers, "_execute", explain)
+    return recorded
+
+
+def count_rows_read(plan: dict[str, Any]) -> float:
+    rows = plan["Actual Rows"] + plan.get("Rows Removed by Filter", 0) if "Relation Name" in plan else 0
+    return rows * plan["Actual Loops"] + sum(map(count_rows_read, plan.get("Plans", ())))
+
+
+def test_store_reads_only_the_rows_that_it_asks_for(populated_db, plans) -> None:
+    store = Store(populated_db, "books")
+
+    with populated_db.transaction():
+        assert store.lock_account("acme", None)
+        assert len(store.read(KEYS)) == 50
+        assert len(store.lock([*KEYS, Key("order", "new", None)], create=True)) == 51
+        store.save(dict.fromkeys(KEYS, SyncState(sequence=1)))
+        assert len(store.read_notes(dict.fromkeys(KEYS, 1))) == 50
+        assert store.read_last_sequence(KEYS[0]) == 1
+        assert len(store.list_known(KEYS)) == 50
+        assert store.list_linking(Key("customer", "100", None)) == [Key("order", "100", None)]
+        assert len(store.list_synced("order", None, KEYS[30], 50)) == 50
+        assert len(store.list_synced("order", "bolt", None, 50)) == 50
+
+    assert [sql for sql, plan in plans if count_rows_read(plan) > 150] == []
+    assert [sql for sql, plan in plans if plan["Total Cost"] > JIT_ABOVE_COST / 2] == []
+
+
+def test_chain_of_waits_reads_only_its_own_rows(populated_db, plans) -> None:
+    [status] = get_event_statuses(populated_db, entities=[("order", 100)], latest=True)
+
+    assert {wait.entity for wait in status.waiting_for} == {("order", "99"), ("order", "89")}
+    assert max(count_rows_read(plan) for _, plan in plans) < 100
+    assert max(plan["Total Cost"] for _, plan in plans) < JIT_ABOVE_COST / 2
