@@ -8,7 +8,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any, Final
 from uuid import UUID
 
-from sqlalchemy import Connection, TypeDecorator, inspect, select
+from sqlalchemy import Connection, Engine, TypeDecorator, inspect, select
 from sqlalchemy.orm import ONETOMANY, Mapper, Session, scoped_session, selectinload, sessionmaker
 from sqlalchemy.orm.attributes import set_committed_value
 
@@ -41,7 +41,7 @@ class SqlAlchemyOrm:
         """Open a transaction on the primary database, and return its connection."""
         # A test may bind its sessions to a connection whose transaction is already open, and must outlive an exception.
         with self._sessions(join_transaction_mode="create_savepoint") as session, session.begin():
-            if session.bind is not None and not isinstance(session.bind, Connection):
+            if isinstance(session.bind, Engine) and session.bind.dialect.name == "postgresql":
                 # Each statement must see what was committed before it, whatever the engine's default is.
                 session.connection(execution_options={"isolation_level": "READ COMMITTED"})
             yield get_session_connection(session)
