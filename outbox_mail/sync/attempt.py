@@ -63,7 +63,9 @@ def deliver_event(source: Source, api_class: type[Api], event: ApiEvent, client:
     key = Key(kind_name, reference, event.delivery.owner)
     with source.enter_account(key.account):
         attempt = _Attempt(source, api_class(event, client), key, event.delivery)
-        return attempt.run(overwrites=is_recipe_event or event.delivery.is_replay)
+        # The note of a cancelled repair may have been passed over, so a requeued one must not rely on it.
+        is_repair = not is_recipe_event and Note.from_data(event.data).reason is Reason.REPAIR
+        return attempt.run(overwrites=is_repair or is_recipe_event or event.delivery.is_replay)
 
 
 class _Attempt:
@@ -139,14 +141,15 @@ class _Attempt:
             return None
         names = transitions.choose_names(state, row, None if record is None else str(record["id"]))
         fields = row.resolve_fields(names, self._links.resolve(row.list_links(names)))
+        digests = {name: row.digests[name] for name in names}
         if record is None:
             state, record_id = self._create(state, fields)
         else:
-            state, record_id = self._update(state, record, fields)
+            state, record_id = self._update(state, record, fields, digests)
         # This precedes the last step, because an attempt that ends here is repeated.
         if record_id != snapshot.state.record_id or self._may_release_others(names):
             retry_linking_rows(self._source, self._key)
-        self._finish(state, record_id, {name: row.digests[name] for name in names})
+        self._finish(state, record_id, digests)
         return record_id
 
     def _find_record(self, snapshot: Snapshot) -> Record | None:
@@ -181,11 +184,17 @@ class _Attempt:
             raise build_rejection("sync_invalid_record", "create() must return the id of the new record")
         return state, str(record_id)
 
-    def _update(self, state: SyncState, record: Record, fields: Record) -> tuple[SyncState, str]:
+    def _update(
+        self, state: SyncState, record: Record, fields: Record, digests: Mapping[str, str]
+    ) -> tuple[SyncState, str]:
         record_id, reference = str(record["id"]), get_reference(record, "fetch")
         state = self._prepare_write(state, lambda each, _: transitions.start_update(each, record_id, reference, fields))
         if changes := {name: value for name, value in fields.items() if name not in record or record[name] != value}:
-            self._api.update(self._key.kind, record, changes)
+            try:
+                self._api.update(self._key.kind, record, changes)
+            except Exception:
+                self._correct_late_write(state, digests)
+                raise
         return state, record_id
 
     def _may_release_others(self, names: Sequence[str]) -> bool:
@@ -218,10 +227,15 @@ class _Attempt:
                 later = store.read_notes({self._key: entry.state.sequence + 1})[self._key]
                 store.save({self._key: transitions.finish_attempt(entry.state, record_id, written, later)})
                 return
-        if entry is not None and entry.state.record_id is not None and written:
-            # A late request may have overwritten newer values. This note has them written again.
-            emit_separately(self._source, [SyncEvent(self._key, Note(Reason.SAVED, digests=written))])
+        self._correct_late_write(expected, written)
         raise PostponeEvent(_REREAD_SECONDS, "The row's remote id changed during the attempt")
+
+    def _correct_late_write(self, expected: SyncState, written: Mapping[str, str]) -> None:
+        """Have the fields written again if another attempt has started, because this one may have overwritten it."""
+        with self._source.orm.begin() as handle:
+            entry = Store(handle, self._source.destination).read([self._key]).get(self._key)
+        if written and entry and entry.state.record_id and not _is_same_attempt(entry.state, expected):
+            emit_separately(self._source, [SyncEvent(self._key, Note(Reason.SAVED, digests=written))])
 
 
 def _is_same_attempt(state: SyncState, expected: SyncState) -> bool:

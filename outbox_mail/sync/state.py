@@ -206,10 +206,10 @@ def finish_attempt(
     """Return the state after a successful attempt. ``later`` has the notes that were committed during it."""
     if record_id != state.record_id:
         state = replace(_mark_unwritten(_point_to(state, record_id), written), has_baseline=record_id is not None)
-    # The written fields are still marked here. A value that was received during the write may have been overwritten by
-    # it, so its note is ignored, and its event writes it back.
-    state = apply_notes(end_attempt(state), later)
-    return replace(state, digests={**state.digests, **written})
+    # The write may have overwritten a value that was received during it. That field stays marked, and is written back.
+    received = {name for each in later if each.note.reason is Reason.RECEIVED for name in each.note.digests}
+    confirmed = {name: digest for name, digest in written.items() if name not in received}
+    return apply_notes(replace(end_attempt(state), digests={**state.digests, **confirmed}), later)
 
 
 def end_attempt(state: SyncState) -> SyncState:

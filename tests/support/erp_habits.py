@@ -5,22 +5,23 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
-from tests.support.synced_shop import Shop
+from tests.support import synced_shop
+from tests.support.deployed_erp_shop import DeployedShop
+
+Shop = synced_shop.Shop | DeployedShop
 
 SEARCH_DELAY_SECONDS = 2
 DEADLINE_SECONDS = 5
 
 
 def wait_for_record(shop: Shop, table: str, reference: int) -> None:
-    shop.deployment.wait_until(
-        lambda: any(each.startswith(f"{table} {reference} ") for each in shop.describe_records())
-    )
+    shop.deployment.wait_until(lambda: shop.erp.find(table, reference))
 
 
 def pay_at_once(shop: Shop) -> None:
     shop.save("order", 100, customer_id=7, lines=[(1, 1)])
     wait_for_record(shop, "orders", 100)
-    shop.save("order", 100, paid_cents=500)
+    shop.pay(100, 500)
 
 
 def register_similar_customers(shop: Shop) -> None:
@@ -37,10 +38,10 @@ def place_large_order(shop: Shop) -> None:
 
 def edit_closed_records(shop: Shop) -> None:
     shop.save("product", 1, archived=True)
-    shop.save("order", 42, paid_cents=500)
+    shop.pay(42, 500)
     shop.wait_for()
     shop.save("product", 1, name="Renamed")
-    shop.save("order", 42, paid_cents=300)
+    shop.pay(42, -200)
 
 
 def order_lost_product(shop: Shop) -> None:

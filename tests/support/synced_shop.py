@@ -112,6 +112,11 @@ class Shop:
                 session.flush()
                 getattr(sys.modules["synced_shop.sync"], f"sync_{kind}")(session, row)
 
+    def pay(self, order_id: int, cents: int) -> None:
+        with self.models.Session() as session:
+            paid_cents = session.get(self.models.Order, order_id).paid_cents
+        self.save("order", order_id, paid_cents=paid_cents + cents)
+
     def place_first_order(self, quantity: int = 2) -> None:
         self.save("customer", 7)
         self.save("product", 1)

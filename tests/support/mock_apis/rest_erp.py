@@ -46,10 +46,23 @@ class MockRestErp(MockApi):
             self._versions: dict[int, list[tuple[float, Record | None]]] = defaultdict(list)
             """For each record, the times of its changes and what it was before each."""
 
-    def add(self, table: str, **fields: Any) -> None:
-        """Create a record as a clerk would."""
-        self._last_id += 1
-        self.tables[table][self._last_id] = {"id": self._last_id, "status": "open", "archived": False} | fields
+    def add(self, table: str, **fields: Any) -> int:
+        """Create a record as a clerk would, and return its id."""
+        with self.lock:
+            self._last_id += 1
+            defaults = {"id": self._last_id, "reference": None, "status": "open", "archived": False}
+            self.tables[table][self._last_id] = defaults | fields
+            return self._last_id
+
+    def edit(self, table: str, id_: int, **fields: Any) -> None:
+        """Change a record as a clerk would."""
+        with self.lock:
+            self._store(table, self.tables[table][id_] | fields)
+
+    def find(self, table: str, reference: object) -> list[Record]:
+        """Return the records that have a reference."""
+        with self.lock:
+            return [each for each in self.tables[table].values() if each.get("reference") == str(reference)]
 
     def handle(self, request: Request) -> Response:
         if self._is_over_limit():
@@ -64,6 +77,9 @@ class MockRestErp(MockApi):
         record = self.tables[table].get(int(id_))
         if record is None:
             return Response(404, {"message": "Not found"})
+        if request.method == "DELETE":
+            del self.tables[table][record["id"]]
+            return Response(204)
         return Response(200, record) if request.method == "GET" else self._update(table, record, request.parse_json())
 
     def _update(self, table: str, record: Record, changes: Record) -> Response:
@@ -92,6 +108,8 @@ class MockRestErp(MockApi):
 
         def matches(record: Record) -> bool:
             if record["archived"] and request.query.get("include_archived") != "true":
+                return False
+            if record.get("reference") is None:
                 return False
             if self.matches_substrings:
                 return any(reference in record["reference"] for reference in references)
