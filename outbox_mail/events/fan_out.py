@@ -5,7 +5,7 @@ Routing and backfills take the same advisory lock, so that two relays cannot cre
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from psycopg import Connection
@@ -212,6 +212,15 @@ def route_events(
         # Try once more with the changed routes.
         return route_events(connection, destinations, limit=limit, sweep=sweep, table=table)
     return routed
+
+
+def route_selected_events(connection: Connection[Any], table: RoutingTable, positions: Sequence[int]) -> None:
+    """Route only the events at these positions. It is for tests, in which no relay competes for them."""
+    parameters = _build_routing_parameters(table.subscriptions, len(positions))
+    parameters |= {"checksum": table.checksum, "positions": list(positions)}
+    [(_, replacement_ids, _)] = connection.execute(_ROUTE, parameters).fetchall()
+    if replacement_ids:
+        replace_deliveries(connection, replacement_ids)
 
 
 def create_backfill_deliveries(connection: Connection[Any], *, limit: int = BATCH_SIZE) -> bool:

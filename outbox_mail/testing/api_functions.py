@@ -12,6 +12,7 @@ import httpx
 
 from outbox_mail.config.module_loader import load_module
 from outbox_mail.config.toml_table import TomlKeys
+from outbox_mail.errors import UsageError
 from outbox_mail.events.destinations.api.destination import ApiDestination
 from outbox_mail.events.destinations.api.functions import UserFunction, validate_function
 from outbox_mail.events.destinations.api.script import ApiFunctionResult, ResponseScript
@@ -22,6 +23,7 @@ from outbox_mail.events.event import OutgoingEvent
 from outbox_mail.outbox.own_names import Account, validate_account
 from outbox_mail.outbox.write.current_account import NO_ACCOUNT, NoAccount
 from outbox_mail.outbox.write.text_encoding import encode_json
+from outbox_mail.sync import Sync
 from outbox_mail.text import format_quantity
 
 __all__ = ["ApiFunctionResult", "run_api_function"]
@@ -56,6 +58,9 @@ def run_api_function(
     The id of ``account`` becomes the string ``event.account``, and ``client.account`` in ``login``. ``credentials``
     becomes ``client.credentials``.
     """
+    if isinstance(function, Sync):
+        advice = "Test it with run_sync() from outbox_mail.testing.syncs"
+        raise UsageError("function", "is a Sync, which needs its database", advice)
     validate_function("call", function)
     if login:
         validate_function("login", login)

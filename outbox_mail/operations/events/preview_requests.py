@@ -25,6 +25,7 @@ from outbox_mail.events.related_entities import ENTITY_ID_SQL, ENTITY_TYPE_SQL
 from outbox_mail.operations.events.history import fetch_event, fetch_payload_text, fetch_remote_ids
 from outbox_mail.operations.row_loading import open_dict_cursor
 from outbox_mail.outbox.own_names import find_owner, to_visible_name
+from outbox_mail.sync import Sync
 
 MAX_DEFAULT_RESPONSES: Final = 100
 """The number of requests that get the default response. The limit stops a function that polls for a result."""
@@ -121,6 +122,12 @@ def preview_requests(
             "destination",
             f"{event.destination} cannot be previewed, because it has no function with an HTTP client",
             "Choose a destination that has both the call and url keys",
+        )
+    if isinstance(api.function, Sync):
+        raise UsageError(
+            "destination",
+            f"{event.destination} cannot be previewed, because its Sync stores what it has written",
+            "Test it with run_sync() from outbox_mail.testing.syncs",
         )
     scripted = list(responses) + [httpx.Response(200, json={})] * MAX_DEFAULT_RESPONSES
     script = ResponseScript(scripted)
