@@ -45,9 +45,15 @@ _OTHER_MODULES: Final = {
     "events": "See [Call an API](../how-to/call-an-api.md) and [Receive events](../how-to/receive-events.md).",
     "manifests": "See [Write a template](../how-to/write-a-template.md).",
     "providers": "See [Write a plug-in](../how-to/add-a-provider.md).",
+    "sync": "See [Keep an ERP in step](../how-to/keep-an-erp-in-step.md) and [Sync rules](sync.md).",
     "testing": "See [Test your email](../how-to/test-emails.md).",
+    "testing.syncs": "See [Test your sync](../how-to/keep-an-erp-in-step.md#test-your-sync).",
 }
 """The other public modules, each with the sentence that introduces its names."""
+_DESCRIBED_MODULES: Final = {"accounts", "sync", "testing.syncs"}
+"""Those of them whose names each get an entry, instead of a place in an index."""
+_CONFIGURED_CLASSES: Final = {"Api", "Kind"}
+"""The classes whose attributes the application sets."""
 _INTERNAL_NAMES: Final = {
     "apply_manifest",
     "build_setup_error",
@@ -112,7 +118,7 @@ def render_other_modules() -> str:
         groups: dict[str, list[str]] = {"Functions": [], "Classes": [], "Exceptions": [], "Constants": []}
         for export in _list_exports(module):
             groups[_classify(getattr(module, export))].append(export)
-        if module.__name__ == "outbox_mail.accounts":
+        if name in _DESCRIBED_MODULES:
             parts += _render_exports(module)
         elif any(groups.values()):
             parts.append("\n".join(f"- {kind}: {format_names(names)}" for kind, names in groups.items() if names))
@@ -127,11 +133,24 @@ def _render_exports(module: ModuleType) -> list[str]:
     for name in sorted(module.__all__, key=lambda each: (each[0].isupper(), each)):
         export = getattr(module, name)
         if inspect.isclass(export):
-            parts.append(f"#{_render_class(export)}")
+            parts += [f"#{_render_class(export)}", *_render_instance_methods(export)]
         elif not inspect.iscoroutinefunction(export):
             parts.append(_render_function(export, name, "####"))
             if f"a{name}" in module.__all__:
                 parts.append(_render_async_version(getattr(module, f"a{name}")))
+    return parts
+
+
+def _render_instance_methods(class_: type) -> list[str]:
+    """Render the public methods in the order of the source. An async one is named with its synchronous version."""
+    methods = {name: each for name, each in vars(class_).items() if inspect.isfunction(each) and name[0] != "_"}
+    parts = []
+    for name, method in methods.items():
+        if name.startswith("a") and name[1:] in methods:
+            continue
+        parts.append(_render_function(method, f"{class_.__name__}.{name}", "####"))
+        if async_method := methods.get(f"a{name}"):
+            parts.append(f"`a{name}()`: {parse_docstring(async_method).description}")
     return parts
 
 
@@ -152,12 +171,17 @@ def _classify(export: Any) -> str:
 
 def _render_function(function: Callable[..., Any], name: str, heading_marks: str) -> str:
     signature = inspect.signature(function)
+    signature = signature.replace(parameters=[each for each in signature.parameters.values() if each.name != "self"])
     docstring = parse_docstring(function)
-    entries = [_render_argument(signature.parameters[argument], text) for argument, text in docstring.arguments]
-    parts = [f"{heading_marks} `{name}`", _render_signature(name, signature), docstring.description, "\n".join(entries)]
+    parts = [f"{heading_marks} `{name}`", _render_signature(name, signature), docstring.description]
+    return "\n\n".join([*parts, *_render_sections(docstring, signature)])
+
+
+def _render_sections(docstring: Docstring, signature: inspect.Signature) -> list[str]:
+    parts = ["\n".join(_render_argument(signature.parameters[name], text) for name, text in docstring.arguments)]
     if docstring.exceptions:
         parts += ["Raises:", "\n".join(f"- `{exception}`: {text}" for exception, text in docstring.exceptions)]
-    return "\n\n".join(parts)
+    return parts
 
 
 def _render_signature(name: str, signature: inspect.Signature) -> str:
@@ -206,7 +230,11 @@ def _render_constant(name: str, module: ModuleType) -> str:
 
 
 def _render_class(class_: type) -> str:
-    parts = [f"### `{class_.__name__}`", render_prose(class_.__doc__)]
+    docstring = parse_docstring(class_)
+    parts = [f"### `{class_.__name__}`", docstring.description if docstring.arguments else render_prose(class_.__doc__)]
+    if docstring.arguments:
+        signature = inspect.signature(class_).replace(return_annotation=class_.__name__)
+        parts += [_render_signature(class_.__name__, signature), *_render_sections(docstring, signature)]
     attributes = _render_attributes(class_)
     if attributes:
         parts.append("\n".join(attributes))
@@ -225,7 +253,11 @@ def _render_attributes(class_: type) -> list[str]:
             continue
         description = render_prose(ast.literal_eval(following.value)).replace("\n\n", " ")
         if isinstance(statement, ast.AnnAssign):
-            entries.append(f"- **`{statement.target.id}`** (`{ast.unparse(statement.annotation)}`): {description}")
+            details = f"`{ast.unparse(statement.annotation)}`"
+            # The defaults of a result's fields exist only for compatibility.
+            if statement.value and class_.__name__ in _CONFIGURED_CLASSES:
+                details += f", default `{ast.unparse(statement.value)}`"
+            entries.append(f"- **`{statement.target.id}`** ({details}): {description}")
         else:
             entries.append(f"- **`{statement.targets[0].id}`**: {description}")
     return entries

@@ -1,0 +1,367 @@
+"""Every snippet in the guide to syncing runs against a mock ERP."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from sqlalchemy import delete, update
+from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
+from sqlalchemy.orm import sessionmaker
+
+from outbox_mail.sync import Sync
+from outbox_mail.testing.deployment import Deployment
+from tests.support.mock_apis.example_deployment import SECRETS, redirect_to_mock
+from tests.support.mock_apis.rest_erp import INCOMPLETE_NAME
+from tests.support.sync_guide import PAGE, SNIPPETS, GuideShop, guide_shop, list_outcomes, rename_package, write_package
+
+__all__ = ["guide_shop"]
+
+ROOT = Path(__file__).parents[2]
+DJANGO_MODELS = """
+from django.db import models
+
+class Customer(models.Model):
+    name = models.TextField()
+    archived = models.BooleanField(default=False)
+
+class Product(models.Model):
+    name = models.TextField()
+    archived = models.BooleanField(default=False)
+
+class Order(models.Model):
+    customer = models.ForeignKey(Customer, models.PROTECT, null=True)
+    status = models.TextField(default="open")
+
+class Line(models.Model):
+    order = models.ForeignKey(Order, models.CASCADE, related_name="lines")
+    product = models.ForeignKey(Product, models.PROTECT)
+    quantity = models.IntegerField()
+
+class Payment(models.Model):
+    order = models.ForeignKey(Order, models.PROTECT)
+    cents = models.IntegerField()
+
+class Client(models.Model):
+    schema_name = models.TextField()
+"""
+DJANGO_PREAMBLE = """
+import os, sys
+from psycopg.conninfo import conninfo_to_dict
+from tests.support.sync_guide import SNIPPETS, GuideErp, list_outcomes
+
+backend, driver = sys.argv[1:]
+options = conninfo_to_dict(os.environ["SHOP_DATABASE_URL"])
+if driver == "psycopg2":  # Django falls back to it if it cannot import psycopg.
+    psycopg, sys.modules["psycopg"] = sys.modules["psycopg"], None
+import django
+from django.conf import settings
+settings.configure(
+    INSTALLED_APPS=["django.contrib.contenttypes", "guide_shop"],
+    DATABASES={"default": {"ENGINE": backend, "NAME": options.pop("dbname"), "OPTIONS": options}},
+)
+django.setup()
+from django.db import connection, transaction
+assert connection.Database.__name__ == driver
+if driver == "psycopg2":
+    sys.modules["psycopg"] = psycopg
+from guide_shop import erp as module
+from guide_shop.models import Client, Customer, Line, Order, Payment, Product
+
+def create_tables(*models):
+    with connection.schema_editor() as editor:
+        for model in models:
+            editor.create_model(model)
+
+fake = GuideErp()
+"""
+DJANGO_TEST_CASE = """
+import unittest
+from django.test import TestCase
+from outbox_mail import get_event_statuses
+
+class SyncTest(TestCase):
+    def test_order_waits_for_the_correction_of_its_customer(self):
+        customer = Customer.objects.create(id=7, name="")
+        order = Order.objects.create(id=42, customer=customer)
+        order.lines.create(product=Product.objects.create(id=1, name="Tea"), quantity=2)
+        Payment.objects.create(id=5, order=order, cents=900)
+        expected = {"customer 7": "failed", "product 1": "sent", "order 42": "wait", "payment 5": "wait"}
+        self.assertEqual(list_outcomes(fake.run(module.erp)), expected)
+
+        customer.name = "Ada"
+        customer.save()
+        fake.run(module.erp)
+
+        [status] = get_event_statuses(connection, entities=[("order", 42)], latest=True)
+        self.assertEqual((status.state, status.remote_id), ("sent", str(fake.get("orders", 42)["id"])))
+        self.assertEqual(fake.get("orders", 42)["lines"], [{"product": fake.get("products", 1)["id"], "quantity": 2}])
+        self.assertEqual(fake.get("invoices", 5)["cents"], 900)
+        self.assertEqual(module.erp.catch_up().emitted, 0)
+        self.assertEqual(fake.run(module.erp).rows, [])
+
+create_tables(Customer, Product, Order, Line, Payment)
+unittest.main(argv=["test", "SyncTest"])
+"""
+DJANGO_TENANTS = """
+from django_tenants.utils import schema_context
+from outbox_mail import set_current_account_function
+from outbox_mail.django.tenants import get_current_account
+
+set_current_account_function(get_current_account)
+create_tables(Client)
+Client.objects.create(schema_name="public")
+for number, name in enumerate(["oak", "elm"]):
+    Client.objects.create(schema_name=name)
+    connection.cursor().execute(f"CREATE SCHEMA {name}")
+    with schema_context(name):
+        create_tables(Customer, Product, Order, Line, Payment)
+        Customer.objects.bulk_create([Customer(id=number, name=name)])
+names = vars(module) | {"Client": Client}
+exec(SNIPPETS["django-tenants"], names)
+
+names["catch_up_tenants"]()
+
+result = fake.run(names["erp"])
+assert [(row.account, row.outcome) for row in result.rows] == [("oak", "sent"), ("elm", "sent")], result.rows
+assert [fake.get("customers", number)["name"] for number in (0, 1)] == ["oak", "elm"]
+"""
+
+
+@pytest.fixture
+def shop(guide_shop: GuideShop) -> GuideShop:
+    """A shop whose first order has reached the ERP."""
+    guide_shop.place_first_order()
+    assert set(list_outcomes(guide_shop.run()).values()) == {"sent"}
+    return guide_shop
+
+
+def run_python(folder: Path, *arguments: str, **environment: str) -> str:
+    environment = {**os.environ, "PYTHONPATH": str(ROOT), **environment}
+    result = subprocess.run(
+        [sys.executable, *arguments], env=environment, cwd=folder, capture_output=True, text=True, check=False
+    )
+    assert result.returncode == 0, result.stderr
+    return result.stdout
+
+
+def describe_problem(shop: GuideShop, order_id: int) -> str | None:
+    with shop.models.Session() as session:
+        return shop.run_snippet("status")["describe_problem"](session, order_id)
+
+
+def test_every_snippet_is_tested() -> None:
+    tests = Path(__file__).read_text() + (ROOT / "tests/support/sync_guide.py").read_text()
+
+    assert PAGE.count("```") == 2 * len(SNIPPETS)
+    assert [name for name in SNIPPETS if not re.search(rf'(SNIPPETS\[|run_snippet\()"{name}"', tests)] == []
+
+
+def test_worker_delivers_an_order_and_its_payment(deployment: Deployment, guide_shop: GuideShop) -> None:
+    shop, file = guide_shop, guide_shop.folder / "destinations.toml"
+    file.write_text(redirect_to_mock(SNIPPETS["destinations"], "erp", shop.erp))
+    deployment.environment |= SECRETS | {
+        "OUTBOX_MAIL_DESTINATIONS": str(file),
+        "SHOP_DATABASE_URL": deployment.database_url,
+    }
+    deployment.root = shop.folder
+    shop.save("order", 41, status="draft")
+    shop.place_first_order()
+    shop.save("payment", 5, order_id=42, cents=900)
+
+    deployment.start("relay.standalone")
+    deployment.wait_until(lambda: shop.erp.find("invoices", 5))
+
+    order = shop.erp.get("orders", 42)
+    assert order["customer"] == shop.erp.get("customers", 7)["id"]
+    assert order["lines"] == [{"product": shop.erp.get("products", 1)["id"], "quantity": 2}]
+    assert shop.erp.get("invoices", 5)["order"] == order["id"]
+    assert shop.erp.find("orders", 41) == []
+    deployment.end()
+
+
+@pytest.mark.parametrize(
+    ("backend", "driver", "program"),
+    [
+        ("django.db.backends.postgresql", "psycopg", DJANGO_TEST_CASE),
+        ("django.db.backends.postgresql", "psycopg2", DJANGO_TEST_CASE),
+        ("django_tenants.postgresql_backend", "psycopg", DJANGO_TENANTS),
+    ],
+    ids=["psycopg", "psycopg2", "tenants"],
+)
+def test_django(connection, database_url: str, tmp_path: Path, backend: str, driver: str, program: str) -> None:
+    if program == DJANGO_TENANTS:
+        pytest.importorskip("django_tenants")
+    write_package(tmp_path, models=DJANGO_MODELS, erp=SNIPPETS["django"], apps=SNIPPETS["django-apps"])
+
+    run_python(tmp_path, "-c", DJANGO_PREAMBLE + program, backend, driver, SHOP_DATABASE_URL=database_url)
+
+    [(kept,)] = connection.execute("SELECT count(*) FROM outbox_events")
+    assert kept == (2 if program == DJANGO_TENANTS else 0)
+
+
+def test_shipped_order_stays_shipped_when_its_lines_change(shop: GuideShop) -> None:
+    shop.erp.get("orders", 42)["status"] = "shipped"
+    shop.erp.page_size = 1
+    shop.save("product", 2, name="Mug")
+    shop.save("order", 42, lines=[(1, 3), (2, 1)])
+
+    shop.run()
+
+    assert shop.erp.get("orders", 42)["status"] == "shipped"
+    assert [line["quantity"] for line in shop.erp.get("orders", 42)["lines"]] == [3, 1]
+    assert shop.erp.counts["next page"] == 1
+
+
+def test_bulk_update_and_bulk_deletion(shop: GuideShop) -> None:
+    shop.save("product", 2, name="Winter tea")
+    shop.run()
+    with shop.models.Session() as session:
+        shop.run_snippet("bulk", session=session, update=update)
+    assert list_outcomes(shop.run()) == {"product 2": "sent"}
+    assert shop.erp.get("products", 2)["archived"]
+
+    with shop.models.Session() as session:
+        shop.run_snippet("deleted", session=session, delete=delete)
+
+    assert "has no delete() method" in str(shop.run().get_row("product", 2).error)
+
+
+def test_deleted_order_is_cancelled(shop: GuideShop) -> None:
+    api = shop.run_snippet("delete")["ArchivingErpApi"]
+    with shop.models.Session.begin() as session:
+        session.delete(session.get(shop.models.Order, 42))
+
+    result = shop.erp.run(Sync("erp", api, shop.module.kinds, sessions=shop.models.Session))
+
+    assert (result.get_row("order", 42).outcome, result.get_row("order", 42).remote_id) == ("sent", None)
+    assert shop.erp.get("orders", 42)["status"] == "cancelled"
+
+
+def test_received_change_and_linked_record_are_not_sent_back(shop: GuideShop) -> None:
+    functions = shop.run_snippet("receive")
+    customer_id = shop.erp.add("customers", name="Grace")
+    with shop.models.Session() as session:
+        functions["apply_order"](session, {"reference": "42", "status": "shipped"})
+        functions["import_customer"](session, shop.erp.tables["customers"][customer_id])
+
+    result = shop.run()
+    assert result.requests == []
+    assert result.get_row("customer", 1).remote_id == str(customer_id)
+
+    shop.save("customer", 1, name="Grace Hopper")
+    shop.run()
+    assert [each["name"] for each in shop.erp.tables["customers"].values()] == ["Ada", "Grace Hopper"]
+
+
+def test_async_session_receives_a_change(shop: GuideShop) -> None:
+    async def apply() -> None:
+        engine = create_async_engine(shop.models.engine.url)
+        names = shop.run_snippet("async", AsyncSession=async_sessionmaker(engine))
+        await names["apply_order"]({"reference": "42", "status": "shipped"})
+        await engine.dispose()
+
+    asyncio.run(apply())
+
+    result = shop.run()
+    assert list_outcomes(result) == {"order 42": "sent"}
+    assert result.requests == []
+
+
+def test_rows_keep_their_tenant(guide_shop: GuideShop) -> None:
+    guide_shop.models.Session = sessions = sessionmaker(guide_shop.models.engine)
+    sync = guide_shop.run_snippet("accounts", Session=sessions)["erp"]
+    sync.watch()
+    guide_shop.place_first_order(tenant_id="oak")
+
+    result = guide_shop.erp.run(sync)
+
+    assert [(row.account, row.outcome) for row in result.rows] == [("oak", "sent")] * 3
+    assert result.get_row("order", 42, account="oak").remote_id == str(guide_shop.erp.get("orders", 42)["id"])
+
+
+@pytest.mark.parametrize(
+    ("fault", "problem", "outcomes"),
+    [
+        ({"quantity": 0}, "order 42: .*quantity", ("sent", "failed")),
+        ({"name": ""}, "customer 7: .*name is empty", ("failed", "wait")),
+        ({"name": INCOMPLETE_NAME}, "order 42: .*incomplete", ("sent", "failed")),
+    ],
+)
+def test_correction_releases_the_order_and_its_payment(guide_shop: GuideShop, fault, problem, outcomes) -> None:
+    shop = guide_shop
+    shop.place_first_order(**fault)
+    shop.save("payment", 5, order_id=42, cents=900)
+    before = list_outcomes(shop.run())
+    assert (before["customer 7"], before["order 42"], before["payment 5"]) == (*outcomes, "wait")
+    assert re.match(problem, describe_problem(shop, 42))
+
+    shop.place_first_order()
+    shop.run()
+
+    assert describe_problem(shop, 42) is None
+    assert shop.erp.get("invoices", 5)["order"] == shop.erp.get("orders", 42)["id"]
+
+
+def test_rejected_changes_hold_up_neither_a_new_order_nor_a_cancellation(shop: GuideShop) -> None:
+    shop.save("customer", 7, name="")
+    shop.save("order", 42, lines=[(1, 0)])
+    shop.save("order", 43, customer_id=7)
+    assert list_outcomes(shop.run()) == {"customer 7": "failed", "order 42": "failed", "order 43": "sent"}
+
+    shop.save("order", 42, status="cancelled")
+
+    assert list_outcomes(shop.run()) == {"order 42": "sent"}
+    assert shop.erp.get("orders", 42)["status"] == "cancelled"
+    assert [line["quantity"] for line in shop.erp.get("orders", 42)["lines"]] == [2]
+
+
+def test_nightly_run_sends_only_the_forgotten_change(shop: GuideShop, connection) -> None:
+    shop.erp.get("orders", 42)["status"] = "shipped"
+    connection.execute("UPDATE shop_customer SET name = 'Ada King'")
+
+    output = run_python(shop.folder, *shlex.split(SNIPPETS["nightly"])[1:])
+
+    assert output == "SyncCounts(checked=3, emitted=1, skipped=0)\n"
+    assert list_outcomes(shop.run()) == {"customer 7": "sent"}
+    assert shop.erp.get("customers", 7)["name"] == "Ada King"
+
+
+def test_repair_overwrites_the_erps_changes(shop: GuideShop) -> None:
+    shop.erp.get("orders", 42)["status"] = "shipped"
+
+    shop.run_snippet("repair")
+    shop.run()
+
+    assert shop.erp.get("orders", 42)["status"] == "open"
+
+
+def test_runbook_restores_the_erp(shop: GuideShop) -> None:
+    page = rename_package((ROOT / "docs/operations/runbooks.md").read_text())
+    command = re.search(r"## The ERP was restored from a backup\n.*?```sh\n(.*?)```", page, re.DOTALL)[1]
+    backup = shop.erp.back_up()
+    shop.save("customer", 7, name="Ada King")
+    shop.save("order", 43, customer_id=7, lines=[(1, 3)])
+    lost_id = shop.run().get_row("order", 43).remote_id
+    shop.erp.restore(backup)
+    shop.save("order", 44, customer_id=7, lines=[(1, 4)])
+    assert shop.run().get_row("order", 44).remote_id == lost_id
+    assert shop.sync.catch_up().emitted == 0
+
+    run_python(shop.folder, *shlex.split(command)[1:])
+    shop.run()
+
+    assert shop.erp.get("customers", 7)["name"] == "Ada King"
+    assert [shop.erp.get("orders", each)["lines"][0]["quantity"] for each in (42, 43, 44)] == [2, 3, 4]
+
+
+def test_guides_own_test_passes(guide_shop: GuideShop) -> None:
+    guide_shop.run_snippet("test")["test_new_customer_is_created"]()
+
+    assert guide_shop.sync.catch_up().emitted == 0
