@@ -1,11 +1,7 @@
-"""Keep customers, products, draft sales and invoices, and stock levels up to date in the Tryton ERP, over JSON-RPC.
+"""Keep customers, products, stock levels, and draft sales and invoices in step with the Tryton ERP, over JSON-RPC.
 
-Whenever a row changes, call ``syncing.sync()``. ``syncing.py`` is the module of the guide "Keep an ERP in step", and
-``rows.py`` describes the shop's tables. A row's primary key becomes the record's code or reference in Tryton, and must
-never be reused.
-
-A stock count is a fact, so ``stock.counted`` carries its quantity. Emit it for the entity ``("stock", code)``, with
-``replaces=["stock.counted"]`` and the product in ``requires``.
+Import this module when the application starts. A row's primary key becomes the record's code or reference in Tryton,
+and must never be reused.
 """
 
 import os
@@ -14,15 +10,20 @@ from typing import Any
 
 import httpx
 
-from outbox_mail.events import ApiEvent, EventRefusedError, PostponeEvent
+from outbox_mail.events import EventRefusedError, PostponeEvent
+from outbox_mail.sync import Api, Kind, OnCreate, Ref, Sync
 
-from .syncing import Record, Syncer, is_rejection
+from .models import Customer, Order, Payment, Product, Session, StockLevel
+
+Record = dict[str, Any]
 
 SALE_FIELDS = ["state", "party", "invoice_address", "lines.product", "lines.quantity", "lines.unit_price"]
 MODELS = {
     "customer": ("party.party", "code", ["name", "active"]),
-    "product": ("product.product", "code", ["name", "active", "template", "sale_uom"]),
+    "product": ("product.product", "code", ["name", "active", "template"]),
+    "stock": ("product.product", "code", []),
     "order": ("sale.sale", "reference", SALE_FIELDS),
+    "payment": ("account.invoice", "description", []),
 }
 """For each kind of row: Tryton's model, the field that holds the reference, and the other fields to read."""
 GUEST = "GUEST"
@@ -39,23 +40,39 @@ def login(client: httpx.Client) -> None:
     client.post("session/login", json={"params": credentials})
 
 
-def send(event: ApiEvent, client: httpx.Client) -> Any:
-    """Make Tryton match the entity's current row, and return the record's id."""
-    tryton = Tryton(event, client)
-    if tryton.kind == "stock":
-        [product] = tryton.require("product", [tryton.reference])
-        return count_stock(client, product["id"], event.data["quantity"])
-    return tryton.run()
+def describe(row: Customer | Product) -> Record:
+    """Return the name and the flag as one field, because renaming an archived record changes the flag for a moment."""
+    return {"details": {"name": row.name, "active": not row.is_archived}}
 
 
-class Tryton(Syncer):
-    """Finds and writes parties, products and sales."""
+def describe_stock(level: StockLevel) -> Record:
+    """Return the count. It is a kind of its own, so that a rejected count does not hold up its product."""
+    return {"product": Ref("product", level.product_code), "quantity": level.quantity}
 
-    destination = "tryton"
+
+def describe_order(order: Order) -> Record:
+    """Return the sale's fields. An address belongs to a party, so the two are written together."""
+    fields: Record = {
+        "billing": {"party": Ref("customer", order.customer_code), "address": order.billing_address},
+        "lines": [line | {"product": Ref("product", line["sku"])} for line in order.lines],
+    }
+    if order.is_cancelled:  # A rejected line must not hold up the cancellation.
+        fields = {name: OnCreate(value) for name, value in fields.items()}
+    return fields | {"is_cancelled": order.is_cancelled}
+
+
+def describe_payment(payment: Payment) -> Record:
+    """Return the invoice's fields. Once it exists, it belongs to the accountants."""
+    return {"sale": OnCreate(Ref("order", payment.order_reference)), "amount": OnCreate(payment.amount)}
+
+
+class TrytonApi(Api):
+    """Finds and writes parties, products, inventories, sales and invoices."""
+
     search_delay_seconds = 0  # A search reads the database itself.
     references_per_search = 500
 
-    def fetch(self, kind: str, remote_id: Any) -> Record | None:
+    def fetch(self, kind: str, remote_id: str) -> Record | None:
         """Return the record that has this id, or None."""
         return next(iter(self._read(kind, ["id", "=", int(remote_id)])), None)
 
@@ -64,87 +81,77 @@ class Tryton(Syncer):
         _, key, _ = MODELS[kind]
         return self._read(kind, [key, "in", references])
 
-    def write(self, record: Record | None, row: Record) -> Record:
-        """Create or update the record."""
-        if self.kind == "order":
-            return self._write_sale(record, row)
-        model, _, _ = MODELS[self.kind]
-        record = dict(record or self._create_named_record(row["name"]))
-        if record["name"] != row["name"]:
-            # Tryton makes an archived record read-only, so archiving comes last.
-            set_active(self.client, model, record, active=True)
-            try:
-                if self.kind == "product":
-                    call(self.client, "product.template.write", [record["template"]], {"name": row["name"]})
-                else:
-                    call(self.client, "party.party.write", [record["id"]], {"name": row["name"]})
-            finally:
-                set_active(self.client, model, record, active=not row["is_archived"])
-            record["name"] = row["name"]
-        set_active(self.client, model, record, active=not row["is_archived"])
-        return record
+    def create(self, kind: str, fields: Record) -> int:
+        """Create the record. If a second request fails, the next attempt finds the record and calls ``update()``."""
+        client, reference = self.client, fields["reference"]
+        match kind:
+            case "customer" | "product":
+                create_named_record(client, kind, reference, fields["details"]["name"])
+                [record] = self.search(kind, [reference])
+                update_details(client, kind, record, fields["details"])  # Tryton cannot create an archived record.
+                return int(record["id"])
+            case "stock":
+                count_stock(client, fields["product"], fields["quantity"])
+                return int(fields["product"])
+            case "payment":
+                return create_invoice(client, reference, fields["sale"], fields["amount"])
+        sale = {"reference": reference, "lines": [["create", build_lines(client, fields["lines"])]]}
+        sale_id = create(client, "sale.sale", sale | build_header(client, fields["billing"]))
+        if fields["is_cancelled"]:
+            call(client, "sale.sale.cancel", [sale_id])
+        return sale_id
+
+    def update(self, kind: str, record: Record, changes: Record) -> None:
+        """Write the changes. A payment has none."""
+        if kind == "order":
+            update_sale(self.client, record, changes)
+        elif "quantity" in changes:
+            count_stock(self.client, record["id"], changes["quantity"])
+        elif "details" in changes:
+            update_details(self.client, kind, record, changes["details"])
 
     def _read(self, kind: str, condition: list[Any]) -> list[Record]:
         model, key, fields = MODELS[kind]
         return [record | {"reference": record[key]} for record in search(self.client, model, condition, key, *fields)]
 
-    def _create_named_record(self, name: str) -> Record:
-        if self.kind == "customer":
-            create(self.client, "party.party", {"code": self.reference, "name": name})
-        else:
-            [unit] = call(self.client, "product.uom.search", [["name", "=", "Unit"]])
-            template = {"name": name, "type": "goods", "salable": True, "default_uom": unit, "sale_uom": unit}
-            create(
-                self.client,
-                "product.template",
-                template | {"products": [["create", [{"suffix_code": self.reference}]]]},
-            )
-        return self.search(self.kind, [self.reference])[0]
 
-    def _write_sale(self, sale: Record | None, order: Record) -> Record:
-        """Write the sale, and then apply its status and payment. One event may have to do all of that."""
-        client = self.client
-        try:
-            header, lines = self._build_header(order), self._build_lines(order["lines"])
-            if sale is None:
-                fields = header | {"reference": self.reference, "lines": [["create", lines]]}
-                sale = {"id": create(client, "sale.sale", fields), "state": "draft"}
+tryton = Sync(
+    "tryton",
+    TrytonApi,
+    [
+        Kind("customer", Customer, describe),
+        Kind("product", Product, describe),
+        Kind("stock", StockLevel, describe_stock),
+        Kind("order", Order, describe_order),
+        Kind("payment", Payment, describe_payment),
+    ],
+    sessions=Session,
+)
+tryton.watch()
+
+
+def create_named_record(client: httpx.Client, kind: str, code: str, name: str) -> None:
+    """Create a party, or a product together with its template."""
+    if kind == "customer":
+        create(client, "party.party", {"code": code, "name": name})
+    else:
+        [unit] = call(client, "product.uom.search", [["name", "=", "Unit"]])
+        template = {"name": name, "type": "goods", "salable": True, "default_uom": unit, "sale_uom": unit}
+        create(client, "product.template", template | {"products": [["create", [{"suffix_code": code}]]]})
+
+
+def update_details(client: httpx.Client, kind: str, record: Record, details: Record) -> None:
+    """Rename a party or a product. Tryton makes an archived record read-only, so archiving comes last."""
+    model, _, _ = MODELS[kind]
+    try:
+        if record["name"] != details["name"]:
+            set_active(client, model, record, active=True)
+            if kind == "product":
+                call(client, "product.template.write", [record["template"]], {"name": details["name"]})
             else:
-                update_sale(client, sale, header, lines)
-        except Exception as error:
-            # A cancellation must arrive even if Tryton rejects the order's other changes.
-            if sale is None or not (order["is_cancelled"] and is_rejection(error)):
-                raise
-
-        if order["is_cancelled"] != (sale["state"] == "cancelled"):
-            make_draft(client, sale)
-            if order["is_cancelled"]:
-                call(client, "sale.sale.cancel", [sale["id"]])
-        if order["paid_amount"] and not search(client, "account.invoice", ["description", "=", self.reference]):
-            create_invoice(client, self._build_header(order) | {"description": self.reference}, order["paid_amount"])
-        return sale
-
-    def _build_header(self, order: Record) -> Record:
-        if order["customer"]:
-            [party] = self.require("customer", [order["customer"]])
-        else:
-            party = find_by_code(self.client, "party.party", GUEST)
-        return {
-            "party": party["id"],
-            "invoice_address": save_address(self.client, party["id"], order["billing_address"]),
-        }
-
-    def _build_lines(self, lines: list[Record]) -> list[Record]:
-        products = self.require("product", [line["sku"] for line in lines])
-        return [
-            {
-                "product": product["id"],
-                "unit": product["sale_uom"],
-                "quantity": line["quantity"],
-                "unit_price": {"__class__": "Decimal", "decimal": line["price"]},
-            }
-            for line, product in zip(lines, products, strict=True)
-        ]
+                call(client, "party.party.write", [record["id"]], {"name": details["name"]})
+    finally:
+        set_active(client, model, record, active=details["active"])
 
 
 def set_active(client: httpx.Client, model: str, record: Record, *, active: bool) -> None:
@@ -154,24 +161,51 @@ def set_active(client: httpx.Client, model: str, record: Record, *, active: bool
         record["active"] = active
 
 
-def update_sale(client: httpx.Client, sale: Record, header: Record, lines: list[Record]) -> None:
-    """Write the header and lines only if they differ, so that a sale that a clerk has confirmed can still be paid."""
-    if header.items() <= sale.items() and summarise_lines(sale["lines."]) == summarise_lines(lines):
-        return
-    make_draft(client, sale)
-    # Replacing all lines in one transaction is safe to repeat.
-    actions = [["delete", [line["id"] for line in sale["lines."]]], ["create", lines]]
-    call(client, "sale.sale.write", [sale["id"]], header | {"lines": actions})
-
-
-def make_draft(client: httpx.Client, sale: Record) -> None:
-    """Reopen a cancelled sale so that it can be changed, or refuse to change one that a clerk has taken further."""
-    if sale["state"] == "cancelled":
+def update_sale(client: httpx.Client, sale: Record, changes: Record) -> None:
+    """Reopen the sale, write what differs, and cancel it, as far as the changes ask for each."""
+    if changes.get("is_cancelled") is False and sale["state"] == "cancelled":
         call(client, "sale.sale.draft", [sale["id"]])
         sale["state"] = "draft"
-    elif sale["state"] != "draft":
-        # Tryton would ignore the cancellation of a confirmed sale without reporting an error.
+    header = build_header(client, changes["billing"]) if "billing" in changes else {}
+    values = {name: value for name, value in header.items() if sale[name] != value}
+    if "lines" in changes:
+        lines = build_lines(client, changes["lines"])
+        if summarise_lines(lines) != summarise_lines(sale["lines."]):
+            # Replacing all lines in one transaction is safe to repeat.
+            values["lines"] = [["delete", [line["id"] for line in sale["lines."]]], ["create", lines]]
+    if values:
+        check_draft(sale)
+        call(client, "sale.sale.write", [sale["id"]], values)
+    if changes.get("is_cancelled") and sale["state"] != "cancelled":
+        check_draft(sale)  # Tryton would ignore the cancellation of a confirmed sale without reporting an error.
+        call(client, "sale.sale.cancel", [sale["id"]])
+
+
+def check_draft(sale: Record) -> None:
+    """Refuse to change a sale that a clerk has confirmed or cancelled."""
+    if sale["state"] != "draft":
         raise EventRefusedError(f"The sale is no longer a draft in Tryton: its state is {sale['state']}.")
+
+
+def build_header(client: httpx.Client, billing: Record) -> Record:
+    """Return a sale's party and invoice address."""
+    party_id = billing["party"] or find_by_code(client, "party.party", GUEST)["id"]
+    return {"party": party_id, "invoice_address": save_address(client, party_id, billing["address"])}
+
+
+def build_lines(client: httpx.Client, lines: list[Record]) -> list[Record]:
+    """Return a sale's lines, each in the unit of its product."""
+    products = search(client, "product.product", ["id", "in", [line["product"] for line in lines]], "sale_uom")
+    units = {product["id"]: product["sale_uom"] for product in products}
+    return [
+        {
+            "product": line["product"],
+            "unit": units[line["product"]],
+            "quantity": line["quantity"],
+            "unit_price": {"__class__": "Decimal", "decimal": line["price"]},
+        }
+        for line in lines
+    ]
 
 
 def save_address(client: httpx.Client, party_id: int, billing_address: Record | None) -> int | None:
@@ -183,13 +217,15 @@ def save_address(client: httpx.Client, party_id: int, billing_address: Record | 
     return int(found[0]["id"]) if found else create(client, "party.address", address)
 
 
-def create_invoice(client: httpx.Client, header: Record, amount: Decimal) -> None:
-    """Create a draft invoice for the amount that was paid. Tryton rejects one without an address."""
+def create_invoice(client: httpx.Client, reference: str, sale_id: int, amount: str) -> int:
+    """Create a draft invoice for a payment. Tryton rejects it until the sale has an address."""
+    [sale] = search(client, "sale.sale", ["id", "=", sale_id], "party", "invoice_address")
     receivable = find_by_code(client, "account.account", RECEIVABLE_ACCOUNT)
     revenue = find_by_code(client, "account.account", REVENUE_ACCOUNT)
-    line = {"account": revenue["id"], "quantity": 1, "unit_price": {"__class__": "Decimal", "decimal": str(amount)}}
+    line = {"account": revenue["id"], "quantity": 1, "unit_price": {"__class__": "Decimal", "decimal": amount}}
+    header = {"description": reference, "party": sale["party"], "invoice_address": sale["invoice_address"]}
     invoice = {"type": "out", "account": receivable["id"], "lines": [["create", [line]]]}
-    create(client, "account.invoice", header | invoice)
+    return create(client, "account.invoice", header | invoice)
 
 
 def count_stock(client: httpx.Client, product_id: int, quantity: int) -> None:

@@ -5,15 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from decimal import Decimal
+from itertools import count
 from pathlib import Path
 from typing import Any
 
-import psycopg
 import pytest
-from psycopg.types.json import Jsonb
 
-from examples.api_destinations.syncing import sync
-from outbox_mail import emit
+from examples.api_destinations.models import Base, Customer, Order, Payment, Product, Session, StockLevel, engine
+from examples.api_destinations.tryton import tryton as tryton_sync
 from outbox_mail.testing.command import CommandRunner
 from outbox_mail.testing.deployment import Deployment
 from tests.support.mock_apis.example_deployment import configure_example, count_deliveries
@@ -22,77 +21,61 @@ from tests.support.tryton import CUSTOMER, PASSWORD, SKUS, TEMPLATE, UNSALABLE_S
 pytestmark = pytest.mark.skipif(not TEMPLATE.exists(), reason="Tryton is not installed: run .ci/tryton")
 
 WRITES = {"sale.sale.create", "sale.sale.write", "sale.sale.cancel"}
-ADDRESS, AMOUNT = Jsonb({"city": "Izmir"}), Decimal("19.90")
-SCHEMA = """
-    CREATE TABLE customers (code text PRIMARY KEY, name text, is_archived boolean);
-    CREATE TABLE products (LIKE customers INCLUDING ALL);
-    CREATE TABLE orders (
-        reference text PRIMARY KEY, customer text, lines jsonb, billing_address jsonb, paid_amount numeric,
-        is_cancelled boolean DEFAULT false, placed_at timestamptz DEFAULT now())"""
+ADDRESS, AMOUNT = {"city": "Izmir"}, Decimal("19.90")
 
 
 class Shop:
-    """An application that changes a row and emits its event in one transaction."""
+    """An application that only saves its rows."""
 
-    def __init__(self, connection: psycopg.Connection[Any]) -> None:
-        self._connection = connection
-        self.event_count = 0
+    def __init__(self) -> None:
+        self._quantities = count(1)
 
     def save(self, kind: str, code: str, name: str, *, is_archived: bool = False) -> None:
         """Create or change a customer or a product."""
-        with self._connection.transaction():
-            self._connection.execute(
-                f"INSERT INTO {kind}s VALUES (%s, %s, %s)"
-                " ON CONFLICT (code) DO UPDATE SET name = excluded.name, is_archived = excluded.is_archived",
-                [code, name, is_archived],
-            )
-            self._sync(kind, code)
+        self._merge({"customer": Customer, "product": Product}[kind](code=code, name=name, is_archived=is_archived))
 
     def place(self, reference: str, skus: list[str] = SKUS[:2], customer: str | None = CUSTOMER) -> None:
-        with self._connection.transaction():
-            self._connection.execute("INSERT INTO orders VALUES (%s, %s)", [reference, customer])
-            self.change(reference, skus)
+        self.update(reference, customer_code=customer, lines=self.build_lines(skus))
 
     def change(self, reference: str, skus: list[str] = SKUS[1:4]) -> None:
-        # Each change has its own quantity, so that one that is lost or applied to the wrong sale shows.
-        lines = [{"sku": sku, "quantity": self.event_count + 1, "price": "19.90"} for sku in skus]
-        self.update(reference, "lines", Jsonb(lines))
+        self.update(reference, lines=self.build_lines(skus))
 
     def cancel(self, reference: str) -> None:
-        self.update(reference, "is_cancelled", True)
+        self.update(reference, is_cancelled=True)
 
-    def pay(self, reference: str) -> None:
-        self.update(reference, "billing_address", ADDRESS)
-        self.update(reference, "paid_amount", AMOUNT)
+    def pay(self, reference: str, billing_address: dict[str, str] | None = ADDRESS) -> None:
+        self.update(reference, billing_address=billing_address)
+        self._merge(Payment(reference=f"{reference}-1", order_reference=reference, amount=AMOUNT))
 
-    def update(self, reference: str, column: str, value: object) -> None:
-        with self._connection.transaction():
-            self._connection.execute(f"UPDATE orders SET {column} = %s WHERE reference = %s", [value, reference])
-            self._sync("order", reference)
+    def update(self, reference: str, **values: object) -> None:
+        self._merge(Order(reference=reference, **values))
 
     def count_stock(self, sku: str, quantity: int) -> None:
-        self.event_count += 1
-        options = {"entity": ("stock", sku), "replaces": ["stock.counted"], "requires": [("product", sku)]}
-        emit(self._connection, "stock.counted", {"quantity": quantity}, **options)
+        self._merge(StockLevel(product_code=sku, quantity=quantity))
+
+    def build_lines(self, skus: list[str]) -> list[dict[str, Any]]:
+        # Each change has its own quantity, so that one that is lost or applied to the wrong sale shows.
+        quantity = next(self._quantities)
+        return [{"sku": sku, "quantity": quantity, "price": "19.90"} for sku in skus]
 
     def list_expected_sales(self) -> list[Sale]:
-        orders = self._connection.execute("SELECT reference, is_cancelled, lines FROM orders")
-        return sorted(
-            (
-                reference,
-                "cancelled" if is_cancelled else "draft",
-                [(line["sku"], line["quantity"], Decimal(line["price"])) for line in lines],
+        with Session() as session:
+            return sorted(
+                (
+                    order.reference,
+                    "cancelled" if order.is_cancelled else "draft",
+                    [(line["sku"], line["quantity"], Decimal(line["price"])) for line in order.lines],
+                )
+                for order in session.query(Order)
             )
-            for reference, is_cancelled, lines in orders
-        )
 
     def list_expected_invoices(self) -> list[tuple[str, str, Decimal]]:
-        sql = "SELECT reference, billing_address ->> 'city', paid_amount FROM orders WHERE paid_amount > 0"
-        return sorted(self._connection.execute(sql))
+        with Session() as session:
+            return sorted((each.reference, ADDRESS["city"], each.amount) for each in session.query(Payment))
 
-    def _sync(self, kind: str, key: str) -> None:
-        self.event_count += 1
-        sync(self._connection, kind, key)
+    def _merge(self, row: Base) -> None:
+        with Session.begin() as session:
+            session.merge(row)
 
 
 def run_events_command(deployment: Deployment, *arguments: str) -> str:
@@ -122,31 +105,32 @@ def proxy(tryton: Tryton) -> Iterator[LossyProxy]:
 
 
 @pytest.fixture
-def shop(deployment: Deployment, connection: psycopg.Connection[Any], tryton: Tryton, proxy: LossyProxy) -> Shop:
+def shop(deployment: Deployment, tryton: Tryton, proxy: LossyProxy, monkeypatch: pytest.MonkeyPatch) -> Iterator[Shop]:
     """A shop whose relay is running, and whose ERP has no sales. Each test starts its own workers."""
     for table in ("sale_line", "sale_sale", "account_invoice_line", "account_invoice"):
         tryton.query(f"DELETE FROM {table}")
-    connection.execute(SCHEMA)
+    monkeypatch.setenv("SHOP_DATABASE_URL", deployment.database_url)
+    Base.metadata.create_all(engine)
     configure_example(deployment, "tryton", proxy)
     deployment.environment |= {"TRYTON_USER": USER, "TRYTON_PASSWORD": PASSWORD}
     deployment.environment["SHOP_DATABASE_URL"] = deployment.database_url
     deployment.start_relay()
-    return Shop(connection)
+    yield Shop()
+    engine.dispose()
 
 
-def place_first_order(database_url: str, customer: str, reference: str) -> None:
-    """Emit a new customer and their first order in one transaction."""
-    with psycopg.connect(database_url) as connection, connection.transaction():
-        shop = Shop(connection)
-        shop.save("customer", customer, customer)
-        shop.place(reference, SKUS[:1], customer)
+def place_first_order(customer: str, reference: str) -> None:
+    """Save a new customer and their first order in one transaction."""
+    with Session.begin() as session:
+        session.add(Customer(code=customer, name=customer))
+        session.add(Order(reference=reference, customer_code=customer, lines=Shop().build_lines(SKUS[:1])))
 
 
-def wait_for_deliveries(deployment: Deployment, count: int) -> None:
-    """Wait until there are at least ``count`` deliveries, and all are SENT or FAILED. The function emits some too."""
-    sql = """SELECT FROM outbox_event_deliveries HAVING count(*) >= %s AND bool_and(status IN ('SENT', 'FAILED'))
+def wait_for_deliveries(deployment: Deployment) -> None:
+    """Wait until every event is SENT or FAILED, including those that the workers emit."""
+    sql = """SELECT FROM outbox_event_deliveries HAVING bool_and(status IN ('SENT', 'FAILED'))
         AND NOT EXISTS (SELECT FROM outbox_events WHERE routed_at IS NULL)"""
-    deployment.wait_until(lambda: deployment.query(sql, [count]))
+    deployment.wait_until(lambda: deployment.query(sql))
 
 
 def list_errors(deployment: Deployment) -> list[str]:
@@ -158,7 +142,7 @@ def list_errors(deployment: Deployment) -> list[str]:
 
 
 def assert_tryton_matches_shop(deployment: Deployment, tryton: Tryton, shop: Shop) -> None:
-    wait_for_deliveries(deployment, shop.event_count)
+    wait_for_deliveries(deployment)
     assert list_errors(deployment) == []
     assert tryton.read_sales() == shop.list_expected_sales()
     assert tryton.read_invoices() == shop.list_expected_invoices()
@@ -194,10 +178,11 @@ def test_lost_responses_create_no_duplicates(
 
     proxy.lossy_methods = WRITES | {"account.invoice.create"}
     shop.change("A")
-    shop.cancel("A")
     shop.pay("B")
     shop.place("C")
     shop.change("C")
+    assert_tryton_matches_shop(deployment, tryton, shop)
+    shop.cancel("A")
 
     assert_tryton_matches_shop(deployment, tryton, shop)
     assert {method for method, _ in proxy.lost} == proxy.lossy_methods
@@ -209,9 +194,9 @@ def test_killed_worker_creates_no_duplicates(
     deployment.start_beat(OUTBOX_MAIL_REAP_INTERVAL_SECONDS="1")
     proxy.lossy_methods, proxy.keeps_client_waiting = WRITES, True
     worker = deployment.start_worker()
-    for action in (shop.place, shop.change, shop.cancel):
+    for lost_count, action in enumerate((shop.place, shop.change, shop.cancel), start=1):
         action("A")
-        deployment.wait_until(lambda: len(proxy.lost) == shop.event_count)
+        deployment.wait_until(lambda lost_count=lost_count: len(proxy.lost) == lost_count)
         worker.kill()
         worker.wait()
         # A lease short enough to wait for could also expire during a request on a busy machine.
@@ -237,14 +222,14 @@ def test_first_orders_follow_their_customers_despite_timeouts_and_a_killed_worke
     worker = deployment.start_worker()
 
     with ThreadPoolExecutor(len(orders)) as pool:
-        checkouts = [pool.submit(place_first_order, deployment.database_url, *order) for order in orders]
+        checkouts = [pool.submit(place_first_order, *order) for order in orders]
     for checkout in checkouts:
         checkout.result()
     deployment.wait_until(lambda: proxy.hanging_record or list_errors(deployment))
     worker.kill()
     worker.wait()
     deployment.start_worker()
-    wait_for_deliveries(deployment, 2 * len(orders))
+    wait_for_deliveries(deployment)
 
     assert list_errors(deployment) == []
     customers = tryton.query("SELECT name FROM party_party WHERE name LIKE 'new-%' ORDER BY name")
@@ -254,12 +239,12 @@ def test_first_orders_follow_their_customers_despite_timeouts_and_a_killed_worke
     )
     assert sorted(sales) == orders
     # No order was tried before Tryton had its customer.
-    assert not deployment.query("SELECT FROM outbox_event_deliveries WHERE history::text LIKE '%event_postponed%'")
+    assert not deployment.query("SELECT FROM outbox_event_deliveries WHERE history::text LIKE '%does not have%'")
 
     timed_out = deployment.query(
         "SELECT event.entity_id FROM outbox_event_deliveries AS delivery"
         " JOIN outbox_events AS event ON event.id = delivery.event_id"
-        " WHERE event.type = 'customer.sync' AND delivery.history::text LIKE '%http_504%'"
+        " WHERE event.type = 'sync.tryton.customer' AND delivery.history::text LIKE '%http_504%'"
     )
     assert sorted(timed_out) == customers
     assert set(proxy.late_commits) == proxy.slow_methods
@@ -271,30 +256,25 @@ def test_first_orders_follow_their_customers_despite_timeouts_and_a_killed_worke
     assert (proxy.hanging_record["reference"],) in interrupted
 
 
-def test_events_that_tryton_cannot_apply_fail_or_wait(deployment: Deployment, tryton: Tryton, shop: Shop) -> None:
+def test_events_that_tryton_cannot_apply_fail(deployment: Deployment, tryton: Tryton, shop: Shop) -> None:
     deployment.start_worker()
     shop.place("A")
-    shop.update("A", "billing_address", ADDRESS)
+    shop.update("A", billing_address=ADDRESS)
     assert_tryton_matches_shop(deployment, tryton, shop)
     tryton.query("UPDATE sale_sale SET state = 'confirmed'")
     shop.pay("A")
-    wait_for_deliveries(deployment, shop.event_count)
+    wait_for_deliveries(deployment)
     assert tryton.read_invoices() == shop.list_expected_invoices()
 
     shop.cancel("A")
     shop.place("B", [UNSALABLE_SKU])
-    wait_for_deliveries(deployment, shop.event_count)
     shop.place("C", ["unknown"])
-    postponed = "SELECT history -> -1 ->> 'text' FROM outbox_event_deliveries WHERE error_code = 'event_postponed'"
-    deployment.wait_until(lambda: deployment.query(postponed))
-
-    deployment.wait_until(lambda: len(list_errors(deployment)) == 3)
+    wait_for_deliveries(deployment)
 
     unknown, confirmed, not_salable = list_errors(deployment)
-    assert "The product is not in the application's database" in unknown
+    assert "product unknown, which does not exist" in unknown
     assert "its state is confirmed" in confirmed
     assert UNSALABLE_SKU in not_salable
-    assert "tryton does not have product unknown yet" in deployment.query(postponed)[0][0]
     assert [sale[:2] for sale in tryton.read_sales()] == [("A", "confirmed")]
 
 
@@ -304,7 +284,7 @@ def test_application_alone_corrects_a_rejected_customer_order_and_stock_level(
     mug, plate = SKUS[-2:]
     deployment.start_worker()
     shop.count_stock(mug, 5)
-    wait_for_deliveries(deployment, 1)
+    wait_for_deliveries(deployment)
 
     shop.save("customer", "grace", "Grace\nHopper")
     shop.place("first", [mug], "grace")
@@ -336,28 +316,52 @@ def test_application_alone_corrects_a_rejected_customer_order_and_stock_level(
 def test_application_alone_corrects_a_rejected_invoice(deployment: Deployment, tryton: Tryton, shop: Shop) -> None:
     deployment.start_worker()
     shop.place("A")
-    shop.update("A", "paid_amount", AMOUNT)
-    wait_for_deliveries(deployment, 2)
+    shop.pay("A", billing_address=None)
+    wait_for_deliveries(deployment)
     [error] = list_errors(deployment)
     assert "Invoice Address" in error
 
-    shop.update("A", "billing_address", ADDRESS)
+    shop.update("A", billing_address=ADDRESS)
 
     assert_tryton_matches_shop(deployment, tryton, shop)
     assert deployment.query("SELECT action FROM outbox_journal") == []
 
 
-def test_cancelled_order_stays_cancelled_when_it_is_edited(deployment: Deployment, tryton: Tryton, shop: Shop) -> None:
+def test_edit_to_a_cancelled_order_arrives_when_it_is_reopened(
+    deployment: Deployment, tryton: Tryton, shop: Shop
+) -> None:
     # Without a worker, events queue up as they do in an outage.
     shop.place("A")
+    shop.pay("A")
     shop.cancel("A")
     shop.change("A")
     deployment.start_worker()
     assert_tryton_matches_shop(deployment, tryton, shop)
+    cancelled = tryton.read_sales()
 
     shop.change("A")
-    shop.pay("A")
+    wait_for_deliveries(deployment)
+    assert tryton.read_sales() == cancelled
+
+    shop.update("A", is_cancelled=False)
     assert_tryton_matches_shop(deployment, tryton, shop)
+
+
+def test_nightly_run_and_a_payment_leave_a_clerks_cancellation_alone(
+    deployment: Deployment, tryton: Tryton, shop: Shop
+) -> None:
+    deployment.start_worker()
+    shop.place("A")
+    shop.update("A", billing_address=ADDRESS)
+    assert_tryton_matches_shop(deployment, tryton, shop)
+    tryton.call("sale.sale.cancel", [tryton.find_sale_id("A")])
+
+    assert tryton_sync.catch_up().emitted == 0
+    shop.pay("A")
+    wait_for_deliveries(deployment)
+
+    assert [sale[:2] for sale in tryton.read_sales()] == [("A", "cancelled")]
+    assert tryton.read_invoices() == shop.list_expected_invoices()
 
 
 def test_paid_order_arrives_although_its_product_and_customer_were_archived_in_an_outage(
@@ -393,7 +397,7 @@ def test_cancellation_passes_a_rejected_line_and_a_guests_order_arrives(
     deployment.wait_until(lambda: list_errors(deployment))
 
     shop.cancel("A")
-    wait_for_deliveries(deployment, shop.event_count)
+    wait_for_deliveries(deployment)
 
     assert list_errors(deployment) == []
     assert tryton.read_sales() == [("A", "cancelled", accepted_lines)]
@@ -410,13 +414,12 @@ def test_sale_that_a_clerk_deleted_is_created_again(deployment: Deployment, tryt
     assert_tryton_matches_shop(deployment, tryton, shop)
 
 
-def test_replay_alone_recovers_from_a_restore_that_reuses_ids(
+def test_repair_recovers_from_a_restore_that_reuses_ids(
     deployment: Deployment, tryton: Tryton, proxy: LossyProxy, shop: Shop, tmp_path: Path
 ) -> None:
     deployment.start_worker()
     shop.place("old")
     assert_tryton_matches_shop(deployment, tryton, shop)
-    [(backed_up_at,)] = deployment.query("SELECT clock_timestamp()")
     tryton.back_up(backup := tmp_path / "backup.sqlite")
     shop.change("old")
     shop.place("A")
@@ -430,19 +433,18 @@ def test_replay_alone_recovers_from_a_restore_that_reuses_ids(
 
     tryton.restore(backup)
     shop.place("B")
-    wait_for_deliveries(deployment, shop.event_count)
+    wait_for_deliveries(deployment)
     assert tryton.find_sale_id("B") == reused_id
     # Nothing reveals the restore, but this must not reach the sale that now has A's id.
     shop.cancel("A")
-    wait_for_deliveries(deployment, shop.event_count)
+    wait_for_deliveries(deployment)
     assert tryton.query("SELECT reference FROM sale_sale WHERE state = 'cancelled'") == [("A",)]
 
-    replay = ("replay", "tryton", "--keep-ids", "--reason", "restored", "--yes")
-    run_events_command(deployment, *replay, "--since", backed_up_at.isoformat())
+    tryton_sync.repair()
     assert_tryton_matches_shop(deployment, tryton, shop)
 
     proxy.methods.clear()
-    run_events_command(deployment, *replay)
+    run_events_command(deployment, "replay", "tryton", "--keep-ids", "--reason", "restored", "--yes")
     assert_tryton_matches_shop(deployment, tryton, shop)
     assert "sale.sale.search_read" in proxy.methods
     assert WRITES.isdisjoint(proxy.methods)
