@@ -19,11 +19,10 @@ from outbox_mail.events.ordering.replacement import ReplacementSweep
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.routes import RoutingTable
 from outbox_mail.outbox import transitions
-from outbox_mail.outbox.call_history import ProviderCall
 from outbox_mail.outbox.db.timeouts import INDEX_SCAN_SETTINGS, set_transaction_parameters
 from outbox_mail.outbox.deliver.outcomes import build_attempt_failure, describe_call
 from outbox_mail.outbox.deliver.redaction import redact_send_error
-from outbox_mail.outbox.records import ProviderAcceptance
+from outbox_mail.outbox.records import ProviderAcceptance, ProviderCall
 from outbox_mail.sync.rows import Key
 from outbox_mail.sync.source import Source
 from outbox_mail.sync.store import Store
