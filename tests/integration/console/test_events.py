@@ -48,7 +48,9 @@ def test_event_page_links_to_the_related_event_that_it_waits_for(worker: Worker,
 
     page = browse().get(f"/events/{second}").text
 
-    assert f'events/{first}">order:1, whose event {first} failed and must be requeued or skipped</a>' in page
+    assert re.search(
+        rf'events/{first}">order:1, whose event {first} failed \(.+\) and must be requeued or skipped</a>', page
+    )
     assert "order:1, &lt;b&gt;:3" in page
 
 

@@ -186,7 +186,7 @@ def test_dead_letter_is_named_and_blocks_until_it_is_skipped(worker: Worker) -> 
 
     assert worker.deliver(order) is None
     shown = worker.run("show", str(order), role="support").out
-    assert f"waits for customer:7, whose event {customer} failed and must be requeued or skipped" in shown
+    assert f"waits for customer:7, whose event {customer} failed (no country) and must be requeued or skipped" in shown
 
     assert worker.run("skip", str(customer), "--reason", "entered by hand").code == 0
     assert worker.deliver(order).related_remote_ids == {}

@@ -327,10 +327,8 @@ def test_show_names_the_skipped_event_and_the_remedy(worker: Worker) -> None:
 
     output = worker.run("show", str(order), role="support").out
 
-    assert (
-        f"waits for customer:7, whose event {customer} failed (invalid), so the destination does not have it. Emit"
-        in output
-    )
+    assert f"waits for customer:7, whose event {customer} failed (skipped by" in output
+    assert "invalid)), so the destination does not have it. Emit" in output
 
 
 def test_status_counts_the_events_that_wait_for_a_related_entity(worker: Worker, relay: Connection) -> None:
