@@ -42,6 +42,7 @@ from outbox_mail.operations.privacy.mentions import (
     Mention,
     begin_unlimited_transaction,
     build_candidates_sql,
+    fetch_column_types,
     find_mentions,
     load_address_matcher,
 )
@@ -342,7 +343,7 @@ def _select_ids(mentions: Sequence[Mention], tables: Collection[str]) -> set[UUI
 
 
 def erase_other_mentions(connection: Connection[Any], address: str, account: str | None = None) -> None:
-    """Remove ``address`` from holds, feedback, suppressions, entity counters and the idempotency keys of events.
+    """Remove ``address`` from holds, feedback, suppressions, entity counters, sync states and events' idempotency keys.
 
     If the connection belongs to the owner of the tables, the address is also removed from the reasons in the audit log
     and in the history of templates. With ``account``, only that account's rows change.
@@ -375,6 +376,9 @@ def erase_other_mentions(connection: Connection[Any], address: str, account: str
                 redact(table, columns)
     with begin_unlimited_transaction(connection):
         redact("outbox_events", ["idempotency_key"])
+        # A synced row's links outlive the events of the entities that they name.
+        if fetch_column_types(connection, "outbox_event_remote_ids", ["sync_state"]):
+            redact("outbox_event_remote_ids", ["sync_state"])
     with begin_unlimited_transaction(connection):
         unused = """NOT EXISTS (
             SELECT FROM outbox_events e WHERE e.entity_type = t.entity_type AND e.entity_id = t.entity_id)"""

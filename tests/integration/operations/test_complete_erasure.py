@@ -57,6 +57,8 @@ _FREE_OF_PERSONAL_DATA = {
 
 def test_every_text_column_is_searched_or_declared_free_of_personal_data(connection: Connection) -> None:
     searched = {**SEARCHED_COLUMNS, **IMMUTABLE_COLUMNS}
+    # erase_other_mentions() redacts this column, which exists only after an optional migration.
+    searched["outbox_event_remote_ids"] += ("sync_state",)
 
     assert [
         (table, column)

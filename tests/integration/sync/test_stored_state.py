@@ -213,16 +213,22 @@ def test_erasure_keeps_the_state_until_a_deletion_is_delivered(synced: Shop) -> 
     assert synced.sync.catch_up().emitted == 0
 
 
-def test_erasing_a_person_removes_their_address_from_the_states_of_other_rows(shop: Shop) -> None:
+@pytest.mark.parametrize("has_expired", [False, True])
+@pytest.mark.parametrize("options", [(), ("--entity", f"customer:{ADA}")])
+def test_erasing_a_person_removes_their_address_from_the_states_of_other_rows(
+    shop: Shop, has_expired: bool, options: tuple[str, ...]
+) -> None:
     shop.deploy()
     shop.save("customer", ADA, name="Ada")
     shop.save("order", "1", name=REJECTED_NAME, parent_id=ADA)
     shop.deliver()
     shop.run("events", "discard", str(shop.get_status("order", "1").event_id), *REASON)
+    if has_expired:
+        apply_event_retention(shop.connection, Signals(), sent_days=0, failed_days=0, batch_size=10, archive=False)
     mentions = "SELECT FROM outbox_event_remote_ids r WHERE strpos(r::text, %s) > 0"
     assert shop.connection.execute(mentions, [ADA]).rowcount == 2
 
-    shop.run("person", ADA, "--erase", "--owns", "none", "--entity", f"customer:{ADA}", "--yes", *REASON)
+    shop.run("person", ADA, "--erase", "--owns", "none", *options, "--yes", *REASON)
 
     assert shop.connection.execute(mentions, [ADA]).rowcount == 0
 
