@@ -42,7 +42,6 @@ from outbox_mail.operations.privacy.mentions import (
     Mention,
     begin_unlimited_transaction,
     build_candidates_sql,
-    fetch_column_types,
     find_mentions,
     load_address_matcher,
 )
@@ -377,8 +376,7 @@ def erase_other_mentions(connection: Connection[Any], address: str, account: str
     with begin_unlimited_transaction(connection):
         redact("outbox_events", ["idempotency_key"])
         # A synced row's links outlive the events of the entities that they name.
-        if fetch_column_types(connection, "outbox_event_remote_ids", ["sync_state"]):
-            redact("outbox_event_remote_ids", ["sync_state"])
+        redact("outbox_event_remote_ids", ["sync_state"])
     with begin_unlimited_transaction(connection):
         unused = """NOT EXISTS (
             SELECT FROM outbox_events e WHERE e.entity_type = t.entity_type AND e.entity_id = t.entity_id)"""
