@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import re
 from dataclasses import replace
-
-import pytest
 
 from outbox_mail import Account
 from outbox_mail.constants import Priority
+from outbox_mail.events.outbox import EVENTS
+from outbox_mail.outbox.relay_queries import take_due_rows
 from outbox_mail.sync import Ref, Sync
 from tests.support.erp_shop import KINDS, Customer, Erp, Product, format_destination
 from tests.support.local_erp_shop import MODULE, LocalShop, RecordingErp, shop
@@ -175,27 +174,34 @@ def test_crm_without_products_recovers_from_a_failed_request_and_leaves_the_erp_
     assert shop.read_records() == shop.read_rows()
 
 
-@pytest.mark.parametrize("is_creation_only", [True, False])
-def test_waiting_payment_names_the_rejected_product_of_its_order(shop: LocalShop, is_creation_only: bool) -> None:
-    editable = replace(KINDS["payment"], fields=lambda row: {"order": Ref("order", row.order_id), "cents": row.cents})
-    shop.deploy(KINDS["payment"] if is_creation_only else editable)
+def test_postponed_payment_names_the_rejected_product_of_its_order(shop: LocalShop) -> None:
+    shop.deploy()
     shop.save("product", 1, name="")
     shop.save("order", 42, lines=[(1, 1)])
     shop.pay(42, 500)
     shop.deliver()
 
     status = shop.get_status("payment", 1)
-    shown = shop.run("show", status.event_id)
-
-    if is_creation_only:  # The worker finds the link, and postpones the event.
-        assert "does not have order 42 yet, which waits for product 1" in status.error
-        assert "422" in status.error
-    else:
-        cause = status.waiting_for[0]
-        assert (cause.entity, cause.error_code) == (("product", "1"), "http_422")
-    assert re.search("product[ :]1", shown)
-    assert "422" in shown
+    for text in (status.error, " ".join(shop.run("show", status.event_id).split())):
+        assert "does not have order 42 yet, which waits for product 1" in text
+        assert "422" in text
 
     shop.save("product", 1, name="Tea")
     assert shop.deliver() == []
     assert shop.read_records() == shop.read_rows()
+
+
+def test_blocked_payment_names_the_rejected_product_of_its_order(shop: LocalShop) -> None:
+    shop.deploy(replace(KINDS["payment"], fields=lambda row: {"order": Ref("order", row.order_id), "cents": row.cents}))
+    shop.save("product", 1, name="")
+    shop.save("order", 42, lines=[(1, 1)])
+    shop.pay(42, 500)
+    shop.deliver()
+    with shop.connection.transaction():  # The relay parks the blocked events.
+        take_due_rows(shop.connection, EVENTS, dict.fromkeys(Priority, 10), limit=10, provider=None)
+
+    status = shop.get_status("payment", 1)
+
+    assert (status.waiting_for[0].entity, status.waiting_for[0].state) == (("product", "1"), "failed")
+    assert "422" in status.waiting_for[0].error
+    assert "422" in shop.run("show", status.event_id)
