@@ -117,6 +117,9 @@ APPLICATION_CANCELLING_CODE: Final = "cancelling_by_application"
 REPLACED_CODE: Final = "replaced"
 """The error code of an event delivery that a later event has replaced. It cannot be requeued."""
 
+REPLACED_AFTER_SKIP: Final = " after it was skipped"
+"""The end of a replaced delivery's error if an operator had skipped it. A sync must still see that decision."""
+
 POSTPONED_CODE: Final = "event_postponed"
 """The error code of an event delivery whose function raised ``PostponeEvent``."""
 

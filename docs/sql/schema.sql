@@ -828,6 +828,8 @@ CREATE TABLE outbox_event_remote_ids (
 );
 CREATE INDEX outbox_event_remote_ids_links ON outbox_event_remote_ids USING gin ((sync_state -> 'links'))
   WHERE sync_state -> 'links' IS NOT NULL;
+CREATE INDEX outbox_event_remote_ids_records ON outbox_event_remote_ids USING gin ((ARRAY[remote_id, sync_state ->> 'record_id'])) WITH (fastupdate = off)
+  WHERE sync_state IS NOT NULL;
 CREATE INDEX outbox_event_remote_ids_synced ON outbox_event_remote_ids (destination, entity_type, entity_id COLLATE "C")
   WHERE sync_state IS NOT NULL;
 

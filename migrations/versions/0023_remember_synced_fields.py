@@ -36,6 +36,9 @@ ALTER_TABLES = {TABLE: ADD_COLUMN}
 INDEXES = {
     "links": "USING gin ((sync_state -> 'links')) WHERE sync_state -> 'links' IS NOT NULL",
     "synced": '(destination, entity_type, entity_id COLLATE "C") WHERE sync_state IS NOT NULL',
+    # With a list of pending entries, the planner would prefer to scan the table during an initial load.
+    "records": "USING gin ((ARRAY[remote_id, sync_state ->> 'record_id'])) WITH (fastupdate = off) "
+    "WHERE sync_state IS NOT NULL",
 }
 
 

@@ -238,6 +238,13 @@ outbox_event_remote_ids: Final = Table(
         postgresql_ops={"entity_id": 'COLLATE "C"'},
         postgresql_where=text("sync_state IS NOT NULL"),
     ),
+    Index(
+        "outbox_event_remote_ids_records",
+        text("(ARRAY[remote_id, sync_state ->> 'record_id'])"),
+        postgresql_using="gin",
+        postgresql_with={"fastupdate": "off"},
+        postgresql_where=text("sync_state IS NOT NULL"),
+    ),
     comment="Each destination's own id for an entity. Retention never deletes these rows",
 )
 

@@ -34,7 +34,14 @@ from outbox_mail.sync.api import Api, Record
 from outbox_mail.sync.emission import SyncEvent, emit_separately
 from outbox_mail.sync.links import LinkResolver, retry_linking_rows
 from outbox_mail.sync.notes import Note, Reason
-from outbox_mail.sync.records import build_rejection, fetch_known_record, get_only_record, get_reference, search_records
+from outbox_mail.sync.records import (
+    build_doubt,
+    build_rejection,
+    fetch_known_record,
+    get_only_record,
+    get_reference,
+    search_records,
+)
 from outbox_mail.sync.rows import Key, UnsupportedFieldError
 from outbox_mail.sync.snapshots import Snapshot, lock_snapshots
 from outbox_mail.sync.source import Source
@@ -155,12 +162,20 @@ class _Attempt:
     def _find_record(self, snapshot: Snapshot) -> Record | None:
         """Return the row's record, or None if it is safe to create one."""
         key, state = self._key, snapshot.state
+        if transitions.needs_confirmation(state, snapshot.entry.stored, key.reference):
+            raise build_doubt(key)
         if record := fetch_known_record(self._api, key, state):
             return record
         found = get_only_record(key, search_records(self._api, key.kind, [key.reference])[key.reference])
         # A search may return outdated fields, or a record that is gone.
         if found and (record := fetch_known_record(self._api, key, SyncState(record_id=str(found["id"])))):
             return record
+        if state.began_remotely and snapshot.row.exists and not (state.record_id or state.must_overwrite):
+            raise build_rejection(
+                "sync_record_not_linked",
+                f"{key} was first saved inside receiving(), but no record has its reference. Call link() for it. "
+                "If it has no record, call repair() for it",
+            )
         if state.creation_ends_at:
             seconds = state.creation_ends_at + self._api.search_delay_seconds - snapshot.entry.read_at
             if seconds > 0:
@@ -188,7 +203,9 @@ class _Attempt:
         self, state: SyncState, record: Record, fields: Record, digests: Mapping[str, str]
     ) -> tuple[SyncState, str]:
         record_id, reference = str(record["id"]), get_reference(record, "fetch")
-        state = self._prepare_write(state, lambda each, _: transitions.start_update(each, record_id, reference, fields))
+        state = self._prepare_write(
+            state, lambda each, _: transitions.start_update(each, record_id, reference, digests)
+        )
         if changes := {name: value for name, value in fields.items() if name not in record or record[name] != value}:
             try:
                 self._api.update(self._key.kind, record, changes)

@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from django.apps import apps
-from django.db import connections
+from django.db import connections, router
 from django.db.models import signals
 
 from outbox_mail.errors import InvalidRequestError
@@ -59,10 +59,20 @@ class _ModelWatcher:
         # A receiver without a sender would disable fast deletion for every model. The subclasses include proxies.
         for sender in apps.get_models(include_auto_created=True):
             if issubclass(sender, self._model):
-                signals.pre_save.connect(self._read_before_save, sender, weak=False)
-                signals.post_save.connect(self._report_save, sender, weak=False)
-                signals.pre_delete.connect(self._read_before_deletion, sender, weak=False)
-                signals.post_delete.connect(self._report_deletion, sender, weak=False)
+                self._connect(signals.pre_save, sender, self._read_before_save)
+                self._connect(signals.post_save, sender, self._report_save)
+            # A subclass with a table of its own is deleted first, and then its parent gets these signals too.
+            if sender._meta.concrete_model is self._model:
+                self._connect(signals.pre_delete, sender, self._read_before_deletion)
+                self._connect(signals.post_delete, sender, self._report_deletion)
+
+    def _connect(self, signal: Any, sender: Any, handler: Callable[..., None]) -> None:
+        def receive(using: str, **arguments: Any) -> None:
+            # Workers read one database. A copy of the row in another, such as an archive, is not synced.
+            if using == router.db_for_write(self._kind.model):
+                handler(using=using, **arguments)
+
+        signal.connect(receive, sender, weak=False)
 
     def _read_before_save(self, instance: Any, using: str, **_: Any) -> None:
         references = self._list_references(instance)

@@ -14,15 +14,20 @@ from outbox_mail.sync.api import Api, Record
 from outbox_mail.sync.emission import SyncEvent, build_event, emit_separately, is_valid_entity
 from outbox_mail.sync.kinds import Ref
 from outbox_mail.sync.notes import Note, Reason
-from outbox_mail.sync.records import build_rejection, fetch_known_record, get_only_record, search_records
+from outbox_mail.sync.records import (
+    WAIT_FOR_PERSON_SECONDS,
+    build_doubt,
+    build_rejection,
+    fetch_known_record,
+    get_only_record,
+    search_records,
+)
 from outbox_mail.sync.rows import Key, Row
 from outbox_mail.sync.source import Source
 from outbox_mail.sync.state import SyncState, is_behind
 from outbox_mail.sync.store import Entry, Store, is_dead_letter, is_dismissed, is_on_its_way
 
 _WAIT_SECONDS: Final = 2
-_WAIT_FOR_PERSON_SECONDS: Final = 30
-"""The interval of an event that waits for a correction or a decision."""
 
 
 class LinkResolver:
@@ -51,8 +56,7 @@ class LinkResolver:
             entries = Store(handle, self._source.destination).read(keys.values())
         for key, entry in entries.items():
             if entry.stored.is_stale or has_other_url(entry.stored.url_hash, self._url_hash):
-                reason = f"The remote id of {key} is in doubt. Run outbox-mail events ids confirm, set or clear"
-                raise PostponeEvent(_WAIT_FOR_PERSON_SECONDS, reason)
+                raise build_doubt(key)
         records = self._find_records(keys.values(), entries)
         if missing := [key for key in keys.values() if key not in records]:
             self._request_records(missing)
@@ -113,7 +117,7 @@ class LinkResolver:
     def _postpone_for_open_events(self, statuses: Mapping[Key, EventStatus]) -> None:
         for key, status in statuses.items():
             if is_dead_letter(status) or any(wait.state == "failed" for wait in status.waiting_for):
-                raise PostponeEvent(_WAIT_FOR_PERSON_SECONDS, self._describe_wait(key, status))
+                raise PostponeEvent(WAIT_FOR_PERSON_SECONDS, self._describe_wait(key, status))
         for key, status in statuses.items():
             if is_on_its_way(status):
                 raise PostponeEvent(_WAIT_SECONDS, self._describe_wait(key, status))

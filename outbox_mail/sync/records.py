@@ -5,17 +5,25 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-from outbox_mail.errors import ErrorClass, ProviderError
+from outbox_mail.errors import ErrorClass, PostponeEvent, ProviderError
 from outbox_mail.sync.api import Api, Record
 from outbox_mail.sync.rows import Key
 from outbox_mail.sync.state import SyncState
 
+WAIT_FOR_PERSON_SECONDS: Final = 30
+"""The interval of an event that waits for a correction or a decision."""
 _MAX_LISTED_IDS: Final = 5
 
 
 def build_rejection(code: str, message: str) -> ProviderError:
     """Return the error that makes an event a dead letter."""
     return ProviderError(code, message, error_class=ErrorClass.PERMANENT)
+
+
+def build_doubt(key: Key) -> PostponeEvent:
+    """Return the exception that makes an event wait for an operator's decision about a row's remote id."""
+    reason = f"The remote id of {key} is in doubt. Run outbox-mail events ids confirm, set or clear"
+    return PostponeEvent(WAIT_FOR_PERSON_SECONDS, reason)
 
 
 def fetch_known_record(api: Api, key: Key, state: SyncState) -> Record | None:

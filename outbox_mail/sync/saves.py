@@ -16,7 +16,7 @@ from outbox_mail.sync.notes import Note, Reason
 from outbox_mail.sync.orm import Save
 from outbox_mail.sync.rows import Key, Row
 from outbox_mail.sync.source import Source, find_key
-from outbox_mail.sync.state import link_record
+from outbox_mail.sync.state import SyncState, apply_notes, assume_baseline, link_record
 from outbox_mail.sync.store import Store
 
 
@@ -76,18 +76,46 @@ class SaveReporter:
         """Store that a row is in step with a record."""
         record_id = _validate_remote_id(remote_id)
         self._orm.flush(handle)
-        [reference] = self._source.parse_references(kind, [row_id])
         store = Store(handle, self._source.destination)
         store.check_access()
         with self._orm.join_transaction(handle):
-            row = self.load(handle, kind, [reference], lock=True).get(reference)
-            if row is None:
-                raise InvalidRequestError("id", f"{kind.name} {reference[:80]} does not exist", "Save the row first")
+            row = self._lock_row(handle, kind, row_id)
+            other = store.find_reference(kind.name, row.key.account, record_id)
+            if other not in {None, row.key.reference}:
+                advice = "Call find_row_id() before you import a record"
+                raise InvalidRequestError("remote_id", f"is already the record of {kind.name} {other}", advice)
             # The event has nothing to write. It returns the id, which the delivery core then stores.
             if not emit_events(self._source, handle, [SyncEvent(row.key, Note(Reason.BEHIND, row.fingerprint))]):
                 raise InvalidRequestError("id", "is not a valid entity id", "Use a key of up to 150 characters")
             state = store.lock([row.key], create=True)[row.key].state
             store.save({row.key: link_record(state, row, record_id, store.read_last_sequence(row.key))})
+
+    def find_row_id(self, handle: Any, kind: Kind, remote_id: Any, account: Any) -> Any:
+        """Return the primary key of the row that has a record, or None."""
+        record_id = _validate_remote_id(remote_id)
+        self._orm.flush(handle)
+        store = Store(handle, self._source.destination)
+        store.check_access()
+        reference = store.find_reference(kind.name, self._choose_account(kind, account), record_id)
+        return None if reference is None else self._orm.parse_id(kind, reference)
+
+    def find_unsent_fields(self, handle: Any, kind: Kind, row_id: Any) -> set[str]:
+        """Lock a row, and return the fields whose changes the destination has not confirmed."""
+        self._orm.flush(handle)
+        store = Store(handle, self._source.destination)
+        store.check_access()
+        row = self._lock_row(handle, kind, row_id)
+        entry = store.read([row.key]).get(row.key)
+        state = entry.state if entry else SyncState()
+        state = apply_notes(state, store.read_notes({row.key: state.sequence})[row.key])
+        return set(row.list_changed_names(assume_baseline(state, row).digests))
+
+    def _lock_row(self, handle: Any, kind: Kind, row_id: Any) -> Row:
+        [reference] = self._source.parse_references(kind, [row_id])
+        row = self.load(handle, kind, [reference], lock=True).get(reference)
+        if row is None:
+            raise InvalidRequestError("id", f"{kind.name} {reference[:80]} does not exist", "Save the row first")
+        return row
 
     def _build_event(self, save: Save, *, is_received: bool) -> SyncEvent:
         before, after, is_deletion = save
@@ -100,14 +128,14 @@ class SaveReporter:
         return build_event(self._source, after, Reason.RECEIVED if is_received else Reason.SAVED, names)
 
     def _choose_account(self, kind: Kind, account: Any) -> str | None:
-        """Return the account of a row that is already gone."""
+        """Return the account of a row that cannot be read."""
         if account is NO_ACCOUNT or kind.account is NO_ACCOUNT:
             return None
         if account is not None:
             return validate_account(account)
         if kind.account is not None:
-            advice = "Pass account, or call deleted() before the DELETE statement"
-            raise InvalidRequestError("account", f"is required for a {kind.name} that no longer exists", advice)
+            advice = "Pass the row's account, or NO_ACCOUNT"
+            raise InvalidRequestError("account", f"is required, because the {kind.name} cannot be read", advice)
         return self._source.find_default_account(kind)
 
 

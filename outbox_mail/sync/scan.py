@@ -74,7 +74,7 @@ class Scan:
 
     def repair_rows(self, ids: Iterable[Any]) -> SyncCounts:
         """Emit events that overwrite the records of the named rows."""
-        return self._run(self._read_named_pages(ids), lambda _, rows: _Selection(list(rows)), Reason.REPAIR, None)
+        return self._run(self._read_named_pages(ids), _select_named, Reason.REPAIR, None)
 
     def _covers(self, kind: Kind) -> bool:
         if self._source.account_context:
@@ -202,6 +202,15 @@ class Scan:
             elif row.exists or state.is_deleted or state.record_id:
                 selection.rows.append(row)
         return selection
+
+
+def _select_named(store: Store, rows: Sequence[Row]) -> _Selection:
+    """Select every row, and a missing one only if it once had an event."""
+    entries = store.read([row.key for row in rows if not row.exists])
+    for row in rows:
+        if not row.exists and row.key not in entries:
+            raise InvalidRequestError("ids", f"{str(row.key)[:100]} does not exist", "Check the key and the account")
+    return _Selection(list(rows))
 
 
 def _may_be_behind(state: SyncState, row: Row) -> bool:

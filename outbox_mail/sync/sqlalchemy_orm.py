@@ -5,12 +5,15 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import cache
+from itertools import groupby
 from typing import Any, Final
 from uuid import UUID
 
-from sqlalchemy import Connection, Engine, TypeDecorator, inspect, select
+from sqlalchemy import Column, Connection, Engine, TypeDecorator, inspect, select
 from sqlalchemy.orm import ONETOMANY, Mapper, Session, scoped_session, selectinload, sessionmaker
 from sqlalchemy.orm.attributes import set_committed_value
+from sqlalchemy.sql import visitors
 
 from outbox_mail.errors import InvalidRequestError
 from outbox_mail.outbox.write.sessions import get_session_connection
@@ -144,6 +147,8 @@ def _validate_model(kind: Kind) -> type:
         if relationship.direction is not ONETOMANY or not _refers_to_primary_key(mapper, relationship):
             advice = "For many-to-many, name the relationship to the association's model"
             raise InvalidRequestError(field, f"the rows of {name} have no foreign key to its primary key", advice)
+        if relationship.collection_class is set:
+            raise InvalidRequestError(field, f"{name} is a set, which has no order", "Make the relationship a list")
         if relationship.lazy in {"dynamic", "write_only"}:
             raise InvalidRequestError(field, f"{name} cannot be loaded", f"Remove lazy={relationship.lazy!r}")
     return _find_key_type(field, mapper.primary_key[0].type)
@@ -167,12 +172,26 @@ def _find_key_type(field: str, column_type: Any) -> type:
 
 
 def _sort_children(kind: Kind, instance: Any) -> None:
-    """Give children without an ``order_by`` a stable order, or a new order would count as a change."""
+    """Sort the children that ``order_by`` leaves tied by their keys, or a new order would count as a change."""
     for name in kind.children:
-        relationship = inspect(kind.model).relationships[name]
         children = getattr(instance, name)
-        if not relationship.order_by and isinstance(children, list):
-            set_committed_value(instance, name, sorted(children, key=lambda each: inspect(each).identity))
+        if isinstance(children, list) and len(children) > 1:
+            attributes = _list_order_attributes(inspect(kind.model).relationships[name])
+            ties = groupby(children, key=lambda child: [getattr(child, each) for each in attributes])
+            ordered = [child for _, tie in ties for child in sorted(tie, key=lambda each: inspect(each).identity)]
+            set_committed_value(instance, name, ordered)
+
+
+@cache
+def _list_order_attributes(relationship: Any) -> list[str]:
+    """Return the attributes of the children that a relationship's ``order_by`` reads."""
+    elements = [element for clause in relationship.order_by or () for element in visitors.iterate(clause)]
+    columns = [element for element in elements if isinstance(element, Column)]
+    return [
+        attribute.key
+        for attribute in relationship.mapper.column_attrs
+        if any(own.shares_lineage(column) for own in attribute.columns for column in columns)
+    ]
 
 
 def _map_in_savepoint(

@@ -31,6 +31,10 @@ class SyncState:
     """Whether ``digests`` is complete. If it is, a field that it lacks is new to the mapping, and is to be written."""
     must_find_record: bool = False
     """Whether to look for the record even if no field has changed."""
+    must_overwrite: bool = False
+    """Whether a repair is outstanding, which writes every field that differs."""
+    began_remotely: bool = False
+    """Whether the row's first change was received, which shows that the destination has a record for it."""
     is_deleted: bool = False
     """Whether the application's transaction has deleted the row."""
     creation_ends_at: float | None = None
@@ -80,7 +84,7 @@ def adopt_stored_id(state: SyncState, stored: StoredId) -> SyncState:
     if is_revised or stored.remote_id not in {state.stored_id, state.record_id}:
         if stored.remote_id is None:
             state = SyncState(sequence=state.sequence, is_deleted=state.is_deleted)
-        else:
+        elif not (stored.is_stale and stored.remote_id == state.record_id):
             # The digests stay, because they say which of the application's changes have not been sent yet.
             is_chosen = is_revised and not stored.is_stale
             state = replace(state, record_id=stored.remote_id, is_chosen=is_chosen, record_reference=None)
@@ -94,15 +98,21 @@ def apply_notes(state: SyncState, emitted: Sequence[EmittedNote]) -> SyncState:
         dismissed = [each.sequence for each in emitted if each.is_dismissed]
         if dismissed:
             state = replace(state, digests={}, sequence=max(state.sequence, *dismissed))
+    # An operator who gives up an event also gives up any repair that it stands for.
+    if any(each.is_dismissed and each.sequence == state.sequence for each in emitted):
+        state = replace(state, must_overwrite=False)
     new = [each for each in emitted if each.sequence > state.sequence]
     # Only a transaction's net change counts, so deleting an order's lines and adding them again changes nothing.
     for (_, reason), group in groupby(new, key=lambda each: (each.transaction, each.note.reason)):
         events = list(group)
         digests = {name: digest for each in events for name, digest in each.note.digests.items()}
-        if not (reason is Reason.REPAIR and events[-1].is_dismissed):
-            state = apply_note(state, Note(reason, digests=digests))
-        fingerprint = events[-1].note.fingerprint or state.noted_fingerprint
-        state = replace(state, sequence=events[-1].sequence, noted_fingerprint=fingerprint)
+        state, last = apply_note(state, Note(reason, digests=digests)), events[-1]
+        state = replace(
+            state,
+            sequence=last.sequence,
+            noted_fingerprint=last.note.fingerprint or state.noted_fingerprint,
+            must_overwrite=state.must_overwrite and not last.is_dismissed,
+        )
     return state
 
 
@@ -117,12 +127,13 @@ def apply_note(state: SyncState, note: Note) -> SyncState:
             # A field that is to be written stays so. It may be a list, of which the application changed another part.
             unwritten = {name: None for name, digest in state.digests.items() if digest is None}
             state = replace(state, digests={**state.digests, **note.digests, **unwritten}, is_deleted=False)
+            state = replace(state, began_remotely=state.began_remotely or not (state.sequence or state.record_id))
         case Reason.DELETED:
             state = replace(state, is_deleted=True, must_find_record=True)
         case Reason.DELETION_RECEIVED:
             state = replace(_point_to(state, None), is_deleted=True, must_find_record=False, creation_ends_at=None)
         case Reason.REPAIR:
-            state = replace(state, digests={}, has_baseline=True, must_find_record=True)
+            state = replace(state, must_overwrite=True, must_find_record=True)
         case Reason.RECORD_MISSING:
             state = replace(state, must_find_record=True)
     return state
@@ -169,7 +180,13 @@ def choose_names(state: SyncState, row: Row, record_id: str | None) -> list[str]
     """Return the fields to write to a record, or to create one with if ``record_id`` is None."""
     if record_id is None:
         return list(row.fields)
-    return row.list_changed_names(state.digests if record_id == state.record_id else {})
+    writes_all = state.must_overwrite or record_id != state.record_id
+    return row.list_changed_names({} if writes_all else state.digests)
+
+
+def needs_confirmation(state: SyncState, stored: StoredId, reference: str) -> bool:
+    """Return whether a replay has put the id in doubt, and the record has no reference that could settle the doubt."""
+    return stored.is_stale and (state.is_chosen or state.record_reference not in {None, reference})
 
 
 def start_attempt(state: SyncState, row: Row, attempt_id: str, links: Sequence[str]) -> SyncState:
@@ -186,13 +203,15 @@ def start_attempt(state: SyncState, row: Row, attempt_id: str, links: Sequence[s
     )
 
 
-def start_update(state: SyncState, record_id: str, record_reference: str, names: Iterable[str]) -> SyncState:
-    """Return the state in which an update is sent. If it has no result, its fields are written again."""
+def start_update(state: SyncState, record_id: str, record_reference: str, digests: Mapping[str, str]) -> SyncState:
+    """Return the state in which an update is sent. If it has no result, the changed fields are written again."""
     if record_id != state.record_id:
         state = _point_to(state, record_id)
     elif state.is_chosen:
         state = replace(state, is_chosen=False, record_reference=record_reference)
-    return replace(_mark_unwritten(state, names), has_baseline=True, creation_ends_at=None)
+    # A field that only a repair writes is not marked, because the repair may yet be given up.
+    changed = [name for name, digest in digests.items() if state.digests.get(name) != digest]
+    return replace(_mark_unwritten(state, changed), has_baseline=True, creation_ends_at=None)
 
 
 def start_creation(state: SyncState, names: Iterable[str], ends_at: float) -> SyncState:
@@ -215,7 +234,13 @@ def finish_attempt(
 def end_attempt(state: SyncState) -> SyncState:
     """Return the state of a row that is in step."""
     return replace(
-        state, must_find_record=False, creation_ends_at=None, tried_fingerprint=None, links=(), attempt_id=None
+        state,
+        must_find_record=False,
+        must_overwrite=False,
+        creation_ends_at=None,
+        tried_fingerprint=None,
+        links=(),
+        attempt_id=None,
     )
 
 
@@ -225,4 +250,12 @@ def _mark_unwritten(state: SyncState, names: Iterable[str]) -> SyncState:
 
 def _point_to(state: SyncState, record_id: str | None) -> SyncState:
     """Return the state with another record, about whose fields nothing is known."""
-    return replace(state, record_id=record_id, is_chosen=False, record_reference=None, digests={}, has_baseline=False)
+    return replace(
+        state,
+        record_id=record_id,
+        began_remotely=False,
+        is_chosen=False,
+        record_reference=None,
+        digests={},
+        has_baseline=False,
+    )

@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterable, Mapping
 from functools import cached_property
 from typing import Any, Final, NamedTuple
 
-from outbox_mail.constants import OPERATOR_ACTION_CODES
+from outbox_mail.constants import OPERATOR_ACTION_CODES, REPLACED_AFTER_SKIP
 from outbox_mail.errors import ConfigurationError
 from outbox_mail.events.remote_ids import DELETED, build_forgotten_at_sql
 from outbox_mail.events.statuses import EventStatus, get_event_statuses
@@ -59,11 +59,12 @@ _SAVE_SQL: Final = """
 
 # Other syncs have events for the same entity. After a destination was renamed, its earlier events have another type.
 _READ_NOTES_SQL: Final = """
-    SELECT wanted.type, wanted.id, e.seq, CAST(e.occurred_at AS text), CAST(e.data AS text), delivery.error_code
+    SELECT wanted.type, wanted.id, e.seq, CAST(e.occurred_at AS text), CAST(e.data AS text),
+        delivery.error_code, delivery.error_message
     FROM json_to_recordset(CAST(%(keys)s AS json)) AS wanted (type text, id text, seq bigint)
     CROSS JOIN LATERAL ({notes} OFFSET 0) e
     LEFT JOIN LATERAL (
-        SELECT d.id, d.error_code FROM outbox_event_deliveries d
+        SELECT d.id, d.error_code, d.error_message FROM outbox_event_deliveries d
         WHERE d.event_id = e.id AND d.destination = %(destination)s LIMIT 1) delivery ON true
     WHERE e.type = 'sync.' || %(destination)s || '.' || wanted.type OR delivery.id IS NOT NULL
     ORDER BY e.seq"""
@@ -79,6 +80,12 @@ _LIST_LINKING_SQL: Final = """
     SELECT entity_type, entity_id FROM outbox_event_remote_ids
     WHERE sync_state -> 'links' IS NOT NULL AND sync_state -> 'links' @> CAST(%(links)s AS jsonb)
         AND destination = %(destination)s"""
+
+# The stored id is newer than the state after `events ids set`, and older until an event has returned a new id.
+_LIST_CLAIMING_SQL: Final = """
+    SELECT entity_id FROM outbox_event_remote_ids
+    WHERE sync_state IS NOT NULL AND ARRAY[remote_id, sync_state ->> 'record_id'] @> ARRAY[CAST(%(record_id)s AS text)]
+        AND (destination || ' ' || entity_type) = %(destination)s || ' ' || %(kind)s"""
 
 # In the C collation, the entities of one account are adjacent.
 _LIST_SYNCED_SQL: Final = """
@@ -147,9 +154,9 @@ class Store:
         if not first_sequences:
             return notes
         keys = [{"type": key.kind, "id": key.entity_id, "seq": first} for key, first in first_sequences.items()]
-        for type_, id_, sequence, transaction, data, error_code in self._query(self._notes_sql, keys=json.dumps(keys)):
+        for type_, id_, sequence, transaction, data, code, error in self._query(self._notes_sql, keys=json.dumps(keys)):
             note = Note.from_data(data and json.loads(data))
-            is_dismissed = error_code in OPERATOR_ACTION_CODES
+            is_dismissed = code in OPERATOR_ACTION_CODES or (error or "").endswith(REPLACED_AFTER_SKIP)
             notes[Key.from_entity(type_, id_)].append(EmittedNote(note, sequence, transaction, is_dismissed))
         return notes
 
@@ -182,6 +189,13 @@ class Store:
     def list_linking(self, key: Key) -> list[Key]:
         """Return the rows that linked to this one at an attempt that has not succeeded."""
         return [Key.from_entity(*each) for each in self._query(_LIST_LINKING_SQL, links=json.dumps([key.entity]))]
+
+    def find_reference(self, kind: str, account: str | None, record_id: str) -> str | None:
+        """Return the reference of the account's row that has this record, or None."""
+        found = self._query(_LIST_CLAIMING_SQL, kind=kind, record_id=record_id)
+        keys = [Key.from_entity(kind, entity_id) for (entity_id,) in found]
+        entries = self.read([key for key in keys if key.account == account])
+        return next((key.reference for key, entry in entries.items() if entry.state.record_id == record_id), None)
 
     def list_synced(self, kind: str, account: str | None, after: Key | None, limit: int) -> list[Key]:
         """Return a page of the rows that have a state. With ``account``, return only that account's."""

@@ -133,6 +133,8 @@ class Sync:
     def receiving(self, handle: Any) -> Iterator[None]:
         """Return a context in which to apply changes that came from the destination. They are not sent back to it.
 
+        For a row that you insert in the block, also call ``link()``.
+
         Args:
             handle: The SQLAlchemy session or the Django connection that saves the changes. A session is flushed when
                 the block starts and when it ends. In Django, the block is atomic.
@@ -162,12 +164,65 @@ class Sync:
             kind: The name of the row's ``Kind``.
             id: The primary key of the row.
             remote_id: The id of the record. It need not have the row's reference.
+
+        Raises:
+            InvalidRequestError: The row does not exist, or another row already has the record.
         """
         self._reporter.link(handle, self.source.get_kind(kind), id, remote_id)
 
     async def alink(self, handle: Any, kind: str, id: Any, remote_id: str | int | UUID) -> None:  # noqa: A002
         """Like ``link()``, but for an asynchronous session or an async Django view."""
         await self.source.orm.run_sync(handle, lambda each: self.link(each, kind, id, remote_id))
+
+    def find_row_id(
+        self,
+        handle: Any,
+        kind: str,
+        remote_id: str | int | UUID,
+        *,
+        account: Account | NoAccount | str | int | UUID | None = None,
+    ) -> Any:
+        """Return the primary key of the row that has a record, or None if the ``Sync`` knows of none.
+
+        A record that a worker is creating is known only once the API has responded. It has its row's reference.
+
+        Args:
+            handle: As in ``changed()``.
+            kind: The name of the row's ``Kind``.
+            remote_id: The id of the record.
+            account: The account whose record it is. It is required if the kind has an ``account`` function.
+        """
+        return self._reporter.find_row_id(handle, self.source.get_kind(kind), remote_id, account)
+
+    async def afind_row_id(
+        self,
+        handle: Any,
+        kind: str,
+        remote_id: str | int | UUID,
+        *,
+        account: Account | NoAccount | str | int | UUID | None = None,
+    ) -> Any:
+        """Like ``find_row_id()``, but for an asynchronous session or an async Django view."""
+        return await self.source.orm.run_sync(
+            handle, lambda each: self.find_row_id(each, kind, remote_id, account=account)
+        )
+
+    def find_unsent_fields(self, handle: Any, kind: str, id: Any) -> set[str]:  # noqa: A002 - the usual name
+        """Return the names of a row's fields that the application has changed, and the API has not yet accepted.
+
+        The destination's values of these fields are outdated, so do not copy them to the row. The row stays locked
+        until the transaction ends.
+
+        Args:
+            handle: As in ``changed()``.
+            kind: The name of the row's ``Kind``.
+            id: The primary key of the row.
+        """
+        return self._reporter.find_unsent_fields(handle, self.source.get_kind(kind), id)
+
+    async def afind_unsent_fields(self, handle: Any, kind: str, id: Any) -> set[str]:  # noqa: A002
+        """Like ``find_unsent_fields()``, but for an asynchronous session or an async Django view."""
+        return await self.source.orm.run_sync(handle, lambda each: self.find_unsent_fields(each, kind, id))
 
     def catch_up(
         self,

@@ -248,8 +248,10 @@ def test_received_change_and_linked_record_are_not_sent_back(shop: GuideShop) ->
     functions = shop.run_snippet("receive")
     customer_id = shop.erp.add("customers", name="Grace")
     with shop.models.Session() as session:
-        functions["apply_order"](session, {"reference": "42", "status": "shipped"})
-        functions["import_customer"](session, shop.erp.tables["customers"][customer_id])
+        functions["apply_order"](session, shop.erp.get("orders", 42) | {"status": "shipped"})
+        assert session.get(shop.models.Order, 42).status == "shipped"
+        for _ in range(2):
+            functions["import_customer"](session, shop.erp.tables["customers"][customer_id])
 
     result = shop.run()
     assert result.requests == []
@@ -260,11 +262,21 @@ def test_received_change_and_linked_record_are_not_sent_back(shop: GuideShop) ->
     assert [each["name"] for each in shop.erp.tables["customers"].values()] == ["Ada", "Grace Hopper"]
 
 
+def test_received_record_does_not_undo_an_unsent_change(shop: GuideShop) -> None:
+    shop.save("order", 42, status="cancelled")
+    with shop.models.Session() as session:
+        shop.run_snippet("receive")["apply_order"](session, shop.erp.get("orders", 42))
+
+    shop.run()
+
+    assert shop.erp.get("orders", 42)["status"] == "cancelled"
+
+
 def test_async_session_receives_a_change(shop: GuideShop) -> None:
     async def apply() -> None:
         engine = create_async_engine(shop.models.engine.url)
         names = shop.run_snippet("async", AsyncSession=async_sessionmaker(engine))
-        await names["apply_order"]({"reference": "42", "status": "shipped"})
+        await names["apply_order"](shop.erp.get("orders", 42) | {"status": "shipped"})
         await engine.dispose()
 
     asyncio.run(apply())

@@ -13,7 +13,7 @@ from uuid import UUID
 
 from psycopg import Connection
 
-from outbox_mail.constants import REPLACED_CODE
+from outbox_mail.constants import REPLACED_AFTER_SKIP, REPLACED_CODE
 from outbox_mail.events.ordering.replacement_lines import IN_LINE_SQL, Selection, read_lines, select_lines
 from outbox_mail.events.ordering.replacement_plan import Plan, plan_replacements
 from outbox_mail.events.ordering.waits import wake_deliveries
@@ -60,7 +60,8 @@ _INHERIT_DUE_TIME: Final = f"""
 # A PENDING delivery is cancelled, and a dead letter only gets another code. The caller holds their locks.
 _MARK_REPLACED: Final = f"""
     UPDATE {EVENTS.table} m SET {build_set_clause(CANCEL, at="coalesce(m.failed_at, now())")}, blocks = false,
-        error_code = '{REPLACED_CODE}', error_message = 'replaced by event ' || n.event_id, is_replacing = false
+        error_code = '{REPLACED_CODE}', is_replacing = false, error_message = 'replaced by event ' || n.event_id
+            || CASE m.error_code WHEN 'skipped' THEN '{REPLACED_AFTER_SKIP}' ELSE '' END
     FROM unnest(%(ids)s::uuid[], %(events)s::uuid[]) AS n (id, event_id)
     WHERE m.id = n.id AND m.id = ANY (%(ids)s::uuid[])"""
 

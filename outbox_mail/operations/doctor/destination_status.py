@@ -275,7 +275,8 @@ def _check_blocked_entities(status: DestinationStatus) -> Iterator[CheckResult]:
             name,
             f"entities blocked by a rejected event: {blocked}",
             "Find out why the events were rejected. If the cause is at the destination, fix it and requeue them. "
-            "If an event's data is wrong, emit a corrected event that names its type in replaces",
+            "If an event's data is wrong, emit a corrected event that names its type in replaces. "
+            "For a Sync, correct the row",
             f"rejected events block {blocked} {pluralize(count, 'entity', 'entities')} at {name}",
         ).about(
             Topic.DESTINATION,

@@ -47,6 +47,9 @@ _PREBUILT_INDEXES: Final = {
     "WHERE sync_state -> 'links' IS NOT NULL": "0023",
     "outbox_event_remote_ids_synced_ahead ON outbox_event_remote_ids "
     '(destination, entity_type, entity_id COLLATE "C") WHERE sync_state IS NOT NULL': "0023",
+    "outbox_event_remote_ids_records_ahead ON outbox_event_remote_ids "
+    "USING gin ((ARRAY[remote_id, sync_state ->> 'record_id'])) WITH (fastupdate = off) "
+    "WHERE sync_state IS NOT NULL": "0023",
 }
 """The indexes that are built concurrently before migrating, so that building them does not block writes.
 

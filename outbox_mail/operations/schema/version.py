@@ -63,7 +63,11 @@ OPTIONAL_OBJECTS: Final = {
         "email_messages_tags",
         "outbox_events_account",
     ),
-    _SYNC_VERSION: ("outbox_event_remote_ids_links", "outbox_event_remote_ids_synced"),
+    _SYNC_VERSION: (
+        "outbox_event_remote_ids_links",
+        "outbox_event_remote_ids_synced",
+        "outbox_event_remote_ids_records",
+    ),
 }
 """Maps each optional revision to the indexes and CHECK constraints that it creates."""
 OPTIONAL_TABLES: Final = {"email_outbox_files": _ATTACHMENTS_VERSION}

@@ -10,7 +10,7 @@ from outbox_mail.operations.migrate import migrate
 from tests.support.downgrades import downgrade
 from tests.support.event_worker import Connection
 
-INDEXES = {"outbox_event_remote_ids_links": True, "outbox_event_remote_ids_synced": True}
+INDEXES = {f"outbox_event_remote_ids_{name}": True for name in ("links", "synced", "records")}
 
 
 def read_validity(connection: Connection) -> dict[str, bool]:

@@ -200,3 +200,40 @@ def test_requeued_repair_overwrites(shop: LocalShop) -> None:
 
     assert shop.deliver() == []
     assert shop.erp.list_updates() == [{"name": "A name"}]
+
+
+@pytest.mark.parametrize(("status", "action"), [(503, "cancel"), (422, "discard"), (422, "skip")])
+def test_repair_that_was_tried_and_given_up_overwrites_nothing_later(shop: LocalShop, status: int, action: str) -> None:
+    shop.deploy_with_first_order()
+    shop.edit_record("customer", 7, name="The clerk's")
+    shop.erp.intercept("PATCH", "customers", lambda _: Response(status))
+    shop.sync.repair("customer", [7])
+    shop.route()
+    shop.attempt_each()
+    shop.decide(action, "customer", 7)
+
+    shop.save("customer", 7, phone="1")
+    shop.deliver()
+
+    record = shop.get_record("customer", 7)
+    assert (record["name"], record["phone"]) == ("The clerk's", "1")
+
+
+@pytest.mark.parametrize("was_written", [False, True])
+def test_replay_waits_for_a_decision_about_a_record_without_a_reference(shop: LocalShop, was_written: bool) -> None:
+    shop.deploy()
+    id_ = shop.erp.add("customers", name="A name")
+    shop.save("customer", 7)
+    with shop.sessions.begin() as session:
+        shop.sync.link(session, "customer", 7, id_)
+    shop.deliver()
+    if was_written:
+        shop.save("customer", 7, phone="1")
+        shop.deliver()
+
+    shop.run("replay", "erp", "--since", "1d", "--reason", "restored", "--yes")
+    assert shop.deliver() != []
+    shop.run("ids", "confirm", "erp", "--entity", "customer:7", "--reason", "checked", "--yes")
+
+    assert shop.deliver() == []
+    assert list(shop.erp.tables["customers"]) == [id_]

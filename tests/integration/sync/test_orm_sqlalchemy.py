@@ -42,6 +42,8 @@ class Order(Base):
     tenant = Column(Text)
     lines = relationship("Line", cascade="all, delete-orphan")
     tags = relationship("Tag", secondary=order_tags)
+    sorted_lines = relationship("Line", order_by="Line.position.desc()", viewonly=True)
+    line_set = relationship("Line", collection_class=set, viewonly=True)
 
 
 class Line(Base):
@@ -49,6 +51,7 @@ class Line(Base):
     id = Column(Integer, primary_key=True)
     order_id = Column(ForeignKey(Order.id))
     quantity = Column(Integer)
+    position = Column(Integer, default=0)
 
 
 class Tag(Base):
@@ -158,6 +161,20 @@ def test_lines_that_are_removed_and_added_again_do_not_overwrite_the_erps_edit(s
     assert shop.erp.get_record("order", 1)["lines"] == ["the clerk's"]
 
 
+def test_children_with_equal_positions_keep_their_order(shop, connection):
+    def describe_lines(order):
+        return {"lines": [line.id for line in order.sorted_lines]}
+
+    sync = shop.start([Kind("order", Order, describe_lines, children=["sorted_lines"])])
+    shop.save(Order(id=1, lines=[Line(id=1), Line(id=2), Line(id=3, position=1), Line(id=4)]))
+    shop.erp.deliver(sync)
+
+    connection.execute("UPDATE shop_line SET quantity = 5 WHERE id = 1")  # This moves the row in the table.
+
+    assert sync.catch_up().emitted == 0
+    assert shop.erp.get_record("order", 1)["lines"] == [3, 1, 2, 4]
+
+
 def test_deleted_rows_and_orphans_lose_their_records(shop):
     sync = shop.start()
     shop.save(Customer(id=7, orders=[Order(id=1), Order(id=2), Order(id=3), Order(id=4)]))
@@ -226,6 +243,7 @@ def test_text_and_uuid_keys_are_references_and_an_odd_key_does_not_break_the_sav
     [
         (Kind("pair", Pair, describe), "composite primary key"),
         (Kind("order", Order, describe, children=["tags"]), "many-to-many"),
+        (Kind("order", Order, describe, children=["line_set"]), "has no order"),
         (Kind("order", Order, describe, children=["items"]), "no relationship 'items'"),
         (Kind("order", Order, describe, children="lines"), "must be lists"),
         (Kind("order", dict, describe), "not a mapped class"),
@@ -304,6 +322,37 @@ def test_async_sessions_save_receive_and_link(shop, database_url, driver):
     assert shop.erp.deliver(sync) == []
     assert shop.erp.writes == [("update", "customer", {"name": "Bulk"}), ("delete", "customer", "2")]
     assert sync.catch_up().emitted == 1  # the customer of the unwatched session
+
+
+def test_record_leads_to_its_one_row(shop):
+    sync = shop.start(list_kinds(account=lambda row: row.tenant))
+    shop.save(Customer(id=1, tenant="oak"), Customer(id=2, tenant="oak"), Customer(id=3, tenant="elm"))
+
+    with shop.sessions.begin() as session:
+        sync.link(session, "customer", 1, 77)
+        sync.link(session, "customer", 3, 77)
+        with pytest.raises(InvalidRequestError, match="already the record of customer 1"):
+            sync.link(session, "customer", 2, 77)
+        found = [sync.find_row_id(session, "customer", "77", account=each) for each in ("oak", "elm", NO_ACCOUNT)]
+        assert found == [1, 3, None]
+        assert sync.find_row_id(session, "order", 77, account="oak") is None
+
+
+def test_row_that_is_inserted_while_receiving_is_not_created_without_being_asked(shop):
+    sync = shop.start()
+    with shop.sessions.begin() as session, sync.receiving(session):
+        session.add_all([Customer(id=1), Customer(id=2)])
+    assert [code for code, _ in shop.erp.deliver(sync)] == ["sync_record_not_linked"] * 2
+    assert sync.catch_up().emitted == 0
+
+    with shop.sessions.begin() as session:
+        sync.link(session, "customer", 1, 77)
+    sync.repair("customer", [2])
+
+    assert shop.erp.deliver(sync) == []
+    assert [record["reference"] for record in shop.erp.records.values()] == ["2"]
+    with pytest.raises(InvalidRequestError, match="customer 3 does not exist"):
+        sync.repair("customer", [3])
 
 
 def test_long_receiving_transaction_holds_up_no_worker(shop, database_url):

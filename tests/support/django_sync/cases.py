@@ -32,12 +32,13 @@ settings.configure(
     },
     DEFAULT_AUTO_FIELD="django.db.models.BigAutoField",
 )
+settings.DATABASES["archive"] = {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}
 django.setup()
 
 from django.db import connection, connections, transaction  # noqa: E402
 from django.test.utils import CaptureQueriesContext  # noqa: E402
 
-from tests.support.django_sync.models import Address, Customer, Line, Order, VipCustomer  # noqa: E402
+from tests.support.django_sync.models import Address, Company, Customer, Line, Order, VipCustomer  # noqa: E402
 
 if HAS_TENANTS:
     from django_tenants.utils import schema_context
@@ -81,7 +82,7 @@ def create_tables(schema):
     with connection.cursor() as cursor:
         cursor.execute(f"CREATE SCHEMA IF NOT EXISTS {schema}")
     with schema_context(schema) if HAS_TENANTS else nullcontext(), connection.schema_editor() as editor:
-        for model in (Customer, Order, Line, Address):
+        for model in (Customer, Company, Order, Line, Address):
             editor.create_model(model)
 
 
@@ -168,6 +169,22 @@ def check_receiving():
     assert erp.writes == [("update", "customer", {"name": "Ours"})]
 
 
+def check_subclass_with_its_own_table():
+    company = Company.objects.create(id=40)
+    erp.deliver(sync)
+    company.delete()
+    assert erp.deliver(sync) == []
+    assert erp.writes[-1] == ("delete", "customer", "40")
+
+
+def check_other_database():
+    with connections["archive"].schema_editor() as editor:
+        editor.create_model(Customer)
+    notes = erp.list_notes()
+    Customer.objects.using("archive").create(id=50)
+    assert erp.list_notes() == notes
+
+
 def check_unsupported_models():
     for children in (["watchers"], ["line_set"]):
         with pytest.raises(InvalidRequestError, match="through model"):
@@ -199,5 +216,7 @@ else:
     check_bulk_statements_and_cascades()
     check_failing_query_in_the_mapping()
     check_receiving()
+    check_subclass_with_its_own_table()
+    check_other_database()
     check_unsupported_models()
 print("passed")

@@ -19,6 +19,10 @@ class VipCustomer(Customer):
         proxy = True
 
 
+class Company(Customer):
+    tax_code = models.TextField(default="")
+
+
 class Order(models.Model):
     customer = models.ForeignKey(Customer, models.CASCADE, null=True)
     status = models.TextField(default="open")

@@ -68,6 +68,7 @@ def test_store_reads_only_the_rows_that_it_asks_for(populated_db, plans) -> None
         store.save(dict.fromkeys(KEYS, SyncState(sequence=1)))
         assert len(store.read_notes(dict.fromkeys(KEYS, 1))) == 50
         assert store.read_last_sequence(KEYS[0]) == 1
+        assert store.find_reference("order", "acme", "901") is None
         assert len(store.list_known(KEYS)) == 50
         assert store.list_linking(Key("customer", "100", None)) == [Key("order", "100", None)]
         assert len(store.list_synced("order", None, KEYS[30], 50)) == 50

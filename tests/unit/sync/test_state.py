@@ -63,7 +63,7 @@ def test_note_is_applied_once() -> None:
     ],
 )
 def test_note_during_a_write_takes_effect_after_it(reason: Reason, digests: dict[str, str], names: list[str]) -> None:
-    writing = start_update(IN_STEP, "901", "7", ["name"])
+    writing = start_update(replace(IN_STEP, digests={**IN_STEP.digests, "name": "z"}), "901", "7", {"name": "a"})
 
     state = finish_attempt(writing, "901", {"name": "a"}, build_notes(("first", reason, digests)))
 
