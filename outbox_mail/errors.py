@@ -278,6 +278,8 @@ class DeliveryError(OutboxMailError):
     """Whether an API refused a write, and so may have stored that as its answer to the idempotency key."""
     used_client = False
     """Whether an API function made a request through its client. Only a successful response then shows a recovery."""
+    is_already_served = False
+    """Whether a sync's batch has decided this outcome. As in ``SendResult``, the send then does not count."""
     pause_implies_overload = True
     """Whether a short pause is a sign of a rate limit, even without ``overload``. A 503's ``Retry-After`` is not."""
     overload: Overload | None = None
@@ -356,6 +358,7 @@ def build_account_error(code: str, message: str) -> ProviderError:
 
 
 _COPIED_FIELDS: Final = (
+    "is_already_served",
     "is_conflict",
     "is_connection_failure",
     "is_login_rejected",

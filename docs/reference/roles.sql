@@ -82,6 +82,7 @@ GRANT SELECT (destination, events, backfill_cursor, registered_at, retired_at) O
 GRANT SELECT (entity_type, entity_id, destination, remote_id, seq, stale) ON outbox_event_remote_ids TO outbox_producer;
 GRANT SELECT (revision, url_hash, assigned_at) ON outbox_event_remote_ids TO outbox_producer;
 GRANT INSERT (entity_type, entity_id, destination, remote_id, seq, stale) ON outbox_event_remote_ids TO outbox_producer;
+GRANT SELECT (created_at) ON outbox_event_deliveries TO outbox_producer;
 
 -- outbox_api cannot read parameters or event data, or change messages except by cancelling emails.
 GRANT INSERT (id, priority, send_at, expires_at, tags, entity_type, entity_id, ordering_key, idempotency_key,

@@ -32,6 +32,12 @@ class Event:
     """The id of the event's account. Webhooks and brokers receive it only if ``emit()`` was given an ``Account``."""
 
 
+class AlreadyServed(NamedTuple):
+    """What a ``Sync`` returns instead of a remote id if the event needed no request."""
+
+    remote_id: str | None
+
+
 class DeliveryDetails(NamedTuple):
     """What a ``Sync`` needs to know about a claimed delivery."""
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any
 
 from outbox_mail.errors import EventRefusedError
@@ -82,3 +82,33 @@ class Api(ABC):
             record: The record as ``fetch()`` has just returned it.
         """
         raise EventRefusedError(f"The {kind} was deleted, and {type(self).__name__} has no delete() method")
+
+    def create_many(self, kind: str, records: list[Record]) -> Sequence[Any]:
+        """Create several records in one request, for a kind with a ``batch_size``.
+
+        Return a list that has, for each record in order, its id or an ``EventRefusedError`` with the API's reason. If
+        the API rejects the whole request and saves nothing, let the exception propagate, and the batch is halved.
+
+        Args:
+            kind: The name of the rows' ``Kind``.
+            records: The ``fields`` of each record, as in ``create()``.
+        """
+        raise NotImplementedError
+
+    def update_many(self, kind: str, updates: list[tuple[Record, Record]]) -> Sequence[EventRefusedError | None] | None:
+        """Update several records in one request, for a kind with a ``batch_size``.
+
+        Return None if all were accepted. Otherwise return a list that has, for each update in order, None or an
+        ``EventRefusedError`` with the API's reason. A rejection of the whole request is handled as in
+        ``create_many()``.
+
+        Args:
+            kind: The name of the rows' ``Kind``.
+            updates: Pairs of a record as ``search()`` returned it, and the fields to write.
+        """
+        raise NotImplementedError
+
+
+def defines_method(api_class: type[Api], name: str) -> bool:
+    """Return whether a subclass has its own version of an optional method."""
+    return getattr(api_class, name) is not getattr(Api, name)

@@ -1,60 +1,74 @@
 """The worker's side of a sync: one attempt to bring one record in step with its row.
 
 The delivery core sends a row's events one at a time, so attempts for one row do not overlap unless a call has outlived
-its lease. Each step saves the state before the request that depends on it, so a crash at any point is repeated safely.
-No database connection is held during a request.
+its lease, or a batch has the row. Each step saves the state before the request that depends on it, so a crash at any
+point is repeated safely. No database connection is held during a request.
 """
 
 from __future__ import annotations
 
 import traceback
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
-from uuid import UUID, uuid4
+from uuid import uuid4
 
 import httpx
 
+from outbox_mail.constants import POSTPONED_CODE
 from outbox_mail.errors import (
     ConfigurationError,
+    ErrorClass,
     EventRefusedError,
+    FailureScope,
     PostponeEvent,
     ProviderError,
-    RetryLater,
-    SessionExpiredError,
     build_setup_error,
 )
 from outbox_mail.events.destinations.api.event import ApiEvent
-from outbox_mail.events.event import DeliveryDetails
+from outbox_mail.events.event import AlreadyServed, DeliveryDetails
 from outbox_mail.events.remote_ids import DELETED
 from outbox_mail.outbox.db.application_database import is_database_unavailable
+from outbox_mail.outbox.quoted_text import build_redactor, iter_strings
 from outbox_mail.sync import state as transitions
 from outbox_mail.sync.api import Api, Record
-from outbox_mail.sync.emission import SyncEvent, emit_separately
+from outbox_mail.sync.batch import Batch
 from outbox_mail.sync.links import LinkResolver, retry_linking_rows
 from outbox_mail.sync.notes import Note, Reason
+from outbox_mail.sync.progress import (
+    StateChange,
+    Write,
+    change_states,
+    correct_late_writes,
+    finish_writes,
+    may_still_be_running,
+)
 from outbox_mail.sync.records import (
     build_doubt,
     build_rejection,
     fetch_known_record,
     get_only_record,
     get_reference,
+    is_valid_id,
     search_records,
 )
-from outbox_mail.sync.rows import Key, UnsupportedFieldError
+from outbox_mail.sync.rows import Key, Row, UnsupportedFieldError
 from outbox_mail.sync.snapshots import Snapshot, lock_snapshots
 from outbox_mail.sync.source import Source
 from outbox_mail.sync.state import SyncState
 from outbox_mail.sync.store import Store
+from outbox_mail.text import make_printable
 
 _REREAD_SECONDS: Final = 0.5
 _MAX_DEADLINE_SECONDS: Final = 600
-_GATEWAY_STATUSES: Final = frozenset({408, 502, 503, 504})
-"""The statuses with which a proxy may answer while the API is still processing the request."""
+_LEASE_CHECK_SECONDS: Final = 3
+_SUPERSEDED_REASON: Final = "The row's remote id changed during the attempt"
 
 
-def deliver_event(source: Source, api_class: type[Api], event: ApiEvent, client: httpx.Client) -> str | None:
+def deliver_event(
+    source: Source, api_class: type[Api], event: ApiEvent, client: httpx.Client
+) -> str | AlreadyServed | None:
     """Bring the record of the event's row in step, and return the remote id to store."""
     if event.delivery is None:
         raise EventRefusedError("A Sync cannot be previewed, because it stores what it has written. Use run_sync()")
@@ -69,53 +83,81 @@ def deliver_event(source: Source, api_class: type[Api], event: ApiEvent, client:
         raise build_rejection("sync_unknown_event", message)
     key = Key(kind_name, reference, event.delivery.owner)
     with source.enter_account(key.account):
-        attempt = _Attempt(source, api_class(event, client), key, event.delivery)
-        # The note of a cancelled repair may have been passed over, so a requeued one must not rely on it.
-        is_repair = not is_recipe_event and Note.from_data(event.data).reason is Reason.REPAIR
-        return attempt.run(overwrites=is_repair or is_recipe_event or event.delivery.is_replay)
+        attempt = _Attempt(source, api_class(event, client), key, event.delivery, is_recipe_event=is_recipe_event)
+        return attempt.run()
 
 
 class _Attempt:
-    def __init__(self, source: Source, api: Api, key: Key, delivery: DeliveryDetails) -> None:
+    def __init__(self, source: Source, api: Api, key: Key, delivery: DeliveryDetails, *, is_recipe_event: bool) -> None:
         self._source, self._api, self._key, self._delivery = source, api, key, delivery
         self._links = LinkResolver(source, api, key, delivery.url_hash)
         self._id = uuid4().hex
         self._deadline_seconds = min(api.event.remaining_seconds, _MAX_DEADLINE_SECONDS)
+        self._is_repetition = is_recipe_event or delivery.is_replay
+        """Whether the event asks for the record to be overwritten, although it has no note that says so."""
+        self._has_used_api = False
 
-    def run(self, *, overwrites: bool) -> str | None:
-        snapshot = self._start(overwrites=overwrites)
+    def run(self) -> str | AlreadyServed | None:
+        snapshot = self._start()
+        if self._has_work(snapshot) and self._source.kinds[self._key.kind].batch_size > 1 and not self._is_repetition:
+            self._check_row(snapshot)
+            if Batch(self._source, self._api, self._key, self._delivery, self._deadline_seconds).run(snapshot):
+                self._has_used_api = True
+                snapshot = self._start()
         record_id = snapshot.state.record_id
-        if snapshot.state.attempt_id == self._id:
+        if self._has_work(snapshot):
+            self._has_used_api = True
             self._check_row(snapshot)
             record_id = self._write(snapshot)
         if record_id is None and snapshot.entry.stored.remote_id is not None:
-            return DELETED
-        return record_id
+            record_id = DELETED
+        return record_id if self._has_used_api else AlreadyServed(record_id)
 
-    def _start(self, *, overwrites: bool) -> Snapshot:
+    def _has_work(self, snapshot: Snapshot) -> bool:
+        return snapshot.state.attempt_id == self._id
+
+    def _start(self) -> Snapshot:
         """Read the row and apply its notes. If there is anything to do, the returned state has this attempt's id."""
         with self._source.orm.begin() as handle:
             store = Store(handle, self._source.destination)
-            try:
-                store.check_access()
-            except ConfigurationError as error:
-                raise build_setup_error("sync_misconfigured", f"{self._source.destination}: {error}") from None
-            # Forgetting deletes the state that is saved here, so the later steps notice it without this lock.
-            if self._key.account and not store.lock_account(self._key.account, self._delivery.ids_forgotten_at):
-                raise PostponeEvent(_REREAD_SECONDS, "The account is being connected again")
-            snapshot = lock_snapshots(self._source, store, [self._key]).get(self._key)
-            if snapshot is None:
-                raise PostponeEvent(_REREAD_SECONDS, "The row changed while it was being read")
+            snapshot = self._lock_snapshot(store)
             row, state, _ = snapshot
-            if overwrites:
+            # The note of a cancelled repair may have been passed over, so a requeued one must not rely on it.
+            if self._is_repetition or (self._is_repair() and state.batch_sequence < self._api.event.sequence):
                 state = transitions.apply_note(state, Note(Reason.REPAIR))
+            rejection = transitions.find_rejection(state, row)
             if transitions.is_behind(state, row) or row.key != self._key:
-                keys = [self._source.get_link_key(link, self._key.account) for link in row.list_links(row.fields)]
-                state = transitions.start_attempt(state, row, self._id, [key.entity for key in keys])
+                state = transitions.start_attempt(state, row, self._id, self._source.list_link_names(row))
             else:
                 state = transitions.end_attempt(state)
             store.save({self._key: state})
+        if rejection is not None:
+            raise self._mark_if_served(_build_batch_rejection(row, rejection))
         return snapshot._replace(state=state)
+
+    def _lock_snapshot(self, store: Store) -> Snapshot:
+        """Return the row's snapshot, or raise the reason why the event must wait."""
+        try:
+            store.check_access()
+        except ConfigurationError as error:
+            raise build_setup_error("sync_misconfigured", f"{self._source.destination}: {error}") from None
+        # Forgetting resets the state that this transaction saves, so the later steps notice it without this lock.
+        if self._key.account and not store.lock_account(self._key.account, self._delivery.ids_forgotten_at):
+            raise PostponeEvent(_REREAD_SECONDS, "The account is being connected again")
+        snapshot = lock_snapshots(self._source, store, [self._key]).get(self._key)
+        if snapshot is None:
+            raise PostponeEvent(_REREAD_SECONDS, "The row changed while it was being read")
+        lease_seconds = (snapshot.state.lease_ends_at or 0) - snapshot.entry.read_at
+        if lease_seconds > 0:
+            raise self._mark_if_served(_build_lease_wait(min(lease_seconds, _LEASE_CHECK_SECONDS)))
+        return snapshot
+
+    def _is_repair(self) -> bool:
+        return Note.from_data(self._api.event.data).reason is Reason.REPAIR
+
+    def _mark_if_served(self, error: ProviderError) -> ProviderError:
+        error.is_already_served = not self._has_used_api
+        return error
 
     def _check_row(self, snapshot: Snapshot) -> None:
         """Raise the reason why the row cannot be synced, if there is one."""
@@ -155,7 +197,7 @@ class _Attempt:
             state, record_id = self._update(state, record, fields, digests)
         # This precedes the last step, because an attempt that ends here is repeated.
         if record_id != snapshot.state.record_id or self._may_release_others(names):
-            retry_linking_rows(self._source, self._key)
+            retry_linking_rows(self._source, [self._key])
         self._finish(state, record_id, digests)
         return record_id
 
@@ -186,16 +228,18 @@ class _Attempt:
         # If the worker dies, its request may be sent as late as the deadline, and then take as long again.
         longest_seconds = 2 * self._deadline_seconds
         state = self._prepare_write(
-            state, lambda each, now: transitions.start_creation(each, fields, now + longest_seconds)
+            state, lambda _, each, now: transitions.start_creation(each, fields, now + longest_seconds)
         )
         try:
             record_id = self._api.create(self._key.kind, {"reference": self._key.reference, **fields})
         except Exception as error:
             # Even a rejected creation may have left a record, if it takes several requests.
-            seconds = self._deadline_seconds if _may_still_be_running(error) else 0
-            self._change_state(state, lambda each, now: replace(each, creation_ends_at=now + seconds))
+            seconds = self._deadline_seconds if may_still_be_running(error) else 0
+            change_states(
+                self._source, {self._key: state}, lambda _, each, now: replace(each, creation_ends_at=now + seconds)
+            )
             raise
-        if isinstance(record_id, bool) or not isinstance(record_id, str | int | UUID) or record_id == "":
+        if not is_valid_id(record_id):
             raise build_rejection("sync_invalid_record", "create() must return the id of the new record")
         return state, str(record_id)
 
@@ -204,13 +248,13 @@ class _Attempt:
     ) -> tuple[SyncState, str]:
         record_id, reference = str(record["id"]), get_reference(record, "fetch")
         state = self._prepare_write(
-            state, lambda each, _: transitions.start_update(each, record_id, reference, digests)
+            state, lambda _, each, _now: transitions.start_update(each, record_id, reference, digests)
         )
         if changes := {name: value for name, value in fields.items() if name not in record or record[name] != value}:
             try:
                 self._api.update(self._key.kind, record, changes)
             except Exception:
-                self._correct_late_write(state, digests)
+                correct_late_writes(self._source, {self._key: Write(state, record_id, digests)})
                 raise
         return state, record_id
 
@@ -218,54 +262,32 @@ class _Attempt:
         volatile = self._source.kinds[self._key.kind].volatile
         return any(name not in volatile for name in names)
 
-    def _prepare_write(self, expected: SyncState, change: Callable[[SyncState, float], SyncState]) -> SyncState:
-        state = self._change_state(expected, change)
+    def _prepare_write(self, expected: SyncState, change: StateChange) -> SyncState:
+        state = change_states(self._source, {self._key: expected}, change).get(self._key)
         if state is None:
-            raise PostponeEvent(_REREAD_SECONDS, "The row's remote id changed during the attempt")
-        return state
-
-    def _change_state(self, expected: SyncState, change: Callable[[SyncState, float], SyncState]) -> SyncState | None:
-        """Apply a change, given the database's time. Return None if the state is no longer this attempt's."""
-        with self._source.orm.begin() as handle:
-            store = Store(handle, self._source.destination)
-            entry = store.lock([self._key]).get(self._key)
-            if entry is None or not _is_same_attempt(entry.state, expected):
-                return None
-            state = change(entry.state, entry.read_at)
-            store.save({self._key: state})
+            raise PostponeEvent(_REREAD_SECONDS, _SUPERSEDED_REASON)
         return state
 
     def _finish(self, expected: SyncState, record_id: str | None, written: Mapping[str, str]) -> None:
-        """Store what was written, unless the state is no longer this attempt's."""
-        with self._source.orm.begin() as handle:
-            store = Store(handle, self._source.destination)
-            entry = store.lock([self._key]).get(self._key)
-            if entry is not None and _is_same_attempt(entry.state, expected):
-                later = store.read_notes({self._key: entry.state.sequence + 1})[self._key]
-                store.save({self._key: transitions.finish_attempt(entry.state, record_id, written, later)})
-                return
-        self._correct_late_write(expected, written)
-        raise PostponeEvent(_REREAD_SECONDS, "The row's remote id changed during the attempt")
-
-    def _correct_late_write(self, expected: SyncState, written: Mapping[str, str]) -> None:
-        """Have the fields written again if another attempt has started, because this one may have overwritten it."""
-        with self._source.orm.begin() as handle:
-            entry = Store(handle, self._source.destination).read([self._key]).get(self._key)
-        if written and entry and entry.state.record_id and not _is_same_attempt(entry.state, expected):
-            emit_separately(self._source, [SyncEvent(self._key, Note(Reason.SAVED, digests=written))])
+        if not finish_writes(self._source, {self._key: Write(expected, record_id, written)}):
+            raise PostponeEvent(_REREAD_SECONDS, _SUPERSEDED_REASON)
 
 
-def _is_same_attempt(state: SyncState, expected: SyncState) -> bool:
-    """Return whether no other attempt has started, and nobody has chosen another record."""
-    return (state.attempt_id, state.record_id) == (expected.attempt_id, expected.record_id)
+def _build_lease_wait(seconds: float) -> ProviderError:
+    return ProviderError(
+        POSTPONED_CODE,
+        "The event waits for the result of the batch that has its row",
+        error_class=ErrorClass.UNAVAILABLE,
+        retry_after_seconds=seconds,
+        reach=FailureScope.ONE,
+    )
 
 
-def _may_still_be_running(error: Exception) -> bool:
-    """Return whether the API may still be processing the request that raised ``error``."""
-    if isinstance(error, httpx.HTTPStatusError):
-        return error.response.status_code in _GATEWAY_STATUSES
-    is_answered = isinstance(error, EventRefusedError | PostponeEvent | RetryLater | SessionExpiredError)
-    return not (is_answered or isinstance(error, httpx.ConnectError | httpx.ConnectTimeout))
+def _build_batch_rejection(row: Row, reason: str) -> ProviderError:
+    """Return the error for a row that the API has rejected in a batch. Its own call has sent nothing to mask."""
+    error = build_rejection("event_refused", make_printable(reason) or f"The API has rejected {row.key}")
+    error.mask_sent_values = build_redactor(list(iter_strings(dict(row.fields), with_keys=False)), row.key[:2])
+    return error
 
 
 def _build_mapping_error(key: Key, cause: Exception) -> ProviderError:

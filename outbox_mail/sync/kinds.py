@@ -57,3 +57,5 @@ class Kind:
 
     ``NO_ACCOUNT`` marks a model whose rows belong to your platform.
     """
+    batch_size: int = 1
+    """The most rows to write in one call of ``Api.create_many()`` or ``Api.update_many()``, up to 1,000."""

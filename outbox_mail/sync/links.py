@@ -8,7 +8,6 @@ from typing import Any, Final, NoReturn
 
 from outbox_mail.constants import Priority
 from outbox_mail.errors import PostponeEvent
-from outbox_mail.events.remote_ids import has_other_url
 from outbox_mail.events.statuses import EventStatus
 from outbox_mail.sync.api import Api, Record
 from outbox_mail.sync.emission import SyncEvent, build_event, emit_separately, is_valid_entity
@@ -20,6 +19,7 @@ from outbox_mail.sync.records import (
     build_rejection,
     fetch_known_record,
     get_only_record,
+    is_in_doubt,
     search_records,
 )
 from outbox_mail.sync.rows import Key, Row
@@ -55,12 +55,32 @@ class LinkResolver:
         with self._source.orm.begin() as handle:
             entries = Store(handle, self._source.destination).read(keys.values())
         for key, entry in entries.items():
-            if entry.stored.is_stale or has_other_url(entry.stored.url_hash, self._url_hash):
+            if is_in_doubt(entry.stored, self._url_hash):
                 raise build_doubt(key)
         records = self._find_records(keys.values(), entries)
         if missing := [key for key in keys.values() if key not in records]:
             self._request_records(missing)
         return {link: records[key]["id"] for link, key in keys.items()}
+
+    def find_confirmed_ids(self, links: Collection[Ref]) -> dict[Ref, Any]:
+        """Return the ids of those links whose stored id a search confirms. It makes no other request, and no event."""
+        if not links:
+            return {}
+        keys = {link: self._source.get_link_key(link, self._key.account) for link in links}
+        with self._source.orm.begin() as handle:
+            entries = Store(handle, self._source.destination).read(list(filter(is_valid_entity, keys.values())))
+        known = {
+            key: entry.state.record_id
+            for key, entry in entries.items()
+            if entry.state.record_id and not is_in_doubt(entry.stored, self._url_hash)
+        }
+        ids = {
+            key: each["id"]
+            for key, found in self._search(known).items()
+            for each in found
+            if str(each["id"]) == known[key]
+        }
+        return {link: ids[key] for link, key in keys.items() if key in ids}
 
     def _list_keys(self, links: Collection[Ref]) -> dict[Ref, Key]:
         keys = {link: self._source.get_link_key(link, self._key.account) for link in links}
@@ -71,17 +91,22 @@ class LinkResolver:
 
     def _find_records(self, keys: Collection[Key], entries: Mapping[Key, Entry]) -> dict[Key, Record]:
         """Return the records that exist. One search checks many stored ids, which would each need a fetch."""
+        records = {}
+        for key, found in self._search(keys).items():
+            state = _get_state(entries, key)
+            record = next((each for each in found if str(each["id"]) == state.record_id), None)
+            if record := record or fetch_known_record(self._api, key, state) or get_only_record(key, found):
+                records[key] = record
+        return records
+
+    def _search(self, keys: Collection[Key]) -> dict[Key, list[Record]]:
         keys_by_kind = defaultdict(list)
         for key in keys:
             keys_by_kind[key.kind].append(key)
         records = {}
         for kind, of_kind in keys_by_kind.items():
             matches = search_records(self._api, kind, [key.reference for key in of_kind])
-            for key in of_kind:
-                state, found = _get_state(entries, key), matches[key.reference]
-                record = next((each for each in found if str(each["id"]) == state.record_id), None)
-                if record := record or fetch_known_record(self._api, key, state) or get_only_record(key, found):
-                    records[key] = record
+            records |= {key: matches[key.reference] for key in of_kind}
         return records
 
     def _request_records(self, keys: Collection[Key]) -> NoReturn:
@@ -135,16 +160,22 @@ class LinkResolver:
         raise build_rejection("sync_link_unavailable", message)
 
 
-def retry_linking_rows(source: Source, key: Key) -> None:
-    """Emit events for the rows that were rejected, or are about to be, perhaps because of this record."""
+def retry_linking_rows(source: Source, written: Collection[Key]) -> None:
+    """Emit events for the rows that were rejected, or are about to be, perhaps because of these records."""
+    if not written:
+        return
     with source.orm.begin() as handle:
         store = Store(handle, source.destination)
-        statuses = store.read_statuses([each for each in store.list_linking(key) if each != key])
-    events = [
-        SyncEvent(each, Note(Reason.BEHIND), required_keys=[key])
-        for each, status in statuses.items()
-        if each.kind in source.kinds and status.state in {"failed", "retrying", "sending"}
-    ]
+        linking = [key for key in store.list_linking(written) if key not in written and key.kind in source.kinds]
+        statuses, entries = store.read_statuses(linking), store.read(linking)
+    events = []
+    for key, status in statuses.items():
+        state = _get_state(entries, key)
+        # The event of a row that a batch is writing, or has had rejected, is still waiting.
+        is_in_batch = is_on_its_way(status) and state.lease_ends_at is not None
+        if is_in_batch or status.state in {"failed", "retrying", "sending"}:
+            required_keys = [each for each in written if each.entity in state.links]
+            events.append(SyncEvent(key, Note(Reason.BEHIND), required_keys))
     emit_separately(source, events)
 
 

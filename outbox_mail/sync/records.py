@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
+from uuid import UUID
 
 from outbox_mail.errors import ErrorClass, PostponeEvent, ProviderError
+from outbox_mail.events.remote_ids import has_other_url
 from outbox_mail.sync.api import Api, Record
 from outbox_mail.sync.rows import Key
-from outbox_mail.sync.state import SyncState
+from outbox_mail.sync.state import StoredId, SyncState
 
 WAIT_FOR_PERSON_SECONDS: Final = 30
 """The interval of an event that waits for a correction or a decision."""
@@ -18,6 +20,16 @@ _MAX_LISTED_IDS: Final = 5
 def build_rejection(code: str, message: str) -> ProviderError:
     """Return the error that makes an event a dead letter."""
     return ProviderError(code, message, error_class=ErrorClass.PERMANENT)
+
+
+def is_valid_id(value: Any) -> bool:
+    """Return whether a value that the ``Api`` has returned can be a record's id."""
+    return isinstance(value, str | int | UUID) and not isinstance(value, bool) and value != ""
+
+
+def is_in_doubt(stored: StoredId, url_hash: str | None) -> bool:
+    """Return whether a replay or a change of URL has left the stored id to an operator's decision."""
+    return stored.is_stale or has_other_url(stored.url_hash, url_hash)
 
 
 def build_doubt(key: Key) -> PostponeEvent:

@@ -53,6 +53,10 @@ class Source:
         is_shared = kind.account is NO_ACCOUNT or (kind.account is None and self.account_context is None)
         return Key(link.kind, str(link.id), None if is_shared else account)
 
+    def list_link_names(self, row: Row) -> list[str]:
+        """Return the entities that a row links to, as ``SyncState.links`` holds them."""
+        return [self.get_link_key(link, row.key.account).entity for link in row.list_links(row.fields)]
+
     def parse_references(self, kind: Kind, ids: Iterable[Any]) -> list[str]:
         """Return the distinct references of an argument's primary keys. Raises ``InvalidRequestError`` for others."""
         if isinstance(ids, str | bytes) or not isinstance(ids, Iterable):

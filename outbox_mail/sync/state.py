@@ -51,6 +51,13 @@ class SyncState:
     attempt_id: str | None = None
     """Identifies the latest attempt, so that one that has outlived its lease stores nothing."""
 
+    batch_sequence: int = 0
+    """The value of ``sequence`` when a batch last took the row, or left it to its own event."""
+    lease_ends_at: float | None = None
+    """The time until which a batch may be writing the record, in seconds by the database's clock."""
+    rejection: str | None = None
+    """The API's reason for rejecting the row in a batch, until the row's own event has reported it."""
+
     stored_id: str | None = None
     """The remote id that the delivery core had stored when this state was saved."""
     stored_revision: int = 0
@@ -200,7 +207,14 @@ def start_attempt(state: SyncState, row: Row, attempt_id: str, links: Sequence[s
         tried_fingerprint=row.fingerprint,
         links=links,
         attempt_id=attempt_id,
+        lease_ends_at=None,
+        rejection=None,
     )
+
+
+def is_same_attempt(state: SyncState, expected: SyncState) -> bool:
+    """Return whether no other attempt has started, and nobody has chosen another record."""
+    return (state.attempt_id, state.record_id) == (expected.attempt_id, expected.record_id)
 
 
 def start_update(state: SyncState, record_id: str, record_reference: str, digests: Mapping[str, str]) -> SyncState:
@@ -241,7 +255,42 @@ def end_attempt(state: SyncState) -> SyncState:
         tried_fingerprint=None,
         links=(),
         attempt_id=None,
+        lease_ends_at=None,
+        rejection=None,
     )
+
+
+def is_ordinary_write(state: SyncState, row: Row) -> bool:
+    """Return whether the row needs a plain creation or update, which a batch can make."""
+    if not row.exists or row.error or state.creation_ends_at or not is_behind(state, row):
+        return False
+    return state.record_id is not None or not state.began_remotely
+
+
+def lease(state: SyncState, ends_at: float) -> SyncState:
+    """Return the state of a row that a batch has taken."""
+    return replace(state, batch_sequence=state.sequence, lease_ends_at=ends_at)
+
+
+def end_lease(state: SyncState, ends_at: float) -> SyncState:
+    """Return the state of a row whose batch can have no effect after ``ends_at``."""
+    return replace(state, lease_ends_at=ends_at, creation_ends_at=state.creation_ends_at and ends_at)
+
+
+def offer_to_batches(state: SyncState) -> SyncState:
+    """Return the state of a row whose batch has not reached the API, so that another one may take it."""
+    return replace(state, batch_sequence=0, tried_fingerprint=None, links=(), attempt_id=None, creation_ends_at=None)
+
+
+def store_rejection(state: SyncState, reason: str, now: float) -> SyncState:
+    """Return the state of a row that the API has rejected in a batch."""
+    return replace(end_lease(state, now), rejection=reason)
+
+
+def find_rejection(state: SyncState, row: Row) -> str | None:
+    """Return the reason for a batch's rejection, unless the row or a row that it links to has changed since."""
+    is_current = state.sequence == state.batch_sequence and row.fingerprint == state.tried_fingerprint
+    return state.rejection if is_current else None
 
 
 def _mark_unwritten(state: SyncState, names: Iterable[str]) -> SyncState:

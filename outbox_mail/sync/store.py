@@ -17,6 +17,7 @@ from outbox_mail.outbox.db.locks import AdvisoryLock
 from outbox_mail.outbox.own_names import Account, to_stored_name
 from outbox_mail.outbox.write.current_account import NO_ACCOUNT
 from outbox_mail.outbox.write.drivers import Rows, Statement, make_statement_runner
+from outbox_mail.outbox.write.text_encoding import encode_array
 from outbox_mail.sync.note_reader import NOTES_FUNCTION_SIGNATURE, build_notes_sql
 from outbox_mail.sync.notes import EmittedNote, Note
 from outbox_mail.sync.rows import Key
@@ -78,7 +79,7 @@ _LIST_KNOWN_SQL: Final = """
 
 _LIST_LINKING_SQL: Final = """
     SELECT entity_type, entity_id FROM outbox_event_remote_ids
-    WHERE sync_state -> 'links' IS NOT NULL AND sync_state -> 'links' @> CAST(%(links)s AS jsonb)
+    WHERE sync_state -> 'links' IS NOT NULL AND sync_state -> 'links' ?| CAST(%(links)s AS text[])
         AND destination = %(destination)s"""
 
 # The stored id is newer than the state after `events ids set`, and older until an event has returned a new id.
@@ -186,9 +187,22 @@ class Store:
         """Return the rows that have an entry, and so may have a record."""
         return [Key.from_entity(*each) for each in self._query(_LIST_KNOWN_SQL, keys=_encode_keys(keys))]
 
-    def list_linking(self, key: Key) -> list[Key]:
-        """Return the rows that linked to this one at an attempt that has not succeeded."""
-        return [Key.from_entity(*each) for each in self._query(_LIST_LINKING_SQL, links=json.dumps([key.entity]))]
+    def list_linking(self, keys: Iterable[Key]) -> list[Key]:
+        """Return the rows that linked to one of these at an attempt that has not succeeded."""
+        links = encode_array([key.entity for key in keys])
+        return [Key.from_entity(*each) for each in self._query(_LIST_LINKING_SQL, links=links)]
+
+    def list_waiting(self, key: Key, event_id: str, limit: int) -> list[Key]:
+        """Return the rows of the same kind and account whose events wait behind this one, and could be sent now.
+
+        Other batches of that kind and account wait here until the transaction ends.
+        """
+        from outbox_mail.sync.waiting_rows import LOCK_BATCHES_SQL, WAITING_ROWS_SQL  # noqa: PLC0415 - only in workers
+
+        lane = {"type": f"sync.{self.destination}.{key.kind}", "account": key.account or ""}
+        self._query(LOCK_BATCHES_SQL, **lane)
+        found = self._query(WAITING_ROWS_SQL, **lane, event_id=event_id, limit=str(limit), only_provider="")
+        return list(dict.fromkeys(Key.from_entity(key.kind, entity_id) for (entity_id,) in found))
 
     def find_reference(self, kind: str, account: str | None, record_id: str) -> str | None:
         """Return the reference of the account's row that has this record, or None."""

@@ -5,14 +5,14 @@ from __future__ import annotations
 import inspect
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, asynccontextmanager, contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 from uuid import UUID
 
 from outbox_mail.errors import InvalidRequestError
 from outbox_mail.events.request import build_event_row
 from outbox_mail.outbox.own_names import Account
 from outbox_mail.outbox.write.current_account import NO_ACCOUNT, NoAccount
-from outbox_mail.sync.api import Api
+from outbox_mail.sync.api import Api, defines_method
 from outbox_mail.sync.kinds import Kind
 from outbox_mail.sync.orm import Orm
 from outbox_mail.sync.saves import SaveReporter
@@ -23,6 +23,8 @@ if TYPE_CHECKING:
     import httpx
 
     from outbox_mail.events.destinations.api.event import ApiEvent
+
+_MAX_BATCH_SIZE: Final = 1000
 
 
 class Sync:
@@ -55,6 +57,7 @@ class Sync:
     ) -> None:
         _validate_api(api)
         _validate_kinds(destination, kinds)
+        _validate_batch_sizes(api, kinds)
         if account_context is not None and not callable(account_context):
             raise InvalidRequestError("account_context", "must be a function", "Pass it without calling it")
         self.api = api
@@ -63,8 +66,8 @@ class Sync:
         )
         self._reporter = SaveReporter(self.source)
 
-    def __call__(self, event: ApiEvent, client: httpx.Client) -> str | None:
-        """Bring the record of the event's row in step, and return its id. Workers call this."""
+    def __call__(self, event: ApiEvent, client: httpx.Client) -> object:
+        """Bring the record of the event's row in step. Workers call this, and need its result unchanged."""
         from outbox_mail.sync.attempt import deliver_event  # noqa: PLC0415 - loads httpx, which only workers need
 
         return deliver_event(self.source, self.api, event, client)
@@ -283,7 +286,7 @@ def _validate_api(api: Any) -> None:
         raise InvalidRequestError("api", "must be a subclass of Api", "Pass the class, not an instance")
     if missing := sorted(api.__abstractmethods__):
         raise InvalidRequestError("api", f"{api.__name__} lacks {', '.join(missing)}", "Define these methods")
-    for name in ("fetch", "search", "create", "update", "delete"):
+    for name in ("fetch", "search", "create", "update", "delete", "create_many", "update_many"):
         method = getattr(api, name)
         if inspect.iscoroutinefunction(method) or inspect.isasyncgenfunction(method):
             raise InvalidRequestError("api", f"{api.__name__}.{name}() is async", "Define it with def")
@@ -310,3 +313,13 @@ def _validate_kinds(destination: str, kinds: Sequence[Kind]) -> None:
             )
         if isinstance(kind.children, str) or isinstance(kind.volatile, str):
             raise InvalidRequestError(field, "children and volatile must be lists", "Pass a list, as in ['lines']")
+
+
+def _validate_batch_sizes(api: type[Api], kinds: Sequence[Kind]) -> None:
+    for index, kind in enumerate(kinds):
+        field = f"kinds[{index}].batch_size"
+        if type(kind.batch_size) is not int or not 1 <= kind.batch_size <= _MAX_BATCH_SIZE:
+            raise InvalidRequestError(field, "is not valid", f"Use an integer from 1 to {_MAX_BATCH_SIZE}")
+        if kind.batch_size > 1 and not (defines_method(api, "create_many") or defines_method(api, "update_many")):
+            advice = "Define create_many(), update_many() or both"
+            raise InvalidRequestError(field, f"has no effect, because {api.__name__} cannot write batches", advice)

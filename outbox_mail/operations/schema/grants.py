@@ -274,6 +274,8 @@ _SYNC: Final = (
     Grant(_READ, _REMOTE_IDS, ("revision", "url_hash", "assigned_at", "sync_state")),
     Grant("INSERT", _REMOTE_IDS, ("entity_type", "entity_id", "destination", "remote_id", "seq", "stale")),
     Grant("UPDATE", _REMOTE_IDS, ("sync_state",)),
+    # Needed to find the deliveries that a batch takes along.
+    Grant(_READ, (EVENTS.table,), ("created_at",)),
 )
 
 _RELAY: Final = (

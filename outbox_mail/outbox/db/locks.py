@@ -28,3 +28,5 @@ class AdvisoryLock(IntEnum):
     """The hash seed that turns the selector of an application's cancellation into a lock key."""
     REMOTE_IDS = 7_035_618
     """The hash seed that turns an account's full name at a destination into the lock key for its remote ids."""
+    SYNC_BATCHES = 7_035_619
+    """The hash seed that turns a sync's destination, kind and account into the lock key for choosing a batch."""

@@ -27,7 +27,13 @@ from outbox_mail.outbox.holds.conditions import (
     build_provider_holds_sql,
 )
 from outbox_mail.outbox.holds.provider_records import LockedProviderRecord
-from outbox_mail.outbox.policy.failures import FailurePolicy, record_reply, record_success, record_unconfirmed_reply
+from outbox_mail.outbox.policy.failures import (
+    FailurePolicy,
+    record_reply,
+    record_skipped_call,
+    record_success,
+    record_unconfirmed_reply,
+)
 from outbox_mail.outbox.policy.model import (
     ClassifiedFailure,
     DeliveryAttempt,
@@ -187,6 +193,14 @@ class CircuitBreakers:
             locked.apply_update(attempt.message_id, evaluate(attempt, locked.record, locked.now))
 
         self._update_provider_record(provider, apply_reply)
+
+    def record_skipped_call(self, provider: str, attempt: DeliveryAttempt) -> None:
+        """Record that a message which an open circuit breaker admitted has not tested the provider."""
+
+        def apply_skip(locked: LockedProviderRecord) -> None:
+            locked.apply_update(attempt.message_id, record_skipped_call(attempt, locked.record, locked.now))
+
+        self._update_provider_record(provider, apply_skip)
 
     def close_account_breakers(self, message: ClaimedMessage) -> None:
         """Close the breaker of an own provider that the message's account no longer has, if its claim saw one."""

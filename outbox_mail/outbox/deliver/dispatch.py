@@ -234,7 +234,7 @@ class Dispatcher:
         ``has_due_probes`` says whether the claim saw a circuit breaker, of any provider, that is due for a test.
         """
         message, build_attempt = request.message, request.build_attempt
-        if sent.result is None or not was_any_recipient_accepted(sent.result):
+        if sent.result is None or sent.result.is_already_served or not was_any_recipient_accepted(sent.result):
             return
         # If the other recipients' failure went through the policy, the breaker has already weighed this result.
         is_recorded = isinstance(sent.error, ProviderError) and not is_message_specific(classify_error(sent.error))
@@ -311,7 +311,7 @@ class Dispatcher:
                 result = self._call_provider(name, request, deadline)
                 if result.cut_short:
                     self._cap_requested_delays(result.cut_short)
-                else:
+                elif not result.is_already_served:
                     self._report_result(name, result, started_at)
             error = extract_send_error(result)
         except (BusyError, HeldError) as blocked:
@@ -321,6 +321,9 @@ class Dispatcher:
             if _is_due_to_maintenance(request.message, raised, deadline):
                 return _build_blocked_result(name, _build_maintenance_error(name, deadline))
             error = raised
+        outcome = error or result
+        if outcome and outcome.is_already_served:
+            return self._settle_served_message(name, request, result, error)
         if error is None:
             return DispatchResult(name, result)
         error.provider = name
@@ -331,6 +334,19 @@ class Dispatcher:
                 decision = decision._replace(fail_over=False)
             result = defer_unsettled_recipients(result)
         return DispatchResult(name, result=result, error=error, decision=decision, hold_id=hold_id)
+
+    def _settle_served_message(
+        self, name: str, request: SendRequest, result: SendResult | None, error: ProviderError | None
+    ) -> DispatchResult:
+        """Return the outcome of a send that has not contacted the provider, without counting it as a call."""
+        self.limiter.refund_rate(name, request.message.priority, request.job.slot)
+        if name in request.message.get_holds():
+            self.breakers.record_skipped_call(name, request.build_attempt(name))
+        if error is None:
+            return DispatchResult(name, result)
+        error.provider = name
+        decision = decide_message_specific_failure(classify_error(error), request.build_attempt(name))
+        return DispatchResult(name, error=error, decision=decision)
 
     def _wait_for_slot(self, name: str, request: SendRequest) -> AbstractContextManager[None]:
         slot = request.job.slot

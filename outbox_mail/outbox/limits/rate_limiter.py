@@ -23,7 +23,8 @@ Invariants
     - A ``Slot`` counts as one of its provider's threads until it is released. Releasing it again does nothing, so the
       pipeline can release it however the job ended.
     - A message counts once against each concurrency limit, although it is checked twice.
-    - A slot that is released unused, for example after a failed claim, gives its rate back.
+    - A slot that is released unused, for example after a failed claim, gives its rate back. So does a send that a
+      sync's batch has already served.
     - A learned limit applies in addition to the configured ones, so it can never raise them.
 """
 
@@ -313,6 +314,18 @@ class RateLimiter:
             if released:
                 # Releasing an unused slot wakes the waiting messages, so that one can take the refunded share.
                 released.is_used = False
+
+    def refund_rate(self, provider: str, priority: int, released: Slot | None) -> None:
+        """Give back the share of all of a provider's rates that a send has used, because it made no request."""
+        # The store would take a limit with a concurrency as a slot to release.
+        rates = [each._replace(concurrency=None) for each in self._find_limits(provider, (), priority)]
+        rates = [each for each in rates if each.interval_seconds]
+        if rates and released and released.provider == provider:
+            rates += [each._replace(is_early=True) for each in rates]
+            # Releasing an unused slot wakes the waiting messages, so that one can take the refunded share.
+            released.is_used = False
+        if rates:
+            self._store.release(rates, token="", refund=True)
 
     def may_move_elsewhere(self, freed: Slot) -> bool:
         """Return whether a slot's provider has a learned concurrency, which this process is not using up."""

@@ -277,6 +277,15 @@ def record_unconfirmed_reply(attempt: DeliveryAttempt, record: ProviderRecord, n
     return record_reply(attempt, record, now)
 
 
+def record_skipped_call(attempt: DeliveryAttempt, record: ProviderRecord, now: float) -> PolicyUpdate:
+    """Return the state after a message has ended without a call. The next message tests the provider instead."""
+    if record.is_pause_requested:
+        return record_reply(attempt, record, now)  # A requested pause needs no evidence to end.
+    if record.circuit and record.circuit.is_slowed:
+        record = replace(record, circuit=record.circuit._replace(early_probe_at=now))
+    return PolicyUpdate(record)
+
+
 def is_message_specific(failure: ClassifiedFailure) -> bool:
     """Return whether a failure is explicitly about this message, so that it needs no further evidence."""
     return failure.reach is FailureScope.ONE and not failure.pause_seconds and failure.overload is None

@@ -70,7 +70,7 @@ def test_store_reads_only_the_rows_that_it_asks_for(populated_db, plans) -> None
         assert store.read_last_sequence(KEYS[0]) == 1
         assert store.find_reference("order", "acme", "901") is None
         assert len(store.list_known(KEYS)) == 50
-        assert store.list_linking(Key("customer", "100", None)) == [Key("order", "100", None)]
+        assert store.list_linking([Key("customer", "100", None)]) == [Key("order", "100", None)]
         assert len(store.list_synced("order", None, KEYS[30], 50)) == 50
         assert len(store.list_synced("order", "bolt", None, 50)) == 50
 

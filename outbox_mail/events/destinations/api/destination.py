@@ -47,7 +47,7 @@ from outbox_mail.events.destinations.base import DestinationCapabilities
 from outbox_mail.events.destinations.http_config import read_http_config
 from outbox_mail.events.destinations.http_secrets import find_environment_secrets, mask_credentials
 from outbox_mail.events.destinations.http_statuses import summarize_response
-from outbox_mail.events.event import OutgoingEvent
+from outbox_mail.events.event import AlreadyServed, OutgoingEvent
 from outbox_mail.events.remote_ids import DELETED, MAX_REMOTE_ID_LENGTH
 from outbox_mail.outbox.db.application_database import release_application_connections
 from outbox_mail.outbox.deliver.provider import Deadline, SendResult
@@ -117,7 +117,8 @@ class ApiDestination:
                 raise failure from error
         result = replace(
             SendResult.all_accepted(event.recipients),
-            remote_id=self._parse_remote_id(returned),
+            remote_id=self._parse_remote_id(returned.remote_id if isinstance(returned, AlreadyServed) else returned),
+            is_already_served=isinstance(returned, AlreadyServed),
             is_confirmed=transport is None or transport.has_successful_response,
         )
         if event.remote_id and result.remote_id not in {None, DELETED, event.remote_id}:
@@ -231,7 +232,9 @@ class ApiDestination:
         """Add to the failure what the failure policy and masking need to know about the call's requests."""
         failure.used_client = transport.has_attempted_request
         # The text of any other exception becomes a note, which only the history stores.
-        if isinstance(error, httpx.HTTPStatusError | EventRefusedError | PostponeEvent | ProviderError):
+        is_quoted = isinstance(error, httpx.HTTPStatusError | EventRefusedError | PostponeEvent | ProviderError)
+        # A sync masks the outcome of a batch itself, because another call has sent the values.
+        if is_quoted and failure.mask_sent_values is None:
             failure.mask_sent_values = partial(transport.sent.mask, public=(*event.entity, event.type, self.name))
 
     def _parse_remote_id(self, returned: object) -> str | None:

@@ -1,0 +1,256 @@
+"""Lets the attempt for one event also write other waiting rows, whose own events then have nothing left to do.
+
+A batch takes only the rows that need no special care. It leaves any other to its own event, which makes single
+requests. The delivery core does not know that a batch has a row, so the row's state holds a lease, for whose end the
+row's own event waits.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, Final
+
+import httpx
+
+from outbox_mail.errors import EventRefusedError, RetryLater, SessionExpiredError
+from outbox_mail.events.event import DeliveryDetails
+from outbox_mail.sync import state as transitions
+from outbox_mail.sync.api import Api, Record, defines_method
+from outbox_mail.sync.links import LinkResolver, retry_linking_rows
+from outbox_mail.sync.progress import Write, change_states, correct_late_writes, finish_writes, may_still_be_running
+from outbox_mail.sync.records import build_rejection, is_in_doubt, is_valid_id, search_records
+from outbox_mail.sync.rows import Key, Row
+from outbox_mail.sync.snapshots import Snapshot, lock_snapshots
+from outbox_mail.sync.source import Source
+from outbox_mail.sync.state import SyncState
+from outbox_mail.sync.store import Store
+
+_REJECTION_STATUSES: Final = frozenset({400, 413, 422})
+_OUTAGE_STATUSES: Final = frozenset({401, 429, 503})
+_MAX_REJECTION_CHARS: Final = 500
+
+
+@dataclass
+class _Member:
+    """A row of the batch."""
+
+    row: Row
+    state: SyncState
+    """The state that the batch last saved."""
+    record: Record | None = None
+    """The record that the search has found, or None if one is to be created."""
+    fields: Record | None = None
+    """The fields to write, with their links resolved."""
+    is_being_written: bool = False
+
+    @property
+    def digests(self) -> dict[str, str]:
+        """The digests of the fields to write."""
+        return {name: self.row.digests[name] for name in self.fields or ()}
+
+
+class Batch:
+    """One attempt to write several rows of one kind and one account. ``key`` is the row of the event."""
+
+    def __init__(self, source: Source, api: Api, key: Key, delivery: DeliveryDetails, deadline_seconds: float) -> None:
+        self._source, self._api, self._key, self._delivery = source, api, key, delivery
+        self._kind, self._deadline_seconds = source.kinds[key.kind], deadline_seconds
+        self._members: dict[Key, _Member] = {}
+        """The rows that are leased, and have no outcome yet."""
+
+    def run(self, own: Snapshot) -> bool:
+        """Write the row of a started attempt together with others. Return False, and do nothing, if there are none."""
+        # An earlier attempt for the row has failed, and the row may be the reason.
+        if own.entry.state.tried_fingerprint or not self._may_take(own) or not self._lease_rows(own):
+            return False
+        try:
+            members = self._plan_writes()
+            self._write([each for each in members if each.record is not None])
+            self._write([each for each in members if each.record is None])
+        except Exception as error:
+            self._release(list(self._members.values()), error)
+            raise
+        self._release(list(self._members.values()))
+        return True
+
+    def _may_take(self, snapshot: Snapshot) -> bool:
+        row, state, entry = snapshot
+        method = "update_many" if state.record_id else "create_many"
+        return (
+            defines_method(type(self._api), method)
+            and transitions.is_ordinary_write(state, row)
+            and row.key.account == self._key.account
+            and not is_in_doubt(entry.stored, self._delivery.url_hash)
+        )
+
+    def _lease_rows(self, own: Snapshot) -> bool:
+        """Lease the event's row and the rows that wait behind it. Return whether there are any of those."""
+        source, event = self._source, self._api.event
+        with source.orm.begin() as handle:
+            store = Store(handle, source.destination)
+            if self._key.account and not store.lock_account(self._key.account, self._delivery.ids_forgotten_at):
+                return False
+            waiting = store.list_waiting(self._key, event.id, self._kind.batch_size - 1)
+            if not waiting:
+                return False
+            snapshots = lock_snapshots(source, store, [self._key, *waiting])
+            current = snapshots.pop(self._key, None)
+            if current is None or not transitions.is_same_attempt(current.state, own.state):
+                return False
+            taken = {key: each for key, each in snapshots.items() if self._may_join(each)}
+            if taken and self._may_take(current):
+                taken[self._key] = current
+            else:
+                taken.clear()
+            for key, (row, state, entry) in taken.items():
+                started = transitions.start_attempt(state, row, str(own.state.attempt_id), source.list_link_names(row))
+                self._members[key] = _Member(row, transitions.lease(started, entry.read_at + self._deadline_seconds))
+            # The other rows are marked too, or every batch would read them again.
+            passed = {
+                key: replace(each.state, batch_sequence=each.state.sequence)
+                for key, each in snapshots.items()
+                if not each.state.tried_fingerprint
+            }
+            store.save(passed | {key: each.state for key, each in self._members.items()})
+        return bool(self._members)
+
+    def _may_join(self, snapshot: Snapshot) -> bool:
+        # The row's own event may have started since the query.
+        return not snapshot.state.tried_fingerprint and self._may_take(snapshot)
+
+    def _plan_writes(self) -> list[_Member]:
+        """Find the records and links, and return the rows about which that leaves no doubt."""
+        matches = search_records(self._api, self._kind.name, [key.reference for key in self._members])
+        names_by_key = {}
+        for key, member in self._members.items():
+            found, known_id = matches[key.reference], member.state.record_id
+            member.record = next((each for each in found if str(each["id"]) == known_id), None)
+            # A record that has no stored id, or whose stored id is not confirmed, has to be fetched.
+            if member.record is not None or not (found or known_id):
+                names_by_key[key] = transitions.choose_names(member.state, member.row, known_id)
+        links_by_key = {key: self._members[key].row.list_links(names) for key, names in names_by_key.items()}
+        resolver = LinkResolver(self._source, self._api, self._key, self._delivery.url_hash)
+        record_ids = resolver.find_confirmed_ids({link for links in links_by_key.values() for link in links})
+        for key, names in names_by_key.items():
+            if names and all(link in record_ids for link in links_by_key[key]):
+                self._members[key].fields = self._members[key].row.resolve_fields(names, record_ids)
+        return [member for member in self._members.values() if member.fields is not None]
+
+    def _write(self, members: Sequence[_Member]) -> None:
+        """Send one request for rows that all have a record, or all have none. Halve it if it is rejected."""
+        members = self._start_writing(members)
+        if not members:
+            return
+        try:
+            results = self._call_api(members)
+        except Exception as error:
+            if not _is_rejection(error):
+                correct_late_writes(self._source, _describe_writes(members, [None] * len(members)))
+                raise
+            for member in members:
+                member.is_being_written = False
+            if len(members) == 1:
+                # The row's own event repeats the request alone, and gets the outcome that the failure policy decides.
+                self._release(members)
+            else:
+                self._write(members[: len(members) // 2])
+                self._write(members[len(members) // 2 :])
+            return
+        self._store_results(members, results)
+
+    def _start_writing(self, members: Sequence[_Member]) -> list[_Member]:
+        def start(key: Key, state: SyncState, now: float) -> SyncState:
+            # If the worker dies, its request may be sent as late as the deadline, and then take as long again.
+            member, ends_at = self._members[key], now + 2 * self._deadline_seconds
+            if state.record_id is None:
+                return replace(transitions.start_creation(state, member.digests, ends_at), lease_ends_at=ends_at)
+            state = transitions.start_update(state, state.record_id, key.reference, member.digests)
+            return replace(state, lease_ends_at=ends_at)
+
+        states = change_states(self._source, _get_states(members), start)
+        for key, state in states.items():
+            self._members[key].state, self._members[key].is_being_written = state, True
+        return [member for member in members if member.row.key in states]
+
+    def _call_api(self, members: Sequence[_Member]) -> list[Any]:
+        """Make the request, and return each row's id or the ``EventRefusedError`` that rejects it."""
+        kind = self._kind.name
+        updates = [(each.record, each.fields or {}) for each in members if each.record is not None]
+        if updates:
+            # A search may return outdated fields, so they are not compared with the changes.
+            method, errors = "update_many", self._api.update_many(kind, updates)
+            results = [None] * len(members) if errors is None else errors
+        else:
+            records = [{"reference": each.row.key.reference, **(each.fields or {})} for each in members]
+            method, results = "create_many", self._api.create_many(kind, records)
+        is_accepted = (lambda result: result is None) if updates else is_valid_id
+        if not (
+            isinstance(results, list | tuple)
+            and len(results) == len(members)
+            and all(is_accepted(each) or isinstance(each, EventRefusedError) for each in results)
+        ):
+            accepted = "None" if updates else "its id"
+            message = f"{method}() must return a list that has, for each record, {accepted} or an EventRefusedError"
+            raise build_rejection("sync_invalid_record", message)
+        return [
+            member.state.record_id if result is None else result
+            for member, result in zip(members, results, strict=True)
+        ]
+
+    def _store_results(self, members: Sequence[_Member], results: Sequence[Any]) -> None:
+        outcomes = {member.row.key: result for member, result in zip(members, results, strict=True)}
+        reasons = {
+            key: str(each)[:_MAX_REJECTION_CHARS] for key, each in outcomes.items() if isinstance(each, Exception)
+        }
+        accepted = [member for member in members if member.row.key not in reasons]
+        # This precedes the last step, because an attempt that ends here is repeated.
+        retry_linking_rows(
+            self._source,
+            [each.row.key for each in accepted if each.record is None or set(each.digests) - set(self._kind.volatile)],
+        )
+        finish_writes(self._source, _describe_writes(accepted, [str(outcomes[each.row.key]) for each in accepted]))
+        change_states(
+            self._source,
+            {key: self._members[key].state for key in reasons},
+            lambda key, state, now: transitions.store_rejection(state, reasons[key], now),
+        )
+        for key in outcomes:
+            del self._members[key]
+
+    def _release(self, members: Sequence[_Member], error: Exception | None = None) -> None:
+        """Give up rows without an outcome. After an outage, a later batch may take them again."""
+        is_outage = error is not None and _is_outage(error)
+        is_unanswered = error is not None and may_still_be_running(error)
+
+        def release(key: Key, state: SyncState, now: float) -> SyncState:
+            if is_unanswered and self._members[key].is_being_written:
+                return transitions.end_lease(state, now + self._deadline_seconds)
+            state = transitions.end_lease(state, now)
+            return transitions.offer_to_batches(state) if is_outage else state
+
+        change_states(self._source, _get_states(members), release)
+        for member in members:
+            del self._members[member.row.key]
+
+
+def _get_states(members: Sequence[_Member]) -> dict[Key, SyncState]:
+    return {member.row.key: member.state for member in members}
+
+
+def _describe_writes(members: Sequence[_Member], record_ids: Sequence[str | None]) -> Mapping[Key, Write]:
+    pairs = zip(members, record_ids, strict=True)
+    return {member.row.key: Write(member.state, record_id, member.digests) for member, record_id in pairs}
+
+
+def _is_rejection(error: Exception) -> bool:
+    if isinstance(error, httpx.HTTPStatusError):
+        return error.response.status_code in _REJECTION_STATUSES
+    return isinstance(error, EventRefusedError)
+
+
+def _is_outage(error: Exception) -> bool:
+    """Return whether no row can have caused the error. After any other, each row goes alone."""
+    if isinstance(error, httpx.HTTPStatusError):
+        return error.response.status_code in _OUTAGE_STATUSES
+    return isinstance(error, RetryLater | SessionExpiredError | httpx.ConnectError | httpx.ConnectTimeout)
