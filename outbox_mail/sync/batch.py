@@ -7,7 +7,7 @@ row's own event waits.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
@@ -184,7 +184,7 @@ class Batch:
         else:
             records = [{"reference": each.row.key.reference, **(each.fields or {})} for each in members]
             method, results = "create_many", self._api.create_many(kind, records)
-        is_accepted = (lambda result: result is None) if updates else is_valid_id
+        is_accepted: Callable[[Any], bool] = (lambda result: result is None) if updates else is_valid_id
         if not (
             isinstance(results, list | tuple)
             and len(results) == len(members)

@@ -103,7 +103,7 @@ class LinkResolver:
         keys_by_kind = defaultdict(list)
         for key in keys:
             keys_by_kind[key.kind].append(key)
-        records = {}
+        records: dict[Key, list[Record]] = {}
         for kind, of_kind in keys_by_kind.items():
             matches = search_records(self._api, kind, [key.reference for key in of_kind])
             records |= {key: matches[key.reference] for key in of_kind}
