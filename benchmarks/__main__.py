@@ -33,6 +33,7 @@ NAMES = (
     "steady",
     "suppression",
     "sync",
+    "sync_batches",
     "throttling",
 )
 _COMPARABLE = ("application", "backlogs", "ceiling", "enqueue", "events", "relay", "send", "snapshot", "steady")
