@@ -21,6 +21,7 @@ class DeployedShop(ErpShop):
         super().__init__(connection, deployment.database_url, erp)
         self.deployment = deployment
         self.uses_celery = False
+        self.batch_size = 1
         self.options: dict[str, object] = {}
         """Further keys of the destination."""
         self.sync = Sync("erp", Erp, list(KINDS.values()), sessions=self.sessions)
@@ -32,6 +33,7 @@ class DeployedShop(ErpShop):
         file.write_text(format_destination("erp", self.erp, "tests.support.erp_shop_worker:erp") + options)
         self.deployment.environment |= {
             "OUTBOX_MAIL_DESTINATIONS": str(file),
+            "SHOP_BATCH_SIZE": str(self.batch_size),
             "SHOP_DATABASE_URL": self.database_url,
             "SHOP_SEARCH_DELAY_SECONDS": str(self.erp.search_delay_seconds),
         }

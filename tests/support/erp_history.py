@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+import json
 import time
+from dataclasses import replace
 from random import Random
 from typing import Any
 
 from tests.support.deployed_erp_shop import DeployedShop
+from tests.support.erp_habits import DEADLINE_SECONDS
+from tests.support.erp_shop import Customer
 from tests.support.mock_apis.rest_erp import INCOMPLETE_NAME, MockRestErp
 from tests.support.mock_apis.server import Request, Response
 
 FAULTS = ("outage", "lost responses", "killed worker", "restore")
+_SLOW_BATCH_SECONDS = 1.6 * DEADLINE_SECONDS
+"""A sync expects a request to have no effect later than one deadline after the client has given up."""
 _IDS = (7, 71, 17, 1)
 """A search for one of these can also find the others."""
 
@@ -36,7 +42,8 @@ class History:
         shop.erp.respond = self._respond
 
     def list_faults(self) -> list[str]:
-        return self._random.sample(FAULTS, len(FAULTS))
+        faults = [*FAULTS, "slow batch"] if self._shop.batch_size > 1 else FAULTS
+        return self._random.sample(faults, len(faults))
 
     def play_round(self, fault: str, steps: int) -> None:
         shop = self._shop
@@ -146,12 +153,23 @@ class History:
         if fault == "restore":
             return
         shop = self._shop
-        self._save("customer", max(self._list_ids("customer")) + 100)
+        if shop.batch_size > 1:
+            self._import_customers()
+        else:
+            self._save("customer", max(self._list_ids("customer")) + 100)
         shop.deployment.wait_until(lambda: shop.erp.counts[fault])
         if fault == "killed worker":
             self._fault = None
             shop.worker.wait()
             shop.start_worker()
+
+    def _import_customers(self) -> None:
+        """Add more customers than the workers have threads, so that some have to wait and form batches."""
+        first_id = max(self._list_ids("customer")) + 100
+        with self._shop.sessions.begin() as session:
+            session.add_all(Customer(id=first_id + offset) for offset in range(40))
+        before, self._rows = self._rows, self._shop.read_rows()
+        self._changed |= {(*key, name) for key, row in self._rows.items() if key not in before for name in row}
 
     def _list_ids(self, kind: str) -> list[int]:
         return sorted(id_ for each, id_ in self._rows if each == kind)
@@ -161,6 +179,10 @@ class History:
         if fault == "outage":
             erp.counts[fault] += 1
             return Response(503)
+        is_bulk_creation = request.method == "POST" and request.path.endswith("/bulk")
+        if fault == "slow batch" and is_bulk_creation and len(request.parse_json()) > 1:
+            erp.counts[fault] += 1
+            return self._save_slowly(request)
         response = MockRestErp.respond(erp, request)
         has_written = request.method != "GET" and response is not None and response.status == 200
         if fault == "killed worker" and has_written:
@@ -169,3 +191,10 @@ class History:
             return response
         erp.counts[fault] += 1
         return None
+
+    def _save_slowly(self, request: Request) -> None:
+        """Save the rows one by one, and go on after the client has given up."""
+        erp, rows = self._shop.erp, request.parse_json()
+        for row in rows:
+            time.sleep(_SLOW_BATCH_SECONDS / len(rows))
+            MockRestErp.respond(erp, replace(request, body=json.dumps([row]).encode()))

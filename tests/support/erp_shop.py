@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import Any
 
 import psycopg
@@ -10,6 +11,7 @@ from sqlalchemy import Boolean, Column, ForeignKey, Integer, Text, create_engine
 from sqlalchemy.orm import Session, declarative_base, relationship, sessionmaker
 
 from outbox_mail import EventStatus, get_event_statuses
+from outbox_mail.errors import EventRefusedError
 from outbox_mail.sync import Api, Kind, OnCreate, Ref, Sync
 from tests.support.mock_apis.rest_erp import MockRestErp, Record
 
@@ -127,6 +129,28 @@ class Erp(Api):
 
     def delete(self, kind: str, record: Record) -> None:
         self.client.delete(f"{TABLES[kind]}/{record['id']}")
+
+
+class BulkErp(Erp):
+    """Writes batches to an endpoint that answers for each row."""
+
+    endpoint = "bulk"
+
+    def create_many(self, kind: str, records: list[Record]) -> list[Any]:
+        results = self._send_rows("POST", kind, records)
+        return [EventRefusedError(each["error"]) if "error" in each else each["id"] for each in results]
+
+    def update_many(self, kind: str, updates: list[tuple[Record, Record]]) -> list[EventRefusedError | None]:
+        results = self._send_rows("PATCH", kind, [{"id": record["id"], **changes} for record, changes in updates])
+        return [EventRefusedError(each["error"]) if "error" in each else None for each in results]
+
+    def _send_rows(self, method: str, kind: str, rows: list[Record]) -> list[Record]:
+        rows = [row.pop("listing", {}) | row for row in rows]
+        return self.client.request(method, f"{TABLES[kind]}/{self.endpoint}", json=rows).json()
+
+
+def build_batched_kinds(batch_size: int) -> list[Kind]:
+    return [replace(kind, batch_size=batch_size) for kind in KINDS.values()]
 
 
 def build_sessions(database_url: str) -> sessionmaker[Session]:

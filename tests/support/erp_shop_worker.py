@@ -5,11 +5,12 @@ from __future__ import annotations
 import os
 
 from outbox_mail.sync import Sync
-from tests.support.erp_shop import KINDS, Erp, build_sessions
+from tests.support.erp_shop import BulkErp, build_batched_kinds, build_sessions
 
 
-class ConfiguredErp(Erp):
+class ConfiguredErp(BulkErp):
     search_delay_seconds = float(os.environ["SHOP_SEARCH_DELAY_SECONDS"])
 
 
-erp = Sync("erp", ConfiguredErp, list(KINDS.values()), sessions=build_sessions(os.environ["SHOP_DATABASE_URL"]))
+kinds = build_batched_kinds(int(os.environ["SHOP_BATCH_SIZE"]))
+erp = Sync("erp", ConfiguredErp, kinds, sessions=build_sessions(os.environ["SHOP_DATABASE_URL"]))

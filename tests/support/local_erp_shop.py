@@ -93,15 +93,23 @@ class LocalShop(ErpShop):
         assert self.deliver() == []
         self.erp.requests.clear()
 
-    def start_worker(self, destinations: str) -> None:
+    def start_worker(self, destinations: str, **options: Any) -> None:
         self.file.write_text(destinations)
         settings = Settings(database_url=build_role_url("worker", self.database_url), destinations=str(self.file))
         database = self.stack.enter_context(closing(build_database(settings, Signals(), process="worker")))
-        self._pipeline = build_event_delivery(settings, Signals(), database)
+        self._pipeline = build_event_delivery(settings, Signals(), database, **options)
+        self.limiter = self._pipeline.dispatch.limiter
         self.stack.callback(self._pipeline.dispatch.close)
 
     def route(self) -> None:
         route_events(self.connection, read_destinations(self.file, {}).configs)
+
+    def attempt(self, kind: str, id_: int, **options: Any) -> None:
+        """Attempt only the row's waiting event. ``options`` are those of its job."""
+        self.route()
+        sql = f"SELECT id FROM {EVENTS.table} WHERE entity_type = %s AND entity_id = %s AND status = 'PENDING'"
+        [(delivery_id,)] = self.connection.execute(sql, [kind, str(id_)])
+        self._pipeline.run_job(DeliveryJob(delivery_id, is_isolated=True, **options))
 
     def attempt_each(self) -> None:
         """Attempt each waiting event once, whatever its delay."""

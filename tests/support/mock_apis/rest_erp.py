@@ -17,7 +17,11 @@ INCOMPLETE_NAME = "?"
 
 
 class MockRestErp(MockApi):
-    """Serves records below ``/api/``. It is a kind ERP, until a test gives it the habits of real ones."""
+    """Serves records below ``/api/``. It is a kind ERP, until a test gives it the habits of real ones.
+
+    Two endpoints take a list of rows, and update those that have an ``id``. ``TABLE/bulk`` answers for each row, and
+    ``TABLE/import`` saves nothing if any row is invalid.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -70,6 +74,10 @@ class MockRestErp(MockApi):
             return Response(429, {"message": "Too many requests"}, [("Retry-After", "1")])
         table, _, id_ = request.path.removeprefix("/api/").partition("/")
         self.counts[request.method] += 1
+        if id_ == "bulk":
+            return Response(200, [self._write_row(table, row) for row in request.parse_json()])
+        if id_ == "import":
+            return self._write_all_or_none(table, request.parse_json())
         if request.method == "POST":
             return self._create(table, request)
         if not id_:
@@ -81,6 +89,26 @@ class MockRestErp(MockApi):
             del self.tables[table][record["id"]]
             return Response(204)
         return Response(200, record) if request.method == "GET" else self._update(table, record, request.parse_json())
+
+    def _write_row(self, table: str, row: Record) -> Record:
+        self.counts["bulk rows"] += 1
+        if "id" not in row:
+            response = self._save(table, self._build_record(row))
+        elif row["id"] in self.tables[table]:
+            # Unlike a single update, this one can also edit a closed record.
+            response = self._save(table, self.tables[table][row["id"]] | row)
+        else:
+            return {"error": "Not found"}
+        return {"id": response.body["id"]} if response.status == 200 else {"error": response.body["message"]}
+
+    def _write_all_or_none(self, table: str, rows: list[Record]) -> Response:
+        if any(self._find_error(table, self.tables[table].get(row.get("id"), {}) | row) for row in rows):
+            return Response(422, {"message": "A row is invalid"})
+        return Response(200, [self._write_row(table, row) for row in rows])
+
+    def _build_record(self, fields: Record) -> Record:
+        self._last_id += 1
+        return {"id": self._last_id, "status": "open", "archived": False, "invoices": []} | fields
 
     def _update(self, table: str, record: Record, changes: Record) -> Response:
         if self._is_read_only(table, record, changes):
@@ -131,9 +159,7 @@ class MockRestErp(MockApi):
     def _create(self, table: str, request: Request) -> Response:
         key = request.headers["Idempotency-Key"]
         if key not in self.answers or not self.remembers_keys:
-            self._last_id += 1
-            defaults = {"id": self._last_id, "status": "open", "archived": False, "invoices": []}
-            self.answers[key] = request.body, self._save(table, defaults | request.parse_json())
+            self.answers[key] = request.body, self._save(table, self._build_record(request.parse_json()))
         body, response = self.answers[key]
         if body != request.body:
             self.counts["reused key"] += 1

@@ -52,11 +52,12 @@ def test_order_and_its_product_pass_an_import(deployed_shop: DeployedShop) -> No
 
 @pytest.mark.parametrize("seed", defer_further_cases(range(5), keep=1))
 @pytest.mark.parametrize("workers", ["run", "celery"])
+@pytest.mark.parametrize("batch_size", [1, 10])
 def test_each_field_holds_the_value_of_whoever_changed_it_last(
-    deployed_shop: DeployedShop, workers: str, seed: int
+    deployed_shop: DeployedShop, batch_size: int, workers: str, seed: int
 ) -> None:
     shop = deployed_shop
-    shop.uses_celery = workers == "celery"
+    shop.uses_celery, shop.batch_size = workers == "celery", batch_size
     shop.options["deadline_seconds"] = DEADLINE_SECONDS
     shop.deployment.environment |= {
         "OUTBOX_MAIL_LEASE_SECONDS": "6",
@@ -70,5 +71,8 @@ def test_each_field_holds_the_value_of_whoever_changed_it_last(
         history.play_round(fault, steps=16)
         history.check()
 
+    if batch_size > 1:
+        assert shop.erp.counts["bulk rows"] > 2 * batch_size
+        assert shop.erp.counts["slow batch"]
     # Every operator action is recorded in the audit log, and so is the circuit breaker's work.
     assert shop.deployment.query("SELECT action FROM outbox_journal WHERE done_by <> 'system'") == []
