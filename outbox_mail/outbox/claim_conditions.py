@@ -11,6 +11,8 @@ from outbox_mail.outbox.transition_sql import build_guard_sql
 
 UNCONFIRMED_CODE: Final = "returned"
 """The code in the history of a message that became SENT without ``SendResult.is_confirmed``."""
+SERVED_CODE: Final = "served"
+"""The code in the history of a message that became SENT with ``SendResult.is_already_served``."""
 _MAX_ACCEPTED_ROWS: Final = 200
 
 
@@ -91,19 +93,20 @@ def build_last_acceptance_time_sql(outbox: Outbox, *, only_confirmed: bool = Fal
 
     The query takes a ``provider`` parameter. It reads only the most recently sent messages, so it may find nothing
     even though the provider has accepted older messages. It ignores partial deliveries, which become SENT when the
-    other recipients are given up.
+    other recipients are given up, and the messages that a sync has served without a request.
     """
     accepted = f"m.status = '{Status.SENT}'"
     if outbox.route:
         # Matches the predicate of the per-destination index. An account's full name starts with the destination.
         accepted = f"""m.{outbox.route} = {build_provider_part_sql("%(provider)s")}
             AND m.status <> '{Status.FAILED}' AND m.sent_at IS NOT NULL"""
-    call_code = "m.history -> -1 ->> 'code'" if only_confirmed else "NULL"
+    call_code = "m.history -> -1 ->> 'code'" if outbox.tracks_calls else "NULL"
+    is_confirmed = f"AND s.call_code IS DISTINCT FROM '{UNCONFIRMED_CODE}'" if only_confirmed else ""
     return f"""SELECT s.sent_at FROM (
             SELECT m.sent_at, m.provider, m.error_code, {call_code} AS call_code FROM {outbox.table} m
             WHERE {accepted} ORDER BY m.sent_at DESC LIMIT {_MAX_ACCEPTED_ROWS}) s
         WHERE s.provider = %(provider)s AND s.error_code IS DISTINCT FROM 'some_recipients_refused'
-            AND s.call_code IS DISTINCT FROM '{UNCONFIRMED_CODE}'
+            AND s.call_code IS DISTINCT FROM '{SERVED_CODE}' {is_confirmed}
         ORDER BY s.sent_at DESC LIMIT 1"""
 
 

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from outbox_mail.errors import BusyError, DeliveryError, ErrorClass, HeldError
-from outbox_mail.outbox.claim_conditions import UNCONFIRMED_CODE
+from outbox_mail.outbox.claim_conditions import SERVED_CODE, UNCONFIRMED_CODE
 from outbox_mail.outbox.deliver.claimed_row import ClaimedMessage
 from outbox_mail.outbox.deliver.classify import extract_send_error
 from outbox_mail.outbox.deliver.provider import RecipientOutcome, RecipientState, SendResult
@@ -74,11 +74,15 @@ def describe_call(outcome: SendResult | Exception, duration_seconds: float) -> P
         error = extract_send_error(outcome)
         if error is None:
             code = outcome.remark_code if outcome.remark else None
+            if outcome.is_already_served:
+                code = SERVED_CODE
+            elif not outcome.is_confirmed:
+                code = UNCONFIRMED_CODE
             return ProviderCall(
                 "accepted",
                 duration_seconds,
                 status=outcome.response_status,
-                code=code if outcome.is_confirmed else UNCONFIRMED_CODE,
+                code=code,
                 text=outcome.response_text or outcome.remark,
                 remote_id=outcome.remote_id,
             )
