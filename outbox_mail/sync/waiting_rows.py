@@ -13,9 +13,12 @@ _MAX_READ_DELIVERIES: Final = 5000
 """The most deliveries that one batch looks at, so that its cost does not grow with the backlog."""
 
 LOCK_BATCHES_SQL: Final = f"""
-    SELECT true FROM pg_advisory_xact_lock(
+    SELECT set_config('jit', 'off', true) FROM pg_advisory_xact_lock(
         hashtextextended(%(destination)s || ' ' || %(type)s || ' ' || %(account)s, {AdvisoryLock.SYNC_BATCHES}))"""
-"""Makes batches of one kind choose their rows in turn. They would otherwise all choose the same ones."""
+"""Makes batches of one kind choose their rows in turn. They would otherwise all choose the same ones.
+
+It also disables JIT compilation, which the estimated cost of ``WAITING_ROWS_SQL`` can trigger behind a large backlog.
+"""
 
 # The rows are those that follow the batch's own event in the queue. Their events come next and leave the queue, so the
 # following batch does not have to read past them. Each OFFSET 0 makes a cheap condition run before a costly one.

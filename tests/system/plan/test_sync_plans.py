@@ -33,6 +33,18 @@ FILL = """
         THEN jsonb_build_object('links', ARRAY['customer:' || account || n]) ELSE '{"sequence": 1}' END
     FROM generate_series(1, 5000) n, unnest(ARRAY['', 'acme' || chr(31), 'bolt' || chr(31)]) account"""
 
+# An attempt for product 10000 has started.
+FILL_BACKLOG = """
+    INSERT INTO outbox_events (id, type, entity_type, entity_id, seq, data, routed_at)
+    SELECT gen_random_uuid(), 'sync.books.product', 'product', n, 1, '{}', now() FROM generate_series(1, 30000) n;
+    INSERT INTO outbox_event_deliveries
+        (event_id, destination, type, entity_type, entity_id, ordering_key, ordering_seq, created_at)
+    SELECT id, 'books', type, 'product', entity_id, 'books:product:' || entity_id, 1,
+        now() + CAST(entity_id AS int) * interval '1 microsecond'
+    FROM outbox_events WHERE type = 'sync.books.product';
+    INSERT INTO outbox_event_remote_ids (entity_type, entity_id, destination, remote_id, seq, stale, sync_state)
+    VALUES ('product', '10000', 'books', '<deleted>', 0, true, '{"tried_fingerprint": "a"}')"""
+
 
 @pytest.fixture
 def plans(populated_db, request, monkeypatch) -> list[tuple[str, dict[str, Any]]]:
@@ -76,6 +88,22 @@ def test_store_reads_only_the_rows_that_it_asks_for(populated_db, plans) -> None
 
     assert [sql for sql, plan in plans if count_rows_read(plan) > 150] == []
     assert [sql for sql, plan in plans if plan["Total Cost"] > JIT_ABOVE_COST / 2] == []
+
+
+def test_batch_reads_a_bounded_part_of_a_large_backlog(populated_db, plans, request) -> None:
+    populated_db.execute(FILL_BACKLOG)
+    populated_db.execute("SET jit = on")
+    if "fresh" in request.node.name:
+        populated_db.execute("ANALYZE outbox_events, outbox_event_deliveries")
+    sql = "SELECT CAST(id AS text) FROM outbox_events WHERE entity_type = 'product' AND entity_id = '10000'"
+    [(event_id,)] = populated_db.execute(sql)
+
+    with populated_db.transaction():
+        waiting = Store(populated_db, "books").list_waiting(Key("product", "10000", None), event_id, 99)
+        assert populated_db.execute("SHOW jit").fetchone() == ("off",)
+
+    assert waiting == [Key("product", str(number), None) for number in range(10_001, 10_100)]
+    assert max(count_rows_read(plan) for _, plan in plans) < 1000
 
 
 def test_chain_of_waits_reads_only_its_own_rows(populated_db, plans) -> None:
