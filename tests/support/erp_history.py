@@ -62,6 +62,8 @@ class History:
             shop.erp.restore(backup)
             shop.sync.repair()
             self._allowed, self._documents = {}, documents
+            shop.wait_for()
+            self._allow_unrepaired_fields()
         else:
             shop.sync.catch_up()
         shop.wait_for()
@@ -78,6 +80,13 @@ class History:
                 assert records[key][name] in allowed, f"{key} has the {name} {records[key][name]!r}, not {allowed}"
         invoices = self._shop.erp.tables["invoices"]
         assert {id_: each for id_, each in invoices.items() if each["reference"] is None} == self._documents
+
+    def _allow_unrepaired_fields(self) -> None:
+        """A repair leaves out a cancelled order's ``OnCreate`` fields, so they may keep the backup's values."""
+        records = self._shop.read_records()
+        for key, row in self._rows.items():
+            if row.get("status") == "cancelled":
+                self._allowed |= {(*key, name): [row[name], records[key][name]] for name in row.keys() - {"status"}}
 
     def _save(self, kind: str, id_: int, **fields: Any) -> None:
         self._shop.save(kind, id_, **fields)

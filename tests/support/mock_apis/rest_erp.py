@@ -74,14 +74,10 @@ class MockRestErp(MockApi):
             return Response(429, {"message": "Too many requests"}, [("Retry-After", "1")])
         table, _, id_ = request.path.removeprefix("/api/").partition("/")
         self.counts[request.method] += 1
-        if id_ == "bulk":
-            return Response(200, [self._write_row(table, row) for row in request.parse_json()])
-        if id_ == "import":
-            return self._write_all_or_none(table, request.parse_json())
-        if request.method == "POST":
-            return self._create(table, request)
+        if id_ in {"bulk", "import"}:
+            return self._write_rows(table, request.parse_json(), is_atomic=id_ == "import")
         if not id_:
-            return self._search(table, request)
+            return self._create(table, request) if request.method == "POST" else self._search(table, request)
         record = self.tables[table].get(int(id_))
         if record is None:
             return Response(404, {"message": "Not found"})
@@ -101,8 +97,9 @@ class MockRestErp(MockApi):
             return {"error": "Not found"}
         return {"id": response.body["id"]} if response.status == 200 else {"error": response.body["message"]}
 
-    def _write_all_or_none(self, table: str, rows: list[Record]) -> Response:
-        if any(self._find_error(table, self.tables[table].get(row.get("id"), {}) | row) for row in rows):
+    def _write_rows(self, table: str, rows: list[Record], *, is_atomic: bool) -> Response:
+        records = (self.tables[table].get(row.get("id"), {}) | row for row in rows)
+        if is_atomic and any(self._find_error(table, record) for record in records):
             return Response(422, {"message": "A row is invalid"})
         return Response(200, [self._write_row(table, row) for row in rows])
 
