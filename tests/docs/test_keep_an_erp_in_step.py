@@ -233,6 +233,31 @@ def test_bulk_update_and_bulk_deletion(shop: GuideShop) -> None:
     assert "has no delete() method" in str(shop.run().get_row("product", 2).error)
 
 
+@pytest.mark.parametrize(("endpoint", "request_count"), [("bulk", 2), ("import", 10)])
+def test_rejected_product_of_a_batch_fails_alone(guide_shop: GuideShop, endpoint: str, request_count: int) -> None:
+    shop = guide_shop
+    names = shop.run_snippet("batches")
+    sync = names["erp"]
+    if endpoint == "import":
+        api = shop.run_snippet("whole-batches")["ImportErpApi"]
+        sync = Sync("erp", api, names["kinds"], sessions=shop.models.Session)
+
+    for name, rejected_id in [("Tea", 8), ("Rice", 3)]:
+        ids = range(1, 9) if name == "Tea" else range(1, 8)
+        for id_ in ids:
+            shop.save("product", id_, name="" if id_ == rejected_id else name)
+
+        result = shop.erp.run(sync)
+
+        assert list_outcomes(result) == {f"product {id_}": "failed" if id_ == rejected_id else "sent" for id_ in ids}
+        assert "The name is empty" in str(result.get_row("product", rejected_id).error)
+        assert [id_ for id_ in ids if [each["name"] for each in shop.erp.find("products", id_)] != [name]] == [
+            rejected_id
+        ]
+        assert result.requests[1].url.path == f"/api/products/{endpoint}"
+        assert len(result.requests) <= request_count
+
+
 def test_deleted_order_is_cancelled(shop: GuideShop) -> None:
     api = shop.run_snippet("delete")["ArchivingErpApi"]
     with shop.models.Session.begin() as session:
