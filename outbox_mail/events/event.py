@@ -32,10 +32,14 @@ class Event:
     """The id of the event's account. Webhooks and brokers receive it only if ``emit()`` was given an ``Account``."""
 
 
-class AlreadyServed(NamedTuple):
-    """What a ``Sync`` returns instead of a remote id if the event needed no request."""
+class SyncOutcome(NamedTuple):
+    """What a ``Sync`` returns instead of a remote id."""
 
     remote_id: str | None
+    is_already_served: bool
+    """Whether the event needed no request."""
+    has_led_batch: bool
+    """Whether a response may quote other rows. The event's history must not, because their erasure would miss it."""
 
 
 class DeliveryDetails(NamedTuple):

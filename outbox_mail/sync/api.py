@@ -87,7 +87,7 @@ class Api(ABC):
         """Create several records in one request, for a kind with a ``batch_size``.
 
         Return a list that has, for each record in order, its id or an ``EventRefusedError`` with the API's reason. If
-        the API rejects the whole request and saves nothing, let the exception propagate, and the batch is halved.
+        the API rejects the whole request and creates nothing, raise ``EventRefusedError``, and the batch is halved.
 
         Args:
             kind: The name of the rows' ``Kind``.
@@ -99,8 +99,8 @@ class Api(ABC):
         """Update several records in one request, for a kind with a ``batch_size``.
 
         Return None if all were accepted. Otherwise return a list that has, for each update in order, None or an
-        ``EventRefusedError`` with the API's reason. A rejection of the whole request is handled as in
-        ``create_many()``.
+        ``EventRefusedError`` with the API's reason. If the API rejects the whole request, let the client's exception
+        propagate, and the batch is halved.
 
         Args:
             kind: The name of the rows' ``Kind``.

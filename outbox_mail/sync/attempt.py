@@ -27,7 +27,7 @@ from outbox_mail.errors import (
     build_setup_error,
 )
 from outbox_mail.events.destinations.api.event import ApiEvent
-from outbox_mail.events.event import AlreadyServed, DeliveryDetails
+from outbox_mail.events.event import DeliveryDetails, SyncOutcome
 from outbox_mail.events.remote_ids import DELETED
 from outbox_mail.outbox.db.application_database import is_database_unavailable
 from outbox_mail.outbox.quoted_text import build_redactor, iter_strings
@@ -66,10 +66,8 @@ _LEASE_CHECK_SECONDS: Final = 3
 _SUPERSEDED_REASON: Final = "The row's remote id changed during the attempt"
 
 
-def deliver_event(
-    source: Source, api_class: type[Api], event: ApiEvent, client: httpx.Client
-) -> str | AlreadyServed | None:
-    """Bring the record of the event's row in step, and return the remote id to store."""
+def deliver_event(source: Source, api_class: type[Api], event: ApiEvent, client: httpx.Client) -> SyncOutcome:
+    """Bring the record of the event's row in step, and return the outcome."""
     if event.delivery is None:
         raise EventRefusedError("A Sync cannot be previewed, because it stores what it has written. Use run_sync()")
     if event.delivery.destination != source.destination:
@@ -97,12 +95,12 @@ class _Attempt:
         """Whether the event asks for the record to be overwritten, although it has no note that says so."""
         self._has_used_api = False
 
-    def run(self) -> str | AlreadyServed | None:
-        snapshot = self._start()
-        if self._has_work(snapshot) and self._source.kinds[self._key.kind].batch_size > 1 and not self._is_repetition:
+    def run(self) -> SyncOutcome:
+        snapshot, has_led_batch = self._start(), False
+        if self._has_work(snapshot) and self._source.kinds[self._key.kind].batch_size > 1:
             self._check_row(snapshot)
             if Batch(self._source, self._api, self._key, self._delivery, self._deadline_seconds).run(snapshot):
-                self._has_used_api = True
+                self._has_used_api = has_led_batch = True
                 snapshot = self._start()
         record_id = snapshot.state.record_id
         if self._has_work(snapshot):
@@ -111,7 +109,7 @@ class _Attempt:
             record_id = self._write(snapshot)
         if record_id is None and snapshot.entry.stored.remote_id is not None:
             record_id = DELETED
-        return record_id if self._has_used_api else AlreadyServed(record_id)
+        return SyncOutcome(record_id, is_already_served=not self._has_used_api, has_led_batch=has_led_batch)
 
     def _has_work(self, snapshot: Snapshot) -> bool:
         return snapshot.state.attempt_id == self._id
@@ -123,7 +121,7 @@ class _Attempt:
             snapshot = self._lock_snapshot(store)
             row, state, _ = snapshot
             # The note of a cancelled repair may have been passed over, so a requeued one must not rely on it.
-            if self._is_repetition or (self._is_repair() and state.batch_sequence < self._api.event.sequence):
+            if self._is_repetition or self._is_repair():
                 state = transitions.apply_note(state, Note(Reason.REPAIR))
             rejection = transitions.find_rejection(state, row)
             if transitions.is_behind(state, row) or row.key != self._key:

@@ -117,7 +117,8 @@ class Batch:
 
     def _may_join(self, snapshot: Snapshot) -> bool:
         # The row's own event may have started since the query.
-        return not snapshot.state.tried_fingerprint and self._may_take(snapshot)
+        is_leased = (snapshot.state.lease_ends_at or 0) > snapshot.entry.read_at
+        return not snapshot.state.tried_fingerprint and not is_leased and self._may_take(snapshot)
 
     def _plan_writes(self) -> list[_Member]:
         """Find the records and links, and return the rows about which that leaves no doubt."""
@@ -139,7 +140,7 @@ class Batch:
 
     def _write(self, members: Sequence[_Member]) -> None:
         """Send one request for rows that all have a record, or all have none. Halve it if it is rejected."""
-        members = self._start_writing(members)
+        members = self._start_writing(self._drop_cancelled(members))
         if not members:
             return
         try:
@@ -150,14 +151,25 @@ class Batch:
                 raise
             for member in members:
                 member.is_being_written = False
-            if len(members) == 1:
-                # The row's own event repeats the request alone, and gets the outcome that the failure policy decides.
+            # An API may create the valid records and still answer 422, so only the Api class can rule that out.
+            may_be_repeated = members[0].record is not None or isinstance(error, EventRefusedError)
+            if len(members) == 1 or not may_be_repeated:
+                # Each row's own event looks for its record, and gets the outcome that the failure policy decides.
                 self._release(members)
             else:
                 self._write(members[: len(members) // 2])
                 self._write(members[len(members) // 2 :])
             return
         self._store_results(members, results)
+
+    def _drop_cancelled(self, members: Sequence[_Member]) -> list[_Member]:
+        """Return the rows whose events no operator has cancelled since the batch took them."""
+        if not members:
+            return []
+        with self._source.orm.begin() as handle:
+            store = Store(handle, self._source.destination)
+            notes = store.read_notes({member.row.key: member.state.sequence for member in members})
+        return [member for member in members if not any(each.is_dismissed for each in notes[member.row.key][-1:])]
 
     def _start_writing(self, members: Sequence[_Member]) -> list[_Member]:
         def start(key: Key, state: SyncState, now: float) -> SyncState:
@@ -224,10 +236,11 @@ class Batch:
         is_unanswered = error is not None and may_still_be_running(error)
 
         def release(key: Key, state: SyncState, now: float) -> SyncState:
-            if is_unanswered and self._members[key].is_being_written:
-                return transitions.end_lease(state, now + self._deadline_seconds)
-            state = transitions.end_lease(state, now)
-            return transitions.offer_to_batches(state) if is_outage else state
+            may_be_running = is_unanswered and self._members[key].is_being_written
+            state = transitions.end_lease(state, now + self._deadline_seconds if may_be_running else now)
+            # A creation that may have taken effect is left to the row's own event, which waits for the search.
+            may_be_repeated = state.record_id is not None or not may_be_running
+            return transitions.offer_to_batches(state) if is_outage and may_be_repeated else state
 
         change_states(self._source, _get_states(members), release)
         for member in members:

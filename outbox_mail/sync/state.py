@@ -262,9 +262,10 @@ def end_attempt(state: SyncState) -> SyncState:
 
 def is_ordinary_write(state: SyncState, row: Row) -> bool:
     """Return whether the row needs a plain creation or update, which a batch can make."""
-    if not row.exists or row.error or state.creation_ends_at or not is_behind(state, row):
+    # A repair writes what differs from the record, and only a fetch shows that reliably.
+    if not row.exists or row.error or state.creation_ends_at or state.must_overwrite:
         return False
-    return state.record_id is not None or not state.began_remotely
+    return is_behind(state, row) and (state.record_id is not None or not state.began_remotely)
 
 
 def lease(state: SyncState, ends_at: float) -> SyncState:

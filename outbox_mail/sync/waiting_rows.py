@@ -37,6 +37,7 @@ WAITING_ROWS_SQL: Final = f"""
                 SELECT FROM outbox_event_remote_ids r
                 WHERE r.entity_type = m.entity_type AND r.entity_id = m.entity_id AND r.destination = m.destination
                     AND (r.sync_state -> 'tried_fingerprint' IS NOT NULL
+                        OR CAST(r.sync_state ->> 'lease_ends_at' AS float8) > extract(epoch FROM clock_timestamp())
                         OR CAST(r.sync_state ->> 'batch_sequence' AS bigint)
                             >= (SELECT e.seq FROM outbox_events e WHERE e.id = m.event_id))
                 OFFSET 0)

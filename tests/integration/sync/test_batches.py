@@ -25,6 +25,7 @@ from tests.support.erp_shop import (
 from tests.support.local_erp_shop import MODULE, LocalShop, shop
 from tests.support.logins import build_role_url
 from tests.support.mock_apis.rest_erp import INCOMPLETE_NAME
+from tests.support.mock_apis.server import Response
 
 __all__ = ["shop"]
 
@@ -33,6 +34,12 @@ IDS = range(1, 6)
 
 class AllOrNoneErp(BulkErp):
     endpoint = "import"
+
+    def create_many(self, kind, records):
+        try:
+            return super().create_many(kind, records)
+        except httpx.HTTPStatusError as error:
+            raise EventRefusedError("Nothing was created") from error
 
 
 def deploy(shop: LocalShop, api: type[Api] = BulkErp, *, batch_size: int = 10, options: str = "") -> None:
@@ -236,6 +243,57 @@ def test_rejected_batch_is_halved(shop: LocalShop) -> None:
     assert len(shop.erp.requests) == 3 + 1 + 2 + 2 * (6 * 2 + 2)
 
 
+def test_creations_are_not_halved_unless_the_api_class_says_that_nothing_was_saved(shop: LocalShop) -> None:
+    def save_and_reject(apply):
+        apply()
+        return Response(422)
+
+    deploy(shop)
+    save_customers(shop)
+    shop.erp.intercept("POST", "customers", save_and_reject)
+
+    assert shop.deliver() == []
+    assert len(shop.erp.tables["customers"]) == len(IDS)
+
+
+def test_row_that_is_cancelled_during_the_search_is_not_written(shop: LocalShop) -> None:
+    class InterruptedErp(BulkErp):
+        def search(self, kind, references):
+            shop.decide("cancel", "customer", 3)
+            return super().search(kind, references)
+
+    deploy(shop, InterruptedErp)
+    save_customers(shop)
+
+    shop.deliver()
+
+    assert sorted(record["reference"] for record in shop.erp.tables["customers"].values()) == ["1", "2", "4", "5"]
+
+
+def test_updates_join_another_batch_after_a_503(shop: LocalShop) -> None:
+    deploy(shop)
+    save_customers(shop)
+    shop.deliver()
+    save_customers(shop, name="Ada")
+    shop.erp.intercept("PATCH", "customers", lambda _: Response(503))
+    shop.attempt_each()
+    shop.erp.requests.clear()
+    expire_batch_leases(shop)
+
+    assert shop.deliver() == []
+    assert list_writes(shop) == ["PATCH customers/bulk 5"]
+
+
+def test_history_of_an_event_does_not_quote_the_other_rows(shop: LocalShop) -> None:
+    deploy(shop)
+    save_customers(shop)
+
+    shop.deliver()
+
+    query = "SELECT count(*) FROM outbox_event_deliveries WHERE history -> -1 ->> 'text' IS NOT NULL"
+    assert shop.connection.execute(query).fetchall() == [(0,)]
+
+
 def test_api_with_only_update_many_creates_rows_one_by_one(shop: LocalShop) -> None:
     class UpdatingErp(BulkErp):
         create_many = Api.create_many
@@ -336,7 +394,7 @@ def test_save_during_a_batch_is_written_after_it(shop: LocalShop, method: str, f
     assert [each["name"] for each in shop.erp.tables["customers"].values()] == ["Grace"] * 5
 
 
-def test_repair_uses_batches(shop: LocalShop) -> None:
+def test_repair_compares_each_record_and_writes_only_what_differs(shop: LocalShop) -> None:
     deploy(shop)
     save_customers(shop)
     assert shop.deliver() == []
@@ -347,7 +405,7 @@ def test_repair_uses_batches(shop: LocalShop) -> None:
     shop.sync.repair()
 
     assert shop.deliver() == []
-    assert list_writes(shop) == ["PATCH customers/bulk 4", "POST customers"]
+    assert list_writes(shop) == [f"PATCH customers/{shop.get_record('customer', 2)['id']}", "POST customers"]
     assert shop.read_records() == shop.read_rows()
 
 

@@ -52,7 +52,8 @@ def test_login_codes_are_first_in_the_next_window(deployment, connection, has_br
         enqueue_many(connection, [NEWS] * 200)
         deployment.wait_until(lambda: deployment.query("SELECT FROM email_messages WHERE error_code IS NOT NULL"))
 
-        enqueue_many(connection, [CODE] * 3)
+        # One person's emails would wait for each other, so each code has its own address.
+        enqueue_many(connection, [CODE | {"to": f"user{number}.{CODE['to']}"} for number in range(3)])
         time.sleep(max(0, api.reopens_at - time.time() - 1))
 
         def continue_newsletter():
