@@ -11,7 +11,7 @@ import traceback
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 from uuid import uuid4
 
 import httpx
@@ -96,8 +96,11 @@ class _Attempt:
         self._has_used_api = False
 
     def run(self) -> SyncOutcome:
+        has_batches = self._source.kinds[self._key.kind].batch_size > 1
+        if has_batches and (served_id := self._find_served_id()):
+            return SyncOutcome(served_id, is_already_served=True, has_led_batch=False)
         snapshot, has_led_batch = self._start(), False
-        if self._has_work(snapshot) and self._source.kinds[self._key.kind].batch_size > 1:
+        if has_batches and self._has_work(snapshot):
             self._check_row(snapshot)
             if Batch(self._source, self._api, self._key, self._delivery, self._deadline_seconds).run(snapshot):
                 self._has_used_api = has_led_batch = True
@@ -111,13 +114,29 @@ class _Attempt:
             record_id = DELETED
         return SyncOutcome(record_id, is_already_served=not self._has_used_api, has_led_batch=has_led_batch)
 
+    def _find_served_id(self) -> str | None:
+        """Return the record's id if a batch has written this event's changes. This reads no row, and writes nothing."""
+        with self._source.orm.begin() as handle:
+            entry = self._open_store(handle).read([self._key]).get(self._key)
+        if entry is None or self._is_repetition or self._is_repair():
+            return None
+        return entry.state.record_id if entry.state.served_sequence >= self._api.event.sequence else None
+
+    def _open_store(self, handle: Any) -> Store:
+        store = Store(handle, self._source.destination)
+        try:
+            store.check_access()
+        except ConfigurationError as error:
+            raise build_setup_error("sync_misconfigured", f"{self._source.destination}: {error}") from None
+        return store
+
     def _has_work(self, snapshot: Snapshot) -> bool:
         return snapshot.state.attempt_id == self._id
 
     def _start(self) -> Snapshot:
         """Read the row and apply its notes. If there is anything to do, the returned state has this attempt's id."""
         with self._source.orm.begin() as handle:
-            store = Store(handle, self._source.destination)
+            store = self._open_store(handle)
             snapshot = self._lock_snapshot(store)
             row, state, _ = snapshot
             # The note of a cancelled repair may have been passed over, so a requeued one must not rely on it.
@@ -135,10 +154,6 @@ class _Attempt:
 
     def _lock_snapshot(self, store: Store) -> Snapshot:
         """Return the row's snapshot, or raise the reason why the event must wait."""
-        try:
-            store.check_access()
-        except ConfigurationError as error:
-            raise build_setup_error("sync_misconfigured", f"{self._source.destination}: {error}") from None
         # Forgetting resets the state that this transaction saves, so the later steps notice it without this lock.
         if self._key.account and not store.lock_account(self._key.account, self._delivery.ids_forgotten_at):
             raise PostponeEvent(_REREAD_SECONDS, "The account is being connected again")

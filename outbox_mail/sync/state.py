@@ -53,6 +53,8 @@ class SyncState:
 
     batch_sequence: int = 0
     """The value of ``sequence`` when a batch last took the row, or left it to its own event."""
+    served_sequence: int = 0
+    """The number of the last event whose changes a batch has written."""
     lease_ends_at: float | None = None
     """The time until which a batch may be writing the record, in seconds by the database's clock."""
     rejection: str | None = None
@@ -239,6 +241,8 @@ def finish_attempt(
     """Return the state after a successful attempt. ``later`` has the notes that were committed during it."""
     if record_id != state.record_id:
         state = replace(_mark_unwritten(_point_to(state, record_id), written), has_baseline=record_id is not None)
+    if state.lease_ends_at:
+        state = replace(state, served_sequence=state.batch_sequence)
     # The write may have overwritten a value that was received during it. That field stays marked, and is written back.
     received = {name for each in later if each.note.reason is Reason.RECEIVED for name in each.note.digests}
     confirmed = {name: digest for name, digest in written.items() if name not in received}
