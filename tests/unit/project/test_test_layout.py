@@ -1,4 +1,4 @@
-"""Every test belongs to one tier, and tests import neither each other nor from another test folder."""
+"""Every test belongs to one tier and one folder, and tests import neither each other nor from another test folder."""
 
 from __future__ import annotations
 
@@ -51,6 +51,12 @@ def test_latest_marker_decides_the_tier(folder: str, markers: list[str], tier: s
     assert get_tier(item) == tier
 
 
+def test_every_unit_test_is_in_a_folder(root: Path) -> None:
+    loose_files = sorted(file.name for file in (root / "tests/unit").glob("test_*.py"))
+
+    assert loose_files == [], "move each file to the folder in tests/unit that is named after the package that it tests"
+
+
 def test_only_support_is_imported_across_folders(root: Path) -> None:
     offenders = []
     for file in (root / "tests").rglob("*.py"):
@@ -75,9 +81,9 @@ def test_nothing_imports_a_test_module(root: Path) -> None:
 @pytest.mark.parametrize(
     ("source", "is_detected"),
     [
-        ("import tests.unit.test_settings", True),
-        ("from tests.unit.test_settings import load", True),
-        ("from tests.unit import test_settings", True),
+        ("import tests.unit.config.test_settings", True),
+        ("from tests.unit.config.test_settings import load", True),
+        ("from tests.unit.config import test_settings", True),
         ("from . import test_settings as settings", True),
         ("def test_it():\n    from .test_settings import load", True),
         ("from tests.support.emails import insert_email", False),
