@@ -16,14 +16,18 @@ SERVED_CODE: Final = "served"
 _MAX_ACCEPTED_ROWS: Final = 200
 
 
-IS_SUSPECT: Final = """(m.reap_count > 1
-    AND coalesce(m.error_code, 'lease_expired')
-    IN ('lease_expired', 'limit_reached', 'provider_held', 'late', 'waiting_for_template'))"""
-"""The SQL condition that matches messages that may have crashed a worker (suspected poison messages).
+def build_is_suspect_sql(row: str) -> str:
+    """Return a SQL condition that matches messages that may have crashed a worker (suspected poison messages).
 
-A message matches if its lease has expired twice and no delivery attempt has finished since. The codes other than
-``lease_expired`` mean that the message was postponed without a counted attempt.
-"""
+    ``row`` is the table alias of the message. It matches if its lease has expired twice and no delivery attempt has
+    finished since. The codes other than ``lease_expired`` mean that it was postponed without a counted attempt.
+    """
+    return f"""({row}.reap_count > 1
+    AND coalesce({row}.error_code, 'lease_expired')
+    IN ('lease_expired', 'limit_reached', 'provider_held', 'late', 'waiting_for_template'))"""
+
+
+IS_SUSPECT: Final = build_is_suspect_sql("m")
 
 
 def build_expired_rows_sql(outbox: Outbox, condition: str) -> str:
@@ -68,11 +72,11 @@ def build_predecessors_finished_sql(outbox: Outbox) -> str:
     return f"({build_is_first_of_key_sql(outbox)} {build_related_filter_sql(outbox)})"
 
 
-def build_is_first_of_key_sql(outbox: Outbox) -> str:
-    """Return a SQL condition that is true if no unfinished message precedes the message ``m`` in its ordering key."""
-    return f"""(m.ordering_key IS NULL OR NOT EXISTS (
+def build_is_first_of_key_sql(outbox: Outbox, row: str = "m") -> str:
+    """Return a SQL condition that is true if no unfinished message precedes the message ``row`` in its ordering key."""
+    return f"""({row}.ordering_key IS NULL OR NOT EXISTS (
         SELECT FROM {outbox.table} e
-        WHERE e.ordering_key = m.ordering_key AND e.ordering_seq < m.ordering_seq
+        WHERE e.ordering_key = {row}.ordering_key AND e.ordering_seq < {row}.ordering_seq
           AND e.ordering_key IS NOT NULL AND {build_is_unfinished_sql(outbox, "e")}))"""
 
 

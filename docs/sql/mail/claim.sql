@@ -145,22 +145,23 @@ WHERE
     WHERE
       (
         SELECT true
-        FROM email_messages m
+        FROM email_messages other
         WHERE
           hashtextextended(
-            (coalesce(m.account, '') || ' ') || lower(
+            (coalesce(other.account, '') || ' ') || lower(
               btrim(
-                split_part(coalesce(m."to"[1], m.cc[1], m.bcc[1]), '<', '-1'::integer), '> '
+                split_part(coalesce(other."to"[1], other.cc[1], other.bcc[1]), '<', '-1'::integer),
+                '> '
               ) COLLATE "C"
             ),
-            m.priority
+            other.priority
           )
           = later.recipient
-          AND m.status IN ('PENDING', 'SENDING')
-          AND coalesce(m."to"[1], m.cc[1], m.bcc[1]) IS NOT NULL
-          AND m.due_at <= now()
-          AND m.id <> later.id
-        ORDER BY m.template DESC, m.due_at DESC
+          AND other.status IN ('PENDING', 'SENDING')
+          AND coalesce(other."to"[1], other.cc[1], other.bcc[1]) IS NOT NULL
+          AND other.due_at <= now()
+          AND other.id <> later.id
+        ORDER BY other.template DESC, other.due_at DESC
         LIMIT 1
       )
   )

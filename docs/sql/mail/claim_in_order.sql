@@ -100,8 +100,9 @@ WHERE
       )
   )
   AND (
-    -- The oldest email that is ahead. Below, the email to claim is later, and m is another one.
-    SELECT (array_agg(d.id ORDER BY d.first_due_at, d.id) FILTER (WHERE d.is_ahead))[1]
+    -- The oldest email that is ahead. The row later describes the email to claim, and earlier is one that may
+    -- precede it.
+    SELECT (array_agg(due.id ORDER BY due.first_due_at, due.id) FILTER (WHERE due.is_ahead))[1]
     FROM
       (
         SELECT
@@ -120,21 +121,21 @@ WHERE
     CROSS JOIN
       LATERAL (
         SELECT
-          m.id,
-          greatest(m.created_at, m.send_at) AS first_due_at,
-          m.template <> later.kind AS is_other_kind,
-          (greatest(m.created_at, m.send_at), m.id) < (later.first_due_at, later.id)
+          earlier.id,
+          greatest(earlier.created_at, earlier.send_at) AS first_due_at,
+          earlier.template <> later.kind AS is_other_kind,
+          (greatest(earlier.created_at, earlier.send_at), earlier.id) < (later.first_due_at, later.id)
           AND CASE
-            m.status
+            earlier.status
             WHEN 'SENDING'
             -- An email that is being sent delays a later one by at most a second.
-            THEN m.locked_at > now() - interval '1 s'
+            THEN earlier.locked_at > now() - interval '1 s'
             ELSE
-              -- A worker lists the emails that could not start within a second of getting their turn.
-              m.id <> ALL (%(passed_ids)s::uuid[])
+              -- A worker lists the emails that could not start within a second of being pulled forward.
+              earlier.id <> ALL (%(passed_ids)s::uuid[])
               AND (
-                m.hold_id IS NULL
-                OR m.hold_id <> ALL (
+                earlier.hold_id IS NULL
+                OR earlier.hold_id <> ALL (
                   ARRAY(
                     SELECT h.id
                     FROM outbox_holds h
@@ -145,22 +146,22 @@ WHERE
                   )
                 )
               )
-              AND (m.expires_at IS NULL OR m.expires_at > now())
+              AND (earlier.expires_at IS NULL OR earlier.expires_at > now())
               AND (
-                m.ordering_key IS NULL
+                earlier.ordering_key IS NULL
                 OR NOT EXISTS (
                   SELECT
                   FROM email_messages e
                   WHERE
-                    e.ordering_key = m.ordering_key
-                    AND e.ordering_seq < m.ordering_seq
+                    e.ordering_key = earlier.ordering_key
+                    AND e.ordering_seq < earlier.ordering_seq
                     AND e.ordering_key IS NOT NULL
                     AND e.status IN ('PENDING', 'SENDING')
                 )
               )
               AND NOT (
-                m.reap_count > 1
-                AND coalesce(m.error_code, 'lease_expired') IN (
+                earlier.reap_count > 1
+                AND coalesce(earlier.error_code, 'lease_expired') IN (
                   'lease_expired',
                   'limit_reached',
                   'provider_held',
@@ -169,25 +170,28 @@ WHERE
                 )
               )
           END AS is_ahead
-        FROM email_messages m
+        FROM email_messages earlier
         WHERE
           hashtextextended(
-            (coalesce(m.account, '') || ' ') || lower(
+            (coalesce(earlier.account, '') || ' ') || lower(
               btrim(
-                split_part(coalesce(m."to"[1], m.cc[1], m.bcc[1]), '<', '-1'::integer), '> '
+                split_part(
+                  coalesce(earlier."to"[1], earlier.cc[1], earlier.bcc[1]), '<', '-1'::integer
+                ),
+                '> '
               ) COLLATE "C"
             ),
-            m.priority
+            earlier.priority
           )
           = later.recipient
-          AND m.status IN ('PENDING', 'SENDING')
-          AND coalesce(m."to"[1], m.cc[1], m.bcc[1]) IS NOT NULL
-          AND m.due_at <= now()
-        ORDER BY m.template DESC, m.due_at DESC
+          AND earlier.status IN ('PENDING', 'SENDING')
+          AND coalesce(earlier."to"[1], earlier.cc[1], earlier.bcc[1]) IS NOT NULL
+          AND earlier.due_at <= now()
+        ORDER BY earlier.template DESC, earlier.due_at DESC
         LIMIT 21
-      ) d
+      ) due
     -- An address with more due emails keeps no order. The bound is lower within one template.
-    HAVING count(*) <= CASE WHEN bool_or(d.is_ahead AND d.is_other_kind) THEN 20 ELSE 5 END
+    HAVING count(*) <= CASE WHEN bool_or(due.is_ahead AND due.is_other_kind) THEN 20 ELSE 5 END
   )
   IS NULL
   AND NOT (
