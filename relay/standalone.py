@@ -84,14 +84,14 @@ class InProcessBroker(Broker):
         If a worker thread picks up a message before the relay has committed, the thread waits for the row lock.
         """
         for task in tasks:
-            self._thread_pool.submit_nowait(
+            self._thread_pool.queues.submit_nowait(
                 self._deliveries[task.config.outbox.name], task.priority, list(map(UUID, task.ids))
             )
         return sum(len(task.ids) for task in tasks)
 
     def get_capacity(self, config: ChannelConfig) -> Mapping[Priority, int]:
         """Return how many more of the channel's message ids the thread pool accepts at each priority."""
-        return self._thread_pool.get_capacity(self._deliveries[config.outbox.name])
+        return self._thread_pool.queues.get_capacity(self._deliveries[config.outbox.name])
 
     def get_oldest_publish_times(self, config: ChannelConfig) -> Mapping[Priority, datetime]:
         """Report every queue as empty, so that the relay republishes messages that remain unclaimed for too long.

@@ -43,7 +43,7 @@ def deliver_messages(task: Any, ids: Any, *, max_wait_seconds: float = math.inf)
     batch = DeliveryBatch(parsed)
     if parsed:
         pool, priority = components.thread_pool, _get_priority(task.request)
-        pool.submit(delivery, priority, parsed, batch)
+        pool.queues.submit(delivery, priority, parsed, batch)
         filler = None
         if delivery is components.mail and len(parsed) < process.child_email_threads:
             filler = BatchFiller(pool, delivery, priority, parsed, threads=process.child_email_threads)
@@ -88,7 +88,7 @@ def _wait_for_outcomes(
             break
         if blocks_other_tasks:
             if delivery.database.is_stalled:
-                pool.return_queued_messages(delivery, batch)
+                pool.queues.return_queued_messages(delivery, batch)
                 # The hard time limit of the next task could kill the process, and every unrecorded send would repeat.
                 # While it waits here, a lock on one channel's table therefore stalls the other channel too.
                 while process.has_time_limits and len(pool.list_claims(delivery)) > 1:
@@ -96,9 +96,9 @@ def _wait_for_outcomes(
                 break
             if time.monotonic() - started_at > _TIME_SLICE_SECONDS + max_wait_seconds:
                 break
-            pool.detach_waiting_messages(delivery, batch)
+            pool.queues.detach_waiting_messages(delivery, batch)
             if time.monotonic() - started_at > _TIME_SLICE_SECONDS:
-                pool.return_queued_messages(delivery, batch)
+                pool.queues.return_queued_messages(delivery, batch)
             elif filler:
                 filler.fill(batch)
     batch.takes_successors = False

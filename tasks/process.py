@@ -126,7 +126,7 @@ def get_components() -> WorkerComponents:
             thread_pool = build_thread_pool(get_settings(), thread_count)
             if mail and child_email_threads > 0:
                 # Messages that waited for a limit would be sent during the next task, which may be killed.
-                thread_pool.start_channel(mail, threads=child_email_threads)
+                thread_pool.queues.start_channel(mail, threads=child_email_threads)
             components = _components[pid] = WorkerComponents(database, mail, events, thread_pool, writer)
             writer.start()
             republish_seconds = get_settings().republish_seconds
@@ -153,7 +153,7 @@ def can_take_tasks(queue_name: str) -> bool:
                 # Redis serves waiting clients in turn. A worker that is too busy for its backlog would wait on the
                 # urgent queue, and take as many of its tasks as the idle worker that is reserved for them.
                 priorities = list(Priority) if priority is Priority.HIGH and has_urgent_sibling else [priority]
-                is_busy = any(components.thread_pool.is_overfilled(delivery, each) for each in priorities)
+                is_busy = any(components.thread_pool.queues.is_overfilled(delivery, each) for each in priorities)
                 return not (delivery.database.is_stalled or is_busy)
     return True
 

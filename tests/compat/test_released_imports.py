@@ -124,6 +124,7 @@ REMOVED_NAMES = {
     "outbox_mail.outbox.deliver.message_queue": "UNKNOWN_LANE",
     "outbox_mail.outbox.deliver.rate_limiter": "Lane",
     "outbox_mail.outbox.deliver.slots": "share_of",
+    "outbox_mail.outbox.deliver.thread_pool": "QUEUED_PER_THREAD",
     "outbox_mail.outbox.due": "BROKER_LOST free_out",
     "outbox_mail.outbox.holds.parking": "list_held_providers release_held_messages",
     "outbox_mail.outbox.holds.provider_records": "refund_failed_attempts schedule_immediate_retries",

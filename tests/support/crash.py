@@ -80,7 +80,7 @@ _FUNCTIONS: Final[dict[Point, tuple[tuple[str, str, Callable[[Any], Iterable[Any
     Point.ROUTED: (("outbox_mail.events.router", "route_events", _itself),),
     Point.PUBLISHED: (("relay.publisher", "Publisher.publish", _itself),),
     Point.HANDED_OVER: (
-        ("outbox_mail.outbox.deliver.thread_pool", "DeliveryThreadPool.submit_nowait", lambda _: (True,)),
+        ("outbox_mail.outbox.deliver.delivery_queues", "DeliveryQueues.submit_nowait", lambda _: (True,)),
     ),
     Point.MARKED: (("relay.polling", "ChannelPoller._report_published_batch", lambda _: (True,)),),
 }

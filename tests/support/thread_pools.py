@@ -33,7 +33,7 @@ def submit_batch(
     pool: DeliveryThreadPool, delivery: DeliveryPipeline, *ids: UUID, priority: Priority = Priority.NORMAL
 ) -> DeliveryBatch:
     batch = DeliveryBatch(ids)
-    pool.submit(delivery, priority, ids, batch)
+    pool.queues.submit(delivery, priority, ids, batch)
     return batch
 
 

@@ -71,7 +71,7 @@ class BatchFiller:
         # The emails behind this task were published after its own became due. The bound skips older, dead rows.
         waiting_ids = self._find_waiting_emails(idle_threads, max(waits) + _QUERY_WAIT_SECONDS)
         added_ids = [id_ for id_ in waiting_ids if batch.add_successor(id_)]
-        self._pool.submit_nowait(self._delivery, self._priority, added_ids, batch)
+        self._pool.queues.submit_nowait(self._delivery, self._priority, added_ids, batch)
 
     def _find_waiting_emails(self, limit: int, max_age_seconds: float) -> list[UUID]:
         outbox = self._delivery.channel.outbox

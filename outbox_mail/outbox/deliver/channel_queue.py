@@ -1,4 +1,4 @@
-"""A channel's queue in a worker process, with the conditions on which its threads and submitters wait."""
+"""A channel's queue in a worker process, with the state of its threads and the conditions on which they wait."""
 
 from __future__ import annotations
 
@@ -7,12 +7,14 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from typing import NamedTuple
 from uuid import UUID
 
 from outbox_mail.constants import Priority
 from outbox_mail.outbox.deliver.delivery import DeliveryPipeline
 from outbox_mail.outbox.deliver.message_queue import MessageQueue, QueuedMessage
+from outbox_mail.outbox.limits.rate_limiter import LimitGroup
 
 
 class Failure(NamedTuple):
@@ -84,7 +86,7 @@ class ChannelQueue:
         return self.queue.get_ready_at() < self.wake_at
 
     def wake_idle_thread(self) -> None:
-        """Wake the thread that became idle last. If threads took turns, a trickle of messages would keep all alive."""
+        """Wake the thread that became idle last. Waking the oldest would let a trickle of messages keep all alive."""
         wakeup, _ = self.idle_threads.popitem()
         self.waking_count += 1
         wakeup.notify()
@@ -113,3 +115,16 @@ class ChannelQueue:
         if self.queue.get_room(message.priority, now):
             # Wake all submitters: the first may have lower-priority ids that do not fit yet.
             self.not_full.notify_all()
+
+
+@dataclass(slots=True, eq=False)
+class WorkerState:
+    """The state of one thread of the pool. Only that thread changes it."""
+
+    channel: ChannelQueue
+    wakeup: threading.Condition
+    message: QueuedMessage | None = None
+    next_message: QueuedMessage | None = None
+    """The message that was reserved, and possibly claimed, while the current one was being recorded."""
+    overflow: list[tuple[list[QueuedMessage], LimitGroup]] = field(default_factory=list)
+    """The messages to park behind a limit once the current message is recorded."""

@@ -1,8 +1,8 @@
 """Decides what a worker does with a message that must wait for an earlier message to the same recipient.
 
-If the earlier message is PENDING, it gets the later one's turn. Either way, the later one returns to the queue, where
-it occupies no thread. It is tried again as soon as this process has sent the earlier one, or else after a short delay,
-because another process may be sending it.
+If the earlier message is PENDING, it is pulled forward and takes the later one's place. Either way, the later one
+returns to the queue, where it occupies no thread. It is tried again as soon as this process has sent the earlier one,
+or else after a short delay, because another process may be sending it.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class Reordering(NamedTuple):
     """The messages to queue in place of one that has to wait."""
 
     earlier: QueuedMessage | None
-    """The message that gets the turn, or None if it is already being sent or cannot start."""
+    """The message that is pulled forward, or None if it is already being sent or cannot start."""
     later: QueuedMessage
     retry_at: float
     """The time at which to try the later message again."""

@@ -92,6 +92,13 @@ class QueuedMessage:
         return self.job.id
 
 
+def report_deferred(messages: Iterable[QueuedMessage], code: str) -> None:
+    """Tell the batch of each message that this process will not send it now, for the reason in ``code``."""
+    for message in messages:
+        if message.batch:
+            message.batch.defer([message.id], code)
+
+
 class _SubqueueKey(NamedTuple):
     priority: Priority
     group: LimitGroup | None

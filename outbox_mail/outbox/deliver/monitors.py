@@ -42,7 +42,7 @@ def start_monitors(
         start_monitor(partial(abandon_hung_calls, pipeline), wait, "hung_call_not_recorded")
         if pipeline.dispatch.accounts:
             start_monitor(pipeline.dispatch.accounts.close_idle, wait, "idle_accounts_not_closed")
-        renew = partial(thread_pool.renew_queued_messages, pipeline, renewal_seconds)
+        renew = partial(thread_pool.queues.renew_queued_messages, pipeline, renewal_seconds)
         start_monitor(renew, wait, "renewal_failed", interval_seconds=renewal_seconds)
 
 

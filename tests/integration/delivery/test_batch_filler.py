@@ -45,12 +45,12 @@ class Child:
     def __init__(self, harness: DeliveryHarness, pool: DeliveryThreadPool) -> None:
         self._delivery, self._pool = harness.delivery, pool
         self.may_send = threading.Event()
-        pool.start_channel(harness.delivery, threads=THREADS)
+        pool.queues.start_channel(harness.delivery, threads=THREADS)
 
     def start_task(self, ids: list[UUID]) -> None:
         self.batch = DeliveryBatch(ids)
         self._filler = BatchFiller(self._pool, self._delivery, Priority.NORMAL, ids, threads=THREADS)
-        self._pool.submit(self._delivery, Priority.NORMAL, ids, self.batch)
+        self._pool.queues.submit(self._delivery, Priority.NORMAL, ids, self.batch)
 
     def wait_for_sends(self, count: int) -> None:
         wait_until(lambda: len(self._delivery.list_calls()) == count, 60, f"{count} concurrent sends")

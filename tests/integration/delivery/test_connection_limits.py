@@ -25,7 +25,7 @@ def test_urgent_email_gets_the_next_free_connection(harness, smtp_server, start,
     newsletter = [harness.enqueue(to=address, priority=Priority.BULK) for address in addresses]
     harness.enqueue(to="reset@example.com", priority=Priority.HIGH)
     pool = start(48)
-    pool.submit_nowait(harness.delivery, Priority.BULK, newsletter)
+    pool.queues.submit_nowait(harness.delivery, Priority.BULK, newsletter)
     wait_until(lambda: len(smtp_server.accepted) >= 6 and count_sending(harness) <= 4)
 
     def is_delivered():
@@ -51,7 +51,7 @@ def relay_urgent_email(harness, pool):
     with harness.connection.transaction():
         taken = relay_queries.take_due_rows(harness.connection, MAIL, {Priority.HIGH: 1}, limit=1, provider=None)
     if taken.rows:
-        pool.submit_nowait(harness.delivery, Priority.HIGH, [UUID(row.id) for row in taken.rows])
+        pool.queues.submit_nowait(harness.delivery, Priority.HIGH, [UUID(row.id) for row in taken.rows])
 
 
 def count_sending(harness):

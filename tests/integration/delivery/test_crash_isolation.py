@@ -41,7 +41,7 @@ class Pool:
         return result
 
     def submit(self, *ids: UUID, priority: Priority = Priority.NORMAL) -> None:
-        self.senders.submit_nowait(self._harness.delivery, priority, ids)
+        self.senders.queues.submit_nowait(self._harness.delivery, priority, ids)
 
     def block(self, id_: UUID) -> threading.Event:
         """Start a delivery that stays in flight until the returned event is set."""

@@ -52,7 +52,7 @@ def can_claim(connection, id_):
 
 
 @pytest.mark.quick
-def test_earlier_emails_take_the_turn_of_a_later_one(harness, start):
+def test_earlier_emails_take_the_place_of_a_later_one(harness, start):
     ids = [harness.enqueue(template=each) for each in ("INVITED", "INVITED", "HELLO", "CANCELLED")]
     stranger = harness.enqueue(template="INVITED", to="other@example.com")
     throttle = parking.get_or_create_throttle(harness.connection, MAIL, "memory")

@@ -22,7 +22,7 @@ from outbox_mail.mail.routes import ProviderRoutes, parse_provider_routes
 from outbox_mail.operations.holds import pause_resume
 from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.outbox.deliver import limit_groups
-from outbox_mail.outbox.deliver.thread_pool import QUEUED_PER_THREAD
+from outbox_mail.outbox.deliver.delivery_queues import QUEUED_PER_THREAD
 from outbox_mail.outbox.limits import rate_limiter
 from outbox_mail.outbox.limits.rate_limit_store import LocalRateLimitStore
 from outbox_mail.outbox.limits.rate_limiter import LimitGroup, RateLimiter
@@ -117,11 +117,11 @@ def test_blocked_submission_continues_when_the_queued_messages_meet_a_limit(
 
     with ThreadPoolExecutor(2) as executor:
         batches = [executor.submit(submit_batch, pool, harness.delivery, harness.enqueue_unrelated()) for _ in range(2)]
-        wait_until(lambda: len(pool._channels[id(harness.delivery)].not_full._waiters) == 2)
+        wait_until(lambda: len(pool.queues.channels[id(harness.delivery)].not_full._waiters) == 2)
         gate.places.release(3)
 
         wait_until(lambda: all(batch.done() for batch in batches), seconds=60)
-    assert not pool.is_overfilled(harness.delivery, Priority.NORMAL)
+    assert not pool.queues.is_overfilled(harness.delivery, Priority.NORMAL)
 
 
 def test_messages_take_room_until_they_are_parked(
@@ -143,13 +143,13 @@ def test_messages_take_room_until_they_are_parked(
     try:
         batch = submit_batch(pool, harness.delivery, harness.enqueue_unrelated())
         submit_batch(pool, harness.delivery, harness.enqueue_unrelated(), priority=Priority.HIGH)
-        assert pool.is_overfilled(harness.delivery, Priority.NORMAL)
-        assert not pool.is_overfilled(harness.delivery, Priority.HIGH)
+        assert pool.queues.is_overfilled(harness.delivery, Priority.NORMAL)
+        assert not pool.queues.is_overfilled(harness.delivery, Priority.HIGH)
     finally:
         may_park.set()
 
     assert list(wait_for_summary(batch)) == ["deferred"]
-    assert not pool.is_overfilled(harness.delivery, Priority.NORMAL)
+    assert not pool.queues.is_overfilled(harness.delivery, Priority.NORMAL)
 
 
 @pytest.mark.usefixtures("_without_polling")
@@ -159,7 +159,7 @@ def test_urgent_email_gets_the_next_free_slot(harness: DeliveryHarness, start: A
     batch = submit_batch(pool, harness.delivery, *enqueue_published(harness, 3))
     wait_until(lambda: gate.asked)
     submit_batch(pool, harness.delivery, urgent := harness.enqueue_unrelated(), priority=Priority.HIGH)
-    wait_until(lambda: len(pool._channels[id(harness.delivery)].idle_threads) == 1)
+    wait_until(lambda: len(pool.queues.channels[id(harness.delivery)].idle_threads) == 1)
 
     gate.places.release(4)
 
@@ -260,13 +260,13 @@ def test_waiting_subqueue_returns_to_the_relay_unclaimed(harness: DeliveryHarnes
     pool = start(2)
     wait_for_summary(submit_batch(pool, harness.delivery, first))
     batch = submit_batch(pool, harness.delivery, *waiting)
-    wait_until(lambda: pool.get_capacity(harness.delivery)[Priority.NORMAL] == 2 * QUEUED_PER_THREAD)
+    wait_until(lambda: pool.queues.get_capacity(harness.delivery)[Priority.NORMAL] == 2 * QUEUED_PER_THREAD)
 
     if code == "shutdown":
         pool.shutdown()
     else:
         # A task repeats this call, because a thread may be asking for a message's slot at that moment.
-        wait_until(lambda: pool.return_queued_messages(harness.delivery, batch) or batch.wait(0))
+        wait_until(lambda: pool.queues.return_queued_messages(harness.delivery, batch) or batch.wait(0))
 
     assert set(wait_for_summary(batch)["deferred"][code]) == set(map(str, waiting))
     wait_until(lambda: all(harness.fetch_row(id_)["published_at"] is None for id_ in waiting))
@@ -367,7 +367,7 @@ def test_templates_take_turns_at_a_limit(harness: DeliveryHarness, start: Any, m
 
     def list_ids_at_the_limit() -> list[UUID]:
         with pool._lock:
-            return [each.id for each in pool._get_channel(harness.delivery).queue.list_limited(0)]
+            return [each.id for each in pool.queues._get_channel(harness.delivery).queue.list_limited(0)]
 
     # The receipt could otherwise take the only slot while the newsletter's limit groups are being looked up.
     wait_until(list_ids_at_the_limit)
@@ -385,7 +385,7 @@ def test_tasks_that_wait_for_room_enter_in_order(harness: DeliveryHarness, start
     ids = enqueue_published(harness, 1 + QUEUED_PER_THREAD)
     submit_batch(pool, harness.delivery, *ids)
     wait_until(lambda: gate.asked)
-    waiters = pool._channels[id(harness.delivery)].not_full._waiters
+    waiters = pool.queues.channels[id(harness.delivery)].not_full._waiters
 
     with ThreadPoolExecutor(8) as executor:
         for count in range(1, 9):

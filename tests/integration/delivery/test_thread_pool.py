@@ -19,8 +19,9 @@ from outbox_mail.errors import DatabaseUnavailableError, TemplateError
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.outbox import transitions
 from outbox_mail.outbox.deliver import recorder
+from outbox_mail.outbox.deliver.delivery_queues import QUEUED_PER_THREAD
 from outbox_mail.outbox.deliver.job import DeliveryJob
-from outbox_mail.outbox.deliver.thread_pool import QUEUED_PER_THREAD, DeliveryThreadPool
+from outbox_mail.outbox.deliver.thread_pool import DeliveryThreadPool
 from outbox_mail.testing.waiting import wait_until
 from tests.support.leases import make_suspect
 from tests.support.thread_pools import BlockingProvider, submit_batch, wait_for_summary
@@ -38,15 +39,15 @@ def test_queue_that_stays_full_is_overfilled_until_it_drains(harness: DeliveryHa
     running, extra, *queued = (harness.enqueue_unrelated() for _ in range(2 + QUEUED_PER_THREAD))
     submit_batch(senders, harness.delivery, running, *queued)
     wait_until(lambda: gate.asked)
-    assert not senders.is_overfilled(harness.delivery, Priority.NORMAL)
+    assert not senders.queues.is_overfilled(harness.delivery, Priority.NORMAL)
 
     batch = submit_batch(senders, harness.delivery, extra)
 
-    assert senders.is_overfilled(harness.delivery, Priority.NORMAL)
-    assert not senders.is_overfilled(harness.delivery, Priority.HIGH)
+    assert senders.queues.is_overfilled(harness.delivery, Priority.NORMAL)
+    assert not senders.queues.is_overfilled(harness.delivery, Priority.HIGH)
     gate.places.release(2 + QUEUED_PER_THREAD)
     assert wait_for_summary(batch) == {"sent": [str(extra)]}
-    assert not senders.is_overfilled(harness.delivery, Priority.NORMAL)
+    assert not senders.queues.is_overfilled(harness.delivery, Priority.NORMAL)
 
 
 def test_batch_waits_for_isolated_message_and_ignores_its_copy(harness: DeliveryHarness, start: Start) -> None:
@@ -72,7 +73,7 @@ def test_submitted_messages_are_sent_once(harness: DeliveryHarness, start: Start
     senders = start(4)
 
     for first in range(0, 40, 10):
-        senders.submit(harness.delivery, Priority.NORMAL, ids[first : first + 10])
+        senders.queues.submit(harness.delivery, Priority.NORMAL, ids[first : first + 10])
 
     wait_until(lambda: harness.list_signal_names().count("Accepted") == 40)
     assert sorted(mail.id for mail in harness.provider.sent) == sorted(ids)
@@ -84,11 +85,11 @@ def test_highest_priority_is_sent_first(harness: DeliveryHarness, start: Start) 
     gate = BlockingProvider(harness.provider)
     senders = start(1)
     first = harness.enqueue_unrelated()
-    senders.submit(harness.delivery, Priority.BULK, [first])
+    senders.queues.submit(harness.delivery, Priority.BULK, [first])
     wait_until(lambda: gate.asked == [first])
 
     for priority in reversed(Priority):
-        senders.submit(harness.delivery, priority, [ids[priority]])
+        senders.queues.submit(harness.delivery, priority, [ids[priority]])
     gate.places.release(4)
 
     wait_until(lambda: len(harness.provider.sent) == 4)
@@ -99,12 +100,12 @@ def test_full_queue_blocks_all_but_urgent_submissions(harness: DeliveryHarness, 
     gate = BlockingProvider(harness.provider)
     senders = start(1)
     under_way, *waiting = [harness.enqueue_unrelated() for _ in range(1 + QUEUED_PER_THREAD)]
-    senders.submit(harness.delivery, Priority.NORMAL, [under_way])
+    senders.queues.submit(harness.delivery, Priority.NORMAL, [under_way])
     wait_until(lambda: gate.asked == [under_way])
-    senders.submit(harness.delivery, Priority.NORMAL, waiting)
+    senders.queues.submit(harness.delivery, Priority.NORMAL, waiting)
     with ThreadPoolExecutor(1) as pool:
-        more = pool.submit(senders.submit, harness.delivery, Priority.NORMAL, [harness.enqueue_unrelated()])
-        senders.submit(harness.delivery, Priority.HIGH, [urgent := harness.enqueue_unrelated()])
+        more = pool.submit(senders.queues.submit, harness.delivery, Priority.NORMAL, [harness.enqueue_unrelated()])
+        senders.queues.submit(harness.delivery, Priority.HIGH, [urgent := harness.enqueue_unrelated()])
         assert not more.done()
         gate.places.release(2)
         wait_until(lambda: gate.asked[1:2] == [urgent])
@@ -117,14 +118,14 @@ def test_urgent_email_overtakes_waiting_bulk_submission(harness: DeliveryHarness
     gate = BlockingProvider(harness.provider)
     senders = start(1)
     under_way, *ids = [harness.enqueue_unrelated() for _ in range(4 + 2 * QUEUED_PER_THREAD)]
-    senders.submit(harness.delivery, Priority.NORMAL, [under_way])
+    senders.queues.submit(harness.delivery, Priority.NORMAL, [under_way])
     wait_until(lambda: gate.asked == [under_way])
-    senders.submit(harness.delivery, Priority.BULK, ids[:QUEUED_PER_THREAD])
-    senders.submit(harness.delivery, Priority.NORMAL, ids[QUEUED_PER_THREAD : 2 * QUEUED_PER_THREAD])
+    senders.queues.submit(harness.delivery, Priority.BULK, ids[:QUEUED_PER_THREAD])
+    senders.queues.submit(harness.delivery, Priority.NORMAL, ids[QUEUED_PER_THREAD : 2 * QUEUED_PER_THREAD])
     with ThreadPoolExecutor(3) as pool:
         for number, priority in enumerate((Priority.BULK, Priority.BULK, Priority.NORMAL), 1):
-            more = pool.submit(senders.submit, harness.delivery, priority, [ids[-number]])
-            wait_until(lambda: len(senders._channels[id(harness.delivery)].not_full._waiters) == number)  # noqa: B023 - called before the next
+            more = pool.submit(senders.queues.submit, harness.delivery, priority, [ids[-number]])
+            wait_until(lambda: len(senders.queues.channels[id(harness.delivery)].not_full._waiters) == number)  # noqa: B023 - called before the next
         gate.places.release()
         try:
             more.result(60)
@@ -136,12 +137,12 @@ def test_only_messages_that_wait_in_the_process_are_renewed(harness: DeliveryHar
     gate, senders = BlockingProvider(harness.provider), start(1)
     running, queued, returned, elsewhere = (harness.enqueue_unrelated() for _ in range(4))
     harness.connection.execute("UPDATE email_messages SET published_at = '2001-01-01' WHERE id <> %s", [returned])
-    senders.submit(harness.delivery, Priority.NORMAL, [running, queued, returned])
+    senders.queues.submit(harness.delivery, Priority.NORMAL, [running, queued, returned])
     wait_until(lambda: gate.asked)
 
-    senders.renew_queued_messages(harness.delivery, min_wait_seconds=3600)
+    senders.queues.renew_queued_messages(harness.delivery, min_wait_seconds=3600)
     assert harness.fetch_row(queued)["published_at"].year == 2001
-    senders.renew_queued_messages(harness.delivery)
+    senders.queues.renew_queued_messages(harness.delivery)
 
     assert harness.fetch_row(queued)["published_at"].year > 2001
     assert harness.fetch_row(returned)["published_at"] is None
@@ -154,11 +155,11 @@ def test_shutdown_stops_claiming_and_records_in_flight_results(harness: Delivery
     senders = start(2)
     ids = [harness.enqueue_unrelated() for _ in range(5)]
     harness.connection.execute("UPDATE email_messages SET published_at = now()")
-    senders.submit(harness.delivery, Priority.NORMAL, ids[:4])
+    senders.queues.submit(harness.delivery, Priority.NORMAL, ids[:4])
     wait_until(lambda: len(gate.asked) == 2)
 
     senders.shutdown()
-    senders.submit(harness.delivery, Priority.NORMAL, ids[4:])
+    senders.queues.submit(harness.delivery, Priority.NORMAL, ids[4:])
     gate.places.release(5)
     senders.wait_for_deliveries()
 
@@ -190,7 +191,7 @@ def test_concurrent_writes_share_statement(
     watch("claim_messages")
     watch("mark_messages_sent")
     gate = BlockingProvider(harness.provider)
-    start(5).submit(harness.delivery, Priority.NORMAL, ids)
+    start(5).queues.submit(harness.delivery, Priority.NORMAL, ids)
     # Otherwise the first acceptance could join the group of the other claims.
     wait_until(lambda: len(gate.asked) == 5)
     gate.places.release(5)
@@ -217,7 +218,7 @@ def test_prefetched_claim_survives_error_between_deliveries(
         raise TemplateError("template_unreadable", "the folder is gone")
 
     monkeypatch.setattr(type(harness.delivery.channel.templates), "list_at_most_once_names", lambda _: known_once())
-    start(1).submit(harness.delivery, Priority.NORMAL, ids)
+    start(1).queues.submit(harness.delivery, Priority.NORMAL, ids)
 
     wait_until(lambda: harness.list_signal_names().count("Accepted") == 3)
     assert [
@@ -263,10 +264,10 @@ def test_contended_message_is_sent_once(
 
     monkeypatch.setattr(transitions, "claim_messages", when_others_wait)
     senders = start(3)
-    senders.submit(harness.delivery, Priority.NORMAL, [first])
+    senders.queues.submit(harness.delivery, Priority.NORMAL, [first])
     wait_until(lambda: harness.delivery._recorder._group_commit._writing)
     harness.provider.sent.clear()
-    senders.submit(harness.delivery, Priority.NORMAL, [wanted, wanted])
+    senders.queues.submit(harness.delivery, Priority.NORMAL, [wanted, wanted])
 
     wait_until(lambda: len(harness.list_signal_names()) >= 5)
     senders.shutdown()
@@ -278,7 +279,7 @@ def test_contended_message_is_sent_once(
 def test_ordering_key_advances_without_relay(harness: DeliveryHarness, start: Start) -> None:
     ids = [harness.enqueue_unrelated(ordering_key="k") for _ in range(20)]
 
-    start(4).submit(harness.delivery, Priority.NORMAL, ids[:1])
+    start(4).queues.submit(harness.delivery, Priority.NORMAL, ids[:1])
 
     wait_until(lambda: len(harness.provider.sent) == 20)
     assert [mail.id for mail in harness.provider.sent] == ids
@@ -288,9 +289,9 @@ def test_busy_ordering_key_does_not_starve_others(harness: DeliveryHarness, star
     keyed, other = [harness.enqueue_unrelated(ordering_key="k") for _ in range(5)], harness.enqueue_unrelated()
     gate = BlockingProvider(harness.provider)
     senders = start(1)
-    senders.submit(harness.delivery, Priority.NORMAL, keyed[:1])
+    senders.queues.submit(harness.delivery, Priority.NORMAL, keyed[:1])
     wait_until(lambda: gate.asked == keyed[:1])
-    senders.submit(harness.delivery, Priority.NORMAL, [other])
+    senders.queues.submit(harness.delivery, Priority.NORMAL, [other])
     gate.places.release(6)
 
     wait_until(lambda: len(harness.provider.sent) == 6)
@@ -301,7 +302,7 @@ def test_shutdown_releases_next_message_of_ordering_key(harness: DeliveryHarness
     first, following = harness.enqueue_unrelated(ordering_key="k"), harness.enqueue_unrelated(ordering_key="k")
     gate = BlockingProvider(harness.provider)
     senders = start(1)
-    senders.submit(harness.delivery, Priority.NORMAL, [first])
+    senders.queues.submit(harness.delivery, Priority.NORMAL, [first])
     wait_until(lambda: gate.asked == [first])
 
     senders.shutdown()
@@ -343,8 +344,8 @@ def test_pool_reports_activity_until_thread_hangs(harness: DeliveryHarness, star
     assert quick.describe_activity() == "idle"
     assert slow.describe_activity() == "idle"
 
-    quick.submit(harness.delivery, Priority.NORMAL, [harness.enqueue_unrelated(), harness.enqueue_unrelated()])
-    slow.submit(harness.delivery, Priority.NORMAL, [harness.enqueue_unrelated()])
+    quick.queues.submit(harness.delivery, Priority.NORMAL, [harness.enqueue_unrelated(), harness.enqueue_unrelated()])
+    slow.queues.submit(harness.delivery, Priority.NORMAL, [harness.enqueue_unrelated()])
     wait_until(lambda: len(gate.asked) == 3)
 
     assert quick.describe_activity() == "delivering 2 at once"

@@ -58,7 +58,7 @@ def test_unused_providers_get_no_threads(harness: DeliveryHarness, start: Any) -
     limiter = RateLimiter(RateLimits(), LocalRateLimitStore(), thread_limits)
     harness.delivery = replace(harness.delivery, dispatch=replace(harness.delivery.dispatch, limiter=limiter))
     pool = start(4)
-    pool.get_capacity(harness.delivery)
+    pool.queues.get_capacity(harness.delivery)
 
     assert not pool._workers
     assert len(send_concurrently(harness, pool, 3)) == 3
@@ -88,7 +88,7 @@ def test_trickle_of_messages_keeps_only_one_thread_in_use(harness: DeliveryHarne
     harness.delivery.signals.subscribe(lambda signal: isinstance(signal, Accepted) and used.add(threading.get_ident()))
 
     for _ in range(4):
-        wait_until(lambda: len(pool._channels[id(harness.delivery)].idle_threads) == 4)
+        wait_until(lambda: len(pool.queues.channels[id(harness.delivery)].idle_threads) == 4)
         send(harness, pool, 1)
 
     assert len(used) == 1

@@ -60,7 +60,7 @@ class Worker:
         emit(self.connection, f"{name}.placed", {}, entity=("order", name), priority=priority)
         route_events(self.connection, read_destinations(self.path, {}).configs)
         [(id_,)] = self.connection.execute("SELECT id FROM outbox_event_deliveries WHERE type = %s", [f"{name}.placed"])
-        self.pool.submit(self.pipeline, priority, [id_])
+        self.pool.queues.submit(self.pipeline, priority, [id_])
         return id_
 
     def wait_for_outcome(self, id_):

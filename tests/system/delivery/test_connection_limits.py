@@ -10,7 +10,7 @@ from outbox_mail.constants import Priority
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.providers.registry import provider_from_url
 from outbox_mail.outbox import relay_queries
-from outbox_mail.outbox.deliver import thread_pool
+from outbox_mail.outbox.deliver import delivery_queues
 from outbox_mail.outbox.limits.rate_limits import RateLimits
 from outbox_mail.settings import Settings
 from outbox_mail.testing.sink import Fault, FaultAction, Sink, SinkBehaviour, SmtpStep
@@ -33,7 +33,7 @@ def send_backlog(harness, pool):
             due = relay_queries.take_due_rows(
                 harness.connection, MAIL, {Priority.NORMAL: 1000}, limit=1000, provider="smtp"
             )
-        pool.submit_nowait(harness.delivery, Priority.NORMAL, [UUID(row.id) for row in due.rows])
+        pool.queues.submit_nowait(harness.delivery, Priority.NORMAL, [UUID(row.id) for row in due.rows])
         return not harness.connection.execute("SELECT FROM email_messages WHERE status <> 'SENT'").fetchall()
 
     wait_until(is_done, 60, "all emails are sent")
@@ -107,16 +107,16 @@ def test_a_worker_without_a_connection_gets_one_during_another_workers_backlog(h
             worker.use_provider(stack.enter_context(closing(provider_from_url(f"{sink.url}&keep_seconds=3600"))))
             worker.use_limits(RateLimits())
         backlog = [harness.enqueue(priority=Priority.BULK, to=f"reader{n}@example.com") for n in range(300)]
-        monkeypatch.setattr(thread_pool, "QUEUED_PER_THREAD", len(backlog))
+        monkeypatch.setattr(delivery_queues, "QUEUED_PER_THREAD", len(backlog))
         busy_pool, other_pool = start(8), start(1)
-        busy_pool.submit_nowait(first.delivery, Priority.BULK, backlog)
+        busy_pool.queues.submit_nowait(first.delivery, Priority.BULK, backlog)
         wait_until(lambda: len(sink.accepted) > 45)
         reset = harness.enqueue(priority=Priority.HIGH, to="reset@example.com")
 
         def is_reset_sent():
             status = harness.fetch_row(reset)["status"]
             if status == "PENDING" and other_pool.describe_activity() == "idle":
-                other_pool.submit_nowait(second.delivery, Priority.HIGH, [reset])
+                other_pool.queues.submit_nowait(second.delivery, Priority.HIGH, [reset])
             return status == "SENT"
 
         wait_until(is_reset_sent, 60)

@@ -97,7 +97,7 @@ class VirtualClock:
         )
         for module in ("outbox.deliver.group_commit", "mail.accounts.client"):
             patch.setattr(f"outbox_mail.{module}.threading", SimpleNamespace(Lock=partial(_Lock, self)))
-        for module in ("thread_pool", "channel_queue"):
+        for module in ("thread_pool", "delivery_queues", "channel_queue"):
             patch.setattr(
                 f"outbox_mail.outbox.deliver.{module}.threading",
                 SimpleNamespace(**locks, Thread=self._make_thread),

@@ -253,12 +253,12 @@ class _Service(Broker):
     def _feed_worker(self):
         """Pass the tasks of each queue to the thread pool while it has room for them, as Celery does."""
         for (outbox, priority), tasks in self._queues.items():
-            while tasks and self._pool.get_capacity(self._pipelines[outbox])[priority]:
-                self._pool.submit_nowait(self._pipelines[outbox], priority, tasks.popleft().ids)
+            while tasks and self._pool.queues.get_capacity(self._pipelines[outbox])[priority]:
+                self._pool.queues.submit_nowait(self._pipelines[outbox], priority, tasks.popleft().ids)
                 self._clock.wake_threads()
 
     def _list_queued_messages(self):
-        channels = self._pool._channels.values()
+        channels = self._pool.queues.channels.values()
         return [message for channel in channels for message in (*channel.queue, *channel.suspects.values())]
 
     def _renew_queued_messages(self):
@@ -267,7 +267,7 @@ class _Service(Broker):
             self._renew_at = math.inf
             for pipeline in self._pipelines.values():
                 with suppress(DatabaseUnavailableError):
-                    self._pool.renew_queued_messages(pipeline, _RENEWAL_SECONDS)
+                    self._pool.queues.renew_queued_messages(pipeline, _RENEWAL_SECONDS)
         if self._renew_at == math.inf and self._list_queued_messages():
             self._renew_at = self._clock.now + _RENEWAL_SECONDS
 
@@ -282,7 +282,8 @@ class _Service(Broker):
         patch.setattr(limit_groups, "park_behind_limit", park_and_note)
         patch.setattr(DeliveryPipeline, "run_job", lambda *arguments: self._observe_job(run_job, *arguments))
         # A worker thread only logs an unexpected exception.
-        patch.setattr("outbox_mail.outbox.deliver.thread_pool.describe_exception", self._errors.append)
+        for module in ("thread_pool", "slot_reservations"):
+            patch.setattr(f"outbox_mail.outbox.deliver.{module}.describe_exception", self._errors.append)
 
     def _find_position(self, outbox, id_):
         if id_ not in self._positions:

@@ -5,7 +5,7 @@ from collections import deque
 import pytest
 
 from outbox_mail.constants import Priority
-from outbox_mail.outbox.deliver import limit_groups, message_queue, thread_pool
+from outbox_mail.outbox.deliver import delivery_queues, limit_groups, message_queue
 from outbox_mail.outbox.deliver.poison_isolation import IsolationSchedule
 from outbox_mail.outbox.limits.rate_limit_store import LocalRateLimitStore, SlotRequestResult
 from outbox_mail.outbox.limits.rate_limiter import RateLimiter
@@ -66,7 +66,7 @@ def test_a_line_that_blocks_other_destinations_is_noticed(simulator, monkeypatch
 
 def test_a_backlog_that_overtakes_an_urgent_message_is_noticed(simulator, monkeypatch):
     monkeypatch.setattr(message_queue, "_get_key", lambda _: message_queue._SubqueueKey(0, None))
-    monkeypatch.setattr(thread_pool, "QUEUED_PER_THREAD", 10)
+    monkeypatch.setattr(delivery_queues, "QUEUED_PER_THREAD", 10)
     scenario = Scenario((*repeat(20, 0, priority=BULK), Message(0.3, priority=HIGH)), rate_per_second=5, stop_at=6)
 
     assert invariants.check_priorities in get_checks_that_fail(simulator, scenario)

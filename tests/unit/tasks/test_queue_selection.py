@@ -22,7 +22,8 @@ from tasks import process
 )
 def test_busy_worker_leaves_urgent_tasks_to_the_urgent_worker(monkeypatch, has_urgent_sibling, overfilled, skipped):
     mail, events = (SimpleNamespace(database=SimpleNamespace(is_stalled=False)) for _ in range(2))
-    pool = SimpleNamespace(is_overfilled=lambda delivery, priority: delivery is mail and priority in overfilled)
+    queues = SimpleNamespace(is_overfilled=lambda delivery, priority: delivery is mail and priority in overfilled)
+    pool = SimpleNamespace(queues=queues)
     monkeypatch.setitem(process._components, os.getpid(), SimpleNamespace(mail=mail, events=events, thread_pool=pool))
     monkeypatch.setattr(process, "has_urgent_sibling", has_urgent_sibling)
 
