@@ -191,10 +191,10 @@ def _build_take_due_rows_sql(outbox: Outbox, *, with_backlogs: bool = False, wit
     fates = {
         "'published'": "published_at = now(), hold_id = NULL",
         "'held'": f"hold_id = ({hold})",
-        "'out_of_turn'": f"hold_id = {ORDERING_HOLD_ID}",
+        "'awaits_predecessor'": f"hold_id = {ORDERING_HOLD_ID}",
     }
     if outbox.related:
-        fates["'out_of_turn'"] += f", {_build_record_wait_sql(outbox)}"
+        fates["'awaits_predecessor'"] += f", {_build_record_wait_sql(outbox)}"
     if with_backlogs:
         parked_rows = _build_read_range_sql(outbox, "m.hold_id = q.hold_id", with_lanes=with_lanes)
         # A hold may have become active again since the caller listed it.
@@ -246,7 +246,7 @@ def _build_take_due_rows_sql(outbox: Outbox, *, with_backlogs: bool = False, wit
                 CASE WHEN m.expires_at <= now() AND {build_relay_can_expire_sql(outbox)} THEN 'expired'
                     WHEN m.due_at > now() THEN 'not_due'
                     WHEN EXISTS ({hold}) THEN 'held'
-                    WHEN NOT {build_predecessors_finished_sql(outbox)} THEN 'out_of_turn'
+                    WHEN NOT {build_predecessors_finished_sql(outbox)} THEN 'awaits_predecessor'
                     ELSE 'published' END AS fate
             FROM room r CROSS JOIN LATERAL ({candidates} LIMIT r.places) m LIMIT %(limit)s),
         decided AS MATERIALIZED (

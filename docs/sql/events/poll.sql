@@ -521,7 +521,7 @@ WITH
               ELSE false
             END
           )
-        THEN 'out_of_turn'
+        THEN 'awaits_predecessor'
         ELSE 'published'
       END AS fate
     FROM room r
@@ -814,7 +814,7 @@ WITH
         THEN 0
         ELSE m.waits_for
       END
-    WHERE m.id = ANY (ARRAY(SELECT l.id FROM decided l WHERE l.fate = 'out_of_turn')) AND m.status = 'PENDING'
+    WHERE m.id = ANY (ARRAY(SELECT l.id FROM decided l WHERE l.fate = 'awaits_predecessor')) AND m.status = 'PENDING'
   ),
   -- These messages leave their backlog, so that the next poll does not find them there again.
   update_3 AS (

@@ -146,7 +146,7 @@ WITH
               )
             )
           )
-        THEN 'out_of_turn'
+        THEN 'awaits_predecessor'
         ELSE 'published'
       END AS fate
     FROM room r
@@ -427,7 +427,9 @@ WITH
   update_2 AS (
     UPDATE email_messages m
     SET hold_id = 0
-    WHERE m.id = ANY (ARRAY(SELECT l.id FROM decided l WHERE l.fate = 'out_of_turn')) AND m.status = 'PENDING'
+    WHERE
+      m.id = ANY (ARRAY(SELECT l.id FROM decided l WHERE l.fate = 'awaits_predecessor'))
+      AND m.status = 'PENDING'
   ),
   -- These messages leave their backlog, so that the next poll does not find them there again.
   update_3 AS (

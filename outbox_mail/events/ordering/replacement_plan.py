@@ -3,9 +3,9 @@
 A delivery with either option:
 
 1. Replaces the dead letters that block nothing.
-2. Does no more while it waits for a related entity. In an earlier place, it could hold up what it waits for.
+2. Does no more while it waits for a related entity. In an earlier position, it could hold up what it waits for.
 3. Goes to the front if the first delivery is rejected, and it replaces or retries that one. It passes the
-   correction whose turn comes first only by replacing that too.
+   correction in the first position only by replacing that too.
 4. Otherwise replaces only the deliveries directly ahead of it that wait for no entity, which keeps the order.
    While the destination does not have the entity, the first delivery stays: the newer data might be rejected.
 

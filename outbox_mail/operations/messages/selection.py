@@ -93,7 +93,7 @@ class ActionResult:
         return " ".join(filter(None, sentences))
 
     def describe_outdated_matches(self) -> str:
-        """Describe the messages that a filter selected but that were ineligible by their turn, if there are any."""
+        """Describe the messages that a filter selected but that became ineligible before the action, if any."""
         sentences = []
         if self.cancelled_by_application:
             count = format_rows(self.outbox, self.cancelled_by_application)

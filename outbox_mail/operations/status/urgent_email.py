@@ -143,8 +143,8 @@ def is_queue_moving(connection: Connection[Any], email: WaitingEmail, *, seconds
 def find_slow_urgent_emails(connection: Connection[Any], *, slow_seconds: float) -> SlowEmails | None:
     """Summarise the recent high-priority emails that took more than ``slow_seconds`` to be accepted, if there are any.
 
-    A SENT row does not record when its send started, so the time includes the provider's. Nor does it record when its
-    turn came under an ordering key, so such an email is measured from its first failure.
+    A SENT row does not record when its send started, so the time includes the provider's. Nor does it record when it
+    reached the first position in its ordering key, so such an email is measured from its first failure.
     """
     slow = "m.sent_at - make_interval(secs => %(slow_seconds)s)"
     with connection.cursor(row_factory=class_row(SlowEmails)) as cursor:

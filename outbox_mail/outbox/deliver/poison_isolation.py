@@ -34,19 +34,19 @@ class IsolationSchedule:
         self.started_at: Final[dict[Hashable, float]] = {}
         """Maps each busy thread to the start time of its current delivery."""
         self._isolated_thread: Hashable | None = None
-        self._turn: _IsolationPeriod | None = None
-        self._next_turn_at = -math.inf
+        self._period: _IsolationPeriod | None = None
+        self._next_period_at = -math.inf
 
     @property
     def is_isolation_active(self) -> bool:
         """Whether the process is currently reserved for suspected poison messages."""
-        return self._turn is not None
+        return self._period is not None
 
     def finish_delivery(self, thread: Hashable) -> None:
         """Record that ``thread`` has finished its delivery and is now idle."""
         self.started_at.pop(thread, None)
-        if self._turn:
-            self._turn.draining.discard(thread)
+        if self._period:
+            self._period.draining.discard(thread)
         if thread == self._isolated_thread:
             self._isolated_thread = None
 
@@ -56,31 +56,31 @@ class IsolationSchedule:
             if now - self.started_at[self._isolated_thread] < self._timeout_seconds:
                 return
             self._isolated_thread = None
-        turn = self._turn
-        if turn and turn.ends_at is not None and (not has_suspects or now >= turn.ends_at):
+        period = self._period
+        if period and period.ends_at is not None and (not has_suspects or now >= period.ends_at):
             # Ordinary messages get as much time as the suspects had.
-            self._turn = None
-            self._next_turn_at = now + (now - turn.started_at)
-        if has_suspects and not self._turn and now > self._next_turn_at:
-            self._turn = _IsolationPeriod(now, draining=set(self.started_at))
+            self._period = None
+            self._next_period_at = now + (now - period.started_at)
+        if has_suspects and not self._period and now > self._next_period_at:
+            self._period = _IsolationPeriod(now, draining=set(self.started_at))
 
     def try_start_isolated_delivery(self, thread: Hashable, now: float) -> bool:
         """Register the delivery of a suspected poison message on ``thread``. Return False if it cannot start yet."""
-        if not self._turn or self._isolated_thread is not None:
+        if not self._period or self._isolated_thread is not None:
             return False
         # Later deliveries are urgent. Waiting for them too would let a stream of them starve the suspects.
-        if any(now - self.started_at[each] < self._timeout_seconds for each in self._turn.draining):
+        if any(now - self.started_at[each] < self._timeout_seconds for each in self._period.draining):
             return False
-        if self._turn.ends_at is None:
+        if self._period.ends_at is None:
             # Suspects run for as long as draining took, so a slow destination is not drained once per suspect.
-            self._turn.ends_at = now + (now - self._turn.started_at)
+            self._period.ends_at = now + (now - self._period.started_at)
         self.started_at[thread] = now
         self._isolated_thread = thread
         return True
 
     def try_start_normal_delivery(self, thread: Hashable, now: float, priority: Priority) -> bool:
         """Register the delivery of an ordinary message on ``thread``. Return False if it cannot start yet."""
-        if self._turn and priority is not Priority.HIGH:
+        if self._period and priority is not Priority.HIGH:
             return False
         self.started_at[thread] = now
         return True

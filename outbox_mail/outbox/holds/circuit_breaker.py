@@ -183,7 +183,7 @@ def release_due_probes(connection: Connection[Any], outbox: Outbox, providers: S
     if providers is None:
         providers = list_providers_to_probe(connection, outbox)
     for provider in providers:
-        # Relays take turns, because one would mistake the other's row locks for a cancellation.
+        # Only one relay at a time does this, because one would mistake the other's row locks for a cancellation.
         with connection.transaction():
             circuit = lock_circuit(connection, outbox, provider)
             if circuit:

@@ -121,7 +121,7 @@ def has_urgent_messages(connection: Connection[Any], outbox: Outbox, hold_id: in
 
 @cache
 def _build_release_sql(outbox: Outbox) -> str:
-    """Return an UPDATE that releases those messages of the query named ``waiting`` whose turn has come."""
+    """Return an UPDATE that releases the messages of the query ``waiting`` that are now in the first position."""
     # With "=", the planner might scan all parked rows instead of using the primary key.
     is_still_parked = f"m.hold_id IS NOT DISTINCT FROM {ORDERING_HOLD_ID}"
     # Most rows still wait for their own ordering key, which can be checked without reading them again.

@@ -48,7 +48,7 @@ class OrderingMachine(RuleBasedStateMachine):
         self.connection.execute("DELETE FROM email_messages")
         self.model: dict[UUID, ModelMessage] = {}
 
-    def in_turn(self, id_: UUID) -> bool:
+    def is_in_first_position(self, id_: UUID) -> bool:
         key = self.model[id_].key
         for other, known in self.model.items():
             if other == id_:
@@ -77,19 +77,19 @@ class OrderingMachine(RuleBasedStateMachine):
     def publish(self) -> None:
         for id_ in self.publish_due():
             assert self.model[id_].status is Status.PENDING
-            assert self.in_turn(id_)
+            assert self.is_in_first_position(id_)
 
     @rule()
-    def free_turns(self) -> None:
+    def release_unblocked_messages(self) -> None:
         parking.release_unblocked_messages(self.connection, MAIL, keys=10)
 
     @rule(id_=messages)
     def claim(self, id_: UUID) -> None:
         known = self.model[id_]
         row = claim_message(self.connection, MAIL, id_, provider="memory")
-        assert row is None or (known.status is Status.PENDING and self.in_turn(id_))
+        assert row is None or (known.status is Status.PENDING and self.is_in_first_position(id_))
         # The relay must release a parked message first.
-        if known.status is Status.PENDING and self.in_turn(id_) and row is None:
+        if known.status is Status.PENDING and self.is_in_first_position(id_) and row is None:
             assert self.connection.execute("SELECT hold_id FROM email_messages WHERE id = %s", [id_]).fetchone() == (0,)
         if row is None:
             transitions.resolve_failed_claim(self.connection, MAIL, id_, provider="memory")
@@ -107,7 +107,7 @@ class OrderingMachine(RuleBasedStateMachine):
     def claim_all(self) -> None:
         pending = [id_ for id_, its in self.model.items() if its.status is Status.PENDING]
         for id_, row in transitions.claim_messages(self.connection, MAIL, pending, provider="memory").items():
-            assert self.in_turn(id_)
+            assert self.is_in_first_position(id_)
             self.model[id_].status, self.model[id_].claims = Status.SENDING, row["claims"]
 
     @rule(id_=messages)
@@ -175,7 +175,7 @@ class OrderingMachine(RuleBasedStateMachine):
             self.advance_clock()
             parking.release_unblocked_messages(self.connection, MAIL, keys=10)
             for id_ in self.publish_due():
-                assert self.in_turn(id_)
+                assert self.is_in_first_position(id_)
                 assert claim_message(self.connection, MAIL, id_, provider="memory") is not None
                 assert transitions.mark_messages_sent(self.connection, MAIL, [ProviderAcceptance(id_, "memory")])
                 self.model[id_].status = Status.SENT

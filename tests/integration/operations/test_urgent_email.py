@@ -121,7 +121,9 @@ def test_normal_email_may_wait_longer(connection: Connection, settings: Settings
     assert assess_health(connection, settings).sentence == HEALTHY
 
 
-def test_email_is_not_late_before_or_just_after_its_turn(connection: Connection, settings: Settings) -> None:
+def test_email_is_not_late_before_or_just_after_it_reaches_the_first_position(
+    connection: Connection, settings: Settings
+) -> None:
     insert_email(connection, ordering_key="ada", ordering_seq=1)
     add_urgent(connection, ordering_key="ada", ordering_seq=2)
     assert assess_health(connection, settings).sentence == HEALTHY

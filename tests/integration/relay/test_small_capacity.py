@@ -42,7 +42,7 @@ class SmallBroker(Broker):
 
 
 @pytest.mark.parametrize("outbox", [MAIL, EVENTS], ids=lambda outbox: outbox.name)
-@pytest.mark.parametrize("reason", [pytest.param("paused", marks=pytest.mark.quick), "out of turn", "expired"])
+@pytest.mark.parametrize("reason", [pytest.param("paused", marks=pytest.mark.quick), "later position", "expired"])
 def test_the_relay_does_not_rest_before_it_reaches_a_row_that_can_be_sent(
     connection: psycopg.Connection[Any], database_url: str, outbox: Outbox, reason: str
 ) -> None:
@@ -50,7 +50,7 @@ def test_the_relay_does_not_rest_before_it_reaches_a_row_that_can_be_sent(
     for number in range(1, WAITING_ROWS + 1):
         columns: dict[str, dict[str, Any]] = {
             "paused": {outbox.kind: "PAUSED"},
-            "out of turn": {"ordering_key": "order-1", "ordering_seq": number},
+            "later position": {"ordering_key": "order-1", "ordering_seq": number},
             "expired": {"expires_at": "now()"},
         }
         insert(connection, outbox, **columns[reason])

@@ -52,7 +52,7 @@ def test_ordinary_messages_get_as_much_time_as_the_suspects_had(schedule: Isolat
     assert started == "SS....S"
 
 
-def test_a_suspect_waits_for_a_message_that_was_reserved_before_its_turn() -> None:
+def test_a_suspect_waits_for_a_message_that_was_reserved_before_its_isolation() -> None:
     schedule = IsolationSchedule(timeout_seconds=60)
     schedule.try_start_normal_delivery("busy", 1, Priority.NORMAL)
     schedule.update_isolation_period(2, has_suspects=True)
