@@ -72,7 +72,8 @@ def validate_account(value: object) -> str:
 
 
 def get_owner(account: object) -> str | None:
-    """Return the account that owns a call's names. Legacy: the names of an account that is a plain id are shared."""
+    """Return the account that owns a call's names."""
+    # Legacy: the names of an account that is a plain id are shared. This is frozen, and ``Account`` bypasses it.
     return account.id if isinstance(account, Account) else None
 
 

@@ -190,6 +190,7 @@ def _guess_keys_to_free(selector: EmailSelector, selected: Sequence[StoredRow]) 
 
 def _find_mailings(rows: Iterable[StoredRow]) -> set[str]:
     """Return the templates for which no single email with an idempotency key reaches all the recipients."""
+    # Legacy: this is part of the frozen guess in ``_guess_keys_to_free()``.
     recipients = defaultdict(set)
     largest_counts = Counter[str]()
     for row in rows:

@@ -14,6 +14,9 @@ from outbox_mail.outbox.policy.failures import UNSUPPORTED_CODES
 from outbox_mail.outbox.policy.model import LONG_PAUSE_SECONDS, ClassifiedFailure
 
 _SMTP_CODES: Final = re.compile(r"\b[45]\d\d\b|\b[45]\.\d{1,3}\.\d{1,3}(?= )")
+
+# These guesses from an error's code are frozen: keep their results, and add no cases. An error states the same facts
+# with ``is_connection_failure``, ``may_blame_message`` and ``quotes_smtp_reply``.
 _LEGACY_CONNECTION_CODES: Final = (
     "_connect_failed",
     "_host_unknown",
@@ -21,7 +24,7 @@ _LEGACY_CONNECTION_CODES: Final = (
     "oauth_refused",
     "oauth_unavailable",
 )
-"""Legacy: a plug-in that does not set ``is_connection_failure`` may rely on these endings. Do not add to them."""
+"""Legacy: a plug-in that does not set ``is_connection_failure`` may rely on these endings."""
 _LEGACY_BROKER_PREFIXES: Final = ("amqp_", "kafka_", "redis_")
 """Legacy: a plug-in's outage with such a code never fails a message."""
 _LEGACY_HTTP_STATUS: Final = re.compile(r"http_\d{3}")

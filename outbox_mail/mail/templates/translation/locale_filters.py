@@ -383,6 +383,7 @@ def _read_moment(name: str, value: object, timezone: object, *, is_labelled_utc:
         if zone is not None:
             return moment.astimezone(zone)
         if isinstance(moment.tzinfo, UtcWithDisplayZone):
+            # Legacy: only the frozen guess in jinja/legacy_utc_labels.py sets is_labelled_utc.
             return moment.astimezone(UTC if is_labelled_utc else moment.tzinfo.display_zone)
     except (ValueError, OverflowError, OSError):
         raise _build_value_error(name, _NO_DATE, value) from None
