@@ -12,7 +12,7 @@ from typing import Any, Final, cast
 from outbox_mail.constants import EVENT_QUEUES, QUEUES
 from outbox_mail.events.channel import DestinationMap, DestinationRoutes, EventChannel, EventSender
 from outbox_mail.events.delivery_mode import get_event_mode
-from outbox_mail.events.destinations.accounts import AccountDestinations
+from outbox_mail.events.destinations.accounts import EventAccountProviders
 from outbox_mail.events.destinations.config import DestinationConfig, load_destinations
 from outbox_mail.events.destinations.dry_run import DryRunDestination
 from outbox_mail.events.outbox import EVENTS
@@ -225,7 +225,7 @@ def build_event_delivery(
 
 def _build_account_destinations(
     settings: Settings, configs: Mapping[str, DestinationConfig], instances: DestinationMap, database: Database
-) -> AccountDestinations | None:
+) -> EventAccountProviders | None:
     limits = {name: each.limit for name, each in configs.items() if each.per_account}
     if not limits:
         return None
@@ -233,14 +233,14 @@ def _build_account_destinations(
     # A dry run validates the functions, but needs no account's credentials.
     functions = {name: each for name, each in functions.items() if not isinstance(instances[name], DryRunDestination)}
     create_gate = partial(LoginGate, database, EVENTS.name, settings.probe_first_seconds)
-    return AccountDestinations(instances, limits, functions, create_gate)
+    return EventAccountProviders(instances, limits, functions, create_gate)
 
 
 def _build_event_dispatcher(
     settings: Settings,
     configs: Mapping[str, DestinationConfig],
     instances: DestinationMap,
-    accounts: AccountDestinations | None,
+    accounts: EventAccountProviders | None,
     breakers: CircuitBreakers,
     limit_store: LocalRateLimitStore,
     threads: int | None,

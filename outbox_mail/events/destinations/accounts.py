@@ -59,7 +59,7 @@ class _RefusingDestination:
         pass
 
 
-class AccountDestination:
+class EventAccountClient:
     """A destination's copy for one version of one account's settings. Its session ends when they change."""
 
     def __init__(
@@ -118,14 +118,14 @@ class AccountDestination:
 
 def create_lookups(
     name: str, destination: Provider, function: SettingsFunction, create_gate: LoginGateFactory | None = None
-) -> AccountLookups[AccountDestination]:
+) -> AccountLookups[EventAccountClient]:
     """Return the lookups for a destination's ``account_settings`` function. Their clients are never None."""
 
     def find_settings(account: str) -> object:
         settings = function(account)
         return DestinationAccount() if settings is None else settings
 
-    create_client = partial(AccountDestination, name, destination, create_gate)
+    create_client = partial(EventAccountClient, name, destination, create_gate)
     return AccountLookups(f"destinations.{name}.account_settings", find_settings, (DestinationAccount,), create_client)
 
 
@@ -160,7 +160,7 @@ class _Forgetting(NamedTuple):
     """The monotonic time at which this process first claimed a delivery with that value."""
 
 
-class AccountDestinations:
+class EventAccountProviders:
     """The ``AccountProviders`` of the event channel. Accounts with the same origin share its connections."""
 
     def __init__(
@@ -255,7 +255,7 @@ class AccountDestinations:
                 provider = self._copies[full_name].provider
             elif name in self._lookups:
                 # An event without an account uses the destination's own URL, which may be missing.
-                provider = AccountDestination(name, destination, None, account, DestinationAccount()).provider
+                provider = EventAccountClient(name, destination, None, account, DestinationAccount()).provider
             else:
                 provider = AccountProvider(full_name, copy_for_account(destination, account))
             self._copies[full_name] = _Copy(provider, time.monotonic())
