@@ -61,7 +61,7 @@ def run_script(name: str, checkout: Path, argument: Any) -> Any:
 
 @dataclass
 class Shell:
-    """A running ``release_shell.py``."""
+    """A running ``release_shell.py``, or another script that answers calls in the same way."""
 
     process: subprocess.Popen[str]
 
@@ -83,11 +83,11 @@ class Shell:
 
 
 @contextmanager
-def open_shell(checkout: Path, environment: Mapping[str, str]) -> Iterator[Shell]:
-    """Start ``release_shell.py`` against the code in ``checkout``."""
+def open_shell(checkout: Path, environment: Mapping[str, str], script: str = "release_shell.py") -> Iterator[Shell]:
+    """Start a script in ``tests/compat`` against the code in ``checkout``."""
     paths = os.pathsep.join(filter(None, [str(checkout), environment.get("PYTHONPATH")]))
     with subprocess.Popen(
-        [sys.executable, _PROGRAMS / "release_shell.py"],
+        [sys.executable, _PROGRAMS / script],
         cwd=checkout,
         env={**environment, "PYTHONPATH": paths},
         stdin=subprocess.PIPE,

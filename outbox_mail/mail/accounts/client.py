@@ -59,10 +59,10 @@ class AccountClient:
         self.refused_at = -math.inf
         """The time at which the server last refused a connection because it had too many."""
         self._gate = gate
-        self._login_lock = threading.Lock()
+        self._first_connection_lock = threading.Lock()
         self._login_failure: ProviderError | None = None
         self._logged_in_until = -math.inf
-        """Until this time, a connection is known to have logged in, so further ones need not take turns."""
+        """Until this time, a connection is known to have logged in, so further ones do not need the login lock."""
 
     @classmethod
     def for_error(
@@ -123,7 +123,7 @@ class AccountClient:
     def _log_in(self, gate: LoginGate, deadline: Deadline) -> None:
         """Open the first connection. The account's other threads wait for it, and share its failure."""
         earlier_failure = self._login_failure
-        if not self._login_lock.acquire(timeout=_LOGIN_WAIT_SECONDS):
+        if not self._first_connection_lock.acquire(timeout=_LOGIN_WAIT_SECONDS):
             # If the login hangs, the account needs its other threads for an email with corrected settings.
             raise BusyError(gate.provider, None, retry_after_seconds=_LOGIN_WAIT_SECONDS)
         try:
@@ -132,7 +132,7 @@ class AccountClient:
             if self._login_failure is not None and self._login_failure is not earlier_failure:
                 raise copy_error(self._login_failure)
             try:
-                with gate.take_turn(deadline):
+                with gate.hold_login_lock(deadline):
                     self.check_connection(deadline)
             except ProviderError as error:
                 # The limiter needs each refused connection's own error.
@@ -141,7 +141,7 @@ class AccountClient:
                 raise
             self._logged_in_until = monotonic() + IDLE_SECONDS
         finally:
-            self._login_lock.release()
+            self._first_connection_lock.release()
 
     def _handle_send_error(self, error: ProviderError) -> None:
         self._record_refusal(error)

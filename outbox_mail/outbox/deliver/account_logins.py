@@ -1,13 +1,10 @@
 """Keeps one account's wrong password from getting the workers banned by a server that other accounts use too.
 
-All workers together make one login at a time for an account. After a rejection, the same credentials are tried again at
-the next probe, and from then on every five minutes. That is at most three times in any ten minutes.
+``policy/logins.py`` has the rules, with examples of when a rejected password and a rejected token are tried again. This
+module applies them to the ``login`` key of the account's row in ``outbox_provider_records``, with the database's time.
 
-The state is the ``login`` key of the provider's record. It belongs to one checksum of the credentials, so changed
-credentials never wait. An access token is not part of that checksum, because a function may return another one each
-time. The first two new tokens are tried at once. If both are rejected too, the account waits for ten minutes.
-
-No database connection is held during a login.
+Two locks are involved. The *login lock* is an expiry time in that key, and lasts for a whole login. PostgreSQL's *row
+lock* is held only while the key is read and rewritten, so no database connection is held during a login.
 """
 
 from __future__ import annotations
@@ -16,59 +13,45 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from psycopg import Connection, Error
 from psycopg.errors import InsufficientPrivilege
+from psycopg.types.json import Jsonb
 
 from outbox_mail.errors import DatabaseUnavailableError, ErrorClass, FailureScope, ProviderError, build_account_error
 from outbox_mail.outbox.accounts import build_account_part_sql
+from outbox_mail.outbox.db.json import from_json
 from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.deliver.provider import Deadline
+from outbox_mail.outbox.policy import logins
+from outbox_mail.outbox.policy.logins import LoginCredentials, LoginRecord, LoginRejection
 from outbox_mail.outbox.records import sanitize_error_text
 from outbox_mail.text import mask_local_parts
 
-_RETRY_SECONDS: Final = 301.0
-_MAX_RENEWALS: Final = 2
-_TURN_SECONDS: Final = 10.0
-"""The time after which another login may start, because the worker that had the turn may have died."""
+T = TypeVar("T")
+
 _FIRST_POLL_SECONDS: Final = 0.02
 _LONGEST_POLL_SECONDS: Final = 0.5
 _DATABASE_TIMEOUT_SECONDS: Final = 2.0
 
-_NOW: Final = "extract(epoch FROM clock_timestamp())::float8"
-_IS_SAME: Final = "r.state #>> '{login,checksum}' = %(checksum)s"
-_IS_RENEWED: Final = "((r.state #>> '{login,token}' <> %(token)s) IS TRUE)"
-_RENEWALS: Final = "coalesce((r.state #>> '{login,renewals}')::int, 0)"
-"""The number of times that a rejected token has been followed by another rejected token."""
-_RETRY_AT: Final = f"""CASE WHEN {_IS_RENEWED} AND {_RENEWALS} < {_MAX_RENEWALS} THEN 0
-    ELSE (r.state #>> '{{login,retry_at}}')::float8 END"""
-_IS_OWN_ROW: Final = f"r.channel = %(channel)s AND r.provider = %(provider)s AND {_IS_SAME}"
-# Losing this state in a crash of the database costs one extra login, so the statements do not wait for the disk.
-_ASYNC: Final = "RETURNING set_config('synchronous_commit', 'off', true)"
-_TAKE_TURN_SQL: Final = f"""
-    INSERT INTO outbox_provider_records AS r (channel, provider, state)
-    VALUES (%(channel)s, %(provider)s, jsonb_build_object(
-        'login', jsonb_build_object('checksum', %(checksum)s::text, 'busy_until', {_NOW} + {_TURN_SECONDS})))
-    ON CONFLICT (channel, provider) DO UPDATE SET state = r.state || jsonb_build_object(
-        'login', CASE WHEN {_IS_SAME} THEN r.state -> 'login' ELSE '{{}}' END || (excluded.state -> 'login'))
-    WHERE ({_IS_SAME} AND {_NOW} < greatest((r.state #>> '{{login,busy_until}}')::float8, {_RETRY_AT})) IS NOT TRUE
-    {_ASYNC}"""
-_READ_REJECTION_SQL: Final = f"""
-    SELECT r.state #>> '{{login,code}}', r.state #>> '{{login,text}}' FROM outbox_provider_records r
-    WHERE {_IS_OWN_ROW} AND {_RETRY_AT} > {_NOW}"""
-_FORGET_SQL: Final = f"UPDATE outbox_provider_records r SET state = r.state - 'login' WHERE {_IS_OWN_ROW} {_ASYNC}"
-_END_TURN_SQL: Final = f"""
-    UPDATE outbox_provider_records r SET state = r.state #- '{{login,busy_until}}' WHERE {_IS_OWN_ROW} {_ASYNC}"""
-# A late rejection of older credentials must not replace the state of the new ones.
-_REJECT_SQL: Final = f"""
-    UPDATE outbox_provider_records r SET state = r.state || jsonb_build_object('login', jsonb_build_object(
-        'checksum', %(checksum)s::text, 'code', %(code)s::text, 'text', %(text)s::text,
-        'token', %(token)s::text, 'renewals', {_RENEWALS} + {_IS_RENEWED}::int,
-        'retry_at', {_NOW} + CASE WHEN r.state #> '{{login,retry_at}}' IS NULL THEN %(first_retry_seconds)s::float8
-            WHEN {_RENEWALS} + {_IS_RENEWED}::int >= {_MAX_RENEWALS} THEN {2 * _RETRY_SECONDS}
-            ELSE {_RETRY_SECONDS} END))
-    WHERE r.channel = %(channel)s AND r.provider = %(provider)s AND ({_IS_SAME}) IS NOT FALSE {_ASYNC}"""
+_READ_SQL: Final = """
+    SELECT (SELECT state ->> 'login' FROM outbox_provider_records WHERE channel = %s AND provider = %s),
+        extract(epoch FROM clock_timestamp())::float8"""
+# The commit does not wait for the disk, because losing the record in a crash of the database costs one extra login.
+# The timeout ends the row lock of a worker that freezes.
+_RETURN_LOCKED_ROW: Final = """
+    RETURNING state ->> 'login', extract(epoch FROM clock_timestamp())::float8,
+        set_config('synchronous_commit', 'off', true),
+        set_config('idle_in_transaction_session_timeout', '3s', true)"""
+# These lock by updating, because SELECT FOR UPDATE may read the clock before it has waited for the row lock.
+_LOCK_ROW_SQL: Final = f"""
+    UPDATE outbox_provider_records SET failed_at = failed_at WHERE channel = %s AND provider = %s
+    {_RETURN_LOCKED_ROW}"""
+_LOCK_OR_CREATE_ROW_SQL: Final = f"""
+    INSERT INTO outbox_provider_records AS r (channel, provider) VALUES (%s, %s)
+    ON CONFLICT (channel, provider) DO UPDATE SET failed_at = r.failed_at
+    {_RETURN_LOCKED_ROW}"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,35 +66,43 @@ class LoginGate:
     checksum: str
     token_checksum: str
 
+    @property
+    def _credentials(self) -> LoginCredentials:
+        return LoginCredentials(self.checksum, self.token_checksum)
+
     @contextmanager
-    def take_turn(self, deadline: Deadline) -> Iterator[None]:
-        """Wait until no other login is running. Log in inside the ``with`` block.
+    def hold_login_lock(self, deadline: Deadline) -> Iterator[None]:
+        """Wait for the login lock, and record the outcome of the login that the ``with`` block makes.
 
         If these credentials may not be tried again yet, this raises the ``ProviderError`` of their last rejection.
         """
-        self._wait_for_turn(deadline)
+        self._wait_for_login_lock(deadline)
         try:
             yield
         except BaseException as error:
             if isinstance(error, ProviderError) and error.is_login_rejected:
                 self.record_rejection(error)
             else:
-                self._write(_END_TURN_SQL)
+                self._record_outcome(lambda record, _now: logins.release_login_lock(record, self._credentials))
             raise
-        self._write(_FORGET_SQL)
+        self._record_outcome(lambda record, _now: logins.record_success(record, self._credentials))
 
     def record_rejection(self, error: ProviderError) -> None:
         """Note that the server has rejected the credentials, and make the error hold the account."""
         error.stops_provider = True
         text = mask_local_parts(sanitize_error_text(str(error)))
-        self._write(_REJECT_SQL, code=error.code, text=text, first_retry_seconds=self.first_retry_seconds)
 
-    def _wait_for_turn(self, deadline: Deadline) -> None:
+        def reject(record: LoginRecord | None, now: float) -> LoginRecord:
+            return logins.record_rejection(
+                record, self._credentials, now, code=error.code, text=text, first_retry_seconds=self.first_retry_seconds
+            )
+
+        self._record_outcome(reject)
+
+    def _wait_for_login_lock(self, deadline: Deadline) -> None:
         pause_seconds = _FIRST_POLL_SECONDS
         try:
-            while not self._execute(_TAKE_TURN_SQL):
-                if rejections := self._execute(_READ_REJECTION_SQL):
-                    raise build_account_error(*rejections[0])
+            while not self._run(self._try_acquire_login_lock):
                 if deadline.remaining_seconds() <= pause_seconds:
                     text = "another login did not finish before the deadline"
                     raise ProviderError("timeout", text, error_class=ErrorClass.UNAVAILABLE, is_connection_failure=True)
@@ -125,35 +116,105 @@ class LoginGate:
                 reach=FailureScope.ONE,
             ) from error
 
-    def _write(self, sql: str, **values: object) -> None:
-        # The turn expires by itself, and the login's own outcome matters more than this error.
+    def _try_acquire_login_lock(self, connection: Connection[Any]) -> bool:
+        # Read first, so that a login that must wait neither locks nor writes the row.
+        if not self._check_may_start(*self._fetch_record(connection, _READ_SQL)):
+            return False
+        with connection.transaction():
+            record, now = self._fetch_record(connection, _LOCK_OR_CREATE_ROW_SQL)
+            # Another worker may have started a login since the read.
+            if not self._check_may_start(record, now):
+                return False
+            locked = logins.acquire_login_lock(record, self._credentials, now)
+            _save_record(connection, self.channel, self.provider, locked)
+        return True
+
+    def _check_may_start(self, record: LoginRecord | None, now: float) -> bool:
+        """Return whether the login lock is free. Raises the last rejection if the credentials may not be tried yet."""
+        if rejection := logins.find_blocking_rejection(record, self._credentials, now):
+            raise build_account_error(rejection.code, rejection.text)
+        return not logins.is_login_locked(record, self._credentials, now)
+
+    def _fetch_record(self, connection: Connection[Any], sql: str) -> tuple[LoginRecord | None, float]:
+        [(stored, now, *_)] = connection.execute(sql, [self.channel, self.provider]).fetchall()
+        return _parse_record(stored) if stored else None, now
+
+    def _record_outcome(self, change: Callable[[LoginRecord | None, float], LoginRecord | None]) -> None:
+        """Replace the record with ``change(record, now)``, under the row lock. A missing row is not created."""
+
+        def update(connection: Connection[Any]) -> None:
+            with connection.transaction():
+                row = connection.execute(_LOCK_ROW_SQL, [self.channel, self.provider]).fetchone()
+                if row is None:
+                    return
+                stored, now, *_ = row
+                record = _parse_record(stored) if stored else None
+                _save_record(connection, self.channel, self.provider, change(record, now))
+
+        # The login lock expires by itself, and the login's own outcome matters more than this error.
         with suppress(DatabaseUnavailableError, Error):
-            self._execute(sql, **values)
+            self._run(update)
 
-    def _execute(self, sql: str, **values: object) -> list[Any]:
-        parameters = {"channel": self.channel, "provider": self.provider, "checksum": self.checksum, **values}
-        parameters["token"] = self.token_checksum
-
-        def execute(connection: Connection[Any]) -> list[Any]:
-            return connection.execute(sql, parameters).fetchall()
-
-        rows, _tries = self.database.run_with_retries(
-            execute, timeout_seconds=_DATABASE_TIMEOUT_SECONDS, is_urgent=True
+    def _run(self, operation: Callable[[Connection[Any]], T]) -> T:
+        result, _tries = self.database.run_with_retries(
+            operation, timeout_seconds=_DATABASE_TIMEOUT_SECONDS, is_urgent=True
         )
-        return rows
-
-
-def allow_next_login(connection: Connection[Any], channel: str, account: str) -> None:
-    """Let an account's rejected credentials be tried once more without delay, because an operator has asked for it."""
-    # Roles that were created for 0.7.0 lack the privilege. Their resume must still end the hold.
-    with suppress(InsufficientPrivilege), connection.transaction():
-        connection.execute(
-            f"""UPDATE outbox_provider_records r SET state = jsonb_set(r.state, '{{login,retry_at}}', '0')
-                WHERE r.channel = %s AND {build_account_part_sql("r.provider")} = %s
-                    AND r.state #> '{{login,retry_at}}' IS NOT NULL""",
-            [channel, account],
-        )
+        return result
 
 
 LoginGateFactory = Callable[[str, str, str], LoginGate]
 """Takes a provider's full name, and the checksums of its credentials and of its access token."""
+
+
+def allow_next_login(connection: Connection[Any], channel: str, account: str) -> None:
+    """Let an account's rejected credentials be tried once more without delay, because an operator has asked for it.
+
+    This runs in the operator's transaction, so it changes none of that transaction's settings.
+    """
+    # Roles that were created for 0.7.0 lack the privilege. Their resume must still end the hold.
+    with suppress(InsufficientPrivilege), connection.transaction():
+        rejected = connection.execute(
+            f"""SELECT provider, state ->> 'login' FROM outbox_provider_records
+                WHERE channel = %s AND {build_account_part_sql("provider")} = %s AND state -> 'login' ? 'retry_at'
+                FOR UPDATE""",
+            [channel, account],
+        ).fetchall()
+        for provider, stored in rejected:
+            _save_record(connection, channel, provider, logins.end_wait(_parse_record(stored)))
+
+
+def _save_record(connection: Connection[Any], channel: str, provider: str, record: LoginRecord | None) -> None:
+    """Replace or remove the ``login`` key of a locked row. The other keys belong to ``holds/provider_records.py``."""
+    new_keys = {"login": _serialize_record(record)} if record else {}
+    connection.execute(
+        "UPDATE outbox_provider_records SET state = (state - 'login') || %s WHERE channel = %s AND provider = %s",
+        [Jsonb(new_keys), channel, provider],
+    )
+
+
+def _serialize_record(record: LoginRecord) -> dict[str, object]:
+    """Return the value of the ``login`` key. Workers of 0.8.0 read it too, and expect an unset key to be absent."""
+    stored: dict[str, object] = {"checksum": record.checksum}
+    if record.locked_until is not None:
+        stored["busy_until"] = record.locked_until
+    if rejection := record.rejection:
+        stored["code"] = rejection.code
+        stored["text"] = rejection.text
+        stored["token"] = rejection.token_checksum
+        stored["renewals"] = rejection.rejected_renewals
+        stored["retry_at"] = rejection.retry_at
+    return stored
+
+
+def _parse_record(text: str) -> LoginRecord:
+    stored = from_json(text)
+    rejection = None
+    if "retry_at" in stored:
+        rejection = LoginRejection(
+            code=stored["code"],
+            text=stored["text"],
+            token_checksum=stored["token"],
+            rejected_renewals=stored["renewals"],
+            retry_at=stored["retry_at"],
+        )
+    return LoginRecord(stored["checksum"], locked_until=stored.get("busy_until"), rejection=rejection)

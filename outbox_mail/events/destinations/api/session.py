@@ -199,7 +199,7 @@ class ApiSession:
                 raise copy_error(self._failure)
             self._state = None
             try:
-                with self._gate.take_turn(deadline) if self._gate else nullcontext():
+                with self._gate.hold_login_lock(deadline) if self._gate else nullcontext():
                     state = self._log_in(deadline)
             except ProviderError as failure:
                 self._failure = copy_error(failure)
