@@ -281,7 +281,7 @@ class MessageQueue:
     def put_back(self, message: QueuedMessage, busy: BusyError, now: float) -> list[QueuedMessage]:
         """Put a message that got no slot first in its subqueue. Remove and return those that cannot wait here.
 
-        A subqueue keeps as many messages as it will start within the longest wait, and none once that wait is exceeded.
+        A subqueue keeps as many messages as it will start within the longest wait, and none that has exceeded it.
         """
         # pop() counted the message as started.
         self._started[_get_key(message)].add(-1, now)
@@ -304,8 +304,12 @@ class MessageQueue:
         self._denied_at = now
         started_per_second = self._started[key].read(now)
         max_wait_seconds = self._get_max_wait_seconds(busy, started_per_second)
-        if now - max(message.queued_at, self._limited_since) > max_wait_seconds:
-            return list(self._subqueues.pop(key).messages)
+
+        def is_overdue(each: QueuedMessage) -> bool:
+            return now - max(each.queued_at, self._limited_since) > max_wait_seconds
+
+        if is_overdue(message):
+            return self._remove_from_subqueue(key, is_overdue)
         kept = max(
             _KEPT_FOR_HOST if busy.is_host_stalled else self._capacity, int(started_per_second * max_wait_seconds)
         )
@@ -320,13 +324,7 @@ class MessageQueue:
 
     def remove(self, matches: Callable[[QueuedMessage], bool]) -> list[QueuedMessage]:
         """Remove the matching messages and return them."""
-        removed: list[QueuedMessage] = []
-        for key, subqueue in list(self._subqueues.items()):
-            removed += filter(matches, subqueue.messages)
-            subqueue.messages = deque(each for each in subqueue.messages if not matches(each))
-            if not subqueue.messages:
-                del self._subqueues[key]
-        return removed
+        return [message for key in list(self._subqueues) for message in self._remove_from_subqueue(key, matches)]
 
     def remove_subqueue(self, message: QueuedMessage) -> list[QueuedMessage]:
         """Remove and return the other messages of the subqueue that ``message`` came from."""
@@ -334,6 +332,14 @@ class MessageQueue:
         if subqueue is None:
             return []
         return list(subqueue.messages)
+
+    def _remove_from_subqueue(self, key: _SubqueueKey, matches: Callable[[QueuedMessage], bool]) -> list[QueuedMessage]:
+        subqueue = self._subqueues[key]
+        removed = list(filter(matches, subqueue.messages))
+        subqueue.messages = deque(each for each in subqueue.messages if not matches(each))
+        if not subqueue.messages:
+            del self._subqueues[key]
+        return removed
 
     def _join_subqueue_at_limit(self, message: QueuedMessage, busy: BusyError) -> None:
         """Put a message that got no slot in the subqueue of the limit that it has reached."""

@@ -63,7 +63,12 @@ POLL_SECONDS: Final = 0.05
 _LEARNED_POLL_SECONDS: Final = 0.02
 """The same for a learned concurrency, which is often so low that one idle slot is a large part of the throughput."""
 _LEAD_SECONDS: Final = {Priority.HIGH: 0.25, Priority.NORMAL: 0.07, Priority.BULK: 0.02}
-"""The time by which a reservation may precede its send. A longer time gives precedence in all workers."""
+"""The longest time by which a reservation may precede its send. A longer time gives precedence in all workers.
+
+Each is more than twice the next, so that ``compute_lead_seconds()`` never reverses the priorities.
+"""
+_LEAD_RECOVERY_SECONDS: Final = 0.5
+"""The time after a reservation in which a process regains half of the lead that it has lost."""
 _RESERVATION_TIMEOUT_SECONDS: Final = 1.0
 
 
@@ -98,6 +103,16 @@ class Slot:
         return name in {self.provider, shared_name, self.host} or any(name == limit.domain for limit in self.limits)
 
 
+def compute_lead_seconds(priority: Priority, seconds_without_slot: float) -> float:
+    """Return how long before its send a slot may be reserved.
+
+    The lead is halved by a reservation, and then grows back. The process that has waited longest for a shared rate
+    therefore gets the next slot. With equal leads, the process that asks a millisecond sooner would get every slot.
+    """
+    lost_share = 0.5 / (1 + seconds_without_slot / _LEAD_RECOVERY_SECONDS)
+    return _LEAD_SECONDS[priority] * (1 - lost_share)
+
+
 class RateLimiter:
     """Enforces rate and concurrency limits across all threads and processes that share a store. Thread-safe."""
 
@@ -125,6 +140,8 @@ class RateLimiter:
         self._pause_ends_at: dict[str, float] = {}
         self._denied_at: dict[str, float] = {}
         """The time at which a message last had to wait for a slot of each provider."""
+        self._reserved_at: dict[str, float] = {}
+        """The time of this process's latest reservation under each rate, by the limit's key."""
         self._connection_limits: dict[str, ConnectionLimit] = {}
         self._accepted: defaultdict[str, RecentCount] = defaultdict(RecentCount)
         self._learners: dict[str, dict[Overload, LimitLearner]] = {}
@@ -379,7 +396,6 @@ class RateLimiter:
         return result
 
     def _reserve(self, provider: str, domains: Collection[str], priority: Priority, received_at: float) -> Slot:
-        lead_seconds = _LEAD_SECONDS[priority]
         limits = self._find_limits(provider, domains, priority)
         # The rates of several busy domains are never free at the same moment, so the others are met before the send.
         slowest = max(limits, key=lambda limit: limit.interval_seconds if limit.domain else 0.0, default=None)
@@ -391,6 +407,10 @@ class RateLimiter:
             )
             for limit in limits
         ]
+        now = time.monotonic()
+        rate_keys = [limit.key for limit in limits if limit.interval_seconds]
+        reserved_at = min((self._reserved_at.get(key, -math.inf) for key in rate_keys), default=-math.inf)
+        lead_seconds = compute_lead_seconds(priority, now - reserved_at)
         token = self._make_token() if limits else ""
         slot, result = Slot(provider, limits, token), None
         try:
@@ -402,8 +422,8 @@ class RateLimiter:
                 self._remove_thread(provider)
                 self._release_host(slot)
         if not result.taken:
-            # Idle threads retry late, so that a busy thread gets the slot and batches its claim with its last send.
-            raise _make_busy_error(provider, result, lead_seconds / 2)
+            raise _make_busy_error(provider, result, lead_seconds)
+        self._reserved_at.update(dict.fromkeys(rate_keys, now))
         return slot
 
     def _reserve_host(self, slot: Slot, received_at: float) -> None:

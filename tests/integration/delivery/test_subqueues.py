@@ -186,6 +186,21 @@ def test_more_urgent_email_reserves_a_send_time_ahead_of_other_workers(
     assert caught.value.retry_after_seconds > 1500
 
 
+def test_worker_that_has_just_reserved_leaves_the_next_send_time_to_another(
+    connect_store: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Scale the lead time, so that all of it spans the interval of 1,030 s, but half of it does not.
+    monkeypatch.setattr(rate_limiter, "_LEAD_SECONDS", {Priority.NORMAL: 1500})
+    monkeypatch.setattr(rate_limiter, "_LEAD_RECOVERY_SECONDS", 36_000, raising=False)
+    busy, other = (RateLimiter(RateLimits({"ses": SendLimit(RARELY)}), connect_store()) for _ in range(2))
+    busy.reserve_slot(group := LimitGroup(("ses",)))
+
+    with pytest.raises(BusyError):
+        busy.reserve_slot(group)
+
+    assert other.reserve_slot(group).provider == "ses"
+
+
 def test_no_slot_is_kept_free_once_the_urgent_email_has_one(connect_store: Any) -> None:
     limiter = RateLimiter(RateLimits({"ses": SendLimit(concurrency=2)}), connect_store())
     group = LimitGroup(("ses",))

@@ -64,6 +64,18 @@ def test_whole_subqueue_is_parked_after_the_longest_wait() -> None:
     assert queue.peek(60) is None
 
 
+def test_receipt_is_not_parked_with_the_newsletters_that_have_waited_too_long() -> None:
+    queue = MessageQueue(8, 5)
+    newsletter = add(queue, 3, kind="NEWS")
+    for now in range(6):
+        deny(queue, now)
+    [receipt] = add(queue, 1, kind="RECEIPT")
+    receipt.queued_at = 5.9
+
+    assert deny(queue, 6) == newsletter
+    assert list(queue) == [receipt]
+
+
 def test_stalled_process_keeps_a_subqueue_that_was_moving() -> None:
     queue = MessageQueue(4, 5)
     add(queue, 100)
