@@ -59,10 +59,10 @@ _RETURN_WAIT_SECONDS: Final = 2.0
 """The time after which returning a batch's messages to the relay continues in the background."""
 
 
-def _choose_first_group(channel: ChannelQueue) -> LimitGroup | None:
-    """Return the limit group in which submitted messages start. The caller must hold the pool's lock."""
-    # At a limit, even messages that share one limit group are looked up, because accounts and templates take turns.
-    if channel.queue.is_at_limit(time.monotonic()):
+def _choose_first_group(channel: ChannelQueue, count: int) -> LimitGroup | None:
+    """Return the limit group in which ``count`` submitted messages start. The caller must hold the pool's lock."""
+    # Even messages that share one limit group are looked up, because accounts and templates take turns.
+    if channel.queue.needs_turns(count):
         return UNKNOWN_GROUP
     return limit_groups.get_common_group(channel.pipeline)
 
@@ -142,7 +142,7 @@ class DeliveryQueues:
         with self._lock:
             channel = self._get_channel(delivery)
             channel.wait_for_room(priority, self._timeout_seconds, lambda: self.is_stopping)
-            messages = _make_messages(delivery, priority, ids, batch, _choose_first_group(channel))
+            messages = _make_messages(delivery, priority, ids, batch, _choose_first_group(channel, len(ids)))
             is_queued = self._queue_messages(channel, messages)
         if not is_queued:
             self.refuse_messages(delivery, messages)
@@ -155,7 +155,7 @@ class DeliveryQueues:
         To keep the queue bounded, call this only after checking ``get_capacity()``.
         """
         with self._lock:
-            group = _choose_first_group(self._get_channel(delivery))
+            group = _choose_first_group(self._get_channel(delivery), len(ids))
         self._queue_or_refuse(delivery, _make_messages(delivery, priority, ids, batch, group))
 
     def get_capacity(self, delivery: DeliveryPipeline) -> dict[Priority, int]:

@@ -220,9 +220,9 @@ class MessageQueue:
             subqueue.retry_at = 0.0
         return subqueue is not None
 
-    def is_at_limit(self, now: float) -> bool:
-        """Return whether any subqueue has recently found no free slot, and lets its messages wait here."""
-        return self._max_wait_seconds > 0 and now - self._denied_at <= _LIMITED_SECONDS
+    def needs_turns(self, new_messages: int) -> bool:
+        """Return whether several messages would wait here. A queue that parks them at once has no use for turns."""
+        return self._max_wait_seconds > 0 and (new_messages > 1 or bool(self._subqueues))
 
     def get_room(self, priority: Priority, now: float) -> int:
         """Return how many more messages fit. Less urgent messages, followers and subqueues at a limit take no room."""

@@ -395,12 +395,25 @@ def test_templates_take_turns_at_a_limit(harness: DeliveryHarness, start: Any, m
     assert gate.asked.index(receipt) <= 4
 
 
+def test_templates_take_turns_before_any_slot_has_been_denied(harness: DeliveryHarness, start: Any) -> None:
+    gate, pool = BlockingProvider(harness.provider), start(1)
+    newsletter = enqueue_published(harness, 12)
+    receipt = harness.enqueue(to="buyer@example.com", template=None, subject="Receipt", text="Thank you")
+    gate.places.release(13)
+
+    wait_for_summary(submit_batch(pool, harness.delivery, *newsletter, receipt))
+
+    assert gate.asked == [newsletter[0], receipt, *newsletter[1:]]
+
+
 def test_tasks_that_wait_for_room_enter_in_order(harness: DeliveryHarness, start: Any) -> None:
     gate, pool = BlockingProvider(harness.provider), start(1)
     ids = enqueue_published(harness, 1 + QUEUED_PER_THREAD)
     submit_batch(pool, harness.delivery, *ids)
     wait_until(lambda: gate.asked)
-    waiters = pool.queues.channels[id(harness.delivery)].not_full._waiters
+    channel = pool.queues.channels[id(harness.delivery)]
+    waiters = channel.not_full._waiters
+    channel.queue.add = add = Mock(wraps=channel.queue.add)
 
     with ThreadPoolExecutor(8) as executor:
         for count in range(1, 9):
@@ -410,4 +423,6 @@ def test_tasks_that_wait_for_room_enter_in_order(harness: DeliveryHarness, start
         gate.places.release(len(ids))
 
     wait_until(lambda: len(gate.asked) == len(ids))
-    assert gate.asked == ids
+    # A message is added a second time once its template has been looked up.
+    entered = dict.fromkeys(message.id for call in add.call_args_list for message in call.args[0])
+    assert list(entered) == ids[-8:]
