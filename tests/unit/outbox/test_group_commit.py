@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from unittest.mock import Mock
 
 import pytest
 
@@ -63,6 +64,24 @@ def test_queued_writes_are_batched_and_errors_affect_only_their_batch() -> None:
                 each.result(30)
         assert late.result(30) == "5"
     assert book.groups == [[1], [2, 13, 4], [5]]
+
+
+def test_batch_includes_the_requests_that_arrive_while_its_writer_wakes() -> None:
+    book = BlockingWriter()
+    with ThreadPoolExecutor(3) as pool:
+        first, second = begin(pool, book, 2)
+        # Keep the next writer asleep after it has been chosen.
+        [waiting] = book.commits._waiting
+        real_wakeup, waiting.wakeup = waiting.wakeup, Mock(acquire=waiting.wakeup.acquire)
+        book.may_write.release(3)
+        assert first.result(30) == "1"
+        late = pool.submit(book.commits.submit, 3)
+        wait_until(lambda: any(each.request == 3 for each in book.commits._waiting))
+
+        real_wakeup.release()
+
+        assert [second.result(30), late.result(30)] == ["2", "3"]
+    assert book.groups == [[1], [2, 3]]
 
 
 def test_writes_continue_after_error() -> None:
