@@ -83,7 +83,8 @@ class EventAccountClient:
             self.provider = AccountProvider(full_name, refusal, settings_checksum=checksum)
             return
         gate = None
-        # A login function that finds its credentials elsewhere may have new ones at any time.
+        # Limit logins only if the account supplies `credentials`. Otherwise we cannot tell when they change, and
+        # would delay a corrected password.
         if create_gate and settings.credentials:
             # Like an access token, a header may be new in every answer.
             checksum = compute_checksum(salt, settings.url, settings.credentials)

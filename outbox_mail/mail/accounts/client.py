@@ -146,7 +146,8 @@ class AccountClient:
     def _handle_send_error(self, error: ProviderError) -> None:
         self._record_refusal(error)
         self._reword_error(error)
-        # The password may be changed while connections that have logged in with it are still open.
+        # If the password was changed on the server, open connections still work, but a new one is rejected. That
+        # login did not take the lock, so its rejection is recorded here.
         if self._gate and error.is_login_rejected:
             self._logged_in_until = -math.inf
             self._gate.record_rejection(error)

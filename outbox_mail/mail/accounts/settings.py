@@ -28,7 +28,7 @@ class SmtpAccount:
     password: str | None = field(default=None, repr=False)
     """The password. Credentials are never sent to a public address without TLS."""
     access_token: str | None = field(default=None, repr=False)
-    """An OAuth 2 access token that is valid for 15 more minutes. Exchange rejects one up to ten minutes early."""
+    """An OAuth 2 access token that is valid for at least 15 minutes. Exchange rejects one up to ten minutes early."""
     allow: Sequence[str] = ()
     """The private networks, addresses and host names that may be connected to. Never let a tenant set this."""
     default_sender: str | None = None

@@ -209,7 +209,10 @@ class FailurePolicy:
     def _schedule_next_probe(
         self, circuit: OpenCircuit | None, attempt: DeliveryAttempt, now: float
     ) -> OpenCircuit | None:
-        """Return the circuit after a failure. A failed probe ends a stop, unless its own failure renews the stop."""
+        """Return the circuit after a failure. A failed probe doubles the delay, up to ``longest_seconds``.
+
+        It also ends a stop, unless its own failure renews the stop.
+        """
         if circuit is None or circuit.probe_id != attempt.message_id:
             return circuit
         if circuit.probe_at > now:

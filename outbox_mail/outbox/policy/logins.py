@@ -4,8 +4,11 @@ Many accounts use the same server, which may ban the workers' address after a fe
 share one ``LoginRecord`` for each account at each provider. All functions here are pure, and
 ``deliver/account_logins.py`` applies them under a row lock.
 
+These rules apply to an SMTP account with a user name, and to a destination's login function if the account supplies
+``credentials``. API keys, and headers that are sent without a login, are limited only by the circuit breaker.
+
 An account makes one login at a time. A worker holds the account's *login lock* until its login ends, or for 10 s at
-most.
+most. A worker whose SMTP login has just succeeded opens further connections without the lock.
 
 **A rejected password** may be tried again after ``first_retry_seconds``, which is the ``probe_first_seconds`` setting
 and defaults to 10. After each further rejection, it must wait for 301 s. It is thus tried at most three times in any
@@ -17,9 +20,9 @@ ten minutes::
     12:05:11      12:10:12
 
 **A rejected access token** waits just as a password does, but the application may supply another token at any time.
-A *renewal* is a login whose token differs from the one that was last rejected. Renewals need not wait until two of
-them have been rejected. From then on, each rejection makes every token wait for 602 s, because a server that has
-disabled the mailbox refuses them all::
+A *renewal* is a login whose token differs from the one that was last rejected. The first two renewals may be tried at
+once. If both are rejected, every token must wait for 602 s after each rejection, because a server that has disabled
+the mailbox refuses them all::
 
     Rejected at   Token   Same token from   Another token from
     12:00:00      A       12:00:10          at once
@@ -28,12 +31,13 @@ disabled the mailbox refuses them all::
     12:10:06      D       12:20:08          12:20:08
 
 These are the earliest times, and nothing here starts a login. A rejection opens the account's circuit breaker, so the
-next login is usually made by the first probe after that time. An earlier probe fails with the stored rejection, and
-does not contact the server.
+next login is usually made by the first probe after that time. A probe is a trial send, which ``failures.py``
+schedules. An earlier probe fails with the stored rejection, and does not contact the server.
 
 A successful login forgets all rejections. So does a login with a changed password, user name or server, which never
-waits. An operator who resumes the account ends the current wait, but the rejections still count towards the next one.
-A login that fails for another reason, such as a timeout, is not a rejection and changes no wait.
+waits. An operator who closes the account's circuit breaker, for example with the console's retry action, ends the current
+wait, but the rejections still count towards the next one. Ending a pause changes no wait. Neither does a login that
+fails for another reason, such as a timeout.
 """
 
 from __future__ import annotations
@@ -68,9 +72,9 @@ class LoginRejection:
     token_checksum: str
     """Identifies the token that was rejected."""
     rejected_renewals: int
-    """The number of rejections, up to and including this one, whose token differed from that of the one before."""
+    """The number of renewals that have been rejected. Rejections of the tokens A, A, B and C count as two."""
     retry_at: float
-    """The time from which the same password and token may be tried again."""
+    """The earliest time for another login with this token, or with any token once two renewals have been rejected."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -155,7 +159,7 @@ def record_rejection(
 
 
 def end_wait(record: LoginRecord) -> LoginRecord:
-    """Return the record after an operator has resumed the account, which lets any token be tried at once."""
+    """Return the record after an operator has closed the circuit breaker, which lets any token be tried at once."""
     if record.rejection is None:
         return record
     return replace(record, rejection=replace(record.rejection, retry_at=0))
