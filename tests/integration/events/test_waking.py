@@ -266,6 +266,22 @@ def test_sweep_speeds_up_after_a_sign_of_missed_wake_ups(shop: Shop, sign: str, 
 
 
 @pytest.mark.usefixtures("small_pages")
+def test_sweep_stays_slow_if_it_meets_a_delivery_that_has_yet_to_be_checked(shop: Shop) -> None:
+    reject_long_ago(shop)
+    place_orders(shop, range(1, 9), after=[CUSTOMER])
+    waker = park(shop)
+    product = shop.emit("product.saved", PRODUCT)
+    place_orders(shop, range(1), after=[PRODUCT])
+    poll(shop)
+    shop.worker.deliver(product)
+
+    assert [waker.sweep(shop.relay) for _ in range(3)] == [IDLE_SECONDS] * 3
+
+    waker.wake(shop.relay)
+    assert count_parked(shop.relay) == 8
+
+
+@pytest.mark.usefixtures("small_pages")
 def test_sweep_ends_the_waits_if_the_operator_may_not_mark_them(shop: Shop) -> None:
     shop.connection.execute(f"REVOKE ALL (waits_for) ON {EVENTS.table} FROM outbox_console")
     customer = reject_long_ago(shop)
