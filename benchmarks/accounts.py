@@ -63,7 +63,9 @@ _LATENCY_MS: Final = 10
 """With four sends at once, this makes the large backlog last for at least 250 s on any machine."""
 _HOST_CASE_ACCOUNTS: Final = 1000
 _STRANDED_ROWS: Final = 20
-_HOLD_TIMEOUT_SECONDS: Final = 4 * _SEND_DEADLINE_SECONDS
+_TIMEOUTS_BEFORE_HOLD: Final = 5
+_HOLD_TIMEOUT_SECONDS: Final = (_TIMEOUTS_BEFORE_HOLD + 1) * _SEND_DEADLINE_SECONDS
+"""A hanging account on a busy host has one thread, so its sends time out one by one. One more deadline is the margin."""
 _DESTINATIONS: Final = """
 [destinations.market]
 url = "https://127.0.0.1:{port}"
