@@ -147,6 +147,13 @@ def events() -> Contender:
     )
 
 
+def events_with_concurrency() -> Contender:
+    """Describe the same service, with ``concurrency = 48`` for its destination."""
+    default = events()
+    destinations = {"OUTBOX_MAIL_DESTINATIONS": str(ROOT / "benchmarks" / "limited_destination.toml")}
+    return replace(default, name="concurrency = 48", environment={**default.environment, **destinations})
+
+
 def celery_with_requests(pool: str, concurrency: int, workers: int = 1, prefetch_multiplier: int = 4) -> Contender:
     """Describe Celery without a database, posting events with requests."""
     program = [str(peers_python()), "-m", "benchmarks.peers.celery_requests"]

@@ -1,6 +1,7 @@
 """Compare end-to-end event delivery to a fast HTTP server with Celery and requests.
 
-The method is the same as in ``send``. Both sign their events, but only our service preserves their order.
+The method is the same as in ``send``. Both sign their events, but only our service preserves their order. The
+service runs twice: at default settings, and with ``concurrency = 48`` for its destination.
 """
 
 from __future__ import annotations
@@ -51,7 +52,8 @@ def main(arguments: list[str] | None = None) -> int:
             running.enter_context(runner(contenders.celery_with_requests(*pool), round(8000 * args.scale)))
             for pool in (CELERY_POOLS if args.pools else [BEST_POOL])
         ]
-        mine = [] if args.pools else [running.enter_context(runner(contenders.events(), round(EVENTS * args.scale)))]
+        services = [] if args.pools else [contenders.events(), contenders.events_with_concurrency()]
+        mine = [running.enter_context(runner(each, round(EVENTS * args.scale))) for each in services]
         race([*mine, *peers], turn_seconds=TURN_SECONDS)
         for each in (*mine, *peers):
             print_result(each)
@@ -60,6 +62,7 @@ def main(arguments: list[str] | None = None) -> int:
         ratios = {
             "vs_celery_with_requests": mine[0].rate / peers[0].rate,
             "cpu_vs_celery_with_requests": mine[0].cpu_ms() / peers[0].cpu_ms(),
+            "concurrency_48_vs_celery_with_requests": mine[1].rate / peers[0].rate,
         }
     return report("events", ratios, TARGETS, as_json=args.json, full_size=args.scale >= 1)
 

@@ -14,7 +14,6 @@ from typing import Final
 from benchmarks import contenders
 from benchmarks.events import TURN_SECONDS, print_result
 from benchmarks.harness import AtMost, Target, build_parser, report
-from benchmarks.infrastructure import ROOT
 from benchmarks.interleaved_runner import prepare_runner, race, start_alone
 
 TARGETS: Final[dict[str, Target]] = {"cpu_vs_no_limit": AtMost(1.1)}
@@ -23,12 +22,7 @@ EVENTS: Final = 7000
 
 def measure(events: int) -> dict[str, float]:
     """Run both copies and return the limited one's figures relative to the other's."""
-    service = contenders.events()
-    destinations = {"OUTBOX_MAIL_DESTINATIONS": str(ROOT / "benchmarks" / "limited_destination.toml")}
-    systems = [
-        replace(service, name="no limit"),
-        replace(service, name="concurrency = 48", environment={**service.environment, **destinations}),
-    ]
+    systems = [replace(contenders.events(), name="no limit"), contenders.events_with_concurrency()]
     with ExitStack() as running:
         starters = [running.enter_context(prepare_runner(each, events)) for each in systems]
         unlimited, limited = [start_alone(each) for each in starters]
