@@ -65,7 +65,7 @@ _HOST_CASE_ACCOUNTS: Final = 1000
 _STRANDED_ROWS: Final = 20
 _TIMEOUTS_BEFORE_HOLD: Final = 5
 _HOLD_TIMEOUT_SECONDS: Final = (_TIMEOUTS_BEFORE_HOLD + 1) * _SEND_DEADLINE_SECONDS
-"""A hanging account on a busy host has one thread, so its sends time out one by one. One more deadline is the margin."""
+"""A hanging account on a busy host has one thread, so its sends time out one by one. The margin is one timeout."""
 _DESTINATIONS: Final = """
 [destinations.market]
 url = "https://127.0.0.1:{port}"

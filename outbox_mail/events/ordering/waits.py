@@ -57,7 +57,8 @@ RECHECK_SQL: Final = f"""{_CHECK}
 SWEEP_SQL: Final = f"""{_CHECK}
     UPDATE {EVENTS.table} m SET waits_for = NULL,
         hold_id = CASE WHEN m.id IN (SELECT c.id FROM checked c WHERE c.waits_for IS NOT NULL) THEN m.hold_id END
-    WHERE m.id = ANY (ARRAY({_LOCK_CHECKED} WHERE c.recorded IS NOT NULL AND c.waits_for IS DISTINCT FROM c.recorded))"""
+    WHERE m.id = ANY (ARRAY(
+        {_LOCK_CHECKED} WHERE c.recorded IS NOT NULL AND c.waits_for IS DISTINCT FROM c.recorded))"""
 """Like ``RECHECK_SQL``, but only clears a stale value, so that the next check also raises the blocker's priority.
 
 It skips the deliveries that have yet to be checked. The relay takes a release by the sweep as a sign of missed

@@ -35,9 +35,9 @@ next login is usually made by the first probe after that time. A probe is a tria
 schedules. An earlier probe fails with the stored rejection, and does not contact the server.
 
 A successful login forgets all rejections. So does a login with a changed password, user name or server, which never
-waits. An operator who closes the account's circuit breaker, for example with the console's retry action, ends the current
-wait, but the rejections still count towards the next one. Ending a pause changes no wait. Neither does a login that
-fails for another reason, such as a timeout.
+waits. An operator who closes the account's circuit breaker, for example with the console's retry action, ends the
+current wait, but the rejections still count towards the next one. Ending a pause changes no wait. Neither does a login
+that fails for another reason, such as a timeout.
 """
 
 from __future__ import annotations
