@@ -308,6 +308,9 @@ def lift_hold(
         parameters = {"starts_at": starts_at, "kind": kind}
     parameters.update(scope=scope, value=value)
     with connection.transaction():
+        # A worker locks a provider's record before its circuit breaker, so the opposite order could deadlock.
+        if kind in {None, HoldKind.BREAKER} and (account := get_hold_account(scope, value)):
+            allow_next_login(connection, outbox.name, account)
         expired = []
         ended = []
         if starts_at is None:
@@ -325,8 +328,6 @@ def lift_hold(
             if connection.execute(is_closed, parameters).rowcount:
                 return _build_resume_result(connection, outbox, scope, value, freed=0, cancelled=[])
             raise _build_not_found_error(connection, scope, value, outbox)
-        if kind in {None, HoldKind.BREAKER} and (account := get_hold_account(scope, value)):
-            allow_next_login(connection, outbox.name, account)
         about = redact_hold_target(outbox, scope, value) | _describe_ending([kind for *_, kind in ended], cancelled)
         entry = audit_log.add_entry(
             connection,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
@@ -13,12 +14,19 @@ import pytest
 from psycopg import Connection
 
 from outbox_mail.errors import ErrorClass, ProviderError
+from outbox_mail.events.outbox import EVENTS
+from outbox_mail.operations.holds.listing import list_holds
+from outbox_mail.operations.holds.pause_resume import lift_hold
 from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.deliver import account_logins
 from outbox_mail.outbox.deliver.account_logins import LoginGate, allow_next_login
 from outbox_mail.outbox.deliver.provider import Deadline
+from outbox_mail.outbox.holds import circuit_breaker
 from outbox_mail.outbox.policy import logins
+from outbox_mail.outbox.policy.model import OpenCircuit
+from outbox_mail.outbox.records import AttemptFailure
 from outbox_mail.outbox.signals import Signals
+from outbox_mail.testing.waiting import wait_until
 from tests.support.fixtures.pooler import pooler
 from tests.support.logins import build_role_url
 
@@ -151,3 +159,25 @@ def test_operator_ends_the_waits_of_one_account(create_gate: CreateGate, databas
         assert operator.execute("SHOW synchronous_commit").fetchone() == ("on",)
 
     assert [try_login(gate) for gate in gates] == ["accepted", "accepted", "http_401"]
+
+
+def test_resume_does_not_deadlock_with_a_worker_that_records_a_failure(
+    database_url: str, connection: Connection[Any]
+) -> None:
+    with closing(Database(database_url, Signals(), process="test", pool_size=1, timeout_seconds=60)) as database:
+        try_login(LoginGate(database, "events", 3600, "erp/acme", "password", "token"), is_rejected=True)
+    circuit = OpenCircuit(time.time(), 10, time.time() + 10, None, None, True)
+    failure = AttemptFailure(ErrorClass.OPERATOR, "http_401", "wrong password", "erp/acme")
+    circuit_breaker.open_circuit(connection, EVENTS, "erp/acme", circuit, failure)
+    is_waiting = "SELECT FROM pg_locks WHERE NOT granted AND pg_backend_pid() = ANY (pg_blocking_pids(pid))"
+
+    with psycopg.connect(database_url, autocommit=True) as operator, ThreadPoolExecutor() as threads:
+        # A worker locks the provider's record, and then its circuit breaker.
+        with connection.transaction():
+            connection.execute("SELECT FROM outbox_provider_records FOR UPDATE")
+            resume = threads.submit(lift_hold, operator, "account", "acme", by="ayse", outbox=EVENTS)
+            wait_until(lambda: connection.execute(is_waiting).rowcount, 10, "the resume's wait")
+            assert circuit_breaker.lock_circuit(connection, EVENTS, "erp/acme")
+        resume.result()
+
+    assert list_holds(connection, EVENTS) == []
