@@ -2,20 +2,24 @@
 
 from __future__ import annotations
 
+import json
 import re
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import httpx
 import psycopg
 import pytest
 from sqlalchemy import create_engine
-from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sessionmaker
 
 from outbox_mail import enqueue
 from outbox_mail.testing.sink import Sink
+from outbox_mail.testing.syncs import run_sync
 from outbox_mail.testing.waiting import wait_until
 from tests.support.handles import driver_url
+from tests.support.receiver_process import read_snippet
 from tests.support.tutorials import TutorialRunner
 
 
@@ -29,6 +33,23 @@ class Order(Base):
     status: Mapped[str]
 
 
+class SyncedBase(DeclarativeBase):
+    pass
+
+
+class SyncedCustomer(SyncedBase):
+    __tablename__ = "customers"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    name: Mapped[str]
+
+
+class SyncedOrder(SyncedBase):
+    __tablename__ = "orders"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    customer_id: Mapped[int]
+    status: Mapped[str]
+
+
 def test_example_commits_the_order_email_and_event(
     root: Path, database_url: str, connection: psycopg.Connection[Any]
 ) -> None:
@@ -36,7 +57,7 @@ def test_example_commits_the_order_email_and_event(
     Base.metadata.create_all(engine)
     connection.execute("ALTER SEQUENCE orders_id_seq RESTART WITH 41")
     names: dict[str, Any] = {"Session": Session, "engine": engine}
-    example, _ = re.findall(r"```python\n(.*?)```", (root / "README.md").read_text(), re.DOTALL)
+    example, _, _ = re.findall(r"```python\n(.*?)```", (root / "README.md").read_text(), re.DOTALL)
     for name, email in (("can", "can@example.com"), ("ayse@old-job.example", "ayse@example.com")):
         customer = SimpleNamespace(name=name, email=email)
         exec(example, names | {"customer": customer, "order": Order(status="placed")})
@@ -59,13 +80,39 @@ def test_example_commits_the_order_email_and_event(
 def test_second_example_cancels_the_reminder_and_prints_the_states(
     root: Path, connection: psycopg.Connection[Any], capsys: pytest.CaptureFixture[str]
 ) -> None:
-    _, example = re.findall(r"```python\n(.*?)```", (root / "README.md").read_text(), re.DOTALL)
+    _, example, _ = re.findall(r"```python\n(.*?)```", (root / "README.md").read_text(), re.DOTALL)
     for template in ("ORDER_CONFIRMED", "PAYMENT_REMINDER"):
         enqueue(connection, to="ayse@example.com", template=template, entity=("order", 42))
 
     exec(example, {"session": connection, "order": SimpleNamespace(id=42)})
 
     assert capsys.readouterr().out == "ORDER_CONFIRMED waiting\nPAYMENT_REMINDER cancelled\n"
+
+
+def test_sync_example_creates_the_customer_before_its_order(root: Path, database_url: str) -> None:
+    engine = create_engine(driver_url(database_url, "psycopg"))
+    SyncedBase.metadata.create_all(engine)
+    names: dict[str, Any] = {"Customer": SyncedCustomer, "Order": SyncedOrder, "Session": sessionmaker(engine)}
+    *_, example = re.findall(r"```python\n(.*?)```", (root / "README.md").read_text(), re.DOTALL)
+    exec(read_snippet(root, "api", "keep-an-erp-in-step") + example, names)
+    records = {"/customers": [], "/orders": []}
+
+    def answer(request: httpx.Request) -> httpx.Response:
+        path = request.url.path
+        if request.method == "POST":
+            records[path].append({"id": f"{path[1]}1", **json.loads(request.content)})
+            return httpx.Response(201, json=records[path][-1])
+        return httpx.Response(200, json=records["/customers"][0] if path == "/customers/c1" else records[path])
+
+    with names["Session"].begin() as session:
+        session.add_all([SyncedOrder(id=41, customer_id=7, status="placed"), SyncedCustomer(id=7, name="Ada")])
+    run_sync(names["erp"], transport=answer)
+    engine.dispose()
+
+    assert records == {
+        "/customers": [{"id": "c1", "reference": "7", "name": "Ada"}],
+        "/orders": [{"id": "o1", "reference": "41", "customer": "c1", "status": "placed"}],
+    }
 
 
 @pytest.mark.timeout(600)
