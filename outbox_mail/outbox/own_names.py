@@ -4,7 +4,9 @@ A *name* is an entity's id, an idempotency key, an ordering key or a suppressed 
 account, U+001F and the name, so indexes, locks and queries keep two accounts' order 17 apart without knowing about
 accounts. Every release rejects control characters in names, so a *shared name* never has that form.
 
-Only this module builds the stored form or takes it apart, in Python and in SQL. Users must never see it.
+In this package, only this module builds the stored form or takes it apart. The SQL function that cancels emails also
+builds it, and so do applications that insert rows with SQL, so the form can never change. Statuses, commands, the
+console and receivers show only the plain name.
 """
 
 from __future__ import annotations
