@@ -194,6 +194,9 @@ class ApiServer:
         with self._lock:
             self.connections += 1
             self._open.add(connection)
+        # A connection that is accepted during the shutdown would keep its thread, and so the shutdown, waiting.
+        if self.stopping.is_set():
+            self.close_connections()
 
     opened = register_connection  # Alias for compatibility with 0.2.
 
