@@ -35,7 +35,7 @@ class History:
         self._fault: str | None = None
         self._rows = shop.read_rows()
         self._changed: set[Field] = set()
-        """The fields that the application has changed in this round."""
+        """The fields whose change by the application may not have been written yet."""
         self._allowed: dict[Field, list[Any]] = {}
         """The allowed values of the fields that the ERP's users changed last."""
         self._documents: dict[int, dict[str, Any]] = {}
@@ -67,7 +67,12 @@ class History:
         else:
             shop.sync.catch_up()
         shop.wait_for()
-        self._changed.clear()
+        # A cancelled order's other fields are not written, so their changes may be outstanding when it is reopened.
+        self._changed = {
+            (kind, id_, name)
+            for kind, id_, name in self._changed
+            if name != "status" and self._rows[kind, id_].get("status") == "cancelled"
+        }
 
     def check(self) -> None:
         """Assert that each row has one record with the right values, and that the ERP's own documents are intact."""

@@ -149,6 +149,22 @@ def test_field_is_written_again_after_a_lost_response(shop: LocalShop) -> None:
     assert shop.get_record("customer", 7)["name"] == "A name"
 
 
+def test_unanswered_field_that_became_on_create_is_written_when_it_is_ordinary_again(shop: LocalShop) -> None:
+    shop.deploy_with_first_order()
+    shop.erp.lose_response("POST", "orders")
+    shop.save("order", 1, customer_id=7, note="Gift")
+    shop.attempt_each()
+    shop.save("order", 1, status="cancelled")
+    shop.age_creations(3600)
+    assert shop.deliver() == []
+    shop.edit_record("order", 1, note="The clerk's")
+
+    shop.save("order", 1, status="open")
+
+    assert shop.deliver() == []
+    assert shop.get_record("order", 1)["note"] == "Gift"
+
+
 def test_change_that_starts_during_a_write_and_is_then_undone_is_still_written(shop: LocalShop) -> None:
     shop.deploy_with_first_order()
     shop.save("customer", 7, name="Ada")
