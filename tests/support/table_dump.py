@@ -6,8 +6,10 @@ from typing import Any
 
 import psycopg
 
+# The planner may check the privilege before the schema, so the table's name must be qualified.
 _COLUMNS = """SELECT table_name, string_agg(quote_ident(column_name), ', ') FROM information_schema.columns
-    WHERE table_schema = 'public' AND has_column_privilege(quote_ident(table_name), column_name, 'SELECT')
+    WHERE table_schema = 'public'
+        AND has_column_privilege(quote_ident(table_schema) || '.' || quote_ident(table_name), column_name, 'SELECT')
     GROUP BY table_name"""
 
 
