@@ -59,10 +59,10 @@ _RETURN_WAIT_SECONDS: Final = 2.0
 """The time after which returning a batch's messages to the relay continues in the background."""
 
 
-def _choose_first_group(channel: ChannelQueue, count: int) -> LimitGroup | None:
+def _choose_first_group(channel: ChannelQueue, priority: Priority, count: int) -> LimitGroup | None:
     """Return the limit group in which ``count`` submitted messages start. The caller must hold the pool's lock."""
     # Even messages that share one limit group are looked up, because accounts and templates take turns.
-    if channel.queue.needs_turns(count):
+    if channel.queue.needs_turns(priority, count):
         return UNKNOWN_GROUP
     return limit_groups.get_common_group(channel.pipeline)
 
@@ -142,7 +142,7 @@ class DeliveryQueues:
         with self._lock:
             channel = self._get_channel(delivery)
             channel.wait_for_room(priority, self._timeout_seconds, lambda: self.is_stopping)
-            messages = _make_messages(delivery, priority, ids, batch, _choose_first_group(channel, len(ids)))
+            messages = _make_messages(delivery, priority, ids, batch, _choose_first_group(channel, priority, len(ids)))
             is_queued = self._queue_messages(channel, messages)
         if not is_queued:
             self.refuse_messages(delivery, messages)
@@ -155,7 +155,7 @@ class DeliveryQueues:
         To keep the queue bounded, call this only after checking ``get_capacity()``.
         """
         with self._lock:
-            group = _choose_first_group(self._get_channel(delivery), len(ids))
+            group = _choose_first_group(self._get_channel(delivery), priority, len(ids))
         self._queue_or_refuse(delivery, _make_messages(delivery, priority, ids, batch, group))
 
     def get_capacity(self, delivery: DeliveryPipeline) -> dict[Priority, int]:
@@ -236,7 +236,11 @@ class DeliveryQueues:
             else:
                 waiting.append(each)
         # This thread looks at the queue next, and continues the chain itself.
-        self._queue_or_refuse(message.pipeline, waiting, wakes_thread=False)
+        with self._lock:
+            channel.queue.finish_lookup(message.priority)
+            is_queued = self._queue_messages(channel, waiting, wakes_thread=False)
+        if not is_queued:
+            self.refuse_messages(message.pipeline, waiting)
 
     def queue_for_isolation(self, channel: ChannelQueue, message: QueuedMessage) -> bool:
         """Queue a suspected poison message. Return False if it is already queued or the pool is shutting down."""
@@ -308,11 +312,9 @@ class DeliveryQueues:
         if not is_published:
             pipeline.unpublish([id_])
 
-    def _queue_or_refuse(
-        self, pipeline: DeliveryPipeline, messages: Sequence[QueuedMessage], *, wakes_thread: bool = True
-    ) -> None:
+    def _queue_or_refuse(self, pipeline: DeliveryPipeline, messages: Sequence[QueuedMessage]) -> None:
         with self._lock:
-            is_queued = self._queue_messages(self._get_channel(pipeline), messages, wakes_thread=wakes_thread)
+            is_queued = self._queue_messages(self._get_channel(pipeline), messages)
         if not is_queued:
             self.refuse_messages(pipeline, messages)
 

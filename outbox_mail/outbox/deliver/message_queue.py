@@ -20,7 +20,7 @@ The messages that wait for the same one have their own subqueue.
 from __future__ import annotations
 
 import math
-from collections import defaultdict, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from itertools import chain, count
@@ -171,6 +171,8 @@ class MessageQueue:
         """A subqueue is deleted with its last message, because ``peek()`` and ``get_ready_at()`` expect one."""
         self._started: defaultdict[_SubqueueKey, RecentCount] = defaultdict(lambda: RecentCount(_LIMITED_SECONDS))
         self._denied_at = self._limited_since = -math.inf
+        self._lookups: Counter[Priority] = Counter()
+        """The lookups of limit groups in progress. Their messages have left the queue, but are still waiting."""
 
     def __iter__(self) -> Iterator[QueuedMessage]:
         """Yield all queued messages, in no particular order."""
@@ -220,9 +222,16 @@ class MessageQueue:
             subqueue.retry_at = 0.0
         return subqueue is not None
 
-    def needs_turns(self, new_messages: int) -> bool:
-        """Return whether several messages would wait here. A queue that parks them at once has no use for turns."""
-        return self._max_wait_seconds > 0 and (new_messages > 1 or bool(self._subqueues))
+    def needs_turns(self, priority: Priority, new_messages: int) -> bool:
+        """Return whether several messages of one priority would wait. A queue that parks them has no use for turns."""
+        if self._max_wait_seconds <= 0:
+            return False
+        is_any_waiting = self._lookups[priority] > 0 or any(key.priority == priority for key in self._subqueues)
+        return is_any_waiting or new_messages > 1
+
+    def finish_lookup(self, priority: Priority) -> None:
+        """End the lookup that began when ``pop()`` removed a message whose limit group was unknown."""
+        self._lookups[priority] -= 1
 
     def get_room(self, priority: Priority, now: float) -> int:
         """Return how many more messages fit. Less urgent messages, followers and subqueues at a limit take no room."""
@@ -271,6 +280,8 @@ class MessageQueue:
         key = _get_key(message)
         subqueue = self._subqueues[key]
         subqueue.messages.popleft()
+        if message.group is UNKNOWN_GROUP:
+            self._lookups[message.priority] += 1
         message.followed_id, message.follows_id = message.follows_id, None
         self._started[_get_key(message)].add(1, now)
         if subqueue.interval_seconds:

@@ -406,14 +406,29 @@ def test_templates_take_turns_before_any_slot_has_been_denied(harness: DeliveryH
     assert gate.asked == [newsletter[0], receipt, *newsletter[1:]]
 
 
+def test_urgent_email_needs_no_lookup_because_of_less_urgent_ones(
+    harness: DeliveryHarness, start: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    gate, pool = BlockingProvider(harness.provider), start(1)
+    newsletter, [urgent] = enqueue_published(harness, 3), enqueue_published(harness, 1)
+    submit_batch(pool, harness.delivery, *newsletter)
+    wait_until(lambda: gate.asked)
+    monkeypatch.setattr(limit_groups, "find_groups", find_groups := Mock(wraps=limit_groups.find_groups))
+
+    pool.queues.submit(harness.delivery, Priority.HIGH, [urgent])
+    gate.places.release(4)
+
+    wait_until(lambda: len(gate.asked) == 4)
+    assert gate.asked[1] == urgent
+    find_groups.assert_not_called()
+
+
 def test_tasks_that_wait_for_room_enter_in_order(harness: DeliveryHarness, start: Any) -> None:
     gate, pool = BlockingProvider(harness.provider), start(1)
     ids = enqueue_published(harness, 1 + QUEUED_PER_THREAD)
     submit_batch(pool, harness.delivery, *ids)
     wait_until(lambda: gate.asked)
-    channel = pool.queues.channels[id(harness.delivery)]
-    waiters = channel.not_full._waiters
-    channel.queue.add = add = Mock(wraps=channel.queue.add)
+    waiters = pool.queues.channels[id(harness.delivery)].not_full._waiters
 
     with ThreadPoolExecutor(8) as executor:
         for count in range(1, 9):
@@ -423,6 +438,4 @@ def test_tasks_that_wait_for_room_enter_in_order(harness: DeliveryHarness, start
         gate.places.release(len(ids))
 
     wait_until(lambda: len(gate.asked) == len(ids))
-    # A message is added a second time once its template has been looked up.
-    entered = dict.fromkeys(message.id for call in add.call_args_list for message in call.args[0])
-    assert list(entered) == ids[-8:]
+    assert gate.asked == ids
