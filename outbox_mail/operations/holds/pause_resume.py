@@ -7,7 +7,7 @@ from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
 from typing import Any, Final
 
-from psycopg import Connection
+from psycopg import Connection, Rollback
 from psycopg.rows import class_row
 
 from outbox_mail.constants import HELD_BY_DESTINATIONS_FILE
@@ -325,9 +325,10 @@ def lift_hold(
         if not ended:
             # A script may resume an account and then its provider, although the first call has closed that breaker.
             is_closed = f"SELECT FROM {outbox.holds} h WHERE {_IS_NAMED} AND {IS_ACCOUNT_BREAKER} AND h.until <= now()"
-            if connection.execute(is_closed, parameters).rowcount:
-                return _build_resume_result(connection, outbox, scope, value, freed=0, cancelled=[])
-            raise _build_not_found_error(connection, scope, value, outbox)
+            if not connection.execute(is_closed, parameters).rowcount:
+                raise _build_not_found_error(connection, scope, value, outbox)
+            # A resume that ends nothing is not audited, so it must not end the login's wait either.
+            raise Rollback
         about = redact_hold_target(outbox, scope, value) | _describe_ending([kind for *_, kind in ended], cancelled)
         entry = audit_log.add_entry(
             connection,
@@ -337,6 +338,8 @@ def lift_hold(
             reason=validate_reason(reason),
             about=about,
         )
+    if not ended:
+        return _build_resume_result(connection, outbox, scope, value, freed=0, cancelled=[])
     freed = sum(_release_and_delete_hold(connection, outbox, id_) for id_, _, _ in ended)
     # No message can fail over to the provider of one account.
     if scope == HoldScope.PROVIDER and parse_provider_name(value).account is None:

@@ -181,3 +181,17 @@ def test_resume_does_not_deadlock_with_a_worker_that_records_a_failure(
         resume.result()
 
     assert list_holds(connection, EVENTS) == []
+
+
+def test_resume_that_ends_no_hold_leaves_the_login_wait(create_gate: CreateGate, connection: Connection[Any]) -> None:
+    gate = create_gate()
+    try_login(gate, is_rejected=True)
+    circuit = OpenCircuit(time.time(), 10, time.time() + 10, None, None, True)
+    failure = AttemptFailure(ErrorClass.OPERATOR, "http_401", "wrong password", "erp/acme")
+    circuit_breaker.open_circuit(connection, EVENTS, "erp/acme", circuit, failure)
+    lift_hold(connection, "provider", "erp/acme", by="ayse", outbox=EVENTS)
+    try_login(gate, is_rejected=True)
+
+    lift_hold(connection, "provider", "erp/acme", by="ayse", outbox=EVENTS)
+
+    assert try_login(gate) == "http_401"
