@@ -129,6 +129,7 @@ def test_0_7_0_cancels_emails_before_and_after_the_migration(format_19_release: 
         ("format_15_release", "0018"),
         ("format_17_release", "0020"),
         ("format_19_release", "0022"),
+        ("format_20_release", "0023"),
     ],
 )
 def test_tables_from_the_metadata_of_a_release_are_upgraded(

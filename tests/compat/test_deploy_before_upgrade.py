@@ -135,7 +135,9 @@ def check_periodic_jobs(new: Deployment, templates: Path) -> None:
 
 @pytest.mark.release
 @pytest.mark.parametrize(
-    ("new", "is_migrated"), [("0.6.0", True), (PREVIOUS_VERSION, False), (PREVIOUS_VERSION, True)], indirect=["new"]
+    ("new", "is_migrated"),
+    [("0.6.0", True), ("0.7.0", False), ("0.7.0", True), (PREVIOUS_VERSION, False), (PREVIOUS_VERSION, True)],
+    indirect=["new"],
 )
 def test_every_component_works(new: Deployment, hello: Path, is_migrated: bool) -> None:
     if is_migrated:

@@ -108,6 +108,7 @@ def test_rollback_to_this_release_needs_no_change_to_the_entry_point(
     [
         pytest.param("0.3.0", 1, marks=pytest.mark.release),
         pytest.param("0.6.0", 0, marks=pytest.mark.release),
+        pytest.param("0.7.0", 0, marks=pytest.mark.release),
         (PREVIOUS_VERSION, 0),
     ],
     indirect=["older"],

@@ -23,6 +23,7 @@ RELEASES: Final = {
     "0.5.0": "format_15_release",
     "0.6.0": "format_17_release",
     "0.7.0": "format_19_release",
+    "0.8.0": "format_20_release",
 }
 """Maps each version, oldest first, to the fixture that checks it out."""
 PREVIOUS_VERSION: Final = list(RELEASES)[-1]
