@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from enum import StrEnum
 from typing import Any, Final, NamedTuple
+from uuid import UUID
 
 from psycopg import Connection
 from psycopg.rows import namedtuple_row
@@ -104,6 +105,9 @@ _IS_WAITING: Final = f"m.status <> '{Status.FAILED}' AND m.sent_at IS NULL"
 WAITS_FOR_OWN_URL: Final = f"(m.error_code = '{URL_CHANGED_CODE}' AND {USED_OWN_PROVIDER}) IS TRUE"
 """The SQL condition that the delivery ``m`` waits because its account has changed its own URL."""
 _IS_BLOCKING: Final = f"m.status = '{Status.FAILED}' AND m.blocks"
+# A Sync's own error codes are left out, because a developer or an operator must resolve those.
+_IS_REJECTED_ROW: Final = """starts_with(m.type, 'sync.' || m.destination || '.')
+    AND (m.error_code = 'event_refused' OR starts_with(m.error_code, 'http_4'))"""
 
 
 def _build_distinct_destinations_sql(condition: str) -> str:
@@ -216,6 +220,27 @@ def count_own_url_waits(connection: Connection[Any], destination: str) -> dict[s
         [destination],
     )
     return dict(rows.fetchall())
+
+
+def count_rejected_rows(connection: Connection[Any], destination: str) -> dict[str | None, int]:
+    """Return the number of blocked entities that are rows of a ``Sync`` which the API has rejected, by account."""
+    rows = connection.execute(
+        f"""SELECT m.account, count(DISTINCT m.ordering_key)
+            FROM (SELECT m.account, m.ordering_key, m.type, m.destination, m.error_code FROM {EVENTS.table} m
+                WHERE m.destination = %s AND {_IS_BLOCKING} LIMIT {MAX_COUNTED_ROWS + 1}) m
+            WHERE {_IS_REJECTED_ROW} GROUP BY 1 ORDER BY 1""",
+        [destination],
+    )
+    return dict(rows.fetchall())
+
+
+def find_rejected_rows(connection: Connection[Any], delivery_ids: Collection[UUID]) -> set[UUID]:
+    """Return those of the deliveries that ``count_rejected_rows()`` counts."""
+    rows = connection.execute(
+        f"SELECT m.id FROM {EVENTS.table} m WHERE m.id = ANY (%s) AND ({_IS_BLOCKING} AND {_IS_REJECTED_ROW}) IS TRUE",
+        [list(delivery_ids)],
+    )
+    return {id_ for (id_,) in rows}
 
 
 def measure_unrouted_backlog(connection: Connection[Any]) -> UnroutedBacklog:

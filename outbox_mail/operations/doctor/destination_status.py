@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from datetime import UTC
 from typing import Any, Final
 
@@ -13,6 +13,8 @@ from outbox_mail.events.destination_status import (
     DestinationState,
     DestinationStatus,
     count_own_url_waits,
+    count_rejected_rows,
+    find_rejected_rows,
     list_destination_statuses,
 )
 from outbox_mail.events.destinations.config import load_destinations
@@ -101,7 +103,7 @@ def _assess_destination(
         *_check_remote_ids(connection, status),
         *_check_versions(status),
         *_check_unknown_outcomes(status),
-        *_check_blocked_entities(status),
+        *_check_blocked_entities(connection, status),
         *_check_related_waits(connection, status),
         *_check_stalled_deliveries(connection, status),
     ]
@@ -264,11 +266,14 @@ def _check_unknown_outcomes(status: DestinationStatus) -> Iterator[CheckResult]:
         )
 
 
-def _check_blocked_entities(status: DestinationStatus) -> Iterator[CheckResult]:
+def _check_blocked_entities(connection: Connection[Any], status: DestinationStatus) -> Iterator[CheckResult]:
     if status.unknown_outcomes and status.unknown_outcomes == status.failed:
         return  # Nothing was rejected, and the advice for unknown outcomes applies instead.
     count = status.blocked_entities - status.stuck_related_entities
-    if count:
+    if count and (by_account := count_rejected_rows(connection, status.destination)):
+        yield _report_rejected_rows(status.destination, by_account)
+        count -= sum(by_account.values())
+    if count > 0:
         name = f"destination {status.destination}"
         blocked = format_capped_count(count)
         yield report_problem(
@@ -285,6 +290,23 @@ def _check_blocked_entities(status: DestinationStatus) -> Iterator[CheckResult]:
             f"then outbox-mail events requeue ID --destination {status.destination} --reason fixed "
             f"or outbox-mail events skip ID --destination {status.destination} --reason obsolete",
         )
+
+
+def _report_rejected_rows(destination: str, by_account: Mapping[str | None, int]) -> CheckResult:
+    count = sum(by_account.values())
+    rows = f"{format_capped_count(count)} {pluralize(count, 'row', 'rows')}"
+    account = max(by_account, key=by_account.__getitem__)
+    return report_warning(
+        f"destination {destination}",
+        f"{rows} rejected, most for the account {account}" if account else f"{rows} rejected",
+        "Each row is sent again when it is corrected in the application. "
+        "If the cause is at the destination, fix it and requeue the events",
+        f"destination {destination} has rejected {rows}",
+    ).about(
+        Topic.DESTINATION,
+        destination,
+        commands=f"Run outbox-mail events list --destination {destination} --status failed",
+    )
 
 
 def _check_related_waits(connection: Connection[Any], status: DestinationStatus) -> Iterator[CheckResult]:
@@ -306,8 +328,9 @@ def _check_related_waits(connection: Connection[Any], status: DestinationStatus)
             Topic.DESTINATION, status.destination, commands=f"Run outbox-mail events show {stuck.cycle[0].event_id}"
         )
     # With after=, the failed event is among the blocked entities, which have their own advice.
-    if stuck.rejected:
-        wait, *_ = stuck.rejected.values()
+    # A rejected row of a Sync has already been reported as a warning.
+    reported = find_rejected_rows(connection, stuck.rejected) if stuck.rejected else set()
+    if wait := next((wait for id_, wait in stuck.rejected.items() if id_ not in reported), None):
         yield report_problem(
             name,
             f"events require {describe_name(wait.entity)}, whose event {wait.event_id} failed",

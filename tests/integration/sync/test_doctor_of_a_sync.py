@@ -1,13 +1,16 @@
-"""``doctor`` reports a ``Sync`` that does not match its destination, or cannot use the database."""
+"""``doctor`` reports a ``Sync`` that does not match its destination, cannot use the database, or has dead letters."""
 
 from __future__ import annotations
 
 import pytest
 
+from outbox_mail.constants import ORDERING_HOLD_ID
+from outbox_mail.events.ordering.stuck_waits import find_stuck_waits
 from outbox_mail.operations.doctor import CheckResult, Severity
+from outbox_mail.operations.doctor.destination_status import check_destination_status
 from outbox_mail.operations.doctor.events import check_destinations
 from tests.support.downgrades import downgrade
-from tests.support.stored_sync import Shop, shop
+from tests.support.stored_sync import REJECTED_NAME, Shop, shop
 
 __all__ = ["shop"]
 
@@ -57,3 +60,39 @@ def test_missing_function_is_a_problem(shop: Shop) -> None:
 
     assert result.level is Severity.PROBLEM
     assert "migrate --roles" in result.advice
+
+
+@pytest.mark.parametrize(
+    ("account", "found"),
+    [(None, "1 row rejected"), ("acme", "1 row rejected, most for the account acme")],
+)
+def test_rejected_row_is_a_warning(shop: Shop, account: str | None, found: str) -> None:
+    shop.deploy(has_accounts=bool(account))
+    shop.save("customer", "1", name=REJECTED_NAME, account=account)
+    shop.save("order", "2", parent_id="1", account=account)
+    shop.deliver()
+    shop.connection.execute(
+        "UPDATE outbox_event_deliveries SET hold_id = %s WHERE status = 'PENDING'", [ORDERING_HOLD_ID]
+    )
+    assert find_stuck_waits(shop.connection, "erp").rejected
+
+    results = check_destination_status(shop.connection, shop.settings)
+
+    assert [(each.level, each.found) for each in results if each.level is not Severity.OK] == [
+        (Severity.WARNING, found)
+    ]
+
+
+def test_dead_letter_that_no_clerk_can_correct_is_a_problem(shop: Shop) -> None:
+    shop.deploy()
+    shop.save("customer", "1", name=REJECTED_NAME)
+    shop.save("customer", "2")
+    shop.connection.execute("DELETE FROM shop_customer WHERE id = '2'")
+    shop.deliver()
+
+    results = check_destination_status(shop.connection, shop.settings)
+
+    assert {each.level: each.found for each in results} == {
+        Severity.WARNING: "1 row rejected",
+        Severity.PROBLEM: "entities blocked by a rejected event: 1",
+    }
