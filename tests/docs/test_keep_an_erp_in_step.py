@@ -19,7 +19,16 @@ from outbox_mail.sync import Sync
 from outbox_mail.testing.deployment import Deployment
 from tests.support.mock_apis.example_deployment import SECRETS, redirect_to_mock
 from tests.support.mock_apis.rest_erp import INCOMPLETE_NAME
-from tests.support.sync_guide import PAGE, SNIPPETS, GuideShop, guide_shop, list_outcomes, rename_package, write_package
+from tests.support.sync_guide import (
+    PAGE,
+    SNIPPETS,
+    GuideErp,
+    GuideShop,
+    guide_shop,
+    list_outcomes,
+    rename_package,
+    write_package,
+)
 
 __all__ = ["guide_shop"]
 
@@ -321,6 +330,29 @@ def test_rows_keep_their_tenant(guide_shop: GuideShop) -> None:
 
     assert [(row.account, row.outcome) for row in result.rows] == [("oak", "sent")] * 3
     assert result.get_row("order", 42, account="oak").remote_id == str(guide_shop.erp.get("orders", 42)["id"])
+
+
+def test_tenant_that_returns_to_a_company_keeps_its_edits(guide_shop: GuideShop) -> None:
+    shop = guide_shop
+    shop.models.Session = sessions = sessionmaker(shop.models.engine)
+    shop.sync = shop.run_snippet("accounts", Session=sessions)["erp"]
+    shop.sync.watch()
+    connect_company = shop.run_snippet("reconnect", erp=shop.sync)["connect_company"]
+    shop.place_first_order(tenant_id="oak")
+    shop.run()
+    shop.erp.get("orders", 42)["status"] = "shipped"
+    records = [(kind, shop.erp.get(f"{kind}s", id_)) for kind, id_ in [("customer", 7), ("product", 1), ("order", 42)]]
+
+    with sessions() as session, GuideErp() as other_company:
+        connect_company(session, "oak", [])
+        other_company.run(shop.sync, url=f"{shop.erp.origin}/api/")
+        assert other_company.get("orders", 42)["status"] == "open"
+        connect_company(session, "oak", records)
+    shop.save("order", 42, lines=[(1, 3)])
+
+    assert set(list_outcomes(shop.run()).values()) == {"sent"}
+    order = shop.erp.get("orders", 42)
+    assert (order["status"], order["lines"][0]["quantity"]) == ("shipped", 3)
 
 
 @pytest.mark.parametrize(

@@ -21,7 +21,7 @@ REJECTION = ProviderError("http_422", "unknown SKU", error_class=ErrorClass.PERM
     [
         ([], "erp: waiting\n"),
         (["S-1"], "erp: synced as S-1\n"),
-        ([None], "erp: synced\n"),
+        ([None], "erp: sent, without a known record\n"),
         ([REJECTION], "erp: rejected: unknown SKU\n"),
     ],
 )
