@@ -49,6 +49,13 @@ from outbox_mail.outbox.stats.outages import list_outages
 from outbox_mail.settings import Settings
 
 _LATE_SECONDS: Final = 900.0
+_OUTAGE_ADVICE: Final = (
+    "Contact the destination's operator, or fix its URL or secret. Delivery resumes in order once it recovers"
+)
+_SYNC_SETUP_ADVICE: Final = (
+    "Run outbox-mail migrate, and apply migrate --roles if you use database roles. "
+    "Also check that the Sync has the destination's name"
+)
 _POSTPONED_ADVICE: Final = (
     "The event's error gives the function's reason. Supply what it waits for, or cancel the event if it is obsolete"
 )
@@ -157,7 +164,7 @@ def _check_destination_health(
         return report_problem(
             name,
             f"all deliveries are failing ({status.reason}). {waiting}",
-            "Contact the destination's operator, or fix its URL or secret. Delivery resumes in order once it recovers",
+            _SYNC_SETUP_ADVICE if status.reason == "sync_misconfigured" else _OUTAGE_ADVICE,
             f"{name} is down ({status.reason}){backlog}",
         ).about(
             Topic.DESTINATION,

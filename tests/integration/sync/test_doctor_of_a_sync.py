@@ -96,3 +96,16 @@ def test_dead_letter_that_no_clerk_can_correct_is_a_problem(shop: Shop) -> None:
         Severity.WARNING: "1 row rejected",
         Severity.PROBLEM: "entities blocked by a rejected event: 1",
     }
+
+
+def test_outage_of_an_unmigrated_sync_does_not_blame_the_erp(shop: Shop) -> None:
+    downgrade(shop.database_url, "0022")
+    shop.deploy()
+    for id_ in range(10):
+        shop.save("customer", str(id_))
+    shop.deliver()
+
+    [result] = check_destination_status(shop.connection, shop.settings)
+
+    assert result.level is Severity.PROBLEM
+    assert "outbox-mail migrate" in result.advice
