@@ -306,8 +306,8 @@ def _report_rejected_rows(destination: str, by_account: Mapping[str | None, int]
     return report_warning(
         f"destination {destination}",
         f"{rows} rejected, most for the account {account}" if account else f"{rows} rejected",
-        "Each row is sent again when it is corrected in the application. "
-        "If the cause is at the destination, fix it and requeue the events",
+        "A row is sent again when it is corrected in the application. "
+        "If the row was deleted, or the cause is at the destination, remove the cause and requeue the event",
         f"destination {destination} has rejected {rows}",
     ).about(
         Topic.DESTINATION,
