@@ -34,9 +34,9 @@ class Killed(BaseException):
 
 
 def install_database_clock(connection):
-    """Make ``now()``, ``clock_timestamp()`` and the column defaults read the virtual clock."""
+    """Make PostgreSQL's time functions and the column defaults read the virtual clock."""
     connection.execute("CREATE SCHEMA simulation; CREATE UNLOGGED SEQUENCE simulation.microseconds")
-    for name in ("now", "clock_timestamp"):
+    for name in ("now", "clock_timestamp", "statement_timestamp"):
         connection.execute(
             f"""CREATE FUNCTION simulation.{name}() RETURNS timestamptz STABLE LANGUAGE plpgsql AS
                 'BEGIN RETURN to_timestamp(pg_sequence_last_value(''simulation.microseconds'') / 1e6); END'"""
