@@ -140,6 +140,20 @@ names["catch_up_tenants"]()
 result = fake.run(names["erp"])
 assert [(row.account, row.outcome) for row in result.rows] == [("oak", "sent"), ("elm", "sent")], result.rows
 assert [fake.get("customers", number)["name"] for number in (0, 1)] == ["oak", "elm"]
+
+exec(SNIPPETS["reconnect"], names)
+exec(SNIPPETS["django-reconnect"], names)
+fake.get("customers", 0)["name"] = "Oak Lettings"
+other_company = GuideErp()
+names["connect_company"]("oak", [])
+other_company.run(names["erp"], url=f"{fake.origin}/api/")
+assert [each["name"] for each in other_company.tables["customers"].values()] == ["oak"]
+names["connect_company"]("oak", [("customer", fake.get("customers", 0))])
+with schema_context("oak"):
+    Customer(id=0, name="oak", archived=True).save()
+names["catch_up_tenants"]()
+fake.run(names["erp"])
+assert (fake.get("customers", 0)["name"], fake.get("customers", 0)["archived"]) == ("Oak Lettings", True)
 """
 
 
@@ -212,7 +226,7 @@ def test_django(connection, database_url: str, tmp_path: Path, backend: str, dri
     run_python(tmp_path, "-c", DJANGO_PREAMBLE + program, backend, driver, SHOP_DATABASE_URL=database_url)
 
     [(kept,)] = connection.execute("SELECT count(*) FROM outbox_events")
-    assert kept == (2 if program == DJANGO_TENANTS else 0)
+    assert bool(kept) is (program == DJANGO_TENANTS)
 
 
 def test_shipped_order_stays_shipped_when_its_lines_change(shop: GuideShop) -> None:

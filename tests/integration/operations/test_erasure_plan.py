@@ -25,6 +25,7 @@ from outbox_mail.settings import load_settings
 from tests.support.commands import InProcessRunner
 from tests.support.emails import insert_email, read_statuses
 from tests.support.fixtures.console import Browser, browse  # noqa: F401 - a fixture
+from tests.support.guides import read_section
 from tests.support.logins import build_role_url
 
 Connection = psycopg.Connection[Any]
@@ -230,6 +231,29 @@ def test_restored_dead_letter_is_erased_again(connection: Connection, run: InPro
 
     assert done.code == 0, done.err
     assert connection.execute("SELECT data FROM outbox_events").fetchall() == [(None,)]
+
+
+def test_guides_steps_repeat_an_erasure_without_a_log_while_delivery_is_paused(
+    connection: Connection, run: InProcessRunner
+) -> None:
+    section = read_section("erase-personal-data", "Reapply erasures after a restore")
+    [command] = re.findall("`outbox-mail (person .*?)`", section)
+    erase = (*command.replace("ADDRESS", ADA).split(), "--entity", "customer:7", "--yes")
+    waiting, others = insert_email(connection, "PENDING"), insert_email(connection, "PENDING", to=[BOB])
+    register_routes(connection, configure_erp())
+    event = emit(connection, "customer.changed", {"email": ADA}, entity=CUSTOMER)
+    route_events(connection, configure_erp())
+    for pause in (("pause", "all"), ("events", "pause", "all")):
+        assert run(*pause, "--reason", "restore").code == 0
+
+    assert run(*erase).code == 1
+    assert run("cancel", str(waiting), "--reason", "erasure", "--yes").code == 0
+    assert run("events", "skip", str(event), "--reason", "erasure", "--yes").code == 0
+    done = run(*erase)
+
+    assert done.code == 0, done
+    assert ADA not in str(dump(connection))
+    assert connection.execute("SELECT id FROM email_messages WHERE status = 'PENDING'").fetchall() == [(others,)]
 
 
 def test_preview_warns_about_other_recipients(connection: Connection, run: InProcessRunner) -> None:
