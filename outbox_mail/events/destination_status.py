@@ -105,9 +105,15 @@ _IS_WAITING: Final = f"m.status <> '{Status.FAILED}' AND m.sent_at IS NULL"
 WAITS_FOR_OWN_URL: Final = f"(m.error_code = '{URL_CHANGED_CODE}' AND {USED_OWN_PROVIDER}) IS TRUE"
 """The SQL condition that the delivery ``m`` waits because its account has changed its own URL."""
 _IS_BLOCKING: Final = f"m.status = '{Status.FAILED}' AND m.blocks"
-# A Sync's own error codes are left out, because a developer or an operator must resolve those.
+# Deleted rows and a Sync's own error codes are left out, because a developer or an operator must resolve those.
 _IS_REJECTED_ROW: Final = """starts_with(m.type, 'sync.' || m.destination || '.')
-    AND (m.error_code = 'event_refused' OR starts_with(m.error_code, 'http_4'))"""
+    AND (m.error_code = 'event_refused' OR starts_with(m.error_code, 'http_4'))
+    AND (SELECT r.sync_state -> 'is_deleted' FROM outbox_event_remote_ids r
+        WHERE r.entity_type = m.entity_type AND r.entity_id = m.entity_id AND r.destination = m.destination) IS NULL"""
+# The column is missing before migration 0023, and outbox_support cannot read it.
+_CAN_READ_SYNC_STATE: Final = """SELECT FROM pg_attribute
+    WHERE attrelid = to_regclass('outbox_event_remote_ids') AND attname = 'sync_state'
+        AND has_column_privilege(attrelid, attnum, 'SELECT')"""
 
 
 def _build_distinct_destinations_sql(condition: str) -> str:
@@ -223,11 +229,16 @@ def count_own_url_waits(connection: Connection[Any], destination: str) -> dict[s
 
 
 def count_rejected_rows(connection: Connection[Any], destination: str) -> dict[str | None, int]:
-    """Return the number of blocked entities that are rows of a ``Sync`` which the API has rejected, by account."""
+    """Return the number of blocked entities that are rows of a ``Sync`` which the API has rejected, by account.
+
+    Only rows that still exist are counted. If the role cannot tell which those are, none is counted.
+    """
+    if not _can_read_sync_state(connection):
+        return {}
     rows = connection.execute(
         f"""SELECT m.account, count(DISTINCT m.ordering_key)
-            FROM (SELECT m.account, m.ordering_key, m.type, m.destination, m.error_code FROM {EVENTS.table} m
-                WHERE m.destination = %s AND {_IS_BLOCKING} LIMIT {MAX_COUNTED_ROWS + 1}) m
+            FROM (SELECT m.account, m.ordering_key, m.type, m.destination, m.error_code, m.entity_type, m.entity_id
+                FROM {EVENTS.table} m WHERE m.destination = %s AND {_IS_BLOCKING} LIMIT {MAX_COUNTED_ROWS + 1}) m
             WHERE {_IS_REJECTED_ROW} GROUP BY 1 ORDER BY 1""",
         [destination],
     )
@@ -236,11 +247,17 @@ def count_rejected_rows(connection: Connection[Any], destination: str) -> dict[s
 
 def find_rejected_rows(connection: Connection[Any], delivery_ids: Collection[UUID]) -> set[UUID]:
     """Return those of the deliveries that ``count_rejected_rows()`` counts."""
+    if not _can_read_sync_state(connection):
+        return set()
     rows = connection.execute(
         f"SELECT m.id FROM {EVENTS.table} m WHERE m.id = ANY (%s) AND ({_IS_BLOCKING} AND {_IS_REJECTED_ROW}) IS TRUE",
         [list(delivery_ids)],
     )
     return {id_ for (id_,) in rows}
+
+
+def _can_read_sync_state(connection: Connection[Any]) -> bool:
+    return connection.execute(_CAN_READ_SYNC_STATE).fetchone() is not None
 
 
 def measure_unrouted_backlog(connection: Connection[Any]) -> UnroutedBacklog:

@@ -263,7 +263,7 @@ def _print_dead_letter_advice(event_id: UUID, delivery: dict[str, Any]) -> None:
         "If the cause is at the destination, fix it, then send the same data again:",
         f"  outbox-mail events requeue {event_id} --destination {name} --reason fixed",
         "If the data is wrong, emit a corrected event with the entity's whole state and this event's type in replaces.",
-        "For a Sync, correcting the row does that.",
+        "For a Sync, correcting the row does that, unless the row was deleted.",
         "If the destination does not need this event, run:",
         f"  outbox-mail events skip {event_id} --destination {name} --reason obsolete",
     )

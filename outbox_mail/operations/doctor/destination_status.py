@@ -288,7 +288,7 @@ def _check_blocked_entities(connection: Connection[Any], status: DestinationStat
             f"entities blocked by a rejected event: {blocked}",
             "Find out why the events were rejected. If the cause is at the destination, fix it and requeue them. "
             "If an event's data is wrong, emit a corrected event that names its type in replaces. "
-            "For a Sync, correct the row",
+            "For a Sync, correct the row if it still exists",
             f"rejected events block {blocked} {pluralize(count, 'entity', 'entities')} at {name}",
         ).about(
             Topic.DESTINATION,
@@ -303,11 +303,12 @@ def _report_rejected_rows(destination: str, by_account: Mapping[str | None, int]
     count = sum(by_account.values())
     rows = f"{format_capped_count(count)} {pluralize(count, 'row', 'rows')}"
     account = max(by_account, key=by_account.__getitem__)
+    share = f", including {format_capped_count(by_account[account])} for the account {account}" if account else ""
     return report_warning(
         f"destination {destination}",
-        f"{rows} rejected, most for the account {account}" if account else f"{rows} rejected",
+        f"{rows} rejected{share}",
         "A row is sent again when it is corrected in the application. "
-        "If the row was deleted, or the cause is at the destination, remove the cause and requeue the event",
+        "If the cause is at the destination, fix it and requeue the event",
         f"destination {destination} has rejected {rows}",
     ).about(
         Topic.DESTINATION,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import psycopg
 import pytest
 
 from outbox_mail.constants import ORDERING_HOLD_ID
@@ -9,8 +10,10 @@ from outbox_mail.events.ordering.stuck_waits import find_stuck_waits
 from outbox_mail.operations.doctor import CheckResult, Severity
 from outbox_mail.operations.doctor.destination_status import check_destination_status
 from outbox_mail.operations.doctor.events import check_destinations
+from outbox_mail.sync import Api
 from tests.support.downgrades import downgrade
-from tests.support.stored_sync import REJECTED_NAME, Shop, shop
+from tests.support.logins import build_role_url
+from tests.support.stored_sync import REJECTED_NAME, Erp, Shop, shop
 
 __all__ = ["shop"]
 
@@ -64,7 +67,7 @@ def test_missing_function_is_a_problem(shop: Shop) -> None:
 
 @pytest.mark.parametrize(
     ("account", "found"),
-    [(None, "1 row rejected"), ("acme", "1 row rejected, most for the account acme")],
+    [(None, "1 row rejected"), ("acme", "1 row rejected, including 1 for the account acme")],
 )
 def test_rejected_row_is_a_warning(shop: Shop, account: str | None, found: str) -> None:
     shop.deploy(has_accounts=bool(account))
@@ -96,6 +99,53 @@ def test_dead_letter_that_no_clerk_can_correct_is_a_problem(shop: Shop) -> None:
         Severity.WARNING: "1 row rejected",
         Severity.PROBLEM: "entities blocked by a rejected event: 1",
     }
+
+
+@pytest.mark.parametrize("method", ["delete", "fetch"])
+@pytest.mark.parametrize("account", [None, "acme"])
+def test_rejected_deletion_is_a_problem(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch, method: str, account: str | None
+) -> None:
+    shop.deploy(has_accounts=bool(account))
+    shop.save("customer", "1", account=account)
+    shop.save("customer", "2", name=REJECTED_NAME, account=account)
+    shop.deliver()
+    assert [each.level for each in check_destination_status(shop.connection, shop.settings)] == [Severity.WARNING]
+    monkeypatch.setattr(Erp, method, Api.delete)
+    shop.delete("customer", "1")
+    shop.deliver()
+
+    warning, problem = check_destination_status(shop.connection, shop.settings)
+
+    assert warning.found.startswith("1 row rejected")
+    assert (problem.level, problem.found) == (Severity.PROBLEM, "entities blocked by a rejected event: 1")
+
+
+@pytest.mark.parametrize(
+    ("role", "level"), [("console", Severity.WARNING), ("worker", Severity.WARNING), ("support", Severity.PROBLEM)]
+)
+def test_rejected_row_is_a_problem_for_a_role_that_cannot_tell_it_from_a_deletion(
+    shop: Shop, role: str, level: Severity
+) -> None:
+    shop.deploy()
+    shop.save("customer", "1", name=REJECTED_NAME)
+    shop.deliver()
+
+    with psycopg.connect(build_role_url(role, shop.database_url)) as connection:
+        [result] = check_destination_status(connection, shop.settings)
+
+    assert result.level is level
+
+
+def test_warning_counts_the_account_with_the_most_rejected_rows(shop: Shop) -> None:
+    shop.deploy(has_accounts=True)
+    for id_, account in enumerate(["elm", "fir", "oak", "oak", "yew"]):
+        shop.save("customer", str(id_), name=REJECTED_NAME, account=account)
+    shop.deliver()
+
+    [result] = check_destination_status(shop.connection, shop.settings)
+
+    assert result.found == "5 rows rejected, including 2 for the account oak"
 
 
 def test_outage_of_an_unmigrated_sync_does_not_blame_the_erp(shop: Shop) -> None:
