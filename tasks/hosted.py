@@ -165,7 +165,7 @@ def _count_child_email_threads(settings: Settings, children: int) -> int:
 
 
 def _can_send_email_concurrently(settings: Settings) -> bool:
-    """Return whether sending runs none of the application's code, which need not be thread-safe in a prefork pool."""
+    """Return whether sending runs no template hook or plug-in, which need not be thread-safe in a prefork pool."""
     if settings.only_events or settings.template_hook:
         return False
     return all(parse_scheme(url) in list_builtin_schemes() for url in load_provider_config(settings).urls.values())

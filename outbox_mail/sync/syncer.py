@@ -31,7 +31,7 @@ class Sync:
     """Keeps the records of one destination in step with the rows of some models. Name it in the destination's ``call``.
 
     The destination receives what the application has changed, and nothing else. Only ``repair()`` and a replay
-    overwrite what its own users did.
+    overwrite a field that the application has not changed.
 
     Args:
         destination: The name in the destinations file. The destination must subscribe to ``sync.NAME.*``.

@@ -53,7 +53,7 @@ def run_api_function(
     request that never arrives, and ``httpx.ReadTimeout`` for a lost response. Raises ``AssertionError`` unless there is
     exactly one response for each request.
 
-    ``related_remote_ids`` maps the entities in ``emit(after=...)``, such as ``("customer", 7)``, to their remote ids.
+    ``related_remote_ids`` maps each entity in ``after`` or ``requires``, such as ``("customer", 7)``, to its remote id.
     ``upcasts`` names the module with the upcasters, like the destination's key of that name.
     The id of ``account`` becomes the string ``event.account``, and ``client.account`` in ``login``. ``credentials``
     becomes ``client.credentials``.

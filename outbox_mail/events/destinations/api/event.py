@@ -21,7 +21,7 @@ class ApiEvent(Event):
     remote_id: str | None = None
     """The id that the function most recently returned for an event of this entity, or None after ``DELETED``."""
     related_remote_ids: Mapping[tuple[str, str], str] = field(default_factory=dict, hash=False)
-    """The remote ids of the entities in ``emit(after=...)``, keyed by type and id as strings."""
+    """The remote ids of the entities in ``after`` and ``requires``, keyed by type and id as strings."""
     deadline_at: float = field(default=math.inf, repr=False, compare=False)
     """The time by which the function must return, as a ``time.monotonic()`` value."""
     idempotency_key: str = ""
@@ -48,7 +48,7 @@ class ApiEvent(Event):
         )
 
     def get_related_remote_id(self, entity_type: str, entity_id: str | int | UUID) -> str | None:
-        """Return the remote id of an entity in ``emit(after=...)``, or None if this destination has returned none."""
+        """Return the remote id of an entity in ``after`` or ``requires``, or None if the destination returned none."""
         return self.related_remote_ids.get((entity_type, str(entity_id)))
 
     @property
