@@ -226,7 +226,8 @@ def test_django(connection, database_url: str, tmp_path: Path, backend: str, dri
     run_python(tmp_path, "-c", DJANGO_PREAMBLE + program, backend, driver, SHOP_DATABASE_URL=database_url)
 
     [(kept,)] = connection.execute("SELECT count(*) FROM outbox_events")
-    assert bool(kept) is (program == DJANGO_TENANTS)
+    # Each tenant's first catch-up emits one event. So do filling the other company, the link and the last save.
+    assert kept == (5 if program == DJANGO_TENANTS else 0)
 
 
 def test_shipped_order_stays_shipped_when_its_lines_change(shop: GuideShop) -> None:
