@@ -106,10 +106,11 @@ WAITS_FOR_OWN_URL: Final = f"(m.error_code = '{URL_CHANGED_CODE}' AND {USED_OWN_
 """The SQL condition that the delivery ``m`` waits because its account has changed its own URL."""
 _IS_BLOCKING: Final = f"m.status = '{Status.FAILED}' AND m.blocks"
 # Deleted rows and a Sync's own error codes are left out, because a developer or an operator must resolve those.
+# So is a row whose state has been cleared, because it may have been deleted.
 _IS_REJECTED_ROW: Final = """starts_with(m.type, 'sync.' || m.destination || '.')
     AND (m.error_code = 'event_refused' OR starts_with(m.error_code, 'http_4'))
-    AND (SELECT r.sync_state -> 'is_deleted' FROM outbox_event_remote_ids r
-        WHERE r.entity_type = m.entity_type AND r.entity_id = m.entity_id AND r.destination = m.destination) IS NULL"""
+    AND (SELECT NOT r.sync_state ? 'is_deleted' FROM outbox_event_remote_ids r
+        WHERE r.entity_type = m.entity_type AND r.entity_id = m.entity_id AND r.destination = m.destination)"""
 # The column is missing before migration 0023, and outbox_support cannot read it.
 _CAN_READ_SYNC_STATE: Final = """SELECT FROM pg_attribute
     WHERE attrelid = to_regclass('outbox_event_remote_ids') AND attname = 'sync_state'
@@ -231,7 +232,7 @@ def count_own_url_waits(connection: Connection[Any], destination: str) -> dict[s
 def count_rejected_rows(connection: Connection[Any], destination: str) -> dict[str | None, int]:
     """Return the number of blocked entities that are rows of a ``Sync`` which the API has rejected, by account.
 
-    Only rows that still exist are counted. If the role cannot tell which those are, none is counted.
+    Only rows that are known to exist are counted, so none is counted if the role cannot read their states.
     """
     if not _can_read_sync_state(connection):
         return {}

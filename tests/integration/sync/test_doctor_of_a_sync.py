@@ -121,6 +121,21 @@ def test_rejected_deletion_is_a_problem(
     assert (problem.level, problem.found) == (Severity.PROBLEM, "entities blocked by a rejected event: 1")
 
 
+def test_rejected_deletion_stays_a_problem_when_the_remote_ids_are_cleared(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Erp, "delete", Api.delete)
+    shop.deploy()
+    shop.save("customer", "1")
+    shop.deliver()
+    shop.delete("customer", "1")
+    shop.deliver()
+
+    shop.run("events", "ids", "clear", "erp", "--reason", "new system", "--yes")
+
+    assert [each.level for each in check_destination_status(shop.connection, shop.settings)] == [Severity.PROBLEM]
+
+
 @pytest.mark.parametrize(
     ("role", "level"), [("console", Severity.WARNING), ("worker", Severity.WARNING), ("support", Severity.PROBLEM)]
 )
