@@ -70,7 +70,8 @@ class Platform(RestoreRunbook):
             HELD.id: {"smtp": self.down_smtp.port, "http": self.down_receiver.port},
         }
         (self.folder / "ports.json").write_text(json.dumps(own_ports))
-        self.configure(limit="rate_per_second = 0.01")
+        # The second slot comes only after the test's timeout.
+        self.configure(limit="rate_per_second = 0.001")
         del deployment.environment["OUTBOX_MAIL_PROVIDER_URL"]
         deployment.environment |= {
             "PYTHONPATH": str(self.folder),
@@ -142,10 +143,13 @@ class Platform(RestoreRunbook):
             emails = {each.id: each.state for each in get_email_statuses(connection, ids=self.states)}
             return emails | {each.event_id: each.state for each in get_event_statuses(connection, ids=self.states)}
 
-    def wait_for_states(self):
+    def wait_for_states(self, states):
+        """Wait until every message that is meant to have one of these states has it."""
+        expected = {id_: state for id_, state in self.states.items() if state in states}
+
         def list_differences():
             found = self.read_states()
-            return [(id_, state, found[id_]) for id_, state in self.states.items() if found[id_] != state]
+            return [(id_, state, found[id_]) for id_, state in expected.items() if found[id_] != state]
 
         try:
             self.deployment.wait_until(lambda: not list_differences())
@@ -153,16 +157,20 @@ class Platform(RestoreRunbook):
             raise AssertionError(list_differences()) from error
 
     def start_services(self):
-        """Start the services, and wait until the reaper has recovered the claims and the relay has routed events."""
+        """Start the services, and wait until the reaper has recovered the claims and the relay has routed events.
+
+        Return the relay's process.
+        """
         self.deployment.query(f"UPDATE {MAIL.table} SET locked_at = locked_at - interval '1 hour' RETURNING 1")
         self.deployment.query(f"UPDATE {EVENTS.table} SET locked_at = locked_at - interval '1 hour' RETURNING 1")
-        self.deployment.start_relay()
+        relay = self.deployment.start_relay()
         self.deployment.start_worker()
         self.deployment.start_beat()
         unsettled = f"""SELECT FROM outbox_events WHERE routed_at IS NULL
             UNION ALL SELECT FROM {MAIL.table} WHERE status = 'SENDING'
             UNION ALL SELECT FROM {EVENTS.table} WHERE status = 'SENDING'"""
         self.deployment.wait_until(lambda: not self.deployment.query(unsettled))
+        return relay
 
     def repair(self):
         """End every cause for waiting, other than the backup's pauses, while the services are stopped."""
@@ -208,7 +216,7 @@ class Platform(RestoreRunbook):
 
 def stage_waiting_messages(platform):
     """Let real delivery put messages in every state in which they can wait for something."""
-    platform.start_services()
+    relay = platform.start_services()
     assert platform.run("pause", "tag", "sale", "--reason", "wrong prices", "--force").code == 0
     assert platform.run("events", "pause", "type", "order.paused", "--reason", "wrong", "--force").code == 0
     platform.deployment.sink.behaviour.replies["full@example.com"] = b"451 4.3.0 not now\r\n"
@@ -216,7 +224,7 @@ def stage_waiting_messages(platform):
     # These use up the limits.
     platform.enqueue("sent", None, template="LIMITED")
     platform.emit("sent", None, "limited.changed")
-    platform.wait_for_states()
+    platform.wait_for_states({"sent"})
     for account in SHARING:
         platform.enqueue("scheduled", account, send_at=datetime.now(UTC) + timedelta(hours=1))
         platform.enqueue("paused", account, tags=["sale"])
@@ -236,7 +244,12 @@ def stage_waiting_messages(platform):
             platform.emit("held", account, "down.changed")
         platform.enqueue("held", HELD)
         platform.emit("held", HELD, "stock.changed")
-    platform.wait_for_states()
+    platform.wait_for_states(set(platform.states.values()) - {"throttled"})
+    # The relay republishes a parked message within a second, and it is then "waiting" in the worker for five seconds.
+    # Without the relay, each stays parked, so all of them are throttled at once and in the backup.
+    relay.terminate()
+    relay.wait(30)
+    platform.wait_for_states({"throttled"})
 
 
 def stage_due_messages(platform):
