@@ -135,12 +135,14 @@ def test_emails_that_wait_for_a_limit_of_their_own_are_passed(harness, start, mo
 
 def test_email_that_shares_a_slow_limit_is_not_passed(harness, start):
     harness.use_limits(RateLimits({"main": SendLimit(rate_per_second=0.6)}), ProviderRoutes(("main",)))
-    stranger = harness.enqueue(to="other@example.com")
+    stranger, pool = harness.enqueue(to="other@example.com"), start(2)
     earlier, later = enqueue_pair(harness)
+    # This uses up the limit. In one batch with the later email, either thread could get the first slot.
+    wait_for_summary(submit_batch(pool, harness.delivery, stranger))
 
-    wait_for_summary(submit_batch(start(2), harness.delivery, stranger, later))
+    wait_for_summary(submit_batch(pool, harness.delivery, later))
 
-    assert list_sent(harness)[1:] == [earlier, later]
+    assert list_sent(harness) == [stranger, earlier, later]
 
 
 def test_shutdown_returns_a_waiting_email_to_the_relay(harness, start):
