@@ -173,7 +173,10 @@ def test_hanging_host_gets_half_of_the_threads(platform):
         assert hanging.connections == THREADS
         throttles = "SELECT DISTINCT h.value FROM email_messages JOIN outbox_holds h ON h.id = hold_id"
         platform.deployment.wait_until(lambda: platform.deployment.query(throttles) == [("account/@localhost",)])
-        assert "account/hung7" in find_account_delays(platform.connection, MAIL)["delay_names"]
+        # The relay keeps publishing a few parked messages, so an account can briefly have none under the throttle.
+        platform.deployment.wait_until(
+            lambda: "account/hung7" in find_account_delays(platform.connection, MAIL)["delay_names"]
+        )
         for number in range(4 * THREADS, 5 * THREADS):
             platform.wait_for("sent", platform.save_and_test(f"hung{number}", healthy.port))
 
