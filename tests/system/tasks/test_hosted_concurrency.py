@@ -134,7 +134,7 @@ def test_limited_emails_are_not_left_to_the_next_task(application: Application, 
     application.assert_sent_once(30)
 
 
-def test_worker_survives_tasks_that_outlive_their_broker_connection(application: Application) -> None:
+def test_worker_survives_tasks_that_outlive_their_broker_connection(application: Application, gate: SinkGate) -> None:
     deployment = application.deployment
     deployment.sink.behaviour.latency_seconds = 1
 
@@ -147,8 +147,9 @@ def test_worker_survives_tasks_that_outlive_their_broker_connection(application:
         # Celery's cleanup depends on which of its connections fails first.
         for number in range(1, 4):
             application.publish_emails(1)
-            deployment.wait_until(lambda: "SENDING" in deployment.count_by_status())
+            deployment.wait_until(lambda: gate.held == 1)
             proxy.refuse()
+            gate.open(1)
             wait_for_log_count("Connection to broker lost", number)
             deployment.wait_until(deployment.all_sent(number))
             proxy.heal()
