@@ -22,7 +22,7 @@ Connection = psycopg.Connection[Any]
 
 
 class TaskMonitor:
-    """Publishes tasks and follows their events, as Flower does. Email to ``slow@`` waits until ``gate`` is set."""
+    """Publishes tasks and follows their events, as Flower does. Email to ``slow*`` waits until ``gate`` is set."""
 
     def __init__(self, app: Celery, deployment: Deployment, connection: Connection) -> None:
         self.app, self.state, self.gate = app, app.events.State(), threading.Event()
@@ -58,7 +58,7 @@ def monitor(
 
     async def read_line_behind_gate(session: SinkConnection) -> bytes:
         line = await read_line(session)
-        while b"<slow@" in line and not monitor.gate.is_set():  # noqa: ASYNC110 - another thread opens the gate
+        while b"<slow" in line and not monitor.gate.is_set():  # noqa: ASYNC110 - another thread opens the gate
             await asyncio.sleep(0.05)
         return line
 
@@ -110,10 +110,11 @@ def test_result_gives_every_outcome_with_failures_first(
 def test_slow_batches_stay_active_without_delaying_others(deployment: Deployment, monitor: TaskMonitor) -> None:
     # Celery alone would run eight tasks and prefetch two.
     deployment.start_worker("-E", "--concurrency=8")
-    slow = [monitor.publish(monitor.enqueue("slow"), monitor.enqueue()) for _ in range(7)]
+    # Each email has its own address, or one task could pull another task's earlier email forward.
+    slow = [monitor.publish(monitor.enqueue(f"slow{n}"), monitor.enqueue(f"ada{n}")) for n in range(7)]
     assert monitor.wait(monitor.publish(monitor.enqueue()))[0] == "SUCCESS"
 
-    slow += [monitor.publish(monitor.enqueue("slow")) for _ in range(10)]
+    slow += [monitor.publish(monitor.enqueue(f"slow{n}")) for n in range(7, 17)]
 
     def are_all_queued() -> bool:
         active = monitor.app.control.inspect(limit=1, timeout=10).active() or {}
