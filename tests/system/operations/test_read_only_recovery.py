@@ -92,6 +92,8 @@ def test_delivery_resumes_without_a_restart(
     deployment.wait_until(lambda: deployment.count_by_status().get("SENDING"))
 
     with make_read_only(deployment.database_url):
+        # The server signals its sessions one by one to reload, and accepts a new connection only after the last.
+        psycopg.connect(deployment.database_url).close()
         gate.open()
         deployment.wait_until(lambda: len(deployment.sink.accepted) > 5)
         deployment.wait_until(lambda: all(probe(port, "/readyz") == (503, "database_read_only") for port in ports))
@@ -112,5 +114,6 @@ def test_delivery_resumes_without_a_restart(
     assert liveness == [200, 200]
     deployment.wait_until(deployment.all_sent(_EMAILS))
     deployment.wait_until(lambda: all(probe(port, "/readyz") == (200, "ok") for port in ports))
-    assert run("status", "--json").json["verdict"]["ok"]
+    # The first heartbeat after the outage can still report a failure, until the next one replaces it.
+    deployment.wait_until(lambda: run("status", "--json").json["verdict"]["ok"], 30)
     assert deployment.build_delivery_report().copies == 0
