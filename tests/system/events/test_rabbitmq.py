@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -227,15 +228,29 @@ def test_memory_alarm_causes_no_extra_duplicates(consumer: Consumer) -> None:
     assert [arrived.event.id for arrived in consumer.arrived()] == [str(event.id)] * 2
 
 
+class LossyProxy(Proxy):
+    """A proxy that can drop what the server sends, while it still forwards what the client sends."""
+
+    drops_responses = False
+
+    async def _pass_on(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        is_response = writer.get_extra_info("sockname")[1] == self.port
+        while piece := await reader.read(65_536):
+            if not (is_response and self.drops_responses):
+                writer.write(piece)
+                await writer.drain()
+        writer.close()
+
+
 def test_lost_confirmation_is_unknown_outcome(consumer: Consumer) -> None:
     event = build_sample_event()
     with (
-        Proxy(consumer.server.url) as proxy,
+        LossyProxy(consumer.server.url) as proxy,
         _open_destination(proxy.url) as destination,
         ThreadPoolExecutor(1) as pool,
     ):
         destination.send(build_sample_event(), Deadline.after(20))
-        proxy.slow(1)
+        proxy.drops_responses = True
         failure = pool.submit(_capture_failure, destination, event)
         wait_until(lambda: len(consumer.arrived()) == 2, what="the event arrived")
         proxy.cut()

@@ -78,7 +78,7 @@ def test_postponed_event_is_named_with_its_reason(
     page = browse().get("/destinations/erp").text
     assert f'events/{id_}">order:42</a>' in page
     assert "Supply what it waits for" in page
-    assert count_deliveries(deployment)["SENT"] == 1
+    deployment.wait_until(lambda: count_deliveries(deployment).get("SENT") == 1)
 
     server.always = Reply(200, {"exists": True})
     deployment.wait_until(lambda: count_deliveries(deployment) == {"SENT": 2})
