@@ -18,8 +18,9 @@ def make_database_read_only(database_url: str, *, end_sessions: bool = False) ->
         owner.execute(f"{alter} SET default_transaction_read_only = on".encode())
         try:
             if end_sessions:
+                # Without a timeout, this returns before the sessions have ended, and a pool could still lend one.
                 owner.execute(
-                    """SELECT pg_terminate_backend(pid) FROM pg_stat_activity
+                    """SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_activity
                         WHERE datname = current_database() AND application_name LIKE 'outbox-mail%'"""
                 )
             yield
