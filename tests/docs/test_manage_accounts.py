@@ -156,6 +156,20 @@ def test_suspended_tenant_is_paused_in_both_channels_until_it_is_reinstated(shop
     assert entries.fetchall() == [("pause", "mail"), ("pause", "events"), ("resume", "mail"), ("resume", "events")]
 
 
+def build_impatient_clock(shop):
+    """Return a stand-in for ``time``, whose deadline passes once a worker has tried the test email and failed."""
+    tried = """SELECT FROM email_messages
+        WHERE account = 'acme' AND "to"[1] = 'owner@acme.example' AND claims > 0 AND status = 'PENDING'"""
+    clock = SimpleNamespace(monotonic=lambda: 0)
+
+    def sleep(_seconds):
+        wait_until(lambda: shop.connection.execute(tried).rowcount, 30)
+        clock.monotonic = lambda: 3600
+
+    clock.sleep = sleep
+    return clock
+
+
 def test_tenant_is_told_about_its_server_and_the_button_reports_the_corrected_password(shop):
     behaviour = SinkBehaviour(credentials=("acme", "corrected"))
     with (
@@ -171,7 +185,8 @@ def test_tenant_is_told_about_its_server_and_the_button_reports_the_corrected_pa
             load_snippet("manage-held").warn_tenants(shop.session)
         wait_until(lambda: platform.accepted, 30)
 
-        impatient = load_snippet("manage-test", WAIT_SECONDS=2)
+        # If a worker had just claimed the email, it would be too late to cancel, and the next password would send it.
+        impatient = load_snippet("manage-test", time=build_impatient_clock(shop))
         wrong = impatient.save_and_test(shop.session, shop.tenant, {"password": "mistyped again"})
         right = load_snippet("manage-test").save_and_test(shop.session, shop.tenant, {"password": "corrected"})
         wait_until(lambda: len(server.accepted) == 2, 30)
