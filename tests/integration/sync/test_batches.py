@@ -361,13 +361,14 @@ def test_lost_response_causes_no_duplicate(shop: LocalShop) -> None:
 
 
 def test_batch_that_outlasts_its_deadline_causes_no_duplicate(shop: LocalShop) -> None:
-    deploy(shop, options="deadline_seconds = 3\n")
+    # The other rows' events must be attempted during the lease, which lasts for one more deadline.
+    deploy(shop, options="deadline_seconds = 10\n")
     save_customers(shop)
     late_writes = []
 
     def outlast_deadline(apply) -> None:
         late_writes.append(apply)
-        time.sleep(4)
+        time.sleep(11)
 
     shop.erp.intercept("POST", "customers", outlast_deadline)
 
