@@ -189,7 +189,8 @@ def test_failover_to_a_synchronous_standby_loses_nothing(cluster, fail):
         print(f"delivery resumed {cluster.wait_for_new_arrivals():.1f} s after the promotion")
 
     cluster.finish(services, on_standby)
-    assert set(cluster.committed) <= set(cluster.list_arrivals())
+    # The application's last transaction may commit after finish() has seen an empty outbox.
+    cluster.deployment.wait_until(lambda: set(cluster.committed) <= set(cluster.list_arrivals()))
 
 
 def test_failover_to_a_lagging_standby_undoes_only_what_it_lacked(cluster):
@@ -205,6 +206,9 @@ def test_failover_to_a_lagging_standby_undoes_only_what_it_lacked(cluster):
         assert cluster.run("resume", "all").code == 0
         cluster.wait_for_new_arrivals()
         wait_until(lambda: waiting <= set(cluster.list_arrivals()))
+        # A worker that has not recorded its result yet would record it on the standby, and prevent the duplicate.
+        sent = "SELECT id FROM email_messages WHERE status = 'SENT'"
+        wait_until(lambda: waiting <= {id_ for (id_,) in execute(cluster.primary, sent)})
         committed_on_primary = set(cluster.committed)
         cluster.primary.kill()
         on_standby = cluster.promote()
