@@ -73,7 +73,8 @@ def test_two_workers_claim_each_limited_email_once(
 ) -> None:
     if paused:
         pause_resume.pause(harness.connection, HoldScope.PROVIDER, paused, reason="migration", by="test")
-    ids = [harness.enqueue(to=["a@gmail.com", *["b@example.com"][: number % 2]]) for number in range(16)]
+    # With one first recipient, a worker could pull the other's email forward, and the other would report it as skipped.
+    ids = [harness.enqueue(to=[f"a{number}@gmail.com", *["b@example.com"][: number % 2]]) for number in range(16)]
     batches = []
     for share in (ids[:8], ids[8:]):
         harness.use_limits(limits, routes, connect_store())
@@ -371,6 +372,7 @@ def test_concurrency_limit_costs_fewer_than_two_redis_commands_for_each_event(
 
 
 @pytest.mark.parametrize("routes", [None, ProviderRoutes(("memory", "fallback"))], ids=["one provider", "two"])
+@pytest.mark.usefixtures("_without_polling")
 def test_templates_take_turns_at_a_limit(harness: DeliveryHarness, start: Any, monkeypatch: Any, routes: Any) -> None:
     monkeypatch.setattr("outbox_mail.outbox.deliver.message_queue._LIMITED_SECONDS", 3600)
     if routes:

@@ -6,6 +6,7 @@ import gc
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from threading import Event
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
@@ -191,10 +192,16 @@ def test_concurrent_writes_share_statement(
     watch("claim_messages")
     watch("mark_messages_sent")
     gate = BlockingProvider(harness.provider)
-    start(5).queues.submit(harness.delivery, Priority.NORMAL, ids)
+    senders = start(5)
+    # A writer takes every request that has arrived when it wakes, so the others must come after its write has begun.
+    senders.queues.submit(harness.delivery, Priority.NORMAL, ids[:1])
+    wait_until(lambda: groups["claim_messages"])
+    senders.queues.submit(harness.delivery, Priority.NORMAL, ids[1:])
     # Otherwise the first acceptance could join the group of the other claims.
     wait_until(lambda: len(gate.asked) == 5)
-    gate.places.release(5)
+    gate.places.release()
+    wait_until(lambda: groups["mark_messages_sent"])
+    gate.places.release(4)
 
     wait_until(lambda: harness.list_signal_names().count("Accepted") == 5)
     assert groups == {"claim_messages": [1, 4], "mark_messages_sent": [1, 4]}
@@ -255,17 +262,18 @@ def test_contended_message_is_sent_once(
     harness: DeliveryHarness, start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     first, wanted = harness.enqueue_unrelated(), harness.enqueue_unrelated()
-    claim_messages = transitions.claim_messages
+    claim_messages, claiming_first = transitions.claim_messages, Event()
 
     def when_others_wait(connection: Any, outbox: Any, ids: Any, **options: Any) -> Any:
         if first in ids:
+            claiming_first.set()
             wait_until(lambda: len(harness.delivery._recorder._group_commit._waiting) == 2)
         return claim_messages(connection, outbox, ids, **options)
 
     monkeypatch.setattr(transitions, "claim_messages", when_others_wait)
     senders = start(3)
     senders.queues.submit(harness.delivery, Priority.NORMAL, [first])
-    wait_until(lambda: harness.delivery._recorder._group_commit._writing)
+    assert claiming_first.wait(60)
     harness.provider.sent.clear()
     senders.queues.submit(harness.delivery, Priority.NORMAL, [wanted, wanted])
 

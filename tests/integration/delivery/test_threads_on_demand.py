@@ -57,7 +57,8 @@ def test_unused_providers_get_no_threads(harness: DeliveryHarness, start: Any) -
     thread_limits = dict.fromkeys(["memory", *map(str, range(20))], 4)
     limiter = RateLimiter(RateLimits(), LocalRateLimitStore(), thread_limits)
     harness.delivery = replace(harness.delivery, dispatch=replace(harness.delivery.dispatch, limiter=limiter))
-    pool = start(4)
+    # This pool looks up no limit groups. A thread that is busy with a lookup can cause a spare one to start.
+    pool = start(4, max_wait_seconds=0)
     pool.queues.get_capacity(harness.delivery)
 
     assert not pool._workers

@@ -304,10 +304,14 @@ def test_unknown_outcomes_are_counted(connection: Connection, outbox: Outbox) ->
 def test_simultaneous_failures_share_a_transaction(connection, outbox, breakers):
     ids = [insert(connection, outbox, Status.SENDING) for _ in range(48)]
     report(breakers, UNREACHABLE)
+    is_waiting = "SELECT FROM pg_locks WHERE NOT granted AND pg_backend_pid() = ANY (pg_blocking_pids(pid))"
 
     with ThreadPoolExecutor(len(ids)) as pool, connection.transaction():
         connection.execute("SELECT FROM outbox_provider_records FOR UPDATE")
-        decisions = [pool.submit(report, breakers, DEFERRED, id_) for id_ in ids]
+        decisions = [pool.submit(report, breakers, DEFERRED, ids[0])]
+        # A writer takes every request that has arrived when it wakes, so the others must come after it has begun.
+        wait_until(lambda: connection.execute(is_waiting).rowcount, 30, "the first write waits for the lock")
+        decisions += [pool.submit(report, breakers, DEFERRED, id_) for id_ in ids[1:]]
         wait_until(lambda: len(breakers._groups["smtp"]._waiting) == len(ids) - 1, 30, "all threads wait")
 
     assert {decision.result().action for decision in decisions} == {FailureAction.PARK}

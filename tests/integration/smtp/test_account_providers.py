@@ -156,13 +156,17 @@ def test_retries_of_a_failed_lookup_start_within_seconds_and_slow_down(app: Appl
 
 
 def test_slow_function_gets_more_time_once_it_has_returned(app: Application, monkeypatch: pytest.MonkeyPatch) -> None:
+    timed_out = threading.Event()
+
     def answer_slowly(_account: str) -> None:
+        timed_out.wait(60)
         time.sleep(0.2)
         app.now += 4
 
     monkeypatch.setattr(account_lookups, "_TIMEOUT_SECONDS", 0.01)
     app.answer = answer_slowly
     assert "did not return" in str(app.fail())
+    timed_out.set()
     wait_until(lambda: not any(thread.name == "account-lookup" for thread in threading.enumerate()))
     assert app.send() is None
     assert len(app.calls) == 2
