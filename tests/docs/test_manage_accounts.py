@@ -185,7 +185,7 @@ def test_tenant_is_told_about_its_server_and_the_button_reports_the_corrected_pa
             load_snippet("manage-held").warn_tenants(shop.session)
         wait_until(lambda: platform.accepted, 30)
 
-        # If a worker had just claimed the email, it would be too late to cancel, and the next password would send it.
+        # A real deadline could pass while a worker is sending the email, when it is too late to cancel it.
         impatient = load_snippet("manage-test", time=build_impatient_clock(shop))
         wrong = impatient.save_and_test(shop.session, shop.tenant, {"password": "mistyped again"})
         right = load_snippet("manage-test").save_and_test(shop.session, shop.tenant, {"password": "corrected"})

@@ -73,8 +73,8 @@ def test_two_workers_claim_each_limited_email_once(
 ) -> None:
     if paused:
         pause_resume.pause(harness.connection, HoldScope.PROVIDER, paused, reason="migration", by="test")
-    # With one first recipient, a worker could pull the other's email forward, and the other would report it as skipped.
-    ids = [harness.enqueue(to=[f"a{number}@gmail.com", *["b@example.com"][: number % 2]]) for number in range(16)]
+    # Each worker has its own first recipient. Otherwise one could send the other's email, which would count as skipped.
+    ids = [harness.enqueue(to=[f"a{number // 8}@gmail.com", *["b@example.com"][: number % 2]]) for number in range(16)]
     batches = []
     for share in (ids[:8], ids[8:]):
         harness.use_limits(limits, routes, connect_store())

@@ -53,16 +53,19 @@ def refuse_senders(patch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.quick
-def test_unused_providers_get_no_threads(harness: DeliveryHarness, start: Any) -> None:
+@pytest.mark.parametrize(("max_wait_seconds", "max_threads"), [(0, 3), (3600, 6)], ids=["no lookup", "lookup"])
+def test_unused_providers_get_no_threads(
+    harness: DeliveryHarness, start: Any, max_wait_seconds: float, max_threads: int
+) -> None:
     thread_limits = dict.fromkeys(["memory", *map(str, range(20))], 4)
     limiter = RateLimiter(RateLimits(), LocalRateLimitStore(), thread_limits)
     harness.delivery = replace(harness.delivery, dispatch=replace(harness.delivery.dispatch, limiter=limiter))
-    # This pool looks up no limit groups. A thread that is busy with a lookup can cause a spare one to start.
-    pool = start(4, max_wait_seconds=0)
+    # Each email's limit group lookup can start one spare thread. With max_wait_seconds=0, there are no lookups.
+    pool = start(4, max_wait_seconds=max_wait_seconds)
     pool.queues.get_capacity(harness.delivery)
 
     assert not pool._workers
-    assert len(send_concurrently(harness, pool, 3)) == 3
+    assert 3 <= len(send_concurrently(harness, pool, 3)) <= max_threads
 
 
 def test_idle_threads_end_and_close_their_django_connections(

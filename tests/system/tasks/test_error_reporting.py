@@ -73,7 +73,7 @@ def test_failing_periodic_job_is_logged_but_not_reported(
     with Celery(broker=redis_url, set_as_current=False) as app:
         app.send_task(constants.REAP_TASK, queue=constants.UPKEEP_QUEUE, task_id="job")
     deployment.wait_until(lambda: "outbox_mail.reap[job] ignored" in deployment.log(worker))
-    # A slow job outlives its task.
+    # A job that takes over five seconds logs its failure after its task has ended.
     deployment.wait_until(lambda: "task_failed" in deployment.log(worker))
 
     assert "reported to Sentry" not in deployment.log(worker)
