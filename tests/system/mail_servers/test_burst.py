@@ -15,6 +15,10 @@ MailServer = Any
 Serve = Callable[..., MailServer]
 Burst = Callable[[MailServer, int], None]
 
+# This exceeds the two workers' 120 threads. If Exim is short of CPU time, its default backlog of 20 overflows. The
+# kernel can then drop a connection that the worker considers open, and the missing greeting stops the provider.
+EXIM_LISTEN_BACKLOG = 200
+
 
 @pytest.fixture
 def burst(deployment: Deployment) -> Burst:
@@ -50,8 +54,7 @@ def list_recipients(server: MailServer) -> list[str]:
 @pytest.mark.parametrize(
     ("kind", "settings"),
     [
-        # On a busy machine, Exim's default backlog of 20 can overflow, and dropped connections time out.
-        ("exim", {"smtp_accept_max": 3, "smtp_connect_backlog": 200}),
+        ("exim", {"smtp_accept_max": 3, "smtp_connect_backlog": EXIM_LISTEN_BACKLOG}),
         ("postfix", {"smtpd_client_connection_count_limit": 3}),
     ],
 )
@@ -73,7 +76,8 @@ def test_connection_limit_costs_no_attempt(
 
 @pytest.mark.parametrize("tls", ["starttls", "implicit"])
 def test_default_limits_of_exim_delay_no_email(burst: Burst, deployment: Deployment, serve: Serve, tls: str) -> None:
-    server = serve("exim")
+    """Exim accepts 20 connections, and delivers only the first ten emails of each at once."""
+    server = serve("exim", smtp_connect_backlog=EXIM_LISTEN_BACKLOG)
     server.url = server.tls_urls[tls]
     holds = "SELECT error_code FROM outbox_holds WHERE kind <> 'pace'"
     burst(server, 400)
