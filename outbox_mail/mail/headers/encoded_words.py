@@ -111,7 +111,8 @@ def decode_words(text: str) -> str:
 
 def _is_charset(name: str) -> bool:
     try:
-        return codecs.lookup(name).name not in _NON_CHARSET_CODECS
+        # Python 3.15 warns about a name that is not ASCII.
+        return name.isascii() and codecs.lookup(name).name not in _NON_CHARSET_CODECS
     except (LookupError, ValueError):
         return False
 

@@ -132,6 +132,7 @@ def test_line_break_or_control_character_of_any_kind_is_rejected(bad: str) -> No
         "=?bad?b?a?= =?utf-8?q?fine?= text =?utf-8?q?=0A?=",
     ],
 )
+@pytest.mark.filterwarnings("error::DeprecationWarning")
 def test_line_break_inside_encoded_word_is_rejected(value: str) -> None:
     with pytest.raises(InvalidRequestError, match="hides a line break") as caught:
         validate_headers("headers", {"X-A": value})
