@@ -35,8 +35,6 @@ GUIDE = read_section("track-delivery", "Receive SMTP bounces")
 USER = "outbox"
 ENV_FILE = "/etc/outbox-mail-bounces.env"
 GETMAIL_FOLDER = "/var/lib/outbox-mail-bounces"
-# The interpreter that runs the tests may be in a folder that only root can read.
-SYSTEM_PYTHON = Path(f"/usr/bin/python{sys.version_info.major}.{sys.version_info.minor}")
 DOVECOT = Path("/usr/sbin/dovecot")
 GETMAIL = Path("/usr/bin/getmail")
 PATIENCE_SECONDS = 120
@@ -65,13 +63,22 @@ def link_or_copy(source: str | Path, target: str | Path) -> None:
         shutil.copy2(source, target)
 
 
+def provide_interpreter(folder: Path) -> Path:
+    """Return this version of Python in a place that every user can read, by copying it to ``folder`` if necessary."""
+    interpreter = Path("bin", f"python{sys.version_info.major}.{sys.version_info.minor}")
+    if ("/usr" / interpreter).exists():
+        return "/usr" / interpreter
+    shutil.copytree(sys.base_prefix, folder, symlinks=True, copy_function=link_or_copy)
+    return folder / interpreter
+
+
 @pytest.fixture(scope="module")
 def program(root: Path) -> Iterator[Path]:
     """The command of an installation with the ``cli`` extra, which every user can run wherever the checkout is."""
     if os.geteuid():
         pytest.skip("only root can become another user")
-    if not SYSTEM_PYTHON.exists() or USER not in {user.pw_name for user in pwd.getpwall()}:
-        pytest.skip(f"there is no {SYSTEM_PYTHON} or no user {USER} on this machine (.ci/mail_servers adds them)")
+    if USER not in {user.pw_name for user in pwd.getpwall()}:
+        pytest.skip(f"there is no user {USER} on this machine (.ci/mail_servers adds it)")
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         folder.chmod(0o755)
@@ -85,7 +92,8 @@ def program(root: Path) -> Iterator[Path]:
             else:
                 link_or_copy(source, folder / source.name)
         command = folder / "outbox-mail"
-        command.write_text(f"#!{SYSTEM_PYTHON} -S\nfrom outbox_mail.cli.main import run\nrun()\n")
+        interpreter = provide_interpreter(folder / "interpreter")
+        command.write_text(f"#!{interpreter} -S\nfrom outbox_mail.cli.main import run\nrun()\n")
         command.chmod(0o755)
         yield command
 
