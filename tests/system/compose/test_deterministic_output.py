@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 import sys
 import sysconfig
@@ -11,6 +10,8 @@ from pathlib import Path
 from typing import Final
 
 import pytest
+
+from tests.support.pythons import find_python
 
 # ``outbox_mail/__init__.py`` loads compiled packages that are tied to one Python version; composing needs none.
 _PROGRAM: Final = """
@@ -80,10 +81,7 @@ def reference_output(tmp_path_factory: pytest.TempPathFactory) -> str:
 @pytest.mark.matrix
 @pytest.mark.parametrize("version", ["3.11", "3.12", "3.13", "3.14", "3.15"])
 def test_output_is_identical_across_python_versions(version: str, reference_output: str, tmp_path: Path) -> None:
-    python = shutil.which(f"python{version}")
-    works = python and subprocess.run([python, "-c", ""], capture_output=True, check=False).returncode == 0
-    if not python or not works:
-        pytest.skip(f"there is no Python {version} here")
+    python = find_python(version)
     theirs = compose_in_subprocess(tmp_path, python=python, kind="unsigned").rpartition(" ")
     assert theirs[0] == f"({version.replace('.', ', ')})"
     assert theirs[2] == reference_output.rpartition(" ")[2]

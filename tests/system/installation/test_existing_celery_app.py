@@ -21,6 +21,7 @@ from outbox_mail.constants import DELIVER_TASK, QUEUES, REAP_TASK, Priority
 from outbox_mail.dev.sink.behaviour import Fault, FaultAction, SinkBehaviour, SmtpStep
 from outbox_mail.embedded import PostgresServer
 from outbox_mail.testing.sink import Sink
+from tests.support.pythons import OLDEST_PYTHON, find_python
 from tests.system.installation.celery_shop import Shop
 from tests.system.installation.environments import ROOT, UV, create_environment, run_command
 
@@ -74,7 +75,9 @@ def test_adoption_changes_at_most_ten_lines(before: Path, after: Path) -> None:
 def test_project_is_unchanged_and_loses_no_email(
     before: Path, after: Path, postgres: PostgresServer, redis_url: str, tmp_path: Path
 ) -> None:
-    programs = create_environment(tmp_path, "--requirement", before / "requirements.txt")
+    programs = create_environment(
+        tmp_path, "--requirement", before / "requirements.txt", python=find_python(OLDEST_PYTHON)
+    )
 
     def create_shop(folder: Path, sink: Sink, **environment: str) -> closing[Shop]:
         database = f"shop_{folder.name}"

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import re
-import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -16,6 +15,7 @@ import pytest
 from outbox_mail.testing.deployment import Deployment
 from tests.support.dev_process import start_dev
 from tests.support.event_receiver import Receiver
+from tests.support.pythons import OLDEST_PYTHON, find_python
 from tests.system.installation.environments import PROJECT, ROOT, UV, create_environment, list_packages, run_command
 
 PRODUCER = """
@@ -58,23 +58,28 @@ def test_wheel_works_with_minimum_dependency_versions(
     # The requirements are named so that uv treats them as direct.
     lowest = ["--resolution=lowest-direct", *dist_folder.glob("*.whl"), *PROJECT["dependencies"]]
     extras = PROJECT["optional-dependencies"]
+    python = find_python(OLDEST_PYTHON)
     (tmp_path / "producer").mkdir()
-    producer = create_environment(tmp_path / "producer", *lowest, "psycopg[binary]>=3.2.4")
-    service = create_environment(tmp_path, *lowest, *extras["cli"], *extras["http"])
+    producer = create_environment(tmp_path / "producer", *lowest, "psycopg[binary]>=3.2.4", python=python)
+    service = create_environment(tmp_path, *lowest, *extras["cli"], *extras["http"], python=python)
 
     assert_delivers_email_and_event(deployment, producer, service, tmp_path)
 
 
 @pytest.mark.parametrize(
     ("version", "origin"),
-    [("3.12", "the source archive"), ("3.13", "a git address"), ("3.14", "the wheel"), ("3.15", "the wheel")],
+    [
+        ("3.11", "the wheel"),
+        ("3.12", "the source archive"),
+        ("3.13", "a git address"),
+        ("3.14", "the wheel"),
+        ("3.15", "the wheel"),
+    ],
 )
 def test_fresh_install_delivers_on_each_python_version(
     version: str, origin: str, root: Path, dist_folder: Path, tmp_path: Path, deployment: Deployment
 ) -> None:
-    python = shutil.which(f"python{version}")
-    if not python or subprocess.run([python, "-c", ""], capture_output=True, check=False).returncode:
-        pytest.skip(f"Python {version} is not installed")
+    python = find_python(version)
     [archive], [wheel] = dist_folder.glob("*.tar.gz"), dist_folder.glob("*.whl")
     address = {
         "the source archive": f"{archive}[service,http]",
@@ -110,7 +115,7 @@ def test_cli_extra_leaves_the_applications_celery_unchanged(
     dist_folder: Path, tmp_path: Path, deployment: Deployment
 ) -> None:
     # This redis-py is older than the service extra allows.
-    programs = create_environment(tmp_path, "celery[redis]==5.5.*", "redis==4.6.*")
+    programs = create_environment(tmp_path, "celery[redis]==5.5.*", "redis==4.6.*", python=find_python(OLDEST_PYTHON))
     before = list_packages(programs)
     [wheel] = dist_folder.glob("*.whl")
 

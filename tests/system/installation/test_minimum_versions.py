@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import sys
 from pathlib import Path
 
 import pytest
@@ -11,6 +10,7 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 from packaging.version import Version
 
+from tests.support.pythons import OLDEST_PYTHON, find_python
 from tests.system.installation.environments import PROJECT, ROOT, UV, create_environment, run_command
 
 EXTRAS = PROJECT["optional-dependencies"]
@@ -169,7 +169,7 @@ def resolve_minimum_versions() -> list[str]:
     options = [
         "--resolution=lowest-direct",
         "--python",
-        sys.executable,
+        find_python(OLDEST_PYTHON),
         *(f"--extra={name}" for name in RUNTIME_EXTRAS),
     ]
     output = run_command(*UV, "pip", "compile", *options, "pyproject.toml", folder=ROOT)
@@ -191,7 +191,8 @@ def resolve_minimum_versions() -> list[str]:
 @pytest.mark.usefixtures("public_authorities")
 def test_extras_work_with_minimum_versions(tmp_path: Path) -> None:
     project = f"--editable={ROOT}[{','.join(RUNTIME_EXTRAS)}]"
-    programs = create_environment(tmp_path, project, *resolve_minimum_versions(), *TEST_TOOLS)
+    python = find_python(OLDEST_PYTHON)
+    programs = create_environment(tmp_path, project, *resolve_minimum_versions(), *TEST_TOOLS, python=python)
     tests = [f"tests/{test}" for name in RUNTIME_EXTRAS for test in TESTS_BY_EXTRA[name]]
 
     run_command(programs / "python", "-m", "pytest", "--quiet", "--tb=short", "--strict-skips", *tests, folder=ROOT)

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 from pathlib import Path
 
 import pytest
 
+from tests.support.pythons import NEWEST_PYTHON, OLDEST_PYTHON, find_python
 from tests.system.installation.environments import PROJECT, ROOT, create_environment, run_command
 
 TESTS = [
@@ -22,14 +22,20 @@ TESTS = [
     "tests/unit",
 ]
 RUNTIME_EXTRAS = sorted(PROJECT["optional-dependencies"].keys() - {"dev", "docs"})
-WARNING_OPTIONS = ["-Werror::DeprecationWarning", "-Werror::FutureWarning"]
+WARNING_OPTIONS = [
+    "-Werror::DeprecationWarning",
+    "-Werror::FutureWarning",
+    # This test server imports typing.ByteString.
+    "-Wignore::DeprecationWarning:aiosmtpd.proxy_protocol",
+]
 
 
 @pytest.mark.matrix
 @pytest.mark.timeout(1200)
 @pytest.mark.usefixtures("public_authorities")
-def test_product_works_with_newest_versions(tmp_path: Path) -> None:
-    programs = create_environment(tmp_path, f"--editable={ROOT}[dev]")
+@pytest.mark.parametrize("version", [OLDEST_PYTHON, NEWEST_PYTHON])
+def test_product_works_with_newest_versions(version: str, tmp_path: Path) -> None:
+    programs = create_environment(tmp_path, f"--editable={ROOT}[dev]", python=find_python(version))
 
     options = ["--quiet", "--tb=short", "--strict-skips", *WARNING_OPTIONS]
     run_command(programs / "python", "-m", "pytest", *options, *TESTS, folder=ROOT)
@@ -37,11 +43,9 @@ def test_product_works_with_newest_versions(tmp_path: Path) -> None:
 
 @pytest.mark.matrix
 @pytest.mark.usefixtures("public_authorities")
-@pytest.mark.parametrize("version", ["3.11", "3.15"])
+@pytest.mark.parametrize("version", [OLDEST_PYTHON, NEWEST_PYTHON])
 def test_fresh_installation_prints_no_warning(version: str, hello: Path, tmp_path: Path) -> None:
-    python = shutil.which(f"python{version}")
-    if not python or subprocess.run([python, "-c", ""], capture_output=True, check=False).returncode:
-        pytest.skip(f"Python {version} is not installed")
+    python = find_python(version)
     # outbox_mail.testing imports pytest.
     programs = create_environment(tmp_path, f"{ROOT}[{','.join(RUNTIME_EXTRAS)}]", "pytest", python=python)
     (hello / "HELLO/body.html").write_text("<style>p { color: red }</style><p>Hello {{ name }}</p>")
