@@ -7,7 +7,7 @@ sphinx:
 build:
   os: ubuntu-24.04
   tools:
-    python: "3.12"
+    python: "3.15"
   jobs:
     install:
       - python -m pip install --constraint requirements/dev.txt '.[docs]'

@@ -1,6 +1,6 @@
 # One image for relay, worker, beat, Flower and the command line; docker-compose.yml selects the role.
 
-FROM python:3.13.18-slim-trixie AS build
+FROM python:3.15.1-slim-trixie AS build
 WORKDIR /src
 # Install only hash-pinned packages. `make lock` updates the pins.
 COPY requirements requirements
@@ -17,7 +17,7 @@ COPY tasks tasks
 RUN /opt/build/bin/hatchling build --target wheel --directory /dist \
     && /opt/outbox-mail/bin/pip install --no-index --no-deps /dist/*.whl
 
-FROM python:3.13.18-slim-trixie
+FROM python:3.15.1-slim-trixie
 RUN groupadd --system --gid 10001 outbox && useradd --system --uid 10001 --gid outbox --no-create-home outbox
 COPY --from=build /opt/outbox-mail /opt/outbox-mail
 WORKDIR /app

@@ -15,7 +15,7 @@ jobs:
     timeout-minutes: 120
     # The check installs Debian packages as root. Tests that kill processes need an init process to reap them.
     container:
-      image: python:3.11-bookworm
+      image: python:3.15-bookworm
       options: --init --shm-size=2g
     steps:
       - uses: actions/checkout@v5
@@ -25,7 +25,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-node@v5
         with:
-          node-version: "22"
+          node-version: "26"
       - uses: mamba-org/setup-micromamba@v2
         with:
           micromamba-binary-path: /usr/local/bin/micromamba

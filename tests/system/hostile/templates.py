@@ -170,7 +170,6 @@ HUGE = {
     "many nots": "{{ " + "not " * 5000 + "1 }}",
     "many filters": "{{ 1" + "|abs" * 5000 + " }}",
     "a long sum": "{{ 1" + "+1" * 10_000 + " }}",
-    "many branches": "{% if 0 %}" + "{% elif x %}" * 3000 + "{% endif %}",
     "deep loops": "{% for a in [1] %}" * 40 + "{% endfor %}" * 40,
     "deep branches": "{% if 1 %}" * 3000 + "{% endif %}" * 3000,
     "many tags": "{% if a.b == 2 %}{{ x }}{% endif %}" * 3500,
@@ -190,6 +189,8 @@ HUGE = {
 COSTLY = {
     "namespaces in namespaces": "{% set p = namespace(v=1) %}{% for i in range(100) %}"
     "{% set p.v = namespace(a=p.v, b=p.v) %}{% endfor %}{{ [p.v]|string }}{{ '%s' % [p.v] }}",
+    # Python 3.15 compiles this, and Python 3.11 does not.
+    "many branches": "{% if 0 %}" + "{% elif x %}" * 3000 + "{% endif %}",
     "many macros": "".join(f"{{% macro b{i}(x=1, y=2) %}}{{% endmacro %}}" for i in range(1000)),
     "many blocks": "".join(f"{{% block b{i} %}}{{% endblock %}}" for i in range(1000)),
     "words with many hyphens": "{{ (('a-'*900 ~ ' ')*40)|wordwrap(1) }}",
