@@ -161,6 +161,7 @@ def test_unwritable_refresh_token_is_kept_in_memory(api: TokenApi, sink: Sink, u
     assert len(sink.accepted) == 3
 
 
+@pytest.mark.filterwarnings("error::DeprecationWarning")
 def test_service_account_signs_for_the_mailbox(
     api: TokenApi, endpoint: ApiServer, sink: Sink, connect: Connect, tmp_path: Path
 ) -> None:

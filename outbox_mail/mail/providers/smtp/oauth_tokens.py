@@ -32,11 +32,14 @@ def sign_jwt_assertion(secret: Secret, mailbox: str, scope: str, token_url: str)
             "iat": now,
             "exp": now + _ASSERTION_SECONDS,
         }
-        # jwt.encode() rejects a key of the wrong type.
+        # PyJWT rejects a key of the wrong type.
         key: Any = load_pem_private_key(str(account["private_key"]).encode(), password=None)
+        # PyJWT 2.16 warns about a bare key, and earlier versions accept nothing else.
+        if hasattr(jwt, "Key"):
+            key = jwt.Key.load(key, "RS256")
         name = {"kid": str(account["private_key_id"])} if "private_key_id" in account else None
         signed: str = jwt.encode(claims, key, algorithm="RS256", headers=name)
-    except (ValueError, TypeError, KeyError):
+    except (ValueError, TypeError, KeyError, jwt.InvalidKeyError):
         raise ConfigurationError(
             "provider URL: service_account_key is not a valid Google service account JSON key file. Download a JSON "
             "key from the Google Cloud console"
