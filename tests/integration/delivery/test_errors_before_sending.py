@@ -17,6 +17,7 @@ from outbox_mail.testing.apis.ses import SesApi
 from outbox_mail.testing.destinations import build_sample_event
 from outbox_mail.testing.sample_emails import build_composed_email
 from outbox_mail.testing.sink import Sink, SinkBehaviour
+from outbox_mail.testing.waiting import wait_until
 
 BUG = KeyError("confidential")
 NO_DESCRIPTORS = OSError(errno.EMFILE, "Too many open files")
@@ -89,11 +90,15 @@ def test_at_most_once_email_waits_for_aws_credentials(harness, api, sts, tmp_pat
 
         (tmp_path / "token").write_text("identity")
         sts.always = Reply(200, GRANTED.format(api.api).encode())
-        for _ in range(10):
+
+        def send_all():
             harness.advance_time()
             harness.run_relay_round()
+            return {harness.fetch_row(id_)["status"] for id_ in ids} == {"SENT"}
 
-    assert {harness.fetch_row(id_)["status"] for id_ in ids} == {"SENT"}
+        # botocore repeats a denial for up to five seconds of real time, without asking STS again.
+        wait_until(send_all, every_seconds=0.2)
+
     assert len(api.api.taken) == 8
 
 
