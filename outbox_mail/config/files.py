@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+__lazy_modules__ = ["tomllib"]
+
 import codecs
 import re
 import tomllib

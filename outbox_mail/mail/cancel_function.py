@@ -6,6 +6,8 @@ The statements are in ``sql/``.
 
 from __future__ import annotations
 
+__lazy_modules__ = ["importlib.resources"]
+
 from collections.abc import Sequence
 from functools import cache
 from importlib.resources import files
