@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 from cryptography.hazmat.primitives import serialization
-from cryptography.hazmat.primitives.asymmetric import rsa
+from cryptography.hazmat.primitives.asymmetric import ed25519, rsa
 
 from outbox_mail.config.secret_files import Secret
 from outbox_mail.errors import ConfigurationError, ErrorClass, ProviderError
@@ -182,7 +182,11 @@ def test_service_account_signs_for_the_mailbox(
     assert "Invalid email or User ID" in str(error)
     file.write_text(json.dumps(account))
     send(connect(f"smtp://shop%40example.com@{url}"))
-    for broken in ("[]", "{}", "no JSON", json.dumps({**account, "private_key": "no key"})):
+    wrong_type = ed25519.Ed25519PrivateKey.generate().private_bytes(
+        serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+    )
+    broken_accounts = [json.dumps({**account, "private_key": text}) for text in ("no key", wrong_type.decode())]
+    for broken in ("[]", "{}", "no JSON", *broken_accounts):
         file.write_text(broken)
         with pytest.raises(ConfigurationError, match="not a valid Google service account"):
             connect(f"smtp://shop%40example.com@{url}")
