@@ -6,6 +6,7 @@ Features that the version lacks are skipped.
 
 from __future__ import annotations
 
+import inspect
 import io
 import json
 import os
@@ -130,9 +131,15 @@ def list_choices(annotation: Any) -> Iterator[str]:
         yield from list_choices(argument)
 
 
+def read_annotations(function: Any) -> dict[str, Any]:
+    """Return the annotations as Typer reads them. Since Python 3.14, those that a decorator adds are not type hints."""
+    parameters = inspect.signature(function).parameters
+    return {name: parameter.annotation for name, parameter in parameters.items()} | get_type_hints(function)
+
+
 def record_commands(command: Any, path: str = "") -> None:
     interface["commands"].add(path)
-    hints = get_type_hints(command.callback) if command.callback else {}
+    hints = read_annotations(command.callback) if command.callback else {}
     arguments = [each for each in command.params if each.param_type_name == "argument"]
     for parameter in command.params:
         names = [f"#{arguments.index(parameter)}"] if parameter in arguments else parameter.opts
