@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Final, Self
 from urllib.parse import urlsplit, urlunsplit
 
+from outbox_mail.dev.sink.shutdown import close_server
 from outbox_mail.embedded.ports import LOOPBACK, pick_free_port
 
 _CHUNK_BYTES: Final = 65_536
@@ -105,9 +106,9 @@ class Proxy:
         server = await asyncio.start_server(self._connected, self._address, self.port, backlog=512)
         ready.set()
         await self._stopping.wait()
-        server.close()
-        self._flowing.set()
+        self._refusing = True
         self._reset()
+        await close_server(server)
 
     async def _connected(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         if self._refusing:

@@ -17,6 +17,7 @@ from typing import BinaryIO, Final, Self
 
 from outbox_mail.dev.sink.behaviour import SinkBehaviour
 from outbox_mail.dev.sink.connection import Connection
+from outbox_mail.dev.sink.shutdown import close_server
 
 _MESSAGE_ID: Final = re.compile(rb"^Message-ID:\s*(<[^<>\r\n]*>)", re.IGNORECASE | re.MULTILINE)
 _START_SECONDS: Final = 10.0
@@ -218,7 +219,7 @@ class Sink:
         self.port = server.sockets[0].getsockname()[1]
         ready.set()
         await self._stopping.wait()
-        server.close()
+        await close_server(server)
         for writer in list(self._writers):
             writer.transport.abort()
 
