@@ -5,8 +5,6 @@ publishing. Periodic jobs are acknowledged on receipt. Delivery tasks set ``acks
 them once their messages are queued for sending, and other pools when they end.
 """
 
-from __future__ import annotations
-
 from celery.schedules import crontab
 from kombu.entity import Queue
 from kombu.transport import TRANSPORT_ALIASES

@@ -4,8 +4,6 @@ pytest loads this module in every project that has outbox-mail installed. It the
 imports the package only when a test uses a fixture.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any

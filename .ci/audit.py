@@ -5,8 +5,6 @@ pip-audit queries PyPI. If PyPI is unavailable, this prints a warning and fails 
 unless ``--strict`` is given. ``--report FILE`` checks existing ``pip-audit --format json`` output.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import subprocess

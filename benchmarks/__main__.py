@@ -1,7 +1,5 @@
 """Run one benchmark: ``python -m benchmarks NAME [--json]``. The exit code is 1 if it fails."""
 
-from __future__ import annotations
-
 import sys
 from importlib import import_module
 

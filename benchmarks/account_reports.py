@@ -5,8 +5,6 @@ throttles and provider records, and 100 of which are held. In the other, the sam
 throttle in each channel. Each round measures both databases, and they take turns to go first.
 """
 
-from __future__ import annotations
-
 import statistics
 import subprocess
 import sys

@@ -16,8 +16,6 @@ The ``hanging_host`` case is separate, and has no campaign. In it, 300 of 1,000 
 accepts connections and never answers. The probes of the other accounts count from the moment that it is committed.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import math

@@ -1,7 +1,5 @@
 """The application's functions, which the workers of the ``accounts`` benchmark call."""
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

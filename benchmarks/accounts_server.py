@@ -4,8 +4,6 @@ An account's name selects its treatment. The journal records only the messages o
 sinks, this one uses asyncio, so that one client's TLS handshake does not block the rest.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

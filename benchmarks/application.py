@@ -5,8 +5,6 @@ Celery email task in the same kind of worker and with dedicated workers, by the 
 compared with another commit. Both versions then run at once, because suspending one would add to its delays.
 """
 
-from __future__ import annotations
-
 import os
 import statistics
 import sys

@@ -1,7 +1,5 @@
 """An application's Celery app with default settings, which also runs our tasks."""
 
-from __future__ import annotations
-
 import os
 import time
 from pathlib import Path

@@ -5,8 +5,6 @@ one also has 5 million SENT, 1 million scheduled and 100,000 paused rows. The se
 backlog on the large database, with and without an open transaction.
 """
 
-from __future__ import annotations
-
 import statistics
 import sys
 import time

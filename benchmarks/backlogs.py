@@ -5,8 +5,6 @@ start as soon as the backlog is committed, or routed if it consists of events, a
 that times out is reported as infinity, and a scenario that could not be measured as NaN. Both miss their target.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import random

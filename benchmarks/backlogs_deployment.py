@@ -1,7 +1,5 @@
 """A deployment for one scenario of the ``backlogs`` benchmark, with its backlogs and probes."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import math

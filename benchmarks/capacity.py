@@ -4,8 +4,6 @@ This benchmark has no targets. As in ``send``, the service drains a backlog into
 a durable PostgreSQL. WAL is counted separately for enqueueing and delivery.
 """
 
-from __future__ import annotations
-
 import statistics
 import sys
 import time

@@ -8,8 +8,6 @@ The drivers share the cores with PostgreSQL, so the measured rates are lower bou
 core's worth of PostgreSQL's CPU time pays for, including the search index, retention and VACUUM.
 """
 
-from __future__ import annotations
-
 import statistics
 import sys
 import time

@@ -1,7 +1,5 @@
 """The ``relay`` and ``worker`` processes of the ``ceiling`` benchmark: the real SQL, without Celery or a provider."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Sequence

@@ -5,8 +5,6 @@ kind of worker gets its emails from a loop of ``delay()`` calls. Both mostly wai
 side. A rate covers the time from the loop's start to the last email that was accepted within ``SECONDS``.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import time

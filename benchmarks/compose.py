@@ -5,8 +5,6 @@ measured, so that other work on the machine has little effect. Every email has a
 parsed addresses gives no advantage.
 """
 
-from __future__ import annotations
-
 import gc
 import itertools
 import random

@@ -1,7 +1,5 @@
 """Measure the cost of each console page, and how ten active users affect the sending rate."""
 
-from __future__ import annotations
-
 import http.client
 import re
 import statistics

@@ -1,7 +1,5 @@
 """The systems that the ``send`` and ``events`` benchmarks compare."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import time

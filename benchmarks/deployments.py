@@ -7,8 +7,6 @@ the sink, so ours includes the INSERT. The search indexer runs only once a minut
 has not reached, and adds that cost. Every email is therefore indexed once, however short the run.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -3,8 +3,6 @@
 The method is the same as in the ``enqueue`` benchmark.
 """
 
-from __future__ import annotations
-
 import itertools
 import sys
 from collections.abc import Mapping

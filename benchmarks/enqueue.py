@@ -10,8 +10,6 @@ With ``--against``, each version writes to its own server through psycopg, and t
 contains nothing but the call. The ratios are the working tree's rates relative to the commit's.
 """
 
-from __future__ import annotations
-
 import gc
 import itertools
 import math

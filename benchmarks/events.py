@@ -4,8 +4,6 @@ The method is the same as in ``send``. Both sign their events, but only our serv
 service runs twice: at default settings, and with ``concurrency = 48`` for its destination.
 """
 
-from __future__ import annotations
-
 import sys
 from contextlib import ExitStack
 from typing import Final

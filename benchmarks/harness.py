@@ -1,7 +1,5 @@
 """Options, goals, limits and reporting shared by all benchmarks."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

@@ -4,8 +4,6 @@
 number as its recipient: ``order/42 7``.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

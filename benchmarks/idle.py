@@ -4,8 +4,6 @@ Each installation runs one relay, one worker and beat at default settings, on it
 side with a plain Celery worker and beat, which have Celery's defaults and no schedule.
 """
 
-from __future__ import annotations
-
 import random
 import statistics
 import sys

@@ -1,7 +1,5 @@
 """Private servers, process management and the peers' virtual environment."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

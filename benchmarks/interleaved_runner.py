@@ -4,8 +4,6 @@ Each contender has its own servers and sink. Outside its slices, they are suspen
 counted.
 """
 
-from __future__ import annotations
-
 import subprocess
 import time
 from collections.abc import Callable, Iterator, Sequence

@@ -5,8 +5,6 @@ Three deployments run in alternating slices: one idle, one with 100,000 events f
 to arrival, at a rate that leaves half the machine idle. Finally, the ERP recovers.
 """
 
-from __future__ import annotations
-
 import math
 import random
 import sys

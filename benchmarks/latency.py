@@ -4,8 +4,6 @@ Timing starts just before ``commit()`` or ``delay()``. On the idle system, the t
 and random pauses. Urgent emails are then timed while the workers drain 100,000 bulk emails.
 """
 
-from __future__ import annotations
-
 import math
 import random
 import statistics

@@ -4,8 +4,6 @@ The other providers each get ten emails per second, first alone and then beside 
 Arrival times come from the sinks' journals.
 """
 
-from __future__ import annotations
-
 import statistics
 import sys
 import time

@@ -7,8 +7,6 @@ ten console users. The CPU time of search indexing is compared with that of send
 ``--only accounts`` runs the comparison in ``account_reports.py`` instead.
 """
 
-from __future__ import annotations
-
 import json
 import statistics
 import sys

@@ -5,8 +5,6 @@ prepared statements, and through one that does not. ``.ci/pgbouncer`` installs b
 counted.
 """
 
-from __future__ import annotations
-
 import sys
 from contextlib import ExitStack
 from dataclasses import replace

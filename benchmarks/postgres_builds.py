@@ -1,7 +1,5 @@
 """Compare the demo's running time on another PostgreSQL build, such as Debian's, and the embedded one."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

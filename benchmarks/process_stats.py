@@ -1,7 +1,5 @@
 """Measure, suspend, resume and kill process trees."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

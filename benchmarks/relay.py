@@ -8,8 +8,6 @@ difference, so the loop is also measured with batches of the same size, although
 With ``--against``, each version fills and publishes a backlog on its own servers, and their rounds alternate.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import statistics

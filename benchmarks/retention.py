@@ -4,8 +4,6 @@ Slices of old SENT rows are deleted alternately by retention at default settings
 batch size. Claims are then timed with and without retention running.
 """
 
-from __future__ import annotations
-
 import statistics
 import sys
 import threading

@@ -3,8 +3,6 @@
 Usage: ``python -m benchmarks.roundtrip --messages 10000 --seed 1``
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

@@ -1,7 +1,5 @@
 """Generate millions of rows inside PostgreSQL to imitate a long-running system."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager

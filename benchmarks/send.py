@@ -7,8 +7,6 @@ configuration that ``--pools`` found on two cores. Beat does not run, so search 
 The ``run`` contender is ``outbox-mail run``, which indexes while it sends.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """Run the relay, workers and a sink as separate processes, and define the sample email."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import signal

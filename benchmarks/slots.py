@@ -4,8 +4,6 @@ Two copies of the service drain a backlog by the method of ``events``. One desti
 the workers share through Redis. The other has no limit.
 """
 
-from __future__ import annotations
-
 import sys
 from contextlib import ExitStack
 from dataclasses import replace

@@ -5,8 +5,6 @@ recipient, its acceptance time and the number in flight. The strict ``outbox_mai
 slower.
 """
 
-from __future__ import annotations
-
 import argparse
 import heapq
 import select

@@ -5,8 +5,6 @@ READ transaction open throughout, so PostgreSQL can remove none of its dead rows
 Each backlog has a further fifth that is not sent, so that the relay is still publishing during the measurement.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from contextlib import ExitStack

@@ -5,8 +5,6 @@ of the machine idle, so both versions run side by side and receive their emails 
 distort their timers and rate limits.
 """
 
-from __future__ import annotations
-
 import random
 import sys
 import time

@@ -4,8 +4,6 @@ Both services have their own backlog, SMTP sink, PostgreSQL and Redis, and they 
 The suppressed addresses sort between the recipients, so that the lookups spread over the whole index.
 """
 
-from __future__ import annotations
-
 import sys
 from dataclasses import replace
 from typing import Final

@@ -4,8 +4,6 @@ The rows are orders with three lines each, which are in step with their records.
 are interleaved, each in a transaction of its own. No worker runs.
 """
 
-from __future__ import annotations
-
 import statistics
 import sys
 import time

@@ -7,8 +7,6 @@ every 10 seconds. The orders' requests use the same allowance, but are counted s
 Afterwards, a tenth of the prices change again without batches or a limit, to count the requests of single writes.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 import time

@@ -1,7 +1,5 @@
 """The shop of the ``sync_batches`` benchmark, which both the benchmark and its worker import."""
 
-from __future__ import annotations
-
 import os
 from typing import Any, Final
 

@@ -3,8 +3,6 @@
 A newsletter is sent with an urgent email every two seconds. The provider's limit is then lifted.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import os

@@ -1,7 +1,5 @@
 """Servers on 127.0.0.1 that throttle as real providers do, for the ``throttling`` benchmark and the tests."""
 
-from __future__ import annotations
-
 import time
 from abc import ABC, abstractmethod
 from collections import deque

@@ -4,8 +4,6 @@ Each version runs its own migrations, producer, relay and workers. Both use the 
 installed dependencies, so the ratios show only the effect of the service's code.
 """
 
-from __future__ import annotations
-
 import io
 import math
 import os

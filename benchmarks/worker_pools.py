@@ -5,8 +5,6 @@ an SMTP sink with 0 and 50 ms of latency. The relay's startup is included. Ratio
 variants are not interleaved, so run it more than once.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -4,8 +4,6 @@ The page is plain Markdown, written by ``api_reference.py``. Reading its structu
 without the package's optional dependencies.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

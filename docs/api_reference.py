@@ -3,13 +3,12 @@
 The result is plain Markdown. ``api_objects.py`` reads the same Markdown to register its objects with Sphinx.
 """
 
-from __future__ import annotations
-
 import ast
 import inspect
 import itertools
 import re
 import textwrap
+from annotationlib import Format
 from collections.abc import Callable
 from enum import Enum
 from importlib import import_module
@@ -170,7 +169,7 @@ def _classify(export: Any) -> str:
 
 
 def _render_function(function: Callable[..., Any], name: str, heading_marks: str) -> str:
-    signature = inspect.signature(function)
+    signature = inspect.signature(function, annotation_format=Format.STRING)
     signature = signature.replace(parameters=[each for each in signature.parameters.values() if each.name != "self"])
     docstring = parse_docstring(function)
     parts = [f"{heading_marks} `{name}`", _render_signature(name, signature), docstring.description]
@@ -233,7 +232,9 @@ def _render_class(class_: type) -> str:
     docstring = parse_docstring(class_)
     parts = [f"### `{class_.__name__}`", docstring.description if docstring.arguments else render_prose(class_.__doc__)]
     if docstring.arguments:
-        signature = inspect.signature(class_).replace(return_annotation=class_.__name__)
+        signature = inspect.signature(class_, annotation_format=Format.STRING).replace(
+            return_annotation=class_.__name__
+        )
         parts += [_render_signature(class_.__name__, signature), *_render_sections(docstring, signature)]
     attributes = _render_attributes(class_)
     if attributes:

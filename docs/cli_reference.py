@@ -1,7 +1,5 @@
 """Generate the command reference from the CLI's definitions."""
 
-from __future__ import annotations
-
 import dataclasses
 import difflib
 import inspect

@@ -1,7 +1,5 @@
 """Sphinx configuration for ``make docs``. The pages are plain Markdown, so they also read well in the repository."""
 
-from __future__ import annotations
-
 import sys
 import tomllib
 from pathlib import Path

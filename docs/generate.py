@@ -4,8 +4,6 @@ It rewrites ``roles.sql``, ``docker/settings.env`` and the text between each ``<
 ``<!-- end -->``. Tests check that the results are up to date.
 """
 
-from __future__ import annotations
-
 import ast
 import dataclasses
 import inspect

@@ -3,8 +3,6 @@
 The comments come from ``sql_comments.toml``. In the builders, they would be sent to the server with each statement.
 """
 
-from __future__ import annotations
-
 import re
 import textwrap
 import tomllib

@@ -1,7 +1,5 @@
 """Format tables and prose for the generated reference."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Iterable
 

@@ -1,14 +1,15 @@
 """Lets an application pause, inspect and erase its accounts, and forget or confirm their remote ids."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Generator, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import Any, Final, Literal
 from uuid import UUID
+
+lazy from psycopg import Connection
+lazy from psycopg.errors import InsufficientPrivilege
 
 from outbox_mail.errors import ConfigurationError, InvalidRequestError
 from outbox_mail.events.remote_ids import hash_url
@@ -16,13 +17,27 @@ from outbox_mail.operations.accounts.remote_ids import change_remote_ids
 from outbox_mail.outbox.own_names import Account, validate_account
 from outbox_mail.outbox.write.options import validate_entity
 from outbox_mail.outbox.write.statements import run_statements, run_statements_async
-
-if TYPE_CHECKING:
-    from psycopg import Connection
-
-    from outbox_mail.outbox.write.drivers import CopyStatement, Rows, Statement
-
-# ruff: noqa: PLC0415 - the calls on remote ids must work without psycopg 3 and the cli extra
+lazy from outbox_mail.cli.environment import (
+    DATABASE_VARIABLE,
+    read_database_url,
+    read_owned_attachment_stores,
+    read_setting,
+)
+lazy from outbox_mail.config.connection_urls import normalize_database_url
+lazy from outbox_mail.django.database import build_outbox_database_url
+lazy from outbox_mail.operations.accounts.held import list_tenant_errors
+lazy from outbox_mail.operations.accounts.pause import pause_both_channels, resume_both_channels
+lazy from outbox_mail.operations.privacy import erase_account as erasure
+lazy from outbox_mail.operations.privacy.erasure_plan import apply_erasure, plan_erasure
+lazy from outbox_mail.operations.privacy.erasure_reports import describe_receipt
+lazy from outbox_mail.operations.privacy.leftover_files import (
+    count_leftover_files,
+    find_leftover_files,
+    format_leftover_files_notice,
+)
+lazy from outbox_mail.operations.schema.version_check import refuse_outdated_schema
+lazy from outbox_mail.outbox.db.connections import open_session
+lazy from outbox_mail.outbox.write.drivers import CopyStatement, Rows, Statement
 
 __all__ = [
     "ErasureResult",
@@ -90,8 +105,6 @@ def pause_account(
     Raises:
         ConfigurationError: The role lacks the privileges of ``outbox_console``.
     """
-    from outbox_mail.operations.accounts.pause import pause_both_channels
-
     name, audit = validate_account(account), _validate_audit_fields(by, reason)
     with _connect(database_url, "pause accounts", "outbox_console") as connection:
         pause_both_channels(connection, name, **audit)
@@ -113,8 +126,6 @@ def resume_account(
     Raises:
         ConfigurationError: The role lacks the privileges of ``outbox_console``.
     """
-    from outbox_mail.operations.accounts.pause import resume_both_channels
-
     name, audit = validate_account(account), _validate_audit_fields(by, reason)
     with _connect(database_url, "resume accounts", "outbox_console") as connection:
         resume_both_channels(connection, name, **audit)
@@ -131,8 +142,6 @@ def list_held_accounts(*, database_url: str | None = None) -> list[HeldAccount]:
     Raises:
         ConfigurationError: The role lacks the privileges of ``outbox_support``.
     """
-    from outbox_mail.operations.accounts.held import list_tenant_errors
-
     with _connect(database_url, "list held accounts", "outbox_support or outbox_console") as connection:
         return [
             HeldAccount(account=account, destination=destination, error_code=code, error=error)
@@ -226,9 +235,6 @@ def erase_person(
         UsageError: The address or ``owns`` is invalid, or the address belongs to another entity of that type.
         ConfigurationError: The role lacks the privileges of ``outbox_console``.
     """
-    from outbox_mail.operations.privacy.erasure_plan import apply_erasure, plan_erasure
-    from outbox_mail.operations.privacy.erasure_reports import describe_receipt
-
     name, audit = validate_account(account), _validate_audit_fields(by, reason)
     own_entity = None if entity is None else validate_entity(entity, 100, 255, field="entity", owner=None)
     if isinstance(owns, str):
@@ -270,9 +276,6 @@ def erase_account(
     Raises:
         ConfigurationError: The role lacks the privileges of ``outbox_console``.
     """
-    from outbox_mail.operations.privacy import erase_account as erasure
-    from outbox_mail.operations.privacy.leftover_files import count_leftover_files, find_leftover_files
-
     name, audit = validate_account(account), _validate_audit_fields(by, reason)
     log_path, stores = _read_erasure_settings()
     with _connect(database_url, "erase accounts", "outbox_console") as connection:
@@ -330,13 +333,10 @@ def _validate_text(field: str, value: object, max_chars: int) -> str:
 
 def _read_erasure_settings() -> tuple[str, list[str]]:
     """Return the path of the erasure log, and the attachment stores from which the outbox may delete files."""
-    from outbox_mail.cli.environment import read_owned_attachment_stores, read_setting
-
     return read_setting("OUTBOX_MAIL_ERASURE_LIST") or "", read_owned_attachment_stores()
 
 
 def _describe_leftover_files(count: int) -> list[str]:
-    from outbox_mail.operations.privacy.leftover_files import format_leftover_files_notice
 
     return [format_leftover_files_notice(count)] if count else []
 
@@ -344,11 +344,6 @@ def _describe_leftover_files(count: int) -> list[str]:
 @contextmanager
 def _connect(database_url: str | None, action: str, role: str) -> Iterator[Connection[Any]]:
     """Open an autocommit connection. A missing privilege raises an error that names the role to grant."""
-    from psycopg.errors import InsufficientPrivilege
-
-    from outbox_mail.operations.schema.version_check import refuse_outdated_schema
-    from outbox_mail.outbox.db.connections import open_session
-
     try:
         with open_session(_find_database_url(database_url), part="", connect_seconds=_CONNECT_SECONDS) as connection:
             refuse_outdated_schema(connection)
@@ -361,8 +356,6 @@ def _connect(database_url: str | None, action: str, role: str) -> Iterator[Conne
 
 
 def _find_database_url(database_url: str | None) -> str:
-    from outbox_mail.cli.environment import DATABASE_VARIABLE, read_database_url, read_setting
-    from outbox_mail.config.connection_urls import normalize_database_url
 
     if database_url is not None:
         try:
@@ -372,7 +365,5 @@ def _find_database_url(database_url: str | None) -> str:
     conf = sys.modules.get("django.conf")
     uses_django = conf is not None and (conf.settings.configured or os.environ.get("DJANGO_SETTINGS_MODULE"))
     if uses_django and not read_setting(DATABASE_VARIABLE):
-        from outbox_mail.django.database import build_outbox_database_url
-
         return build_outbox_database_url()
     return read_database_url()

@@ -4,13 +4,11 @@ An application can hide the outbox tables from autogenerate, or create them in i
 autogenerate finds no models for the outbox tables and emits ``drop_table``.
 """
 
-from __future__ import annotations
-
 import inspect
 import sys
 import traceback
 from collections.abc import Callable, Mapping
-from typing import Any, Final, ParamSpec
+from typing import Any, Final
 
 from sqlalchemy import Connection, text
 
@@ -20,8 +18,7 @@ from outbox_mail.events.tables import inbox_metadata
 from outbox_mail.events.tables import metadata as events
 from outbox_mail.mail.tables import metadata as mail
 from outbox_mail.outbox.db.schema_location import list_outbox_schemas
-
-_Arguments = ParamSpec("_Arguments")
+lazy from outbox_mail.operations.schema.revisions import upgrade_from_application_migration
 
 TABLES: Final = frozenset({VERSION_TABLE, *mail.tables, *events.tables, *inbox_metadata.tables})
 """The names of all tables that ``outbox-mail migrate`` creates."""
@@ -77,13 +74,13 @@ def _find_autogenerate_connection() -> Connection | None:
     return None
 
 
-def combine_filters(*filters: Callable[_Arguments, bool]) -> Callable[_Arguments, bool]:
+def combine_filters[**Arguments](*filters: Callable[Arguments, bool]) -> Callable[Arguments, bool]:
     """Return an Alembic filter that includes an object only if every given filter includes it.
 
     Example: ``combine_filters(include_name, your_filter)``.
     """
 
-    def include(*args: _Arguments.args, **kwargs: _Arguments.kwargs) -> bool:
+    def include(*args: Arguments.args, **kwargs: Arguments.kwargs) -> bool:
         return all(each(*args, **kwargs) for each in filters)
 
     return include
@@ -100,6 +97,4 @@ def upgrade(version: str, *, since: str | None = None, schema: str = "") -> None
     newer release has migrated the database, this function logs ``schema_newer`` and changes nothing. Raises
     ``MigrationError`` if the version is unknown, or if tables are missing from the schema of a newer release.
     """
-    from outbox_mail.operations.schema.revisions import upgrade_from_application_migration  # noqa: PLC0415 - the filters need no Alembic
-
     upgrade_from_application_migration(version, since=since, schema=schema)

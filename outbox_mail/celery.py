@@ -1,7 +1,5 @@
 """Deliver in an application's own Celery workers."""
 
-from __future__ import annotations
-
 from importlib import import_module
 from typing import Any
 

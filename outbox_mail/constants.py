@@ -1,7 +1,5 @@
 """Names and limits shared by producers, the relay and workers."""
 
-from __future__ import annotations
-
 from datetime import time
 from enum import IntEnum
 from typing import Final

@@ -1,11 +1,9 @@
 """The exception hierarchy. Each message names the field or component, the problem and the remedy."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from enum import StrEnum
-from typing import TYPE_CHECKING, Final, TypeVar, cast
+from typing import TYPE_CHECKING, Final, cast
 
 if TYPE_CHECKING:
     from uuid import UUID
@@ -320,8 +318,6 @@ class DeliveryError(OutboxMailError):
         """
         return str(self).removesuffix(" and requeue the message").removesuffix(",")
 
-    without_requeue = message_without_requeue_hint  # Alias for compatibility with 0.2.
-
 
 class TemplateError(DeliveryError):
     """Raised when a template is missing, is invalid or fails to render. The message is not retried, unless a
@@ -377,12 +373,11 @@ _COPIED_FIELDS: Final = (
     "stops_provider",
     "used_client",
 )
-_E = TypeVar("_E", bound=DeliveryError)
 
 
-def copy_error(
-    error: _E, *, message: str | None = None, error_class: ErrorClass | None = None, reach: FailureScope | None = None
-) -> _E:
+def copy_error[E: DeliveryError](
+    error: E, *, message: str | None = None, error_class: ErrorClass | None = None, reach: FailureScope | None = None
+) -> E:
     """Return a copy of the error and its notes, with the given attributes replaced and without its traceback."""
     # A plug-in's subclass may take other arguments, or build its message from other attributes.
     error_type = ProviderError if isinstance(error, ProviderError) else DeliveryError
@@ -392,7 +387,7 @@ def copy_error(
         setattr(copy, name, getattr(error, name))
     for note in getattr(error, "__notes__", ()):
         copy.add_note(note)
-    return cast("_E", copy)
+    return cast("E", copy)
 
 
 class EventRefusedError(OutboxMailError):

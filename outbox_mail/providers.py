@@ -1,8 +1,5 @@
 """The public API for writing an email provider plug-in."""
 
-from importlib import import_module
-from typing import TYPE_CHECKING
-
 from outbox_mail.errors import ConfigurationError, ErrorClass, FailureScope, Overload, ProviderError
 from outbox_mail.mail.providers.base import (
     ComposedEmail,
@@ -18,15 +15,15 @@ from outbox_mail.mail.providers.email_parts import AttachedFile, Contact, EmailP
 from outbox_mail.mail.providers.http.error_rules import ErrorRule
 from outbox_mail.net.http.response import HttpResponse
 
-if TYPE_CHECKING:
-    from outbox_mail.mail.providers.http.provider import (
-        ApiRejection,
-        ApiRequest,
-        HttpProvider,
-        derive_idempotency_token,
-        encode_base64,
-        encode_json,
-    )
+# These require the http extra.
+lazy from outbox_mail.mail.providers.http.provider import (
+    ApiRejection,
+    ApiRequest,
+    HttpProvider,
+    derive_idempotency_token,
+    encode_base64,
+    encode_json,
+)
 
 __all__ = [
     "ApiRejection",
@@ -55,10 +52,3 @@ __all__ = [
     "require_supported_content",
     "split_email",
 ]
-
-
-def __getattr__(name: str) -> object:
-    """Import the HTTP provider classes on first use, because they require the ``http`` extra."""
-    if name not in __all__:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(import_module("outbox_mail.mail.providers.http.provider"), name)

@@ -3,8 +3,6 @@
 Producers do not need them: ``enqueue`` takes its configuration as arguments.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

@@ -1,13 +1,9 @@
 """Text functions for pluralizing nouns, suggesting spellings and sanitizing untrusted input."""
 
-from __future__ import annotations
-
-__lazy_modules__ = ["difflib"]
-
-import difflib
 import re
 from collections.abc import Callable, Iterable
 from typing import Final
+lazy import difflib
 
 
 def format_quantity(count: int, noun: str) -> str:

@@ -2,7 +2,3 @@
 
 The main loop is in ``loop.py``.
 """
-
-from outbox_mail.compat import install_aliases
-
-install_aliases(__name__)

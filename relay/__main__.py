@@ -1,7 +1,5 @@
 """The ``python -m relay`` command, which runs the relay continuously or once, or checks the relay's health."""
 
-from __future__ import annotations
-
 import argparse
 import gc
 import logging

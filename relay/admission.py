@@ -12,8 +12,6 @@ they divide the few extra messages. However many of an account's messages wait, 
 allowance, so a slow account cannot fill it. They use none once a worker has shown that the limit is the account's own.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections import Counter, defaultdict

@@ -1,7 +1,5 @@
 """Computes retry delays for the relay's jobs. This module performs no I/O and does not read the clock."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Hashable
 from typing import Final

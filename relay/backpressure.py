@@ -4,8 +4,6 @@ A queue is first in, first out, so a message that is published waits behind ever
 in the database, where lanes can take turns.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections import Counter, defaultdict, deque

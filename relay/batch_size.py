@@ -4,8 +4,6 @@ An urgent message, and the other channel, must wait for the poll that is running
 Batches are therefore small unless that would limit throughput.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from .floors import HEALTHY_SECONDS_PER_ROW

@@ -1,7 +1,5 @@
 """The interface between the relay and a broker. It imports neither Celery nor Redis."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field

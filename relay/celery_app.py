@@ -1,7 +1,5 @@
 """The Celery application class of the relay, the dedicated workers, beat and Flower."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from celery import Celery

@@ -1,7 +1,5 @@
 """The jobs of one channel (email or events), and the rules for skipping those that have nothing to do."""
 
-from __future__ import annotations
-
 import math
 from typing import Any, Final
 

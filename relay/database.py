@@ -1,7 +1,5 @@
 """The relay's database connection settings."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from outbox_mail.outbox.db.connections import SessionFactory

@@ -5,8 +5,6 @@ slow, a poll starts at a *floor*, shortly before the point that the previous pol
 floor, for example because it commits late, so the relay still makes a full scan whenever it can afford one.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The job that reports the relay's state to the database, and learns about the workers from their heartbeats."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """The relay's periodic jobs, which fail expired messages and resume messages that no longer need to wait."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from datetime import datetime

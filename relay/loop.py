@@ -21,8 +21,6 @@ Invariants
       that channel, unless the connection is lost. After any other database error, the whole loop backs off.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The job that compares a marker in the broker with its copy in the database, to notice a lost or shared broker."""
 
-from __future__ import annotations
-
 import logging
 from contextlib import suppress
 from typing import Any, Final

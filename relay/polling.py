@@ -1,7 +1,5 @@
 """The job that publishes the ids of a channel's due messages to the broker."""
 
-from __future__ import annotations
-
 import itertools
 import time
 from collections.abc import Callable

@@ -5,8 +5,6 @@ The ``pool`` attribute of a kombu channel is used to run Redis commands, and ``a
 message.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import time
@@ -195,7 +193,7 @@ def _count_ids(message: Any) -> int:
     """Return the number of ids in a queue entry. An entry that is malformed or is not ours counts as one."""
     try:
         (ids,), _, _ = json.loads(base64.b64decode(json.loads(message)["body"]))
-    except (ValueError, TypeError, KeyError, RecursionError):
+    except ValueError, TypeError, KeyError, RecursionError:
         return 1
     return len(ids) if isinstance(ids, list) else 1
 
@@ -217,5 +215,5 @@ def _parse_publish_time(message: Any) -> datetime | None:
         seconds = json.loads(message)["properties"]["timestamp"]
         is_ours = 0 < seconds < time.time() + _MAX_CLOCK_SKEW_SECONDS
         return datetime.fromtimestamp(seconds, UTC) if is_ours else None
-    except (ValueError, TypeError, KeyError, IndexError, OverflowError, OSError, RecursionError):
+    except ValueError, TypeError, KeyError, IndexError, OverflowError, OSError, RecursionError:
         return None

@@ -5,8 +5,6 @@ so a task has only about one id for each of the process's threads. Fast workers 
 a second of their work, because receiving a task costs as much as sending two emails.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from outbox_mail.outbox.recent_count import RecentCount

@@ -4,8 +4,6 @@ Queues are first in, first out, so an id has left its queue if it was published 
 at the front therefore delay recovery, for example after Redis restores a snapshot. See ``docs/architecture/relay.md``.
 """
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Mapping

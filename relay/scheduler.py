@@ -4,8 +4,6 @@ A job runs when it is due, unless it is disabled, is backing off after an error,
 to do. Skipping only saves work, so it is always safe to resume a job.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable

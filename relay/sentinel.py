@@ -5,8 +5,6 @@ connection has to time out in turn, which takes a worker almost a minute. Instea
 and shuts down the sockets to a replaced master. Their users get a connection error and reconnect.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import socket

@@ -5,8 +5,6 @@ then publishes one message of the account after all. The worker sends it as a pr
 otherwise parks it again. The checks are collected, so that a campaign costs one a second instead of one for each row.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from typing import Any, Final

@@ -3,8 +3,6 @@
 Several instances can run together, and alongside Celery workers, because messages are claimed in the database.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import signal

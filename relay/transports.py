@@ -7,8 +7,6 @@ They rely on undocumented APIs: kombu's ``Channel.conn_or_acquire``, ``Channel._
 
 # mypy: allow-untyped-calls
 
-from __future__ import annotations
-
 import logging
 import socket
 from collections.abc import Iterator

@@ -8,8 +8,6 @@ The provider cannot be a lane, because workers choose it. Nor can the recipient'
 addresses.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections import Counter

@@ -4,8 +4,6 @@ NOTIFY takes a global lock at commit, so producers notify only while the relays 
 traffic, the relay turns notifications off and polls instead.
 """
 
-from __future__ import annotations
-
 import math
 import select
 import time

@@ -1,10 +1,11 @@
 """Builds a relay from settings."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+lazy from celery import Celery
+lazy from celery.app.utils import find_app
 
 from outbox_mail.constants import DEDICATED_WORKER, DELIVER_EVENTS_TASK, DELIVER_TASK, EVENT_QUEUES, QUEUES
 from outbox_mail.errors import ConfigurationError
@@ -19,15 +20,12 @@ from outbox_mail.settings import Settings
 
 from .broker import Broker, ChannelConfig, format_redacted_error
 from .loop import Relay
-
-if TYPE_CHECKING:
-    from celery import Celery
+lazy from .celery_app import IsolatedCelery
+lazy from .publisher import Publisher
 
 
 def load_application_app(name: str) -> Celery:
     """Import an application's Celery app as ``celery --app`` does. Raises ``ConfigurationError`` if unsuitable."""
-    from celery.app.utils import find_app  # noqa: PLC0415 - a relay without a broker needs no Celery
-
     try:
         app = find_app(name)
         is_registered = DELIVER_TASK in app.tasks
@@ -50,9 +48,6 @@ def build_celery_relay(settings: Settings, signals: Signals, app: Celery | None 
 
     Raises ``ConfigurationError`` if the broker or provider settings are invalid.
     """
-    from .celery_app import IsolatedCelery  # noqa: PLC0415 - a relay without a broker needs neither
-    from .publisher import Publisher  # noqa: PLC0415
-
     details = {} if app is None else {DEDICATED_WORKER: False}
     if app is None:
         app = IsolatedCelery("relay", set_as_current=False)

@@ -4,12 +4,8 @@ Run them with ``celery -A outbox_mail.service.tasks``, or with ``celery -A tasks
 in an application's own workers, see ``outbox_mail.celery``.
 """
 
-from __future__ import annotations
-
 from importlib import import_module
 from typing import Any
-
-from outbox_mail.compat import install_aliases
 
 
 def __getattr__(name: str) -> Any:
@@ -17,6 +13,3 @@ def __getattr__(name: str) -> Any:
     if name not in {"app", "celeryconfig"}:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return getattr(import_module(f"{__name__}.dedicated_app"), name)
-
-
-install_aliases(__name__)

@@ -17,8 +17,6 @@ Passing acknowledgements and monitoring events from task threads to the event lo
 - ``celery.worker.consumer:Consumer._flush_events``
 """
 
-from __future__ import annotations
-
 import logging
 import random
 import socket

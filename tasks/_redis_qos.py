@@ -9,8 +9,6 @@ A test checks that these undocumented kombu APIs exist in the installed version:
 - ``kombu.transport.virtual:QoS.reject``
 """
 
-from __future__ import annotations
-
 import logging
 from contextlib import suppress
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """A Celery beat scheduler that writes heartbeats."""
 
-from __future__ import annotations
-
 import logging
 import time
 from contextlib import suppress

@@ -3,8 +3,6 @@
 This makes it possible to detect that the relay is publishing to a different Redis database.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from typing import Any, Final
@@ -48,7 +46,7 @@ class BrokerMarkerReader:
         marker = read_reported_broker_marker(connection)
         try:
             seen = self._read_marker()
-        except (redis.RedisError, KombuError, OSError):
+        except redis.RedisError, KombuError, OSError:
             self._client = None
             return {}
         if marker == seen:

@@ -44,8 +44,6 @@ Running the worker command without Celery's full CLI, and naming the log file:
 - ``celery.utils.nodenames:node_format``
 """
 
-from __future__ import annotations
-
 import math
 import re
 import sys
@@ -145,7 +143,7 @@ def _start_fetch(channel: Channel) -> None:
 def _supports_fractional_timeouts(channel: Channel) -> bool:
     try:
         major_version = int(str(channel.client.info("server")["redis_version"]).partition(".")[0])
-    except (redis.ResponseError, KeyError, ValueError):
+    except redis.ResponseError, KeyError, ValueError:
         return False
     return major_version >= _FRACTIONAL_TIMEOUT_REDIS_VERSION
 

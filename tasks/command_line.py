@@ -1,7 +1,5 @@
 """Keeps the command-line defaults of the dedicated processes apart from those of the application's own Celery."""
 
-from __future__ import annotations
-
 import logging
 from typing import Any, Final
 

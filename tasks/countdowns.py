@@ -1,7 +1,5 @@
 """Schedules retries as Celery countdown tasks, with limits that bound a worker's memory use."""
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

@@ -3,8 +3,6 @@
 Importing this module takes over the process. Celery imports it because ``celeryconfig`` lists it.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import signal

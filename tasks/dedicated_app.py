@@ -1,7 +1,5 @@
 """The Celery app of the dedicated workers, beat and Flower."""
 
-from __future__ import annotations
-
 from importlib import import_module
 
 from celery import signals

@@ -1,7 +1,5 @@
 """The dedicated app's delivery tasks."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from outbox_mail.constants import DELIVER_EVENTS_TASK, DELIVER_TASK

@@ -1,7 +1,5 @@
 """The body of the delivery tasks, which passes ids to this process's thread pool and reports the outcomes."""
 
-from __future__ import annotations
-
 import logging
 import math
 import time
@@ -112,7 +110,7 @@ def _parse_ids(ids: Any) -> list[UUID]:
     for each in values[:_MAX_IDS]:
         try:
             parsed.append(UUID(each))
-        except (ValueError, TypeError, AttributeError):
+        except ValueError, TypeError, AttributeError:
             problem = f"ignored a message id of type {type(each).__name__} because it is not a valid UUID string"
     if problem:
         _log.error("task_refused", extra={"problem": problem})

@@ -1,7 +1,5 @@
 """Configures the address, port and task columns of Flower (the Celery dashboard)."""
 
-from __future__ import annotations
-
 import os
 import sys
 from typing import Any, Final

@@ -3,8 +3,6 @@
 Heartbeats stop if Celery's event loop or a delivery thread hangs, or if the worker cannot receive tasks.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 import time

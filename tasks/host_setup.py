@@ -4,8 +4,6 @@ The process belongs to the application, so no problem of the outbox stops it. Th
 ``service`` extra, to be able to report that the extra is missing.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Collection, Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Sets up delivery in the workers and beat of an application's own Celery app."""
 
-from __future__ import annotations
-
 import atexit
 import logging
 import math

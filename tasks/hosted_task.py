@@ -4,8 +4,6 @@ A task occupies a slot that the application's tasks need, so it does not wait fo
 unless leaving could cause several duplicates.
 """
 
-from __future__ import annotations
-
 import functools
 import logging
 import os

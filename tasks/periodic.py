@@ -1,7 +1,5 @@
 """The periodic tasks that Celery beat schedules. Each returns the counts of what it did."""
 
-from __future__ import annotations
-
 from outbox_mail.constants import FILL_SEARCH_TASK, REAP_TASK, RETAIN_TASK, SWEEP_TASK
 
 from . import process

@@ -1,7 +1,5 @@
 """The state and lifecycle of a worker process. Components are created lazily in each process."""
 
-from __future__ import annotations
-
 import functools
 import os
 import queue

@@ -17,8 +17,6 @@ Invariants
     - Only held leases are renewed. A slot whose removal fails, or whose process dies, therefore expires.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import threading

@@ -1,7 +1,5 @@
 """Requests the reaper from an application's own worker, because the application may run no beat."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import psycopg
@@ -55,6 +53,6 @@ def _needs_reaper(settings: Settings) -> bool:
             with connection.transaction():
                 set_transaction_parameters(connection, {"lock_timeout": "1s", **INDEX_SCAN_SETTINGS})
                 return has_messages_to_reap(connection, (MAIL, EVENTS), lease_seconds=settings.lease_seconds)
-        except (psycopg.errors.LockNotAvailable, psycopg.ProgrammingError):
+        except psycopg.errors.LockNotAvailable, psycopg.ProgrammingError:
             # One channel's table is locked, missing or forbidden. The reaper can still recover the other channel.
             return True

@@ -1,7 +1,5 @@
 """Gives a task the Celery state that matches its result."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from celery.exceptions import Ignore

@@ -5,8 +5,6 @@ supervisor (see ``supervisor.py``). An additional worker is reserved for high-pr
 compete with a backlog for the GIL.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import logging

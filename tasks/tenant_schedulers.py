@@ -1,7 +1,5 @@
 """Keeps the schedulers of tenant-schemas-celery from repeating the outbox's periodic jobs for each tenant."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Collection
 from typing import Any

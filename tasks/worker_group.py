@@ -1,7 +1,5 @@
 """Shares health between the workers that one command starts, so that each can answer a probe for all of them."""
 
-from __future__ import annotations
-
 import os
 import struct
 import sys

@@ -1,7 +1,5 @@
 """Shared fixtures: private PostgreSQL and Redis servers, and an empty, migrated database for each test."""
 
-from __future__ import annotations
-
 import fcntl
 import gc
 import os

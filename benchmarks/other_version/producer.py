@@ -4,8 +4,6 @@ The arguments are either a bulk function and its table, or just ``enqueue`` or `
 public API, because internal names differ between versions.
 """
 
-from __future__ import annotations
-
 import os
 import pickle
 import sys

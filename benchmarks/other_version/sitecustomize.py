@@ -1,7 +1,5 @@
 """Record where a process finds the service's packages. Python imports this module at startup from ``PYTHONPATH``."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 ``python apply_async.py BROKER_URL CALLS IDS_PER_TASK`` prints the total duration of the calls in seconds.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from uuid import uuid4

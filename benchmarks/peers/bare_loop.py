@@ -4,8 +4,6 @@ It runs in the project's environment, and renders as ``plain_celery.py`` does. `
 in ``TMPDIR``. ``work INDEX PROCESSES`` sends one process's share of the emails.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -3,8 +3,6 @@
 The commands, rendering and SMTP client are those of ``plain_celery.py``.
 """
 
-from __future__ import annotations
-
 from email.header import Header
 from email.mime.multipart import MIMEMultipart
 from email.mime.text import MIMEText

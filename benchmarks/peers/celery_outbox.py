@@ -3,8 +3,6 @@
 ``DATABASE_URL`` and ``BROKER_URL`` come from the environment.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from urllib.parse import urlsplit

@@ -5,8 +5,6 @@
 retries, stored results or ordering guarantees.
 """
 
-from __future__ import annotations
-
 import hmac
 import json
 import os

@@ -3,8 +3,6 @@
 The commands and rendering are those of ``plain_celery.py``.
 """
 
-from __future__ import annotations
-
 import os
 from datetime import UTC, datetime
 from typing import Any

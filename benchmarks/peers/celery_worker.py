@@ -1,7 +1,5 @@
 """The worker options that all Celery baselines share."""
 
-from __future__ import annotations
-
 import os
 
 from celery import Celery

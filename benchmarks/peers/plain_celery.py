@@ -6,8 +6,6 @@ and ``MAIL`` (the sample folder) come from the environment. Templates and connec
 or stored results.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import smtplib

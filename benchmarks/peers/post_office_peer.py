@@ -5,8 +5,6 @@ rendered at delivery, as ours are. With ``--rendered``, the producer renders the
 BATCH_SIZE`` delivers them. ``DATABASE_URL``, ``SMTP_PORT`` and ``MAIL`` come from the environment.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -4,8 +4,6 @@ The worker runs the synchronous task from ``plain_celery.py`` in threads. ``DATA
 ``MAIL`` come from the environment.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import os

@@ -1,7 +1,5 @@
 """The event that all contenders post."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 ENTITIES: Final = 1000

@@ -1,7 +1,5 @@
 """``python -m examples.demo``: see ``--help``, and ``docs/architecture/overview.md#the-demo``."""
 
-from __future__ import annotations
-
 import json
 import signal
 import sys

@@ -1,7 +1,5 @@
 """Checks the demo's expected emails against the outbox table and the SMTP server's journal."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field

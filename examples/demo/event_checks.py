@@ -1,7 +1,5 @@
 """Checks the events that the shop emitted against those that each receiver processed."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field

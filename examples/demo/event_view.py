@@ -1,7 +1,5 @@
 """Terminal output for event destinations."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from rich.console import Console

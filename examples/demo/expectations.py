@@ -1,7 +1,5 @@
 """The expected results of the emails that the shop enqueues."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 from uuid import UUID

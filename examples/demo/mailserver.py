@@ -1,7 +1,5 @@
 """The demo's fake SMTP server and its journal of accepted emails."""
 
-from __future__ import annotations
-
 import base64
 import json
 import re

@@ -1,7 +1,5 @@
 """The demo's command line."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The demo's read-only queries on the outbox table."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """Runs the shop in a thread, supervises and displays the processes, and checks the results."""
 
-from __future__ import annotations
-
 import sys
 import threading
 import time

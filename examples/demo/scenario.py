@@ -1,7 +1,5 @@
 """The shop's activity during the demo, and the expected result of each email."""
 
-from __future__ import annotations
-
 import random
 import threading
 from collections.abc import Callable

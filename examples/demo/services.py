@@ -1,7 +1,5 @@
 """Manages the demo's embedded servers, service processes and SMTP server."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import shlex

@@ -1,7 +1,5 @@
 """Child processes that are restarted when they die, and that never outlive this process."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal
@@ -143,7 +141,7 @@ def is_listening(port: int, pid: int) -> bool:
     """Return whether the given process listens on ``port``. Another process that took the port does not count."""
     try:
         sockets = psutil.Process(pid).net_connections("tcp")
-    except (psutil.NoSuchProcess, psutil.AccessDenied):  # Either can be raised for a process that is exiting.
+    except psutil.NoSuchProcess, psutil.AccessDenied:  # Either can be raised for a process that is exiting.
         return False
     return any(socket.status == psutil.CONN_LISTEN and socket.laddr.port == port for socket in sockets)
 

@@ -1,7 +1,5 @@
 """The demo's live terminal display and final summary."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections import deque

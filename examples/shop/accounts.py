@@ -1,7 +1,5 @@
 """Password resets, using a high-priority email that expires after 15 minutes."""
 
-from __future__ import annotations
-
 import hashlib
 import secrets
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """Order handling. An order, its confirmation email and its events are written in one transaction."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 from uuid import UUID

@@ -1,7 +1,5 @@
 """The shop's database models. Amounts are in the currency's smallest unit."""
 
-from __future__ import annotations
-
 from datetime import datetime
 
 from sqlalchemy import DateTime, ForeignKey, func

@@ -1,7 +1,5 @@
 """Currency formatting."""
 
-from __future__ import annotations
-
 _SYMBOLS = {"TRY": "₺", "EUR": "€", "USD": "$"}
 
 

@@ -1,7 +1,5 @@
 """The monthly sales report, which is written to a file and attached by reference."""
 
-from __future__ import annotations
-
 import csv
 import io
 from datetime import UTC, date, datetime

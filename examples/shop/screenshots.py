@@ -4,8 +4,6 @@ Each email is written to an HTML file and captured with headless Chromium. ``--h
 and needs no browser.
 """
 
-from __future__ import annotations
-
 import argparse
 import shutil
 import subprocess

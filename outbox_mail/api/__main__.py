@@ -1,7 +1,5 @@
 """Entry point for ``python -m outbox_mail.api``."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Sequence

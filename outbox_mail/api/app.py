@@ -1,7 +1,5 @@
 """The API's Starlette application: routing, authentication and rate limiting."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re
@@ -12,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from uuid import UUID
 
 from opentelemetry import context, propagate
@@ -36,7 +34,6 @@ from outbox_mail.operations.auth.api_tokens import ApiCaller, ApiTokenRegistry
 from outbox_mail.outbox.signals import Answered, Signals
 from outbox_mail.outbox.write.caller_warnings import collect_warnings
 
-T = TypeVar("T")
 Endpoint = Callable[[Request], Awaitable[Response]]
 
 _QUEUE_SECONDS: Final = 10
@@ -270,7 +267,7 @@ class _ApiEndpoints:
         self._rate_limiter.acquire(caller)
         return caller
 
-    async def _run_in_thread(self, work: Callable[..., T], *arguments: Any) -> T:
+    async def _run_in_thread[T](self, work: Callable[..., T], *arguments: Any) -> T:
         async with _occupy_slot(self._free):
             return await asyncio.get_running_loop().run_in_executor(self._threads, work, *arguments)
 

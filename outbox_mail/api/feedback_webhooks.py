@@ -1,7 +1,5 @@
 """Configure, authenticate and parse the webhooks through which providers report delivery feedback."""
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import json
@@ -143,5 +141,5 @@ def _parse_json(body: bytes) -> Any:
     # Notifications quote remote servers and users' metadata, so a stray byte or a repeated key must not lose a batch.
     try:
         return json.loads(body.decode("utf-8-sig", "replace"), strict=False)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise ApiProblem(400, "The body is not valid JSON. Configure the webhook to send JSON") from None

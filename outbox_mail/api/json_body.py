@@ -1,7 +1,5 @@
 """Read and strictly parse JSON request bodies, rejecting ambiguous input such as duplicate keys."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import suppress

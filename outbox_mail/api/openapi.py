@@ -1,7 +1,5 @@
 """The OpenAPI document, generated from the request models, and its HTML reference page."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from functools import cache

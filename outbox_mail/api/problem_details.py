@@ -1,7 +1,5 @@
 """Error responses in RFC 9457 problem details format."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from http import HTTPStatus

@@ -1,7 +1,5 @@
 """Rate limiting for each API client."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections import defaultdict

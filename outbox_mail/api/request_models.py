@@ -1,10 +1,8 @@
 """Pydantic models for request bodies, used for validation and the OpenAPI document."""
 
-from __future__ import annotations
-
 import re
 from datetime import datetime
-from typing import Annotated, Any, Final, TypeVar
+from typing import Annotated, Any, Final
 
 from pydantic import (
     AfterValidator,
@@ -248,12 +246,12 @@ class Cancellation(_StrictModel):
     )
 
 
-RequestModel = TypeVar("RequestModel", Message, Event, Cancellation)
-
 _MAX_ERRORS: Final = 1000
 
 
-def validate_request(model: type[RequestModel], value: Any, prefix: str = "") -> RequestModel:
+def validate_request[RequestModel: (Message, Event, Cancellation)](
+    model: type[RequestModel], value: Any, prefix: str = ""
+) -> RequestModel:
     """Validate parsed JSON and return it as an instance of ``model``.
 
     Raises ``ApiProblem`` with the path of the invalid field. For an item in a batch, ``prefix`` is the start of that

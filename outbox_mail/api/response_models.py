@@ -1,7 +1,5 @@
 """Response models for message and event status. They expose no personal data that the caller did not supply."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from datetime import datetime
 from typing import Annotated, Any, Final, Literal

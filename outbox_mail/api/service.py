@@ -1,7 +1,5 @@
 """The API's database operations. They block, so the application runs them in threads."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -119,7 +117,7 @@ class ApiService:
                 set_transaction_parameters(connection, {"lock_timeout": _CANCEL_LOCK_TIMEOUT})
                 try:
                     return cancel_emails(connection, selector)
-                except (psycopg.errors.LockNotAvailable, psycopg.errors.DeadlockDetected):
+                except psycopg.errors.LockNotAvailable, psycopg.errors.DeadlockDetected:
                     detail = "Another transaction has locked a selected email, so nothing was cancelled"
                 except psycopg.errors.InsufficientPrivilege:
                     detail = "The database role may not cancel emails until outbox-mail migrate --roles has been run"
@@ -145,7 +143,7 @@ class ApiService:
                     state = fetch_message_states(connection, MAIL, [found])[found["id"]]
                     found = {**found, **_fetch_status_fields(connection, found, state)}
                     return {**found, "state": state, "recipient_states": states.get(UUID(id_), [])}
-            except (NotFoundError, ValueError):
+            except NotFoundError, ValueError:
                 pass
         raise ApiProblem(
             404,
@@ -167,7 +165,7 @@ class ApiService:
                             if status.destination in held:
                                 held[status.destination]["error_code"] = status.error_code
                     return {**found, "deliveries": deliveries}
-            except (NotFoundError, ValueError):
+            except NotFoundError, ValueError:
                 pass
         raise ApiProblem(
             404,

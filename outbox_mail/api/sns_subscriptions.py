@@ -1,7 +1,5 @@
 """Confirm subscriptions to the Amazon SNS topics that deliver SES feedback."""
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Callable, Iterable
@@ -16,6 +14,7 @@ from outbox_mail.errors import ConfigurationError, ProviderError
 from outbox_mail.mail.feedback.parsers.fields import Notification, read_text
 from outbox_mail.net.http.options import HttpOptions
 from outbox_mail.outbox.deliver.provider import Deadline
+lazy from outbox_mail.net.http.client import HttpClient
 
 _SETTING: Final = "OUTBOX_MAIL_FEEDBACK_SNS_TOPICS"
 _DOMAINS: Final = {
@@ -32,8 +31,6 @@ _log = logging.getLogger(__name__)
 
 def fetch_status(url: str) -> int:
     """Send a GET request and return the response's status. Raises ``ProviderError`` if there is no response."""
-    from outbox_mail.net.http.client import HttpClient  # noqa: PLC0415 - requires the http extra
-
     # The query contains the token, and the options' URL appears in error messages.
     with closing(HttpClient(HttpOptions(url.partition("/?")[0]))) as client:
         return client.request("GET", url, {}, b"", Deadline.after(_TIMEOUT_SECONDS)).status

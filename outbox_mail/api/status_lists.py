@@ -1,13 +1,11 @@
 """The query strings and responses of the endpoints that list the states of several entities."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from datetime import datetime
-from typing import Final, TypeVar
+from typing import Final
 from uuid import UUID
 
 from pydantic import BaseModel, Field
@@ -32,8 +30,6 @@ MAX_PAGE_SIZE: Final = 100
 _TRUNCATED_DESCRIPTION: Final = (
     f"Whether an entity has more than the {MAX_ITEMS_PER_ENTITY} newest items listed here, or another page follows."
 )
-
-StatusT = TypeVar("StatusT", EmailStatus, EventStatus)
 
 
 @dataclass(frozen=True, slots=True)
@@ -183,7 +179,9 @@ def _get_message_id(status: EmailStatus | EventStatus) -> UUID | None:
     return status.id if isinstance(status, EmailStatus) else status.event_id
 
 
-def keep_newest(statuses: Sequence[StatusT], page_size: int | None = None) -> list[StatusT]:
+def keep_newest[StatusT: (EmailStatus, EventStatus)](
+    statuses: Sequence[StatusT], page_size: int | None = None
+) -> list[StatusT]:
     """Return the statuses on a page, or else the last ``MAX_ITEMS_PER_ENTITY`` of each entity, in their order."""
     if page_size is not None:
         ids = [_get_message_id(status) for status in statuses]

@@ -1,7 +1,5 @@
 """The Typer application and its command registry."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import typer

@@ -1,19 +1,23 @@
 """Read individual settings from the environment, and open the database and templates that they name."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+
+lazy from psycopg import Connection
 
 from outbox_mail.errors import ConfigurationError
-
-if TYPE_CHECKING:
-    from psycopg import Connection
-
-    from outbox_mail.mail.templates.storage.sources import AnyPath
+lazy from outbox_mail.config.connection_urls import normalize_database_url
+lazy from outbox_mail.config.environment import clean_environment_value
+lazy from outbox_mail.config.secret_files import read_secret
+lazy from outbox_mail.mail.templates.storage import sources
+lazy from outbox_mail.mail.templates.storage.database_source import DatabaseSource
+lazy from outbox_mail.mail.templates.storage.sources import AnyPath
+lazy from outbox_mail.operations.schema.version_check import refuse_outdated_schema
+lazy from outbox_mail.outbox.db.connections import open_session
+lazy from outbox_mail.settings import ENV_PREFIX, SECRETS, check_environment_variable_names
 
 DATABASE_VARIABLE: Final = "OUTBOX_MAIL_DATABASE_URL"
 TEMPLATES_VARIABLE: Final = "OUTBOX_MAIL_TEMPLATES"
@@ -27,10 +31,6 @@ def read_setting(variable: str) -> str | None:
 
     Raises ``ConfigurationError`` if any ``OUTBOX_MAIL_*`` variable name is misspelled.
     """
-    from outbox_mail.config.environment import clean_environment_value
-    from outbox_mail.config.secret_files import read_secret
-    from outbox_mail.settings import ENV_PREFIX, SECRETS, check_environment_variable_names
-
     check_environment_variable_names()
     environment = {name.upper(): value for name, value in os.environ.items()}
     if variable.removeprefix(ENV_PREFIX).lower() in SECRETS:
@@ -42,8 +42,6 @@ def read_setting(variable: str) -> str | None:
 
 def read_database_url() -> str:
     """Read and validate the database URL from the environment."""
-    from outbox_mail.config.connection_urls import normalize_database_url
-
     raw = (read_setting(DATABASE_VARIABLE) or "").strip()
     if not raw:
         raise ConfigurationError(
@@ -61,9 +59,6 @@ def open_template_sources(*, stored: bool = True, missing: bool = False) -> list
     Pass ``stored=False`` to exclude templates stored in the database. Unless ``missing=True`` is passed, raises
     ``ConfigurationError`` if a directory does not exist or there are no sources.
     """
-    from outbox_mail.mail.templates.storage import sources
-    from outbox_mail.mail.templates.storage.database_source import DatabaseSource
-
     locations = _read_template_locations()
     if missing:
         locations = [location for location in locations if ":" in location or Path(location).is_dir()]
@@ -109,9 +104,6 @@ def connect_database(
     An unresponsive server causes an error after ``response_timeout_seconds`` (default: one minute). Raises
     ``MigrationError`` if the schema is too old for this release, unless ``allow_outdated`` is true.
     """
-    from outbox_mail.operations.schema.version_check import refuse_outdated_schema
-    from outbox_mail.outbox.db.connections import open_session
-
     with open_session(
         read_database_url(),
         part="",

@@ -1,12 +1,12 @@
 """Convert each error to one line on standard error and an exit code."""
 
-from __future__ import annotations
-
 import errno
 import os
 import sys
 from contextlib import suppress
 from typing import Final
+
+lazy import psycopg
 
 from outbox_mail.cli import stdio
 from outbox_mail.cli.output import escape_control_characters
@@ -20,6 +20,9 @@ from outbox_mail.errors import (
     UsageError,
     is_missing_migration_error,
 )
+lazy from outbox_mail.cli.environment import connect_database
+lazy from outbox_mail.operations.schema.grants import describe_required_roles
+lazy from outbox_mail.outbox.db.schema_location import describe_outbox_elsewhere
 
 OK: Final = 0
 FAILURE: Final = 1
@@ -67,10 +70,6 @@ def report_exception(error: Exception) -> int:
 
 
 def _describe_missing_tables(first_line: str) -> str:
-    import psycopg
-
-    from outbox_mail.cli.environment import connect_database
-    from outbox_mail.outbox.db.schema_location import describe_outbox_elsewhere
 
     with suppress(psycopg.Error, OutboxMailError), connect_database() as connection:
         if elsewhere := describe_outbox_elsewhere(lambda query: [row[0] for row in connection.execute(query.encode())]):
@@ -82,7 +81,6 @@ def _suggest_database_role(arguments: list[str]) -> str:
     command = next((word for word in arguments if not word.startswith("-")), "")
     if command == "migrate":
         return "Connect as the owner of the tables"
-    from outbox_mail.operations.schema.grants import describe_required_roles
 
     return f"Connect as a member of the role {describe_required_roles(command)}"
 

@@ -1,17 +1,16 @@
 """The list of names and values that ``show`` and ``events show`` print."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+
+lazy from rich.console import RenderableType
+lazy from rich.text import Text
 
 from outbox_mail.cli.output import escape_control_characters, format_json, format_time
 from outbox_mail.constants import Priority
-
-if TYPE_CHECKING:
-    from rich.console import RenderableType
+lazy from outbox_mail.operations.messages.displayed_fields import select_displayed_fields
 
 _SHOWN_IN_TIMELINE: Final = frozenset({"claims", "locked_at", "published_at", "routed_at"})
 _DEFAULTS: Final = {"priority": Priority.NORMAL, "schema_version": 1, "version": 1}
@@ -20,8 +19,6 @@ _LABELS: Final = {"reap_count": "interrupted_attempts", "seq": "sequence"}
 
 def format_columns(row: Mapping[str, Any]) -> Iterator[tuple[str, RenderableType]]:
     """Yield the label and formatted value of each column, except those that would tell the reader nothing new."""
-    from outbox_mail.operations.messages.displayed_fields import select_displayed_fields
-
     for name, value in select_displayed_fields(row).items():
         if name in _SHOWN_IN_TIMELINE or value == _DEFAULTS.get(name):
             continue
@@ -43,6 +40,5 @@ def _format_value(value: object) -> RenderableType:
 
 
 def _format_lines(lines: list[str]) -> RenderableType:
-    from rich.text import Text
 
     return Text("\n".join(escape_control_characters(line) for line in lines))

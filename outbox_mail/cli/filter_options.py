@@ -1,11 +1,9 @@
 """The filter options that the lists and the actions share, and their conversion to a ``MessageFilter``."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import Annotated, Any, Final
 
 import typer
 
@@ -16,9 +14,10 @@ from outbox_mail.errors import UsageError
 from outbox_mail.mail.feedback.model import FeedbackGroup
 from outbox_mail.operations.filter_fields import FILTER_FIELDS
 from outbox_mail.outbox.status import Status
-
-if TYPE_CHECKING:
-    from outbox_mail.operations.filters import MessageFilter
+lazy from outbox_mail.events.outbox import EVENTS
+lazy from outbox_mail.mail.outbox import MAIL
+lazy from outbox_mail.operations.filters import CANCELLED_CODES, MessageFilter, parse_filter_fields
+lazy from outbox_mail.outbox.message_state import MessageState
 
 Command = Callable[..., None]
 StatusOption = Annotated[
@@ -77,10 +76,6 @@ def build_filter_annotations(channel: str) -> dict[str, object]:
 
 def build_filter(channel: str, filters: Mapping[str, Any]) -> MessageFilter:
     """Build a ``MessageFilter`` from the values of filter options. Raises ``UsageError`` for an invalid value."""
-    from outbox_mail.events.outbox import EVENTS
-    from outbox_mail.mail.outbox import MAIL
-    from outbox_mail.operations.filters import parse_filter_fields
-
     start, end = parse_time_range(filters.get("since"), filters.get("until"))
     sent_start, sent_end = parse_time_range(filters.get("sent_since"), filters.get("sent_until"), prefix="sent-")
     failed_start, failed_end = parse_time_range(
@@ -103,8 +98,6 @@ def build_filter(channel: str, filters: Mapping[str, Any]) -> MessageFilter:
 
 def _filter_by_state(criteria: MessageFilter, name: str | None) -> MessageFilter:
     """Add the value of ``--status`` to a filter. The value may be any state that the list displays."""
-    from outbox_mail.outbox.message_state import MessageState
-
     if name is None:
         return criteria
     if name.upper() in list(Status):
@@ -132,8 +125,6 @@ def _filter_by_state(criteria: MessageFilter, name: str | None) -> MessageFilter
 
 def _filter_by_code(criteria: MessageFilter, state: str, code: str) -> MessageFilter:
     """Add the error code of a state to a filter. An email that the application cancelled has a code of its own."""
-    from outbox_mail.operations.filters import CANCELLED_CODES
-
     if code == PARTLY_SENT_CODE and criteria.outbox.has_multiple_recipients:
         # A partly sent email is SENT, or FAILED if it was then dismissed. The codes let the search use their index.
         codes = (PARTLY_SENT_CODE, *DISMISSED_CODES)

@@ -1,7 +1,5 @@
 """The class of every command group: help pages in sections, and the checks that apply to all commands."""
 
-from __future__ import annotations
-
 import copy
 import sys
 from typing import Any, Final

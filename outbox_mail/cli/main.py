@@ -1,7 +1,5 @@
 """The CLI entry point."""
 
-from __future__ import annotations
-
 import atexit
 import gc
 import os
@@ -24,6 +22,7 @@ from outbox_mail.cli.safe_output import escape_command_output
 from outbox_mail.config.environment import PREFIX
 from outbox_mail.config.extras import require_extras
 from outbox_mail.errors import OutboxMailError, UsageError
+lazy from outbox_mail.config.env_file import read_env_file
 
 _OBJECTS_PER_COLLECTION: Final = 20_000
 
@@ -81,8 +80,8 @@ def _run_and_report_errors() -> None:
     stdio.escape_unencodable_output()
     try:
         require_extras("the command line", "cli")
-        from outbox_mail.cli.app import app
-        from outbox_mail.cli.commands.services import SERVICE_COMMANDS
+        from outbox_mail.cli.app import app  # noqa: PLC0415
+        from outbox_mail.cli.commands.services import SERVICE_COMMANDS  # noqa: PLC0415
 
         sys.argv[1:] = apply_env_files(sys.argv[1:])
     except (OutboxMailError, ModuleNotFoundError) as error:
@@ -165,7 +164,6 @@ def apply_env_files(arguments: Sequence[str]) -> list[str]:
         path = value if equals else next(words, "")
         if not path:
             raise UsageError("--env-file", "the path is missing", "Use --env-file .env")
-        from outbox_mail.config.env_file import read_env_file
 
         path = os.path.expanduser(path)  # noqa: PTH111 - pathlib raises RuntimeError for an unknown user
         variables |= read_env_file(Path(path), os.environ | variables)

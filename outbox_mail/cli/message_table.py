@@ -1,13 +1,17 @@
 """The table of messages that ``list`` and ``events list`` print."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Mapping, Sequence
 from contextlib import nullcontext
 from datetime import UTC, datetime, timedelta
 from functools import cache
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from uuid import UUID
+
+lazy from psycopg import Connection
+lazy from psycopg.errors import InsufficientPrivilege
+lazy from rich.table import Table
+lazy from rich.text import Text
 
 from outbox_mail.cli.environment import (
     open_template_sources,
@@ -19,15 +23,10 @@ from outbox_mail.cli.output import build_compactable_text, build_table, build_te
 from outbox_mail.constants import APPLICATION_CANCEL_CODE
 from outbox_mail.outbox.message_state import MessageState, Tone
 from outbox_mail.outbox.status import Status
-
-if TYPE_CHECKING:
-    from uuid import UUID
-
-    from psycopg import Connection
-    from rich.table import Table
-    from rich.text import Text
-
-    from outbox_mail.outbox.records import Outbox
+lazy from outbox_mail.mail.templates import Templates
+lazy from outbox_mail.mail.templates.storage.sources import EMPTY_SOURCE
+lazy from outbox_mail.operations.messages.subjects import SubjectRenderer
+lazy from outbox_mail.outbox.records import Outbox
 
 _TONE_STYLES: Final = {Tone.GOOD: "green", Tone.INFO: "cyan", Tone.WARN: "yellow", Tone.BAD: "red", Tone.NEUTRAL: ""}
 _MAX_ENTITY_ID_CHARS: Final = 11
@@ -45,11 +44,6 @@ def render_subjects(
     """Return the subjects to show in a terminal, by id. Piped output has none, because scripts rely on its columns."""
     if outbox.has_destinations or not messages or not sys.stdout.isatty():
         return {}
-    from psycopg.errors import InsufficientPrivilege
-
-    from outbox_mail.mail.templates import Templates
-    from outbox_mail.mail.templates.storage.sources import EMPTY_SOURCE
-    from outbox_mail.operations.messages.subjects import SubjectRenderer
 
     hook = read_setting("OUTBOX_MAIL_TEMPLATE_HOOK")
 

@@ -1,20 +1,18 @@
 """Terminal and JSON output. Row contents are untrusted, so control characters are escaped."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
+
+lazy from rich.console import Console, RenderableType
+lazy from rich.table import Table
+lazy from rich.text import Text
 
 from outbox_mail.cli.safe_output import get_unescaped_stream
 from outbox_mail.operations.formatting import format_age, format_json, format_time
 from outbox_mail.operations.visible_names import to_visible_value
 from outbox_mail.telemetry.escape import escape_control_characters
-
-if TYPE_CHECKING:
-    from rich.console import Console, RenderableType
-    from rich.table import Table
-    from rich.text import Text
+lazy from outbox_mail.cli.tables import CompactableText, EscapingConsole, ResponsiveTable, build_grid
 
 __all__ = [
     "STYLES",
@@ -49,8 +47,6 @@ def print_json(value: object) -> None:
 
 def create_console() -> Console:
     """Return a Rich console with markup disabled. If output is not a terminal, lines are never wrapped."""
-    from outbox_mail.cli.tables import EscapingConsole
-
     return EscapingConsole(
         file=get_unescaped_stream(sys.stdout),
         markup=False,
@@ -62,15 +58,11 @@ def create_console() -> Console:
 
 def build_text(value: object, style: str = "") -> Text:
     """Return styled text with control characters escaped."""
-    from rich.text import Text
-
     return Text(escape_control_characters(value), style=style)
 
 
 def build_compactable_text(value: str, compact: str, style: str = "") -> Text:
     """Return a table cell that shows ``compact`` if its column is too narrow for ``value``."""
-    from outbox_mail.cli.tables import CompactableText
-
     result = CompactableText(escape_control_characters(value), style=style)
     result.compact = build_text(compact, style)
     return result
@@ -101,8 +93,6 @@ def build_table(
         optional: Columns to hide if they do not fit, most useful first.
         second_line: Columns to move to an indented second line of each row, if one line is too narrow.
     """
-    from outbox_mail.cli.tables import ResponsiveTable
-
     result = ResponsiveTable()
     result.optional = optional
     result.second_line = second_line
@@ -120,8 +110,6 @@ def build_table(
 
 def build_field_grid(pairs: Iterable[tuple[str, RenderableType]]) -> Table:
     """Build a two-column grid of names and values. Long values wrap and are never shortened."""
-    from outbox_mail.cli.tables import build_grid
-
     return build_grid(
         (build_text(name), build_text(value) if isinstance(value, str) else value) for name, value in pairs
     )

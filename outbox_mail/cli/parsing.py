@@ -1,7 +1,5 @@
 """Parse command-line values: times, recipients, entities and the operator's name."""
 
-from __future__ import annotations
-
 import getpass
 import os
 import re
@@ -14,6 +12,7 @@ from outbox_mail.config.maintenance_windows import parse_time_zone
 from outbox_mail.config.timestamps import parse_clock_time, parse_timestamp
 from outbox_mail.errors import UsageError
 from outbox_mail.operations.search_terms import parse_entity as parse_entity  # noqa: PLC0414 - used by the commands
+lazy from outbox_mail.operations.filters import split_addresses
 
 _DURATION: Final = re.compile(r"(?P<count>\d{1,6}) ?(?P<unit>[a-z]+)(?P<ago> ago)?")
 _CLOCK: Final = re.compile(r"(\d{1,2}:\d{2}(?::\d{2})?(?: ?[ap]m\b)?)(?: ?([a-z+-].*))?", re.IGNORECASE)
@@ -154,8 +153,6 @@ def _parse_zone(name: str, zone: str) -> tzinfo:
 
 def parse_recipients(raw: list[str] | None) -> list[str]:
     """Return the addresses given with ``--to``. The value ``-`` reads addresses from standard input."""
-    from outbox_mail.operations.filters import split_addresses
-
     addresses = []
     for item in raw or ():
         text = sys.stdin.read() if item == "-" else item
@@ -171,5 +168,5 @@ def get_operator_name(by: str | None) -> str:
         return by
     try:
         return os.environ.get("USER") or getpass.getuser()
-    except (KeyError, OSError, ImportError):
+    except KeyError, OSError, ImportError:
         raise UsageError("by", "cannot determine your user name", "Pass --by NAME") from None

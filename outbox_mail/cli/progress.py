@@ -1,16 +1,15 @@
 """A progress bar for bulk actions. It also lets the user stop the action cleanly with Ctrl-C."""
 
-from __future__ import annotations
-
 import signal
 import sys
 from types import FrameType, TracebackType
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
+
+lazy from rich import progress
+lazy from rich.console import Console
+lazy from rich.progress import Progress as Bar
 
 from outbox_mail.cli.safe_output import get_unescaped_stream
-
-if TYPE_CHECKING:
-    from rich.progress import Progress as Bar
 
 
 class BulkProgressBar:
@@ -26,9 +25,6 @@ class BulkProgressBar:
         self._previous_handler: Any = None
         self._bar: Bar | None = None
         if shown and total > 1 and sys.stderr.isatty():
-            from rich import progress
-            from rich.console import Console
-
             self._bar = progress.Progress(
                 progress.TextColumn(done),
                 progress.BarColumn(),

@@ -1,7 +1,5 @@
 """Escape control characters in everything that a command prints, so that stored data cannot control the terminal."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """Handle standard streams that are closed or redirected to a full disk."""
 
-from __future__ import annotations
-
 import errno
 import io
 import os

@@ -1,27 +1,33 @@
 """Warnings, prompts, refusals and spelling suggestions for unknown names."""
 
-from __future__ import annotations
-
 import sys
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Collection
 
 import typer
+lazy from psycopg import Connection
 
 from outbox_mail.cli.environment import open_template_sources
 from outbox_mail.cli.output import escape_control_characters
 from outbox_mail.errors import OutboxMailError
 from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.outbox.own_names import to_visible_name
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
-
-    from psycopg import Connection
-
-    from outbox_mail.operations.filters import MessageFilter
-    from outbox_mail.operations.messages.action_registry import MessageAction
-    from outbox_mail.operations.name_owners import NameOwners
-    from outbox_mail.outbox.records import Outbox
+lazy from outbox_mail.events.destinations.config import load_destinations
+lazy from outbox_mail.mail.providers.config import load_provider_config
+lazy from outbox_mail.mail.templates import Templates
+lazy from outbox_mail.operations import close_matches
+lazy from outbox_mail.operations.close_matches import (
+    explain_unknown_name,
+    format_unknown_name_warning,
+    list_filter_values,
+)
+lazy from outbox_mail.operations.filters import MessageFilter
+lazy from outbox_mail.operations.messages.action_registry import MessageAction
+lazy from outbox_mail.operations.messages.selection import describe_unindexed_subjects, explain_empty_selection
+lazy from outbox_mail.operations.name_owners import NameOwners
+lazy from outbox_mail.operations.search_terms import SUBJECT_NOTICE
+lazy from outbox_mail.outbox.records import Outbox
+lazy from outbox_mail.settings import load_settings
 
 
 def check_owners(*found: NameOwners, account: str | None = None) -> None:
@@ -33,24 +39,18 @@ def check_owners(*found: NameOwners, account: str | None = None) -> None:
 
 def warn_unknown_filter_names(connection: Connection[Any], criteria: MessageFilter) -> None:
     """Warn about possibly misspelled names in a filter that matched no messages."""
-    from outbox_mail.operations.close_matches import list_filter_values
-
     for scope, value in list_filter_values(criteria):
         warn_unknown_name(connection, scope, value, criteria.outbox)
 
 
 def reject_misspelt_filter_names(connection: Connection[Any], criteria: MessageFilter) -> None:
     """Raise ``UsageError`` if a filter that matched no messages has a misspelt form of a known name."""
-    from outbox_mail.operations.close_matches import list_filter_values
-
     for scope, value in list_filter_values(criteria):
         reject_misspelt_name(connection, scope, value, criteria.outbox)
 
 
 def reject_misspelt_name(connection: Connection[Any], scope: str, value: str, outbox: Outbox) -> None:
     """Raise ``UsageError`` for a misspelt form of a known name. The error mentions the ``--force`` option."""
-    from outbox_mail.operations import close_matches
-
     configured = _list_configured_names(scope, outbox)
     close_matches.reject_misspelt_name(
         connection, outbox, scope, value, configured, remedy="To use the name as typed, add --force"
@@ -59,8 +59,6 @@ def reject_misspelt_name(connection: Connection[Any], scope: str, value: str, ou
 
 def confirm_unknown_name(connection: Connection[Any], scope: str, value: str, outbox: Outbox) -> bool:
     """In a terminal, ask whether to use an unknown name, and abort if not. Return whether one was confirmed."""
-    from outbox_mail.operations.close_matches import explain_unknown_name
-
     # A script that captures the output must not wait for an answer.
     if not all(stream is not None and stream.isatty() for stream in (sys.stdin, sys.stdout, sys.stderr)):
         return False
@@ -73,8 +71,6 @@ def confirm_unknown_name(connection: Connection[Any], scope: str, value: str, ou
 
 def warn_unknown_name(connection: Connection[Any], scope: str, value: str, outbox: Outbox) -> bool:
     """Print a warning if a template, provider or other name is unknown. Return whether a warning was printed."""
-    from outbox_mail.operations.close_matches import format_unknown_name_warning
-
     warning = format_unknown_name_warning(connection, outbox, scope, value, _list_configured_names(scope, outbox))
     if warning:
         sys.stderr.write(f"outbox-mail: {escape_control_characters(warning)}\n")
@@ -86,11 +82,6 @@ def _list_configured_names(scope: str, outbox: Outbox) -> Collection[str]:
 
     The result is empty if the configuration cannot be loaded.
     """
-    from outbox_mail.events.destinations.config import load_destinations
-    from outbox_mail.mail.providers.config import load_provider_config
-    from outbox_mail.mail.templates import Templates
-    from outbox_mail.settings import load_settings
-
     try:
         if outbox.has_destinations:
             if scope == HoldScope.PROVIDER:
@@ -112,8 +103,6 @@ def explain_empty_filter(
     connection: Connection[Any], action: MessageAction, criteria: MessageFilter, *, force: bool
 ) -> None:
     """Say if a filter matches emails that the application cancelled. Otherwise, check its names."""
-    from outbox_mail.operations.messages.selection import explain_empty_selection
-
     explanation = explain_empty_selection(connection, action, criteria)
     if explanation:
         sys.stderr.write(f"outbox-mail: {explanation}\n")
@@ -123,9 +112,6 @@ def explain_empty_filter(
 
 def warn_unsearched_subjects(connection: Connection[Any], action: MessageAction, criteria: MessageFilter) -> bool:
     """Say what a subject filter leaves out. Return whether that includes emails that are not indexed yet."""
-    from outbox_mail.operations.messages.selection import describe_unindexed_subjects
-    from outbox_mail.operations.search_terms import SUBJECT_NOTICE
-
     if criteria.subject is None:
         return False
     sys.stderr.write(f"outbox-mail: {SUBJECT_NOTICE}\n")

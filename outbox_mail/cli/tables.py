@@ -1,7 +1,5 @@
 """The Rich classes that lay out command output."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import zip_longest
 from typing import TYPE_CHECKING, Final

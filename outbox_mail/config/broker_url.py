@@ -1,7 +1,5 @@
 """Parse the query options of the broker URL, so that every process applies them in the same way."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from dataclasses import dataclass, field

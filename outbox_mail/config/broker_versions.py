@@ -1,7 +1,5 @@
 """Detects an installed combination of kombu and redis-py that does not work."""
 
-from __future__ import annotations
-
 import re
 from importlib.metadata import version
 

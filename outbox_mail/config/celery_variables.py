@@ -1,7 +1,5 @@
 """The treatment of Celery's environment variables, which belong to the application's own Celery app."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,10 +1,12 @@
 """Validates and normalizes the database and broker URLs."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 from urllib.parse import parse_qs, urlsplit
+
+lazy import psycopg
+lazy from psycopg.conninfo import conninfo_to_dict
+lazy from psycopg.pq import Conninfo
 
 from outbox_mail.config.secret_files import FileSecret
 
@@ -29,9 +31,6 @@ def normalize_database_url(url: str) -> str:
 
     Raises ``ValueError`` if it is invalid. The libpq error is suppressed because it may quote the password.
     """
-    import psycopg  # noqa: PLC0415 - only installed with the cli extra
-    from psycopg.conninfo import conninfo_to_dict  # noqa: PLC0415
-
     if isinstance(url, FileSecret):
         return url.with_parser(normalize_database_url)
     scheme, found, rest = url.strip().partition("://")
@@ -60,8 +59,6 @@ def normalize_database_url(url: str) -> str:
 
 def _translate_options(location: str) -> str:
     """Replace asyncpg's query options with those of libpq. Raises ``ValueError`` for an unknown option."""
-    from psycopg.pq import Conninfo  # noqa: PLC0415 - only installed with the cli extra
-
     if (found := _URL_WITH_QUERY.fullmatch(location)) is None:
         return location
     address, query = found.groups()

@@ -1,7 +1,5 @@
 """Read ``OUTBOX_MAIL_SCHEMA``, in the same way for producers, services and migrations."""
 
-from __future__ import annotations
-
 import os
 import re
 from functools import cache

@@ -1,7 +1,5 @@
 """Inspect a Django project without importing Django."""
 
-from __future__ import annotations
-
 import os
 import sys
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Read ``.env`` files. Errors give the line number but never the value, which may be a secret."""
 
-from __future__ import annotations
-
 import re
 from collections import ChainMap
 from collections.abc import Mapping

@@ -1,13 +1,12 @@
 """Names the extra to install when an optional dependency is missing."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from importlib.util import find_spec
 from typing import Final
+lazy from importlib.metadata import distributions
 
 from outbox_mail.errors import ConfigurationError
 
@@ -88,7 +87,6 @@ def _is_installed(module: str) -> bool:
     if module not in MINIMUM_VERSIONS:
         # Once imported, kombu 5.5 has no __spec__, which makes find_spec() raise.
         return sys.modules.get(module) is not None or find_spec(module) is not None
-    from importlib.metadata import distributions  # noqa: PLC0415 - slow to import
 
     version = next((each.version for each in distributions(name=module)), "0")
     return tuple(map(int, re.findall(r"\d+", version))) >= MINIMUM_VERSIONS[module]

@@ -1,7 +1,5 @@
 """Parse the ``feedback_secrets`` setting."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

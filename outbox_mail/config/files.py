@@ -1,14 +1,10 @@
 """Read user-edited files (templates, parameters, settings and secrets) with size and encoding checks."""
 
-from __future__ import annotations
-
-__lazy_modules__ = ["tomllib"]
-
 import codecs
 import re
-import tomllib
 from pathlib import Path
 from typing import IO, Any, Final
+lazy import tomllib
 
 from outbox_mail.errors import ConfigurationError
 

@@ -1,7 +1,5 @@
 """Parse maintenance windows such as ``Sun 02:00-04:00 Europe/Istanbul``."""
 
-from __future__ import annotations
-
 import difflib
 import re
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Imports the application modules named in the configuration."""
 
-from __future__ import annotations
-
 import os
 import sys
 from contextlib import suppress

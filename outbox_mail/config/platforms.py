@@ -1,7 +1,5 @@
 """Adapt to the operating system, or explain that it is not supported."""
 
-from __future__ import annotations
-
 import re
 import signal
 import sys

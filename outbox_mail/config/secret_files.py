@@ -1,7 +1,5 @@
 """Read secrets mounted by Docker or Kubernetes: ``NAME_FILE`` points to a file with the value of ``NAME``."""
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

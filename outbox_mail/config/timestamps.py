@@ -4,8 +4,6 @@
 between the date and the time.
 """
 
-from __future__ import annotations
-
 import re
 from datetime import date, datetime, time
 from typing import Final

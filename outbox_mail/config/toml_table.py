@@ -4,8 +4,6 @@ Errors name the key and the allowed values, but never show a value, which may be
 this module without installing any extras, so it must not use pydantic.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager

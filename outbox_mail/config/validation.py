@@ -4,11 +4,9 @@ Errors omit the rejected input, which may be a secret. Do not import this module
 must work without pydantic.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Collection, Iterable, Mapping
-from typing import Annotated, Any, Final, TypeVar
+from typing import Annotated, Any, Final
 
 from pydantic import (
     AfterValidator,
@@ -26,8 +24,6 @@ from pydantic import (
 from outbox_mail.config.secret_files import read_secret
 from outbox_mail.config.toml_table import VARIABLE_PREFIX, describe_unset_variable, reject_unknown_keys
 from outbox_mail.errors import ConfigurationError
-
-T = TypeVar("T")
 
 _MESSAGES: Final = {
     "missing": "is required. Add the key",
@@ -53,7 +49,9 @@ class ConfigTable(BaseModel):
         return table
 
 
-def validate_config(schema: type[T], value: object, key: str = "", environment: Mapping[str, str] | None = None) -> T:
+def validate_config[T](
+    schema: type[T], value: object, key: str = "", environment: Mapping[str, str] | None = None
+) -> T:
     """Validate a configuration value against a model or annotated type, and return the converted value.
 
     Strings of the form ``env:NAME`` are looked up in ``environment``. Raises ``ConfigurationError`` for the first
@@ -128,7 +126,7 @@ def build_list_item_validator(check: Callable[[str], object]) -> AfterValidator:
     return AfterValidator(check_items)
 
 
-def _call_as_validator(function: Callable[..., T], *arguments: object) -> T:
+def _call_as_validator[T](function: Callable[..., T], *arguments: object) -> T:
     try:
         return function(*arguments)
     except ConfigurationError as error:
@@ -149,6 +147,8 @@ NonEmptyString = Annotated[str, Field(strict=True, min_length=1)]
 ConfigString = Annotated[NonEmptyString, AfterValidator(_resolve_env_reference)]
 """A non-empty string. ``env:NAME`` is replaced with the value of the environment variable ``NAME``."""
 OptionalConfigString = Annotated[str, AfterValidator(_resolve_env_reference)]
-OneOrMany = Annotated[tuple[T, ...], BeforeValidator(lambda value: [value] if isinstance(value, str) else value)]
+type OneOrMany[T] = Annotated[
+    tuple[T, ...], BeforeValidator(lambda value: [value] if isinstance(value, str) else value)
+]
 """A list in which a single string may be written without brackets."""
 ConfigStrings = OneOrMany[ConfigString]

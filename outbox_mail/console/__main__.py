@@ -1,7 +1,5 @@
 """Entry point for ``python -m outbox_mail.console``."""
 
-from __future__ import annotations
-
 import argparse
 import socket
 import sys

@@ -1,7 +1,5 @@
 """The page of one account, with its state in each channel and the buttons that change it."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Final

@@ -1,7 +1,5 @@
 """The list of accounts that are held or have waiting messages."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from typing import Final

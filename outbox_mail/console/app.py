@@ -1,7 +1,5 @@
 """The console's Starlette application."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 from urllib.parse import quote

@@ -1,7 +1,5 @@
 """The audit log page."""
 
-from __future__ import annotations
-
 from starlette.responses import Response
 
 from outbox_mail.console.pages import PageRequest

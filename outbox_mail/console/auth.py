@@ -1,7 +1,5 @@
 """Authentication, CSRF protection and security headers for the console."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import binascii
@@ -198,6 +196,6 @@ def _parse_basic_auth(authorization: str) -> tuple[str, bytes | None]:
     scheme, _, encoded = authorization.partition(" ")
     try:
         name, found, password = base64.b64decode(encoded, validate=True).partition(b":")
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         return "", None
     return name.decode("utf-8", "replace"), password if scheme.lower() == "basic" and found else None

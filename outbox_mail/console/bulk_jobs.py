@@ -1,7 +1,5 @@
 """Background jobs for bulk actions, with progress reporting."""
 
-from __future__ import annotations
-
 import secrets
 import threading
 from collections.abc import Sequence

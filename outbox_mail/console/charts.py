@@ -1,7 +1,5 @@
 """Charts of throughput, failures, queue wait and provider latency."""
 
-from __future__ import annotations
-
 import threading
 import time
 import zlib

@@ -1,7 +1,5 @@
 """The overview page and its JSON version."""
 
-from __future__ import annotations
-
 import psycopg
 from starlette.requests import Request
 from starlette.responses import Response

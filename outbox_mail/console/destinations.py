@@ -1,7 +1,5 @@
 """Pages for email providers, event destinations and their dead letters."""
 
-from __future__ import annotations
-
 from starlette.responses import Response
 from starlette.routing import Route
 

@@ -1,7 +1,5 @@
 """Serve email bodies to the sandboxed frames of the message and template pages."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from markupsafe import escape

@@ -1,7 +1,5 @@
 """Convert exceptions to HTTP statuses and user-facing messages."""
 
-from __future__ import annotations
-
 import psycopg
 
 from outbox_mail.errors import (

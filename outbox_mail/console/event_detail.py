@@ -1,7 +1,5 @@
 """The detail page for an event, with its payload and its attempts at each destination."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Final

@@ -1,7 +1,5 @@
 """Replay events to a destination, after showing what would be sent."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import partial
 from typing import Final

@@ -1,7 +1,5 @@
 """The failures page and bulk actions on search results."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 from starlette.responses import Response

@@ -1,7 +1,5 @@
 """Pages for pausing, resuming and scheduling maintenance windows."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from contextlib import suppress

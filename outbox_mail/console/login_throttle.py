@@ -1,7 +1,5 @@
 """Rate limits for failed logins, per client address and per user."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from typing import Final

@@ -1,7 +1,5 @@
 """The forms that apply an action to one email or event delivery, or to the ticked rows of a list."""
 
-from __future__ import annotations
-
 from typing import Final
 from uuid import UUID
 

@@ -1,7 +1,5 @@
 """The detail page for an email, with its support actions and downloads."""
 
-from __future__ import annotations
-
 import json
 import secrets
 from collections.abc import Mapping

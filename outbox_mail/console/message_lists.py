@@ -1,7 +1,5 @@
 """The flow that the email list and the event list share: filters, tabs, paging and the selection form."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass

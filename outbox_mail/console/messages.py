@@ -1,7 +1,5 @@
 """The email list."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any, Final
 

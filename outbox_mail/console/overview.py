@@ -1,7 +1,5 @@
 """Read and cache the data for the overview page."""
 
-from __future__ import annotations
-
 import math
 import threading
 import time

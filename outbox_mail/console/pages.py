@@ -1,7 +1,5 @@
 """Shared page handling: role checks, rendering and error pages."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -290,7 +288,7 @@ class Console:
             self.read(_MODE_SECONDS)
         except MigrationError:
             raise
-        except (OutboxMailError, psycopg.Error):
+        except OutboxMailError, psycopg.Error:
             return  # Some pages work without the database.
         self._is_schema_supported = True
 
@@ -308,7 +306,7 @@ def _parse_time_zone_cookie(name: str) -> tzinfo:
     """Return the browser's time zone from the cookie set by ``page.js``, defaulting to UTC."""
     try:
         return ZoneInfo(name) if name else UTC
-    except (ValueError, OSError, ZoneInfoNotFoundError):
+    except ValueError, OSError, ZoneInfoNotFoundError:
         return UTC
 
 

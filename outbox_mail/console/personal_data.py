@@ -1,7 +1,5 @@
 """Pages for exporting and erasing a person's data."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from io import BytesIO
 from typing import Any

@@ -1,7 +1,5 @@
 """Link each health check result to the console page about its topic. The checks define the advice."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 from urllib.parse import quote

@@ -1,7 +1,5 @@
 """The search box in the header, and the entity page."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final
 from urllib.parse import urlencode

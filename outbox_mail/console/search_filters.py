@@ -1,7 +1,5 @@
 """Convert search form fields to message filters."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from datetime import UTC, date, datetime, time, timedelta
@@ -145,7 +143,7 @@ def _parse_midnight(name: str, text: str | None, *, days_later: int) -> datetime
     try:
         day = date.fromisoformat(text) + timedelta(days=days_later)
         return datetime.combine(day, time(), DISPLAY_TIMEZONE.get()).astimezone(UTC)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise UsageError(name, "is not a valid date", "Use a date such as 2026-07-01") from None
 
 

@@ -1,7 +1,5 @@
 """The page for searching and editing the suppression list."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Watches the template folders under ``outbox-mail dev``, and reports errors in the terminal."""
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

@@ -1,7 +1,5 @@
 """Pages for listing, previewing and activating templates."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path

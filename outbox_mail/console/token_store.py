@@ -1,18 +1,15 @@
 """Server-side storage that keeps personal data out of URLs, browser history and proxy logs."""
 
-from __future__ import annotations
-
 import secrets
 import threading
 import time
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 TTL_SECONDS: Final = 3600
 MAX_ENTRIES: Final = 1000
-T = TypeVar("T")
 
 
-class TokenStore(Generic[T]):
+class TokenStore[T]:
     """A thread-safe in-memory store in which each value is identified by a random token.
 
     Values expire after an hour. When the store is full, the oldest value is removed.

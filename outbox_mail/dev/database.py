@@ -1,7 +1,5 @@
 """Selects and migrates the development database, and rejects one that may be shared."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """The environment variables that connect processes to the development stack and isolate them from production."""
 
-from __future__ import annotations
-
 import os
 import re
 import secrets

@@ -1,7 +1,5 @@
 """Runs the database, delivery, the mail viewer, the console and the user's command together."""
 
-from __future__ import annotations
-
 import os
 import selectors
 import shutil
@@ -13,7 +11,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from importlib.util import find_spec
-from typing import Final, TypeVar
+from typing import Final
 
 from outbox_mail.config.database_schema import SCHEMA_VARIABLE, read_schema
 from outbox_mail.config.django_project import is_django_project
@@ -32,8 +30,6 @@ from outbox_mail.events.destinations.config import load_destinations
 from outbox_mail.mail.staging_safeguards import load_staging_restrictions
 from outbox_mail.operations.status.processes import list_processes
 from outbox_mail.settings import Settings, load_settings
-
-T = TypeVar("T")
 
 _VIEWER_PORT: Final = 8025
 _CONSOLE_PORT: Final = 8900
@@ -86,7 +82,7 @@ def run_stack(options: StackOptions) -> int:
     return 128 + signal.SIGINT if options.exit_with_command else 0
 
 
-def listen_on_port(option: str, requested: int | None, default: int, listen: Callable[[int], T]) -> T:
+def listen_on_port[T](option: str, requested: int | None, default: int, listen: Callable[[int], T]) -> T:
     """Call ``listen`` with the requested or default port, or with 0, for any free port, if the default is in use.
 
     Raises ``ConfigurationError`` if the port that the user requested is unavailable.

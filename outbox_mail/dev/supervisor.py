@@ -1,7 +1,5 @@
 """Starts, watches and stops the child processes of the development stack."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Run the console's search and delivery queries on Django's connection, with psycopg 3 or psycopg2."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -11,6 +9,7 @@ from typing import Any, Final
 from uuid import UUID
 
 from django.db import connections, transaction
+lazy from psycopg2.extras import RealDictCursor
 
 from outbox_mail.django.database import get_outbox_alias
 from outbox_mail.django.models import Message
@@ -35,6 +34,8 @@ from outbox_mail.outbox.message_state import MessageState, derive_state
 from outbox_mail.outbox.own_names import to_visible_name
 from outbox_mail.outbox.status import Status
 from outbox_mail.text import redact_text
+lazy from outbox_mail.operations.row_loading import open_dict_cursor
+lazy from outbox_mail.outbox.db.qualifying_cursor import qualify_statements
 
 MAX_MATCHES: Final = 1000
 CANCELLED: Final = "CANCELLED"
@@ -216,13 +217,8 @@ def _qualify_sql(sql: str, database: Any) -> str:
 
 def _build_dict_cursor(database: Any) -> Any:
     if database.Database.__name__ == "psycopg":
-        from outbox_mail.operations.row_loading import open_dict_cursor  # noqa: PLC0415 - only one driver is installed
-        from outbox_mail.outbox.db.qualifying_cursor import qualify_statements  # noqa: PLC0415 - see above
-
         with qualify_statements(database.connection):
             return open_dict_cursor(database.connection)
-
-    from psycopg2.extras import RealDictCursor  # noqa: PLC0415 - see above
 
     class ChainingCursor(RealDictCursor):
         """A psycopg2 cursor whose ``execute()`` returns the cursor, as in psycopg 3."""

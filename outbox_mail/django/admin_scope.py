@@ -1,7 +1,5 @@
 """Decides whose email the admin shows."""
 
-from __future__ import annotations
-
 from django.core.exceptions import PermissionDenied
 
 from outbox_mail.django.options import get_block_options

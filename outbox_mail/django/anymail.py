@@ -5,15 +5,13 @@ An attribute that the outbox cannot honour is ignored with a warning, unless the
 Source: https://github.com/anymail/django-anymail (``BasePayload`` in ``anymail/backends/base.py``, version 15.3).
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from copy import copy
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, time
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from django.conf import settings
 from django.core.mail import EmailMessage
@@ -65,8 +63,6 @@ _POSTMARK_TEST_TOKEN: Final = "POSTMARK_API_TEST"  # noqa: S105 - a published va
 _MERGE_FIELD: Final = re.compile(r"\{\{[^{}]*\}\}|\[\[[^\[\]]*\]\]|\*\|[^|]*\|\*|%recipient\.[\w.-]+%|\{\$\w+\}")
 """The placeholders that providers replace with merge data, such as ``{{ name }}`` and ``*|NAME|*``."""
 _USE_ANYMAIL: Final = "or send this message with an Anymail backend"
-
-_Value = TypeVar("_Value")
 
 
 class SandboxModeError(InvalidRequestError):
@@ -267,7 +263,7 @@ def _is_unset_marker(value: object) -> bool:
     return type(value) in {type, object}
 
 
-def _convert_or_ignore(message: EmailMessage, name: str, convert: Callable[[Any], _Value]) -> _Value | None:
+def _convert_or_ignore[Value](message: EmailMessage, name: str, convert: Callable[[Any], Value]) -> Value | None:
     value = _get_attribute(message, name)
     if value is None:
         return None
@@ -304,7 +300,7 @@ def _convert_send_at(value: Any) -> datetime | None:
     else:
         try:
             moment = datetime.fromtimestamp(value, UTC)
-        except (TypeError, ValueError, OverflowError, OSError):
+        except TypeError, ValueError, OverflowError, OSError:
             raise InvalidRequestError(
                 "send_at", "the value is not a valid time", "Pass a datetime, a date or a POSIX timestamp in seconds"
             ) from None

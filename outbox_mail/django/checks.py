@@ -1,9 +1,8 @@
 """Django system checks for the outbox settings."""
 
-from __future__ import annotations
-
 import inspect
 import os
+from annotationlib import Format
 from collections.abc import Iterator
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -14,6 +13,7 @@ from django.conf import settings
 from django.core import checks, mail
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connections, router
+lazy from babel import dates, numbers
 
 from outbox_mail.config.django_project import UNREAD_SETTINGS_ADVICE, UNREAD_SETTINGS_CHECK_ID, describe_unread_settings
 from outbox_mail.config.environment import clean_environment_value
@@ -31,6 +31,8 @@ from outbox_mail.mail.templates.names import build_locale_chain
 from outbox_mail.mail.templates.storage.django_folders import exclude_django_templates
 from outbox_mail.mail.templates.storage.layout import SUBJECT
 from outbox_mail.mail.templates.storage.sources import EMPTY_SOURCE
+lazy from outbox_mail.mail.templates.known_locales import is_known_locale
+lazy from outbox_mail.mail.templates.translation.locale_filters import resolve_locale
 
 _FALLBACK_LOCALE: Final = "en"
 """The locale of a template without a language. The module that formats it needs Babel, which a project may lack."""
@@ -114,7 +116,7 @@ def _describe_function_problem(setting: str, arguments: tuple[str, ...]) -> str 
     try:
         # Some built-in functions, such as ContextVar.get, have no signature.
         with suppress(ValueError):
-            inspect.signature(function).bind(*arguments)
+            inspect.signature(function, annotation_format=Format.FORWARDREF).bind(*arguments)
     except TypeError:
         return f"{setting} must name a function that can be called as function({', '.join(arguments)})"
     return None
@@ -209,7 +211,7 @@ def _group_templates_by_language() -> dict[str | None, list[str]]:
     try:
         folders = {path.parent for path in root.rglob(SUBJECT)}
         languages = {path.parent: parse_manifest(path.read_text("utf-8")).language for path in root.rglob(FILE_NAME)}
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return {None: []}
     templates = set()
     for folder in folders:
@@ -234,11 +236,6 @@ def _have_same_formats(first: str, second: str) -> bool:
 
 def _format_samples(tag: str) -> list[str]:
     """Return dates, times and amounts in a locale's formats, or the tag itself if the locale is unknown."""
-    from babel import dates, numbers  # noqa: PLC0415 - only the cli extra installs Babel
-
-    from outbox_mail.mail.templates.known_locales import is_known_locale  # noqa: PLC0415
-    from outbox_mail.mail.templates.translation.locale_filters import resolve_locale  # noqa: PLC0415
-
     if not is_known_locale(tag):
         return [tag]
     locale, moment = resolve_locale(tag), datetime(2027, 1, 4, 14, 30, tzinfo=UTC)

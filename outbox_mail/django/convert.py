@@ -3,8 +3,6 @@
 As in Django's SMTP backend, ``from_email`` and ``recipients()`` give the envelope, and ``message()`` gives the rest.
 """
 
-from __future__ import annotations
-
 import inspect
 from copy import copy
 from email import policy
@@ -158,6 +156,6 @@ def _is_accepted_by_django(value: Any) -> bool:
             backend.prep_address(value)
         else:
             django_message.sanitize_address(value, "utf-8")
-    except (ValueError, MessageError):
+    except ValueError, MessageError:
         return False
     return True

@@ -1,13 +1,12 @@
 """Locate the Django database that holds the outbox."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 from urllib.parse import quote, urlencode
 
 from django.conf import settings
 from django.db import DEFAULT_DB_ALIAS, connections
+lazy from psycopg.pq import Conninfo
 
 _LIBPQ: Final = {"HOST": "host", "PORT": "port", "USER": "user", "PASSWORD": "password"}
 
@@ -19,8 +18,6 @@ def get_outbox_alias() -> str:
 
 def build_outbox_database_url() -> str:
     """Build an ``OUTBOX_MAIL_DATABASE_URL`` from Django's settings, including the ``OPTIONS`` that libpq supports."""
-    from psycopg.pq import Conninfo  # noqa: PLC0415 - other drivers need no URL
-
     config: Mapping[str, Any] = connections[get_outbox_alias()].settings_dict
     known = {option.keyword.decode() for option in Conninfo.get_defaults()}
     options = {name: value for name, value in config.get("OPTIONS", {}).items() if name in known}

@@ -1,7 +1,5 @@
 """Enqueue error reports outside the caller's transaction, which the error may have broken or may yet roll back."""
 
-from __future__ import annotations
-
 import inspect
 import logging
 from contextlib import closing

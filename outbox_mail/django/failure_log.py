@@ -1,7 +1,5 @@
 """Report the options that the backend ignores, and the emails that it drops under ``fail_silently``."""
 
-from __future__ import annotations
-
 import logging
 import sys
 from collections.abc import Sequence

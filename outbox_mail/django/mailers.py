@@ -1,7 +1,5 @@
 """Find the mailers in Django's settings that use the outbox."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import django

@@ -12,8 +12,6 @@ These tables have no model, because they must survive a flush:
 - the heartbeats and the relays' state, which describe processes that may still be running.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.db import models

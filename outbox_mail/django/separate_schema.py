@@ -1,7 +1,5 @@
 """Points the Django models at ``OUTBOX_MAIL_SCHEMA``."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any

@@ -1,32 +1,29 @@
 """Derives the service's settings from a Django project's settings."""
 
-from __future__ import annotations
-
 import os
 import sys
 from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING
+
+lazy import django
+lazy from django.apps import apps
+lazy from django.conf import settings
 
 from outbox_mail.config.django_project import UNREAD_SETTINGS_ADVICE, UNREAD_SETTINGS_CHECK_ID, describe_unread_settings
 from outbox_mail.config.environment import PREFIX, clean_environment_value
-
-if TYPE_CHECKING:
-    from outbox_mail.settings import Settings
-
-# ruff: noqa: PLC0415 - Celery applications import this module whether or not Django is installed
+lazy from outbox_mail.django.checks import check_database
+lazy from outbox_mail.django.database import build_outbox_database_url, get_outbox_alias
+lazy from outbox_mail.django.mailers import find_attachment_stores
+lazy from outbox_mail.mail.templates.storage.sources import EMPTY_SOURCE
+lazy from outbox_mail.settings import Settings, load_settings
 
 
 def load_application_settings() -> Settings:
     """Load the settings from the environment, completed by Django's settings if this process uses Django."""
-    from outbox_mail.settings import load_settings
-
     conf = sys.modules.get("django.conf")
     if conf is None or not (conf.settings.configured or os.environ.get("DJANGO_SETTINGS_MODULE")):
         return load_settings()
-    import django
-    from django.apps import apps
 
     if not apps.ready:
         django.setup()
@@ -38,8 +35,6 @@ def load_application_settings() -> Settings:
 @cache
 def report_unread_settings() -> None:
     """Write the Django settings that have no effect to stderr, once in each process."""
-    from django.conf import settings
-
     if UNREAD_SETTINGS_CHECK_ID in settings.SILENCED_SYSTEM_CHECKS:
         return
     # The project's log handlers may write to a command's stdout, or send email before the apps are ready.
@@ -59,13 +54,6 @@ def has_database_variable() -> bool:
 
 def build_service_variables() -> dict[str, str]:
     """Return the ``OUTBOX_MAIL_*`` variables that the Django project's settings add to the environment."""
-    from django.conf import settings
-
-    from outbox_mail.django.checks import check_database
-    from outbox_mail.django.database import build_outbox_database_url, get_outbox_alias
-    from outbox_mail.django.mailers import find_attachment_stores
-    from outbox_mail.mail.templates.storage.sources import EMPTY_SOURCE
-
     defaults = {}
     if settings.is_overridden("DEFAULT_FROM_EMAIL") and settings.DEFAULT_FROM_EMAIL:
         defaults["OUTBOX_MAIL_DEFAULT_SENDER"] = str(settings.DEFAULT_FROM_EMAIL)

@@ -1,7 +1,5 @@
 """Run the outbox's Alembic revisions as Django migration operations."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Iterator

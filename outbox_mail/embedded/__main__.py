@@ -1,7 +1,5 @@
 """Run PostgreSQL and Redis until Ctrl-C: ``python -m outbox_mail.embedded --folder .state``."""
 
-from __future__ import annotations
-
 import argparse
 import signal
 import sys

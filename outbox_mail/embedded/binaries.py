@@ -3,8 +3,6 @@
 They can come from a path in an environment variable, from the ``embedded`` extra, or from system packages.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

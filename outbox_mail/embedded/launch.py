@@ -7,8 +7,6 @@ exits, the data folder if the server cannot run as root (otherwise ""), and the 
 The script uses only the standard library and runs in isolated mode (``-I -S``), so it starts in milliseconds.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import pwd

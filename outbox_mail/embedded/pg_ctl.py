@@ -1,7 +1,5 @@
 """A temporary PostgreSQL server for Windows, where only pg_ctl can signal it and drop administrator privileges."""
 
-from __future__ import annotations
-
 import secrets
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """Finds free ports on 127.0.0.1."""
 
-from __future__ import annotations
-
 import secrets
 import socket
 

@@ -1,7 +1,5 @@
 """An embedded PostgreSQL server that runs as a child process."""
 
-from __future__ import annotations
-
 import shutil
 import signal
 import socket
@@ -62,8 +60,6 @@ class PostgresServer(EmbeddedServer):
     def get_database_url(self, database: str) -> str:
         """Return the connection URL for the named database on this server. The database does not have to exist."""
         return f"postgresql://{_USER}:{self._secret}@{LOOPBACK}:{self.port}/{quote(database, safe='')}"
-
-    url_for = get_database_url  # Alias for compatibility with 0.2.
 
     def create_database(self, name: str, template: str | None = None) -> None:
         """Create a database, optionally as a copy of ``template``, which must have no open connections.

@@ -1,7 +1,5 @@
 """Starts and kills server processes, and manages the file locks that show whether a server is running."""
 
-from __future__ import annotations
-
 import errno
 import os
 import signal

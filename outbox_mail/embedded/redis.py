@@ -3,8 +3,6 @@
 The ``embedded`` extra provides Valkey, a Redis-compatible server.
 """
 
-from __future__ import annotations
-
 import signal
 import socket
 import subprocess

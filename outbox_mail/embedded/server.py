@@ -1,7 +1,5 @@
 """The base class for embedded servers, which manages the folder, password, port and process lifecycle."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import signal

@@ -4,8 +4,6 @@ The constructor validates nothing. An exception in the application's function al
 value is for the tenant to correct.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final

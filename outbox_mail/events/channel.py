@@ -1,7 +1,5 @@
 """The outbox channel for events, which converts a delivery row into an outgoing event."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Mapping, Sequence
@@ -284,7 +282,7 @@ class EventSender(Sender):
         """Return a function that masks the event's values in a response. Field names and the entity stay readable."""
         try:
             data = json.loads(prepared.data, parse_int=str, parse_float=str)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             return mask_unfamiliar_words
         public = (*prepared.entity, prepared.type, prepared.destination)
         return build_redactor(list(iter_strings(data, with_keys=False)), public)

@@ -3,8 +3,6 @@
 The format is described in docs/reference/event-format.md.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping
@@ -88,7 +86,7 @@ def parse_cloudevent(body: bytes) -> Event:
 def _parse_json_object(body: bytes) -> Mapping[str, Any]:
     try:
         parsed = json.loads(body)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise EventFormatError("body", "must be valid JSON") from None
     if not isinstance(parsed, dict):
         raise EventFormatError("body", "must be a JSON object")

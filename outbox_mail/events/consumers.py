@@ -1,7 +1,5 @@
 """The ``@consumer`` decorator, which registers a function that handles events inside a database transaction."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Mapping
 from contextlib import AbstractAsyncContextManager, AbstractContextManager

@@ -1,7 +1,5 @@
 """The effect of the staging settings on event delivery."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 from typing import TYPE_CHECKING
 

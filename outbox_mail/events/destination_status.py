@@ -1,7 +1,5 @@
 """Reports the status of each event destination, using queries that stay fast even with a large backlog."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -88,8 +86,6 @@ class DestinationStatus:
         """The state, its end time and its reason, formatted for display."""
         until = f" until {self.until.astimezone(UTC):%Y-%m-%d %H:%M} UTC" if self.until else ""
         return f"{_STATE_LABELS.get(self.state, self.state)}{until}{self.reason and f': {self.reason}'}"
-
-    in_words = state_description  # Alias for compatibility with 0.2.
 
 
 class UnroutedBacklog(NamedTuple):

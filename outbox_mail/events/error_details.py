@@ -4,8 +4,6 @@ The text is in the delivery's history. Producers may not read that column, becau
 all of the event's data. They call a function that is installed with the roles instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Mapping
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Data classes for received and outgoing events."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -123,9 +121,6 @@ class OutgoingEvent:
     def outcome_details(self) -> None:
         """The values to store with the outcome, which are always None because the history describes each call."""
 
-    made_of = template_snapshot_id  # Alias for compatibility with 0.2.
-    remains = redacted_parameters  # Alias for compatibility with 0.2.
-
     def to_received_event(self) -> Event:
         """Return the event as a consumer receives it, with ``data`` parsed."""
         return Event(
@@ -139,5 +134,3 @@ class OutgoingEvent:
             data=json.loads(self.data),
             account=self.account,
         )
-
-    received = to_received_event  # Alias for compatibility with 0.2.

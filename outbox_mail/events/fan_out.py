@@ -3,8 +3,6 @@
 Routing and backfills take the same advisory lock, so that two relays cannot create an entity's deliveries out of order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 

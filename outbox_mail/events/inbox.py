@@ -1,7 +1,5 @@
 """The transactional inbox, which records processed events so that a receiver can ignore duplicates."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from typing import Any

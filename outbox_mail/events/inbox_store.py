@@ -1,10 +1,11 @@
 """Queries on ``outbox_inbox``, which records processed events in each consumer's own database."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, Final
+
+lazy from sqlalchemy.dialects import postgresql
+lazy from sqlalchemy.schema import CreateIndex, CreateTable
 
 from outbox_mail.config.database_schema import read_schema
 from outbox_mail.errors import InvalidRequestError, UsageError, is_missing_migration_error
@@ -16,6 +17,7 @@ from outbox_mail.outbox.write.drivers import (
     run_statement_async,
 )
 from outbox_mail.outbox.write.sessions import get_session_connection
+lazy from outbox_mail.events.tables import outbox_inbox
 
 MISSING_TABLE_MESSAGE: Final = (
     "The table outbox_inbox does not exist: run the SQL that `outbox-mail events inbox` prints"
@@ -123,12 +125,6 @@ def build_inbox_key_parameters(consumer: str, source: str, event_id: str) -> dic
 
 def build_create_inbox_table_sql() -> str:
     """Return the SQL that creates the ``outbox_inbox`` table and its index if they do not exist."""
-    # Imported lazily, because producers and receivers do not otherwise need SQLAlchemy or the table definitions.
-    from sqlalchemy.dialects import postgresql  # noqa: PLC0415
-    from sqlalchemy.schema import CreateIndex, CreateTable  # noqa: PLC0415
-
-    from outbox_mail.events.tables import outbox_inbox  # noqa: PLC0415
-
     dialect = postgresql.dialect()  # type: ignore[no-untyped-call]
     texts = [str(CreateTable(outbox_inbox, if_not_exists=True).compile(dialect=dialect))]
     texts += [str(CreateIndex(index, if_not_exists=True).compile(dialect=dialect)) for index in outbox_inbox.indexes]

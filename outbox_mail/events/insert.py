@@ -5,8 +5,6 @@ numbers follow commit order and a rollback leaves no gap. In autocommit mode, a 
 number and insert the event.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Generator, Mapping, Sequence
 from functools import lru_cache
@@ -23,6 +21,7 @@ from outbox_mail.outbox.write.serializable import SERIALIZABLE_TRANSACTION_SQL, 
 from outbox_mail.outbox.write.statements import Statements
 from outbox_mail.outbox.write.table_spec import RequestIdentity, Row, TableSpec
 from outbox_mail.outbox.write.text_encoding import encode_json
+lazy from outbox_mail.events.shared_entity_check import check_shared_entities
 
 OUTBOX_EVENTS: Final = TableSpec(
     "outbox_events",
@@ -130,8 +129,6 @@ def write_events(rows: Sequence[Row], *, use_copy: bool = False, use_savepoint: 
     """
     ids = yield from _insert_events(rows, use_copy=use_copy, use_savepoint=use_savepoint)
     if any("account" in row and "related_entities" in row for row in rows):
-        from outbox_mail.events.shared_entity_check import check_shared_entities  # noqa: PLC0415 - rarely needed
-
         yield from check_shared_entities(rows)
     return ids
 

@@ -1,7 +1,5 @@
 """Schedules delivery pauses (holds) for the maintenance windows of event destinations."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Iterator, Mapping, Sequence

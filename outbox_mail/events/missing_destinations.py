@@ -1,7 +1,5 @@
 """Pauses delivery to destinations that are registered in the database but not configured on any running worker."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from psycopg import Connection

@@ -1,7 +1,5 @@
 """The outbox definition for event deliveries, with one row per event and destination."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from outbox_mail.events import related_entities, remote_ids

@@ -1,7 +1,5 @@
 """Finds events whose data contains email addresses, which would spread personal data to the receiving systems."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass

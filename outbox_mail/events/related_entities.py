@@ -7,8 +7,6 @@ Each query reads the delivery aliased as ``m``. ``LIMIT`` and ``OFFSET 0`` keep 
 time, whatever the statistics say.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from outbox_mail.events.destinations.patterns import build_is_subscribed_sql

@@ -8,8 +8,6 @@ Forgetting sets the time in the account's *marker*, a row that looks like a dele
 - ``STORE_SQL`` compares it again, under the lock in ``remote_id_locks.py``, which covers an open transaction.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Deletes event deliveries that are past their retention period, and then the events that have no deliveries left."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """The part of the relay that creates deliveries for new events and keeps the routes table up to date."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Mapping, Sequence

@@ -4,8 +4,6 @@ A route is one version of a destination's routing settings. Each process registe
 file and never removes those of other processes, so an outdated file cannot cause an event to be skipped.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import logging

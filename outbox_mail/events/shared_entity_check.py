@@ -3,8 +3,6 @@
 The caller has probably forgotten ``Shared``. The event would neither wait for that entity nor receive its remote id.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Generator, Iterable
 from typing import Final
 

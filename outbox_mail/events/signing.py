@@ -1,7 +1,5 @@
 """Signs and verifies requests according to Standard Webhooks 1.0.0."""
 
-from __future__ import annotations
-
 import hmac
 import re
 import time

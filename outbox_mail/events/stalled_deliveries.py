@@ -1,7 +1,5 @@
 """Finds the deliveries that are called again and again without using an attempt, and so never become dead letters."""
 
-from __future__ import annotations
-
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 

@@ -5,8 +5,6 @@ outlive both. One statement reads them all, so that an event cannot be missed wh
 Until the final select list, a delivery's ``seq`` is its place in line, which a replacement takes from an earlier event.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Final
 

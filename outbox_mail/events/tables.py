@@ -3,8 +3,6 @@
 ``outbox_mail.alembic`` lets a producer's own Alembic migrations create them.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from sqlalchemy import (

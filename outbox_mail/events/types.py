@@ -1,7 +1,5 @@
 """Event type names, declarations and schema validation."""
 
-from __future__ import annotations
-
 import json
 import re
 import sys

@@ -1,20 +1,16 @@
 """Converts (upcasts) event data from older schema versions to the version that the receiver expects."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from types import MappingProxyType
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from outbox_mail.errors import ConfigurationError, EventVersionError
 from outbox_mail.events.event import Event
 
 Step = Callable[[Any], Any]
-StepT = TypeVar("StepT", bound=Step)
 
-INFER_VERSIONS: Final[Mapping[str, int]] = MappingProxyType({})
+INFER_VERSIONS: Final[Mapping[str, int]] = frozendict()
 """The default for the ``versions`` argument.
 
 It means that the receiver expects the latest version that the registered ``@upcast`` functions produce.
@@ -26,7 +22,7 @@ _steps: Final[dict[str, dict[int, Step]]] = defaultdict(dict)
 _waiting_modules: Final[set[str]] = set()
 
 
-def upcast(type_: str, version: int) -> Callable[[StepT], StepT]:
+def upcast[StepT: Step](type_: str, version: int) -> Callable[[StepT], StepT]:
     """Register a function that converts event data from ``version`` to the next version.
 
     ::

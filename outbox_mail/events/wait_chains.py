@@ -3,8 +3,6 @@
 A *wait* is a row of ``status_rows.py``, with an ``entity``, an ``event_id`` and that event's ``delivery``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterable, Mapping, Sequence
 from typing import Any, Final
 

@@ -4,14 +4,10 @@ As a function, it can be granted to a role that may not otherwise change emails.
 The statements are in ``sql/``.
 """
 
-from __future__ import annotations
-
-__lazy_modules__ = ["importlib.resources"]
-
 from collections.abc import Sequence
 from functools import cache
-from importlib.resources import files
 from typing import Final
+lazy from importlib.resources import files
 
 FUNCTION_NAME: Final = "outbox_cancel_emails"
 FUNCTION_SIGNATURE: Final = f"{FUNCTION_NAME}(uuid, text, text, text, text, text)"

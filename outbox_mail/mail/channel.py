@@ -1,7 +1,5 @@
 """The email channel, which builds a ready-to-send email from a row of the outbox table."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress

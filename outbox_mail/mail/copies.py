@@ -1,7 +1,5 @@
 """The idempotency keys of the copies that ``resend`` makes, which name the original."""
 
-from __future__ import annotations
-
 from uuid import UUID
 
 

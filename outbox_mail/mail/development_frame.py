@@ -1,7 +1,5 @@
 """The development tools display email with working links and images, but without scripts or forms."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -1,8 +1,6 @@
 """Load the default From address, the allowed From domains, the Message-ID domain and the DKIM keys."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+lazy from collections.abc import Iterable
 
 from outbox_mail.errors import ConfigurationError, TemplateError
 from outbox_mail.mail.addresses import Mailbox, parse_mailbox
@@ -10,13 +8,10 @@ from outbox_mail.mail.compose.composer import PLACEHOLDER_MESSAGE_ID_DOMAIN
 from outbox_mail.mail.compose.dkim import DkimKeyRing
 from outbox_mail.mail.compose.dkim_keys import load_dkim_keys
 from outbox_mail.mail.sender_domains import SenderDomains
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from outbox_mail.mail.providers.base import ProviderCapabilities
-    from outbox_mail.mail.templates import Templates
-    from outbox_mail.settings import Settings
+lazy from outbox_mail.mail.providers.base import ProviderCapabilities
+lazy from outbox_mail.mail.templates import Templates
+lazy from outbox_mail.outbox.limits.rate_limits import is_domain
+lazy from outbox_mail.settings import Settings
 
 
 def load_sender_domains(settings: Settings) -> SenderDomains | None:
@@ -26,8 +21,6 @@ def load_sender_domains(settings: Settings) -> SenderDomains | None:
     """
     if not settings.sender_domains:
         return None
-    # Imported lazily because it loads pydantic, a compiled package that composing an email does not need.
-    from outbox_mail.outbox.limits.rate_limits import is_domain  # noqa: PLC0415
 
     configured = frozenset(domain.lower() for domain in settings.sender_domains)
     invalid = sorted(domain for domain in configured if not is_domain(domain))

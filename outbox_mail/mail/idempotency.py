@@ -1,7 +1,5 @@
 """Check whether two enqueue requests with the same idempotency key describe the same email."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Data classes for an email that a worker has loaded from the outbox table."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields, replace
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Counts the recipients that a partly sent email reached and missed."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

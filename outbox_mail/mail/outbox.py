@@ -1,7 +1,5 @@
 """Describe the email tables and columns to the generic outbox delivery code."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final
 

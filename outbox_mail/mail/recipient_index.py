@@ -1,7 +1,5 @@
 """The SQL that identifies the person whose emails are sent in order. A change to it needs a migration."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from outbox_mail.outbox.records import RecipientIndex

@@ -1,7 +1,5 @@
 """Delete old SENT and FAILED emails and their attachment files when their retention period ends."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable, Mapping

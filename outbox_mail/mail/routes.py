@@ -1,7 +1,5 @@
 """Routing rules that decide which providers may send an email, and in what order they are tried."""
 
-from __future__ import annotations
-
 import re
 import zlib
 from bisect import bisect_right

@@ -1,7 +1,5 @@
 """The optional allowlist of From domains, enforced by both workers and producers."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass
 from functools import lru_cache

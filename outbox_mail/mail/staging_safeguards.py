@@ -4,11 +4,9 @@ There are two layers. ``StagingRestrictions.redirect_recipients`` rewrites an em
 ``GuardedProvider`` wraps each provider to block disallowed recipients, however the email was built.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from outbox_mail.errors import ConfigurationError
 from outbox_mail.mail.addresses import Mailbox, MailboxError, parse_mailbox
@@ -21,9 +19,8 @@ from outbox_mail.mail.providers.base import (
     SendResult,
 )
 from outbox_mail.mail.providers.capability_check import send_to_remaining_recipients
-
-if TYPE_CHECKING:
-    from outbox_mail.settings import Settings
+lazy from outbox_mail.outbox.limits.rate_limits import is_domain
+lazy from outbox_mail.settings import Settings
 
 _MAX_LISTED: Final = 50
 
@@ -127,8 +124,6 @@ def load_staging_restrictions(settings: Settings) -> StagingRestrictions | None:
     """
     if not (settings.redirect_to or settings.allowed_domains or settings.subject_prefix or settings.dry_run):
         return None
-    # Imported lazily because it loads pydantic, a compiled package that composing an email does not need.
-    from outbox_mail.outbox.limits.rate_limits import is_domain  # noqa: PLC0415
 
     if settings.dry_run and (settings.redirect_to or settings.allowed_domains):
         raise ConfigurationError(

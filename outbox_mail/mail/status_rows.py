@@ -1,7 +1,5 @@
 """The query behind ``get_email_statuses``."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Generator, Iterable, Mapping
 from typing import Any, Final
 from uuid import UUID
@@ -144,7 +142,7 @@ def build_email_statuses_sql(
         ORDER BY m.age, m.id"""
 
 
-def add_partial_acceptances(rows: Iterable[dict[str, Any]]) -> Generator[Statement | CopyStatement, Rows, None]:
+def add_partial_acceptances(rows: Iterable[dict[str, Any]]) -> Generator[Statement | CopyStatement, Rows]:
     """Set ``sent_at`` in the rows of the dismissed emails that were accepted for a recipient."""
     dismissed = {
         row["id"]: row

@@ -1,7 +1,5 @@
 """Apply the suppression list when an email is sent, and record addresses that a mail server rejects as unknown."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace

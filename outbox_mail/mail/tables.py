@@ -3,8 +3,6 @@
 Use ``outbox_mail.alembic`` to create them from an application's own Alembic migrations.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from sqlalchemy import (

@@ -4,8 +4,6 @@ During a rolling deploy, workers have different templates. A worker cannot addre
 without using an attempt, and the relay publishes it again until a worker that has the template takes it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Find out whether stored emails use templates, for processes that have no templates folder."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from psycopg import Connection

@@ -1,7 +1,5 @@
 """Percent-encode URLs as a browser does, for places where a space would end them, such as plain text and headers."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 from urllib.parse import quote

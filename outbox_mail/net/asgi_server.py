@@ -1,7 +1,5 @@
 """Runs the web console and the HTTP API with uvicorn."""
 
-from __future__ import annotations
-
 import socket
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final

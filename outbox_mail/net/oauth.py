@@ -1,7 +1,5 @@
 """OAuth 2 access tokens, renewed before they expire and shared by all threads and processes."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import logging

@@ -5,8 +5,6 @@ rotated refresh token is written to its file, the configured secret changes. An 
 then holds the original key, so that hosts with different versions of the file still use the same tokens.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import logging
@@ -17,13 +15,15 @@ from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
 from functools import lru_cache
 from importlib.util import find_spec
-from typing import TYPE_CHECKING, Any, Final, Protocol, runtime_checkable
+from typing import Any, Final, Protocol, runtime_checkable
+
+lazy import psycopg
+lazy from cryptography.exceptions import InvalidTag
+lazy from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+lazy from psycopg import Connection
 
 from outbox_mail.errors import DatabaseUnavailableError
 from outbox_mail.outbox.deliver.provider import Deadline
-
-if TYPE_CHECKING:
-    from psycopg import Connection
 
 _log = logging.getLogger(__name__)
 
@@ -140,7 +140,6 @@ class TokenStore:
 
     @contextmanager
     def _open_connection(self) -> Iterator[Connection[Any]]:
-        import psycopg  # noqa: PLC0415 - providers can be used without the cli extra
 
         try:
             with self._connect() as connection:
@@ -196,8 +195,6 @@ def _compute_id(key: bytes) -> str:
 
 def _encrypt(key: bytes, content: object) -> dict[str, Any]:
     """Return the ``id`` and ``ciphertext`` of the row that holds ``content``."""
-    from cryptography.hazmat.primitives.ciphers.aead import AESGCM  # noqa: PLC0415 - part of the http extra
-
     nonce = os.urandom(_NONCE_BYTES)
     return {
         "id": _compute_id(key),
@@ -207,13 +204,10 @@ def _encrypt(key: bytes, content: object) -> dict[str, Any]:
 
 def _decrypt(key: bytes, ciphertext: bytes | None) -> Any:
     """Return the content of a row. A damaged row counts as empty, so that the next token replaces it."""
-    from cryptography.exceptions import InvalidTag  # noqa: PLC0415 - part of the http extra
-    from cryptography.hazmat.primitives.ciphers.aead import AESGCM  # noqa: PLC0415
-
     if ciphertext is None:
         return {}
     try:
         return json.loads(AESGCM(key).decrypt(ciphertext[:_NONCE_BYTES], ciphertext[_NONCE_BYTES:], None))
-    except (InvalidTag, ValueError):
+    except InvalidTag, ValueError:
         _log.warning("oauth_tokens_unreadable")
         return {}

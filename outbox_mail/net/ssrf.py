@@ -1,7 +1,5 @@
 """Prevents SSRF by restricting destinations and accounts' servers to public IP addresses and their allow list."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass

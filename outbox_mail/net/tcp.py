@@ -1,7 +1,5 @@
 """TCP connections with a deadline that covers DNS resolution and all I/O."""
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 import math
@@ -149,7 +147,7 @@ class DeadlineSocket:
         while view:
             try:
                 view = view[self.socket.send(view[:_CHUNK_BYTES], self._nonblocking_flags) :]
-            except (BlockingIOError, ssl.SSLWantWriteError):
+            except BlockingIOError, ssl.SSLWantWriteError:
                 self._wait_until_ready(remaining, writing=True)
             except ssl.SSLWantReadError:
                 self._wait_until_ready(remaining)
@@ -168,7 +166,7 @@ class DeadlineSocket:
                 elif not (isinstance(self.socket, ssl.SSLSocket) and self.socket.pending()):
                     self._wait_until_ready(remaining)
                 return self.socket.recv(max_bytes)
-            except (BlockingIOError, ssl.SSLWantReadError):
+            except BlockingIOError, ssl.SSLWantReadError:
                 # The wait timed out, or a TLS record had no application data. ``remaining`` raises at the deadline.
                 continue
             except ssl.SSLWantWriteError:

@@ -1,7 +1,5 @@
 """Find accounts by name. An account has no table of its own: it exists while a message or a hold names it."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Validate the operator name and the reason that an action records in the audit log."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from outbox_mail.operations.filters import validate_text

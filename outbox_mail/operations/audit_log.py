@@ -1,7 +1,5 @@
 """Read the audit log, which records who did what, when and why."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, fields
 from datetime import UTC, datetime, timedelta

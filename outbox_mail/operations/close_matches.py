@@ -1,7 +1,5 @@
 """Suggest corrections for mistyped names, such as the name of a template, provider, tag or operator."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection
 from contextlib import suppress

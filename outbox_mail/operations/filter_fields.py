@@ -4,8 +4,6 @@ To add a filter, declare it here, and give ``MessageFilter`` its attribute and S
 at startup, so it imports nothing from the project.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import Final
 

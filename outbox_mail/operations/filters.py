@@ -1,7 +1,5 @@
 """Message filters, their validation and their translation to parameterised SQL."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace

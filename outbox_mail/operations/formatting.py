@@ -1,7 +1,5 @@
 """Format values for display in the CLI and the console."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The overall health summary shared by ``status``, ``doctor`` and the console."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Upgrade the database schema. Safe to run concurrently, and to rerun after any failure."""
 
-from __future__ import annotations
-
 import configparser
 import io
 import logging

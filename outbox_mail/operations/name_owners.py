@@ -3,19 +3,17 @@
 Such a name means the shared entity or key. If only accounts have it, a command would silently do nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
+
+lazy from psycopg import Connection, Cursor
+lazy from psycopg.rows import dict_row
 
 from outbox_mail.errors import UsageError
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.outbox.claim_conditions import build_is_unfinished_sql
 from outbox_mail.outbox.own_names import build_visible_name_sql, find_owner, to_stored_name
 from outbox_mail.outbox.records import Outbox
-
-if TYPE_CHECKING:
-    from psycopg import Connection, Cursor
 
 EVENT_TABLES: Final = ("outbox_event_entities", "outbox_event_remote_ids")
 """The tables that know every entity of events, because retention deletes none of their rows."""
@@ -83,8 +81,6 @@ class NameOwners(NamedTuple):
 
 def list_accounts(connection: Connection[Any], table: str) -> list[str]:
     """Return the accounts that may have rows in the table of emails, events or deliveries."""
-    from psycopg.rows import dict_row  # noqa: PLC0415 - Django's admin imports this module, and may have only psycopg2
-
     with connection.cursor(row_factory=dict_row) as cursor:
         return read_accounts(cursor, table)
 

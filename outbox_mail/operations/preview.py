@@ -1,7 +1,5 @@
 """Preview a template using its sample data, explicit parameters or the parameters of a stored message."""
 
-from __future__ import annotations
-
 import base64
 import json
 import re
@@ -84,8 +82,6 @@ class PreviewRequest:
                 f"template {self.template!r} needs parameters but has no sample. Add [samples.default] "
                 f"to its {FILE_NAME}, or pass --parameters",
             ) from None
-
-    rendered = render  # Alias for compatibility with 0.2.
 
     def _needs_parameters(self, templates: Templates, error: TemplateError) -> bool:
         if error.code == "parameter_missing":

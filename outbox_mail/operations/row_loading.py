@@ -3,11 +3,9 @@
 Such values can occur because applications in any language may insert messages with plain SQL.
 """
 
-from __future__ import annotations
-
 import json
 from datetime import UTC, datetime
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from psycopg import Connection, Cursor, DataError
 from psycopg.rows import RowFactory, dict_row
@@ -19,7 +17,6 @@ from outbox_mail.outbox.db.json import from_json
 FAR_FUTURE: Final = datetime.max.replace(tzinfo=UTC)
 FAR_PAST: Final = datetime.min.replace(tzinfo=UTC)
 _MAX_INTEGER_DIGITS: Final = 1000
-Row = TypeVar("Row")
 
 
 class _ClampingTimestampLoader(TimestamptzLoader):
@@ -50,7 +47,7 @@ def open_dict_cursor(connection: Connection[Any]) -> Cursor[dict[str, Any]]:
     return open_tolerant_cursor(connection, dict_row)
 
 
-def open_tolerant_cursor(connection: Connection[Any], row_factory: RowFactory[Row]) -> Cursor[Row]:
+def open_tolerant_cursor[Row](connection: Connection[Any], row_factory: RowFactory[Row]) -> Cursor[Row]:
     """Open a cursor that does not raise an error on out-of-range timestamps or on JSON with very large integers."""
     cursor = connection.cursor(row_factory=row_factory)
     cursor.adapters.register_loader("timestamptz", _ClampingTimestampLoader)
@@ -63,7 +60,7 @@ def _parse_json_leniently(text: str | bytes) -> Any:
         # Load only the oversized integers as strings. If the whole document became a string, values could not be
         # redacted by key.
         return json.loads(text, parse_int=_parse_integer)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return from_json(text)
 
 

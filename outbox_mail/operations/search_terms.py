@@ -1,7 +1,5 @@
 """Interpret the search terms that users type, and find the stored entities that they may mean."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from itertools import islice

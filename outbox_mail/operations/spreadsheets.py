@@ -1,7 +1,5 @@
 """Make CSV files safe to open in a spreadsheet."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The template and example script that ``outbox-mail init`` creates."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Final

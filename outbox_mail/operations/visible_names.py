@@ -1,7 +1,5 @@
 """Replaces the stored form of accounts' own names in a record that is about to be shown or exported."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import asdict, is_dataclass
 from typing import Any, Final

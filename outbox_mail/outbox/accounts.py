@@ -6,8 +6,6 @@ has the *full name* ``provider/account``, such as ``erp/acme``. A configured nam
 Tables, signals and plug-ins use that string. Only this module builds it or takes it apart, in Python and in SQL.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import Final, NamedTuple
 

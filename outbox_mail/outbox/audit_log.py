@@ -1,7 +1,5 @@
 """The audit log of operator and system actions. Entries outlive the messages they refer to."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Keeps email addresses out of the audit log. Producers use this too, so it needs no database driver."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Any, Final

@@ -4,8 +4,6 @@ An entry is added by the statement that stores the outcome, so the history needs
 deleted with its row.
 """
 
-from __future__ import annotations
-
 import json
 from typing import TYPE_CHECKING, Any, Final
 from uuid import UUID

@@ -11,8 +11,6 @@ its earlier failure is still in the table of attempts. Whatever ends the attempt
 A mark needs its own codes, because a message that was cancelled and then requeued still has the code ``cancelled``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 from uuid import UUID

@@ -1,7 +1,5 @@
 """SQL conditions that determine whether a due message may be delivered, shared by the relay and workers."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from outbox_mail.outbox.accounts import build_provider_part_sql

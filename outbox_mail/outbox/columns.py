@@ -1,7 +1,5 @@
 """Columns, constraints and indexes of the tables that each channel has: messages, archive, attempts and holds."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import sqlalchemy

@@ -4,8 +4,6 @@ The error is known long before delivery has enough evidence to hold the account.
 ``read_connection_errors()``, which needs no more than a producer's privileges.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Generator, Iterable, Mapping
 from typing import Any, Final, NamedTuple
 
@@ -190,9 +188,7 @@ def _build_message_errors_sql(outbox: Outbox) -> str:
             THEN NOT EXISTS (SELECT FROM ({recent}) m WHERE m.sent_at > {failed_at} OFFSET 0) END"""
 
 
-def add_account_errors(
-    outbox: Outbox, rows: Iterable[dict[str, Any]]
-) -> Generator[Statement | CopyStatement, Rows, None]:
+def add_account_errors(outbox: Outbox, rows: Iterable[dict[str, Any]]) -> Generator[Statement | CopyStatement, Rows]:
     """Give the rows of a status query the errors of their own accounts. Most have never been tried themselves."""
     held, affected = [], []
     for row in rows:

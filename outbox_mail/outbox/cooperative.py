@@ -4,19 +4,15 @@ A sender needs the interpreter lock after each of its many network calls. A thre
 for a whole switch interval each time, which reduces a sender to a few messages a second.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Iterator
-from typing import Final, TypeVar
-
-T = TypeVar("T")
+from typing import Final
 
 _MIN_SHARE: Final = 0.25
 """The share of the elapsed time that the job may always use, so that it also finishes in a saturated worker."""
 
 
-def iterate_cooperatively(items: Iterable[T]) -> Iterator[T]:
+def iterate_cooperatively[T](items: Iterable[T]) -> Iterator[T]:
     """Yield the items, and let the threads that are waiting to run go first after each one."""
     started_at, cpu_started_at = time.monotonic(), time.thread_time()
     for item in items:

@@ -1,7 +1,5 @@
 """The vocabulary of delivery diagnostics, which stays readable when the rest of a response is masked."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -4,8 +4,6 @@ A statement mentions the events table only if a destination subscribes, so other
 on that table nor wait for its locks.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import psycopg
@@ -38,7 +36,7 @@ def has_failure_subscriber(connection: Connection[Any], event: FailureEventSql |
                 "SELECT FROM outbox_event_routes WHERE retired_at IS NULL AND %s = ANY (events) LIMIT 1",
                 [event.type],
             )
-    except (psycopg.errors.LockNotAvailable, psycopg.errors.InsufficientPrivilege):
+    except psycopg.errors.LockNotAvailable, psycopg.errors.InsufficientPrivilege:
         subscribers = connection.execute(
             f"SELECT FROM outbox_processes WHERE details -> '{SUBSCRIPTIONS_KEY}' ? %s LIMIT 1",
             [event.type],

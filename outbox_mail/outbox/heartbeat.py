@@ -1,7 +1,5 @@
 """Writes process heartbeats to the database."""
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

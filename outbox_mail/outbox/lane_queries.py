@@ -3,8 +3,6 @@
 A lane is a template or a destination of one account. Messages without an account have the account ``""`` here.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import cache
 from typing import Any, Final, NamedTuple

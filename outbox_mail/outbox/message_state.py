@@ -1,7 +1,5 @@
 """The state in which operators and the application see a message: its status, refined by its error code and holds."""
 
-from __future__ import annotations
-
 import re
 from enum import StrEnum
 from typing import Final, Self

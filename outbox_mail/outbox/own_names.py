@@ -9,8 +9,6 @@ builds it, and so do applications that insert rows with SQL, so the form can nev
 console and receivers show only the plain name.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from enum import Enum

@@ -1,7 +1,5 @@
 """Marks a failing message as SENT instead of FAILED if a provider has already accepted one of its recipients."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """Divides the places of one poll among ranges of waiting messages, and works out how far each range was read."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Stores process heartbeats, so that health checks need only the database."""
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import Mapping

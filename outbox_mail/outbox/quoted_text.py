@@ -4,8 +4,6 @@ A server may quote any fragment in any encoding, so texts are compared by their 
 and the words of ``diagnostic_words`` stay readable.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import html

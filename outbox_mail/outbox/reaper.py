@@ -1,7 +1,5 @@
 """Recovers messages that are stuck in SENDING, and marks expired messages FAILED (or SENT if partly delivered)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final
 

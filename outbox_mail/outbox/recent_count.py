@@ -1,7 +1,5 @@
 """An exponentially decaying counter, for measuring how fast a queue is moving."""
 
-from __future__ import annotations
-
 import math
 
 

@@ -9,8 +9,6 @@ In the SQL, ``m`` is always the message that is about to start, as it is in the 
 the comparison, and ``earlier`` is a due message to the same recipient that may be ahead of it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from functools import cache
 from typing import Any, Final, NamedTuple, cast

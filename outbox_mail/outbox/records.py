@@ -1,11 +1,11 @@
 """Data classes that describe a channel's tables, a failed delivery attempt and a successful send."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 from uuid import UUID
+
+lazy import psycopg.types.json
 
 from outbox_mail.constants import PARTLY_SENT_CODE
 
@@ -315,7 +315,6 @@ def _wrap_jsonb_or_null(value: Mapping[str, Any] | None) -> object:
 
 
 def _wrap_jsonb(value: object) -> object:
-    import psycopg.types.json  # noqa: PLC0415 - Django's admin imports this module, and may have only psycopg2
 
     return psycopg.types.json.Jsonb(value)
 

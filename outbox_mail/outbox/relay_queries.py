@@ -6,14 +6,11 @@ poll selects is published, put on hold or expired, so the next poll does not sca
 ``docs/sql/`` has the poll of each channel in full, with comments. Run ``make sql`` after a change.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from datetime import datetime
 from functools import cache
 from operator import itemgetter
-from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
@@ -265,8 +262,8 @@ def take_due_rows(
     limit: int,
     provider: str | None,
     allowances: Allowances = Allowances(),  # noqa: B008 - immutable
-    lanes: Lanes = MappingProxyType({}),
-    max_ages: Mapping[IndexRange, float] = MappingProxyType({}),
+    lanes: Lanes = frozendict(),
+    max_ages: Mapping[IndexRange, float] = frozendict(),
 ) -> DueBatch:
     """Select up to ``limit`` due messages in priority order, mark them as published and return them.
 

@@ -1,7 +1,5 @@
 """Stores whether the relays are idle, and the random marker that identifies their Redis database."""
 
-from __future__ import annotations
-
 from typing import Any, cast
 
 from psycopg import Connection

@@ -1,7 +1,5 @@
 """Finds out in a single query which of the relay's periodic jobs have work to do for a channel."""
 
-from __future__ import annotations
-
 from functools import cache
 from typing import Any, NamedTuple
 

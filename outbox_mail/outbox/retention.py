@@ -1,7 +1,5 @@
 """Deletes or archives finished rows after their retention period, and erases rows on request."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cache

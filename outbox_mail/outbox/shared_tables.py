@@ -1,7 +1,5 @@
 """The tables that all channels share, such as the heartbeats and the audit log."""
 
-from __future__ import annotations
-
 from sqlalchemy import (
     BigInteger,
     Boolean,

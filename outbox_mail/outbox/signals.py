@@ -4,8 +4,6 @@ The core does not depend on any subscriber, and a subscriber's error never affec
 measurements, never addresses, parameters or bodies.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
@@ -238,8 +236,6 @@ class Signals:
     def for_channel(self, channel: str) -> Signals:
         """Return a dispatcher that has the same subscribers and labels its signals with the given channel name."""
         return replace(self, channel=channel)
-
-    of = for_channel  # Alias for compatibility with 0.2.
 
     def subscribe(self, subscriber: Callable[[Signal], None]) -> None:
         """Register a subscriber for all signals. It runs in the emitting thread, so it must be fast."""

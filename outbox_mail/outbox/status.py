@@ -5,8 +5,6 @@ state diagram in the documentation are all derived from these definitions. The c
 ``mail/sql/`` are written by hand, and a test checks them against these definitions.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final

@@ -1,7 +1,5 @@
 """Finds the ids on one page of a list of statuses. Pages are ordered by creation time and id, newest first."""
 
-from __future__ import annotations
-
 import reprlib
 from collections.abc import Generator, Mapping
 from typing import Final, NamedTuple

@@ -7,8 +7,6 @@ Each query first collects ids in an array, whose size the planner cannot see. Th
 any number of entities, and does not trigger JIT compilation.
 """
 
-from __future__ import annotations
-
 import json
 import reprlib
 from collections.abc import Generator, Iterable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """Builds the SQL fragments that check and make a status transition. The message's table alias is ``m``."""
 
-from __future__ import annotations
-
 from outbox_mail.outbox.status import STATUS_TIMESTAMPS, Status, Transition
 
 

@@ -8,8 +8,6 @@ Timestamps come from the database's clock. If no row matches, the return value s
 ``docs/sql/`` has the main statements in full, with the reason for each condition. Run ``make sql`` after a change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import cache, partial

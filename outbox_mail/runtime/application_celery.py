@@ -5,11 +5,12 @@ threads would use the worker's own app, or an unconfigured one. Celery has no pu
 module uses ``celery._state``.
 """
 
-from __future__ import annotations
-
 import sys
 from importlib.util import find_spec
 from typing import Any, Final
+
+lazy from celery import Celery, _state
+lazy from celery.local import Proxy
 
 
 class _ApplicationAppFinder:
@@ -20,8 +21,6 @@ class _ApplicationAppFinder:
         self._preferred: Any = None
 
     def install(self, worker_app: Any) -> None:
-        from celery import Celery, _state  # noqa: PLC0415 - optional without a broker
-        from celery.local import Proxy  # noqa: PLC0415
 
         self._worker_app = worker_app
         if type(current := _state.get_current_app()) is not Proxy and current is not worker_app:
@@ -31,7 +30,6 @@ class _ApplicationAppFinder:
         _state.set_default_app(Proxy(self._find_app))
 
     def _find_app(self) -> Any:
-        from celery import _state  # noqa: PLC0415
 
         if not self._preferred.set_as_current:
             apps = _state._get_active_apps()  # noqa: SLF001

@@ -4,8 +4,6 @@ Several processes may safely run the same job at once. If a run is missed, the n
 worker may be the one that runs a job, so the jobs cover every channel, including those that it does not deliver.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext, suppress

@@ -1,7 +1,5 @@
 """Builds the delivery components from settings."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager

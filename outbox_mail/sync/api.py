@@ -1,7 +1,5 @@
 """The base class for the requests that a ``Sync`` needs from an API."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any

@@ -5,8 +5,6 @@ its lease, or a batch has the row. Each step saves the state before the request 
 point is repeated safely. No database connection is held during a request.
 """
 
-from __future__ import annotations
-
 import traceback
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

@@ -5,8 +5,6 @@ requests. The delivery core does not know that a batch has a row, so the row's s
 row's own event waits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final

@@ -2,8 +2,6 @@
 
 # ruff: noqa: SLF001 - _meta and _base_manager are part of Django's public API
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
@@ -18,7 +16,7 @@ from django.db.models import Prefetch
 from outbox_mail.errors import InvalidRequestError
 from outbox_mail.sync.django_watcher import find_child_relation, watch_models
 from outbox_mail.sync.kinds import Kind
-from outbox_mail.sync.orm import InstanceMapper, Result, SaveListener
+from outbox_mail.sync.orm import InstanceMapper, SaveListener
 from outbox_mail.sync.rows import Row
 
 
@@ -104,7 +102,7 @@ class DjangoOrm:
         atomic: AbstractContextManager[None] = transaction.atomic(handle.alias)
         return atomic
 
-    async def run_sync(self, handle: Any, function: Callable[[Any], Result]) -> Result:
+    async def run_sync[Result](self, handle: Any, function: Callable[[Any], Result]) -> Result:
         """Call a function in the thread in which Django's async methods run their queries."""
         self.flush(handle)
         alias = handle.alias

@@ -2,8 +2,6 @@
 
 # ruff: noqa: SLF001 - _meta and _base_manager are part of Django's public API
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

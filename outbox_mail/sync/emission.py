@@ -1,7 +1,5 @@
 """Emits a sync's events."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable, Sequence
 from typing import Any, Final, NamedTuple

@@ -1,7 +1,5 @@
 """The classes with which an application describes its models to a ``Sync``."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import KW_ONLY, dataclass
 from typing import Any

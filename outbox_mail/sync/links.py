@@ -1,7 +1,5 @@
 """Resolves a row's links to the ids of their records, and gets the missing records created."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Mapping
 from typing import Any, Final, NoReturn

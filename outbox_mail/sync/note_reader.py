@@ -4,8 +4,6 @@ The producer role may not read event data. It calls a function that is installed
 the data of a sync's events.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from outbox_mail.outbox.db.reader_functions import build_reader_function_sql

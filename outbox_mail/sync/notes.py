@@ -4,8 +4,6 @@ A save only appends an event, so it locks nothing that workers need. The worker 
 it has not seen, including those of replaced events. A note holds digests, and never a value.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum

@@ -1,15 +1,12 @@
 """The interface through which a sync reads and watches an ORM's models."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from contextlib import AbstractContextManager
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 from outbox_mail.sync.kinds import Kind
 from outbox_mail.sync.rows import Key, Row
 
-Result = TypeVar("Result")
 InstanceMapper = Callable[[str, Any], Row]
 """Maps a reference and its model instance to a row. It raises no exception, but returns it in the row."""
 
@@ -70,7 +67,7 @@ class Orm(Protocol):
     def join_transaction(self, handle: Any) -> AbstractContextManager[None]:
         """Make the writes of a block atomic, if the handle would otherwise commit each of them."""
 
-    async def run_sync(self, handle: Any, function: Callable[[Any], Result]) -> Result:
+    async def run_sync[Result](self, handle: Any, function: Callable[[Any], Result]) -> Result:
         """Call a function with the synchronous form of an asynchronous handle."""
 
     def watch(self, listener: SaveListener, sessions: Any) -> None:

@@ -4,8 +4,6 @@ Each function takes the states that the attempt last saved. A row whose state an
 ``forget_remote_ids()`` has changed since is left out of the result.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Finds the record of a row through the user's ``Api``, and checks that it is the right one."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 from uuid import UUID

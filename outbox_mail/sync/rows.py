@@ -1,7 +1,5 @@
 """Maps a model instance to the API's fields and their digests. The result holds no database connection."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Callable, Container, Iterable, Mapping

@@ -1,7 +1,5 @@
 """Turns the application's writes into events, in the application's own transaction."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from typing import Any
 from uuid import UUID

@@ -3,8 +3,6 @@
 Each page has short transactions of its own, so memory stays constant and no lock is held for long.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Reads rows together with their states, so that a state reflects exactly the received changes that its row has."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Reads a sync's rows from the application's database, and decides which account each belongs to."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import AbstractContextManager, nullcontext, suppress

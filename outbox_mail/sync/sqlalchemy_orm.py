@@ -1,7 +1,5 @@
 """Reads SQLAlchemy models for a sync."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -18,7 +16,7 @@ from sqlalchemy.sql import visitors
 from outbox_mail.errors import InvalidRequestError
 from outbox_mail.outbox.write.sessions import get_session_connection
 from outbox_mail.sync.kinds import Kind
-from outbox_mail.sync.orm import InstanceMapper, Result, SaveListener
+from outbox_mail.sync.orm import InstanceMapper, SaveListener
 from outbox_mail.sync.rows import Row
 from outbox_mail.sync.sqlalchemy_watcher import SessionWatcher, get_key_attribute
 
@@ -115,7 +113,7 @@ class SqlAlchemyOrm:
         """Do nothing, because a session is always in a transaction."""
         return nullcontext()
 
-    async def run_sync(self, handle: Any, function: Callable[[Any], Result]) -> Result:
+    async def run_sync[Result](self, handle: Any, function: Callable[[Any], Result]) -> Result:
         """Call a function with the synchronous form of an asynchronous session or connection."""
         if not _is_async(handle):
             raise InvalidRequestError("handle", "is not asynchronous", "Pass an AsyncSession, or call the plain method")

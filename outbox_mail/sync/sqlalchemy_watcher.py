@@ -1,7 +1,5 @@
 """Reports the rows that a SQLAlchemy session flushes, as they were before and as they are after."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field

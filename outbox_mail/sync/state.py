@@ -4,8 +4,6 @@ The state is the column ``sync_state`` in the row of the entity's remote id. It 
 the delivery core stores remote ids, so a new id waits in ``record_id`` until an event has returned it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from itertools import groupby

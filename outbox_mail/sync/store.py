@@ -1,7 +1,5 @@
 """Reads and writes the states and notes of one destination, on the application's connection."""
 
-from __future__ import annotations
-
 import json
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
@@ -22,6 +20,7 @@ from outbox_mail.sync.note_reader import NOTES_FUNCTION_SIGNATURE, build_notes_s
 from outbox_mail.sync.notes import EmittedNote, Note
 from outbox_mail.sync.rows import Key
 from outbox_mail.sync.state import StoredId, SyncState, adopt_stored_id
+lazy from outbox_mail.sync.waiting_rows import LOCK_BATCHES_SQL, WAITING_ROWS_SQL
 
 # A refused query would abort the caller's transaction, so the catalog is asked first.
 _ACCESS_SQL: Final = f"""
@@ -197,8 +196,6 @@ class Store:
 
         Other batches of that kind and account wait here until the transaction ends.
         """
-        from outbox_mail.sync.waiting_rows import LOCK_BATCHES_SQL, WAITING_ROWS_SQL  # noqa: PLC0415 - only in workers
-
         lane = {"type": f"sync.{self.destination}.{key.kind}", "account": key.account or ""}
         self._query(LOCK_BATCHES_SQL, **lane)
         found = self._query(WAITING_ROWS_SQL, **lane, event_id=event_id, limit=str(limit), only_provider="")

@@ -1,12 +1,12 @@
 """The ``Sync`` class, through which the application and the workers use a sync."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, asynccontextmanager, contextmanager
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from uuid import UUID
+
+lazy import httpx
 
 from outbox_mail.errors import InvalidRequestError
 from outbox_mail.events.request import build_event_row
@@ -18,11 +18,10 @@ from outbox_mail.sync.orm import Orm
 from outbox_mail.sync.saves import SaveReporter
 from outbox_mail.sync.scan import Scan, SyncCounts
 from outbox_mail.sync.source import Source
-
-if TYPE_CHECKING:
-    import httpx
-
-    from outbox_mail.events.destinations.api.event import ApiEvent
+lazy from outbox_mail.events.destinations.api.event import ApiEvent
+lazy from outbox_mail.sync.attempt import deliver_event
+lazy from outbox_mail.sync.django_orm import DjangoOrm
+lazy from outbox_mail.sync.sqlalchemy_orm import SqlAlchemyOrm
 
 _MAX_BATCH_SIZE: Final = 1000
 
@@ -68,8 +67,6 @@ class Sync:
 
     def __call__(self, event: ApiEvent, client: httpx.Client) -> object:
         """Bring the record of the event's row in step. Workers call this, and need its result unchanged."""
-        from outbox_mail.sync.attempt import deliver_event  # noqa: PLC0415 - loads httpx, which only workers need
-
         return deliver_event(self.source, self.api, event, client)
 
     def watch(self, sessions: Any = None) -> None:
@@ -269,14 +266,11 @@ class Sync:
 
 def _open_orm(kinds: Sequence[Kind], sessions: Any) -> Orm:
     if sessions is not None:
-        from outbox_mail.sync.sqlalchemy_orm import SqlAlchemyOrm  # noqa: PLC0415 - a Django project does not need it
-
         return SqlAlchemyOrm(kinds, sessions)
     for kind in kinds:
         if not hasattr(kind.model, "_meta"):
             advice = "For SQLAlchemy models, pass your sessionmaker"
             raise InvalidRequestError("sessions", f"is required, because {kind.name} is not a Django model", advice)
-    from outbox_mail.sync.django_orm import DjangoOrm  # noqa: PLC0415 - an optional dependency
 
     return DjangoOrm(kinds)
 

@@ -1,7 +1,5 @@
 """The query for the rows that a batch may take along."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from outbox_mail.events.outbox import EVENTS

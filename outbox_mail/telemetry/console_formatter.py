@@ -1,7 +1,5 @@
 """Formats log records as human-readable text."""
 
-from __future__ import annotations
-
 import logging
 from typing import Final
 

@@ -3,8 +3,6 @@
 A report about a failed email is itself an email. If that fails too, the reports never end.
 """
 
-from __future__ import annotations
-
 import logging
 from logging.handlers import SMTPHandler
 from typing import Final

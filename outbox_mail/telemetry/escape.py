@@ -1,7 +1,5 @@
 """Escapes untrusted text for terminals and logs."""
 
-from __future__ import annotations
-
 from outbox_mail.text import escape_control_characters
 
 __all__ = ["escape_control_characters"]

@@ -1,15 +1,18 @@
 """Starts the optional Sentry and OpenTelemetry SDKs. Each is imported only if it is configured."""
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Callable
 from typing import Final
 
 from opentelemetry import trace
+lazy from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
+lazy from opentelemetry.sdk.resources import SERVICE_NAME, OTELResourceDetector, Resource
+lazy from opentelemetry.sdk.trace import TracerProvider
+lazy from opentelemetry.sdk.trace.export import BatchSpanProcessor
 
 from outbox_mail.settings import Settings
+lazy from outbox_mail.telemetry.sentry import SentryHandler
 
 _log = logging.getLogger(__name__)
 
@@ -50,7 +53,6 @@ def _start_exporter(extra: str, start: Callable[[], Callable[[], object]], advic
 
 
 def _start_sentry(dsn: str) -> Callable[[], object]:
-    from outbox_mail.telemetry.sentry import SentryHandler  # noqa: PLC0415
 
     handler = SentryHandler(dsn)
     handler.install()
@@ -75,11 +77,6 @@ def _start_otlp() -> Callable[[], object]:
     is_http = _read_otlp_option("ENDPOINT").lower().startswith(("http://", "https://"))
     if not is_http or _read_otlp_option("PROTOCOL") not in {"", "http/protobuf"}:
         raise ValueError("only OTLP over HTTP is supported")
-
-    from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter  # noqa: PLC0415
-    from opentelemetry.sdk.resources import SERVICE_NAME, OTELResourceDetector, Resource  # noqa: PLC0415
-    from opentelemetry.sdk.trace import TracerProvider  # noqa: PLC0415
-    from opentelemetry.sdk.trace.export import BatchSpanProcessor  # noqa: PLC0415
 
     resource = Resource.create({SERVICE_NAME: "outbox-mail"}).merge(OTELResourceDetector().detect())
     provider = TracerProvider(resource=resource)

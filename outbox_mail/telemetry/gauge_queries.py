@@ -1,7 +1,5 @@
 """The database queries that supply the values of the Prometheus gauges."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 from typing import Any, Final

@@ -3,8 +3,6 @@
 Only the relay serves these gauges, so that the same values are not reported by every worker.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

@@ -1,7 +1,5 @@
 """Formats log records as JSON lines. Optimised for speed, because a worker logs a record for every email."""
 
-from __future__ import annotations
-
 import json
 import logging
 from datetime import UTC, datetime

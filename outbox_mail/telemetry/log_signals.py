@@ -1,7 +1,5 @@
 """Writes a log record for each outbox signal, such as an accepted or failed message."""
 
-from __future__ import annotations
-
 import dataclasses
 import logging
 import re

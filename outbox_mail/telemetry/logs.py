@@ -1,7 +1,5 @@
 """Configures all logging in the process, as JSON lines or human-readable text."""
 
-from __future__ import annotations
-
 import logging
 import os
 import sys
@@ -25,7 +23,7 @@ class _LockFreeHandler(logging.StreamHandler[TextIO]):
         self._encoding = getattr(stream, "encoding", None) or "utf-8"
         try:
             self._file = int(stream.fileno())
-        except (AttributeError, OSError, TypeError, ValueError):
+        except AttributeError, OSError, TypeError, ValueError:
             # A replacement for standard error may have no file descriptor.
             self._file = -1
 

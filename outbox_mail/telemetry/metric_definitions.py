@@ -1,7 +1,5 @@
 """Definitions of all Prometheus counters and histograms."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import Final

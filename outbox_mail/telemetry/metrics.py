@@ -1,7 +1,5 @@
 """Updates Prometheus metrics in response to outbox signals, such as an accepted or failed message."""
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable, Sequence

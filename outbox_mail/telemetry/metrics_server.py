@@ -1,7 +1,5 @@
 """Serves the metrics and health probes over HTTP from a background thread."""
 
-from __future__ import annotations
-
 import logging
 import socket
 import threading

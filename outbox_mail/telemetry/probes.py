@@ -1,7 +1,5 @@
 """Liveness and readiness, computed from in-memory state so that a probe never waits for the database or broker."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Iterable, Sequence

@@ -1,7 +1,5 @@
 """Redacts secrets and personal data from log records, including those of other libraries."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Mapping
 from enum import Enum

@@ -4,8 +4,6 @@ Events are built here and sent through a private client. The SDK's integrations 
 local variables, exception messages and request bodies, all of which can contain the content of a message.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

@@ -1,7 +1,5 @@
 """Sets up logging, metrics, health probes, tracing and error reporting for a process."""
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Callable, Iterator, Sequence

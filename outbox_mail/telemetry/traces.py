@@ -3,8 +3,6 @@
 Only the OpenTelemetry API is used, so the overhead is negligible when no SDK is configured.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar

@@ -1,7 +1,5 @@
 """Tests an API destination's function against scripted responses, without a network or a database."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime
 from typing import Any

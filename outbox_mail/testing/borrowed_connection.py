@@ -1,7 +1,5 @@
 """Runs the delivery core's SQL in the application's own transaction, which a test may never commit."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, closing, nullcontext

@@ -1,7 +1,5 @@
 """Compares the test's clock, which time-machine or freezegun may have moved, with the real one."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from typing import Final
 

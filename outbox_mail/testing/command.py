@@ -1,7 +1,5 @@
 """Runs the ``outbox-mail`` command in a subprocess."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -13,8 +13,6 @@ class TestPigeon(ProviderConformance):
 ```
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Inspects the connections and sessions that the application under test passes to outbox-mail."""
 
-from __future__ import annotations
-
 import inspect
 from typing import Any, Final
 from urllib.parse import quote, urlencode

@@ -1,7 +1,5 @@
 """A temporary PostgreSQL database for tests."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager

@@ -1,7 +1,5 @@
 """Delivers a test's emails in-process, using the real delivery code and an in-memory provider."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager

@@ -1,7 +1,5 @@
 """Runs the relay, Celery worker and beat as child processes for tests, and inspects the results."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess
@@ -128,10 +126,6 @@ class Deployment:
             accepted_but_not_sent=sum(rows.get(id_) != "SENT" for id_ in accepted),
             copies=sum(accepted.values()) - len(accepted),
         )
-
-    # Aliases for compatibility with 0.2.
-    worker, relay, beat = start_worker, start_relay, start_beat
-    statuses, until, ledger = count_by_status, wait_until, build_delivery_report
 
     def end(self) -> None:
         """Terminate all running child processes, and kill any that do not exit in time."""

@@ -17,8 +17,6 @@ class TestPigeon(DestinationConformance):
 ```
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """``python -m outbox_mail.testing.dev COMMAND``: runs an application with a local email delivery stack."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from importlib.util import find_spec

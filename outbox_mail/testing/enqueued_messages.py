@@ -1,7 +1,5 @@
 """Functions for application tests to list and render the emails enqueued in a transaction."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import fields, replace

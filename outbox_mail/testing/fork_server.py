@@ -4,8 +4,6 @@ Each program becomes a child of the requesting process, and has its own argument
 standard streams.
 """
 
-from __future__ import annotations
-
 import atexit
 import ctypes
 import gc

@@ -1,7 +1,5 @@
 """Loads the settings and templates of the project under test."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """A temporary RabbitMQ server for tests. Requires Debian's ``rabbitmq-server`` package."""
 
-from __future__ import annotations
-
 import signal
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """The attachments of the emails that a test has enqueued."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from uuid import UUID

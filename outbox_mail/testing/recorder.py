@@ -1,7 +1,5 @@
 """Records the outbox rows that the code under test writes, and tracks the status of their transactions."""
 
-from __future__ import annotations
-
 import inspect
 import json
 import threading

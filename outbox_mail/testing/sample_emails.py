@@ -1,7 +1,5 @@
 """Sample composed emails for provider tests."""
 
-from __future__ import annotations
-
 from uuid import UUID, uuid4
 
 from outbox_mail.mail.providers.base import ComposedEmail

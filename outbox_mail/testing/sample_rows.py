@@ -1,7 +1,5 @@
 """Builds sample ``Message`` objects for tests."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from typing import Any
 from uuid import UUID

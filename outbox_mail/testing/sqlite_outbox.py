@@ -1,7 +1,5 @@
 """An in-memory replacement for the outbox tables, for test suites that run on SQLite."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence

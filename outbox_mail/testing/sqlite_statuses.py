@@ -1,7 +1,5 @@
 """Answers the application's status queries from the in-memory outbox of a test suite that runs on SQLite."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any

@@ -1,7 +1,5 @@
 """Follows the commits, rollbacks and savepoints of SQLAlchemy and Django connections to SQLite."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack
 from typing import Any

@@ -1,7 +1,5 @@
 """Does for one Sync's events what the relay and a worker do in the database, through the application's connection."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Tests a Sync against scripted responses or a fake API, without a worker or a network."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Fixtures that check out earlier releases from the Git history."""
 
-from __future__ import annotations
-
 import fcntl
 import io
 import os
@@ -128,7 +126,7 @@ def _check_out(root: Path, commit: str, tmp_path_factory: pytest.TempPathFactory
 def _extract(root: Path, commit: str, folder: Path) -> None:
     try:
         archive = subprocess.run(["git", "-C", root, "archive", commit], capture_output=True, check=True).stdout
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         pytest.skip(f"{commit[:7]} is not in this checkout's history: a shallow clone, or no clone")
     with tarfile.open(fileobj=io.BytesIO(archive)) as files:
         files.extractall(folder, filter="data")

@@ -3,8 +3,6 @@
 Run as a script, it reads a JSON list of dotted names from standard input and prints their description as JSON.
 """
 
-from __future__ import annotations
-
 import dis
 import inspect
 import json
@@ -52,7 +50,7 @@ def list_parameters(value: Any) -> Parameters | None:
     """Return the parameters of a callable, or None if it has no signature."""
     try:
         parameters = inspect.signature(value).parameters.values()
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return None
     return [(each.name, int(each.kind), each.default is not each.empty) for each in parameters]
 

@@ -1,7 +1,5 @@
 """Uses the limits in Redis as a new worker of whichever version is on the import path. Input and output are JSON."""
 
-from __future__ import annotations
-
 import json
 import sys
 import time

@@ -3,8 +3,6 @@
 It answers calls as ``release_shell.py`` does. A login lasts from one call to another, so that logins can overlap.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -4,8 +4,6 @@ Standard input is a JSON object with the URL of a ``database``, a template ``fol
 Each template is enqueued twice: once with its manifest and once without.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from datetime import UTC, date, datetime

@@ -4,8 +4,6 @@ Each input line is a JSON list of a function name, positional arguments and keyw
 result. One process serves all calls, which is ten times faster than a process per command.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import os

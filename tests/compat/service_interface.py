@@ -4,8 +4,6 @@ Standard input is a JSON object with the URL of an empty ``database``, of a ``br
 Features that the version lacks are skipped.
 """
 
-from __future__ import annotations
-
 import inspect
 import io
 import json

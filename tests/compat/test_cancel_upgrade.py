@@ -1,7 +1,5 @@
 """Cancellation works across upgrades, and the current version runs on the schemas of earlier releases."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from email.message import EmailMessage

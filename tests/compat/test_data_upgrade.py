@@ -1,7 +1,5 @@
 """A database that a release filled with its own code migrates without loss, opens whole and finishes delivery."""
 
-from __future__ import annotations
-
 import os
 import re
 from base64 import b64encode

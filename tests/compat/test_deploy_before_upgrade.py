@@ -1,7 +1,5 @@
 """Every component works under a recent release's database roles. Services wait if its schema is too old."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The examples in the 0.1.0 documentation work with the current library and schema."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

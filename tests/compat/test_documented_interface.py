@@ -1,7 +1,5 @@
 """The settings, metrics, error codes and log events that each release documents still exist."""
 
-from __future__ import annotations
-
 import ast
 import re
 from functools import cache

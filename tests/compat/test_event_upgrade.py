@@ -1,7 +1,5 @@
 """Upgrading from database format 5, or rolling back to 0.4.0, neither loses nor duplicates events."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Migration 0018 adds a cancel function and a table, without disturbing the programs and roles of 0.5.0."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Corrections work with the roles of 0.5.0, after migration 0019 adds the column for ``retries``."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """With the sync recipe of 0.8.0, an ERP ends equal to the shop, whatever its habits and outages."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from random import Random

@@ -1,7 +1,5 @@
 """The sync recipe that users copied from the manual of 0.8.0 still runs in a real relay and worker."""
 
-from __future__ import annotations
-
 import shlex
 import subprocess
 import sys

@@ -4,8 +4,6 @@ Three accounts go through the same random steps: one with 0.8.0's ``LoginGate``,
 either at random. They must get the same answers and store the same JSON. The test controls the database's clock.
 """
 
-from __future__ import annotations
-
 import os
 import random
 from collections import Counter

@@ -1,7 +1,5 @@
 """An application moves from the sync recipe of 0.8.0 to a ``Sync``, without a duplicate or an overwritten record."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from dataclasses import replace

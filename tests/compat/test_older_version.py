@@ -1,7 +1,5 @@
 """An older version and the current one can share a database and Redis without losing or duplicating email."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

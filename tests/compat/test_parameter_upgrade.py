@@ -1,7 +1,5 @@
 """Version 0.3.0 and the current version send each other's emails with the right text."""
 
-from __future__ import annotations
-
 import os
 from base64 import b64encode
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """An email without a template that a worker of 0.2.0 rejected can be sent after the upgrade."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any

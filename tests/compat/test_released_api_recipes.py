@@ -1,7 +1,5 @@
 """The API functions and corrections in the 0.6.0 guides work with the current relay and worker."""
 
-from __future__ import annotations
-
 import re
 import runpy
 from pathlib import Path

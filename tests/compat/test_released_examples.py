@@ -1,7 +1,5 @@
 """The examples of earlier releases run unchanged against the current code."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

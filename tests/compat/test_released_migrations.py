@@ -1,7 +1,5 @@
 """The migrations that a release contains still create the same schema."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

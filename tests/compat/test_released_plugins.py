@@ -1,7 +1,5 @@
 """Plug-ins and subclasses written for earlier releases keep working."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

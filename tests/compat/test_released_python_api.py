@@ -1,7 +1,5 @@
 """The public Python API of each release still imports without a warning and accepts the same arguments."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from pathlib import Path

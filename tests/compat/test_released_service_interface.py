@@ -1,7 +1,5 @@
 """The current code has every command, option, route, JSON key and task name that a running release has."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable
 from functools import cache

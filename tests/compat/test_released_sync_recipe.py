@@ -1,7 +1,5 @@
 """The sync recipe of 0.7.0 still works, but fails under each habit that the recipe of 0.8.0 survives."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The upgrade guide's steps roll a release back and forward again, and each pending email is sent once."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

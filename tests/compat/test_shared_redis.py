@@ -1,7 +1,5 @@
 """Workers of 0.5.0 and of this version can share a Redis during a deploy or a rollback."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The upgrade guide's steps work on a database with rows in every table, while the old processes keep delivering."""
 
-from __future__ import annotations
-
 import re
 from contextlib import ExitStack
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The plug-in guide's destination passes the conformance suite."""
 
-from __future__ import annotations
-
 import re
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The plug-in guide's provider sends email and classifies errors."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

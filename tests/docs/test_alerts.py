@@ -1,7 +1,5 @@
 """The alert rules and the dashboard use only metrics and labels that exist."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

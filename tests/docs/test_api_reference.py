@@ -1,7 +1,5 @@
 """The Python API page has one entry for each argument of each public function."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Callable

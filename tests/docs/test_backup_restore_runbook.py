@@ -1,7 +1,5 @@
 """After a real dump and restore, the runbook sends nothing that was erased or suppressed, and loses nothing else."""
 
-from __future__ import annotations
-
 import re
 from uuid import UUID
 

@@ -1,7 +1,5 @@
 """The snippets in the API guide run against a mock ERP and moto."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

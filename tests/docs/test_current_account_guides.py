@@ -1,7 +1,5 @@
 """The guides' FastAPI dependency, tenant's log and steps for adopting a current account function."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from textwrap import dedent

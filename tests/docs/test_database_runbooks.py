@@ -1,7 +1,5 @@
 """The runbooks for restoring and moving the database work between two real servers."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """The production settings, and the deployment guide's systemd, Kubernetes and staging examples."""
 
-from __future__ import annotations
-
 import configparser
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Run the examples in the guide to emitting events."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

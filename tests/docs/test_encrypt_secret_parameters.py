@@ -1,7 +1,5 @@
 """The encryption guide's examples generate a key and encrypt parameters with it."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The runbook for a restored ERP leaves one document per order, although the ERP reuses the numbers that it lost."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from copy import deepcopy

@@ -1,7 +1,5 @@
 """The event format page's example request, attribute table and example receiver are correct."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

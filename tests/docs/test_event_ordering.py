@@ -1,7 +1,5 @@
 """The manual's corrections, merges and deletions behave as it describes, with the real router and worker."""
 
-from __future__ import annotations
-
 import re
 
 import psycopg

@@ -1,7 +1,5 @@
 """The framework guides quote the tested applications in ``examples/``."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Every snippet in the guide to syncing runs against a mock ERP."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -1,7 +1,5 @@
 """Check that documentation links resolve and that every page is reachable from the index."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

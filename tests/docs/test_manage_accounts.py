@@ -1,7 +1,5 @@
 """The code in "Manage accounts" works as written, with a real service and the least-privilege roles."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

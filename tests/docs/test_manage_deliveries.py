@@ -1,7 +1,5 @@
 """Run the documented commands for managing event deliveries."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from pathlib import Path

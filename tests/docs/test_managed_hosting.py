@@ -1,7 +1,5 @@
 """The URLs on the managed hosting page are accepted with their TLS options. Nothing connects to them."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

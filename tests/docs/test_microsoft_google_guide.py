@@ -1,7 +1,5 @@
 """The documented Microsoft 365 and Google Workspace settings work against fake servers."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

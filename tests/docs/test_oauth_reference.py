@@ -1,7 +1,5 @@
 """The OAuth example and key table in the destinations reference match the code."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

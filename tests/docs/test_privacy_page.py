@@ -1,7 +1,5 @@
 """The privacy page lists every table that can hold personal data, and says which of them outlive retention."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

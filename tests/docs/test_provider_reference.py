@@ -1,7 +1,5 @@
 """Every scheme, option and error code of the providers is in the reference."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

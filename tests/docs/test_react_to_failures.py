@@ -1,7 +1,5 @@
 """The consumer in "React to a final failure" works as written."""
 
-from __future__ import annotations
-
 import re
 import sys
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Run the README's examples."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

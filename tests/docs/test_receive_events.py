@@ -1,7 +1,5 @@
 """The receivers in the guide handle other systems' formats, and events that arrive after a correction."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from dataclasses import replace

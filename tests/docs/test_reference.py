@@ -1,7 +1,5 @@
 """The generated reference is up to date, and documents every setting, option, error code and exception."""
 
-from __future__ import annotations
-
 import ast
 import base64
 import re

@@ -1,7 +1,5 @@
 """The manual describes the current release. Earlier ones belong in the upgrade guide and the changelog."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The guide's catalogue and hook work wherever templates are used."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Every alert has a runbook, and the commands and options in the runbooks exist."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

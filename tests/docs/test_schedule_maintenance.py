@@ -1,7 +1,5 @@
 """Run the documented commands for scheduling maintenance."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from datetime import UTC, datetime, timedelta

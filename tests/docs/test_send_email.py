@@ -1,7 +1,5 @@
 """The examples in "Send email"."""
 
-from __future__ import annotations
-
 import re
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal

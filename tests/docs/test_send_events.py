@@ -1,7 +1,5 @@
 """The destination examples are valid, and the reference lists every key."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import sys

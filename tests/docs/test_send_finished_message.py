@@ -1,7 +1,5 @@
 """The smtplib and Flask-Mail examples in "Send email without a template"."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from email import charset, message_from_bytes

@@ -1,7 +1,5 @@
 """The code in "Send for many accounts" works as written, once it is allowed to reach servers on this machine."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import sys

@@ -1,12 +1,9 @@
 """Run the examples in the HTTP API guide."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex
 import shutil
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -66,7 +63,4 @@ def test_event_and_error_examples_match_the_api(page: str) -> None:
     [message, shown, _cancellation] = re.findall(r"```json\n(.*?)```", page, re.DOTALL)
     with pytest.raises(ApiProblem) as refused:
         validate_request(Message, {name: value for name, value in json.loads(message).items() if name != "to"})
-    if sys.version_info < (3, 13):
-        # The title is the standard library's name for the status.
-        shown = shown.replace("Unprocessable Content", "Unprocessable Entity")
     assert json.loads(bytes(refused.value.to_response().body)) == json.loads(shown)

@@ -1,7 +1,5 @@
 """The example in "Show the state of events"."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """The SQL examples in the documentation run, and workers can claim the rows that they insert."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

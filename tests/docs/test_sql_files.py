@@ -1,7 +1,5 @@
 """The SQL files are up to date, explain themselves, and are valid on PostgreSQL."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

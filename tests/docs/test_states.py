@@ -1,7 +1,5 @@
 """Check the documented state diagram against status.py."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

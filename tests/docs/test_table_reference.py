@@ -1,7 +1,5 @@
 """The reference lists every table, and every column of ``email_messages``."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The template guide's screenshots exist, are small and can be regenerated."""
 
-from __future__ import annotations
-
 import re
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The template guides' recipes for style sheets and MJML."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

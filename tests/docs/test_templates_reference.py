@@ -1,7 +1,5 @@
 """The template documentation lists every key, type and filter, and its examples render as shown."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import tomllib

@@ -1,7 +1,5 @@
 """Run the testing guide's examples in a project that discovers the pytest plugin automatically."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

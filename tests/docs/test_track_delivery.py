@@ -1,7 +1,5 @@
 """Run the examples in the delivery feedback guide. The CLI tests run its commands."""
 
-from __future__ import annotations
-
 import json
 import re
 from base64 import b64encode

@@ -1,7 +1,5 @@
 """Follow the tutorials step by step and compare each command's output."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The manual's uninstall script drops everything that belongs to the outbox, and nothing else."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Any

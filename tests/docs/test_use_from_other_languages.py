@@ -1,7 +1,5 @@
 """Run the Node examples if Node is installed."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

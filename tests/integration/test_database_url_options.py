@@ -1,7 +1,5 @@
 """Options in the database URL override the defaults of every kind of connection."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import closing, contextmanager

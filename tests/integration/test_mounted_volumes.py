@@ -1,7 +1,5 @@
 """Files are read from Kubernetes ConfigMap and Secret volumes, even while the kubelet updates them."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """A URL from a ``*_FILE`` variable is read again when the server refuses it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path

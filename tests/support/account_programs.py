@@ -1,7 +1,5 @@
 """Runs a tenant's program through the real producer functions, delivery pipelines and commands, each with its role."""
 
-from __future__ import annotations
-
 import json
 import random
 import re
@@ -230,6 +228,6 @@ def find_differences(platform, seed, length=40):
 
 def _describe_difference(alone, together):
     """Return the place where two observations differ. They are too long for pytest to compare in reasonable time."""
-    same_chars = sum(1 for _ in takewhile(bool, map(str.__eq__, alone, together)))
+    same_chars = sum(1 for _ in takewhile(bool, map(str.__eq__, alone, together, strict=False)))
     start = max(0, same_chars - 60)
     return f"alone: {alone[start : start + 160]} together: {together[start : start + 160]}"

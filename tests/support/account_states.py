@@ -1,7 +1,5 @@
 """Puts accounts into the states that the console describes, without running a relay or a worker."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Any
 from uuid import UUID

@@ -1,7 +1,5 @@
 """Run ``outbox-mail api`` and validate every response against its OpenAPI document."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import os

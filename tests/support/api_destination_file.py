@@ -1,7 +1,5 @@
 """A destinations file with one API destination that has a long deadline and one slot."""
 
-from __future__ import annotations
-
 import pytest
 
 FILE = """

@@ -1,7 +1,5 @@
 """A local API server and a way to build API destinations from functions that a test defines."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing

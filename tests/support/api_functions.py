@@ -1,7 +1,5 @@
 """An API destination's function that fails in the way that its event's type names."""
 
-from __future__ import annotations
-
 import time
 
 import httpx

@@ -1,7 +1,5 @@
 """Runs the API's entry point in the test process, and serves it from a thread."""
 
-from __future__ import annotations
-
 import io
 import logging
 import os

@@ -1,7 +1,5 @@
 """Loads attachments by their storage references."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -4,8 +4,6 @@ The limits cover the test process and its Python subprocesses, but not PostgreSQ
 such tests.
 """
 
-from __future__ import annotations
-
 import os
 import resource
 import signal

@@ -1,7 +1,5 @@
 """Fixtures that open the console in Chromium, and checks for its pages."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

@@ -1,7 +1,5 @@
 """The channels that the contract tests run against (email, events and a minimal one), and row helpers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 from uuid import UUID, uuid4

@@ -1,7 +1,5 @@
 """Runs the ``outbox-mail`` command inside the test process, which is several times cheaper than starting one."""
 
-from __future__ import annotations
-
 import importlib
 import io
 import logging

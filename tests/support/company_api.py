@@ -1,7 +1,5 @@
 """A fake accounting API with one URL, where the token selects the company."""
 
-from __future__ import annotations
-
 import threading
 from collections import defaultdict
 

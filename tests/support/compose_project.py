@@ -1,7 +1,5 @@
 """A copy of the Docker Compose files, resolved by the real ``docker-compose config``. No Docker engine is contacted."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Composes an email from a sample row."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from outbox_mail.mail.compose import RenderedContent, compose

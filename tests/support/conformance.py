@@ -1,7 +1,5 @@
 """The destination conformance suite, without the cases that do not apply to a destination."""
 
-from __future__ import annotations
-
 import pytest
 
 from outbox_mail.errors import ErrorClass

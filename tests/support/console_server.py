@@ -1,7 +1,5 @@
 """Runs the console in a subprocess, and configures its users."""
 
-from __future__ import annotations
-
 import http.client
 import os
 from collections.abc import Iterator

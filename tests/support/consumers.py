@@ -1,7 +1,5 @@
 """Delivers events to a consumer, as a signed webhook request or through a Python destination."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -1,7 +1,5 @@
 """An application that corrects its orders, with an in-process relay and worker."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any

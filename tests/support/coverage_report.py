@@ -1,7 +1,5 @@
 """Reports the line and branch coverage that ``make coverage`` measured for each tier of tests."""
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

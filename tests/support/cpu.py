@@ -1,7 +1,5 @@
 """CPU time limits that scale with the machine's speed."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager

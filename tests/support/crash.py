@@ -4,8 +4,6 @@ For example, ``python -m tests.support.crash --at accepted --after 3 tasks.start
 after the provider accepts its third email.
 """
 
-from __future__ import annotations
-
 import argparse
 import functools
 import itertools

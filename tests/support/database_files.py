@@ -1,7 +1,5 @@
 """Inserts and counts the files in ``email_outbox_files``."""
 
-from __future__ import annotations
-
 from typing import Any
 from uuid import uuid4
 

@@ -1,7 +1,5 @@
 """URLs of a database that is down, and of one that may be slow to answer."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Gives each test an empty, migrated database. Emptying the previous test's database is faster than making one."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager

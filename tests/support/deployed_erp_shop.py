@@ -1,7 +1,5 @@
 """The shop of ``erp_shop.py``, with real processes that deliver its events."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Runs ``outbox-mail dev`` in the background."""
 
-from __future__ import annotations
-
 import re
 import signal
 import subprocess

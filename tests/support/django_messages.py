@@ -1,7 +1,5 @@
 """Django emails for comparing the outbox backend with Django's SMTP backend."""
 
-from __future__ import annotations
-
 from email.message import MIMEPart
 from email.mime.image import MIMEImage
 from email.mime.text import MIMEText

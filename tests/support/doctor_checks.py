@@ -1,7 +1,5 @@
 """Runs the database checks of ``outbox-mail doctor``."""
 
-from __future__ import annotations
-
 from typing import Any
 from urllib.parse import quote
 

@@ -1,7 +1,5 @@
 """Takes a test database back to an earlier schema revision."""
 
-from __future__ import annotations
-
 from alembic import command
 
 from outbox_mail.operations.migrate import _build_alembic_config

@@ -1,7 +1,5 @@
 """A server that accepts every request, and an HTTP client for it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Inserts email rows in any state, without the validation of ``enqueue()``, and reads them back."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from enum import Enum
 from typing import Any

@@ -1,7 +1,5 @@
 """A database without tables, for the tests of migrations."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import psycopg

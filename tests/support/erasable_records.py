@@ -1,7 +1,5 @@
 """Records that contain personal data, and a command runner that may erase them."""
 
-from __future__ import annotations
-
 from typing import Any
 from uuid import UUID
 

@@ -1,7 +1,5 @@
 """The habits of real ERPs that can break a sync, each with an everyday use of the shop that meets it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """A random history of a shop and its ERP, and the values that the ERP must hold after it."""
 
-from __future__ import annotations
-
 import json
 import time
 from dataclasses import replace

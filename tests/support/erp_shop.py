@@ -1,7 +1,5 @@
 """A shop whose SQLAlchemy models a ``Sync`` keeps in step with the mock REST ERP."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """The ``Sync`` of the shop in ``erp_shop.py``, as a worker process imports it."""
 
-from __future__ import annotations
-
 import os
 
 from outbox_mail.sync import Sync

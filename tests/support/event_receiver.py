@@ -1,7 +1,5 @@
 """An HTTP server that records events and returns scripted responses."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import socket

@@ -1,7 +1,5 @@
 """Destinations files, running workers and routed events for tests that start no process."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import psycopg

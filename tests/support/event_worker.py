@@ -1,7 +1,5 @@
 """An in-process event worker whose destination responds as the test instructs."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Inserts failed event deliveries."""
 
-from __future__ import annotations
-
 from typing import Any
 from uuid import UUID
 

@@ -1,7 +1,5 @@
 """Send an email to an SMTP server that is expected to fail or stall."""
 
-from __future__ import annotations
-
 import pytest
 
 from outbox_mail.errors import ProviderError

@@ -1,7 +1,5 @@
 """Build webhook notifications in the format of each API provider."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Makes file permissions apply to a test that runs as root."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 from collections.abc import Iterator

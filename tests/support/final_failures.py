@@ -1,7 +1,5 @@
 """Each way in which a message can finally fail, and queries for the failure events that result."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 from uuid import UUID

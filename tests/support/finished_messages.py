@@ -1,7 +1,5 @@
 """Emails as applications build them with the standard library, each with the arguments to send it with."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from email import message_from_bytes, policy
 from email.header import Header

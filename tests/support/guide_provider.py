@@ -1,7 +1,5 @@
 """Checks the example provider of the plug-in guide against a fake API."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

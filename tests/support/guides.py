@@ -1,7 +1,5 @@
 """Read sections of the how-to guides."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 GUIDES = Path(__file__).parents[2] / "docs/how-to"

@@ -1,7 +1,5 @@
 """Every kind of connection that a producer may pass, each with a transaction of its own."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from typing import Any, Final

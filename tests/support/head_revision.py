@@ -1,7 +1,5 @@
 """The newest Alembic revision, so that no test has to name it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from alembic.script import ScriptDirectory

@@ -1,7 +1,5 @@
 """Helpers for tests that create holds, or that end one and have no relay to publish its messages."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from psycopg import Connection

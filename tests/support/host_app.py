@@ -1,7 +1,5 @@
 """An application's own Celery app. ``HOST_CONFIG`` holds its settings as JSON."""
 
-from __future__ import annotations
-
 import json
 import logging
 import os

@@ -1,7 +1,5 @@
 """An HTTP destination, a sample event, and receivers to send it to."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 import threading

@@ -1,7 +1,5 @@
 """librdkafka's mock cluster, and a gateway that adds the TLS and SASL support that the mock lacks."""
 
-from __future__ import annotations
-
 import ctypes
 import socket
 import socketserver

@@ -1,7 +1,5 @@
 """Reports learned limits as a worker does, for tests that start no process."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import psycopg

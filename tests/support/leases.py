@@ -1,7 +1,5 @@
 """Claims single messages, and simulates a worker that dies while it holds a claim."""
 
-from __future__ import annotations
-
 from typing import Any
 from uuid import UUID
 

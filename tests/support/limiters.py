@@ -1,7 +1,5 @@
 """A rate limiter for tests that are not about limits."""
 
-from __future__ import annotations
-
 from outbox_mail.errors import Overload
 from outbox_mail.outbox.limits.rate_limit_store import LocalRateLimitStore
 from outbox_mail.outbox.limits.rate_limiter import RateLimiter

@@ -1,7 +1,5 @@
 """The shop of ``erp_shop.py``, with a real delivery pipeline that the test runs in its own process."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing

@@ -1,7 +1,5 @@
 """Least-privilege PostgreSQL logins for the service's components."""
 
-from __future__ import annotations
-
 from urllib.parse import urlsplit
 
 import psycopg

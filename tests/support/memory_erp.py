@@ -1,7 +1,5 @@
 """An ERP without HTTP, and a real delivery pipeline in the test's own thread, for tests of the ORM side of a sync."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import ExitStack, closing
 from pathlib import Path

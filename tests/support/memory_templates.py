@@ -1,7 +1,5 @@
 """Build a template library without a folder."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Control ``time.monotonic()``, so that a deadline expires at a chosen step however slow the machine is."""
 
-from __future__ import annotations
-
 import socket
 import time
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Read what running services expose over HTTP and in Redis."""
 
-from __future__ import annotations
-
 import base64
 import re
 import threading

@@ -1,7 +1,5 @@
 """Names that customers might type, by accident or to send an email to someone else."""
 
-from __future__ import annotations
-
 import random
 from typing import Final
 

@@ -1,7 +1,5 @@
 """An application's code that is not thread-safe. Each call prints whether it overlapped with another."""
 
-from __future__ import annotations
-
 import threading
 import time
 from typing import Any

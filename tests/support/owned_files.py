@@ -1,7 +1,5 @@
 """Runs the job that removes unreferenced attachment files."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from outbox_mail.mail.attachments.cleanup import remove_unreferenced_files

@@ -1,7 +1,5 @@
 """A real PgBouncer in front of a database. ``.ci/pgbouncer`` installs both versions."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

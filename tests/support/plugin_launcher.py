@@ -1,7 +1,5 @@
 """Run a module as ``python -m`` would, with the destination in ``plugins`` installed."""
 
-from __future__ import annotations
-
 import runpy
 import sys
 from pathlib import Path

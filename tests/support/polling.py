@@ -1,7 +1,5 @@
 """Poll the database on a persistent connection, which is far cheaper than reconnecting."""
 
-from __future__ import annotations
-
 import subprocess
 from contextlib import suppress
 from functools import cached_property

@@ -1,7 +1,5 @@
 """Private keys for DKIM tests, generated once because RSA keys are slow to generate."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey

@@ -1,7 +1,5 @@
 """A TCP proxy that injects network faults."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket
@@ -122,7 +120,7 @@ class Proxy:
             self._open.add(onward)
             # Forward each EOF separately, so that a client that half-closes still gets its response.
             await asyncio.gather(self._pass_on(reader, onward), self._pass_on(far_reader, writer))
-        except (OSError, asyncio.CancelledError):
+        except OSError, asyncio.CancelledError:
             pass  # one side disconnected; both are closed below
         finally:
             for end in (writer, onward):

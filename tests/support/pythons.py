@@ -1,7 +1,5 @@
 """Finds the interpreters of the version matrices, which ``.ci/pythons`` installs."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 

@@ -1,7 +1,5 @@
 """Records query plans, and fails a test that scans a whole table."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -3,8 +3,6 @@
 The comparison uses the standard library's parser, which shares no code with the composer.
 """
 
-from __future__ import annotations
-
 import email
 import random
 import re

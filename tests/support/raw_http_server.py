@@ -1,7 +1,5 @@
 """A server that answers HTTP requests with exactly the bytes that a test gives it."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Callable, Iterator

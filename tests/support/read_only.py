@@ -1,7 +1,5 @@
 """Makes a database read-only, in the two ways that managed servers do when their disk is full."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -3,8 +3,6 @@
 ``python receiver_launcher.py flask 8000 3`` exits after the third commit, before sending its response.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import signal

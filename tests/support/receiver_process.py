@@ -1,7 +1,5 @@
 """Run the receivers from the how-to guide as subprocesses that can crash on demand."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

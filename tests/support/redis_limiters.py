@@ -1,7 +1,5 @@
 """Rate limiters that share their state through Redis, as those of separate processes do."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import redis

@@ -1,7 +1,5 @@
 """Channel configurations for a relay, the problems that it reports, and the tasks that it has queued."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import redis

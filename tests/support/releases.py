@@ -1,7 +1,5 @@
 """Lists the releases, and reads and runs their checkouts."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

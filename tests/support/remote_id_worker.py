@@ -1,7 +1,5 @@
 """A worker with an API destination, and checks on events that wait because of a remote id."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from uuid import UUID

@@ -1,7 +1,5 @@
 """A Django project's Celery app that reports errors by email in every usual way. Its admin's address is refused."""
 
-from __future__ import annotations
-
 import logging
 import os
 from logging.handlers import QueueHandler, QueueListener

@@ -1,7 +1,5 @@
 """Backs up and restores a deployment's database, and runs the commands of "A backup was restored" as published."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

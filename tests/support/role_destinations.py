@@ -1,7 +1,5 @@
 """A destination with a maintenance schedule, which gives the services holds to write."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 
 

@@ -1,7 +1,5 @@
 """A database login whose URL is kept in a file, as a secret manager keeps it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from secrets import token_hex
 from typing import Self

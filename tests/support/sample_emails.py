@@ -1,7 +1,5 @@
 """Typical emails for the tests of the console: failed, sent, waiting and with delivery feedback."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from typing import Any
 from uuid import UUID, uuid4

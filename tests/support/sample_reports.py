@@ -1,7 +1,5 @@
 """Builders for the bounce (DSN) and complaint (ARF) reports that mail servers send."""
 
-from __future__ import annotations
-
 from uuid import UUID
 
 

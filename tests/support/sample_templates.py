@@ -1,7 +1,5 @@
 """The files of a template that passes ``templates check``."""
 
-from __future__ import annotations
-
 GOOD = {
     "template.toml": '[parameters]\nname = "string"\n[samples.default]\nname = "Ayşe"\n',
     "subject.txt": "Hello {{ name }}",

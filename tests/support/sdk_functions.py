@@ -1,7 +1,5 @@
 """A destination's function that calls a vendor's SDK, which has no timeout and ignores the deadline."""
 
-from __future__ import annotations
-
 import json
 import os
 from contextlib import closing

@@ -1,7 +1,5 @@
 """A database whose outbox is in a schema that is on nobody's search path."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Iterator
 

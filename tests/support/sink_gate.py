@@ -1,7 +1,5 @@
 """Keeps emails in flight at the SMTP sink for as long as a test needs, whatever the speed of the machine."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 

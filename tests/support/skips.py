@@ -3,8 +3,6 @@
 CI uses it so that a missing server cannot silently disable tests.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Generator
 

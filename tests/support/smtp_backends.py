@@ -1,7 +1,5 @@
 """Sends the same email through Django's SMTP backend and through the outbox."""
 
-from __future__ import annotations
-
 import socket
 from contextlib import ExitStack
 from email import message_from_bytes, policy

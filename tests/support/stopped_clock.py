@@ -1,7 +1,5 @@
 """Stops the monotonic clock of chosen modules, so that only the test moves it."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

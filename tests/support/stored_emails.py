@@ -1,7 +1,5 @@
 """Emails that the CLI tests act on and display."""
 
-from __future__ import annotations
-
 from typing import Any
 from uuid import UUID
 

@@ -1,7 +1,5 @@
 """A shop whose ``Sync`` is delivered in the test's own thread, with the real role of each component."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, closing

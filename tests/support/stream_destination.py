@@ -1,7 +1,5 @@
 """Opens Redis Streams destinations and classifies their failures."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -1,7 +1,5 @@
 """The snippets of the guide to syncing, the models that they assume, and their ERP."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The application of the sync recipes in released manuals, which runs their modules in a real relay and worker."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Callable, Iterator

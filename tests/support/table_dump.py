@@ -1,7 +1,5 @@
 """A text dump of a database, in which tests search for values that must not be stored."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import psycopg

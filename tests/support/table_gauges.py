@@ -1,7 +1,5 @@
 """Collects table gauges without the short timeouts that protect a scrape."""
 
-from __future__ import annotations
-
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.telemetry.gauges import DatabaseGaugeCollector

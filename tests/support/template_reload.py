@@ -1,7 +1,5 @@
 """Changes template files and observes what is rendered from them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Values of In-Reply-To and References as other mail programs write them."""
 
-from __future__ import annotations
-
 from typing import Final
 
 THREAD: Final = [f"<{number:03}{'a' * 90}@mail.example>" for number in range(50)]

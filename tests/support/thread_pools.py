@@ -1,7 +1,5 @@
 """Helpers for tests that run the real delivery thread pool."""
 
-from __future__ import annotations
-
 import threading
 from typing import Any
 from uuid import UUID

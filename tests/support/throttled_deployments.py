@@ -1,7 +1,5 @@
 """Deployments at default settings that send to three throttling providers and a busy webhook receiver at once."""
 
-from __future__ import annotations
-
 import json
 import os
 import time

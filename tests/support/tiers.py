@@ -4,8 +4,6 @@ A test's ``quick``, ``slow`` or ``release`` marker names its tier. If it has sev
 marker, a test in ``tests/unit`` is quick and any other test is slow.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

@@ -1,7 +1,5 @@
 """A real Tryton server, and a proxy that loses its responses or times out."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import signal

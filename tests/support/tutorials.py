@@ -1,7 +1,5 @@
 """Runs the steps of a documentation page and compares their output with the page."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

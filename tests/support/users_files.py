@@ -1,7 +1,5 @@
 """Users files for the tests of console logins."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

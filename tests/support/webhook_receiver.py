@@ -1,7 +1,5 @@
 """A webhook receiver and an HTTP destination that sends to it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Names whose spelling needs joiners, direction marks, combining marks or unusual case rules."""
 
-from __future__ import annotations
-
 from typing import Final
 
 WORLD_NAMES: Final = {

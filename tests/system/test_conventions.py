@@ -1,7 +1,5 @@
 """The GitHub Actions workflows are valid, and the pre-commit hooks work."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

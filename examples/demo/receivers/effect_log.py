@@ -1,7 +1,5 @@
 """A log of the events that receivers processed. An event that is processed twice gets two rows."""
 
-from __future__ import annotations
-
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 

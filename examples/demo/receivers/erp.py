@@ -1,7 +1,5 @@
 """A fake ERP that receives events over HTTP and simulates outages."""
 
-from __future__ import annotations
-
 import threading
 from datetime import UTC, datetime
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer

@@ -1,7 +1,5 @@
 """The ERP's simulated downtime: a maintenance window followed by a short outage, once a minute."""
 
-from __future__ import annotations
-
 import time
 from datetime import timedelta
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """An invoicing consumer that runs inside the outbox workers."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from psycopg import Connection

@@ -1,7 +1,5 @@
 """A marketplace that reads a Redis stream."""
 
-from __future__ import annotations
-
 import threading
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Starts the receivers and provides their connection settings."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from pathlib import Path
 from types import TracebackType

@@ -1,12 +1,14 @@
 """The flow that the commands that change messages share: select, confirm, apply and report."""
 
-from __future__ import annotations
-
 import sys
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
+lazy from collections.abc import Mapping, Sequence
+lazy from typing import Any
+lazy from uuid import UUID
 
 import typer
+lazy from psycopg import Connection
 
 from outbox_mail.cli.environment import connect_database
 from outbox_mail.cli.output import (
@@ -21,18 +23,34 @@ from outbox_mail.cli.progress import BulkProgressBar
 from outbox_mail.cli.suggestions import check_owners, explain_empty_filter, warn_unsearched_subjects
 from outbox_mail.errors import OutboxMailError, UsageError
 from outbox_mail.operations.messages.action_registry import CANCEL, REQUEUE, MessageAction, format_rows
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-    from typing import Any
-    from uuid import UUID
-
-    from psycopg import Connection
-
-    from outbox_mail.operations.filters import MessageFilter
-    from outbox_mail.operations.messages.selection import ActionResult
-    from outbox_mail.operations.messages.targets import ActionTargets
-    from outbox_mail.outbox.records import Outbox
+lazy from outbox_mail.operations.events.requeue_order import find_out_of_order_deliveries
+lazy from outbox_mail.operations.filters import MessageFilter, parse_message_id
+lazy from outbox_mail.operations.messages.actions import (
+    build_action_error,
+    describe_requeueable_messages,
+    find_requeueable_messages,
+)
+lazy from outbox_mail.operations.messages.eligibility import (
+    count_eligible_messages,
+    count_emails_to_others,
+    group_eligible_messages,
+)
+lazy from outbox_mail.operations.messages.selection import ActionResult, apply_to_selection
+lazy from outbox_mail.operations.messages.sent_ids import find_emails_with_several_recipients
+lazy from outbox_mail.operations.messages.targets import (
+    ActionTargets,
+    count_targets,
+    covers_unrouted_events,
+    find_event_targets,
+    find_target_owners,
+    find_targets,
+    group_targets,
+)
+lazy from outbox_mail.operations.messages.unrouted_events import (
+    describe_unfinished_backfills,
+    describe_unroutable_events,
+)
+lazy from outbox_mail.outbox.records import Outbox
 
 Ids = Annotated[
     list[str] | None,
@@ -68,11 +86,6 @@ def run_action(
     reason: str | None,
 ) -> None:
     """Apply ``action`` to the messages selected by id or filter, and print the result."""
-    from outbox_mail.operations.filters import parse_message_id
-    from outbox_mail.operations.messages.actions import build_action_error
-    from outbox_mail.operations.messages.selection import apply_to_selection
-    from outbox_mail.operations.messages.targets import ActionTargets, find_event_targets, find_target_owners
-
     outbox = filter_options.outbox
     # With ids, the destination chooses among the deliveries of an event.
     narrows_ids = bool(ids) and outbox.has_destinations
@@ -138,12 +151,6 @@ def run_action(
 
 def _warn_about_future_deliveries(connection: Connection[Any], action: MessageAction, criteria: MessageFilter) -> bool:
     """Say which events ``events cancel`` cannot reach yet. Return whether it is certain to miss any."""
-    from outbox_mail.operations.messages.targets import covers_unrouted_events
-    from outbox_mail.operations.messages.unrouted_events import (
-        describe_unfinished_backfills,
-        describe_unroutable_events,
-    )
-
     if not covers_unrouted_events(action, criteria.outbox):
         return False
     unroutable = describe_unroutable_events(connection, criteria)
@@ -157,8 +164,6 @@ def _report_emails_with_several_recipients(
     connection: Connection[Any], action: MessageAction, criteria: MessageFilter
 ) -> None:
     """List the emails that ``--sent-ids`` leaves out, so that the operator can check them and pass their ids."""
-    from outbox_mail.operations.messages.sent_ids import find_emails_with_several_recipients
-
     ids = find_emails_with_several_recipients(connection, action, criteria)
     if ids:
         sys.stderr.write(
@@ -172,8 +177,6 @@ def _resolve_partial_recipients(
     connection: Connection[Any], action: MessageAction, criteria: MessageFilter, bulk_options: BulkOptions
 ) -> MessageFilter:
     """Let a partial recipient match as it does in a list, unless emails are stored with exactly that address."""
-    from outbox_mail.operations.messages.eligibility import count_eligible_messages
-
     if not criteria.partial_recipients:
         return criteria
     # An email that was inserted with plain SQL can have an invalid address, such as "root".
@@ -196,8 +199,6 @@ def _select_and_confirm(
 
     Return them and the number of matches that ``--limit`` leaves out, which is None if it is unknown.
     """
-    from outbox_mail.operations.messages.targets import find_targets
-
     targets = find_targets(connection, action, criteria, limit=bulk_options.limit)
     if not targets:
         explain_empty_filter(connection, action, criteria, force=bulk_options.force)
@@ -261,8 +262,6 @@ def _warn_if_cancelling_for_others(
     connection: Connection[Any], action: MessageAction, criteria: MessageFilter, ids: Sequence[UUID]
 ) -> None:
     """Warn if ``cancel --to`` matches emails on which the address is only copied."""
-    from outbox_mail.operations.messages.eligibility import count_emails_to_others
-
     if action is not CANCEL or not criteria.recipients or criteria.matches_partial_recipients:
         return
     count = count_emails_to_others(connection, ids, criteria.recipients)
@@ -277,8 +276,6 @@ def _warn_if_out_of_order(
     connection: Connection[Any], action: MessageAction, outbox: Outbox, ids: Sequence[UUID]
 ) -> None:
     """Warn if ``events requeue`` would send an event after a later one of the same entity."""
-    from outbox_mail.operations.events.requeue_order import find_out_of_order_deliveries
-
     if action is not REQUEUE or not outbox.has_destinations:
         return
     late = find_out_of_order_deliveries(connection, ids)
@@ -293,8 +290,6 @@ def _count_beyond_limit(
     connection: Connection[Any], action: MessageAction, criteria: MessageFilter, limit: int
 ) -> int | None:
     """Count the matches that ``--limit`` leaves out. Return None if counting them times out."""
-    from outbox_mail.operations.messages.targets import count_targets
-
     try:
         return max(0, count_targets(connection, action, criteria) - limit)
     except OutboxMailError:
@@ -326,9 +321,6 @@ def _print_dry_run(
     outbox: Outbox,
 ) -> None:
     """Print what the action would do without changing anything."""
-    from outbox_mail.operations.messages.actions import describe_requeueable_messages, find_requeueable_messages
-    from outbox_mail.operations.messages.targets import find_targets, group_targets
-
     matching = find_targets(connection, action, criteria) if criteria else targets
     groups = group_targets(connection, action, matching, outbox)
     if criteria and not matching:
@@ -363,9 +355,6 @@ def _report_ineligible_ids(
     connection: Connection[Any], action: MessageAction, targets: ActionTargets, outbox: Outbox
 ) -> None:
     """Print why a dry run leaves out some of the given ids. Exit with status 1 if it leaves out all of them."""
-    from outbox_mail.operations.messages.actions import build_action_error
-    from outbox_mail.operations.messages.eligibility import group_eligible_messages
-
     ineligible = [id_ for id_ in targets.ids if not group_eligible_messages(connection, action, [id_], outbox)]
     print_refusals({id_: str(build_action_error(connection, action, id_, outbox)) for id_ in ineligible})
     if targets and len(ineligible) == len(targets):

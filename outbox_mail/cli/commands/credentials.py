@@ -1,7 +1,5 @@
 """The ``api-token`` and ``console-user`` commands, which create credentials."""
 
-from __future__ import annotations
-
 import sys
 from typing import Annotated
 
@@ -9,6 +7,8 @@ import typer
 
 from outbox_mail.errors import UsageError
 from outbox_mail.operations.auth.console_roles import Role
+lazy from outbox_mail.operations.auth.api_tokens import format_token_entry, generate_token, hash_token
+lazy from outbox_mail.operations.auth.console_users import format_user_entry
 
 
 def api_token(
@@ -30,8 +30,6 @@ def api_token(
 
     The command prints a hashed entry for the tokens file. The token itself is shown once, on standard error.
     """
-    from outbox_mail.operations.auth.api_tokens import format_token_entry, generate_token, hash_token
-
     if not template and not event:
         raise UsageError(
             "api-token", "the token needs at least one permission", "Pass --template 'ORDER_*' or --event 'order.*'"
@@ -56,8 +54,6 @@ def console_user(
 
     The command prompts for the password, or reads it from standard input. It prints a hashed entry for the users file.
     """
-    from outbox_mail.operations.auth.console_users import format_user_entry
-
     if sys.stdin.isatty():
         password = typer.prompt("Password", hide_input=True, confirmation_prompt=True, err=True)
     else:

@@ -1,7 +1,5 @@
 """The ``init`` and ``dev`` commands."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 from pathlib import Path
 from typing import Annotated
@@ -12,6 +10,8 @@ from outbox_mail.cli.environment import read_setting
 from outbox_mail.config.extras import require_extras
 from outbox_mail.config.platforms import require_posix
 from outbox_mail.errors import UsageError
+lazy from outbox_mail.dev.stack import StackOptions, run_stack
+lazy from outbox_mail.operations.starter_files import EXAMPLE, create_starter_files
 
 
 class DatabaseChoice(StrEnum):
@@ -27,8 +27,6 @@ def init() -> None:
 
     Existing files and templates are never changed.
     """
-    from outbox_mail.operations.starter_files import EXAMPLE, create_starter_files
-
     locations = [each.strip() for each in (read_setting("OUTBOX_MAIL_TEMPLATES") or "templates").split(",")]
     folders = [each for each in locations if each and not each.startswith(("package:", "database:"))]
     if not folders:
@@ -84,7 +82,6 @@ def dev(
         raise UsageError(
             "--exit", "COMMAND is missing", "Add the command after --, as in outbox-mail dev --exit -- pytest"
         )
-    from outbox_mail.dev.stack import StackOptions, run_stack
 
     options = StackOptions(
         command or (),

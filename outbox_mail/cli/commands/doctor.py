@@ -1,12 +1,13 @@
 """The ``doctor``, ``health`` and ``version`` commands."""
 
-from __future__ import annotations
-
 import socket
 from enum import StrEnum
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import Annotated, Any, Final
+lazy from importlib.metadata import version as installed
 
 import typer
+lazy import psycopg
+lazy from rich.text import Text
 
 from outbox_mail.cli import options
 from outbox_mail.cli.environment import connect_database
@@ -19,10 +20,15 @@ from outbox_mail.cli.output import (
     format_age,
     print_json,
 )
-
-if TYPE_CHECKING:
-    from outbox_mail.operations.doctor import CheckResult
-    from outbox_mail.operations.status.processes import ProcessHealth
+lazy from outbox_mail.operations.doctor import CheckResult, Severity, examine
+lazy from outbox_mail.operations.doctor.read_only import explain_missing_heartbeats
+lazy from outbox_mail.operations.health import summarize_checks
+lazy from outbox_mail.operations.schema.version_check import find_schema_problem
+lazy from outbox_mail.operations.status import processes
+lazy from outbox_mail.operations.status.processes import ProcessHealth
+lazy from outbox_mail.outbox.db.read_only import DO_NOT_RESTART, NO_WRITABLE_HOST, is_read_only_host_error
+lazy from outbox_mail.outbox.own_names import validate_account
+lazy from outbox_mail.settings import load_settings
 
 _HEALTH_TIMEOUT_SECONDS: Final = 8.0
 """The database timeout of the ``health`` command. It is below the 15-second timeout of the container health check."""
@@ -48,11 +54,6 @@ def doctor(
     for example because email or events are overdue, or a destination is down. A pause is only a warning, unless it has
     no end time and seems to have been forgotten.
     """
-    from outbox_mail.operations.doctor import Severity, examine
-    from outbox_mail.operations.health import summarize_checks
-    from outbox_mail.outbox.own_names import validate_account
-    from outbox_mail.settings import load_settings
-
     if account is not None:
         validate_account(account)
     settings = load_settings()
@@ -75,7 +76,6 @@ def doctor(
 
 
 def _format_check(check: CheckResult) -> Any:
-    from rich.text import Text
 
     sign = {"ok": "✓", "warning": "!", "problem": "✗"}[check.level]
     line = Text.assemble(
@@ -111,13 +111,7 @@ def health(
     database does not fail the check, because restarting a worker then causes duplicates. To check that messages are
     delivered, run outbox-mail doctor.
     """
-    import psycopg
-
-    from outbox_mail.outbox.db.read_only import DO_NOT_RESTART, NO_WRITABLE_HOST, is_read_only_host_error
-
     if stale_seconds is None:
-        from outbox_mail.settings import load_settings
-
         stale_seconds = load_settings().health_stale_seconds
     required_kinds = [kind.value for kind in kinds or ProcessKind]
     try:
@@ -134,10 +128,6 @@ def health(
 
 def _report_health(required_kinds: list[str], stale_seconds: float, *, here: bool, json: bool) -> bool:
     """Print the state of the processes, and return whether the check passes."""
-    from outbox_mail.operations.doctor.read_only import explain_missing_heartbeats
-    from outbox_mail.operations.schema.version_check import find_schema_problem
-    from outbox_mail.operations.status import processes
-
     host = socket.gethostname() if here else None
     with connect_database(response_timeout_seconds=_HEALTH_TIMEOUT_SECONDS, allow_outdated=True) as connection:
         state = processes.read_process_health(connection, stale_seconds=stale_seconds, host=host)
@@ -180,6 +170,4 @@ def _print_health(state: ProcessHealth, kinds: list[str], *, has_worker_problem:
 
 def version() -> None:
     """Print the installed version."""
-    from importlib.metadata import version as installed
-
     create_console().print(installed("outbox-mail"))

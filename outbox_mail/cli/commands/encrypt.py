@@ -1,7 +1,5 @@
 """The ``encrypt`` command."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 
 import typer
@@ -15,6 +13,20 @@ from outbox_mail.cli.environment import (
     read_setting,
 )
 from outbox_mail.cli.output import format_message_count, print_json
+lazy from outbox_mail.mail.search.indexer import reindex_subjects
+lazy from outbox_mail.mail.secrets.bulk_update import (
+    count_emails_with_other_keys,
+    count_unencrypted_emails,
+    encrypt_or_remove_stored_secrets,
+    list_unreadable_templates,
+    load_sensitive_manifests,
+)
+lazy from outbox_mail.mail.secrets.keys import SETTING, parse_encryption_keys
+lazy from outbox_mail.mail.template_usage import has_templated_emails
+lazy from outbox_mail.mail.templates import Templates
+lazy from outbox_mail.mail.templates.storage.sources import EMPTY_SOURCE
+lazy from outbox_mail.operations.messages.subjects import SubjectRenderer
+lazy from outbox_mail.outbox.db.connections import extend_timeout
 
 
 def encrypt(json: options.Json = False) -> None:
@@ -28,21 +40,6 @@ def encrypt(json: options.Json = False) -> None:
     Run this after first configuring keys, after marking a parameter as sensitive, and before removing an old key. If
     you use database roles, connect with the worker role.
     """
-    from outbox_mail.mail.search.indexer import reindex_subjects
-    from outbox_mail.mail.secrets.bulk_update import (
-        count_emails_with_other_keys,
-        count_unencrypted_emails,
-        encrypt_or_remove_stored_secrets,
-        list_unreadable_templates,
-        load_sensitive_manifests,
-    )
-    from outbox_mail.mail.secrets.keys import SETTING, parse_encryption_keys
-    from outbox_mail.mail.template_usage import has_templated_emails
-    from outbox_mail.mail.templates import Templates
-    from outbox_mail.mail.templates.storage.sources import EMPTY_SOURCE
-    from outbox_mail.operations.messages.subjects import SubjectRenderer
-    from outbox_mail.outbox.db.connections import extend_timeout
-
     keys = parse_encryption_keys(read_setting(SETTING) or "")
     with connect_database() as connection, extend_timeout(connection):
         is_optional = read_setting(TEMPLATES_VARIABLE) is None and not has_templated_emails(connection)

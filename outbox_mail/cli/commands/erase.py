@@ -1,10 +1,10 @@
 """The ``erase`` command."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
+lazy from collections.abc import Mapping, Sequence
+lazy from uuid import UUID
 
 import typer
 
@@ -21,12 +21,19 @@ from outbox_mail.cli.parsing import get_operator_name
 from outbox_mail.cli.suggestions import check_filter_names, check_owners
 from outbox_mail.errors import UsageError
 from outbox_mail.text import format_quantity
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-    from uuid import UUID
-
-    from outbox_mail.operations.filters import MessageFilter
+lazy from outbox_mail.mail.outbox import MAIL
+lazy from outbox_mail.operations.filters import MessageFilter, parse_message_id
+lazy from outbox_mail.operations.name_owners import EMAIL_TABLES, find_entity_owners
+lazy from outbox_mail.operations.privacy import erasure, reapply_erasures
+lazy from outbox_mail.operations.privacy.erase_account import erase_account, find_account_data
+lazy from outbox_mail.operations.privacy.erasure_reports import describe_queued_files
+lazy from outbox_mail.operations.privacy.leftover_files import (
+    count_leftover_files,
+    find_leftover_files,
+    find_queued_files,
+    format_leftover_files_notice,
+)
+lazy from outbox_mail.operations.privacy.mentions import begin_unlimited_transaction
 
 
 def erase(
@@ -96,16 +103,6 @@ def _erase_emails(
     yes: bool,
     json: bool,
 ) -> None:
-    from outbox_mail.mail.outbox import MAIL
-    from outbox_mail.operations.filters import parse_message_id
-    from outbox_mail.operations.name_owners import EMAIL_TABLES, find_entity_owners
-    from outbox_mail.operations.privacy import erasure
-    from outbox_mail.operations.privacy.leftover_files import (
-        count_leftover_files,
-        find_leftover_files,
-        find_queued_files,
-    )
-    from outbox_mail.operations.privacy.mentions import begin_unlimited_transaction
 
     with connect_database() as connection:
         if criteria and criteria.entity and criteria.account is None:
@@ -138,14 +135,6 @@ def _erase_emails(
 
 
 def _erase_account(account: str, *, by: str, reason: str | None, force: bool, yes: bool, json: bool) -> None:
-    from outbox_mail.operations.filters import MessageFilter
-    from outbox_mail.operations.privacy.erase_account import erase_account, find_account_data
-    from outbox_mail.operations.privacy.erasure_reports import describe_queued_files
-    from outbox_mail.operations.privacy.leftover_files import (
-        count_leftover_files,
-        find_leftover_files,
-        find_queued_files,
-    )
 
     criteria = MessageFilter(account=account)
     with connect_database() as connection:
@@ -177,12 +166,6 @@ def _describe_messages(emails: Sequence[UUID], events: Sequence[UUID]) -> str:
 
 
 def _reapply_erasures(lists: list[Path], *, by: str, yes: bool, json: bool) -> None:
-    from outbox_mail.operations.privacy import reapply_erasures
-    from outbox_mail.operations.privacy.leftover_files import (
-        count_leftover_files,
-        find_leftover_files,
-        find_queued_files,
-    )
 
     log_path = _read_erasure_log_path()
     if log_path and Path(log_path).exists():
@@ -215,8 +198,6 @@ def _print_erasure(
     past_tense: str, done: Sequence[UUID], refused: Mapping[UUID, str], files_queued: int, *, json: bool
 ) -> None:
     """Print the result of an erasure. Exit with status 1 if a message could not be erased."""
-    from outbox_mail.operations.privacy.erasure_reports import describe_queued_files
-
     if json:
         print_json(
             {"action": "erase", "found": len(done) + len(refused), "done": done, "refused": list_reasons(refused)}
@@ -237,7 +218,5 @@ def _read_erasure_log_path() -> str:
 
 def warn_leftover_files(files: int) -> None:
     """Warn about attachment files that remain after their messages were erased."""
-    from outbox_mail.operations.privacy.leftover_files import format_leftover_files_notice
-
     if files:
         sys.stderr.write(f"outbox-mail: {format_leftover_files_notice(files)}\n")

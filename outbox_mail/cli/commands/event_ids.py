@@ -1,15 +1,14 @@
 """The ``events ids`` commands, which manage the ids that destinations have assigned to entities."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
+lazy from psycopg import Connection
 
 from outbox_mail.cli import options
 from outbox_mail.cli.commands import actions
@@ -20,12 +19,18 @@ from outbox_mail.cli.parsing import get_operator_name, parse_entity, parse_time
 from outbox_mail.cli.suggestions import check_owners
 from outbox_mail.errors import ConfigurationError, DeliveryError, NotFoundError, UsageError
 from outbox_mail.text import format_quantity
-
-if TYPE_CHECKING:
-    from psycopg import Connection
-
-    from outbox_mail.events.destinations.config import DestinationConfig
-    from outbox_mail.operations.events.remote_ids import RemoteIdFilter
+lazy from outbox_mail.events.destinations.accounts import load_account_url_hash
+lazy from outbox_mail.events.destinations.config import DestinationConfig, read_destinations
+lazy from outbox_mail.operations.events.remote_ids import (
+    RemoteIdFilter,
+    clear_remote_ids,
+    confirm_remote_ids,
+    count_remote_ids,
+    list_remote_ids,
+    set_remote_id,
+)
+lazy from outbox_mail.operations.events.replay import get_destination
+lazy from outbox_mail.operations.name_owners import find_entity_owners
 
 app = typer.Typer(
     name="ids",
@@ -61,8 +66,6 @@ def list_ids(
     An id is valid, stale or url_changed. The last state is detected only if the destinations file can be read, and
     for an account's own url only with --account.
     """
-    from outbox_mail.operations.events.remote_ids import list_remote_ids
-
     criteria = _parse_filter(entity, account, since, stale=stale or None)
     url_hash = None
     # Support staff may lack the file, and a retired destination is no longer in it.
@@ -100,8 +103,6 @@ def set_id(
     json: options.Json = False,
 ) -> None:
     """Set an entity's remote id. Events that were waiting for it are sent."""
-    from outbox_mail.operations.events.remote_ids import RemoteIdFilter, set_remote_id
-
     parsed_entity = parse_entity(entity)
     url_hash = _read_url_hash(destination, account)
     operator = get_operator_name(by)
@@ -143,8 +144,6 @@ def clear(
     Without a filter, all of the destination's ids are deleted. A function that receives no id may create a new
     document.
     """
-    from outbox_mail.operations.events.remote_ids import clear_remote_ids
-
     criteria = _parse_filter(entity, account, since, stale=stale or None)
     clear_ids = partial(clear_remote_ids, by=get_operator_name(by))
     _change_ids("clear", clear_ids, destination, criteria, reason=reason, dry_run=dry_run, yes=yes, json=json)
@@ -169,8 +168,6 @@ def confirm(
     Events that were waiting for the ids are sent. Stale ids are confirmed only with --stale or --entity. At a
     destination with account_settings, the ids of an account's own entities are confirmed only with --account.
     """
-    from outbox_mail.operations.events.remote_ids import confirm_remote_ids
-
     if entity and not stale:
         criteria = _parse_filter(entity, account, since, stale=None)
     else:
@@ -194,8 +191,6 @@ def _change_ids(
     json: bool,
 ) -> None:
     """Count the matching ids, ask before a bulk change, apply it and print the result."""
-    from outbox_mail.operations.events.remote_ids import count_remote_ids
-
     reason = "" if dry_run else actions.require_reason(reason)
     changed = 0
     with connect_database() as connection:
@@ -229,29 +224,23 @@ def _change_ids(
 
 
 def _check_entity_owners(connection: Connection[Any], criteria: RemoteIdFilter) -> None:
-    from outbox_mail.operations.name_owners import find_entity_owners
 
     if criteria.entity and criteria.account is None:
         check_owners(find_entity_owners(connection, criteria.entity, ["outbox_events", "outbox_event_remote_ids"]))
 
 
 def _parse_filter(entity: str | None, account: str | None, since: str | None, *, stale: bool | None) -> RemoteIdFilter:
-    from outbox_mail.operations.events.remote_ids import RemoteIdFilter
 
     return RemoteIdFilter(entity=parse_entity(entity), since=parse_time("since", since), stale=stale, account=account)
 
 
 def _read_destination(name: str) -> DestinationConfig:
-    from outbox_mail.events.destinations.config import read_destinations
-    from outbox_mail.operations.events.replay import get_destination
 
     return get_destination(read_destinations(get_destinations_path(), os.environ).configs, name)
 
 
 def _read_url_hash(destination: str, account: str | None) -> str | None:
     """Return the hash of the URL that the account's entities, or else the shared ones, are sent to."""
-    from outbox_mail.events.destinations.accounts import load_account_url_hash
-
     config = _read_destination(destination)
     if config.load_account_settings is None:
         return config.compute_url_hash()

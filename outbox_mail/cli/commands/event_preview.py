@@ -1,7 +1,5 @@
 """The ``events preview`` command."""
 
-from __future__ import annotations
-
 import logging
 import os
 import sys
@@ -9,7 +7,7 @@ from contextlib import closing, redirect_stdout
 from dataclasses import replace
 from datetime import UTC, datetime
 from json import loads
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import Annotated, Any, Final
 from uuid import uuid4
 
 import typer
@@ -20,12 +18,19 @@ from outbox_mail.cli.output import build_text, create_console, escape_control_ch
 from outbox_mail.cli.parsing import parse_entity
 from outbox_mail.errors import NotFoundError, UsageError
 from outbox_mail.text import suggest_close_match
-
-if TYPE_CHECKING:
-    from outbox_mail.events.destinations.base import Destination
-    from outbox_mail.events.destinations.config import DestinationConfig
-    from outbox_mail.events.event import OutgoingEvent
-    from outbox_mail.operations.events.preview_requests import RequestPreview
+lazy from outbox_mail.events.destinations.accounts import load_account_copy
+lazy from outbox_mail.events.destinations.base import Destination
+lazy from outbox_mail.events.destinations.config import DestinationConfig, read_destinations
+lazy from outbox_mail.events.destinations.patterns import is_subscribed
+lazy from outbox_mail.events.event import OutgoingEvent
+lazy from outbox_mail.operations.events.history import STALE_ID_NOTE, list_stale_destinations
+lazy from outbox_mail.operations.events.preview_requests import (
+    RequestPreview,
+    fetch_outgoing_event,
+    parse_response,
+    preview_requests,
+)
+lazy from outbox_mail.operations.filters import parse_message_id, validate_account_name
 
 _NULL_HANDLER: Final = logging.NullHandler()
 _OUTCOMES: Final = {
@@ -69,12 +74,6 @@ def preview(
     The destination's function runs with a client that sends nothing; anything else that it does still happens. The
     login and OAuth are skipped, and secrets are masked. Exits with 1 unless the delivery would succeed.
     """
-    from outbox_mail.events.destinations.config import read_destinations
-    from outbox_mail.events.destinations.patterns import is_subscribed
-    from outbox_mail.operations.events.history import STALE_ID_NOTE, list_stale_destinations
-    from outbox_mail.operations.events.preview_requests import fetch_outgoing_event, parse_response, preview_requests
-    from outbox_mail.operations.filters import parse_message_id
-
     sample = (type_, entity, data, version, account)
     has_sample_option = any(value is not None for value in sample)
     if (id_ and has_sample_option) or not (id_ or (type_ and entity)):
@@ -125,7 +124,6 @@ def preview(
 
 
 def _apply_account_settings(config: DestinationConfig, destination: Destination, account: str | None) -> Any:
-    from outbox_mail.events.destinations.accounts import load_account_copy
 
     if config.load_account_settings is None or account is None:
         return destination
@@ -152,14 +150,12 @@ def _build_sample_event(
     version: int | None,
     account: str | None,
 ) -> OutgoingEvent:
-    from outbox_mail.events.event import OutgoingEvent
-    from outbox_mail.operations.filters import validate_account_name
 
     validate_account_name(account)
     data = "{}" if data is None else data
     try:
         loads(data)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise UsageError("data", "is not valid JSON", """Use a value such as '{"total": 5}'""") from None
     return OutgoingEvent(
         id=uuid4(),

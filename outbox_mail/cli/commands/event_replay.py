@@ -1,12 +1,12 @@
 """The ``events replay`` command."""
 
-from __future__ import annotations
-
 import os
 import sys
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import Annotated, Any, Final
+lazy from collections.abc import Mapping
 
 import typer
+lazy from psycopg import Connection
 
 from outbox_mail.cli import options
 from outbox_mail.cli.commands import actions
@@ -20,14 +20,17 @@ from outbox_mail.cli.output import (
 from outbox_mail.cli.parsing import get_operator_name, parse_entity, parse_time_range
 from outbox_mail.cli.suggestions import check_owners, reject_misspelt_name, warn_unknown_name
 from outbox_mail.text import format_quantity
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from psycopg import Connection
-
-    from outbox_mail.events.destinations.config import DestinationConfig
-    from outbox_mail.operations.events.replay import ReplayPlan
+lazy from outbox_mail.events.destinations.config import DestinationConfig, read_destinations
+lazy from outbox_mail.events.outbox import EVENTS
+lazy from outbox_mail.operations.events.replay import (
+    ReplayFilter,
+    ReplayPlan,
+    describe_unreplayed_events,
+    get_destination,
+    plan_replay,
+    replay_events,
+)
+lazy from outbox_mail.operations.name_owners import find_entity_owners
 
 _NOTHING_TO_REPLAY: Final = "No event matches. A replay leaves out erased events, and pending or failed deliveries."
 
@@ -73,15 +76,6 @@ def replay(
 
     Remote ids that were assigned since --since, or by a replayed event, are not passed on until they are renewed.
     """
-    from outbox_mail.operations.events.replay import (
-        ReplayFilter,
-        describe_unreplayed_events,
-        get_destination,
-        plan_replay,
-        replay_events,
-    )
-    from outbox_mail.operations.name_owners import find_entity_owners
-
     audit_reason = "" if dry_run else actions.require_reason(reason)
     start, end = parse_time_range(since, until)
     config = get_destination(_load_destinations(), destination)
@@ -181,8 +175,6 @@ def _confirm_replay(destination: str, count: int, rate: float | None) -> None:
 
 def _check_event_type(connection: Connection[Any], type_: str, *, force: bool) -> None:
     """Refuse a misspelt event type, and warn about any other unknown type."""
-    from outbox_mail.events.outbox import EVENTS
-
     if not force:
         reject_misspelt_name(connection, EVENTS.kind, type_, EVENTS)
     warn_unknown_name(connection, EVENTS.kind, type_, EVENTS)
@@ -197,6 +189,4 @@ def _print_replay(destination: str, *, planned: int, done: int, stale: int) -> N
 
 def _load_destinations() -> Mapping[str, DestinationConfig]:
     """Read the destinations file named in the environment."""
-    from outbox_mail.events.destinations.config import read_destinations
-
     return read_destinations(get_destinations_path(), os.environ).configs

@@ -1,12 +1,10 @@
 """The commands ``events routes``, ``events retire`` and ``events rename``."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from dataclasses import asdict
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -15,15 +13,15 @@ from outbox_mail.cli.commands import actions
 from outbox_mail.cli.environment import connect_database, read_setting
 from outbox_mail.cli.output import build_table, create_console, escape_control_characters, format_time, print_json
 from outbox_mail.cli.parsing import get_operator_name
-
-if TYPE_CHECKING:
-    from outbox_mail.events.routes import Route
+lazy from outbox_mail.events.destinations.config import read_destinations
+lazy from outbox_mail.events.routes import Route, list_routes
+lazy from outbox_mail.operations.events.rename_checks import validate_names
+lazy from outbox_mail.operations.events.rename_destination import plan_rename, rename_destination
+lazy from outbox_mail.operations.events.retire_routes import find_unused_routes, retire_routes
 
 
 def show_routes(json: options.Json = False) -> None:
     """List the active event routes and the running processes that use them."""
-    from outbox_mail.events.routes import list_routes
-
     with connect_database() as connection:
         routes = list_routes(connection)
     if json:
@@ -49,9 +47,6 @@ def retire(
     A route stays active if the local destinations file or a running process still uses it. Pending deliveries are
     kept. To drop them, run outbox-mail events cancel.
     """
-    from outbox_mail.events.destinations.config import read_destinations
-    from outbox_mail.operations.events.retire_routes import find_unused_routes, retire_routes
-
     reason = actions.require_reason(reason)
     operator = get_operator_name(by)
     path = read_setting("OUTBOX_MAIL_DESTINATIONS")
@@ -95,10 +90,6 @@ def rename(
     First pause the new name, change the destinations file, and restart the relays and workers. The old name is left
     paused, so that a process with the old file cannot send to it. If the command is interrupted, run it again.
     """
-    from outbox_mail.events.destinations.config import read_destinations
-    from outbox_mail.operations.events.rename_checks import validate_names
-    from outbox_mail.operations.events.rename_destination import plan_rename, rename_destination
-
     reason = "" if dry_run else actions.require_reason(reason)
     operator = get_operator_name(by)
     path = read_setting("OUTBOX_MAIL_DESTINATIONS")

@@ -1,13 +1,12 @@
 """The ``outbox-mail events`` commands."""
 
-from __future__ import annotations
-
 import os
 import sys
 from contextlib import nullcontext
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
+lazy from psycopg import Connection
 
 from outbox_mail.cli import options
 from outbox_mail.cli.commands import actions, list_messages, message_actions, pause, status
@@ -29,12 +28,21 @@ from outbox_mail.cli.suggestions import check_owners, warn_unknown_name
 from outbox_mail.errors import ConfigurationError, OutboxMailError
 from outbox_mail.outbox.own_names import to_stored_name
 from outbox_mail.text import format_quantity
-
-if TYPE_CHECKING:
-    from psycopg import Connection
-
-    from outbox_mail.operations.events.check_destinations import DestinationReport, DestinationsFileReport
-    from outbox_mail.operations.privacy.erase_events import EventErasureResult
+lazy from outbox_mail.events.inbox_store import build_create_inbox_table_sql
+lazy from outbox_mail.events.outbox import EVENTS
+lazy from outbox_mail.events.signing import generate_secret
+lazy from outbox_mail.operations.close_matches import is_misspelt_entity
+lazy from outbox_mail.operations.events.check_destinations import (
+    DestinationReport,
+    DestinationsFileReport,
+    check_destinations_file,
+)
+lazy from outbox_mail.operations.filters import validate_account_name, validate_text
+lazy from outbox_mail.operations.name_owners import EVENT_TABLES, find_entity_owners
+lazy from outbox_mail.operations.privacy.erase_events import EventErasureResult, count_unrouted_events
+lazy from outbox_mail.operations.privacy.erase_events import erase_entity_events as erase
+lazy from outbox_mail.operations.privacy.erasure_reports import UNROUTED_EVENTS_REMEDY, describe_unrouted_events
+lazy from outbox_mail.operations.privacy.mentions import begin_unlimited_transaction
 
 
 def check(json: options.Json = False) -> None:
@@ -43,8 +51,6 @@ def check(json: options.Json = False) -> None:
     Shows each destination's subscriptions and next maintenance window, and compares them with recent events. The
     destinations themselves are not contacted. Exits with 1 if a worker would reject the file.
     """
-    from outbox_mail.operations.events.check_destinations import check_destinations_file
-
     path = get_destinations_path()
     with connect_database() if read_setting(DATABASE_VARIABLE) else nullcontext() as connection:
         try:
@@ -120,12 +126,6 @@ def forget(
     Each event keeps its type, sequence number and timestamps, so the sequence has no gaps. Undelivered events are
     reported but not erased. Destinations must erase their own copies.
     """
-    from outbox_mail.events.outbox import EVENTS
-    from outbox_mail.operations.close_matches import is_misspelt_entity
-    from outbox_mail.operations.privacy.erase_events import count_unrouted_events
-    from outbox_mail.operations.privacy.erase_events import erase_entity_events as erase
-    from outbox_mail.operations.privacy.erasure_reports import describe_unrouted_events
-
     operator = get_operator_name(by)
     typed_entities = [parse_entity(raw) for raw in entities]
     with connect_database() as connection:
@@ -163,10 +163,6 @@ def _resolve_entities(
     connection: Connection[Any], entities: list[tuple[str, str]], account: str | None
 ) -> list[tuple[str, str]]:
     """Return the stored entities to erase. Refuse a name that exists only with an account, or only without one."""
-    from outbox_mail.operations.filters import validate_account_name, validate_text
-    from outbox_mail.operations.name_owners import EVENT_TABLES, find_entity_owners
-    from outbox_mail.operations.privacy.mentions import begin_unlimited_transaction
-
     validate_account_name(account)
     with begin_unlimited_transaction(connection):
         for entity in entities:
@@ -177,8 +173,6 @@ def _resolve_entities(
 
 def _warn_about_unerased_data(name: str, result: EventErasureResult) -> None:
     """Report the entity's own undelivered events, and the other entities' events that need its remote id."""
-    from outbox_mail.operations.privacy.erasure_reports import UNROUTED_EVENTS_REMEDY
-
     for destination, count in result.waiting:
         target = escape_control_characters(destination) if destination else f"the relay. {UNROUTED_EVENTS_REMEDY}"
         dependents = [entity for waits_for, entity in result.dependents if waits_for == destination]
@@ -201,8 +195,6 @@ def inbox() -> None:
 
     The SQL is idempotent. Example: outbox-mail events inbox | psql "$FINANCE_DATABASE_URL"
     """
-    from outbox_mail.events.inbox_store import build_create_inbox_table_sql
-
     sys.stdout.write(build_create_inbox_table_sql())
 
 
@@ -211,8 +203,6 @@ def secret() -> None:
 
     Share the secret with the receiver, and store it in an environment variable that the destinations file refers to.
     """
-    from outbox_mail.events.signing import generate_secret
-
     sys.stdout.write(f"{generate_secret()}\n")
 
 

@@ -1,10 +1,8 @@
 """The ``outbox-mail feedback`` commands."""
 
-from __future__ import annotations
-
 import sys
 from dataclasses import asdict
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -13,9 +11,11 @@ from outbox_mail.cli.environment import connect_database
 from outbox_mail.cli.error_reporting import INVALID_DATA, report_exception
 from outbox_mail.cli.help_groups import SectionedHelpGroup
 from outbox_mail.cli.output import print_json
-
-if TYPE_CHECKING:
-    from outbox_mail.operations.feedback.reports import ReportResult
+lazy from outbox_mail.mail.feedback.reports import MAX_REPORT_BYTES, InvalidReportError, parse_report
+lazy from outbox_mail.operations.feedback.recording import SUPPRESSION_MISMATCH
+lazy from outbox_mail.operations.feedback.reports import ReportResult, record_report
+lazy from outbox_mail.outbox.process_registry import has_suppressing_worker
+lazy from outbox_mail.settings import load_settings
 
 app = typer.Typer(
     name="feedback",
@@ -40,8 +40,6 @@ def report(
     Exits with 0 if the report was recorded or ignored, and with 65 if it is malformed or larger than 64 MiB. Exits
     with 75 after any other error, even a wrong option, so that the mail server tries again later.
     """
-    from outbox_mail.mail.feedback.reports import InvalidReportError
-
     try:
         result = _record_standard_input(recipient)
     except InvalidReportError as error:
@@ -56,11 +54,6 @@ def report(
 
 
 def _record_standard_input(recipient: str) -> ReportResult:
-    from outbox_mail.mail.feedback.reports import MAX_REPORT_BYTES, parse_report
-    from outbox_mail.operations.feedback.recording import SUPPRESSION_MISMATCH
-    from outbox_mail.operations.feedback.reports import ReportResult, record_report
-    from outbox_mail.outbox.process_registry import has_suppressing_worker
-    from outbox_mail.settings import load_settings
 
     parsed = parse_report(sys.stdin.buffer.read(MAX_REPORT_BYTES + 1), recipient)
     if parsed is None:

@@ -1,16 +1,17 @@
 """The ``history`` command, which prints the audit log."""
 
-from __future__ import annotations
-
 import csv
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from enum import StrEnum
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import Annotated, Any, Final
+lazy from uuid import UUID
 
 import typer
+lazy from psycopg import Connection
+lazy from rich.table import Table
 
 from outbox_mail.cli import options
 from outbox_mail.cli.environment import RESPONSE_TIMEOUT_SECONDS, connect_database
@@ -28,15 +29,11 @@ from outbox_mail.errors import NotFoundError
 from outbox_mail.operations.formatting import format_audit_target, format_iso_utc
 from outbox_mail.operations.spreadsheets import BYTE_ORDER_MARK, escape_spreadsheet_formula
 from outbox_mail.text import format_quantity
-
-if TYPE_CHECKING:
-    from uuid import UUID
-
-    from psycopg import Connection
-    from rich.table import Table
-
-    from outbox_mail.operations.audit_log import AuditEntry, AuditPage
-
+lazy from outbox_mail.operations import audit_log
+lazy from outbox_mail.operations.audit_log import AuditEntry, AuditPage, list_audit_entries
+lazy from outbox_mail.operations.close_matches import format_audit_filter_warning
+lazy from outbox_mail.operations.filters import parse_message_id
+lazy from outbox_mail.outbox.audit_log import MAX_IDS
 
 _EXPORT_PAGE_SIZE: Final = 100
 """The number of entries fetched at a time. It is small because each entry may contain thousands of ids."""
@@ -77,11 +74,6 @@ def history(
     Entries are kept even after the messages they refer to are deleted. For privacy, the log omits any address or
     entity that an operator used to select messages.
     """
-    from outbox_mail.operations import audit_log
-    from outbox_mail.operations.close_matches import format_audit_filter_warning
-    from outbox_mail.operations.filters import parse_message_id
-    from outbox_mail.outbox.audit_log import MAX_IDS
-
     id_ = parse_message_id(message) if message else None
     start = parse_time("since", since)
     with connect_database(response_timeout_seconds=RESPONSE_TIMEOUT_SECONDS) as connection:
@@ -108,8 +100,6 @@ def history(
 
 def fetch_audit_entries(connection: Connection[Any], ids: Sequence[UUID]) -> Sequence[AuditEntry]:
     """Return the latest audit log entries about the given messages, omitting the message ids that each entry lists."""
-    from outbox_mail.operations.audit_log import list_audit_entries
-
     return list_audit_entries(connection, message=ids, ids=0).entries
 
 

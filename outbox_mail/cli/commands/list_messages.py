@@ -1,9 +1,7 @@
 """The ``list`` and ``events list`` commands."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import Annotated, Any, Final
 
 import typer
 
@@ -14,9 +12,11 @@ from outbox_mail.cli.output import build_text, create_console, print_json
 from outbox_mail.cli.safe_output import write_bytes
 from outbox_mail.cli.suggestions import check_owners, warn_unknown_filter_names
 from outbox_mail.errors import UsageError
-
-if TYPE_CHECKING:
-    from outbox_mail.operations.filters import MessageFilter
+lazy from outbox_mail.cli.message_table import build_message_table, render_subjects
+lazy from outbox_mail.operations.filters import MessageFilter
+lazy from outbox_mail.operations.messages.csv_export import export_messages_csv
+lazy from outbox_mail.operations.messages.queries import CUT_SHORT_NOTICE, list_messages
+lazy from outbox_mail.operations.search_terms import SUBJECT_NOTICE
 
 Limit = Annotated[int | None, typer.Option(help="The maximum number of messages to show. Default: 50.")]
 Csv = Annotated[bool, typer.Option("--csv", help="Print all matching messages as CSV.")]
@@ -76,8 +76,6 @@ def _print_matches(criteria: MessageFilter, *, limit: int | None, after: str | N
 
 
 def _print_csv(criteria: MessageFilter, *, limit: int | None, after: str | None, json: bool) -> None:
-    from outbox_mail.operations.messages.csv_export import export_messages_csv
-    from outbox_mail.operations.search_terms import SUBJECT_NOTICE
 
     if limit is not None or after is not None or json:
         raise UsageError("csv", "exports every match as CSV", "Remove --limit, --after and --json")
@@ -95,10 +93,6 @@ def _print_csv(criteria: MessageFilter, *, limit: int | None, after: str | None,
 
 def print_message_list(criteria: MessageFilter, *, limit: int | None, after: str | None, json: bool) -> None:
     """Print one page of the messages that match a filter."""
-    from outbox_mail.cli.message_table import build_message_table, render_subjects
-    from outbox_mail.operations.messages.queries import CUT_SHORT_NOTICE, list_messages
-    from outbox_mail.operations.search_terms import SUBJECT_NOTICE
-
     outbox = criteria.outbox
     if limit is None:
         limit = _DEFAULT_LIMIT

@@ -3,12 +3,10 @@
 The help text comes from the ``MessageAction``, and the filter options are those of the channel's list.
 """
 
-from __future__ import annotations
-
 import sys
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 
@@ -19,9 +17,10 @@ from outbox_mail.errors import UsageError
 from outbox_mail.operations.messages.action_registry import REQUEUE, MessageAction, list_actions
 from outbox_mail.outbox.status import Status
 from outbox_mail.text import format_quantity
-
-if TYPE_CHECKING:
-    from outbox_mail.operations.filters import MessageFilter
+lazy from outbox_mail.operations.filters import MessageFilter
+lazy from outbox_mail.operations.messages.retry_deliveries import build_retry_action
+lazy from outbox_mail.operations.messages.sent_ids import read_sent_ids
+lazy from outbox_mail.settings import load_settings
 
 EventIds = Annotated[
     list[str] | None,
@@ -59,9 +58,6 @@ def _build_sending_command(action: MessageAction, channel: str) -> Command:
         criteria = build_filter(channel, filters)
         chosen = action
         if action is REQUEUE and channel == "events" and criteria.status is Status.PENDING:
-            from outbox_mail.operations.messages.retry_deliveries import build_retry_action
-            from outbox_mail.settings import load_settings
-
             chosen = build_retry_action(load_settings().send_deadline_seconds)
             if ids:
                 # The status has chosen the action, and is not a filter that conflicts with the ids.
@@ -99,8 +95,6 @@ def _build_stopping_command(action: MessageAction, channel: str) -> Command:
 
 def _restrict_to_sent_ids(criteria: MessageFilter, path: Path) -> MessageFilter:
     """Return a filter that also requires a message to be listed in the file. Warn about lines that are not ids."""
-    from outbox_mail.operations.messages.sent_ids import read_sent_ids
-
     if criteria.outbox.has_destinations and criteria.provider is None:
         raise UsageError(
             "--sent-ids",

@@ -1,10 +1,8 @@
 """The ``migrate`` command."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -14,9 +12,21 @@ from outbox_mail.cli.output import escape_control_characters, print_json
 from outbox_mail.config.database_schema import SCHEMA_VARIABLE
 from outbox_mail.errors import UsageError
 from outbox_mail.outbox.db.schema_location import describe_outbox_elsewhere, format_schema_advice
-
-if TYPE_CHECKING:
-    from outbox_mail.operations.schema.revisions import Revision
+lazy from outbox_mail.operations import migrate as migrations
+lazy from outbox_mail.operations.schema.name_clashes import format_name_clash_notice
+lazy from outbox_mail.operations.schema.public_access import find_public_access
+lazy from outbox_mail.operations.schema.revisions import (
+    Revision,
+    format_upgrade_advice,
+    format_upgrade_call,
+    is_managed_by_application,
+)
+lazy from outbox_mail.operations.schema.role_script import build_roles_sql
+lazy from outbox_mail.operations.schema.version import (
+    OPTIONAL_FEATURES,
+    describe_newer_revision,
+    describe_optional_revisions,
+)
 
 
 def migrate(
@@ -47,9 +57,6 @@ def migrate(
     created in that schema. Tables that have been dropped are recreated, empty. If a newer release has migrated the
     database, the command prints a notice and changes nothing.
     """
-    from outbox_mail.operations import migrate as migrations
-    from outbox_mail.operations.schema.role_script import build_roles_sql
-
     schema = read_setting(SCHEMA_VARIABLE) or ""
     if prefix is not None and not roles:
         raise UsageError("--prefix", "requires --roles", "Add --roles or remove --prefix")
@@ -67,14 +74,6 @@ def migrate(
 
 
 def _check_migrations(schema: str, *, json: bool) -> None:
-    from outbox_mail.operations import migrate as migrations
-    from outbox_mail.operations.schema.name_clashes import format_name_clash_notice
-    from outbox_mail.operations.schema.revisions import format_upgrade_advice
-    from outbox_mail.operations.schema.version import (
-        OPTIONAL_FEATURES,
-        describe_newer_revision,
-        describe_optional_revisions,
-    )
 
     state = migrations.read_schema_state(read_database_url(), schema=schema)
     if state.newer_revision:
@@ -102,9 +101,6 @@ def _check_migrations(schema: str, *, json: bool) -> None:
 
 
 def _apply_migrations(schema: str, *, json: bool) -> None:
-    from outbox_mail.operations import migrate as migrations
-    from outbox_mail.operations.schema.public_access import find_public_access
-    from outbox_mail.operations.schema.revisions import format_upgrade_call, is_managed_by_application
 
     before = migrations.upgrade_schema(read_database_url(), schema=schema, on_wait=_print_notice)
     applied = before.pending

@@ -1,13 +1,12 @@
 """The ``pause`` and ``resume`` commands."""
 
-from __future__ import annotations
-
 import shlex
 from datetime import datetime, timedelta
 from enum import StrEnum
-from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple
+from typing import Annotated, Any, Final, NamedTuple
 
 import typer
+lazy from psycopg import Connection
 
 from outbox_mail.cli import options
 from outbox_mail.cli.environment import connect_database
@@ -25,12 +24,15 @@ from outbox_mail.operations.formatting import format_command
 from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.outbox.holds.kinds import HoldKind
 from outbox_mail.outbox.own_names import find_owner, to_visible_name
-
-if TYPE_CHECKING:
-    from psycopg import Connection
-
-    from outbox_mail.operations.holds.listing import Hold
-    from outbox_mail.outbox.records import Outbox
+lazy from outbox_mail.events.outbox import EVENTS
+lazy from outbox_mail.mail.outbox import MAIL
+lazy from outbox_mail.operations.holds import pause_resume
+lazy from outbox_mail.operations.holds.listing import Hold
+lazy from outbox_mail.operations.holds.other_channel import CHANNEL_WIDE_SCOPES, read_other_channel
+lazy from outbox_mail.operations.holds.pause_resume import resolve_hold_value, validate_pause_target
+lazy from outbox_mail.operations.holds.recurrence import format_long_maintenance_warning
+lazy from outbox_mail.operations.name_owners import find_ordering_key_owners
+lazy from outbox_mail.outbox.records import Outbox
 
 ScopeArgument = Annotated[
     HoldScope,
@@ -163,24 +165,18 @@ def pause_events(
 
     Email and events are paused separately, even with the scope 'all' or 'account'.
     """
-    from outbox_mail.events.outbox import EVENTS
-
     schedule = _Schedule(starts=starts, until=until, repeat=repeat)
     value = _resolve_value(EVENTS, scope, value, account)
     run_pause(EVENTS, scope, value, schedule, reason=reason, change=change, force=force, by=by, json=json)
 
 
 def _resolve_value(outbox: Outbox, scope: str, value: str, account: str | None) -> str:
-    from outbox_mail.operations.holds.pause_resume import resolve_hold_value
 
     return resolve_hold_value(outbox, scope, value, account)
 
 
 def _check_target(connection: Connection[Any], outbox: Outbox, scope: str, value: str) -> None:
     """Refuse a pause that would not hold what the operator meant."""
-    from outbox_mail.operations.holds.pause_resume import validate_pause_target
-    from outbox_mail.operations.name_owners import find_ordering_key_owners
-
     validate_pause_target(scope, value, outbox)
     if scope == HoldScope.ORDERING_KEY:
         check_owners(find_ordering_key_owners(connection, outbox, to_visible_name(value)), account=find_owner(value))
@@ -200,10 +196,6 @@ def run_pause(
     json: bool,
 ) -> None:
     """Create or change a pause in a channel, and print the result."""
-    from outbox_mail.operations.holds import pause_resume
-    from outbox_mail.operations.holds.other_channel import CHANNEL_WIDE_SCOPES, read_other_channel
-    from outbox_mail.operations.holds.recurrence import format_long_maintenance_warning
-
     starts, until, repeat = schedule
     typed_scope = scope
     scope = _resolve_hold_scope(scope)
@@ -328,9 +320,6 @@ def _format_missed_start_note(starts: str | None, until: str | None, hold: Hold)
 
 def _select_outbox(scope: HoldScope) -> Outbox:
     """Return the channel of a top-level command: events for a destination, and otherwise email."""
-    from outbox_mail.events.outbox import EVENTS
-    from outbox_mail.mail.outbox import MAIL
-
     return EVENTS if scope == HoldScope.DESTINATION else MAIL
 
 
@@ -376,8 +365,6 @@ def resume_events(
     Ends the pause, maintenance window or open circuit breaker, so that the waiting messages are sent. If delivery is
     not currently on hold, cancels scheduled maintenance instead.
     """
-    from outbox_mail.events.outbox import EVENTS
-
     value = _resolve_value(EVENTS, scope, value, account)
     run_resume(EVENTS, scope, value, starts=starts, kind=kind, by=by, reason=reason, json=json)
 
@@ -394,9 +381,6 @@ def run_resume(
     json: bool,
 ) -> None:
     """End a hold in a channel, and print the result."""
-    from outbox_mail.operations.holds import pause_resume
-    from outbox_mail.operations.holds.other_channel import CHANNEL_WIDE_SCOPES, read_other_channel
-
     scope = _resolve_hold_scope(scope)
     starts_at = _require_absolute_time(parse_future_time("from", starts))
     with connect_database() as connection:

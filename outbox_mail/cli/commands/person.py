@@ -1,15 +1,14 @@
 """The ``person`` command, which exports or erases personal data."""
 
-from __future__ import annotations
-
 import sys
 import textwrap
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
+lazy from psycopg import Connection
 
 from outbox_mail.cli import options
 from outbox_mail.cli.commands.actions import confirm
@@ -26,14 +25,25 @@ from outbox_mail.cli.parsing import get_operator_name, parse_entity
 from outbox_mail.cli.suggestions import check_owners
 from outbox_mail.errors import ConfigurationError, NotFoundError, UsageError
 from outbox_mail.text import format_quantity
-
-if TYPE_CHECKING:
-    from psycopg import Connection
-
-    from outbox_mail.operations.privacy.erasure_plan import ErasurePlan
-    from outbox_mail.operations.privacy.erasure_reports import ErasurePreview, ErasureReceipt
-    from outbox_mail.operations.privacy.ownership import Candidate, EntityMismatchError, MismatchHandler
-    from outbox_mail.settings import Settings
+lazy from outbox_mail.operations.filters import validate_account_name
+lazy from outbox_mail.operations.privacy import erasure_plan, personal_data
+lazy from outbox_mail.operations.privacy.erasure_plan import ErasurePlan
+lazy from outbox_mail.operations.privacy.erasure_reports import (
+    ErasurePreview,
+    ErasureReceipt,
+    describe_preview,
+    describe_receipt,
+    describe_undecided,
+)
+lazy from outbox_mail.operations.privacy.export_files import generate_export_files
+lazy from outbox_mail.operations.privacy.final_check import find_occurrences
+lazy from outbox_mail.operations.privacy.ownership import (
+    Candidate,
+    EntityMismatchError,
+    MismatchHandler,
+    refuse_mismatch,
+)
+lazy from outbox_mail.settings import Settings, load_settings
 
 
 def person(
@@ -84,11 +94,6 @@ def person(
 
     With --account, the address stays in other accounts' data, in the audit log and in a global suppression.
     """
-    from outbox_mail.operations.filters import validate_account_name
-    from outbox_mail.operations.privacy import erasure_plan
-    from outbox_mail.operations.privacy.final_check import find_occurrences
-    from outbox_mail.operations.privacy.ownership import refuse_mismatch
-
     if export and (erase or dry_run):
         option = "--erase" if erase else "--dry-run"
         raise UsageError(option, "cannot be combined with --export", "Export and review the data first, then erase it")
@@ -137,9 +142,6 @@ def _confirm_and_erase(
     connection: Connection[Any], plan: ErasurePlan, *, by: str, reason: str | None, yes: bool, json: bool
 ) -> None:
     """Apply the plan, print the receipt and exit. The status is 0 only if the erasure is complete."""
-    from outbox_mail.operations.privacy import erasure_plan
-    from outbox_mail.operations.privacy.erasure_reports import describe_preview
-
     if not yes and not plan.preview.undecided:
         _print_notices(describe_preview(plan.preview))
         confirm(f"erase {_describe_scope(plan.preview)}?")
@@ -167,7 +169,6 @@ def _show_or_export(
     export: Path | None,
     json: bool,
 ) -> None:
-    from outbox_mail.operations.privacy import erasure_plan, personal_data
 
     with connect_database() as connection:
         ids = personal_data.find_messages_for_person(connection, address, entity, account)
@@ -199,15 +200,12 @@ def _require_data(evidence: object) -> None:
 
 def _report_doubtful_text(connection: Connection[Any], address: str, account: str | None) -> bool:
     """Print the places where text resembles the address, and return whether there are any."""
-    from outbox_mail.operations.privacy.final_check import find_occurrences
-
     places = find_occurrences(connection, address, account)
     _print_notices(f"Text that may be this address is in {place.describe()}" for place in places)
     return bool(places)
 
 
 def _load_settings_or_defaults() -> Settings:
-    from outbox_mail.settings import Settings, load_settings
 
     try:
         return load_settings()
@@ -238,7 +236,6 @@ def _print_notices(notices: Iterable[str], *, err: bool = True) -> None:
 
 
 def _print_undecided(candidates: Sequence[Candidate], *, err: bool) -> None:
-    from outbox_mail.operations.privacy.erasure_reports import describe_undecided
 
     typer.echo(f"{describe_undecided(len(candidates))}:", err=err)
     for candidate in candidates:
@@ -253,7 +250,6 @@ def _print_undecided(candidates: Sequence[Candidate], *, err: bool) -> None:
 
 
 def _print_preview(preview: ErasurePreview, *, json: bool) -> None:
-    from outbox_mail.operations.privacy.erasure_reports import describe_preview
 
     if json:
         # Scripts expect "messages" to include the ones that are awaiting delivery.
@@ -269,7 +265,6 @@ def _print_preview(preview: ErasurePreview, *, json: bool) -> None:
 
 
 def _print_receipt(receipt: ErasureReceipt, *, json: bool) -> None:
-    from outbox_mail.operations.privacy.erasure_reports import describe_receipt
 
     if json:
         print_json(asdict(receipt) | {"left": {str(id_): problem for id_, problem in receipt.left.items()}})
@@ -301,7 +296,6 @@ def _print_erasure_totals(receipt: ErasureReceipt) -> None:
 
 
 def _write_export(connection: Connection[Any], folder: Path, data: Mapping[str, Any], settings: Settings) -> None:
-    from outbox_mail.operations.privacy.export_files import generate_export_files
 
     try:
         folder.mkdir(mode=0o700, parents=True)

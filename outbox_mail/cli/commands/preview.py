@@ -1,13 +1,11 @@
 """The ``read`` and ``preview`` commands."""
 
-from __future__ import annotations
-
 import re
 import sys
 import tempfile
 import webbrowser
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import Annotated, Any, Final
 
 import typer
 
@@ -25,13 +23,30 @@ from outbox_mail.cli.safe_output import write_bytes
 from outbox_mail.config.files import decode_text, read_file, read_with_size_limit
 from outbox_mail.constants import APPLICATION_CANCEL_CODE
 from outbox_mail.errors import RefusedError, UsageError
-
-if TYPE_CHECKING:
-    from outbox_mail.mail.compose.content import RenderedContent
-    from outbox_mail.mail.providers.base import ComposedEmail
-    from outbox_mail.mail.templates import Templates
-    from outbox_mail.operations.preview import PreviewRequest
-    from outbox_mail.settings import Settings
+lazy from outbox_mail.mail.compose.content import RenderedContent
+lazy from outbox_mail.mail.from_address import load_dkim_key_ring
+lazy from outbox_mail.mail.providers.base import ComposedEmail
+lazy from outbox_mail.mail.templates import Templates
+lazy from outbox_mail.mail.templates.names import PLAIN, build_locale_chain
+lazy from outbox_mail.mail.templates.storage.sources import EMPTY_SOURCE
+lazy from outbox_mail.operations.filters import parse_message_id
+lazy from outbox_mail.operations.messages.action_registry import APPLICATION_CANCEL_NOTICE
+lazy from outbox_mail.operations.messages.downloads import download_eml
+lazy from outbox_mail.operations.messages.queries import fetch_message
+lazy from outbox_mail.operations.messages.sent_content import reconstruct_content
+lazy from outbox_mail.operations.preview import (
+    MAX_PARAMETERS_BYTES,
+    PreviewRequest,
+    build_message_preview,
+    build_sample_preview,
+    build_standalone_html,
+    compose_stored_email,
+    compose_test_email,
+    list_image_warnings,
+    parse_parameters_json,
+)
+lazy from outbox_mail.operations.templates.versions import load_template_version
+lazy from outbox_mail.settings import Settings, load_settings
 
 Parameters = Annotated[
     str | None,
@@ -67,10 +82,6 @@ def read(
     Works for archived email and after the template has changed. Warns if the content cannot be reconstructed exactly.
     Sensitive parameters are hidden. --eml is recorded in the audit log as a download.
     """
-    from outbox_mail.operations.filters import parse_message_id
-    from outbox_mail.operations.messages.downloads import download_eml
-    from outbox_mail.operations.messages.sent_content import reconstruct_content
-
     _reject_conflicting_output_options(html=html, plain=plain, eml=eml, open_=open_, json=json)
     message_id = parse_message_id(id_)
     with connect_database() as connection:
@@ -147,8 +158,6 @@ def preview(
     elif json:
         print_json(_serialize_content(content))
     elif open_:
-        from outbox_mail.operations.preview import build_standalone_html
-
         _open_in_browser(request.template, _require_body(build_standalone_html(content), "--open"))
     elif html:
         _print_body(_require_body(content.html, "--html"))
@@ -160,25 +169,18 @@ def preview(
 
 def print_image_warnings(content: RenderedContent, row: dict[str, Any] | None = None) -> None:
     """Warn on standard error about each ``cid:`` image that the email lacks."""
-    from outbox_mail.operations.preview import list_image_warnings
-
     for warning in list_image_warnings(content, row):
         _print_warning(warning)
 
 
 def load_templates(row: dict[str, Any] | None = None) -> Templates:
     """Open the configured templates, unless ``row`` is a plain email, which needs none."""
-    from outbox_mail.mail.templates import Templates
-    from outbox_mail.mail.templates.names import PLAIN
-    from outbox_mail.mail.templates.storage.sources import EMPTY_SOURCE
-
     if row is not None and row["template"] == PLAIN:
         return Templates([EMPTY_SOURCE])
     return Templates(open_template_sources(), default_locale=read_default_locale())
 
 
 def _load_template_version(name: str, version: int) -> Templates:
-    from outbox_mail.operations.templates.versions import load_template_version
 
     others = open_template_sources(stored=False, missing=True)
     with connect_database() as connection:
@@ -186,9 +188,6 @@ def _load_template_version(name: str, version: int) -> Templates:
 
 
 def _fetch_message_row(id_: str) -> dict[str, Any]:
-    from outbox_mail.operations.filters import parse_message_id
-    from outbox_mail.operations.messages.action_registry import APPLICATION_CANCEL_NOTICE
-    from outbox_mail.operations.messages.queries import fetch_message
 
     with connect_database() as connection:
         row = fetch_message(connection, parse_message_id(id_), parameters=True)
@@ -207,14 +206,6 @@ def build_preview_request(
     row: dict[str, Any] | None = None,
 ) -> PreviewRequest:
     """Choose the parameters to render: those of ``row``, of ``--parameters`` or of a sample."""
-    from outbox_mail.mail.templates.names import build_locale_chain
-    from outbox_mail.operations.preview import (
-        PreviewRequest,
-        build_message_preview,
-        build_sample_preview,
-        parse_parameters_json,
-    )
-
     if locale is not None and not build_locale_chain(locale):
         raise UsageError(
             "--locale", f"{locale[:40]!r} is not a valid language tag", "Use a tag such as tr, tr-TR or pt_BR"
@@ -234,8 +225,6 @@ def build_preview_request(
 
 def load_preview_settings() -> Settings:
     """Load the settings without requiring a database URL."""
-    from outbox_mail.settings import load_settings
-
     if read_setting(DATABASE_VARIABLE):
         return load_settings()
     # The URL is never used here, and template authors may not have a database.
@@ -246,9 +235,6 @@ def compose_email(
     settings: Settings, content: RenderedContent, template: str, to: str, row: dict[str, Any] | None = None
 ) -> ComposedEmail:
     """Compose the stored message in ``row``, or else a test email for ``to``."""
-    from outbox_mail.mail.from_address import load_dkim_key_ring
-    from outbox_mail.operations.preview import compose_stored_email, compose_test_email
-
     dkim = load_dkim_key_ring(settings)
     sender, domain = settings.default_sender, settings.message_id_domain
     if row is not None:
@@ -259,7 +245,6 @@ def compose_email(
 def _read_parameters_option(raw: str) -> str:
     if raw.lstrip().startswith("{"):
         return raw
-    from outbox_mail.operations.preview import MAX_PARAMETERS_BYTES
 
     try:
         if raw == "-":

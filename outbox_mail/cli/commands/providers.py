@@ -1,10 +1,10 @@
 """The ``providers`` command."""
 
-from __future__ import annotations
-
 from outbox_mail.cli import options
 from outbox_mail.cli.environment import connect_database
 from outbox_mail.cli.output import build_table, build_text, create_console, print_json
+lazy from outbox_mail.operations.status.providers import describe_providers
+lazy from outbox_mail.settings import load_settings
 
 
 def providers(json: options.Json = False) -> None:
@@ -12,9 +12,6 @@ def providers(json: options.Json = False) -> None:
 
     Run this with the same settings as the workers.
     """
-    from outbox_mail.operations.status.providers import describe_providers
-    from outbox_mail.settings import load_settings
-
     settings = load_settings()
     with connect_database() as connection:
         descriptions, routes = describe_providers(connection, settings)

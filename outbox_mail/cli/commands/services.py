@@ -4,8 +4,6 @@ Each command replaces the current process with the service. The service therefor
 signals directly and sets the exit code.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import sys
@@ -16,6 +14,8 @@ import typer
 
 from outbox_mail.config.extras import require_extras
 from outbox_mail.config.platforms import require_posix
+lazy from outbox_mail.config.celery_variables import hide_ignored_variables
+lazy from outbox_mail.settings import load_settings
 
 FORWARD_ARGUMENTS: Final = {"ignore_unknown_options": True, "help_option_names": []}
 """Typer context settings that forward all options, including ``--help``, to the service."""
@@ -48,8 +48,6 @@ def worker(options: Options = None) -> None:
 
     Requires the 'service' extra. OUTBOX_MAIL_WORKER_PROCESSES sets the number of processes.
     """
-    from outbox_mail.settings import load_settings
-
     require_posix("running a service")
     require_extras("worker", "service")
     # Report invalid settings like any other command. The worker logs warnings itself.
@@ -126,7 +124,6 @@ SERVICE_COMMANDS: Final = frozenset(program.__name__ for program in (run, relay,
 
 
 def _exec_celery(*arguments: str) -> None:
-    from outbox_mail.config.celery_variables import hide_ignored_variables
 
     # Celery reads options such as CELERY_WORKDIR before it loads the app. Beat and Flower run no destination functions.
     with hide_ignored_variables():

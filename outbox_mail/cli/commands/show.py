@@ -1,12 +1,14 @@
 """The ``show`` and ``events show`` commands. Each accepts the ids of both channels."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Collection, Iterator, Sized
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import Annotated, Any, Final
+lazy from uuid import UUID
 
 import typer
+lazy from psycopg import Connection
+lazy from psycopg.errors import InsufficientPrivilege, ReadOnlySqlTransaction
+lazy from rich.console import RenderableType
 
 from outbox_mail.cli import options
 from outbox_mail.cli.commands.history import fetch_audit_entries, print_audit_log_on_not_found
@@ -27,16 +29,36 @@ from outbox_mail.errors import ConfigurationError, TemplateError
 from outbox_mail.operations.visible_names import to_visible_record
 from outbox_mail.outbox.status import Status
 from outbox_mail.text import format_quantity, format_size
-
-if TYPE_CHECKING:
-    from uuid import UUID
-
-    from psycopg import Connection
-    from rich.console import RenderableType
-
-    from outbox_mail.operations.messages.delivery_report import DeliveryReport
-    from outbox_mail.operations.messages.timeline import Timeline
-    from outbox_mail.outbox.records import Outbox
+lazy from outbox_mail.cli.message_table import build_state_cell
+lazy from outbox_mail.events.outbox import EVENTS
+lazy from outbox_mail.mail.outbox import MAIL
+lazy from outbox_mail.mail.secrets.stored_parameters import SECRETS
+lazy from outbox_mail.mail.templates import Templates
+lazy from outbox_mail.mail.templates.manifest import PRERENDERED_MANIFEST
+lazy from outbox_mail.mail.templates.names import PLAIN, PRERENDERED, PRERENDERED_READABLE
+lazy from outbox_mail.operations.events.history import (
+    STALE_ID_NOTE,
+    describe_missing_deliveries,
+    fetch_event,
+    fetch_event_options,
+)
+lazy from outbox_mail.operations.filters import parse_message_id
+lazy from outbox_mail.operations.messages.attachment_files import measure_attachments
+lazy from outbox_mail.operations.messages.delivery_report import (
+    UNNAMED_RECIPIENT,
+    DeliveryReport,
+    build_delivery_report,
+)
+lazy from outbox_mail.operations.messages.downloads import record_parameter_view
+lazy from outbox_mail.operations.messages.masked_errors import unmask_errors
+lazy from outbox_mail.operations.messages.missing import find_channel
+lazy from outbox_mail.operations.messages.queries import fetch_message
+lazy from outbox_mail.operations.messages.sent_content import list_attachments
+lazy from outbox_mail.operations.messages.snapshot import begin_snapshot
+lazy from outbox_mail.operations.messages.state import fetch_message_states
+lazy from outbox_mail.operations.messages.timeline import Timeline, build_timeline
+lazy from outbox_mail.outbox.records import Outbox
+lazy from outbox_mail.settings import load_settings
 
 MAX_ATTEMPTS_SHOWN: Final = 10
 _MAX_GRID_DATA_CHARS: Final = 65_536
@@ -56,8 +78,6 @@ def show(
     with 1. Sensitive parameters stay hidden. If the template cannot be found through OUTBOX_MAIL_TEMPLATES, all
     parameters are hidden.
     """
-    from outbox_mail.mail.outbox import MAIL
-
     _show_message(id_, MAIL, content=parameters, json=json)
 
 
@@ -70,14 +90,10 @@ def show_event(
 
     This also works for archived events.
     """
-    from outbox_mail.events.outbox import EVENTS
-
     _show_message(id_, EVENTS, content=data, json=json)
 
 
 def _show_message(raw_id: str, expected: Outbox, *, content: bool, json: bool) -> None:
-    from outbox_mail.operations.filters import parse_message_id
-    from outbox_mail.operations.messages.missing import find_channel
 
     id_ = parse_message_id(raw_id)
     with (
@@ -92,12 +108,6 @@ def _show_message(raw_id: str, expected: Outbox, *, content: bool, json: bool) -
 
 
 def _print_email(connection: Connection[Any], id_: UUID, outbox: Outbox, *, content: bool, json: bool) -> None:
-    from outbox_mail.cli.message_table import build_state_cell
-    from outbox_mail.operations.messages.delivery_report import build_delivery_report
-    from outbox_mail.operations.messages.queries import fetch_message
-    from outbox_mail.operations.messages.snapshot import begin_snapshot
-    from outbox_mail.operations.messages.state import fetch_message_states
-    from outbox_mail.operations.messages.timeline import build_timeline
 
     with begin_snapshot(connection):
         email = fetch_message(connection, id_, parameters=content, hidden=get_sensitive_parameter_names)
@@ -137,9 +147,6 @@ def _measure_attachments(connection: Connection[Any], email: dict[str, Any]) -> 
     # The database role may not be allowed to read the column, and a pre-rendered email's files are not attachments.
     if not email.get("attachments") or email["template"] in PRERENDERED_NAMES:
         return []
-    from outbox_mail.operations.messages.attachment_files import measure_attachments
-    from outbox_mail.operations.messages.sent_content import list_attachments
-    from outbox_mail.settings import load_settings
 
     refs = list_attachments(email)
     try:
@@ -180,12 +187,6 @@ def _print_email_attempts(attempts: list[dict[str, Any]]) -> None:
 
 
 def _print_event(connection: Connection[Any], id_: UUID, outbox: Outbox, *, content: bool, json: bool) -> None:
-    from outbox_mail.cli.message_table import build_state_cell
-    from outbox_mail.operations.events.history import describe_missing_deliveries, fetch_event, fetch_event_options
-    from outbox_mail.operations.messages.masked_errors import unmask_errors
-    from outbox_mail.operations.messages.snapshot import begin_snapshot
-    from outbox_mail.operations.messages.state import fetch_message_states
-    from outbox_mail.operations.messages.timeline import build_timeline
 
     with begin_snapshot(connection):
         event = fetch_event(connection, id_, data=content)
@@ -287,8 +288,6 @@ def _print_event_fields(event: dict[str, Any]) -> None:
 
 def _print_history(delivery: dict[str, Any]) -> None:
     """Print what the delivery waits for, the entity's remote id at the destination, and the calls and replays."""
-    from outbox_mail.operations.events.history import STALE_ID_NOTE
-
     out, name = create_console(), delivery["destination"]
     for wait in delivery["waiting_for"]:
         out.print(build_text(f"At {name}, this event waits for {wait['description']}."), soft_wrap=True)
@@ -337,7 +336,6 @@ def _describe_delivery(delivery: dict[str, Any]) -> Iterator[str]:
 
 
 def _print_delivery_report(report: DeliveryReport) -> None:
-    from outbox_mail.operations.messages.delivery_report import UNNAMED_RECIPIENT
 
     out = create_console()
     if report.recipients:
@@ -350,13 +348,10 @@ def _print_delivery_report(report: DeliveryReport) -> None:
 
 
 def _record_parameter_view(connection: Connection[Any], id_: UUID) -> None:
-    from psycopg.errors import InsufficientPrivilege, ReadOnlySqlTransaction
-
-    from outbox_mail.operations.messages.downloads import record_parameter_view
 
     try:
         record_parameter_view(connection, id_, by=get_operator_name(None))
-    except (InsufficientPrivilege, ReadOnlySqlTransaction):
+    except InsufficientPrivilege, ReadOnlySqlTransaction:
         # Refusing would protect nothing, because this connection can read the parameters with SQL.
         sys.stderr.write("outbox-mail: this connection is read-only, so the view is not in the audit log\n")
 
@@ -381,11 +376,6 @@ def get_sensitive_parameter_names(template: str) -> Collection[str] | None:
 
     Return None if the template manifest cannot be loaded. The caller must then hide every parameter.
     """
-    from outbox_mail.mail.secrets.stored_parameters import SECRETS
-    from outbox_mail.mail.templates import Templates
-    from outbox_mail.mail.templates.manifest import PRERENDERED_MANIFEST
-    from outbox_mail.mail.templates.names import PLAIN, PRERENDERED, PRERENDERED_READABLE
-
     if template in {PLAIN, PRERENDERED_READABLE}:
         return {SECRETS}
     if template == PRERENDERED:
@@ -395,5 +385,5 @@ def get_sensitive_parameter_names(template: str) -> Collection[str] | None:
         if not sources:
             return None
         return {*Templates(sources).get_manifest(template).all_sensitive_names, SECRETS}
-    except (TemplateError, ConfigurationError):
+    except TemplateError, ConfigurationError:
         return None

@@ -1,13 +1,14 @@
 """The ``status`` command."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import Annotated, Any, Final
 
 import typer
+lazy import psycopg
+lazy from rich.console import Group, RenderableType
+lazy from rich.live import Live
 
 from outbox_mail.cli import options
 from outbox_mail.cli.environment import RESPONSE_TIMEOUT_SECONDS, connect_database
@@ -33,18 +34,20 @@ from outbox_mail.operations.formatting import (
 from outbox_mail.outbox.accounts import get_hold_account
 from outbox_mail.outbox.holds.kinds import HoldKind
 from outbox_mail.outbox.status import Status
-
-if TYPE_CHECKING:
-    from rich.console import RenderableType
-
-    from outbox_mail.events.destination_status import DestinationStatus
-    from outbox_mail.operations.health import HealthSummary
-    from outbox_mail.operations.holds.listing import Hold
-    from outbox_mail.operations.status.overview import Overview
-    from outbox_mail.operations.status.queue_contents import AccountBacklog
-    from outbox_mail.operations.status.throughput import RecentProviderStats
-    from outbox_mail.outbox.records import Outbox
-    from outbox_mail.outbox.stats.provider_limits import ProviderLimit
+lazy from outbox_mail.constants import RECENT_MINUTES
+lazy from outbox_mail.events.destination_status import DestinationStatus
+lazy from outbox_mail.events.outbox import EVENTS
+lazy from outbox_mail.mail.outbox import MAIL
+lazy from outbox_mail.operations.health import HealthSummary, assess_health
+lazy from outbox_mail.operations.holds.listing import Hold, describe_hold_target
+lazy from outbox_mail.operations.status.overview import Overview, read_overview
+lazy from outbox_mail.operations.status.processes import merge_run_records
+lazy from outbox_mail.operations.status.queue_contents import AccountBacklog, count_pending_by_account
+lazy from outbox_mail.operations.status.throughput import RecentProviderStats, read_recent_stats
+lazy from outbox_mail.outbox.db.read_only import DO_NOT_RESTART, READ_ONLY, is_read_only_host_error
+lazy from outbox_mail.outbox.records import Outbox
+lazy from outbox_mail.outbox.stats.provider_limits import ProviderLimit
+lazy from outbox_mail.settings import Settings, load_settings
 
 Watch = Annotated[
     bool, typer.Option("--watch", "-w", help="Refresh every 2 s until Ctrl-C. With --json, print one line per refresh.")
@@ -76,8 +79,6 @@ def status(watch: Watch = False, json: options.Json = False) -> None:
     The health summary covers email and events. The counts, failures and pauses are those of email. Counts above 100,000
     are estimated and marked with ~.
     """
-    from outbox_mail.mail.outbox import MAIL
-
     print_status(MAIL, watch=watch, json=json)
 
 
@@ -87,8 +88,6 @@ def status_events(watch: Watch = False, json: options.Json = False) -> None:
     The health summary covers email and events. The counts, failures and pauses are those of event deliveries. Counts
     above 100,000 are estimated and marked with ~.
     """
-    from outbox_mail.events.outbox import EVENTS
-
     print_status(EVENTS, watch=watch, json=json)
 
 
@@ -108,7 +107,6 @@ def print_status(outbox: Outbox, *, watch: bool, json: bool) -> None:
 
 
 def _watch_status(outbox: Outbox, *, json: bool) -> None:
-    from rich.live import Live
 
     if json:
         while True:
@@ -123,10 +121,6 @@ def _watch_status(outbox: Outbox, *, json: bool) -> None:
 
 def _render_page_or_error(outbox: Outbox) -> RenderableType:
     """Render the status page. If the query fails, render an error message so that ``--watch`` keeps running."""
-    import psycopg
-
-    from outbox_mail.outbox.db.read_only import DO_NOT_RESTART, READ_ONLY, is_read_only_host_error
-
     try:
         return _render_page(_read_snapshot(outbox))
     except psycopg.OperationalError as error:
@@ -140,11 +134,6 @@ def _render_page_or_error(outbox: Outbox) -> RenderableType:
 
 
 def _read_snapshot(outbox: Outbox) -> _StatusSnapshot:
-    from outbox_mail.operations.health import assess_health
-    from outbox_mail.operations.status.overview import read_overview
-    from outbox_mail.operations.status.queue_contents import count_pending_by_account
-    from outbox_mail.operations.status.throughput import read_recent_stats
-    from outbox_mail.settings import Settings, load_settings
 
     try:
         settings = load_settings()
@@ -162,7 +151,6 @@ def _read_snapshot(outbox: Outbox) -> _StatusSnapshot:
 
 
 def _render_page(snapshot: _StatusSnapshot) -> RenderableType:
-    from rich.console import Group
 
     lines: list[RenderableType] = [build_text(snapshot.verdict.sentence, STYLES[snapshot.verdict.level])]
     lines += [build_text(f"→ {part.name}: {part.advice}") for part in snapshot.verdict.parts]
@@ -235,7 +223,6 @@ def _render_failures(overview: Overview, outbox: Outbox, unit: str) -> Iterator[
 
 
 def _render_processes(overview: Overview) -> RenderableType:
-    from outbox_mail.operations.status.processes import merge_run_records
 
     if not overview.processes:
         return build_text("No relay, worker or beat has reported.", "red")
@@ -250,7 +237,6 @@ def _render_processes(overview: Overview) -> RenderableType:
 
 
 def _render_message_counts(overview: Overview, unit: str) -> RenderableType:
-    from rich.console import Group
 
     counts = overview.counts
     rows = []
@@ -272,7 +258,6 @@ def _render_message_counts(overview: Overview, unit: str) -> RenderableType:
 
 
 def _render_holds(headings: Sequence[str], holds: Sequence[Hold], outbox: Outbox) -> RenderableType:
-    from outbox_mail.operations.holds.listing import describe_hold_target
 
     rows = []
     for hold in holds:
@@ -295,7 +280,6 @@ def _format_hold_end(hold: Hold, outbox: Outbox) -> str:
 
 
 def _render_recent_stats(stats: Sequence[RecentProviderStats]) -> RenderableType:
-    from outbox_mail.constants import RECENT_MINUTES
 
     def format_with_baseline(seconds: float | None, usually: float | None) -> str:
         if seconds is None or usually is None:

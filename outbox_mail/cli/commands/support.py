@@ -1,7 +1,5 @@
 """The ``retry``, ``resend`` and ``download`` commands."""
 
-from __future__ import annotations
-
 import secrets
 import sys
 from pathlib import Path
@@ -14,6 +12,11 @@ from outbox_mail.cli.environment import connect_database
 from outbox_mail.cli.output import create_console, escape_control_characters, print_json
 from outbox_mail.cli.parsing import get_operator_name
 from outbox_mail.errors import RefusedError
+lazy from outbox_mail.operations.filters import parse_message_id
+lazy from outbox_mail.operations.messages.downloads import download_attachment, download_eml
+lazy from outbox_mail.operations.messages.resend import resend_email
+lazy from outbox_mail.operations.messages.retry_now import RETRY_NOTICE, retry_now
+lazy from outbox_mail.settings import load_settings
 
 MessageId = Annotated[str, typer.Argument(metavar="ID", help="The message's id.")]
 
@@ -27,9 +30,6 @@ def retry(
 
     Pauses, rate limits and ordering keys still apply. An email that is scheduled with send_at cannot be sent early.
     """
-    from outbox_mail.operations.filters import parse_message_id
-    from outbox_mail.operations.messages.retry_now import RETRY_NOTICE, retry_now
-
     message_id = parse_message_id(id_)
     with connect_database() as connection:
         retry_now(connection, message_id, by=get_operator_name(by), reason=reason)
@@ -61,10 +61,6 @@ def resend(
     sensitive parameters can be sent to an address that was not among its recipients. Exits with 1 if the copy cannot be
     rendered, or if all recipients are on the suppression list. The copy keeps a send_at that is still in the future.
     """
-    from outbox_mail.operations.filters import parse_message_id
-    from outbox_mail.operations.messages.resend import resend_email
-    from outbox_mail.settings import load_settings
-
     message_id = parse_message_id(id_)
     with connect_database() as connection:
         result = resend_email(
@@ -101,10 +97,6 @@ def download(
 
     Sensitive parameters are hidden, and the download is recorded in the audit log. An existing file is never replaced.
     """
-    from outbox_mail.operations.filters import parse_message_id
-    from outbox_mail.operations.messages.downloads import download_attachment, download_eml
-    from outbox_mail.settings import load_settings
-
     message_id = parse_message_id(id_)
     settings = load_settings()
     name = get_operator_name(by)

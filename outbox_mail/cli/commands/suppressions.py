@@ -1,7 +1,5 @@
 """The ``suppressions`` commands, which manage the addresses that receive no email."""
 
-from __future__ import annotations
-
 import shlex
 import sys
 from collections import Counter
@@ -9,9 +7,11 @@ from collections.abc import Iterable
 from dataclasses import asdict
 from enum import StrEnum
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import Annotated, Any, Final
+lazy from collections.abc import Sequence
 
 import typer
+lazy from psycopg import Connection
 
 from outbox_mail.cli import options
 from outbox_mail.cli.commands.actions import confirm
@@ -22,14 +22,30 @@ from outbox_mail.cli.parsing import get_operator_name, parse_recipients, parse_t
 from outbox_mail.errors import NotFoundError, UsageError
 from outbox_mail.outbox.own_names import find_owner, to_visible_name
 from outbox_mail.text import format_quantity
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from psycopg import Connection
-
-    from outbox_mail.operations.feedback.suppression_csv import SuppressionFile
-    from outbox_mail.operations.feedback.suppressions import Suppression
+lazy from outbox_mail.config.files import read_with_size_limit
+lazy from outbox_mail.operations.feedback import suppressions
+lazy from outbox_mail.operations.feedback.suppression_csv import (
+    MAX_FILE_BYTES,
+    SuppressionFile,
+    parse_suppressions_csv,
+    write_suppressions_csv,
+)
+lazy from outbox_mail.operations.feedback.suppressions import (
+    Suppression,
+    SuppressionKind,
+    build_lookup_key,
+    explain_typos,
+    export_suppressions,
+    find_entries,
+    find_entry_keys,
+    has_account_entries,
+    iter_suppressions,
+    merge_suppressions,
+    parse_suppression_entries,
+    remove_entries,
+)
+lazy from outbox_mail.operations.filters import validate_account_name
+lazy from outbox_mail.outbox.process_registry import PROVIDERS, SUPPRESSION, read_worker_details
 
 _MAX_REPORTED_LINES: Final = 20
 _MAX_CHECKED_FOR_TYPOS: Final = 100
@@ -79,8 +95,6 @@ def list_suppressions(
     json: options.Json = False,
 ) -> None:
     """List suppressed addresses in alphabetical order."""
-    from outbox_mail.operations.feedback import suppressions
-
     filters = _parse_filters(search, kind, source, since, account)
     with connect_database() as connection:
         entries = suppressions.list_suppressions(connection, limit=limit + 1, **filters)
@@ -130,12 +144,6 @@ def add(
     json: options.Json = False,
 ) -> None:
     """Suppress addresses. If any address is invalid, nothing is added."""
-    from outbox_mail.operations.feedback.suppressions import (
-        SuppressionKind,
-        merge_suppressions,
-        parse_suppression_entries,
-    )
-
     given = parse_suppression_entries(parse_recipients(addresses), SuppressionKind(kind))
     name = get_operator_name(by)
     with connect_database() as connection:
@@ -169,13 +177,6 @@ def remove(
     Emails that failed as suppressed stay FAILED until you requeue them. Exits with 1 if nothing was removed. Warns
     about each of the first 100 addresses that are not on the list, and suggests a correction if it looks mistyped.
     """
-    from outbox_mail.operations.feedback.suppressions import (
-        build_lookup_key,
-        find_entry_keys,
-        iter_suppressions,
-        remove_entries,
-    )
-
     filters, name = _parse_filters(search, kind, source, since, None if addresses else account), get_operator_name(by)
     advice = "Pass either addresses, or any of --search, --kind, --source and --since"
     if addresses and (filters or dry_run):
@@ -237,9 +238,6 @@ def import_file(
     Opt-outs are recorded as complaints. Soft bounces, active addresses and rows of an unknown type are skipped. An
     unknown type causes exit code 1 unless --skip-invalid is set. The limit is 250 MB.
     """
-    from outbox_mail.operations.feedback.suppression_csv import parse_suppressions_csv
-    from outbox_mail.operations.feedback.suppressions import SuppressionKind, merge_suppressions
-
     default_kind = SuppressionKind(kind) if kind else None
     parsed = parse_suppressions_csv(_read_file(file), default_kind=default_kind, column=column)
     for line, problem in parsed.invalid[:_MAX_REPORTED_LINES]:
@@ -296,9 +294,6 @@ def export(*, by: options.OperatorName = None, reason: options.OptionalReason = 
 
     If some entries apply to one account only, the file has the column account, which import reads.
     """
-    from outbox_mail.operations.feedback.suppression_csv import write_suppressions_csv
-    from outbox_mail.operations.feedback.suppressions import export_suppressions, has_account_entries
-
     with connect_database() as connection:
         entries = export_suppressions(connection, by=get_operator_name(by), reason=reason)
         # A legacy encoding could not represent every address. Excel needs the byte order mark to detect UTF-8.
@@ -319,7 +314,6 @@ def _require_single_account(keys: Iterable[str], account: str | None) -> None:
 
 
 def _parse_account(account: str | None) -> str | None:
-    from outbox_mail.operations.filters import validate_account_name
 
     validate_account_name(account)
     return account
@@ -342,8 +336,6 @@ def _parse_filters(
 
 
 def _read_file(path: Path) -> bytes:
-    from outbox_mail.config.files import read_with_size_limit
-    from outbox_mail.operations.feedback.suppression_csv import MAX_FILE_BYTES
 
     try:
         if str(path) == "-":
@@ -358,8 +350,6 @@ def _read_file(path: Path) -> bytes:
 
 def _list_shared_entries(connection: Connection[Any], filters: dict[str, Any]) -> list[Suppression]:
     """Return the first entries for all accounts that match every filter except the account."""
-    from outbox_mail.operations.feedback import suppressions
-
     filters = {**filters, "account": None, "only_shared": True}
     return suppressions.list_suppressions(connection, limit=_MAX_SHARED_ENTRIES_NAMED + 1, **filters)
 
@@ -370,8 +360,6 @@ def _describe_shared_entry(entry: Suppression) -> str:
 
 def _report_shared_entries(connection: Connection[Any], shared: Sequence[Suppression]) -> None:
     """Name the entries that ``--account`` does not remove, each with the command that does."""
-    from outbox_mail.operations.feedback.suppressions import find_entries
-
     if not shared:
         return
     named = shared[:_MAX_SHARED_ENTRIES_NAMED]
@@ -390,8 +378,6 @@ def _report_shared_entries(connection: Connection[Any], shared: Sequence[Suppres
 
 def _explain_removal(connection: Connection[Any], found: set[str], missing: set[str], account: str | None) -> None:
     """Warn about the addresses that are still suppressed for the account, and about those that are not on the list."""
-    from outbox_mail.operations.feedback.suppressions import explain_typos, find_entries
-
     remaining = find_entries(connection, found | missing) if account else []
     shared = [each for each in remaining if each.account is None]
     _report_shared_entries(connection, shared)
@@ -443,8 +429,6 @@ def _report_type_columns(parsed: SuppressionFile, kind: KindChoice | None) -> No
 
 def _warn_if_not_enforced(connection: Connection[Any]) -> None:
     """Print a warning if no email worker applies the list. If none is running, the local setting decides."""
-    from outbox_mail.outbox.process_registry import PROVIDERS, SUPPRESSION, read_worker_details
-
     email_workers = [details for details in read_worker_details(connection).values() if details.get(PROVIDERS)]
     if email_workers:
         is_enforced = any(details.get(SUPPRESSION) for details in email_workers)

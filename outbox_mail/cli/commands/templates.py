@@ -1,14 +1,15 @@
 """The ``outbox-mail templates`` commands."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from dataclasses import asdict
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
+lazy from collections.abc import Mapping
 
 import typer
+lazy import psycopg
+lazy from rich.text import Text
 
 from outbox_mail.cli import options
 from outbox_mail.cli.environment import (
@@ -32,15 +33,19 @@ from outbox_mail.cli.parsing import get_operator_name
 from outbox_mail.config.django_project import is_django_project
 from outbox_mail.errors import ConfigurationError, OutboxMailError
 from outbox_mail.text import format_quantity
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
-    from rich.text import Text
-
-    from outbox_mail.operations.templates.lint_findings import LintFinding
-    from outbox_mail.operations.templates.provider_support import ProviderSupport
-    from outbox_mail.operations.templates.versions import PushResult, StoredVersion
+lazy from outbox_mail.mail.providers.config import parse_provider_url, read_providers_file
+lazy from outbox_mail.mail.secrets.keys import SETTING, parse_encryption_keys
+lazy from outbox_mail.mail.templates import Templates
+lazy from outbox_mail.mail.templates.storage.database_source import DatabaseSource
+lazy from outbox_mail.mail.templates.storage.django_folders import exclude_django_templates
+lazy from outbox_mail.mail.templates.storage.layout import find_layout_problem
+lazy from outbox_mail.mail.templates.storage.sources import DATABASE, EMPTY_SOURCE, InMemoryPath
+lazy from outbox_mail.operations.templates import versions
+lazy from outbox_mail.operations.templates.lint import check_templates
+lazy from outbox_mail.operations.templates.lint_findings import LintFinding
+lazy from outbox_mail.operations.templates.pending_emails import render_pending_emails
+lazy from outbox_mail.operations.templates.provider_support import ProviderSupport
+lazy from outbox_mail.operations.templates.versions import PushResult, StoredVersion, explain_unused_versions
 
 
 def check(
@@ -58,12 +63,6 @@ def check(
     bodies, and features that the provider lacks. Needs no database or network and sends nothing. Exits with 1 if there
     is an error, and with 2 if there are no templates.
     """
-    from outbox_mail.mail.templates import Templates
-    from outbox_mail.mail.templates.storage.django_folders import exclude_django_templates
-    from outbox_mail.mail.templates.storage.layout import find_layout_problem
-    from outbox_mail.mail.templates.storage.sources import EMPTY_SOURCE
-    from outbox_mail.operations.templates.lint import check_templates
-
     sources = open_template_sources()
     templates = Templates(sources, default_locale=read_default_locale())
     sender = read_setting("OUTBOX_MAIL_DEFAULT_SENDER") or "check@example.com"
@@ -92,9 +91,6 @@ def check(
 
 def _load_provider_support() -> ProviderSupport | None:
     """Return the configured providers, or None if there are none or this environment lacks what they need."""
-    from outbox_mail.mail.providers.config import parse_provider_url, read_providers_file
-    from outbox_mail.operations.templates.provider_support import ProviderSupport
-
     try:
         file = read_setting("OUTBOX_MAIL_PROVIDERS")
         if file:
@@ -154,8 +150,6 @@ def push(
     If any template does not compile, nothing is changed. Warns if sampled pending emails would fail, or if
     OUTBOX_MAIL_TEMPLATES does not select a template. Exits with 1 if files before database: override every pushed one.
     """
-    from outbox_mail.operations.templates import versions
-
     others = open_template_sources(stored=False, missing=True)
     with connect_database() as connection:
         done = versions.push_templates(
@@ -176,14 +170,6 @@ def _warn_about_pending_emails(locations: Sequence[str]) -> None:
 
 def _check_pending_emails(locations: Sequence[str]) -> list[str]:
     """Return warnings about the pending emails that the active templates cannot render."""
-    import psycopg
-
-    from outbox_mail.mail.secrets.keys import SETTING, parse_encryption_keys
-    from outbox_mail.mail.templates import Templates
-    from outbox_mail.mail.templates.storage.database_source import DatabaseSource
-    from outbox_mail.mail.templates.storage.sources import DATABASE, InMemoryPath
-    from outbox_mail.operations.templates.pending_emails import render_pending_emails
-
     try:
         sources = open_template_sources(missing=True)
         # Workers may have templates that this machine lacks. Without database:, the local ones only supply layouts.
@@ -217,8 +203,6 @@ def activate(
     Pending emails also use this version. Warns if sampled ones would fail, or if OUTBOX_MAIL_TEMPLATES does not
     select the stored template, and exits with 1 if a source that it lists before database: overrides it.
     """
-    from outbox_mail.operations.templates import versions
-
     others = open_template_sources(stored=False, missing=True)
     with connect_database() as connection:
         done = versions.activate_template_version(
@@ -233,9 +217,6 @@ def activate(
 
 def _are_all_overridden(names: Sequence[str], locations: Sequence[str], *, pushed_folder: Path | None = None) -> bool:
     """Return whether the sources before the database have all of these templates, so that no email changes."""
-    from outbox_mail.mail.templates.storage.sources import DATABASE
-    from outbox_mail.operations.templates.versions import explain_unused_versions
-
     # Sources without the database may be those of a checkout or a CI job, which say nothing about the workers.
     if not names or DATABASE not in locations:
         return False
@@ -250,8 +231,6 @@ def _are_all_overridden(names: Sequence[str], locations: Sequence[str], *, pushe
 
 def list_(json: options.Json = False) -> None:
     """List the active templates and layouts in the database."""
-    from outbox_mail.operations.templates import versions
-
     with connect_database() as connection:
         stored = versions.list_active_versions(connection)
     if stored or json:
@@ -265,8 +244,6 @@ def list_(json: options.Json = False) -> None:
 
 def history(name: Name, json: options.Json = False) -> None:
     """List the stored versions of a template, newest first."""
-    from outbox_mail.operations.templates import versions
-
     with connect_database() as connection:
         stored = versions.list_template_versions(connection, name)
     _print_versions(stored, json=json)
@@ -301,7 +278,6 @@ def _format_state(version: StoredVersion, unused: Mapping[str, str]) -> Text:
 
 
 def _print_versions(versions: Sequence[StoredVersion], *, json: bool) -> None:
-    from outbox_mail.operations.templates.versions import explain_unused_versions
 
     unused = explain_unused_versions([item.name for item in versions], read_configured_template_locations())
     _warn_about_unused(unused)

@@ -1,7 +1,5 @@
 """Parses the emails that the SMTP server accepted, for display."""
 
-from __future__ import annotations
-
 import base64
 import re
 from collections.abc import Sequence

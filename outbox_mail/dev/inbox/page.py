@@ -1,7 +1,5 @@
 """The mail viewer's HTTP server, which displays received emails on 127.0.0.1."""
 
-from __future__ import annotations
-
 import re
 import threading
 from collections.abc import Callable, Sequence

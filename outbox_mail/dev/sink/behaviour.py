@@ -1,7 +1,5 @@
 """Configuration of the fake SMTP server's extensions, rejections and faults."""
 
-from __future__ import annotations
-
 import ssl
 import threading
 from collections import Counter
@@ -144,8 +142,6 @@ class SinkBehaviour:
         with self._lock:
             return next((fault for fault in self.faults if fault.at is step and fault.strikes()), None)
 
-    fault_at = find_fault  # Alias for compatibility with 0.2.
-
     def reply_to(self, recipient: str) -> bytes:
         """Return the reply to a RCPT command for ``recipient``."""
         if recipient in self.replies:
@@ -168,10 +164,6 @@ class SinkBehaviour:
         """Whether clients must authenticate before sending."""
         return bool(self.credentials or self.knows_token)
 
-    asks_for_login = requires_authentication  # Alias for compatibility with 0.2.
-
     def supports_extension(self, keyword: str) -> bool:
         """Return whether the server advertises an extension."""
         return any(extension.split(" ")[0] == keyword for extension in self.extensions)
-
-    offers = supports_extension  # Alias for compatibility with 0.2.

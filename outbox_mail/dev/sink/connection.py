@@ -1,7 +1,5 @@
 """A strict SMTP session handler that records the client's protocol violations."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import re
@@ -113,7 +111,7 @@ class Connection:
                 ):
                     continue
                 await command(line)
-        except (_SessionClosedError, ConnectionError, OSError):
+        except _SessionClosedError, ConnectionError, OSError:
             pass
         finally:
             self._writer.close()

@@ -1,7 +1,5 @@
 """The fake SMTP server, which runs in a background thread and records accepted emails."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib
@@ -143,7 +141,6 @@ class Sink:
 
     def drop_connections(self, last_words: bytes = b"") -> None:
         """Close all open connections to simulate an idle timeout. Any bytes in ``last_words`` are sent first."""
-
         done = threading.Event()
 
         def drop() -> None:
@@ -191,8 +188,6 @@ class Sink:
         with self._changed:
             self._violations.append(what)
 
-    violate = record_violation  # Alias for compatibility with 0.2.
-
     def reserve_connection_slot(self, connection: Connection) -> bool:
         """Reserve a slot for ``connection`` until it closes. Return False if the connection limit is reached."""
         if connection in self.placed:
@@ -201,8 +196,6 @@ class Sink:
             return False
         self.placed.add(connection)
         return True
-
-    take_place = reserve_connection_slot  # Alias for compatibility with 0.2.
 
     def find_refusal(self, connection: Connection, recipients: list[str]) -> bytes | None:  # noqa: ARG002
         """Return the reply with which to refuse an email that has been received in full, or None to accept it.

@@ -1,7 +1,5 @@
 """Validates the settings that a tenant typed, and applies them to an HTTP destination's configuration."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Final

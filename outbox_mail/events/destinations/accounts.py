@@ -1,14 +1,12 @@
 """Gives each account its own name, limits, session and settings at the destinations with ``per_account = true``."""
 
-from __future__ import annotations
-
 import math
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from outbox_mail.errors import DeliveryError, ProviderError, copy_error
 from outbox_mail.events.account_settings import DestinationAccount
@@ -21,18 +19,15 @@ from outbox_mail.outbox.deliver.account_lookups import AccountLookups, Unavailab
 from outbox_mail.outbox.deliver.account_providers import AccountProvider, build_unavailable_error
 from outbox_mail.outbox.deliver.provider import Deadline, Provider, SendResult
 from outbox_mail.outbox.limits.rate_limits import SendLimit
+lazy from outbox_mail.events.destinations.account_http import AccountHttp
 
-if TYPE_CHECKING:
-    from outbox_mail.events.destinations.account_http import AccountHttp
-
-T = TypeVar("T")
 SettingsFunction = Callable[[str], object]
 
 _IDLE_SECONDS: Final = 3600.0
 """The time without an event after which an account's session is forgotten. APIs limit how often one may log in."""
 
 
-def copy_for_account(destination: T, account: str | None, own: AccountHttp | None = None) -> T:
+def copy_for_account[T](destination: T, account: str | None, own: AccountHttp | None = None) -> T:
     """Return a copy of a destination with a new login session, or the destination itself if it cannot log in.
 
     ``own`` supplies the account's settings, and raises ``ProviderError`` if they are invalid.
@@ -70,8 +65,6 @@ class EventAccountClient:
         account: str | None,
         settings: DestinationAccount | UnavailableAccount,
     ) -> None:
-        # The HTTP client needs the http extra, which a service without HTTP destinations may lack.
-        from outbox_mail.events.destinations.account_http import AccountHttp  # noqa: PLC0415
 
         self.settings: DestinationAccount | UnavailableAccount | None = settings
         self.created_at = time.monotonic()

@@ -1,7 +1,5 @@
 """The RabbitMQ destination. An event counts as delivered once the broker confirms it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
@@ -189,7 +187,7 @@ class _AmqpSession:
         except TimeoutError:
             # A message that was in flight when the connection was blocked may still be confirmed at any time.
             return self._blocked or not self._was_blocked
-        except (AMQPError, OSError):
+        except AMQPError, OSError:
             return False
 
     def disconnect(self) -> None:

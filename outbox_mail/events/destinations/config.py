@@ -1,7 +1,5 @@
 """Parses the destinations file, which defines subscriptions, rate limits and maintenance windows."""
 
-from __future__ import annotations
-
 import difflib
 import os
 import re

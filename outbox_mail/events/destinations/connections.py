@@ -1,7 +1,5 @@
 """Connection pooling for RabbitMQ and Redis destinations, with socket operations that time out at the send deadline."""
 
-from __future__ import annotations
-
 import re
 import socket
 import ssl
@@ -10,7 +8,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
-from typing import Final, Generic, Protocol, TypeVar
+from typing import Final, Protocol
 from urllib.parse import unquote, urlsplit
 
 from outbox_mail.config.toml_table import TomlKeys
@@ -116,7 +114,7 @@ class BrokerSocket:
         try:
             # Cap the read size: data from a server that is not a broker may be parsed as a huge frame length.
             return self._socket.recv(min(size, _CHUNK_BYTES))
-        except (BlockingIOError, ssl.SSLWantReadError):
+        except BlockingIOError, ssl.SSLWantReadError:
             raise TimeoutError("no data is available to read from the socket yet") from None
 
     def sendall(self, data: bytes | memoryview) -> None:
@@ -219,11 +217,7 @@ class BrokerSession(Protocol):
         """Close the connection gracefully, without waiting for a response."""
 
 
-S = TypeVar("S", bound=BrokerSession)
-_Item = TypeVar("_Item")
-
-
-class BrokerSessionPool(Generic[S]):
+class BrokerSessionPool[S: BrokerSession]:
     """A thread-safe pool of broker connections that opens a new connection whenever none is idle."""
 
     def __init__(self, connect: Callable[[Deadline], S]) -> None:
@@ -262,7 +256,7 @@ class BrokerSessionPool(Generic[S]):
         return None
 
 
-def drain_idle(idle: deque[_Item]) -> Iterator[_Item]:
+def drain_idle[Item](idle: deque[Item]) -> Iterator[Item]:
     """Remove and yield idle connections, newest first. Other threads may take from the same pool."""
     with suppress(IndexError):
         while True:

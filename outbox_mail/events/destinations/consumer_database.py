@@ -1,7 +1,5 @@
 """Calls a consumer in a database transaction, and verifies that the transaction committed."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

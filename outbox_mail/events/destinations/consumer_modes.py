@@ -1,14 +1,14 @@
 """Adapters that let the same code call a consumer in either a synchronous or an asynchronous transaction."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import os
 import threading
 from collections.abc import AsyncIterator, Coroutine
 from contextlib import asynccontextmanager, suppress
-from typing import Any, Final, TypeVar
+from typing import Any, Final
+
+lazy from asgiref.sync import async_to_sync
 
 from outbox_mail.errors import ErrorClass, ProviderError
 from outbox_mail.events.inbox_store import (
@@ -19,8 +19,6 @@ from outbox_mail.events.inbox_store import (
 )
 from outbox_mail.outbox.deliver.provider import Deadline
 from outbox_mail.outbox.write.drivers import Rows, Statement, make_statement_runner, run_statement_async
-
-T = TypeVar("T")
 
 CANCEL_GRACE_SECONDS: Final = 0.4
 """How long after the deadline an async consumer is cancelled. The delay lets a running SQL statement time out first."""
@@ -36,7 +34,7 @@ class SyncTransactionAdapter:
     The methods are coroutines only to match ``AsyncTransactionAdapter``; they never suspend.
     """
 
-    def run_coroutine(self, work: Coroutine[Any, Any, T]) -> T:
+    def run_coroutine[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Run the coroutine in the current thread, without an event loop, and return its result.
 
         The coroutine can therefore call sync-only code, such as the Django ORM. Raises ``RuntimeError`` if it suspends.
@@ -83,8 +81,6 @@ class SyncTransactionAdapter:
         if not inspect.isawaitable(result):
             _reject_generator(result)
         elif hasattr(handle, "vendor"):
-            from asgiref.sync import async_to_sync  # noqa: PLC0415 - installed with Django
-
             # Django's async ORM then runs its queries in this thread, which owns the transaction.
             async_to_sync(resolve)()
         else:
@@ -94,7 +90,7 @@ class SyncTransactionAdapter:
 class AsyncTransactionAdapter:
     """Runs a consumer's transaction on an asynchronous connection, on the shared event loop."""
 
-    def run_coroutine(self, work: Coroutine[Any, Any, T]) -> T:
+    def run_coroutine[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Run the coroutine on the shared event loop, wait for it to finish and return its result."""
         return run_on_shared_loop(work)
 
@@ -137,7 +133,7 @@ def select_transaction_adapter(transaction: object) -> Mode:
     return SyncTransactionAdapter() if hasattr(transaction, "__enter__") else AsyncTransactionAdapter()
 
 
-def run_on_shared_loop(coroutine: Coroutine[Any, Any, T]) -> T:
+def run_on_shared_loop[T](coroutine: Coroutine[Any, Any, T]) -> T:
     """Run the coroutine on the event loop of this process, wait for it to finish and return its result.
 
     All consumers share one loop, because async engines and HTTP clients are bound to the loop that first used them.

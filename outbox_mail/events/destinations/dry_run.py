@@ -1,7 +1,5 @@
 """A no-op destination that replaces configured destinations in a dry run."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from outbox_mail.events.destinations.base import DestinationCapabilities

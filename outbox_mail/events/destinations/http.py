@@ -3,13 +3,10 @@
 The request format is described in docs/reference/event-format.md.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from copy import copy
-from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import Any, Final, Self
 
 from outbox_mail.config.toml_table import TomlKeys, prefix_errors
 from outbox_mail.errors import ConfigurationError
@@ -28,10 +25,8 @@ from outbox_mail.events.signing import sign, validate_signing_secret
 from outbox_mail.net.http.client import HttpClient
 from outbox_mail.outbox.deliver.pre_send_errors import translate_pre_send_errors
 from outbox_mail.outbox.deliver.provider import Deadline, SendResult
-
-if TYPE_CHECKING:
-    from outbox_mail.events.destinations.account_http import AccountHttp
-    from outbox_mail.events.destinations.api.session import ApiSession
+lazy from outbox_mail.events.destinations.account_http import AccountHttp
+lazy from outbox_mail.events.destinations.api.session import ApiSession, read_login
 
 __all__ = ["STATUSES", "HttpDestination"]
 
@@ -51,7 +46,7 @@ class HttpDestination:
         client: HttpClient,
         *,
         secrets: Sequence[str] = (),
-        headers: Mapping[str, str] = MappingProxyType({}),
+        headers: Mapping[str, str] = frozendict(),
         hidden: Iterable[str] = (),
         accept_statuses: Collection[int] = (),
         session: ApiSession | None = None,
@@ -75,9 +70,6 @@ class HttpDestination:
         secrets, accept_statuses = _read_secrets(keys), _read_accept_statuses(keys)
         session = None
         if keys.text("login", "") or config.tokens:
-            # Imported lazily, because other webhooks do not need httpx.
-            from outbox_mail.events.destinations.api.session import ApiSession, read_login  # noqa: PLC0415
-
             session = ApiSession(name, config, read_login(TomlKeys(table, environment)))
         keys.reject_unknown()
         # Checked last, because an unknown key may mean that the destination was not meant to be a webhook.

@@ -1,7 +1,5 @@
 """Read the connection and authentication keys that webhook and API destinations share."""
 
-from __future__ import annotations
-
 import base64
 import json
 import re

@@ -1,7 +1,5 @@
 """Find and mask the credentials in the URLs, headers and bodies that webhook and API destinations handle."""
 
-from __future__ import annotations
-
 import base64
 import json
 import re

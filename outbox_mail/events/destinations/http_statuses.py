@@ -1,7 +1,5 @@
 """Classify the HTTP error statuses that event destinations return."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from http import HTTPStatus
 from typing import Final

@@ -1,7 +1,5 @@
 """The Kafka destination. An event counts as delivered once all in-sync replicas have acknowledged it."""
 
-from __future__ import annotations
-
 import re
 import ssl
 from collections import deque

@@ -1,7 +1,5 @@
 """A Kafka producer that publishes one record at a time within a deadline, and classifies its failures."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import deque

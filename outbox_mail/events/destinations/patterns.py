@@ -1,7 +1,5 @@
 """Event type patterns for subscriptions, such as ``order.*``, ``stock.moved`` and ``*``."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import Final

@@ -1,7 +1,5 @@
 """A destination that delivers events by calling a Python function inside a transaction on the consumer's database."""
 
-from __future__ import annotations
-
 import logging
 import time
 import traceback

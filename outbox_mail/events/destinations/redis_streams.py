@@ -1,7 +1,5 @@
 """The Redis Streams destination, which also works with Valkey."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Any, ClassVar, Final, Self

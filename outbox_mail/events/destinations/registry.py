@@ -1,7 +1,5 @@
 """Builds destinations from their configuration. Each destination type is imported on demand."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from importlib.metadata import entry_points
@@ -75,7 +73,7 @@ def is_local_destination(table: Mapping[str, Any], environment: Mapping[str, str
         urls = [urlsplit(TomlKeys(table, environment).text("url"))]
         if isinstance(oauth := table.get("oauth"), Mapping):
             urls.append(urlsplit(TomlKeys(oauth, environment).text("token_url")))
-    except (ConfigurationError, ValueError):
+    except ConfigurationError, ValueError:
         return False  # Reported when the destination is built.
     # In a plug-in's URL, the host could mean anything.
     return not (table.get("proxy") or table.get("brokers")) and all(

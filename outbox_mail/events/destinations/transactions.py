@@ -1,7 +1,5 @@
 """Pooled connections and transactions for a consumer's database."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections import deque

@@ -1,7 +1,5 @@
 """Converts events to their latest schema version before sending, for receivers that cannot do so themselves."""
 
-from __future__ import annotations
-
 import logging
 from copy import copy
 from dataclasses import replace

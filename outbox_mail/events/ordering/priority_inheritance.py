@@ -3,8 +3,6 @@
 A raised delivery that must wait in turn is parked at its new priority, so the next run follows the chain further.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Any, Final, NamedTuple
 from uuid import UUID

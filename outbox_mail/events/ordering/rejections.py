@@ -1,7 +1,5 @@
 """Tells a rejected delivery, which a correction may pass, from one that is merely waiting."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from contextlib import suppress
 from graphlib import CycleError, TopologicalSorter

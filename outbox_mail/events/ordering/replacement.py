@@ -5,8 +5,6 @@ waited for that delivery waits for the replacement. Its ``is_replacing`` flag st
 is ahead of it, because that one may yet be rejected. The relay sweeps the flagged deliveries a page at a time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final
 from uuid import UUID

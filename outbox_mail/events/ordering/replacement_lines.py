@@ -1,7 +1,5 @@
 """Finds the lines in which a replacement can act, and reads no more of a long line than the plan needs."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass

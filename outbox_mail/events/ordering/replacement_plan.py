@@ -13,8 +13,6 @@ Under rule 4, an outage turns 100 stock levels into one request, or into two for
 last are then both rejected, the record needs a correction, even if a replaced event between them was valid.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Finds the waits for related entities that cannot end by themselves."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from graphlib import CycleError, TopologicalSorter
 from itertools import pairwise

@@ -8,8 +8,6 @@ The value is only a hint. The poll and the claim check the order themselves, so 
 until the sweep corrects it, but cannot send it early.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from itertools import islice
 from typing import Any, Final, NamedTuple

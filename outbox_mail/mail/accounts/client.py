@@ -1,7 +1,5 @@
 """Wraps an account's provider, so that its errors suit a tenant and contain no credentials."""
 
-from __future__ import annotations
-
 import math
 import re
 import threading

@@ -4,8 +4,6 @@ Providers are never created from a URL here, because URL options can read the wo
 not quote an invalid value, which may be a password in the wrong field.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 import ssl
@@ -35,6 +33,8 @@ from outbox_mail.outbox.deliver.account_logins import LoginGate, LoginGateFactor
 from outbox_mail.outbox.deliver.account_lookups import UnavailableAccount, compute_checksum
 from outbox_mail.outbox.deliver.account_providers import build_invalid_settings_error, build_unavailable_error
 from outbox_mail.outbox.limits.rate_limits import SendLimit, parse_send_limit
+lazy from outbox_mail.mail.providers import mailgun, sparkpost
+lazy from outbox_mail.mail.providers.ses import REGION
 
 _log: Final = logging.getLogger(__name__)
 
@@ -133,8 +133,6 @@ class ClientFactory:
         provider_class = load_provider_class(name)
         arguments = {}
         if name == "ses":
-            from outbox_mail.mail.providers.ses import REGION  # noqa: PLC0415 - requires an optional extra
-
             region = _require(settings.region, REGION.pattern, "the region", "Use a name such as eu-west-1")
             # Without an access key id, the provider would use the worker's own AWS credentials.
             key_id = _require(settings.access_key_id, r"\w{1,128}", "the access key id", _COPY_AGAIN)
@@ -154,8 +152,6 @@ class ClientFactory:
 
 def _list_regions(name: str, default_url: str) -> Mapping[str, str]:
     """Return the URL of each region, with the default first. The result is empty if the provider has one host."""
-    from outbox_mail.mail.providers import mailgun, sparkpost  # noqa: PLC0415 - requires an optional extra
-
     regions = {
         "mailgun": mailgun.API_URLS,
         "sendgrid": {"us": default_url, "eu": "https://api.eu.sendgrid.com"},

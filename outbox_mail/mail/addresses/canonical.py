@@ -1,7 +1,5 @@
 """Normalize the email addresses that an application passes as strings, objects or (name, address) pairs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from email import headerregistry
 from functools import lru_cache

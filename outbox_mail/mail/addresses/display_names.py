@@ -1,7 +1,5 @@
 """Turn whatever a customer typed as their name into a display name that is safe to store and send."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from typing import Final

@@ -1,7 +1,5 @@
 """Format a list of mailboxes as an address header."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from outbox_mail.mail.addresses.mailbox import Mailbox

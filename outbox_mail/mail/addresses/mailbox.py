@@ -1,10 +1,10 @@
 """The ``Mailbox`` class, which formats an email address for the database, for headers and for the SMTP envelope."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from typing import Final
+
+lazy import idna
 
 from outbox_mail.mail.headers.encoded_words import encode_words
 
@@ -45,7 +45,6 @@ class Mailbox:
         """The domain in ASCII, with any non-ASCII labels converted to punycode (IDNA 2008)."""
         if self.domain.isascii():
             return self.domain
-        import idna  # noqa: PLC0415 - only for international domains
 
         return idna.encode(self.domain).decode()
 
@@ -72,8 +71,6 @@ class Mailbox:
         """
         return " ".join(self.tokenize_header(0))
 
-    header = format_header  # Alias for compatibility with 0.2.
-
     def tokenize_header(self, column: int) -> list[str]:
         """Split the formatted address into tokens for header folding (line wrapping).
 
@@ -84,8 +81,6 @@ class Mailbox:
         tokens = _encode_display_name(self.display_name, column)
         tokens.append(f"<{self.envelope}>")
         return tokens
-
-    header_tokens = tokenize_header  # Alias for compatibility with 0.2.
 
 
 def format_mailbox(name: str, address: str) -> str:

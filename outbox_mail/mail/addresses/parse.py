@@ -15,11 +15,11 @@ Accepted input:
   not checked.
 """
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from typing import Final
+
+lazy import email_validator
 
 from outbox_mail.mail.addresses.mailbox import Mailbox, MailboxError
 from outbox_mail.mail.headers.encoded_words import ENCODED_WORD, decode_words
@@ -163,7 +163,6 @@ def _validate_address(address: str, name: str) -> Mailbox:
     if not raw_domain.isascii():
         _raise_if_domain_invalid(describe_ambiguous_capital_i(raw_domain))
         address = f"{raw}{at}{lowercase_domain(raw_domain)}"
-    import email_validator  # noqa: PLC0415 - compiling its patterns takes 30 ms, and most addresses are plain
 
     reserved = _find_reserved_suffix(address, email_validator.SPECIAL_USE_DOMAIN_NAMES)
     kept = len(address) - len(reserved)

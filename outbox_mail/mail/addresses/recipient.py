@@ -1,7 +1,5 @@
 """The ``Recipient`` class, which applications pass to ``enqueue()`` to address an email to someone by name."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from outbox_mail.mail.addresses.display_names import clean_display_name

@@ -8,8 +8,6 @@ An archived email keeps its files in the database, but not those in a store. The
 attachments, so a run reads it once for all of its files, and only if it has any.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """An attachment loaded into memory for composing an email."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 

@@ -1,7 +1,5 @@
 """References to the files in the ``email_outbox_files`` table."""
 
-from __future__ import annotations
-
 from uuid import UUID
 
 DATABASE_REF_PREFIX = "database://attachments/"

@@ -1,7 +1,5 @@
 """The attachment store in the ``email_outbox_files`` table, which needs no setting."""
 
-from __future__ import annotations
-
 import io
 import time
 from collections.abc import Callable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """Parse a row's ``attachments`` column, which is untrusted because any client can insert rows with raw SQL."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Read a file of a local attachment store within a size limit and a timeout."""
 
-from __future__ import annotations
-
 import io
 import os
 import stat

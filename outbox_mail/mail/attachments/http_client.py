@@ -3,8 +3,6 @@
 Blocking these redirects prevents server-side request forgery (SSRF) against the workers' private network.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import aiohttp

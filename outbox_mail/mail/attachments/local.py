@@ -1,7 +1,5 @@
 """A local attachment store that paths and symbolic links cannot escape."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os
@@ -95,7 +93,7 @@ class LocalFolder:
             for _ in range(_MAX_REOPENS):
                 try:
                     return self._open_resolved(*resolved)
-                except (FileNotFoundError, FolderNotFoundError):
+                except FileNotFoundError, FolderNotFoundError:
                     # A volume update swaps a link and then deletes its previous target.
                     previous, resolved = resolved, self._resolve_links(parts)
                     if resolved == previous:
@@ -107,7 +105,7 @@ class LocalFolder:
         root = os.path.realpath(self._path)
         try:
             target = Path(os.path.realpath(Path(root, *parts)))
-        except (OSError, RecursionError):  # A link was removed meanwhile, or the chain of links is too long.
+        except OSError, RecursionError:  # A link was removed meanwhile, or the chain of links is too long.
             return root, parts
         if not target.is_relative_to(root):
             raise build_symlink_error()
@@ -136,7 +134,7 @@ class LocalFolder:
     def _open_parent(self, parts: tuple[str, ...], root: str | None = None) -> Iterator[int]:
         try:
             folder = os.open(root or self._path, _FOLDER_FLAGS)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             raise FolderNotFoundError from None
         try:
             # Opening one component at a time keeps a symlink from being swapped in after the path was validated.

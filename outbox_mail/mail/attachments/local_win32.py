@@ -1,7 +1,5 @@
 """A local attachment store for Windows, which cannot open a file relative to a folder's descriptor."""
 
-from __future__ import annotations
-
 import os
 import re
 import secrets

@@ -1,7 +1,5 @@
 """Write and list the attachment files that the outbox manages. Their names encode their creation time."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from datetime import UTC, datetime

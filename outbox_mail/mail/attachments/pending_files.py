@@ -1,7 +1,5 @@
 """Writes the attachments that have no store to ``email_outbox_files``, in the statement that inserts their emails."""
 
-from __future__ import annotations
-
 import json
 from base64 import b64encode
 from collections.abc import Generator, Sequence

@@ -1,7 +1,5 @@
 """Limit the concurrent reads from an attachment store, so that a store that hangs cannot occupy every thread."""
 
-from __future__ import annotations
-
 import math
 import threading
 import time
@@ -42,7 +40,7 @@ class ReadSlots:
         try:
             yield
             has_responded = True
-        except (FileNotFoundError, FileTooLargeError):
+        except FileNotFoundError, FileTooLargeError:
             has_responded = True
             raise
         finally:

@@ -1,7 +1,5 @@
 """The ``Attachment`` class, which applications pass to ``enqueue()`` to attach a file to an email."""
 
-from __future__ import annotations
-
 import io
 from dataclasses import dataclass, field, fields, replace
 from itertools import zip_longest

@@ -1,7 +1,5 @@
 """An attachment store backed by fsspec: object storage, FTP, SFTP, WebDAV or process memory."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable
 from http import HTTPStatus
@@ -13,6 +11,7 @@ from fsspec.asyn import AsyncFileSystem, sync
 from outbox_mail.errors import AttachmentError
 from outbox_mail.mail.attachments.storage_ref import StorageRef
 from outbox_mail.mail.attachments.store_interface import FileTooLargeError
+lazy from outbox_mail.mail.attachments.http_client import create_http_client
 
 REQUEST_TIMEOUT_SECONDS: Final = 10.0
 """The timeout for periodic jobs to look up or remove one file."""
@@ -49,8 +48,6 @@ class RemoteFolder:
         self._ref = ref
         self._options: dict[str, Any] = {}
         if ref.scheme in _HTTP_SCHEMES:
-            from outbox_mail.mail.attachments.http_client import create_http_client  # noqa: PLC0415 - needs aiohttp
-
             self._options["get_client"] = create_http_client
 
     def read(self, parts: tuple[str, ...], max_bytes: int, timeout_seconds: float | None) -> bytes:

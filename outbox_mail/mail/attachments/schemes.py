@@ -1,13 +1,12 @@
 """Select the store implementation for a storage reference's scheme."""
 
-from __future__ import annotations
-
 import sys
 
 from outbox_mail.config.extras import describe_missing_extras, find_missing_extras
 from outbox_mail.config.platforms import url_path_to_file_path
 from outbox_mail.mail.attachments.storage_ref import StorageRef
 from outbox_mail.mail.attachments.store_interface import StorageFolder
+lazy from outbox_mail.mail.attachments.remote import RemoteFolder
 
 
 def open_storage_folder(ref: StorageRef) -> StorageFolder:
@@ -24,6 +23,5 @@ def open_storage_folder(ref: StorageRef) -> StorageFolder:
         return LocalFolder(url_path_to_file_path("/" + "/".join(ref.parts)))
     if ref.scheme == "s3" and (missing := find_missing_extras("s3")):
         raise ImportError(describe_missing_extras("this store", missing))
-    from outbox_mail.mail.attachments.remote import RemoteFolder  # noqa: PLC0415 - needs fsspec
 
     return RemoteFolder(ref)

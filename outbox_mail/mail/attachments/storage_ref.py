@@ -1,7 +1,5 @@
 """Parse and validate attachment locations such as ``file:///folder/name`` and ``s3://bucket/folder/name``."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from typing import Final, Self

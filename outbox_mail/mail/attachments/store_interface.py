@@ -1,7 +1,5 @@
 """The interfaces of attachment stores."""
 
-from __future__ import annotations
-
 from typing import BinaryIO, NoReturn, Protocol
 
 from outbox_mail.errors import AttachmentError, ErrorClass

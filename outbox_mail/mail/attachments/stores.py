@@ -1,7 +1,5 @@
 """Read and delete attachment files, allowing access only to the database and the configured storage locations."""
 
-from __future__ import annotations
-
 import math
 import re
 import time
@@ -132,7 +130,7 @@ class AttachmentStores:
             return len(source.read(parts, 0, timeout_seconds))
         except FileTooLargeError as error:
             return error.size_bytes
-        except (FileNotFoundError, AttachmentError):
+        except FileNotFoundError, AttachmentError:
             raise
         except Exception as error:  # noqa: BLE001 - drivers raise whatever their SDK does
             raise_store_unavailable(ref, "read", error)

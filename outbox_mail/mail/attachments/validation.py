@@ -3,8 +3,6 @@
 Each validator returns the normalized value, or raises ``ValueError`` if the value is invalid.
 """
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from typing import Final

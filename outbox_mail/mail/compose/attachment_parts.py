@@ -1,7 +1,5 @@
 """Build the MIME parts for attachments and inline images."""
 
-from __future__ import annotations
-
 import codecs
 import re
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Write base64 in 76-character lines (RFC 2045 §6.8), in chunks to avoid an extra copy of large files."""
 
-from __future__ import annotations
-
 from binascii import b2a_base64
 from collections.abc import Callable
 from struct import Struct

@@ -4,8 +4,6 @@ The standard ``email.message`` module is not used, because writing the bytes dir
 control over the output. ``python -m benchmarks.roundtrip`` checks random emails against the standard parser.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from functools import lru_cache
 from io import BytesIO

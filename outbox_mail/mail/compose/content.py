@@ -1,12 +1,9 @@
 """Data classes for a rendered email and for a snapshot of the template that produced it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from outbox_mail.compat import keep_old_field_names
 from outbox_mail.mail.attachments.content import LoadedAttachment
 from outbox_mail.mail.compose.mime_tree import MimePart
 
@@ -24,7 +21,6 @@ class TemplateSnapshot:
     """The template's files and every file that they extend, include, import or embed, by relative path."""
 
 
-@keep_old_field_names(made_of="template_snapshot", stand_ins="placeholders")
 @dataclass(frozen=True, slots=True)
 class RenderedContent:
     """The subject, bodies and inline images produced by rendering a template. A blank body is stored as None."""

@@ -5,8 +5,6 @@ The timestamp is the email's ``Date`` and both algorithms are deterministic, so 
 dkimpy is not used, because it is slower and signs with the current time.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 from base64 import b64encode

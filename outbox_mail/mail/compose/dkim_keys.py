@@ -1,7 +1,5 @@
 """Load DKIM keys at startup. Private key material never appears in errors, logs or a ``repr``."""
 
-from __future__ import annotations
-
 import binascii
 import re
 import stat
@@ -9,15 +7,19 @@ from base64 import b64decode
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from hashlib import sha256
+
+lazy from cryptography.exceptions import UnsupportedAlgorithm
+lazy from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+lazy from cryptography.hazmat.primitives.asymmetric.padding import PKCS1v15
+lazy from cryptography.hazmat.primitives.asymmetric.rsa import RSAPrivateKey
+lazy from cryptography.hazmat.primitives.hashes import SHA256
+lazy from cryptography.hazmat.primitives.serialization import load_der_private_key, load_pem_private_key
 
 from outbox_mail.config.extras import require_extras
 from outbox_mail.errors import ConfigurationError
 from outbox_mail.mail.addresses import MailboxError, parse_mailbox
-
-if TYPE_CHECKING:
-    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-    from cryptography.hazmat.primitives.asymmetric.rsa import RSAPrivateKey
 
 MIN_RSA_BITS: Final = 1024
 """The minimum RSA key size. Verifiers must reject shorter keys (RFC 8301 §3.2)."""
@@ -120,8 +122,6 @@ def _read_key_file(label: str, file: Path) -> bytes:
 
 def _build_key(label: str, domain: str, selector: str, content: bytes, file: Path | None) -> DkimKey:
     require_extras(f"{_SETTING}: DKIM", "dkim")
-    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey  # noqa: PLC0415
-    from cryptography.hazmat.primitives.asymmetric.rsa import RSAPrivateKey  # noqa: PLC0415
 
     key = _parse_private_key(label, content)
     if isinstance(key, Ed25519PrivateKey):
@@ -146,12 +146,6 @@ def _build_key(label: str, domain: str, selector: str, content: bytes, file: Pat
 
 
 def _parse_private_key(label: str, content: bytes) -> Any:
-    from cryptography.exceptions import UnsupportedAlgorithm  # noqa: PLC0415
-    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey  # noqa: PLC0415
-    from cryptography.hazmat.primitives.serialization import (  # noqa: PLC0415
-        load_der_private_key,
-        load_pem_private_key,
-    )
 
     try:
         if b"-----BEGIN" in content:
@@ -164,7 +158,7 @@ def _parse_private_key(label: str, content: bytes) -> Any:
         raise ConfigurationError(
             f"{label}: the key is encrypted. Remove its password: openssl pkey -in KEY -out PLAIN"
         ) from None
-    except (ValueError, binascii.Error, UnsupportedAlgorithm):
+    except ValueError, binascii.Error, UnsupportedAlgorithm:
         kind = "a public key" if b"PUBLIC KEY-----" in content else "not a private key in PEM or base64"
         raise ConfigurationError(
             f"{label}: the value is {kind}. Generate a private key: openssl genrsa -out dkim.pem {RECOMMENDED_RSA_BITS}"
@@ -172,14 +166,11 @@ def _parse_private_key(label: str, content: bytes) -> Any:
 
 
 def _build_rsa_signer(key: RSAPrivateKey) -> Callable[[bytes], bytes]:
-    from cryptography.hazmat.primitives.asymmetric.padding import PKCS1v15  # noqa: PLC0415
-    from cryptography.hazmat.primitives.hashes import SHA256  # noqa: PLC0415
 
     return lambda data: key.sign(data, PKCS1v15(), SHA256())
 
 
 def _build_ed25519_signer(key: Ed25519PrivateKey) -> Callable[[bytes], bytes]:
-    from hashlib import sha256  # noqa: PLC0415
 
     # Ed25519 signs the hash rather than the data (RFC 8463 §3).
     return lambda data: key.sign(sha256(data).digest())

@@ -6,8 +6,6 @@ non-ASCII characters before the @.
 From and Reply-To are never downgraded to ASCII, because recipients could not reply.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime

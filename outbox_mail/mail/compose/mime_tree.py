@@ -1,7 +1,5 @@
 """Classes for the nested MIME parts of an email (RFC 2046), which write their bytes directly to the output."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol

@@ -7,8 +7,6 @@ producer with an attachment store instead splits a large entity into chunks, whi
 written by 0.2 may have a ``problem``, which says why they have no content.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Apply the sender rules and the staging safeguards to the extra addresses of a prerendered email."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from email.utils import getaddresses
 from typing import Final

@@ -1,7 +1,5 @@
 """Build text and HTML parts: normalize line endings, replace unsafe characters and choose a transfer encoding."""
 
-from __future__ import annotations
-
 import re
 from binascii import b2a_qp
 from typing import Final

@@ -4,8 +4,6 @@ Servers and providers misuse status codes and labels, and a wrong suppression bl
 A bounce is therefore hard only if some evidence says that the mailbox does not exist, and no evidence contradicts it.
 """
 
-from __future__ import annotations
-
 import re
 from enum import Enum, auto
 from typing import Final

@@ -1,7 +1,5 @@
 """SQL that decides which stored notifications count as bounces and complaints."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from outbox_mail.constants import PARTLY_SENT_CODE

@@ -1,7 +1,5 @@
 """Count recent delivery notifications, for metrics and diagnostics."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from psycopg import Connection

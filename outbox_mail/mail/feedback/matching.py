@@ -1,7 +1,5 @@
 """Match delivery feedback to emails, by the outbox's id, the Message-ID or the provider's id."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection
 from typing import Any, Final

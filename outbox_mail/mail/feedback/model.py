@@ -1,7 +1,5 @@
 """The provider-independent form of a delivery notification, and the rule that combines several of them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Read the human-readable notice in a bounce, which is all that a non-standard report contains."""
 
-from __future__ import annotations
-
 import re
 from itertools import islice, pairwise
 from typing import Final

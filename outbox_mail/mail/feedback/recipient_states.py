@@ -1,7 +1,5 @@
 """The rules that turn the stored feedback about an email into the state of each recipient, and of the email."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The identifiers by which feedback refers to an email."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from uuid import UUID

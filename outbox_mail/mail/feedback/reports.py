@@ -3,8 +3,6 @@
 Anyone can send such a report, so it is trusted only if it matches a stored email. See ``Report.build_feedback()``.
 """
 
-from __future__ import annotations
-
 import re
 from codecs import BOM_UTF8
 from collections.abc import Collection, Iterator
@@ -302,6 +300,6 @@ def _parse_date(text: str) -> datetime | None:
     try:
         parsed = parsedate_to_datetime(text)
         parsed = parsed.replace(tzinfo=parsed.tzinfo or UTC).astimezone(UTC)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None
     return parsed if parsed <= datetime.now(UTC) else None

@@ -1,7 +1,5 @@
 """Delete delivery feedback whose email no longer exists."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 from uuid import UUID

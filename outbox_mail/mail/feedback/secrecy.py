@@ -1,7 +1,5 @@
 """Find the emails that had no secrets, so that feedback about them can be stored unmasked."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Any, Final
 from uuid import UUID

@@ -1,7 +1,5 @@
 """Store delivery feedback, and add the addresses that bounced or complained to the suppression list."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 import zlib

@@ -1,7 +1,5 @@
 """Match a Content-ID with the ``cid:`` URLs of an HTML body (RFC 2392)."""
 
-from __future__ import annotations
-
 import re
 from urllib.parse import quote
 

@@ -1,7 +1,5 @@
 """Read the text of an encoded header."""
 
-from __future__ import annotations
-
 from email import policy
 
 

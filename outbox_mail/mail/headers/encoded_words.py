@@ -1,13 +1,13 @@
 """RFC 2047 encoding of non-ASCII header text, and header folding (RFC 5322 §2.2.3)."""
 
-from __future__ import annotations
-
 import codecs
 import re
 import string
 from binascii import b2a_base64
 from collections.abc import Iterable
 from typing import Final
+lazy from email.errors import MessageError
+lazy from email.header import decode_header, make_header
 
 MAX_LINE_LENGTH: Final = 76
 """The target length of a folded header line, excluding CRLF. RFC 5322 allows 78, but RFC 2047 §2 only 76."""
@@ -97,15 +97,11 @@ def decode_words(text: str) -> str:
     The result may contain any character, including line breaks. Raises ``ValueError`` for a malformed word or an
     unknown charset.
     """
-    # Imported lazily because input rarely contains encoded words.
-    from email.errors import MessageError  # noqa: PLC0415
-    from email.header import decode_header, make_header  # noqa: PLC0415
-
     if not all(_is_charset(word[1]) for word in ENCODED_WORD.finditer(text)):
         raise ValueError("an RFC 2047 encoded word uses an unknown charset")
     try:
         return str(make_header(decode_header(text)))
-    except (MessageError, LookupError, ValueError):
+    except MessageError, LookupError, ValueError:
         raise ValueError("an RFC 2047 encoded word is malformed") from None
 
 
@@ -113,7 +109,7 @@ def _is_charset(name: str) -> bool:
     try:
         # Python 3.15 warns about a name that is not ASCII.
         return name.isascii() and codecs.lookup(name).name not in _NON_CHARSET_CODECS
-    except (LookupError, ValueError):
+    except LookupError, ValueError:
         return False
 
 

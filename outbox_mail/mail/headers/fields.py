@@ -5,8 +5,6 @@ line breaks or control characters, even inside RFC 2047 encoded words. In-Reply-
 strangers' mail programs, so they are tidied instead of refused.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Final
@@ -109,8 +107,6 @@ class HeaderError(ValueError):
     def format_field_path(self, field: str) -> str:
         """Return the location of the invalid header for use in an error message, such as ``headers['X-Tag']``."""
         return field if self.name is None else f"{field}[{self.name[:80]!r}]"
-
-    place = format_field_path  # Alias for compatibility with 0.2.
 
 
 def validate_headers(field: str, headers: object) -> dict[str, str]:

@@ -1,7 +1,5 @@
 """Read the message ids in In-Reply-To and References, which applications copy from the email that they reply to."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Build the ``parameter_types`` column from the values that an application passed."""
 
-from __future__ import annotations
-
 import json
 from collections import deque
 from collections.abc import Mapping, Sequence
@@ -81,7 +79,7 @@ def attach_values(converted: Any, original: Any, *, is_in_model: bool = False) -
         is_in_model = True
         try:
             original = original.model_dump(mode="python", by_alias=True)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             return converted  # Some models, such as those with a set of models, can be dumped only as JSON.
     if not isinstance(converted, (dict, list)):
         return _attach_scalar(converted, original)
@@ -129,7 +127,7 @@ def _convert_enum_member(member: Enum) -> Any:
 def _warn_if_keys_differ(converted: Any, model: Any) -> None:
     try:
         by_field_name = model.model_dump(mode="python", by_alias=False)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return
     if _has_renamed_key(converted, by_field_name):
         warn_caller(
@@ -145,7 +143,7 @@ def _has_renamed_key(converted: Any, original: Any) -> bool:
             return True
         return any(_has_renamed_key(converted[key], member) for key, member in original.items())
     if isinstance(converted, list) and isinstance(original, (list, tuple, deque)):
-        return any(map(_has_renamed_key, converted, original))
+        return any(map(_has_renamed_key, converted, original, strict=False))
     return False
 
 

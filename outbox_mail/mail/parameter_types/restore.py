@@ -1,7 +1,5 @@
 """Give stored parameters back the types and the order that the application passed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from datetime import datetime, time

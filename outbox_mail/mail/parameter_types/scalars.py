@@ -1,7 +1,5 @@
 """Describe the Python values that are stored as strings, and parse those strings back."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Callable, Mapping
@@ -10,6 +8,8 @@ from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from typing import Any, Final
 from zoneinfo import ZoneInfo
+
+lazy from django.utils.timezone import get_current_timezone, get_current_timezone_name
 
 from outbox_mail.mail.templates.data.typed_values import UtcWithDisplayZone
 
@@ -62,8 +62,6 @@ def describe_display_zone(value: datetime) -> dict[str, Any]:
         return {}
     if value.utcoffset() != timedelta(0) or describe_zone(value).keys() & {"zone", "zone_name"}:
         return {}
-    # Django is optional, and is already loaded here.
-    from django.utils.timezone import get_current_timezone, get_current_timezone_name  # noqa: PLC0415
 
     if get_current_timezone_name() == "UTC":
         return {}
@@ -89,7 +87,7 @@ def restore_display_zone(value: datetime, details: Mapping[str, Any]) -> datetim
             return value.replace(tzinfo=UtcWithDisplayZone(ZoneInfo(details["display_zone"])))
     try:
         return value.replace(tzinfo=UtcWithDisplayZone(timezone(timedelta(seconds=offset_seconds))))
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return value
 
 
@@ -106,7 +104,7 @@ def restore_zone(value: datetime, details: Mapping[str, Any]) -> datetime:
         return value
     try:
         zoned = value.replace(tzinfo=ZoneInfo(details["zone"]))
-    except (KeyError, ValueError, OSError):
+    except KeyError, ValueError, OSError:
         return value  # This machine does not know the zone.
     if zoned.utcoffset() != offset:
         return value
@@ -119,7 +117,7 @@ def parse_scalar(type_name: object, text: str) -> Scalar | None:
         return None
     try:
         return _PARSERS[type_name](text)
-    except (ValueError, ArithmeticError):
+    except ValueError, ArithmeticError:
         return None
 
 

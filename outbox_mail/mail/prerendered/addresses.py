@@ -1,7 +1,5 @@
 """Convert the addresses of a finished email, which may use syntax that ``enqueue()`` does not accept."""
 
-from __future__ import annotations
-
 from email import utils
 from typing import Any, Final, NamedTuple
 

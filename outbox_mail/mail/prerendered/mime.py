@@ -5,8 +5,6 @@ Headers may be reordered and re-encoded on their way through the row. If a From,
 Message-ID header is repeated, only the first is sent. An empty group, such as ``Customers:;``, adds no recipient.
 """
 
-from __future__ import annotations
-
 from base64 import encodebytes
 from binascii import b2a_qp
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Divide a finished email between the columns of its row and the content that the worker sends unchanged."""
 
-from __future__ import annotations
-
 from collections import Counter
 from contextlib import suppress
 from dataclasses import dataclass

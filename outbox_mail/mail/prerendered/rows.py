@@ -1,7 +1,5 @@
 """Build the outbox rows for a converted email."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

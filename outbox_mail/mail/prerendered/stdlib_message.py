@@ -1,7 +1,5 @@
 """Convert an ``email.message.Message``, choosing its envelope as ``smtplib.SMTP.send_message()`` does."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from contextlib import suppress

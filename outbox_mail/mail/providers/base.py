@@ -1,13 +1,10 @@
 """The interface that email providers implement, and the data classes that it uses."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 from uuid import UUID
 
-from outbox_mail.compat import keep_old_field_names
 from outbox_mail.outbox.deliver.provider import Deadline, RecipientOutcome, RecipientState, SendResult
 
 __all__ = [
@@ -21,7 +18,6 @@ __all__ = [
 ]
 
 
-@keep_old_field_names(made_of="template_snapshot_id", remains="redacted_parameters")
 @dataclass(frozen=True, slots=True, weakref_slot=True)
 class ComposedEmail:
     """A fully rendered email that is ready to send.

@@ -1,7 +1,5 @@
 """The Brevo provider, ``brevo://api-key@``. See docs/reference/providers/brevo.md."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from html import escape

@@ -1,7 +1,5 @@
 """Checks an email against the provider's capabilities before sending. Errors name the field and the limit."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Mapping
 from dataclasses import replace

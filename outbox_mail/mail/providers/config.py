@@ -1,7 +1,5 @@
 """Parse the providers file, which defines named providers and routing rules."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """A development provider that prints emails."""
 
-from __future__ import annotations
-
 import sys
 import threading
 from email import message_from_bytes, policy

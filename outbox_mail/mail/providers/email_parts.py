@@ -3,8 +3,6 @@
 The same email always produces the same parts in the same order.
 """
 
-from __future__ import annotations
-
 import re
 from binascii import a2b_base64, a2b_qp
 from collections.abc import Iterator
@@ -45,11 +43,6 @@ class Contact(NamedTuple):
     def name_needs_quoting(self) -> bool:
         """Whether the display name contains special characters, such as commas, that RFC 5322 requires to be quoted."""
         return SPECIALS.search(self.name) is not None
-
-    @property
-    def has_specials(self) -> bool:
-        """An alias of ``name_needs_quoting``, for compatibility with 0.2."""
-        return self.name_needs_quoting
 
     def __str__(self) -> str:
         """Return the contact as ``Ayşe <ayse@example.com>``.

@@ -1,7 +1,5 @@
 """A provider that writes emails to a Maildir, for development, staging or pickup by other programs."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -1,7 +1,5 @@
 """The Mailgun provider, ``mailgun://api-key@domain``. See docs/reference/providers/mailgun.md."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from hashlib import sha256

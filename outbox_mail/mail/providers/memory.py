@@ -1,7 +1,5 @@
 """An in-memory provider for application tests."""
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 

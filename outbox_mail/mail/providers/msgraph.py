@@ -1,7 +1,5 @@
 """The Microsoft Graph provider, ``msgraph://mailbox@?tenant=…``. See docs/reference/providers/msgraph.md."""
 
-from __future__ import annotations
-
 import re
 from base64 import b64encode
 from collections.abc import Sequence

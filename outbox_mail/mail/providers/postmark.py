@@ -1,9 +1,6 @@
 """The Postmark provider, ``postmark://server-token@``. See docs/reference/providers/postmark.md."""
 
-from __future__ import annotations
-
 import re
-from types import MappingProxyType
 from typing import Any, Final, Self
 from urllib.parse import urlsplit
 
@@ -45,7 +42,7 @@ class PostmarkProvider(HttpProvider):
     )
     api = "https://api.postmarkapp.com"
     supports_forwarding = True
-    smtp_only_headers = MappingProxyType(
+    smtp_only_headers = frozendict(
         {
             "X-PM-Message-Stream": "Set ?stream=… in the provider URL, and configure one provider for each stream",
             "X-PM-Tag": "Pass tags, and set forward_tags=true in the provider URL",

@@ -1,7 +1,5 @@
 """Defines how long an email waits when a provider's quota is exhausted."""
 
-from __future__ import annotations
-
 from typing import Final
 
 QUOTA_PAUSE_SECONDS: Final = 300.0

@@ -1,7 +1,5 @@
 """Finds an email's secrets in a provider's response, which is stored for longer than the secrets are."""
 
-from __future__ import annotations
-
 import email
 from collections.abc import Iterator
 
@@ -26,7 +24,7 @@ def build_email_redactor(mail: ComposedEmail) -> Redactor:
             return mask_unfamiliar_words
         try:
             values += _iter_decoded_parts(mail.data)
-        except (LookupError, ValueError, RecursionError):  # An unknown charset or a malformed MIME structure.
+        except LookupError, ValueError, RecursionError:  # An unknown charset or a malformed MIME structure.
             return mask_unfamiliar_words
     redact = build_redactor(values, public=mail.recipients)
     return lambda text: redact(mask_links(text))

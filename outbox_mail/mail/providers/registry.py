@@ -1,7 +1,5 @@
 """Creates providers from URLs, importing each provider's module on demand."""
 
-from __future__ import annotations
-
 from importlib.metadata import EntryPoint, entry_points
 from pkgutil import resolve_name
 from typing import Any, Final, cast

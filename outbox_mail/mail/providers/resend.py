@@ -1,8 +1,5 @@
 """The Resend provider, ``resend://api-key@``. See docs/reference/providers/resend.md."""
 
-from __future__ import annotations
-
-from types import MappingProxyType
 from typing import Any, Final
 
 from outbox_mail.errors import ErrorClass, FailureScope, ProviderError
@@ -50,7 +47,7 @@ class ResendProvider(HttpProvider):
     api = "https://api.resend.com"
     rate_headers = "ratelimit"
     supports_forwarding = True
-    smtp_only_headers = MappingProxyType({"Resend-Idempotency-Key": "Pass idempotency_key to enqueue() instead"})
+    smtp_only_headers = frozendict({"Resend-Idempotency-Key": "Pass idempotency_key to enqueue() instead"})
     controls_tracking = False
     reuse_conflict_code = "invalid_idempotent_request"
     rules = (

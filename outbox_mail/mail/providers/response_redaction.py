@@ -1,7 +1,5 @@
 """Removes user-supplied text from a provider's response, so that it cannot affect error classification."""
 
-from __future__ import annotations
-
 import re
 from functools import cached_property
 from typing import Final

@@ -1,7 +1,5 @@
 """Lets a provider whose URL is in a secret file switch to a new password or API key without a restart."""
 
-from __future__ import annotations
-
 import threading
 
 from outbox_mail.config.secret_files import FileSecret

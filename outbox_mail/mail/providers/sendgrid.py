@@ -1,10 +1,7 @@
 """The SendGrid provider, ``sendgrid://api-key@``. See docs/reference/providers/sendgrid.md."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
-from types import MappingProxyType
 from typing import Any, Final
 
 from outbox_mail.errors import ErrorClass, FailureScope
@@ -40,7 +37,7 @@ class SendGridProvider(HttpProvider):
     api = "https://api.sendgrid.com"
     rate_headers = "x-ratelimit"
     supports_forwarding = True
-    smtp_only_headers = MappingProxyType(
+    smtp_only_headers = frozendict(
         {"X-SMTPAPI": "For categories, pass tags and set forward_tags=true in the provider URL. Otherwise use SMTP"}
     )
     rules = (

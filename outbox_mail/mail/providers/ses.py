@@ -1,7 +1,5 @@
 """The Amazon SES provider, ``ses://region``. See docs/reference/providers/ses.md."""
 
-from __future__ import annotations
-
 import re
 import threading
 from contextlib import closing
@@ -235,7 +233,7 @@ def resolve_ses_endpoint(region: str) -> str:
     try:
         try:
             endpoint = _read_endpoint(botocore.session.Session(), region)
-        except (ProfileNotFound, ConfigNotFound):
+        except ProfileNotFound, ConfigNotFound:
             # Only processes that send need the profile, and they report its absence when they load credentials.
             endpoint = _read_endpoint(botocore.session.Session({"profile": (None, None, None, None)}), region)
         return validate_api_url(endpoint, _SOURCE)

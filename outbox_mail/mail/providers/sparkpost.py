@@ -1,8 +1,5 @@
 """The SparkPost provider, ``sparkpost://api-key@``. See docs/reference/providers/sparkpost.md."""
 
-from __future__ import annotations
-
-from types import MappingProxyType
 from typing import Any, Final, Self
 from urllib.parse import urlsplit
 
@@ -49,7 +46,7 @@ class SparkPostProvider(HttpProvider):
     )
     api = API_URLS["us"]
     supports_forwarding = True
-    smtp_only_headers = MappingProxyType(
+    smtp_only_headers = frozendict(
         {"X-MSYS-API": "For tags, pass tags and set forward_tags=true in the provider URL. Otherwise use SMTP"}
     )
     reuse_conflict_code = "1600"

@@ -1,7 +1,5 @@
 """Checks at startup that an email provider and a sender have been configured."""
 
-from __future__ import annotations
-
 import logging
 import os
 
@@ -49,5 +47,5 @@ def _ask_to_use_console_provider() -> bool:
     """
     try:
         return os.isatty(0) and os.isatty(1) and input(_CONSOLE_PROMPT).strip().lower() in {"y", "yes"}
-    except (EOFError, KeyboardInterrupt):
+    except EOFError, KeyboardInterrupt:
         return False

@@ -1,7 +1,5 @@
 """Escapes text that a provider's own template language would otherwise interpret."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from typing import Final

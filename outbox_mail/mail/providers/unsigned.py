@@ -3,8 +3,6 @@
 An email is composed and signed once, before a provider is chosen, because it may fail over to another provider.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from typing import Final

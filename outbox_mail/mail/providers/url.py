@@ -1,7 +1,5 @@
 """Parses and validates provider URLs, and redacts their credentials for logs and error messages."""
 
-from __future__ import annotations
-
 import difflib
 import os
 import re
@@ -13,6 +11,7 @@ from urllib.parse import SplitResult, parse_qsl, unquote, urlsplit
 from outbox_mail.config.environment import clean_environment_value
 from outbox_mail.config.secret_files import Secret
 from outbox_mail.errors import ConfigurationError
+lazy from outbox_mail.config.validation import build_choice_validator, build_range_validator, validate_config
 
 _SCHEME: Final = re.compile(r"([A-Za-z][A-Za-z0-9+.-]*):")
 _SECRET_NAME: Final = re.compile(r"key|token|secret|pass|(?<!^o)auth|sig|cred", re.IGNORECASE)
@@ -172,7 +171,6 @@ class UrlOptions:
         """Return the value of an option that must be one of the ``allowed`` values, or ``default`` if it is absent."""
         if (value := self.text(name)) is None:
             return default
-        from outbox_mail.config.validation import build_choice_validator, validate_config  # noqa: PLC0415
 
         schema: Any = Annotated[str, build_choice_validator(allowed)]
         return str(validate_config(schema, value.lower(), f"provider URL: {name}"))
@@ -188,7 +186,6 @@ class UrlOptions:
         """
         if (value := self.text(name)) is None:
             return default
-        from outbox_mail.config.validation import build_range_validator, validate_config  # noqa: PLC0415
 
         schema: Any = Annotated[float, build_range_validator(lowest, highest)]
         return float(validate_config(schema, value, f"provider URL: {name}"))

@@ -1,7 +1,5 @@
 """A provider for your own HTTP endpoint, ``webhook://secret@host/path``. See docs/reference/providers/webhook.md."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import replace
 from typing import Any, Final, Self

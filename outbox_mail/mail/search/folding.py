@@ -3,8 +3,6 @@
 Recipients are indexed in SQL and searched for in Python, so each step exists in both.
 """
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from typing import Final

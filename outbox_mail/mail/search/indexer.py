@@ -8,8 +8,6 @@ Each batch reads its emails and writes their entries while it holds the lock on 
 that lock before it updates the index, so a batch cannot bring back what was erased.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from datetime import UTC, datetime

@@ -3,8 +3,6 @@
 The index stores a digest of each word, because database roles that may not read parameters can read the index.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import re

@@ -5,8 +5,6 @@ Words that are not ASCII are stored both as written and folded, which means with
 The search index also stores a digest of the provider's message id.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Sequence

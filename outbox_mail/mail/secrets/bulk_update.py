@@ -1,7 +1,5 @@
 """Remove or re-encrypt the sensitive template parameters of many messages at once."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass

@@ -4,22 +4,20 @@ An encrypted value can be decrypted only for the message and parameter name that
 workers read the same setting. Key material never appears in errors, logs or a ``repr``.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import secrets
 from base64 import b64decode, b64encode
 from functools import lru_cache
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from uuid import UUID
+
+lazy from cryptography.exceptions import InvalidTag
+lazy from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from outbox_mail.config.extras import require_extras
 from outbox_mail.config.secret_files import SUFFIX, read_secret
 from outbox_mail.errors import ConfigurationError
-
-if TYPE_CHECKING:
-    from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 SETTING: Final = "OUTBOX_MAIL_PARAMETER_KEYS"
 
@@ -58,7 +56,6 @@ class KeyRing:
             raise ValueError("the parameter cannot be decrypted because the value was never encrypted")
         if id_ not in self._ciphers:
             raise UnknownKeyError(id_[:40])
-        from cryptography.exceptions import InvalidTag  # noqa: PLC0415 - few producers need it
 
         data = b64decode(encoded, validate=True)
         try:
@@ -78,7 +75,6 @@ NO_KEYS: Final = KeyRing({})
 
 def _create_cipher(key: bytes) -> AESGCM:
     require_extras(f"{SETTING}: encryption", "encryption")
-    from cryptography.hazmat.primitives.ciphers.aead import AESGCM  # noqa: PLC0415 - few producers need it
 
     return AESGCM(key)
 

@@ -5,8 +5,6 @@ parameter holds a placeholder and its entry in ``$secrets`` is null. Its entry i
 encrypted and removed at the same times.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Convert parameters to the values that a template sees, whether they come from a row, a preview or a manifest."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import date
@@ -145,5 +143,5 @@ def _convert_to_declared_type(type_name: str, value: Any) -> Any:
         return value
     try:
         return wrap_value(value, _PARSERS[type_name](value))
-    except (ValueError, ArithmeticError):
+    except ValueError, ArithmeticError:
         return value

@@ -1,7 +1,5 @@
 """Lists the templates and schema versions that a worker has, for its heartbeat."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Final, NamedTuple

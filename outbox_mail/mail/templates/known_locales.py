@@ -1,7 +1,5 @@
 """Look up locales in Babel's data."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from babel import Locale, UnknownLocaleError

@@ -1,7 +1,5 @@
 """The template library, which renders templates and provides their delivery policies."""
 
-from __future__ import annotations
-
 import logging
 import threading
 import time
@@ -10,11 +8,10 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from jinja2 import Template
 
-from outbox_mail.compat import keep_old_field_names
 from outbox_mail.errors import ConfigurationError, TemplateError
 from outbox_mail.mail.attachments.content import LoadedAttachment
 from outbox_mail.mail.compose.content import RenderedContent
@@ -44,15 +41,12 @@ from outbox_mail.outbox.deliver.channel import DeliveryPolicy
 
 logger = logging.getLogger(__name__)
 
-K = TypeVar("K")
-V = TypeVar("V")
 
 _MAX_CACHED: Final = 1000
 _NAMES_SECONDS: Final = 5.0
 _LARGE_HTML_CHARS: Final = 10_000
 
 
-@keep_old_field_names(copies_matter="duplicates_matter")
 @dataclass(frozen=True, slots=True)
 class TemplatePolicy(DeliveryPolicy):
     """The delivery settings from a template's ``template.toml``, such as its attempt limit and expiry."""
@@ -244,13 +238,9 @@ class Templates:
         self._policies[name] = manifest, policy
         return policy
 
-    policy = get_policy  # Alias for compatibility with 0.2.
-
     def get_manifest(self, name: str) -> Manifest:
         """Return the parsed ``template.toml``. Raise ``TemplateError`` if the template is missing or invalid."""
         return self._get_manifest(name)
-
-    manifest = get_manifest  # Alias for compatibility with 0.2.
 
     def list_at_most_once_names(self) -> tuple[str, ...]:
         """Return the sorted names of the at-most-once templates. The result is cached for 5 seconds.
@@ -273,13 +263,9 @@ class Templates:
         self._at_most_once = (time.monotonic(), names)
         return names
 
-    at_most_once_names = list_at_most_once_names  # Alias for compatibility with 0.2.
-
     def list_names(self) -> tuple[str, ...]:
         """Return all template names, sorted. Each call scans the folders."""
         return tuple(sorted(self._folders.list_names()))
-
-    names = list_names  # Alias for compatibility with 0.2.
 
     def list_locales(self, name: str) -> tuple[str, ...]:
         """Return the sorted locales that the template is translated into.
@@ -293,8 +279,6 @@ class Templates:
             if catalog_locales and self.analyze(name).translated_files:
                 locales |= catalog_locales
         return tuple(sorted(locales))
-
-    locales = list_locales  # Alias for compatibility with 0.2.
 
     def find_misnamed_locale_folders(self, name: str) -> dict[str, str]:
         """Return a dict that maps each locale folder that is ignored during rendering to the folder that is used.
@@ -315,8 +299,6 @@ class Templates:
                 misnamed[folder] = expected
         return misnamed
 
-    unread_languages = find_misnamed_locale_folders  # Alias for compatibility with 0.2.
-
     def analyze(self, name: str, locale: str | None = None) -> TemplateAnalysis:
         """Return the parameters and files that the template uses and any unsafe HTML, without rendering it.
 
@@ -334,8 +316,6 @@ class Templates:
             raise convert_render_error(error, name, loaded.loader.sources) from None
         return analysis
 
-    examine = analyze  # Alias for compatibility with 0.2.
-
     @staticmethod
     def _validate_template_name(name: object) -> None:
         if not isinstance(name, str) or not is_template_name(name):
@@ -345,7 +325,7 @@ class Templates:
                 "with '/' between folders",
             )
 
-    def _get_or_load(
+    def _get_or_load[K, V](
         self, cache: dict[K, FileBackedCache[V]], key: K, make: Callable[[FileChangeTracker], V]
     ) -> FileBackedCache[V]:
         found = cache.get(key)
@@ -371,7 +351,7 @@ class Templates:
     def _render_file(self, loaded: LoadedTemplate, template: Template, values: dict[str, Any]) -> str:
         try:
             return self._environment.meter.join_output(list(template.root_render_func(template.new_context(values))))
-        except (TemplateError, MemoryError):
+        except TemplateError, MemoryError:
             raise
         except Exception as error:  # noqa: BLE001 - a template may raise anything
             raise convert_render_error(error, loaded.name, loaded.loader.sources) from None

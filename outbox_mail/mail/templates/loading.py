@@ -1,7 +1,5 @@
 """Load and compile one template for one locale."""
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Mapping

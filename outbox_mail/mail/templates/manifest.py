@@ -1,7 +1,5 @@
 """Parse ``template.toml``, the manifest in a template's folder."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -70,8 +68,6 @@ class Manifest:
         for version in sorted(self.upgrades, reverse=True):
             names |= {old for old, new in self.upgrades[version].rename.items() if new in names}
         return frozenset(names)
-
-    hidden = all_sensitive_names  # Alias for compatibility with 0.2.
 
 
 PRERENDERED_MANIFEST: Final = Manifest(sensitive=frozenset({"subject", "content"}))

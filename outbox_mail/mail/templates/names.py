@@ -1,7 +1,5 @@
 """Validate template names, included file names and locales, all of which can come from untrusted rows."""
 
-from __future__ import annotations
-
 import re
 from functools import lru_cache
 from typing import Final

@@ -1,7 +1,5 @@
 """Placeholders that are displayed and stored instead of sensitive parameters."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

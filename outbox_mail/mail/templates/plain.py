@@ -3,8 +3,6 @@
 The row's ``template`` is ``names.PLAIN``, and its parameters are ``subject`` and one or both of ``text`` and ``html``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any

@@ -3,8 +3,6 @@
 The error identifies the template, file, line and variable, but never includes the value of a parameter.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Final

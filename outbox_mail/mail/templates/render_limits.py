@@ -3,8 +3,6 @@
 Worker threads cannot be interrupted from outside, so the rendering code checks these limits itself as it runs.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """Load the template that an email was sent with, so that it can be shown or sent again."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 from uuid import UUID

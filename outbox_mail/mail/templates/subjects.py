@@ -1,7 +1,5 @@
 """Turn the output of ``subject.txt`` into a subject line, whatever the parameters contain."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

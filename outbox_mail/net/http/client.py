@@ -4,8 +4,6 @@ httpx and urllib3 have only a timeout for each operation. The client uses HTTP/1
 would leave the outcomes of many requests unknown.
 """
 
-from __future__ import annotations
-
 import os
 import ssl
 import time

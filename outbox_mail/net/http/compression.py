@@ -1,7 +1,5 @@
 """Decompresses response bodies within a size limit."""
 
-from __future__ import annotations
-
 import zlib
 from typing import Final
 

@@ -1,7 +1,5 @@
 """HTTP connection settings."""
 
-from __future__ import annotations
-
 import ssl
 from dataclasses import dataclass, field
 from typing import Final
@@ -46,8 +44,6 @@ class HttpOptions:
             text = text.replace(secret, "***")
         return text
 
-    scrub = redact_secrets  # Alias for compatibility with 0.2.
-
     def create_ssl_context(self) -> ssl.SSLContext:
         """Create the TLS client context. Raises ``ConfigurationError`` if a certificate or key is unreadable."""
         try:
@@ -67,5 +63,3 @@ class HttpOptions:
                     "client_cert and client_key to the paths of a PEM certificate and its unencrypted private key"
                 ) from None
         return context
-
-    ssl_context = create_ssl_context  # Alias for compatibility with 0.2.

@@ -1,7 +1,5 @@
 """Reads an HTTP/1.1 response within size limits, using llhttp (the parser of Node.js) through httptools."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from typing import Final
@@ -93,7 +91,7 @@ class IncomingResponse:
                 if not (data := receive()):
                     self.is_complete, self.keep_alive = self._is_delimited_by_eof(), False
                     return
-        except (HttpParserError, HttpParserUpgrade):
+        except HttpParserError, HttpParserUpgrade:
             self.keep_alive = False
         finally:
             # The parser refers to this object, and the cycle would keep the body in memory until a full collection.

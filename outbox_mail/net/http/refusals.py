@@ -3,8 +3,6 @@
 ``rate_headers`` is always the lowercase prefix of a vendor's own rate limit headers, such as ``x-sib-ratelimit``.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from http import HTTPStatus

@@ -1,7 +1,5 @@
 """Encodes HTTP/1.1 requests."""
 
-from __future__ import annotations
-
 import re
 from base64 import b64encode
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Parses HTTP responses, treating the content as untrusted input."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable, Iterable, Mapping
@@ -47,7 +45,7 @@ class HttpResponse:
             return None
         try:
             return json.loads(self.body)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             return None
 
     @property
@@ -105,5 +103,5 @@ def parse_date(value: str) -> float | None:
     try:
         parsed = datetime.fromisoformat(value) if value[:4].isdigit() else parsedate_to_datetime(value)
         return (parsed if parsed.tzinfo else parsed.replace(tzinfo=UTC)).timestamp()
-    except (ValueError, TypeError, OverflowError, IndexError):
+    except ValueError, TypeError, OverflowError, IndexError:
         return None

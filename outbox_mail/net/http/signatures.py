@@ -1,7 +1,5 @@
 """Request signatures as defined by Standard Webhooks 1.0.0."""
 
-from __future__ import annotations
-
 import hmac
 from base64 import b64decode, b64encode
 from typing import Final

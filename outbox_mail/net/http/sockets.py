@@ -1,7 +1,5 @@
 """Connections for the HTTP client. One deadline applies to a whole request, instead of a timeout to each operation."""
 
-from __future__ import annotations
-
 import re
 import ssl
 from typing import Final
@@ -59,7 +57,7 @@ class DeadlineStream:
         context.set_alpn_protocols(["http/1.1"])
         try:
             self._socket.start_tls(context, host, self._check_deadline())
-        except (ssl.SSLEOFError, ssl.SSLZeroReturnError):
+        except ssl.SSLEOFError, ssl.SSLZeroReturnError:
             raise
         except ssl.SSLCertVerificationError as error:
             raise build_setup_error(

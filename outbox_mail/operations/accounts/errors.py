@@ -1,7 +1,5 @@
 """Read the connection errors of accounts for operators, by the rules in ``outbox/connection_errors.py``."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """List the accounts whose messages wait for their own server, login or decision."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from psycopg import Connection

@@ -1,7 +1,5 @@
 """Read one account's waiting and failed messages, at a cost that does not grow with the size of the tables."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import Any, Final, NamedTuple
 from uuid import UUID

@@ -1,7 +1,5 @@
 """Pause and resume an account in both channels. Both calls can be repeated."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any
 

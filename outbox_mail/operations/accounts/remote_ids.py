@@ -4,8 +4,6 @@ Producers may not change remote ids, deliveries or the audit log. They call a fu
 and that runs the same statement. ``events/remote_ids.py`` has the workers' side of the rule.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from typing import Final, Literal
 

@@ -1,7 +1,5 @@
 """Try an account's waiting messages again now, for example after its tenant has fixed a password."""
 
-from __future__ import annotations
-
 from typing import Any, Final, NamedTuple
 
 from psycopg import Connection

@@ -1,7 +1,5 @@
 """Say whether one account is sending, what its messages wait for, and what has failed."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime

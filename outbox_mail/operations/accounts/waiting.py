@@ -1,7 +1,5 @@
 """List the accounts that are held or have waiting messages."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime

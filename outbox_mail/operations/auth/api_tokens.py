@@ -1,7 +1,5 @@
 """The API tokens file, which defines the callers of the HTTP API and their permissions."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -1,7 +1,5 @@
 """The roles of console users. They are in a separate module so that the CLI starts quickly."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 
 

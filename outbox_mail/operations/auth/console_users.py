@@ -1,7 +1,5 @@
 """The console users file, which defines users, their roles and proxy authentication."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import ipaddress

@@ -1,7 +1,5 @@
 """Check the function that gives accounts their providers."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Check the attachment stores, and look for files that should have been deleted together with their messages."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from psycopg import Connection

@@ -1,7 +1,5 @@
 """Say which accounts the waiting messages belong to."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from psycopg import Connection

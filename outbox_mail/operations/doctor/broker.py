@@ -1,7 +1,5 @@
 """Check that the Redis broker supports what the relay and workers do, without changing any data."""
 
-from __future__ import annotations
-
 import re
 import uuid
 from collections.abc import Iterator, Mapping
@@ -253,9 +251,9 @@ def _discover_master(url: str, timeout_seconds: float, name: str, password: str)
     The ``password`` argument is used to log in to the Sentinels, because the password in the URL is for the master.
     """
     errors: list[OSError | ValueError] = []
-    for sentinel in map(urlsplit, url.split(";")):
+    for server in map(urlsplit, url.split(";")):
         try:
-            with _connect_to_redis(sentinel, timeout_seconds, {}) as connection:
+            with _connect_to_redis(server, timeout_seconds, {}) as connection:
                 if password:
                     _execute_command(connection, "AUTH", password)
                 address = _execute_command(connection, "SENTINEL", "GET-MASTER-ADDR-BY-NAME", name)
@@ -314,7 +312,7 @@ def _execute_command(connection: redis.Connection, command: str, *arguments: str
     try:
         connection.send_command(command, *arguments)  # type: ignore[no-untyped-call]
         return connection.read_response()
-    except (redis.InvalidResponse, ValueError):
+    except redis.InvalidResponse, ValueError:
         raise ValueError(f"the server is not Redis (invalid response to {command}). Check the host and port") from None
     except redis.RedisError as error:
         code = getattr(error, "status_code", None) or _ERROR_CODES.get(type(error))

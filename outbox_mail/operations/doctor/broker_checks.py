@@ -1,7 +1,5 @@
 """Check the Redis broker. ``broker`` talks to it, and is imported late because redis-py is optional."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from psycopg import Connection
@@ -17,6 +15,8 @@ from outbox_mail.operations.doctor.finding import CheckResult, report_ok, report
 from outbox_mail.operations.doctor.sessions import read_processes
 from outbox_mail.operations.status.processes import read_process_health
 from outbox_mail.settings import Settings
+lazy from outbox_mail.operations.doctor import broker
+lazy from outbox_mail.operations.doctor.broker import find_foreign_binding
 
 _BROKER_ADVICE: Final = {
     "READONLY": "This Redis is a replica. "
@@ -70,7 +70,6 @@ def _get_broker_skip_reason(settings: Settings) -> str:
 
 
 def _check_broker_at(url: str, settings: Settings) -> CheckResult:
-    from outbox_mail.operations.doctor import broker  # noqa: PLC0415 - imports redis-py
 
     try:
         password = settings.broker_sentinel_password
@@ -104,7 +103,6 @@ def _check_broker_at(url: str, settings: Settings) -> CheckResult:
 
 
 def _get_broker_advice(error: OSError | ValueError) -> str:
-    from outbox_mail.operations.doctor import broker  # noqa: PLC0415 - imports redis-py
 
     if isinstance(error, broker.ClusterNotSupportedError):
         return CLUSTER_ADVICE
@@ -142,11 +140,10 @@ def check_shared_broker(connection: Connection[Any], settings: Settings) -> list
     workers = read_process_health(connection, stale_seconds=settings.health_stale_seconds).alive["worker"]
     if find_missing_extras("service") or not any(worker.details.get(DEDICATED_WORKER) for worker in workers):
         return []
-    from outbox_mail.operations.doctor.broker import find_foreign_binding  # noqa: PLC0415 - imports redis-py
 
     try:
         key = find_foreign_binding(resolve_broker_url(settings), settings)
-    except (OSError, ValueError, ConfigurationError):
+    except OSError, ValueError, ConfigurationError:
         return []  # Reported by the broker check.
     if not key:
         return []

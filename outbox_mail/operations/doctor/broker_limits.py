@@ -1,7 +1,5 @@
 """Check that Redis allows as many connections as the services need."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Check that nothing keeps the running processes from delivering a whole channel (email or events)."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from psycopg import Connection

@@ -1,7 +1,5 @@
 """Check the settings and the files that they name. ``CHECKS`` lists the checks that also run without a database."""
 
-from __future__ import annotations
-
 import stat
 import sys
 from pathlib import Path

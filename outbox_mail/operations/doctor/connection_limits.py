@@ -1,7 +1,5 @@
 """Check the PostgreSQL connection limits that apply to the current role."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any, Final
 

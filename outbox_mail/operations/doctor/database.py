@@ -1,7 +1,5 @@
 """Check the database's version, schema, vacuum settings, long transactions and notifications."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Check for emails that are late, stuck or failing. ``CHECKS`` lists all the checks of email delivery."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from psycopg import Connection

@@ -1,7 +1,5 @@
 """Report each event destination that is paused, failing or late, or that needs an operator's decision."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from datetime import UTC
 from typing import Any, Final

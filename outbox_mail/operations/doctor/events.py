@@ -1,7 +1,5 @@
 """Check the destinations file, the routing of events, and that events contain no email addresses."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Check how many emails have failed recently. The thresholds are those of the Prometheus alerts."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterable, Sequence

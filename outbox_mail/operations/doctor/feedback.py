@@ -1,7 +1,5 @@
 """Check that delivery feedback arrives, and that it reports few bounces and complaints."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """The result of a diagnostic check."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 

@@ -1,7 +1,5 @@
 """Report the accounts that are held, and why one account is not sending."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 

@@ -1,11 +1,10 @@
 """The entry point for diagnostics, which imports the checks on first use."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from outbox_mail.operations.doctor.finding import CheckResult
 from outbox_mail.settings import Settings
+lazy from outbox_mail.operations.doctor.runner import run_checks
 
 
 def examine(settings: Settings, *, account: str | None = None) -> Iterator[CheckResult]:
@@ -14,6 +13,4 @@ def examine(settings: Settings, *, account: str | None = None) -> Iterator[Check
     The checks send no messages and store nothing but OAuth tokens. A failed check yields a result instead of raising.
     With ``account``, they also log in to that account's SMTP server and report its holds.
     """
-    from outbox_mail.operations.doctor.runner import run_checks  # noqa: PLC0415 - would double the imports of ``status``
-
     yield from run_checks(settings, account)

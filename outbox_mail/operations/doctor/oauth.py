@@ -1,7 +1,5 @@
 """Check that the providers and destinations that use OAuth 2 can obtain an access token."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
 from typing import Final

@@ -1,7 +1,5 @@
 """Report the active pauses and maintenance windows of email or events."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta

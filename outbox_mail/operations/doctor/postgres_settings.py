@@ -1,7 +1,5 @@
 """Check for PostgreSQL settings that prevent or slow down delivery. Correct settings are not reported."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from psycopg import Connection

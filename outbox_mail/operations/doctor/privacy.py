@@ -1,7 +1,5 @@
 """Check that erasures of personal data are recorded, and that sensitive parameters are encrypted."""
 
-from __future__ import annotations
-
 import os
 from contextlib import nullcontext
 from pathlib import Path
@@ -61,7 +59,7 @@ def check_secrets(connection: Connection[Any], settings: Settings) -> CheckResul
     try:
         sources = open_template_sources(settings.template_sources, DatabaseSource(lambda: nullcontext(connection)))
         names = list(load_sensitive_manifests(connection, Templates(sources)))
-    except (ConfigurationError, TemplateError):
+    except ConfigurationError, TemplateError:
         return []  # Reported by the template check.
     unencrypted = connection.execute(
         f"""SELECT DISTINCT m.template

@@ -1,7 +1,5 @@
 """Check that a relay, a worker and Celery beat are running, and that they can do their work."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from psycopg import Connection

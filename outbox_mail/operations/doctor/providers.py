@@ -1,7 +1,5 @@
 """Check whether the email providers are paused, failing or slow."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from psycopg import Connection

@@ -1,7 +1,5 @@
 """Check that workers use the same Redis database as the relays and consume every queue."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from psycopg import Connection

@@ -1,7 +1,5 @@
 """Report a database that rejects writes, which stops every delivery and every heartbeat."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from psycopg import Connection

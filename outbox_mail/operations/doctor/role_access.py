@@ -1,7 +1,5 @@
 """Check that the current database role has the access that a worker needs, and that public roles have none."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from psycopg import Connection

@@ -1,7 +1,5 @@
 """Run all diagnostic checks, in an order that reports root causes before their symptoms."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import replace

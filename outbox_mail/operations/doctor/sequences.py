@@ -1,7 +1,5 @@
 """Check for sequences that are behind their tables, as they are after a move by logical replication."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from psycopg import Connection

@@ -1,7 +1,5 @@
 """Query the database for the checks that must also run when it is down."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable
 from contextlib import AbstractContextManager

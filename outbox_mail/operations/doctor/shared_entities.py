@@ -1,7 +1,5 @@
 """Check whether accounts that are passed as plain ids use the same entity, and so affect each other."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from psycopg import Connection

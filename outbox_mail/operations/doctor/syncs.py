@@ -1,7 +1,5 @@
 """Check that each ``Sync`` matches its destination, and can use the application's database."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 from outbox_mail.errors import ConfigurationError

@@ -1,7 +1,5 @@
 """Check that the templates can be rendered and sent, and that an outbox without any does not need them."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from psycopg import Connection

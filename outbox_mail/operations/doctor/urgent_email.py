@@ -1,7 +1,5 @@
 """Check that high-priority email starts sending in time."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 

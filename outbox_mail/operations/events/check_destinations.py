@@ -1,7 +1,5 @@
 """Validate the destinations file as a worker would, and report the event types that each destination receives."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime

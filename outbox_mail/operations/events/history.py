@@ -1,7 +1,5 @@
 """Fetch an event and its delivery status at each destination."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from datetime import datetime
 from typing import Any, Final

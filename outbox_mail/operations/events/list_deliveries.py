@@ -1,7 +1,5 @@
 """List and count event deliveries. Every query reads a bounded number of rows, whatever the filter."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Show the requests that an API destination would make for an event, without sending them."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
@@ -99,7 +97,7 @@ def parse_response(text: str) -> httpx.Response:
         status = fields.get("status", 200)
         if fields.keys() <= {"status", "headers", "json"} and status in range(200, 600):
             return httpx.Response(int(status), headers=fields.get("headers"), json=fields.get("json"))
-    except (ValueError, TypeError, AttributeError, RecursionError):
+    except ValueError, TypeError, AttributeError, RecursionError:
         pass
     raise UsageError(
         "response",

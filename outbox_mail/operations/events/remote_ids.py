@@ -1,7 +1,5 @@
 """List, set, clear and confirm the ids that destinations have assigned to entities."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Final, Literal

@@ -1,7 +1,5 @@
 """Decide whether a destination can be renamed safely, and detect renames that were only made in the file."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 

@@ -3,8 +3,6 @@
 Everything that affects delivery moves in one transaction. The history, which may be much larger, follows in batches.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Replay events to a destination, or backfill a new destination."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The order of a replay, in which a replacement keeps the place in line that it had at the destination."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from itertools import groupby
 from operator import itemgetter

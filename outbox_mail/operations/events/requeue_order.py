@@ -1,7 +1,5 @@
 """Finds the failed deliveries that a requeue would send out of order."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final
 from uuid import UUID

@@ -1,7 +1,5 @@
 """Deactivate the event routes that are stored in the database but are no longer in any destinations file."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

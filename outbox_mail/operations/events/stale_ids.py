@@ -3,8 +3,6 @@
 A destination that needs a replay may have lost its newest documents, and given their ids to other documents.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, Protocol
 from uuid import UUID

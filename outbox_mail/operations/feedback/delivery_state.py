@@ -1,18 +1,16 @@
 """Read each recipient's delivery state from the stored feedback."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from uuid import UUID
+
+lazy from psycopg import Connection, Cursor
 
 from outbox_mail.mail.feedback.conditions import IS_AUTOMATIC_REPLY_SQL
 from outbox_mail.mail.feedback.recipient_states import FEEDBACK_ORDER_SQL, RecipientState, build_recipient_states
 from outbox_mail.mail.feedback.references import BELONGS_TO_EMAILS_SQL, read_email_references
-
-if TYPE_CHECKING:
-    from psycopg import Connection, Cursor
+lazy from outbox_mail.operations.row_loading import open_dict_cursor
 
 _IS_READABLE: Final = "SELECT WHERE has_table_privilege(to_regclass('email_feedback'), 'SELECT')"
 _FETCH: Final = f"""
@@ -35,8 +33,6 @@ def fetch_delivery_states(connection: Connection[Any], message_ids: Iterable[UUI
 
     Emails without feedback are omitted. The result is empty if the database role cannot read feedback.
     """
-    from outbox_mail.operations.row_loading import open_dict_cursor  # noqa: PLC0415 - requires psycopg 3
-
     with open_dict_cursor(connection) as cursor:
         return read_delivery_states(cursor, message_ids)
 

@@ -1,7 +1,5 @@
 """Check a DSN or an ARF complaint against the stored emails, and record the entries that match."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any, Final
 from uuid import UUID

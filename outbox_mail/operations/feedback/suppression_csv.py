@@ -1,7 +1,5 @@
 """Read and write suppression lists in the CSV formats that spreadsheets and email providers export."""
 
-from __future__ import annotations
-
 import codecs
 import csv
 import io

@@ -3,8 +3,6 @@
 The tables list headings and values that providers and mailing list tools export, in lowercase without punctuation.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from enum import Enum, StrEnum, auto

@@ -3,8 +3,6 @@
 An entry that applies to one account is stored under that account's own name for the address. See ``own_names``.
 """
 
-from __future__ import annotations
-
 import string
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence

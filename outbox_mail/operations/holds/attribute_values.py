@@ -1,7 +1,5 @@
 """List the templates, providers, tags and other names that messages use, to check a name that an operator typed."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from psycopg import Connection

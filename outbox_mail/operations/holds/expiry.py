@@ -3,8 +3,6 @@
 The relay runs this job before it publishes. Workers check the start and end times of each occurrence themselves.
 """
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import Any, NamedTuple
 

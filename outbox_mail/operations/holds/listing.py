@@ -1,7 +1,5 @@
 """Read holds, and describe what they apply to."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Any, Final

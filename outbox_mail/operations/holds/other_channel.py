@@ -1,7 +1,5 @@
 """Describe the channel that a pause of ``all`` or an account leaves alone. Email and events are paused separately."""
 
-from __future__ import annotations
-
 from typing import Any, Final, NamedTuple
 
 from psycopg import Connection

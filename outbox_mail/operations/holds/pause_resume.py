@@ -1,7 +1,5 @@
 """Pause and resume delivery. A pause is stored as a *hold*, which delays messages without using up their attempts."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Compute the occurrences of recurring maintenance windows."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import datetime, timedelta
 from typing import Any, Final

@@ -3,8 +3,6 @@
 If the command is interrupted between two batches, the relay releases the remaining messages.
 """
 
-from __future__ import annotations
-
 import time
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """The ``HoldScope`` enum. It has its own module so that the CLI can import it without loading a database driver."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 
 

@@ -4,11 +4,12 @@ The CLI, the console and the Django admin offer the actions in ``ACTIONS``. The 
 it imports the database driver only when an action runs.
 """
 
-from __future__ import annotations
-
 from dataclasses import KW_ONLY, dataclass
 from inspect import cleandoc
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol
+lazy from uuid import UUID
+
+lazy from psycopg import Connection
 
 from outbox_mail.constants import (
     APPLICATION_CANCEL_CODE,
@@ -20,11 +21,9 @@ from outbox_mail.constants import DISMISSED_CODES as DISMISSED_CODES  # noqa: PL
 from outbox_mail.errors import UsageError
 from outbox_mail.outbox.records import MAX_ERROR_MESSAGE_CHARS, Outbox
 from outbox_mail.outbox.status import Status
-
-if TYPE_CHECKING:
-    from uuid import UUID
-
-    from psycopg import Connection
+lazy from outbox_mail.events.ordering.waits import wake_deliveries
+lazy from outbox_mail.events.routes import list_routes, merge_routes
+lazy from outbox_mail.outbox import transitions
 
 DISCARDED: Final = "discarded"
 SKIPPED: Final = "skipped"
@@ -155,14 +154,11 @@ _ANNOTATED_ERROR_SQL: Final = f"""left(concat(%(reason)s::text, ' (was ', error_
 def _wake_waiting_deliveries(connection: Connection[Any], outbox: Outbox, id_: UUID) -> None:
     """Make the relay check what waits for a dead letter that has changed. No email waits for a FAILED one."""
     if outbox.related:
-        from outbox_mail.events.ordering.waits import wake_deliveries  # noqa: PLC0415
-
         rows = connection.execute(f"SELECT ordering_key FROM {outbox.table} WHERE id = %s", [id_])
         wake_deliveries(connection, [key for (key,) in rows if key])
 
 
 def _requeue_message(connection: Connection[Any], outbox: Outbox, id_: UUID, *, reason: str) -> bool:
-    from outbox_mail.outbox import transitions  # noqa: PLC0415
 
     # The lock keeps the application from cancelling or replacing the message between this check and the update.
     row = connection.execute(f"SELECT error_code FROM {outbox.table} WHERE id = %s FOR NO KEY UPDATE", [id_]).fetchone()
@@ -170,8 +166,6 @@ def _requeue_message(connection: Connection[Any], outbox: Outbox, id_: UUID, *, 
         return False
     requeued = transitions.requeue(connection, outbox, id_, reason=reason)
     if requeued and outbox.has_destinations:
-        from outbox_mail.events.routes import list_routes, merge_routes  # noqa: PLC0415
-
         # Skip, cancel and discard clear the flag, which would let later events overtake this one if it fails again.
         # An erased event can never be delivered, so it must not block.
         blocking = [name for name, merged in merge_routes(list_routes(connection)).items() if merged.blocks]
@@ -186,7 +180,6 @@ def _requeue_message(connection: Connection[Any], outbox: Outbox, id_: UUID, *, 
 
 
 def _cancel_message(connection: Connection[Any], outbox: Outbox, id_: UUID, *, reason: str) -> bool:
-    from outbox_mail.outbox import transitions  # noqa: PLC0415
 
     return transitions.cancel(connection, outbox, id_, reason=reason)
 

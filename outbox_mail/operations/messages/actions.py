@@ -3,8 +3,6 @@
 # An import of the form "NAME as NAME" keeps that name importable from this module.
 # ruff: noqa: PLC0414
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Open and measure the attachment files of a stored email on behalf of an operator."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Requeue one message as a canary, and continue with the rest only if it is delivered."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from typing import Any, Final
@@ -37,7 +35,6 @@ def apply_with_canary(
     Return the ids of the changed messages. Raises ``RefusedError`` if the first message fails or is not sent in
     time.
     """
-
     attempts: dict[UUID, int] = {}
     if action.status is Status.PENDING:
         # Unlike a requeue, a retry keeps the attempt count.

@@ -8,8 +8,6 @@ Locked messages that were already published keep their places in the relay's win
 the same priority wait for that, as they would have waited for the cancelled ones to be sent.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Sequence
 from typing import Any, Final, NamedTuple

@@ -1,7 +1,5 @@
 """Translate the event ids that ``emit`` returns into the ids of their deliveries."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 from uuid import UUID

@@ -1,7 +1,5 @@
 """Report the delivery state of each of an email's recipients."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Choose the columns of a message that a detail view shows."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

@@ -1,12 +1,10 @@
 """Retrieve an email's ``.eml`` file, attachments or parameters, and record the access in the audit log."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import PureWindowsPath
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 from uuid import UUID
 
 from psycopg import Connection
@@ -33,7 +31,6 @@ from outbox_mail.text import replace_control_characters
 if TYPE_CHECKING:
     from outbox_mail.settings import Settings
 
-T = TypeVar("T")
 
 _MAX_NAME_BYTES: Final = 200
 _WINDOWS_DEVICE: Final = re.compile(r"(?i)(con|prn|aux|nul|com\d|lpt\d)(\.|$)")
@@ -99,7 +96,7 @@ def download_attachment(
     return Download(sanitize_filename(loaded.filename), loaded.data)
 
 
-def _select_attachment(attachments: Sequence[T], number: int) -> T:
+def _select_attachment[T](attachments: Sequence[T], number: int) -> T:
     if not 1 <= number <= len(attachments):
         raise NotFoundError(f"attachment: there is no attachment {number}. This email has {len(attachments)}")
     return attachments[number - 1]

@@ -1,7 +1,5 @@
 """Find, count and order the messages that an action may change."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """List the emails and events of one business entity on a single timeline."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

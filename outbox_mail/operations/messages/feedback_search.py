@@ -3,12 +3,12 @@
 Django's admin imports this module, and may have only psycopg2.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
+
+lazy from psycopg import Connection, Cursor
 
 from outbox_mail.mail.feedback.conditions import IS_PARTLY_REFUSED_SQL, IS_PARTLY_SENT_SQL, build_latest_report_sql
 from outbox_mail.mail.feedback.model import FeedbackGroup
@@ -22,9 +22,7 @@ from outbox_mail.operations.messages.pagination import (
     build_searchable_columns_sql,
     encode_cursor,
 )
-
-if TYPE_CHECKING:
-    from psycopg import Connection, Cursor
+lazy from outbox_mail.operations.row_loading import open_dict_cursor
 
 COUNTED_PERIOD: Final = timedelta(hours=24)
 _MAX_COUNTED_REPORTS: Final = 1000
@@ -57,8 +55,6 @@ def count_emails_by_feedback(connection: Connection[Any]) -> dict[FeedbackGroup,
 
     The result is empty if the database role cannot read feedback.
     """
-    from outbox_mail.operations.row_loading import open_dict_cursor  # noqa: PLC0415 - requires psycopg 3
-
     counts = {}
     with open_dict_cursor(connection) as cursor:
         if not can_read_feedback(cursor):

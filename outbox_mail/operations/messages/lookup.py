@@ -1,7 +1,5 @@
 """Find the emails, events, entities, accounts, recipients and subjects that one search term identifies."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Restore the event data that is masked in a delivery's errors, for a database role that may read its history."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import datetime
 from typing import Any

@@ -1,7 +1,5 @@
 """Find the channel that an id belongs to, and explain why a channel has no message with an id."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any, Final
 from uuid import UUID
 

@@ -1,7 +1,5 @@
 """Find the message that is blocking later messages with the same ordering key."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import Any, NamedTuple
 from uuid import UUID

@@ -1,7 +1,5 @@
 """Sort orders and cursors for keyset pagination of messages."""
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import Mapping, Sequence
@@ -151,7 +149,7 @@ def decode_cursor(text: str, order: SortOrder) -> tuple[str, UUID]:
         column, position, id_ = json.loads(base64.b64decode(padded, altchars=b"-_", validate=True))
         if column == order.column and isinstance(position, str) and position.isascii() and "\0" not in position:
             return position, UUID(id_)
-    except (ValueError, TypeError, AttributeError, RecursionError):
+    except ValueError, TypeError, AttributeError, RecursionError:
         pass
     raise build_cursor_error()
 

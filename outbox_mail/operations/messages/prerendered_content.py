@@ -1,7 +1,5 @@
 """Read a prerendered email whose producer has declared that it holds no secrets."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
@@ -39,7 +37,7 @@ def load_readable_content(
         content.entity.write_body(data.append)
     try:
         text, html, parts = extract_bodies_and_attachments(b"".join(data))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise ComposeError(
             "invalid_content", "parameters.content: has a malformed MIME part. Have the application send a new email"
         ) from None

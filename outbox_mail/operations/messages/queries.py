@@ -1,7 +1,5 @@
 """List messages and fetch the details of a single message."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final

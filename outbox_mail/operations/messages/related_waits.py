@@ -1,7 +1,5 @@
 """Explain which related entities deliveries are waiting for, and how an operator can end the wait."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Sequence
 from operator import attrgetter

@@ -1,7 +1,5 @@
 """Send an email again as a new message, to its original recipients or to a corrected address."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping
 from contextlib import suppress
@@ -261,7 +259,7 @@ def _is_essential(row: Mapping[str, Any], templates: TemplateCache) -> bool | No
     """Return whether the email is sent despite a complaint, or None if its template cannot be read."""
     try:
         return ESSENTIAL_TAG in (row["tags"] or ()) or templates.load_manifest(row).essential
-    except (DeliveryError, ConfigurationError):
+    except DeliveryError, ConfigurationError:
         return None
 
 

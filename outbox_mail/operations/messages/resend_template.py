@@ -1,7 +1,5 @@
 """Choose the template version for the copy of an email, and check that it renders before the copy is queued."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any

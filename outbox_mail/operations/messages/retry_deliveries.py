@@ -1,7 +1,5 @@
 """Retry pending deliveries immediately instead of waiting for their next attempt."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from typing import Any, Final

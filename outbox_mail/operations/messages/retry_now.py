@@ -1,7 +1,5 @@
 """Retry a pending email immediately instead of waiting for its next attempt."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final
 from uuid import UUID

@@ -4,8 +4,6 @@ A short table scan finds common matches quickly. An index is used for rare match
 ``find_rows()`` with a psycopg2 cursor.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final

@@ -1,7 +1,5 @@
 """Apply an action to selected messages and describe the result, for the CLI, the console and the Django admin."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any

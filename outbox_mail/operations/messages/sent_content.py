@@ -1,13 +1,11 @@
 """Reconstruct a sent email from its stored parameters and the template version it was sent with."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from datetime import datetime
 from functools import cache, lru_cache, partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from uuid import UUID
 
 from psycopg import Connection
@@ -19,15 +17,21 @@ from outbox_mail.mail.templates.names import PRERENDERED, PRERENDERED_READABLE, 
 from outbox_mail.operations.messages import queries
 from outbox_mail.operations.messages.action_registry import APPLICATION_CANCEL_NOTICE
 from outbox_mail.outbox.status import Status
-
-if TYPE_CHECKING:
-    from outbox_mail.mail.attachments.content import LoadedAttachment
-    from outbox_mail.mail.compose.content import RenderedContent, TemplateSnapshot
-    from outbox_mail.mail.message import AttachmentRef
-    from outbox_mail.mail.templates import Templates
-    from outbox_mail.mail.templates.manifest import Manifest
-    from outbox_mail.mail.templates.sent_templates import SentTemplate
-    from outbox_mail.settings import Settings
+lazy from outbox_mail.mail.attachments.content import LoadedAttachment
+lazy from outbox_mail.mail.attachments.deserialize import parse_attachment_refs
+lazy from outbox_mail.mail.compose.content import RenderedContent, TemplateSnapshot
+lazy from outbox_mail.mail.from_address import load_dkim_key_ring
+lazy from outbox_mail.mail.message import AttachmentRef
+lazy from outbox_mail.mail.templates import Templates
+lazy from outbox_mail.mail.templates.manifest import Manifest
+lazy from outbox_mail.mail.templates.sent_templates import SentTemplate, load_sent_template
+lazy from outbox_mail.mail.templates.storage.database_source import DatabaseSource
+lazy from outbox_mail.mail.templates.storage.sources import open_template_sources
+lazy from outbox_mail.mail.templates.storage.version import describe_rendering_libraries
+lazy from outbox_mail.operations.messages.attachment_files import measure_attachments, open_stores
+lazy from outbox_mail.operations.messages.prerendered_content import load_readable_content
+lazy from outbox_mail.operations.preview import build_message_preview, build_standalone_html, compose_stored_email
+lazy from outbox_mail.settings import Settings
 
 OMISSION_NOTICE: Final = "Attachment omitted"
 """Starts the caveat for each attachment that an ``.eml`` file lacks."""
@@ -99,11 +103,6 @@ def reconstruct_content(
     Parameters that either the original or the current template marks as sensitive are replaced with placeholders.
     Raises ``NotFoundError`` if the email does not exist.
     """
-    # Imported lazily throughout this module: Jinja2 and related packages would dominate the startup time.
-    from outbox_mail.operations.messages.attachment_files import measure_attachments  # noqa: PLC0415
-    from outbox_mail.operations.messages.prerendered_content import load_readable_content  # noqa: PLC0415
-    from outbox_mail.operations.preview import build_standalone_html  # noqa: PLC0415
-
     row = queries.fetch_message(connection, id_, parameters=True)
     refs = list_attachments(row)
     metadata: dict[str, Any] = {
@@ -148,12 +147,6 @@ def reconstruct_eml(
 
     Raises ``NotFoundError`` if the email does not exist, and ``DeliveryError`` if it cannot be rendered.
     """
-    from outbox_mail.mail.attachments.deserialize import parse_attachment_refs  # noqa: PLC0415 - as above
-    from outbox_mail.mail.from_address import load_dkim_key_ring  # noqa: PLC0415
-    from outbox_mail.operations.messages.attachment_files import open_stores  # noqa: PLC0415
-    from outbox_mail.operations.messages.prerendered_content import load_readable_content  # noqa: PLC0415
-    from outbox_mail.operations.preview import compose_stored_email  # noqa: PLC0415
-
     row = queries.fetch_message(connection, id_, parameters=True)
     require_content(row)
     refs: Sequence[AttachmentRef] = ()
@@ -211,15 +204,13 @@ def find_sensitive_names(row: Mapping[str, Any], template_cache: TemplateCache) 
         sent = template_cache.find_sent_template(row)
         if sent is not None:
             names |= sent.templates.get_manifest(row["template"]).all_sensitive_names
-    except (DeliveryError, ConfigurationError):
+    except DeliveryError, ConfigurationError:
         return None
     return names
 
 
 def _render_stored_email(row: Mapping[str, Any], template_cache: TemplateCache) -> tuple[RenderedContent, list[str]]:
     """Render a stored email. Return the content and a list of reasons why it may differ from what was sent."""
-    from outbox_mail.operations.preview import build_message_preview  # noqa: PLC0415 - as above
-
     if row["template"] == PRERENDERED:
         raise TemplateError("template_not_found", _PRERENDERED_NOTICE)
     sent = template_cache.find_sent_template(row)
@@ -253,7 +244,6 @@ def _render_stored_email(row: Mapping[str, Any], template_cache: TemplateCache) 
 
 
 def _list_accuracy_warnings(row: Mapping[str, Any], version: TemplateSnapshot | None) -> Iterator[str]:
-    from outbox_mail.mail.templates.storage.version import describe_rendering_libraries  # noqa: PLC0415 - as above
 
     is_plain = row["template"] in RESERVED_NAMES
     if row["status"] != Status.SENT:
@@ -280,15 +270,11 @@ def _list_accuracy_warnings(row: Mapping[str, Any], version: TemplateSnapshot | 
 
 
 def _load_sent(connection: Connection[Any], hook: str, version: UUID) -> SentTemplate | None:
-    from outbox_mail.mail.templates.sent_templates import load_sent_template  # noqa: PLC0415 - as above
 
     return load_sent_template(connection, version, hook)
 
 
 def _load_current_templates(connection: Connection[Any], settings: Settings) -> Templates:
-    from outbox_mail.mail.templates import Templates  # noqa: PLC0415 - as above
-    from outbox_mail.mail.templates.storage.database_source import DatabaseSource  # noqa: PLC0415
-    from outbox_mail.mail.templates.storage.sources import open_template_sources  # noqa: PLC0415
 
     source = DatabaseSource(lambda: nullcontext(connection))
     return Templates(
@@ -300,8 +286,6 @@ def _load_current_templates(connection: Connection[Any], settings: Settings) -> 
 
 def list_attachments(row: Mapping[str, Any]) -> Sequence[AttachmentRef]:
     """Return the attachments of a stored email, or an empty sequence if its references are malformed."""
-    from outbox_mail.mail.attachments.deserialize import parse_attachment_refs  # noqa: PLC0415 - as above
-
     with suppress(AttachmentError):
         return parse_attachment_refs(row["attachments"])
     return ()

@@ -1,7 +1,5 @@
 """Read the list of messages that a provider or receiver has accepted, which is evidence that they were sent."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any, Final, NamedTuple

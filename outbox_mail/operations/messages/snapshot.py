@@ -1,7 +1,5 @@
 """Read several views of a message from one database snapshot."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any

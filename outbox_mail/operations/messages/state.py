@@ -3,11 +3,11 @@
 Django's admin imports this module, and may have only psycopg2.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from uuid import UUID
+
+lazy from psycopg import Connection, Cursor
 
 from outbox_mail.mail.feedback.recipient_states import derive_feedback_state
 from outbox_mail.operations.feedback.delivery_state import read_delivery_states
@@ -16,9 +16,7 @@ from outbox_mail.outbox.holds.kinds import IS_DELIBERATE
 from outbox_mail.outbox.message_state import MessageState, build_pending_state_sql, derive_state
 from outbox_mail.outbox.records import HAS_ACCEPTED_RECIPIENT, Outbox
 from outbox_mail.outbox.status import Status
-
-if TYPE_CHECKING:
-    from psycopg import Connection, Cursor
+lazy from outbox_mail.operations.row_loading import open_dict_cursor
 
 
 def fetch_message_states(
@@ -28,8 +26,6 @@ def fetch_message_states(
 
     If the database role cannot read feedback, an email that bounced is ``SENT``.
     """
-    from outbox_mail.operations.row_loading import open_dict_cursor  # noqa: PLC0415 - requires psycopg 3
-
     with open_dict_cursor(connection) as cursor:
         return read_message_states(cursor, outbox, rows)
 

@@ -1,7 +1,5 @@
 """Render the subjects of stored emails for lists and for the search index, with sensitive parameters masked."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
@@ -117,13 +115,13 @@ class SubjectRenderer:
         """Return the subject, an empty string if it cannot be rendered, or None if the templates are unavailable."""
         try:
             return self._render_row(row)
-        except (ConfigurationError, DatabaseUnavailableError):
+        except ConfigurationError, DatabaseUnavailableError:
             return None
         except TemplateError as error:
             if error.error_class is ErrorClass.PERMANENT or error.code == "template_not_found":
                 return ""
             return None
-        except (OutboxMailError, LookupError, ValueError, TypeError, RecursionError):
+        except OutboxMailError, LookupError, ValueError, TypeError, RecursionError:
             return ""
 
     def _render_row(self, row: Mapping[str, Any]) -> str:

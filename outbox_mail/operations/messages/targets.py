@@ -1,7 +1,5 @@
 """Find what an action will change, given a filter or ids. A cancellation also covers events that are not routed yet."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Build the timeline of a message from its row, its attempts, its delivery feedback and the audit log."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta

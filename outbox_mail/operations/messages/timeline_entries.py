@@ -1,7 +1,5 @@
 """Turn the rows that ``timeline`` reads into the labels and descriptions of its entries."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 from itertools import groupby

@@ -5,8 +5,6 @@ event stays unrouted, because an entity's events must be routed in order. When a
 deliveries that are missing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from itertools import islice

@@ -1,7 +1,5 @@
 """Decides which rows belong to an account, so that an export or an erasure can be limited to it."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from outbox_mail.events.outbox import EVENTS

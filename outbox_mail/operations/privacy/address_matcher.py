@@ -3,8 +3,6 @@
 Erasure cannot be undone, so doubtful text does not match. ``final_check`` reports it instead.
 """
 
-from __future__ import annotations
-
 import html
 import json
 import re

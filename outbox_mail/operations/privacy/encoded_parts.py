@@ -1,7 +1,5 @@
 """Edit the base64 and quoted-printable text parts of a stored MIME body, and keep the rest byte for byte."""
 
-from __future__ import annotations
-
 import re
 from base64 import encodebytes
 from binascii import b2a_qp
@@ -20,7 +18,7 @@ def edit_decoded_text(content: str, edit: Callable[[str], str]) -> str:
         return edit(content)
     try:
         parts = [part for part in message_from_string(content).walk() if not part.is_multipart()]
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return edit(content)
     pieces, position = [], 0
     for part in parts:
@@ -47,7 +45,7 @@ def _edit_body(part: Message, body: str, edit: Callable[[str], str]) -> str:
         if edited == text:
             return body
         data = edited.encode(charset, "surrogateescape")
-    except (LookupError, ValueError):
+    except LookupError, ValueError:
         return edit(body)
     if encoding == "base64":
         return encodebytes(data).decode()

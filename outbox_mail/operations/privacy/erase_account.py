@@ -1,7 +1,5 @@
 """Erase everything of a tenant that has left. The steps can be repeated after an interruption."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final

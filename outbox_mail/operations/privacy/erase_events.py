@@ -1,7 +1,5 @@
 """Erase the personal data in events without leaving gaps in their sequence numbers."""
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Erase a person's messages before their retention period ends."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 from uuid import UUID

@@ -5,8 +5,6 @@ identified only by their ids. Hashes of email addresses are not stored, because 
 addresses.
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import os
@@ -93,6 +91,6 @@ def read_erasure_entries(path: Path) -> Iterator[ErasureEntry]:
             if entry["action"] in {ERASE, FORGET, REDACT}:
                 ids = [UUID(id_) for id_ in entry["message_ids"]]
                 yield ErasureEntry(entry["channel"], entry["action"], ids, finished=not entry.get("unfinished"))
-        except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
+        except ValueError, KeyError, TypeError, AttributeError, RecursionError:
             advice = "Specify an erasure list, or the output of outbox-mail history --export jsonl"
             raise UsageError("erasure list", f"{path}: line {number} is not a valid entry", advice) from None

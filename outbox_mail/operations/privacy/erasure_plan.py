@@ -1,7 +1,5 @@
 """Plan the erasure of a person's data, and apply the plan in one transaction."""
 
-from __future__ import annotations
-
 import hashlib
 import secrets
 from collections import Counter

@@ -1,7 +1,5 @@
 """The preview and the receipt of a person's erasure, and their wording in the CLI and the console."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime

@@ -1,7 +1,5 @@
 """The files of a personal data export."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any

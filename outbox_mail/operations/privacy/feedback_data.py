@@ -1,7 +1,5 @@
 """Export and erase delivery feedback and suppressions."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 from uuid import UUID

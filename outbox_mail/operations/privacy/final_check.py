@@ -4,8 +4,6 @@ The check shares no logic with the matcher in ``mentions``, so that a gap in the
 searches listed columns for known spellings. The check reads every column from the catalog and decodes its text.
 """
 
-from __future__ import annotations
-
 import codecs
 import html
 import json
@@ -240,7 +238,7 @@ def _split_mime_parts(text: str) -> list[str]:
             content = part.get_payload(decode=True)
             if isinstance(content, bytes):
                 parts.append(_decode_bytes(content, part.get_content_charset()))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return [*parts, text]
     # The parser drops or alters text that is not well-formed, 7-bit MIME.
     if not text.isascii() or not re.search(r"(?im)^content-type:", text):
@@ -253,7 +251,7 @@ def _decode_bytes(content: bytes, charset: str | None) -> str:
         charset = "utf-16"
     try:
         return content.decode(charset or "utf-8")
-    except (LookupError, ValueError):
+    except LookupError, ValueError:
         return content.decode(errors="replace")
 
 

@@ -1,7 +1,5 @@
 """Find the attachment files that remain after their messages are erased, either for good or until retention runs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 from uuid import UUID

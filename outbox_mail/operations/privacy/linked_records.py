@@ -1,7 +1,5 @@
 """Load the parts of emails and events that show whose they are. ``ownership`` draws the conclusions."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final

@@ -4,8 +4,6 @@ A customer and the colleague who packs her order look alike in the database: eac
 and either may be named in its events. A link like that only makes a record a candidate. It never erases anything.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Sequence

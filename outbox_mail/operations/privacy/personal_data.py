@@ -1,7 +1,5 @@
 """Export or erase everything that the outbox stores about an email address."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from functools import cache, partial
@@ -37,6 +35,8 @@ from outbox_mail.operations.row_loading import open_dict_cursor
 from outbox_mail.operations.visible_names import to_visible_record
 from outbox_mail.settings import Settings
 from outbox_mail.text import format_quantity
+lazy from outbox_mail.mail.templates.manifest import PRERENDERED_MANIFEST
+lazy from outbox_mail.mail.templates.names import PLAIN, PRERENDERED, PRERENDERED_READABLE
 
 __all__ = [
     "ErasurePreview",
@@ -108,9 +108,6 @@ def export_personal_data(
 
 
 def _get_sensitive_names(templates: TemplateCache, template: str) -> Collection[str] | None:
-    # Imported lazily, because Jinja2 would dominate the startup time.
-    from outbox_mail.mail.templates.manifest import PRERENDERED_MANIFEST  # noqa: PLC0415
-    from outbox_mail.mail.templates.names import PLAIN, PRERENDERED, PRERENDERED_READABLE  # noqa: PLC0415
 
     if template in {PLAIN, PRERENDERED_READABLE}:
         return {SECRETS}
@@ -118,7 +115,7 @@ def _get_sensitive_names(templates: TemplateCache, template: str) -> Collection[
         return {*PRERENDERED_MANIFEST.all_sensitive_names, SECRETS}
     try:
         manifest = templates.load_current().get_manifest(template)
-    except (TemplateError, ConfigurationError):
+    except TemplateError, ConfigurationError:
         return None
     return {*manifest.all_sensitive_names, SECRETS}
 

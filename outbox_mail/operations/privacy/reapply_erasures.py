@@ -1,7 +1,5 @@
 """Erase data again after a backup restore has brought it back."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any, Final, NamedTuple

@@ -1,7 +1,5 @@
 """Remove an address from other people's emails and events, and keep the rest of those records."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
@@ -57,9 +55,6 @@ def find_redactable_ids(connection: Connection[Any], outbox: Outbox, ids: Iterab
     query = _REDACTABLE_SQL[outbox.name].format(erasable=build_erasable_sql())
     with begin_unlimited_transaction(connection):
         return sorted(id_ for (id_,) in connection.execute(query, {"ids": list(ids)}))
-
-
-find_finished_ids = find_redactable_ids  # Alias for compatibility with 0.3.
 
 
 def redact_address(

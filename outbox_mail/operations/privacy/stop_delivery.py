@@ -1,7 +1,5 @@
 """Stop the delivery of emails and events that are about to be erased."""
 
-from __future__ import annotations
-
 from typing import Any
 from uuid import UUID
 

@@ -5,8 +5,6 @@ The trigger lets each result be recorded once. It is installed with the roles, b
 of the table.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from outbox_mail.outbox.audit_log import END, MAX_IDS, RESUME

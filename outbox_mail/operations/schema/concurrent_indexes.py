@@ -1,7 +1,5 @@
 """Build the indexes of pending migrations in advance, without blocking writes."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from runpy import run_path
 from typing import Any, Final

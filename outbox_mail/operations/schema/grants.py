@@ -4,8 +4,6 @@ The output of ``outbox-mail migrate --roles`` and the documentation of the roles
 definitions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """Open the connections that migrations use, and report the database processes that block them."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress

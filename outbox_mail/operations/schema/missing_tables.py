@@ -1,7 +1,5 @@
 """Find and recreate tables that were dropped although their migrations are recorded as applied."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Find an application's tables and views that have the name of an outbox table, but not its columns."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass

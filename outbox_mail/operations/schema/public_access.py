@@ -1,7 +1,5 @@
 """Find privileges on the outbox tables that are held by every role or by the roles of a public HTTP API."""
 
-from __future__ import annotations
-
 from typing import Any, Final, NamedTuple
 
 from psycopg import Connection

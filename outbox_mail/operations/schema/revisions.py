@@ -1,7 +1,5 @@
 """Locate the migrations, list the pending ones, and run them from an application's own Alembic revision."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -227,7 +225,7 @@ def _list_pending_scripts(applied: Sequence[str]) -> list[Script]:
     try:
         if applied:
             known = {script.revision for script in scripts.iterate_revisions(tuple(applied), "base")}
-    except (CommandError, RevisionError):
+    except CommandError, RevisionError:
         raise MigrationError(
             f"database: the schema is at revision {', '.join(applied)}, which is unknown to this release. "
             "Use the version of outbox-mail that migrated it, or a newer one"

@@ -1,7 +1,5 @@
 """Build the script that ``outbox-mail migrate --roles`` prints, from the role definitions in ``grants``."""
 
-from __future__ import annotations
-
 import re
 import textwrap
 from collections.abc import Iterator

@@ -5,8 +5,6 @@ Migrations put it on their transaction's ``search_path``. All other code names i
 The SQL of a migration must not use schema-qualified names, because each installation chooses its own schema.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from outbox_mail.config.database_schema import quote_schema, read_schema

@@ -1,7 +1,5 @@
 """The database sequences of the outbox."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

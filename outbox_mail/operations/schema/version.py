@@ -1,7 +1,5 @@
 """Read the current schema revision, independently of the database driver."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """Check at process startup that the database schema is up to date, without importing Alembic or SQLAlchemy."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Read the recipient and entity by which support staff recognise a failed message."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 from uuid import UUID

@@ -1,7 +1,5 @@
 """Summarise the state of the outbox, using queries that stay fast however many messages there are."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

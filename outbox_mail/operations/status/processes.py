@@ -1,7 +1,5 @@
 """List relay, worker and beat processes and check their heartbeats."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Report the configured providers, their routes and their status."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from typing import Any

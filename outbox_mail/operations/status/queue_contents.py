@@ -1,7 +1,5 @@
 """Find the templates, tags and accounts that fill a queue."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final

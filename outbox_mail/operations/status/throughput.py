@@ -1,7 +1,5 @@
 """Recent delivery statistics: throughput, failures, queue time and provider latency."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime

@@ -4,8 +4,6 @@ A wait begins when the email was enqueued or at its ``send_at``, however often i
 does not keep the time of a commit, so the start of the transaction stands for it.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Final

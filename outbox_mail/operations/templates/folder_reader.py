@@ -1,7 +1,5 @@
 """Read and validate an untrusted template folder before storing it."""
 
-from __future__ import annotations
-
 import os
 import unicodedata
 from collections.abc import Iterator, Sequence
@@ -39,7 +37,7 @@ def read_folder(folder: Path, names: Sequence[str] = ()) -> dict[str, dict[str, 
         walker = _FolderWalker(folder)
         try:
             units = _read_subfolders(folder, names, walker)
-        except (OSError, NotFoundError, UsageError):
+        except OSError, NotFoundError, UsageError:
             if not walker.has_changed():
                 raise
         else:

@@ -1,7 +1,5 @@
 """Find problems in templates before they affect real messages."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass

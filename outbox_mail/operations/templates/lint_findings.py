@@ -1,7 +1,5 @@
 """The problems that the template linter reports."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Find the templates that leave their language or a time zone to be guessed."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Final

@@ -1,7 +1,5 @@
 """Check rendered HTML for problems in email clients, without fetching anything."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass

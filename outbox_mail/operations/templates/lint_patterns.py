@@ -1,7 +1,5 @@
 """Check the patterns that a template passes to its filters, including those that no sample reaches."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Find the problems in a template that appear only when its samples are rendered."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, Final

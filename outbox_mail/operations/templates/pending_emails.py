@@ -1,7 +1,5 @@
 """Render a sample of the pending emails, to find those that a template change breaks before they are due."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections import Counter

@@ -1,7 +1,5 @@
 """Find the templates that the configured providers cannot send, by applying the checks that precede a send."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Push, activate and list template versions in the database."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime

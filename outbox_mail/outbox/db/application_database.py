@@ -1,13 +1,13 @@
 """Lets an application's functions use its own database, through Django or SQLAlchemy, in long-lived worker threads."""
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import cache
 from typing import Any, Final
+
+lazy from sqlalchemy import event, orm
 
 _CONNECTION_EXCEPTION: Final = "08000"
 _UNAVAILABLE_SQLSTATES: Final = ("08", "25006", "530", "531", "532", "533", "57P", "58")
@@ -44,7 +44,6 @@ def release_application_connections() -> Iterator[None]:
 
 @cache
 def _track_sessions() -> None:
-    from sqlalchemy import event, orm  # noqa: PLC0415 - workers load the ORM only if the application does
 
     def note_session(session: orm.Session, *_: object) -> None:
         _sessions_by_thread.get(threading.get_ident(), set()).add(session)

@@ -1,7 +1,5 @@
 """Limits the number of connections in use, and decides which waiting thread gets the next one."""
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 

@@ -1,7 +1,5 @@
 """Opens PostgreSQL connections that behave the same regardless of role and database settings."""
 
-from __future__ import annotations
-
 import os
 import select
 import sys

@@ -1,7 +1,5 @@
 """Decodes JSON columns."""
 
-from __future__ import annotations
-
 import json
 import math
 from typing import Any, Final
@@ -27,5 +25,5 @@ def from_json(data: str | bytes) -> Any:
     text = data if isinstance(data, str) else data.decode()
     try:
         return _decode(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return text

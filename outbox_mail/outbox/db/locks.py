@@ -1,7 +1,5 @@
 """PostgreSQL advisory lock keys, defined in one place to keep them unique."""
 
-from __future__ import annotations
-
 from enum import IntEnum, unique
 
 

@@ -1,7 +1,5 @@
 """A PostgreSQL connection pool that reconnects after a database outage."""
 
-from __future__ import annotations
-
 import copy
 import math
 import random
@@ -9,7 +7,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, Self
 
 import psycopg
 from psycopg import Connection
@@ -19,8 +17,6 @@ from outbox_mail.errors import DatabaseUnavailableError
 from outbox_mail.outbox.db.connection_quota import ConnectionQuota
 from outbox_mail.outbox.db.connections import SessionFactory, TimeoutConnection, is_alive
 from outbox_mail.outbox.signals import DatabaseUnavailable, Signals
-
-T = TypeVar("T")
 
 # Statements use the same index for any parameter values, and replanning would cost more than executing them.
 _PLANNER_SETTINGS: Final = {"plan_cache_mode": "force_generic_plan"}
@@ -162,7 +158,7 @@ class Database:
         except _UNAVAILABLE_ERRORS as error:
             raise _make_unavailable_error(error) from error
 
-    def run_with_retries(
+    def run_with_retries[T](
         self,
         operation: Callable[[Connection[Any]], T],
         *,
@@ -196,7 +192,7 @@ class Database:
                     raise
                 tries += 1
 
-    def write_with_retries(self, operation: Callable[[Connection[Any]], T]) -> T:
+    def write_with_retries[T](self, operation: Callable[[Connection[Any]], T]) -> T:
         """Return the result of an operation on a claimed message. It is retried even while the process shuts down."""
         result, _tries = self.run_with_retries(operation, timeout_seconds=WRITE_TIMEOUT_SECONDS, interruptible=False)
         return result

@@ -12,8 +12,6 @@ psycopg's own prepared statements and pipelines stay unused, because they do not
 - A pipeline ends with a Flush message after its Sync, for which PgBouncer may reserve a server connection.
 """
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence

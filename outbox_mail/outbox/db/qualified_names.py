@@ -15,8 +15,6 @@ With the schema ``mail``, these forms are rewritten:
 Other strings are data, and stay as they are. So does a name that follows a dot, which makes a second pass harmless.
 """
 
-from __future__ import annotations
-
 import re
 from functools import lru_cache
 from typing import Final

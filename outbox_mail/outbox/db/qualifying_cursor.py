@@ -1,7 +1,5 @@
 """psycopg cursors that add ``OUTBOX_MAIL_SCHEMA`` to their statements. Only our own SQL may run on them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial

@@ -1,7 +1,5 @@
 """Detects a database that rejects everyone's writes, without writing and without any privilege."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import psycopg

@@ -1,7 +1,5 @@
 """Creates the functions through which a role runs one fixed statement on columns that it may not otherwise use."""
 
-from __future__ import annotations
-
 import textwrap
 
 

@@ -5,8 +5,6 @@ database until it has seen an outbox there, and remembers the answer by the data
 several. Without the variable, nothing is probed.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Sequence
 from typing import Any, Final

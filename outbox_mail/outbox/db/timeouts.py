@@ -1,7 +1,5 @@
 """Limits the cost of read queries, so that they do not slow down delivery."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, Final

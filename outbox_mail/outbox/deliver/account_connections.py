@@ -1,7 +1,5 @@
 """Limits the connections that idle accounts hold."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Container, Iterator
 from contextlib import contextmanager

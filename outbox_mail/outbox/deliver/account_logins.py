@@ -7,13 +7,11 @@ Two locks are involved. The *login lock* is an expiry time in that key, and last
 lock* is held only while the key is read and rewritten, so no database connection is held during a login.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from psycopg import Connection, Error
 from psycopg.errors import InsufficientPrivilege
@@ -28,8 +26,6 @@ from outbox_mail.outbox.policy import logins
 from outbox_mail.outbox.policy.logins import LoginCredentials, LoginRecord, LoginRejection
 from outbox_mail.outbox.records import sanitize_error_text
 from outbox_mail.text import mask_local_parts
-
-T = TypeVar("T")
 
 _FIRST_POLL_SECONDS: Final = 0.02
 _LONGEST_POLL_SECONDS: Final = 0.5
@@ -155,7 +151,7 @@ class LoginGate:
         with suppress(DatabaseUnavailableError, Error):
             self._run(update)
 
-    def _run(self, operation: Callable[[Connection[Any]], T]) -> T:
+    def _run[T](self, operation: Callable[[Connection[Any]], T]) -> T:
         result, _tries = self.database.run_with_retries(
             operation, timeout_seconds=_DATABASE_TIMEOUT_SECONDS, is_urgent=True
         )

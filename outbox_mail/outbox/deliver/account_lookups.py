@@ -7,18 +7,17 @@ Each call has its own thread, because a function that hangs cannot be interrupte
 starts the call, and the account's other senders wait for the same call. The lock is never held during a call.
 """
 
-from __future__ import annotations
-
 import hashlib
 import inspect
 import json
 import logging
 import threading
 import traceback
+from annotationlib import Format
 from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass, field
 from time import monotonic
-from typing import Any, Final, Generic, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from outbox_mail.config.module_loader import load_module
 from outbox_mail.errors import (
@@ -63,11 +62,8 @@ class _HasSettings(Protocol):
     def settings(self) -> object: ...
 
 
-ClientT = TypeVar("ClientT", bound=_HasSettings)
-
-
 @dataclass(slots=True)
-class _Lookup(Generic[ClientT]):
+class _Lookup[ClientT: _HasSettings]:
     """One call and its answer. Without a client or an error, the function returned None."""
 
     started_at: float
@@ -101,7 +97,7 @@ class _Lookup(Generic[ClientT]):
         self.answered.set()
 
 
-class AccountLookups(Generic[ClientT]):
+class AccountLookups[ClientT: _HasSettings]:
     """Finds the client for each account's current settings. Thread-safe."""
 
     def __init__(
@@ -272,7 +268,7 @@ def load_settings_function(reference: str) -> Callable[[str], object]:
     if inspect.iscoroutinefunction(function):
         raise ConfigurationError(f"the function must not be async. {remedy}")
     try:
-        inspect.signature(function).bind("account")
-    except (TypeError, ValueError):
+        inspect.signature(function, annotation_format=Format.FORWARDREF).bind("account")
+    except TypeError, ValueError:
         raise ConfigurationError(f"the function must take one argument. {remedy}") from None
     return function

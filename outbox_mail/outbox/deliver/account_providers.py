@@ -1,7 +1,5 @@
 """The interface with which a channel gives accounts their own providers."""
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager
 from typing import Any, Final, NamedTuple, Protocol
 

@@ -1,7 +1,5 @@
 """Collect the outcomes of messages that were submitted to the thread pool together."""
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import Iterable, Sequence

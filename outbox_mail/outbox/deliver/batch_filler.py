@@ -4,8 +4,6 @@ The process runs one task at a time, and a task carries few ids if the emails we
 behind it stay in the broker. They later find their emails taken, and end without sending.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Sequence

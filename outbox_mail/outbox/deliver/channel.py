@@ -1,7 +1,5 @@
 """The interface that a channel (email or events) implements to have its messages delivered."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol, runtime_checkable
@@ -30,8 +28,6 @@ class DeliveryPolicy:
 
     This limit applies even during a provider outage.
     """
-    waits_alone: bool = True
-    """Has no effect. The field exists for compatibility with 0.2."""
     at_most_once: bool = False
     """Whether a message that may already have been delivered becomes FAILED instead of being retried."""
 

@@ -1,7 +1,5 @@
 """A channel's queue in a worker process, with the state of its threads and the conditions on which they wait."""
 
-from __future__ import annotations
-
 import math
 import threading
 import time

@@ -1,14 +1,12 @@
 """Opens and closes the circuit breaker of each provider. Workers share the state through the database."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Container, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from uuid import UUID
 
 from psycopg import Connection
@@ -47,7 +45,6 @@ from outbox_mail.outbox.records import AttemptFailure, Outbox, format_uuid_array
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.text import mask_local_parts
 
-T = TypeVar("T")
 _Change = Callable[[LockedProviderRecord], Any]
 _Result = tuple[Any, int | None]
 
@@ -223,7 +220,7 @@ class CircuitBreakers:
                 )
             )
 
-    def _update_provider_record(
+    def _update_provider_record[T](
         self, provider: str, change: Callable[[LockedProviderRecord], T]
     ) -> tuple[T, int | None]:
         group = self._groups.setdefault(provider, GroupCommit(partial(self._write_changes, provider)))

@@ -1,7 +1,5 @@
 """The fields that emails and events have in common once a worker has claimed them for delivery."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple, Self

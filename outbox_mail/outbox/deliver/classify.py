@@ -1,7 +1,5 @@
 """Converts provider errors and results into the plain data that the failure policy reads."""
 
-from __future__ import annotations
-
 import re
 import zlib
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Delivers a single message: claim, prepare, send, record and, after a failure, retry. Start at ``run_job()``."""
 
-from __future__ import annotations
-
 import logging
 import math
 import time

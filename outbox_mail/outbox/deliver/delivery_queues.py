@@ -29,8 +29,6 @@ Invariants
     - Once ``is_stopping`` is set, nothing is queued.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 import time

@@ -24,8 +24,6 @@ Invariants
       configured. See ``get_failover_delay_seconds()``.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Mapping, Sequence

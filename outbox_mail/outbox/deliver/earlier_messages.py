@@ -5,8 +5,6 @@ returns to the queue, where it occupies no thread. It is tried again as soon as 
 or else after a short delay, because another process may be sending it.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The state of one delivery, which a worker thread owns and passes from step to step."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field

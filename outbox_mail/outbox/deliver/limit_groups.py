@@ -1,7 +1,5 @@
 """Finds the limits that apply to unclaimed messages, and returns the messages that cannot be sent soon to the relay."""
 
-from __future__ import annotations
-
 import logging
 from collections import defaultdict
 from collections.abc import Mapping, Sequence

@@ -17,8 +17,6 @@ The messages that wait for the same one have their own subqueue.
 ``docs/reference/glossary.md`` defines *limit group*, *subqueue*, *slot* and *park*.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator

@@ -1,7 +1,5 @@
 """The background threads that watch the calls in flight, the queued messages and the limits of each channel."""
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

@@ -1,7 +1,5 @@
 """Converts provider responses into the values stored on the row."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Final

@@ -4,8 +4,6 @@ Such a message is delivered while only urgent messages run beside it, so another
 alternates between suspected and ordinary messages. The caller supplies the current time and handles locking.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Hashable
 from dataclasses import dataclass

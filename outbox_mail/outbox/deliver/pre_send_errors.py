@@ -4,8 +4,6 @@ These failures are safe to retry. After any other unexpected exception the messa
 at-most-once message would be marked FAILED.
 """
 
-from __future__ import annotations
-
 import logging
 import traceback
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The interface between the outbox core and email providers or event destinations."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -102,8 +100,6 @@ class Deadline:
         """Return an earlier deadline that allows a fraction of the remaining time. ``split(3)`` allows a third."""
         return Deadline(time.monotonic() + self.remaining_seconds() / among, self.held_at)
 
-    share = split  # Alias for compatibility with 0.2.
-
     def limit_transmission(self, providers: int) -> Deadline:
         """Return a deadline that shares the time for writing the message equally among several providers.
 
@@ -126,8 +122,6 @@ class Deadline:
         if left <= 0:
             raise ProviderError("timeout", f"the send deadline passed {doing}", error_class=ErrorClass.TRANSIENT)
         return left
-
-    require = check_remaining  # Alias for compatibility with 0.2.
 
 
 class PreparedMessage(Protocol):

@@ -5,15 +5,13 @@ the same batch. Claiming separately would cost 10% more CPU time per email with 
 ARGS="capacity"``).
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from typing import Any, Final, NamedTuple, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, Protocol
 from uuid import UUID, uuid4
 
 import psycopg
@@ -55,8 +53,6 @@ from outbox_mail.outbox.signals import (
     Withdrawn,
 )
 from outbox_mail.outbox.status import Status
-
-T = TypeVar("T")
 
 _CLAIM_TIMEOUT_SECONDS: Final = 60.0
 """How long to retry claiming a message while the database is unavailable. The relay later republishes the message."""
@@ -411,7 +407,7 @@ class DeliveryStateWriter:
 
         self._write_outcome(job, write, report)
 
-    def _write_outcome(
+    def _write_outcome[T](
         self, job: DeliveryJob, write: Callable[[Connection[Any]], T], report: Callable[[T, int], None]
     ) -> None:
         """Call ``write``, and then ``report`` with its result and tries. If the row is locked, both happen later."""

@@ -1,15 +1,10 @@
 """Applies a redactor to every text in a provider's result or error."""
 
-from __future__ import annotations
-
 from dataclasses import replace
-from typing import TypeVar
 
 from outbox_mail.errors import DeliveryError, copy_error
 from outbox_mail.outbox.deliver.provider import RecipientState, SendResult
 from outbox_mail.outbox.quoted_text import Redactor
-
-E = TypeVar("E", bound=DeliveryError)
 
 
 def reports_problem(result: SendResult) -> bool:
@@ -18,7 +13,7 @@ def reports_problem(result: SendResult) -> bool:
     return is_refused or bool(result.remark or result.cut_short)
 
 
-def redact_send_error(error: E, redact: Redactor) -> E:
+def redact_send_error[E: DeliveryError](error: E, redact: Redactor) -> E:
     """Return the error, or a copy of it if its message had to be masked."""
     if error.is_connection_failure or not error.may_quote_message:
         return error

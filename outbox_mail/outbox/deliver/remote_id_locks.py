@@ -4,8 +4,6 @@ That transaction holds an advisory lock for the account and the destination. A w
 because its batch has other accounts' outcomes too. It treats the message as locked, as in ``row_locks.py``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final
 from uuid import UUID

@@ -1,7 +1,5 @@
 """Computes the delays between delivery attempts, including random jitter."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass
 

@@ -4,15 +4,13 @@ An application's transaction locks the emails that it cancels, perhaps for minut
 lock would occupy a thread and a connection that other messages need.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import threading
 import time
 from collections.abc import Callable, Sequence
 from functools import cache, partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from uuid import UUID
 
 from psycopg import Connection
@@ -22,8 +20,6 @@ from outbox_mail.outbox.db.pool import WRITE_TIMEOUT_SECONDS, Database
 from outbox_mail.outbox.deliver.pre_send_errors import describe_exception
 from outbox_mail.outbox.records import Outbox, format_uuid_array
 from outbox_mail.outbox.status import Status
-
-T = TypeVar("T")
 
 _RELAY_WAIT_SECONDS: Final = 5.0
 """The longest wait for an unpublished message. The relay sends an id to the broker just before it commits."""
@@ -65,7 +61,7 @@ class LockAwareWriter:
         """The time at which a wait of each length last ended in vain."""
         self._postponed: set[threading.Thread] = set()
 
-    def write(
+    def write[T](
         self,
         ids: Sequence[UUID],
         operation: Callable[[Connection[Any]], T],
@@ -92,7 +88,7 @@ class LockAwareWriter:
             time.sleep(pause_seconds)
             pause_seconds = min(2 * pause_seconds, _MAX_PAUSE_SECONDS)
 
-    def write_later(
+    def write_later[T](
         self, id_: UUID, operation: Callable[[Connection[Any]], T], report: Callable[[T, int], None]
     ) -> None:
         """Start a thread that calls ``operation`` once the message is free, and then ``report`` with the result."""
@@ -120,7 +116,7 @@ class LockAwareWriter:
         while self._postponed:
             time.sleep(_MAX_PAUSE_SECONDS)
 
-    def _lock_and_write(
+    def _lock_and_write[T](
         self, ids: Sequence[UUID], operation: Callable[[Connection[Any]], T], connection: Connection[Any]
     ) -> T:
         with connection.transaction():
@@ -132,7 +128,7 @@ class LockAwareWriter:
         # Raised after the commit, because a rollback makes psycopg discard its prepared statements.
         raise RowLockedError(is_unpublished=is_unpublished)
 
-    def _poll_until_written(self, id_: UUID, operation: Callable[[Connection[Any]], T]) -> tuple[T, int]:
+    def _poll_until_written[T](self, id_: UUID, operation: Callable[[Connection[Any]], T]) -> tuple[T, int]:
         give_up_at = time.monotonic() + WRITE_TIMEOUT_SECONDS
         write = partial(self._lock_and_write, [id_], operation)
         while True:

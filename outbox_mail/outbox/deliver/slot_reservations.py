@@ -18,8 +18,6 @@ Invariants
     - After the pool's shutdown, a message that gets no slot returns to the relay instead of the queue.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

@@ -34,8 +34,6 @@ Invariants
     - After ``shutdown()``, no sender starts.
 """
 
-from __future__ import annotations
-
 import gc
 import logging
 import math
@@ -196,7 +194,7 @@ class DeliveryThreadPool:
         thread = threading.Thread(target=self._run_worker_loop, args=(worker,), name=name, daemon=True)
         try:
             thread.start()
-        except (RuntimeError, MemoryError):
+        except RuntimeError, MemoryError:
             # The running threads carry on, and the next call of _wake_thread() tries again.
             if time.monotonic() >= self._start_error_logged_at + _START_ERROR_LOG_SECONDS:
                 self._start_error_logged_at = time.monotonic()

@@ -1,7 +1,5 @@
 """Says which account a hold keeps waiting, and deletes the circuit breakers that keep nothing waiting."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from psycopg import Connection

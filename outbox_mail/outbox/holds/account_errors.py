@@ -4,8 +4,6 @@ Producers may not read the reasons of holds, which include operators' notes and 
 call a function that is installed with the roles instead.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from outbox_mail.outbox.accounts import IS_ACCOUNT_PROVIDER_HOLD

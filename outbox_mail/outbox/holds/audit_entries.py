@@ -3,8 +3,6 @@
 A hold's row is deleted when it is resumed, so only the audit log remembers it. Ages and timelines use these conditions.
 """
 
-from __future__ import annotations
-
 from hashlib import sha256
 from typing import Final
 

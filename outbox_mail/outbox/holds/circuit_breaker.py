@@ -1,7 +1,5 @@
 """Stores open circuit breakers in the holds table, and picks messages to test whether a provider has recovered."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """SQL conditions that say which holds are in effect, and which messages they stop."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from outbox_mail.outbox.accounts import (

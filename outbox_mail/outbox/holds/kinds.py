@@ -4,8 +4,6 @@ Each SQL condition reads the hold aliased as ``h``, and lists the kinds that it 
 none of them until it is added to a predicate of ``HoldKind``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from enum import StrEnum
 from typing import Final

@@ -4,8 +4,6 @@ A message is parked by setting its ``hold_id`` column, which makes the relay ski
 A throttle is a hold that is never active: it is where messages wait for a rate or concurrency limit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from datetime import datetime
 from functools import cache

@@ -1,7 +1,5 @@
 """Reads and writes the recent failures of each provider and each message, which the failure policy evaluates."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import fields
 from typing import Any, Final

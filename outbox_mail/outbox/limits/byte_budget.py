@@ -5,8 +5,6 @@ list, from which the process resumes it as soon as there is room. If the process
 after the delay.
 """
 
-from __future__ import annotations
-
 import ctypes
 import gc
 import sys

@@ -5,8 +5,6 @@ again, and later tries more until the server refuses again. A connection cannot 
 does, so a limit for all workers would send urgent messages to slots that have no connection.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Final, NamedTuple
 

@@ -8,8 +8,6 @@ remembered, so that a waiting message does not reserve those each time it asks a
 message that was received later, because the account may have moved to another host.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 import time

@@ -6,8 +6,6 @@ them meanwhile. A thread that needs both takes ``_report_lock`` first. The estim
 lock.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 import time

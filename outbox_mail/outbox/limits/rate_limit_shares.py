@@ -1,7 +1,5 @@
 """Divides rate and concurrency limits among worker processes when Redis is not available to coordinate them."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Collection, Mapping

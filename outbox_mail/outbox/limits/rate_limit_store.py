@@ -1,7 +1,5 @@
 """Implements rate and concurrency limiting in the memory of one process."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import Counter

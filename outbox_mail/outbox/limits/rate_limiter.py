@@ -28,8 +28,6 @@ Invariants
     - A learned limit applies in addition to the configured ones, so it can never raise them.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import os

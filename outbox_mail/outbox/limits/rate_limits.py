@@ -1,7 +1,5 @@
 """Configuration of rate and concurrency limits for providers and recipient domains."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Lets a call that makes several requests wait for its provider's rate limit, instead of starting again."""
 
-from __future__ import annotations
-
 import math
 import threading
 import time

@@ -4,8 +4,6 @@ A limit starts at what the provider has just accepted. A refusal lowers it, at m
 messages back, it grows in each round by a fraction that itself keeps growing. All functions are pure.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Final, NamedTuple
 

@@ -4,11 +4,9 @@ All functions are pure. ``docs/explanation/failure-policy.md`` states the rules,
 checks their outcomes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Final, TypeVar
+from typing import Final
 
 from outbox_mail.errors import ErrorClass, FailureScope
 from outbox_mail.outbox.policy.model import (
@@ -32,8 +30,6 @@ from outbox_mail.outbox.policy.throttling import (
     is_provider_evidence,
     is_refused_alone,
 )
-
-T = TypeVar("T")
 
 STRIKES_TO_FAIL: Final = 2
 UNSUPPORTED_CODES: Final = frozenset(
@@ -357,7 +353,7 @@ def _get_wait_seconds(failing_seconds: float) -> float:
     return max(_FIRST_WAIT_SECONDS, failing_seconds / 2)
 
 
-def _remember(values: Mapping[str, T], key: str, value: T) -> Mapping[str, T]:
+def _remember[T](values: Mapping[str, T], key: str, value: T) -> Mapping[str, T]:
     others = [item for item in values.items() if item[0] != key]
     return dict([*others[-_MAX_REMEMBERED:], (key, value)])
 

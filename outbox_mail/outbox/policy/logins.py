@@ -40,8 +40,6 @@ current wait, but the rejections still count towards the next one. Ending a paus
 that fails for another reason, such as a timeout.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The inputs and outputs of the failure policy. Times are Unix timestamps from the database's clock."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ All functions are pure. A provider at its limit refuses good messages at random,
 little evidence to stop a message from lowering the limit, but much more to treat the message as bad.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Finds the accounts that wait for their own provider or pause, so that monitoring can leave them out."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from psycopg import Connection

@@ -1,7 +1,5 @@
 """Counts the emails that are failing, for ``status``, ``doctor``, the console and the metrics."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from enum import StrEnum
 from typing import Any, Final, NamedTuple

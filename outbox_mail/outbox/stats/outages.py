@@ -1,7 +1,5 @@
 """Decides which providers and destinations are down, for ``status``, ``doctor``, the console and the metrics."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Final

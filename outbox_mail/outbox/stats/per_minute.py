@@ -1,7 +1,5 @@
 """Aggregates delivery statistics in memory and periodically adds them to ``outbox_minutes``."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Reports the limits that apply to each provider or destination, and how long its backlog will take."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace

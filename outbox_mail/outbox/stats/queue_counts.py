@@ -1,7 +1,5 @@
 """Queries for the number and age of queued messages. They stay fast however large the table is."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field

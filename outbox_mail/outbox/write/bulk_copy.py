@@ -3,8 +3,6 @@
 Source of the format: https://www.postgresql.org/docs/current/sql-copy.html ("Text Format").
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from functools import lru_cache
 from typing import Final

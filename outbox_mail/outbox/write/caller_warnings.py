@@ -1,7 +1,5 @@
 """Warns about valid calls that are probably mistakes, pointing at the line in the application."""
 
-from __future__ import annotations
-
 import inspect
 import sys
 import warnings

@@ -4,8 +4,6 @@ Naming a missing column would abort the application's transaction, and reading t
 producers lack. The answer is not cached, because a process may use several databases and outlive a migration.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator
 
 from outbox_mail.outbox.write.drivers import Rows, Statement

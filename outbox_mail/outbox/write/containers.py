@@ -1,7 +1,5 @@
 """Reads mappings, sequences and dataclasses as the dicts and lists in which JSON stores them."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections import UserString
 from collections.abc import Mapping, MappingView, Sequence
@@ -52,7 +50,7 @@ def convert_key(key: Any) -> Any:
         stored = key if isinstance(key, int) else to_json_scalar(key)
         if isinstance(stored, int) and not isinstance(stored, bool):
             return str(int(stored))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return key
     if isinstance(stored, str):
         return stored

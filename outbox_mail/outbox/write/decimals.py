@@ -1,7 +1,5 @@
 """Formats decimals in plain notation, because many receivers cannot parse an amount such as ``0E-8``."""
 
-from __future__ import annotations
-
 from decimal import Decimal
 from typing import Final
 

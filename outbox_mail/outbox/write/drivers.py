@@ -3,8 +3,6 @@
 This module never opens, commits, flushes or closes a connection or session.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Callable, Iterable, Sequence

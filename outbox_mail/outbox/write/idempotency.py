@@ -1,7 +1,5 @@
 """Rejects a request that reuses another request's idempotency key, instead of silently dropping it."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Sequence

@@ -7,8 +7,6 @@ Each statement also sends a NOTIFY if the relay is idle. A busy relay is not not
 lock at commit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable
 from functools import lru_cache
 from typing import Final

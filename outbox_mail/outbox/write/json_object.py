@@ -1,7 +1,5 @@
 """Validates and serializes the JSON payload of a message."""
 
-from __future__ import annotations
-
 import reprlib
 from collections.abc import Mapping
 from dataclasses import is_dataclass
@@ -75,7 +73,7 @@ def try_encode_plain_data(field: str, members: dict[str, Any], max_bytes: int = 
     """
     try:
         encoded = _strict_json(members)
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         return None
     # PostgreSQL cannot store NUL characters. Searching for a single character first is much faster.
     if not encoded or ("\\" in encoded and "\\u0000" in encoded):

@@ -5,8 +5,6 @@ Unlike Django, this module writes decimals in plain notation.
 Source: https://docs.djangoproject.com/en/stable/topics/serialization/ ("DjangoJSONEncoder").
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Mapping
 from datetime import date, datetime, time, timedelta

@@ -1,7 +1,5 @@
 """Recognises values that stand in for a string, such as lazy translations, without importing their libraries."""
 
-from __future__ import annotations
-
 
 def is_string_like(value: object) -> bool:
     """Return whether the value is a string, or has a string's methods as the lazy strings of Django and Babel do."""

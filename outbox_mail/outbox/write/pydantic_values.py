@@ -1,7 +1,5 @@
 """Recognises and serializes pydantic models and values, without importing pydantic."""
 
-from __future__ import annotations
-
 import dataclasses
 import re
 import sys
@@ -145,7 +143,7 @@ def _reformat_decimals(dumped: Any, original: object) -> Any:
         decimals = {str(member): member for member in original if isinstance(member, Decimal)}
         return [_reformat_decimals(item, decimals.get(str(item))) for item in dumped]
     if isinstance(dumped, list) and isinstance(original, (list, tuple, deque)) and len(dumped) == len(original):
-        return list(map(_reformat_decimals, dumped, original))
+        return list(map(_reformat_decimals, dumped, original, strict=False))
     return dumped
 
 

@@ -4,8 +4,6 @@ Large batches use COPY, unless a message has a ``send_at`` time, an ordering key
 All other writes use INSERT.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Mapping, Sequence
 from operator import itemgetter
 from typing import Any, Final, Protocol

@@ -1,7 +1,5 @@
 """Finds the messages that wait behind a scheduled or less urgent message with the same ordering key."""
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterable, Sequence
 from datetime import UTC, datetime
 from typing import Final

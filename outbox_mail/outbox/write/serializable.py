@@ -4,8 +4,6 @@ At that isolation level, a lookup takes a predicate lock on a whole index page, 
 would fail with SQLSTATE 40001. ``ON CONFLICT DO NOTHING`` finds a used key without taking such a lock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Selects the connection of a SQLAlchemy session on which the outbox is written."""
 
-from __future__ import annotations
-
 import sys
 from functools import cache
 from typing import TYPE_CHECKING, Any

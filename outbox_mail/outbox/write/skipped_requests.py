@@ -1,7 +1,5 @@
 """Warns when a request is skipped as a duplicate, although the earlier message will not do what it asks for."""
 
-from __future__ import annotations
-
 from collections.abc import Generator, Mapping
 from datetime import UTC, datetime, timedelta
 from typing import Final

@@ -3,22 +3,18 @@
 This module never commits or opens a connection.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator
-from typing import Any, TypeVar
+from typing import Any
 from uuid import UUID
 
 from outbox_mail.errors import RUN_MIGRATE, is_missing_migration_error
 from outbox_mail.outbox.write.drivers import CopyStatement, Rows, Statement, make_statement_runner, run_statement_async
 
-Result = TypeVar("Result")
-
 Statements = Generator[Statement | CopyStatement, Rows, list[UUID]]
 """A driver-independent generator that yields statements, receives their rows, and returns message ids."""
 
 
-def run_statements(handle: Any, statements: Generator[Statement | CopyStatement, Rows, Result]) -> Result:
+def run_statements[Result](handle: Any, statements: Generator[Statement | CopyStatement, Rows, Result]) -> Result:
     """Run the statements on a connection or session, in its current transaction, and return their result.
 
     Raises ``InvalidRequestError`` if the connection type is unsupported.
@@ -36,7 +32,9 @@ def run_statements(handle: Any, statements: Generator[Statement | CopyStatement,
         raise
 
 
-async def run_statements_async(handle: Any, statements: Generator[Statement | CopyStatement, Rows, Result]) -> Result:
+async def run_statements_async[Result](
+    handle: Any, statements: Generator[Statement | CopyStatement, Rows, Result]
+) -> Result:
     """Run the statements on an asynchronous connection or session, and return their result."""
     try:
         statement = next(statements)

@@ -1,7 +1,5 @@
 """Describes the columns that producers write to a channel's table."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 

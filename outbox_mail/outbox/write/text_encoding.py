@@ -3,8 +3,6 @@
 Source: https://www.postgresql.org/docs/current/arrays.html ("Array Input and Output Syntax").
 """
 
-from __future__ import annotations
-
 import json
 import re
 import reprlib

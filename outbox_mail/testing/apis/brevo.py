@@ -3,8 +3,6 @@
 See https://developers.brevo.com/reference/send-transac-email.
 """
 
-from __future__ import annotations
-
 import re
 from base64 import b64decode
 from collections.abc import Iterable, Mapping

@@ -3,8 +3,6 @@
 See https://documentation.mailgun.com/docs/mailgun/api-reference/send/mailgun/messages.
 """
 
-from __future__ import annotations
-
 import re
 from base64 import b64encode
 

@@ -1,7 +1,5 @@
 """A fake of Microsoft Graph's ``sendMail`` action (https://learn.microsoft.com/en-us/graph/api/user-sendmail)."""
 
-from __future__ import annotations
-
 import re
 from base64 import b64decode
 from email import message_from_bytes

@@ -1,7 +1,5 @@
 """A fake OAuth 2.0 token endpoint that follows RFC 6749 and RFC 7523 as Microsoft and Google implement them."""
 
-from __future__ import annotations
-
 from base64 import b64decode
 from typing import Any, Final
 from urllib.parse import parse_qs, unquote_plus

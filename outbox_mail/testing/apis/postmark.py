@@ -1,7 +1,5 @@
 """A fake of Postmark's email API (https://postmarkapp.com/developer/api/email-api)."""
 
-from __future__ import annotations
-
 from base64 import b64decode
 from typing import Any, Final
 

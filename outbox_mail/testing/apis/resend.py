@@ -1,7 +1,5 @@
 """A fake of Resend's email API (https://resend.com/docs/api-reference/emails/send-email)."""
 
-from __future__ import annotations
-
 from base64 import b64decode
 from typing import Any, Final
 

@@ -3,8 +3,6 @@
 See https://www.twilio.com/docs/sendgrid/api-reference/mail-send/mail-send.
 """
 
-from __future__ import annotations
-
 import re
 from base64 import b64decode
 from typing import Any, Final

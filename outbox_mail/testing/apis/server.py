@@ -1,7 +1,5 @@
 """An HTTP server that hosts a fake provider API, records requests and injects faults."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re
@@ -45,8 +43,6 @@ class Reply:
     def encode_body(self) -> bytes:
         """Return the encoded body."""
         return self.body if isinstance(self.body, bytes) else json.dumps(self.body).encode()
-
-    content = encode_body  # Alias for compatibility with 0.2.
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,13 +112,9 @@ class FakeApi(ABC):
         body, reply = self._stored_responses[token]
         return reply if body == received.body else conflict
 
-    once = find_stored_response  # Alias for compatibility with 0.2.
-
     def store_response(self, token: str, received: ReceivedRequest, reply: Reply) -> None:
         """Store the response under the idempotency key ``token``, so that a retry gets the same response."""
         self._stored_responses[token] = (received.body, reply)
-
-    remember = store_response  # Alias for compatibility with 0.2.
 
 
 class ApiServer:
@@ -165,8 +157,6 @@ class ApiServer:
                 with contextlib.suppress(OSError):
                     connection.shutdown(socket.SHUT_RDWR)
 
-    drop_idle = close_connections  # Alias for compatibility with 0.2.
-
     def __enter__(self) -> Self:
         self._thread = threading.Thread(target=self._server.serve_forever, args=(0.02,), daemon=True)
         self._thread.start()
@@ -187,8 +177,6 @@ class ApiServer:
         with self._lock:
             return self._next.popleft() if self._next else self.always
 
-    pop = pop_injected_fault  # Alias for compatibility with 0.2.
-
     def register_connection(self, connection: socket.socket) -> None:
         """Track a new client connection, so that ``close_connections()`` can close it."""
         with self._lock:
@@ -198,22 +186,16 @@ class ApiServer:
         if self.stopping.is_set():
             self.close_connections()
 
-    opened = register_connection  # Alias for compatibility with 0.2.
-
     def unregister_connection(self, connection: socket.socket) -> None:
         """Stop tracking a client connection that has been closed."""
         with self._lock:
             self._open.discard(connection)
-
-    closed = unregister_connection  # Alias for compatibility with 0.2.
 
     def handle_request(self, received: ReceivedRequest) -> Reply:
         """Record a request and return the API's response."""
         with self._lock:
             self.received.append(received)
             return self.api.answer(received)
-
-    take = handle_request  # Alias for compatibility with 0.2.
 
 
 class _Server(ThreadingHTTPServer):

@@ -1,7 +1,5 @@
 """A fake of the Amazon SES v2 API (https://docs.aws.amazon.com/ses/latest/APIReference-V2/API_SendEmail.html)."""
 
-from __future__ import annotations
-
 import re
 from base64 import b64decode
 from hashlib import sha256

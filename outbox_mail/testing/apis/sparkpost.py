@@ -1,7 +1,5 @@
 """A fake of SparkPost's Transmissions API (https://developers.sparkpost.com/api/transmissions/)."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import replace

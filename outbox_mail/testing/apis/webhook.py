@@ -1,7 +1,5 @@
 """A fake endpoint that implements the webhook provider's documented protocol."""
 
-from __future__ import annotations
-
 from base64 import b64decode, b64encode
 from hmac import compare_digest, digest
 from typing import Any, Final

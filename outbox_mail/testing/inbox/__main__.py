@@ -1,7 +1,5 @@
 """``python -m outbox_mail.testing.inbox``: runs a fake SMTP server and a mail viewer."""
 
-from __future__ import annotations
-
 import argparse
 import signal
 import sys

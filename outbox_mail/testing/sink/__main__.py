@@ -1,7 +1,5 @@
 """``python -m outbox_mail.testing.sink``: runs the fake SMTP server and prints its port on the first line."""
 
-from __future__ import annotations
-
 import argparse
 import signal
 import ssl

@@ -1,7 +1,5 @@
 """Loads each example's tests into this pytest session, so that they share one interpreter and PostgreSQL server."""
 
-from __future__ import annotations
-
 import runpy
 import sys
 from collections.abc import Iterator

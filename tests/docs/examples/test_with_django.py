@@ -1,7 +1,5 @@
 """Runs the tests in ``examples/with_django`` in a subprocess, because Django settings are process-wide."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

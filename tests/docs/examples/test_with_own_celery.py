@@ -1,7 +1,5 @@
 """Runs the tests in ``examples/with_own_celery``, and delivers with its Celery app."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """An ``Account`` over HTTP. The server has the ``outbox_api`` role."""
 
-from __future__ import annotations
-
 from uuid import uuid4
 
 import pytest

@@ -1,7 +1,5 @@
 """The producer API over HTTP: stored rows, responses and validation errors."""
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Iterator
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Cancelling and moving emails over HTTP. The server has the ``outbox_api`` role."""
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Event status, the Location header and ordering keys that are scoped to a token."""
 
-from __future__ import annotations
-
 from uuid import uuid4
 
 import pytest

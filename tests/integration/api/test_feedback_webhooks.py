@@ -1,7 +1,5 @@
 """Providers report delivery feedback to a running API that uses the ``api`` database role."""
 
-from __future__ import annotations
-
 import json
 import sys
 from base64 import b64encode

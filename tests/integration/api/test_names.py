@@ -1,7 +1,5 @@
 """A name in an HTTP request stays a name."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import psycopg

@@ -1,7 +1,5 @@
 """The order of the keys in a request's JSON reaches the template."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Posting a subject and body instead of a template name."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.support.api_client import ApiClient

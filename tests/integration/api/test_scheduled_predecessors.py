@@ -1,7 +1,5 @@
 """An HTTP client learns that an email waits for a scheduled email with the same ordering key."""
 
-from __future__ import annotations
-
 from tests.support.api_client import ApiClient
 
 SEND_AT = "2099-03-04T05:06:07Z"

@@ -1,7 +1,5 @@
 """Listing the states of entities over HTTP. The server has the ``outbox_api`` role."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 from uuid import UUID, uuid4

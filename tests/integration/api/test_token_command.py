@@ -1,7 +1,5 @@
 """The command that generates API tokens."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

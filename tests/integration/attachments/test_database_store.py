@@ -1,7 +1,5 @@
 """The services treat a file in ``email_outbox_files`` like any other that the outbox owns, and need no setting."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Attachment stores: writing, reading, size limits and errors."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

@@ -1,7 +1,5 @@
 """The checks that guard a comparison of the working tree with another commit."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -3,8 +3,6 @@
 ``-k fakeredis`` selects the variants that start no server.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from typing import Any

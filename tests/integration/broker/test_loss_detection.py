@@ -1,7 +1,5 @@
 """The relay's marker reveals that Redis has lost data."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

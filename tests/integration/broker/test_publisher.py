@@ -1,7 +1,5 @@
 """The publisher queues tasks that a Celery consumer can read, and reports the age of each queue."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Workers share rate limits, concurrency limits and pauses through the store's Lua script."""
 
-from __future__ import annotations
-
 from typing import Any
 from uuid import uuid4
 

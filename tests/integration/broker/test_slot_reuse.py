@@ -1,7 +1,5 @@
 """A busy process passes its concurrency slots from one message to the next, and still shares them with others."""
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Bulk actions, holds and the audit log on the command line."""
 
-from __future__ import annotations
-
 import csv
 import io
 import json

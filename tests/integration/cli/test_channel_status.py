@@ -1,7 +1,5 @@
 """``pause``, ``resume``, ``status`` and ``doctor`` say what is true of both email and events."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """The basic behaviour of each command, with table and JSON output."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

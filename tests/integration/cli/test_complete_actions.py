@@ -1,7 +1,5 @@
 """A command does all that it was asked, or says what it left undone."""
 
-from __future__ import annotations
-
 import pytest
 
 from outbox_mail.cli.commands import actions as action_commands

@@ -1,7 +1,5 @@
 """``outbox-mail init``, and the decisions that ``outbox-mail dev`` makes before it starts anything."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -1,7 +1,5 @@
 """The ``encrypt`` command, which encrypts stored messages after keys are added or rotated."""
 
-from __future__ import annotations
-
 from base64 import b64encode
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Control characters in stored data never reach the terminal."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

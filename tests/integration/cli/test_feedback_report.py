@@ -1,7 +1,5 @@
 """The ``feedback report`` command, as a mail server runs it."""
 
-from __future__ import annotations
-
 import sys
 from unittest import mock
 from uuid import uuid4

@@ -1,7 +1,5 @@
 """The states, addresses and CSV export of ``list`` and ``events list``."""
 
-from __future__ import annotations
-
 import csv
 import io
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Behaviour common to all commands: exit codes, one-line errors and help."""
 
-from __future__ import annotations
-
 import pytest
 
 from outbox_mail.embedded.ports import pick_free_port

@@ -1,7 +1,5 @@
 """``doctor``, ``templates push`` and ``activate`` warn about pending emails that the templates can no longer render."""
 
-from __future__ import annotations
-
 from base64 import b64encode
 from datetime import UTC, date, datetime, timedelta
 from pathlib import Path

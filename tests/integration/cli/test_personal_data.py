@@ -1,7 +1,5 @@
 """Showing, exporting and erasing one person's data."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

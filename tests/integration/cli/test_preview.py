@@ -1,7 +1,5 @@
 """The ``preview`` and ``send-test`` commands."""
 
-from __future__ import annotations
-
 import email
 import email.policy
 import json

@@ -1,7 +1,5 @@
 """The ``show`` and ``read`` commands for sent emails."""
 
-from __future__ import annotations
-
 import email
 import email.policy
 from collections.abc import Callable

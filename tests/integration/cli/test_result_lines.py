@@ -1,7 +1,5 @@
 """The lines in which commands report what they found or did."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

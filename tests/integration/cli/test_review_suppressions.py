@@ -1,7 +1,5 @@
 """The changelog's upgrade script finds the suppressions that stored feedback does not justify."""
 
-from __future__ import annotations
-
 import re
 
 from outbox_mail.mail.feedback.model import Feedback, FeedbackKind

@@ -1,7 +1,5 @@
 """Resending keeps an email's schedule, and the runbook's bulk retry leaves cancelled email alone."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

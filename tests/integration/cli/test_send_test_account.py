@@ -1,7 +1,5 @@
 """``send-test --account`` does not test the shared provider in place of the account's own."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """``--sent-ids`` selects exactly the messages that a provider or receiver has listed."""
 
-from __future__ import annotations
-
 from uuid import uuid4
 
 import pytest

@@ -1,7 +1,5 @@
 """``show`` and ``events show`` say what is true, and commands explain the ids, entities and times that they reject."""
 
-from __future__ import annotations
-
 import re
 import time
 from datetime import timedelta

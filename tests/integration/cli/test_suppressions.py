@@ -1,7 +1,5 @@
 """The ``suppressions`` commands."""
 
-from __future__ import annotations
-
 import csv
 import io
 import re

@@ -1,7 +1,5 @@
 """``outbox-mail templates check`` reports problems with their template, locale, file and line."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

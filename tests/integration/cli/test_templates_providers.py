@@ -1,7 +1,5 @@
 """``templates check`` and ``doctor`` name the templates that a configured provider cannot send."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

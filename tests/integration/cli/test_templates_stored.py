@@ -1,7 +1,5 @@
 """The commands that keep templates in the database."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tables in a pipe."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import psycopg

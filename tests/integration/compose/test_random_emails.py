@@ -1,7 +1,5 @@
 """The generator of random emails is repeatable, and its comparison detects any change."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from outbox_mail.mail.compose import compose

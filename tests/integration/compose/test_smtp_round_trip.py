@@ -1,7 +1,5 @@
 """Composed emails reach a real SMTP server unchanged."""
 
-from __future__ import annotations
-
 import email
 import re
 from collections.abc import Iterator

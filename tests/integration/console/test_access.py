@@ -1,7 +1,5 @@
 """Console authentication and authorisation."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """An account's page says whether it is sending and why not, and lets operators change that."""
 
-from __future__ import annotations
-
 import html
 import re
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Operators pause, find and inspect the messages of one account, in the CLI and the console."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import timedelta
 from uuid import UUID, uuid4

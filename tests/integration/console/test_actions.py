@@ -1,7 +1,5 @@
 """Console pages, forms and their permissions."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Operators can see an email that the application cancelled, but it is not a failure and they cannot send it."""
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Callable

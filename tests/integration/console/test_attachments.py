@@ -1,7 +1,5 @@
 """Operators see the size of each attachment, can download whatever was sent, and are told which files remain."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from email import message_from_bytes
 from pathlib import Path

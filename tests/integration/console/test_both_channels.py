@@ -1,7 +1,5 @@
 """The console's banner, badges and audit log are true of both email and events."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from datetime import timedelta

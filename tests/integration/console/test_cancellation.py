@@ -1,7 +1,5 @@
 """The console reports the messages that a bulk cancellation could not stop."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """A form does all that it was asked, or says what it left undone."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from pathlib import Path

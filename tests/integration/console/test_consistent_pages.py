@@ -1,7 +1,5 @@
 """The overview and the detail pages describe the state of the outbox without contradicting or hiding it."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 from uuid import UUID

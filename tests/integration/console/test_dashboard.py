@@ -1,7 +1,5 @@
 """The overview, failures and charts pages."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Operators can list, read and resend a Django email only if it declares that it is not secret."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from dataclasses import replace

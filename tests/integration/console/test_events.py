@@ -1,7 +1,5 @@
 """The console's event pages, with deliveries made by a real worker pipeline."""
 
-from __future__ import annotations
-
 import html
 import re
 from typing import Any

@@ -1,7 +1,5 @@
 """The list of failed emails reads a bounded number of rows, however many emails were cancelled."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any

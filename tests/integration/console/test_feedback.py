@@ -1,7 +1,5 @@
 """Delivery feedback and suppressions in the console, ``show``, ``doctor`` and the gauges."""
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Any

@@ -1,7 +1,5 @@
 """A bulk action in the console covers every match."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """The console shows learned limits, and how long each backlog will take."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Partly sent emails and readable bounce reasons in the console and the CLI."""
 
-from __future__ import annotations
-
 import html
 import re
 from datetime import timedelta

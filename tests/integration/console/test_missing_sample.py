@@ -1,7 +1,5 @@
 """The preview of a template without a sample names the file to write, and offers content that works."""
 
-from __future__ import annotations
-
 import html
 import re
 from pathlib import Path

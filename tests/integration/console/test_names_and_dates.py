@@ -1,7 +1,5 @@
 """Support staff can read and search for any name, find an order, and see when something happened."""
 
-from __future__ import annotations
-
 import csv
 import io
 import re

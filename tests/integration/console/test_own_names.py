@@ -1,7 +1,5 @@
 """Operators find, change and erase one account's data, and never see the form in which its names are stored."""
 
-from __future__ import annotations
-
 import html
 import json
 import re

@@ -1,7 +1,5 @@
 """Addresses that viewers must not see."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

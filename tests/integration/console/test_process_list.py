@@ -1,7 +1,5 @@
 """``status`` and the console list ``outbox-mail run`` once, although it reports as a relay, a worker and a beat."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """A resend leaves nothing behind for a bulk requeue, and reports suppressed recipients before it queues a copy."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """An operator retries deliveries that are waiting for their next attempt, in the CLI and the console."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import closing
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """The search box, the email list with its row selection, and the entity page."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from html import unescape

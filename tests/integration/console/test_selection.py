@@ -1,7 +1,5 @@
 """The console's links and buttons act on what the page showed beside them."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta

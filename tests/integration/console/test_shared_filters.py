@@ -1,7 +1,5 @@
 """Every filter of a list selects the same rows in its export and its actions, in the CLI and the console."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Support finds an email by the subject that a customer quotes, and a failed search lists nothing."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor

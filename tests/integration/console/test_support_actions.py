@@ -1,7 +1,5 @@
 """Retrying, resending and downloading one email, in the console and the CLI."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """An account's own provider and the configured providers do not affect each other's email."""
 
-from __future__ import annotations
-
 import sys
 from dataclasses import replace
 from email import message_from_bytes

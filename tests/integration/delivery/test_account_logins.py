@@ -1,7 +1,5 @@
 """``LoginGate`` applies the login rules under a row lock, with the worker's role and a pool of one connection."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Iterator

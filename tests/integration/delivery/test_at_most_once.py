@@ -1,7 +1,5 @@
 """An at-most-once template applies from its first email, although the claim uses a cached list of template names."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 from uuid import UUID

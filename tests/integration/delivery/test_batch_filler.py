@@ -1,7 +1,5 @@
 """A prefork task gives its idle threads the emails that wait behind it."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from datetime import timedelta

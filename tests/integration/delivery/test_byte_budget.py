@@ -1,7 +1,5 @@
 """Large emails share a byte budget, and wait for it without a thread, a claim or an attempt."""
 
-from __future__ import annotations
-
 import gc
 import threading
 import weakref

@@ -1,7 +1,5 @@
 """After a cancellation commits, no new attempt starts, however the attempt that was in flight ends."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 
 import psycopg

@@ -1,7 +1,5 @@
 """A cancelled email that a recipient accepted is ``partly_sent``, whoever cancelled it and wherever it is shown."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any

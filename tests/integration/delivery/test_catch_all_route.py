@@ -1,7 +1,5 @@
 """``doctor`` and workers warn if email that matches no route may go through every provider."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Provider circuit breakers: opening, probing, closing and failover."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any, NamedTuple
 from uuid import UUID

@@ -1,7 +1,5 @@
 """Unusual content either reaches a real SMTP server intact or fails with a reason."""
 
-from __future__ import annotations
-
 import email
 import email.policy
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Messages recovered after two crashes are delivered with only urgent messages beside them."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Connection timeouts when PostgreSQL stops responding."""
 
-from __future__ import annotations
-
 import os
 import socket
 

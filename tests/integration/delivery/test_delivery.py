@@ -1,7 +1,5 @@
 """Delivery of a single message from claim to SENT, and its failure modes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta

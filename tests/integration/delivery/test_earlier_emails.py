@@ -1,7 +1,5 @@
 """An email does not start before an earlier due email to the same person."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from unittest.mock import Mock
 from uuid import uuid4

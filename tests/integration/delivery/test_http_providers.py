@@ -1,7 +1,5 @@
 """The effect of HTTP provider responses on message status."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """An attachment store that stops responding occupies only some of a worker's threads."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

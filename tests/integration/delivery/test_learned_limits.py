@@ -1,7 +1,5 @@
 """The limiter applies the limits that it learns, and shares them through Redis. Its clock stands still."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from contextlib import suppress

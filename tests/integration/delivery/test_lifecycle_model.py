@@ -1,7 +1,5 @@
 """Random interleavings of message operations on PostgreSQL, checked against a small model."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 from uuid import UUID

@@ -1,7 +1,5 @@
 """Without a shared rate-limit store, each worker process takes a fixed share of each limit."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from importlib.util import find_spec, module_from_spec

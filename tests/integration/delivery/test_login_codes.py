@@ -1,7 +1,5 @@
 """With the guide's recipe, the newest login code arrives last, even after an outage."""
 
-from __future__ import annotations
-
 import re
 from types import SimpleNamespace
 

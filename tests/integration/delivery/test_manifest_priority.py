@@ -1,7 +1,5 @@
 """A worker reports a template whose priority the application did not apply."""
 
-from __future__ import annotations
-
 import pytest
 
 from outbox_mail.manifests import Manifests

@@ -1,7 +1,5 @@
 """An email that misses one recipient is SENT, is listed with the bounces, and says who missed it and why."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path

@@ -1,7 +1,5 @@
 """OAuth token failures hold the provider without consuming attempts."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path

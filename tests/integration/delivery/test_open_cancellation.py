@@ -1,7 +1,5 @@
 """An open transaction that has cancelled emails locks their rows. Workers and the relay must not wait for it."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Random operations on messages with ordering keys preserve order and never block a message forever."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 from uuid import UUID

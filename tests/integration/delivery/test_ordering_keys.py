@@ -1,7 +1,5 @@
 """After a delivery, a worker continues with the next message that has the same ordering key."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

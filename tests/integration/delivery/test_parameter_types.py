@@ -1,7 +1,5 @@
 """The types of parameters and the order of dictionaries survive the trip through the table."""
 
-from __future__ import annotations
-
 import json
 from base64 import b64encode
 from datetime import UTC, date, datetime, timedelta

@@ -1,7 +1,5 @@
 """An email with an accepted recipient ends SENT, however delivery to the others ends."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A partly sent email emits ``mail.partly_sent``, and can be resent if no To recipient got it."""
 
-from __future__ import annotations
-
 from base64 import b64encode
 from email.message import EmailMessage
 from typing import Any

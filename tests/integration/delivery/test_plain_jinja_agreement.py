@@ -3,8 +3,6 @@
 The templates avoid the deliberate differences, which ``docs/reference/templates.md`` lists.
 """
 
-from __future__ import annotations
-
 import base64
 import email
 import email.policy

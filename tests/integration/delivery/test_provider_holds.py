@@ -1,7 +1,5 @@
 """A worker reads the holds on the providers that a message may use, and no others."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Any
 

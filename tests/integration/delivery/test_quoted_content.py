@@ -1,7 +1,5 @@
 """No table keeps a secret that a server has quoted, and the useful part of the response stays readable."""
 
-from __future__ import annotations
-
 import base64
 import html
 import json

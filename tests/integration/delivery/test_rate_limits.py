@@ -1,7 +1,5 @@
 """Rate-limited messages wait without consuming attempts or delaying other messages."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 from uuid import UUID

@@ -1,7 +1,5 @@
 """When a provider recovers, the messages that its failure delayed are due, and the others keep their delay."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from uuid import UUID
 

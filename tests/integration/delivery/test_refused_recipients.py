@@ -1,7 +1,5 @@
 """Per-recipient rejections: permanent, temporary, or caused by a provider limitation."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

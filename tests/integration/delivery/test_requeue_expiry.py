@@ -1,7 +1,5 @@
 """Requeuing an email overrides only an expiry that has already passed."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from uuid import UUID
 

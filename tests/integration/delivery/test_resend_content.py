@@ -1,7 +1,5 @@
 """The copy of an email has the content of the original, whatever has happened to its template."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack

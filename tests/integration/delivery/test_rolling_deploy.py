@@ -1,7 +1,5 @@
 """An email whose template or schema version this worker lacks waits for a worker that has it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace

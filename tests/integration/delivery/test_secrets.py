@@ -1,9 +1,6 @@
 """Sensitive parameters are encrypted if keys are configured, and removed once the email is SENT."""
 
-from __future__ import annotations
-
 import shutil
-import sys
 from base64 import b64encode
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
@@ -236,9 +233,6 @@ def retain(harness: DeliveryHarness, database_url: str) -> Callable[..., dict[UU
 
 
 UNDECODABLE = [pytest.param("repeat('9', 5000)", id="long")]
-# Later versions can decode deeper JSON.
-if sys.version_info < (3, 12):
-    UNDECODABLE.append(pytest.param("repeat('[', 3000) || repeat(']', 3000)", id="deep"))
 
 
 @pytest.mark.parametrize("odd", UNDECODABLE)

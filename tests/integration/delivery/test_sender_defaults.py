@@ -1,7 +1,5 @@
 """The Message-ID domain and the startup warning, when only some of the sender settings are given."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 from typing import Any

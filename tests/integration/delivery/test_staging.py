@@ -1,7 +1,5 @@
 """Each message records the staging rule that was applied to it."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

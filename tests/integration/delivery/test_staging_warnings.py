@@ -1,7 +1,5 @@
 """A worker says so if its staging rules still let messages reach real recipients."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Messages at a limit wait in the worker, unclaimed and without a thread, until a slot is free."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from copy import copy

@@ -1,7 +1,5 @@
 """Workers keep email from suppressed addresses, and suppress the addresses that a mail server does not know."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from dataclasses import replace

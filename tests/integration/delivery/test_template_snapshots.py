@@ -1,7 +1,5 @@
 """Sent emails can be reconstructed after their templates change."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The delivery thread pool: scheduling, group commit and shutdown."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """The pool starts threads when messages need them, and ends them when they are idle."""
 
-from __future__ import annotations
-
 import sys
 import threading
 from dataclasses import replace

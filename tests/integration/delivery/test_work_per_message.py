@@ -3,8 +3,6 @@
 Unlike times, these counts do not depend on the machine. The expected calls are recorded in ``expected_calls/``.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import sys

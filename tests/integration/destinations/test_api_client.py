@@ -1,7 +1,5 @@
 """A function's client sends and returns what a plain httpx client does, except for the documented safeguards."""
 
-from __future__ import annotations
-
 import gzip
 import io
 import re

@@ -1,7 +1,5 @@
 """The API destination: its client, its results and the classification of its failures."""
 
-from __future__ import annotations
-
 import logging
 import subprocess
 import sys

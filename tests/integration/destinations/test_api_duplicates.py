@@ -1,7 +1,5 @@
 """An API destination does not repeat a write that may have taken effect."""
 
-from __future__ import annotations
-
 import httpx
 import pytest
 

@@ -1,7 +1,5 @@
 """A session is renewed even if a rate limiter makes the 403 that reports its expiry look like throttling."""
 
-from __future__ import annotations
-
 import itertools
 import time
 from contextlib import suppress

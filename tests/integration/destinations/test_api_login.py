@@ -1,7 +1,5 @@
 """Logins and OAuth tokens of API destinations are shared by threads and renewed when they expire."""
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from http.cookiejar import DefaultCookiePolicy

@@ -1,7 +1,5 @@
 """Built-in destinations pass the plug-in conformance suite. Those that need a broker are covered in tests/system."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import sys
@@ -106,7 +104,7 @@ class TestHttp(BuiltInDestinationConformance):
             }
             destination = build_destination("erp", {"url": server.url, "allow": ["127.0.0.1"], "secrets": []}, {})
             yield DestinationCase(
-                destination, lambda: receiver.events, server.drop_idle, ending(Fault.SILENT), refusing
+                destination, lambda: receiver.events, server.close_connections, ending(Fault.SILENT), refusing
             )
             destination.close()
 

@@ -1,7 +1,5 @@
 """A destination reports a connection failure only if no event can have caused it."""
 
-from __future__ import annotations
-
 import socket
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing

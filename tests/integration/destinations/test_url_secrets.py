@@ -1,7 +1,5 @@
 """A token in a URL from the environment appears in no error, stored response, preview or log."""
 
-from __future__ import annotations
-
 import logging
 import re
 from urllib.parse import quote, quote_plus, unquote

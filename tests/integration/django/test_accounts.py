@@ -1,7 +1,5 @@
 """Django's email gets the current account, and that account's addresses."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from contextlib import contextmanager

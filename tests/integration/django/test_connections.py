@@ -1,7 +1,5 @@
 """The backend leaves Django's database connections as it found them."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Iterator

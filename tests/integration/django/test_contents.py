@@ -1,7 +1,5 @@
 """Every MIME part of a Django email is preserved."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from email import message_from_bytes, policy

@@ -1,7 +1,5 @@
 """The backend honours each connection argument and Anymail attribute, warns that it did not, or refuses the email."""
 
-from __future__ import annotations
-
 import logging
 import warnings
 from collections.abc import Iterator

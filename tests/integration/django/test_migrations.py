@@ -1,7 +1,5 @@
 """Django's migrations cover the Alembic revisions."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

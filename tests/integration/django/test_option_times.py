@@ -1,7 +1,5 @@
 """Options that are evaluated at another time than the email is sent: durations, decorators and commit callbacks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from typing import Any

@@ -1,7 +1,5 @@
 """The options of Django email apply where they are declared, and leave operators' rules in force."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import logging

@@ -1,7 +1,5 @@
 """A name in a Django email stays a name."""
 
-from __future__ import annotations
-
 import re
 
 from django.core.mail import EmailMessage

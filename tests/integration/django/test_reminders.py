@@ -1,7 +1,5 @@
 """A Django project moves and cancels scheduled email."""
 
-from __future__ import annotations
-
 import re
 from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Whatever Django's SMTP backend sends, the outbox sends alike or records as FAILED."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Outbox templates and the test helpers follow a Django project's time zone and configuration."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta

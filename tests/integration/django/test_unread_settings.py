@@ -1,7 +1,5 @@
 """A Django setting is reported unless the environment variable of the same name puts its value into effect."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Invalid overrides of the PostgreSQL and Redis binaries."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The defaults and requirements of ``python -m outbox_mail.testing.dev``."""
 
-from __future__ import annotations
-
 import sys
 from importlib import import_module
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Validation of the embedded servers' options."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A deployment whose results do not depend on the machine's speed."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Email travels through a real relay, Redis and Celery worker to an SMTP server."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import psycopg

@@ -1,7 +1,5 @@
 """Events travel through real service processes to an HTTP receiver."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """The services around delivery: beat's reaper, Flower, and standalone mode."""
 
-from __future__ import annotations
-
 import signal
 from datetime import UTC, datetime, timedelta
 from typing import Any

@@ -1,7 +1,5 @@
 """Every way to write a message stores its account, and every copy of the message keeps it."""
 
-from __future__ import annotations
-
 from email.message import EmailMessage
 from typing import Any
 from uuid import UUID

@@ -1,7 +1,5 @@
 """Large batches use COPY and produce the same rows as INSERT."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta

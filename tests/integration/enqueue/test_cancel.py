@@ -1,7 +1,5 @@
 """An application cancels and moves its emails in its own transaction."""
 
-from __future__ import annotations
-
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """``cancel()`` also selects the copies that operators have made of an email with ``resend``."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Reusing an idempotency key causes a warning if the message will not be sent, or not at the requested time."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from typing import Any
 from uuid import UUID

@@ -1,7 +1,5 @@
 """The application's calls use its current account function, and the outbox's own calls never do."""
 
-from __future__ import annotations
-
 import asyncio
 from email.message import EmailMessage
 

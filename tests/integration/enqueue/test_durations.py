@@ -1,7 +1,5 @@
 """``send_at`` and ``expires_at`` as a ``timedelta``."""
 
-from __future__ import annotations
-
 import warnings
 from datetime import UTC, datetime, timedelta
 from email.message import EmailMessage

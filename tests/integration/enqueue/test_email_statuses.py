@@ -1,7 +1,5 @@
 """An application reads the state of its emails, with the producer's role."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from dataclasses import astuple

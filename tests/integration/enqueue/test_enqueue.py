@@ -1,7 +1,5 @@
 """``enqueue`` writes in the caller's transaction on every supported connection type."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """``enqueue_message()`` delivers what ``smtplib.SMTP.send_message()`` delivers."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import pickle

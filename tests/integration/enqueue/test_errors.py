@@ -1,7 +1,5 @@
 """Database errors reach the producer without exposing message content."""
 
-from __future__ import annotations
-
 import asyncio
 import traceback
 from typing import Any

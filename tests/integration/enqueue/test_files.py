@@ -1,7 +1,5 @@
 """An attachment without a store is written to the database together with its email."""
 
-from __future__ import annotations
-
 import asyncio
 import traceback
 from base64 import b64encode

@@ -1,7 +1,5 @@
 """``free_sent_keys`` alone decides what happens to the key of an email that is too late to cancel."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from datetime import timedelta

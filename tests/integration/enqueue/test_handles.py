@@ -1,7 +1,5 @@
 """asyncpg pools and codecs, sessions with ``binds``, and batches with many ordering keys."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from typing import Any

@@ -1,7 +1,5 @@
 """A repeated idempotency key returns the original message, unless the requests conflict."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Enqueueing warns when an email waits behind a less urgent one with the same ordering key."""
 
-from __future__ import annotations
-
 import psycopg
 import pytest
 

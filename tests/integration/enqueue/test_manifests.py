@@ -1,7 +1,5 @@
 """``enqueue`` can validate a message against its template manifest before writing it."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from datetime import UTC, date, datetime, time, timedelta

@@ -1,7 +1,5 @@
 """With ``on_error``, ``enqueue_many()`` skips the invalid and conflicting emails and writes the others."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable

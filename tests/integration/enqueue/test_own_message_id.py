@@ -1,7 +1,5 @@
 """A Message-ID from the caller replaces the generated one, however the email is enqueued."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from email import message_from_bytes
 

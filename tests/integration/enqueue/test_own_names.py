@@ -1,7 +1,5 @@
 """With an ``Account``, entities and keys are the account's own, and the calls that read or cancel see no others."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import warnings

@@ -1,7 +1,5 @@
 """A provider that rebuilds an email gets the bodies and files that a client finds in the same email sent by SMTP."""
 
-from __future__ import annotations
-
 import json
 from base64 import b64decode
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """An application learns that an email waits for a scheduled email with the same ordering key."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from datetime import UTC, datetime, timedelta

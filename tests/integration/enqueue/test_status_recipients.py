@@ -1,7 +1,5 @@
 """The To addresses in an email's status."""
 
-from __future__ import annotations
-
 import psycopg
 import pytest
 

@@ -1,7 +1,5 @@
 """A reply is delivered whatever its In-Reply-To and References, however it is enqueued."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack
 from email import message_from_bytes

@@ -1,7 +1,5 @@
 """A delivery pipeline that calls a test's API function with events that carry no data."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

@@ -1,7 +1,5 @@
 """A ``per_account`` destination gets each account's URL, headers and credentials from the application."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import ExitStack
 from itertools import count

@@ -1,7 +1,5 @@
 """``outbox-mail events preview`` and ``run_api_function()`` run a destination's function without sending anything."""
 
-from __future__ import annotations
-
 import httpx
 import pytest
 

@@ -1,7 +1,5 @@
 """After a request has failed, only a successful response shows that an API works."""
 
-from __future__ import annotations
-
 import pytest
 
 from outbox_mail.errors import ErrorClass, EventRefusedError, FailureScope, PostponeEvent, ProviderError, RetryLater

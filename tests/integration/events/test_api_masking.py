@@ -1,7 +1,5 @@
 """The values that an API function has sent are masked in errors, although the event does not contain them."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import tracemalloc

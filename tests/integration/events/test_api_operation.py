@@ -1,7 +1,5 @@
 """Dry runs, maintenance windows, client certificates and long deadlines with an API destination."""
 
-from __future__ import annotations
-
 import ssl
 import time
 from datetime import timedelta

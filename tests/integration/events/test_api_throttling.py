@@ -1,7 +1,5 @@
 """An API function waits out a 429 without starting again."""
 
-from __future__ import annotations
-
 import io
 import itertools
 import sys

@@ -1,7 +1,5 @@
 """An API function is not called again while its earlier request may still be running."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import ExitStack, closing
 from datetime import timedelta

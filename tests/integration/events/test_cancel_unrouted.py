@@ -1,7 +1,5 @@
 """A cancellation covers the events for which no relay has created deliveries yet."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """``outbox-mail events check`` validates the destinations file as a worker would."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

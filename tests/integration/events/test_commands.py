@@ -1,7 +1,5 @@
 """The ``events`` commands: skip, requeue, replay, forget, list and show."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

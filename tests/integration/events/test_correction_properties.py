@@ -4,8 +4,6 @@ The real router, relay queries and delivery pipeline run under their own databas
 that stops inside the destination's call, so only one thread runs at a time and a seed always repeats the same steps.
 """
 
-from __future__ import annotations
-
 import json
 import random
 from collections.abc import Callable, Iterator

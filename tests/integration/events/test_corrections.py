@@ -1,7 +1,5 @@
 """The sequence number and duplicate flag of an event that follows a failed event of its entity."""
 
-from __future__ import annotations
-
 from uuid import UUID
 
 from outbox_mail import emit

@@ -1,7 +1,5 @@
 """Entities that a function reports as ``DELETED``, and the events that require them."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 from uuid import UUID

@@ -1,7 +1,5 @@
 """The state that a delivery keeps about earlier calls: duplicates, remote ids, deadlines and the history."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

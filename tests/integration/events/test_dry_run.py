@@ -1,7 +1,5 @@
 """A dry run leaves consumers' inboxes alone, and needs no templates in an events-only service."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The support role cannot read an event's data through a response that repeats it."""
 
-from __future__ import annotations
-
 import json
 
 import psycopg

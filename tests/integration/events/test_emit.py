@@ -1,7 +1,5 @@
 """``emit`` writes and numbers events in the caller's transaction on every supported connection type."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

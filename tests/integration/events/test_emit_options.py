@@ -1,7 +1,5 @@
 """``emit`` validates and stores its ordering options, and erasure removes what they say about a person."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

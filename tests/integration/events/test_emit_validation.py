@@ -1,7 +1,5 @@
 """``emit`` rejects invalid arguments by name and writes nothing."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from typing import Any
 

@@ -1,7 +1,5 @@
 """An application can show a destination's own reason for an error, which is masked everywhere else."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import pickle

@@ -1,7 +1,5 @@
 """The ``events`` commands accept event ids, and report failures that block nothing."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """An application reads the state of its events at each destination, with the producer's role."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

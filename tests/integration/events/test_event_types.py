@@ -1,7 +1,5 @@
 """Events are validated against their declared schemas when they are emitted."""
 
-from __future__ import annotations
-
 import json
 from datetime import date
 from decimal import Decimal

@@ -1,7 +1,5 @@
 """A destination that names ``mail.failed`` or ``event.failed`` is told of every final failure, and no other is."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from contextlib import closing

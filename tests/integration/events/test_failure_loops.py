@@ -1,7 +1,5 @@
 """A message that is written in reaction to a failure event emits no failure event, so alerts cannot loop."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

@@ -1,7 +1,5 @@
 """Merging never removes the event that creates a record."""
 
-from __future__ import annotations
-
 import pytest
 
 from outbox_mail import emit_many

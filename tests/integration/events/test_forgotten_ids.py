@@ -1,7 +1,5 @@
 """A call uses and stores an account's remote ids only if they have not been forgotten since its claim."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import ExitStack, closing
 from types import SimpleNamespace

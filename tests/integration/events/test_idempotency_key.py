@@ -1,7 +1,5 @@
 """``event.idempotency_key`` stays while an outcome is unknown, and changes after a definite rejection."""
 
-from __future__ import annotations
-
 import httpx
 import pytest
 

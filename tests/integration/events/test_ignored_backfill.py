@@ -1,7 +1,5 @@
 """``backfill = true`` has no effect on an existing destination, and the relay and ``events check`` say so."""
 
-from __future__ import annotations
-
 import psycopg
 import pytest
 

@@ -1,7 +1,5 @@
 """Events of up to 1 MB wait for the byte budget, and can be shown, replayed and erased like any other."""
 
-from __future__ import annotations
-
 import json
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A wait that cannot end by itself raises an alert, and a large wait does not delay other entities."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from uuid import UUID

@@ -1,7 +1,5 @@
 """Maintenance windows in the destinations file become holds, which the claim query enforces."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from itertools import pairwise
 from uuid import UUID, uuid4

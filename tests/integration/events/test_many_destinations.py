@@ -1,7 +1,5 @@
 """Destinations and holds that have nothing to do with a message add almost nothing to its cost."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """A destination and an event whose version is newer than its upcasters produce."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections import defaultdict

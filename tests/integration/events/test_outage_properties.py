@@ -1,7 +1,5 @@
 """A random history leaves an ERP with the same records and invoices, whether or not the ERP has outages."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Event type patterns match the same types in Python and in SQL."""
 
-from __future__ import annotations
-
 from outbox_mail.events.destinations.patterns import matches_any_pattern, to_like_pattern
 
 WANTED = {

@@ -1,7 +1,5 @@
 """Events that wait for a person's decision are reported at once, with a command that ends the wait."""
 
-from __future__ import annotations
-
 import html
 import re
 from collections.abc import Callable

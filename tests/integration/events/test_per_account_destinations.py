@@ -1,7 +1,5 @@
 """With ``per_account = true``, one merchant's login, limits and failures do not affect another's events."""
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections import Counter

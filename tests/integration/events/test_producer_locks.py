@@ -1,7 +1,5 @@
 """Producers that follow the documentation neither deadlock nor fail to serialize because of the outbox."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import warnings

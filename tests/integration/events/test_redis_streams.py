@@ -1,7 +1,5 @@
 """The Redis Streams destination against a real server."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from pathlib import Path

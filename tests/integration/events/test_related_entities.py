@@ -1,7 +1,5 @@
 """Events that wait for related entities, from ``emit(after=...)`` to the destination."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Remote ids across replays and changes of URL, and the commands that manage them."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Callable

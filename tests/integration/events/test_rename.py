@@ -1,7 +1,5 @@
 """A renamed destination keeps its remote ids, history and waiting events, and receives nothing twice."""
 
-from __future__ import annotations
-
 import contextlib
 from datetime import timedelta
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The state of a replaced event in commands, status calls and replays."""
 
-from __future__ import annotations
-
 import json
 from typing import NamedTuple
 from uuid import UUID

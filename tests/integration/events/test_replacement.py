@@ -1,7 +1,5 @@
 """Events that replace undelivered ones, from ``emit(replaces=...)`` to the destination."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 from uuid import UUID

@@ -1,7 +1,5 @@
 """Only a rejection lets an event with ``replaces`` or ``retries`` go ahead of others."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """Events that wait until a destination has an entity, from ``emit(requires=...)`` to the operator's tools."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Retention of events and their deliveries."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import psycopg

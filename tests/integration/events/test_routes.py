@@ -1,7 +1,5 @@
 """The routes table decides who receives an event, whichever destinations file each process has."""
 
-from __future__ import annotations
-
 import random
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path

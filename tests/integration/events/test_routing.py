@@ -1,7 +1,5 @@
 """Fan-out of events into one delivery per destination."""
 
-from __future__ import annotations
-
 import time
 from typing import Any, Final
 

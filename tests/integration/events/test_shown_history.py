@@ -1,7 +1,5 @@
 """``events show`` lists replaced remote ids, and errors that quote the event's data."""
 
-from __future__ import annotations
-
 import pytest
 
 from outbox_mail.errors import ErrorClass

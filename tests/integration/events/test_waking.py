@@ -1,7 +1,5 @@
 """The end of a wait wakes the messages that waited, and a wait that goes on costs almost nothing."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 from uuid import UUID

@@ -1,7 +1,5 @@
 """Feedback keeps its words only if its email is known to have had no secrets."""
 
-from __future__ import annotations
-
 from typing import Any
 from uuid import UUID, uuid4
 

@@ -1,7 +1,5 @@
 """Recorded feedback gives the same state in any order, and follows its email through retention and erasure."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Each provider's notifications find their email, give the true state in any order, and blame the right recipient."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from datetime import timedelta

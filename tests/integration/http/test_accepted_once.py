@@ -1,7 +1,5 @@
 """A webhook or an email is accepted once a 2xx status line has arrived, whatever follows it."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

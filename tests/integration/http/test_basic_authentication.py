@@ -1,7 +1,5 @@
 """Webhooks and API destinations whose URL contains a user name and password."""
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Iterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """The HTTP client: deadlines, connection reuse, proxies, TLS and error classification."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

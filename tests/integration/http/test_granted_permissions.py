@@ -1,7 +1,5 @@
 """An access token that predates a permission is renewed after a 403 response, but not for every message."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from functools import partial

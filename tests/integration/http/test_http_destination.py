@@ -1,7 +1,5 @@
 """The HTTP destination: request format, signatures and response classification."""
 
-from __future__ import annotations
-
 import json
 import socket
 import ssl
@@ -261,7 +259,7 @@ class TestConformance(BuiltInDestinationConformance):
         return DestinationCase(
             destination,
             lambda: [DeliveredEvent(parse_cloudevent(received.body), received.body) for received in server.received],
-            restart=server.drop_idle,
+            restart=server.close_connections,
             silenced=serve_response(Fault.SILENT),
             refusing={
                 ErrorClass.PERMANENT: serve_response(Reply(422)),

@@ -1,7 +1,5 @@
 """The HTTP client's methods, headers, compressed responses and proxy errors."""
 
-from __future__ import annotations
-
 import gzip
 from collections.abc import Iterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """OAuth clients share their tokens through PostgreSQL. Each client stands for a separate process."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

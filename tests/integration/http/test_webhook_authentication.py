@@ -1,7 +1,5 @@
 """Webhooks that authenticate with OAuth 2, a login function or a client certificate."""
 
-from __future__ import annotations
-
 import ssl
 import time
 from collections.abc import Callable, Iterator

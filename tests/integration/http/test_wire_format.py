@@ -1,7 +1,5 @@
 """The bytes that the HTTP client writes, and the responses that it accepts from servers that bend the rules."""
 
-from __future__ import annotations
-
 import http.client
 import socket
 import ssl

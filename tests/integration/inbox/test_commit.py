@@ -1,7 +1,5 @@
 """An event is acknowledged only if its consumer ran and its transaction committed."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading

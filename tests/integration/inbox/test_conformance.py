@@ -1,7 +1,5 @@
 """The conformance suite, run against the Python destination."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

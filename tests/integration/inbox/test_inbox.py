@@ -1,7 +1,5 @@
 """Inbox deduplication in the receiver's transaction, on every supported connection type."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable

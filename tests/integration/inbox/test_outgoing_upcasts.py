@@ -1,7 +1,5 @@
 """Events can be upcast before delivery, for receivers that have no upcasts of their own."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """The Python destination, which calls a consumer function in a transaction on the consumer's database."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import sys

@@ -1,7 +1,5 @@
 """The documented snippets for inbox cleanup and upcasting."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Accounts stay apart if the outbox has its own schema."""
 
-from __future__ import annotations
-
 import psycopg
 import pytest
 

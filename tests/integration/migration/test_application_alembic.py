@@ -1,7 +1,5 @@
 """An application's Alembic and the outbox share a database without touching each other's tables."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import psycopg

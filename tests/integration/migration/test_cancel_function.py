@@ -1,7 +1,5 @@
 """Every way to migrate creates the function behind ``cancel()``, in the schema of its tables."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Migration 0021 builds its indexes without blocking producers, and needs no further step."""
 
-from __future__ import annotations
-
 import time
 from concurrent.futures import ThreadPoolExecutor
 

@@ -1,7 +1,5 @@
 """Migrations match the metadata when run online, as SQL or from an application's Alembic, and are reversible."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """``migrate`` never reports success while a table is missing."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import psycopg

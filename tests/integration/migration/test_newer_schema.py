@@ -1,7 +1,5 @@
 """After a rollback, every way to migrate accepts the newer release's schema and leaves it alone."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import psycopg

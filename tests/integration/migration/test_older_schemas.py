@@ -1,7 +1,5 @@
 """Producers work on an older schema, and commands ask for the migration."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import psycopg

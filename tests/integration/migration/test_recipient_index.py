@@ -1,7 +1,5 @@
 """Migration 0022 builds its index and changes the default id without blocking producers."""
 
-from __future__ import annotations
-
 import time
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """The outbox is not always where ``OUTBOX_MAIL_SCHEMA``, or its absence, says that it is."""
 
-from __future__ import annotations
-
 import asyncio
 
 import psycopg

@@ -1,7 +1,5 @@
 """With ``OUTBOX_MAIL_SCHEMA``, applications use an outbox that is on nobody's search path."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from pathlib import Path

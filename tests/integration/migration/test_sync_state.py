@@ -1,7 +1,5 @@
 """Migration 0023 adds its column with a brief lock, and builds its indexes concurrently."""
 
-from __future__ import annotations
-
 import psycopg
 import pytest
 

@@ -1,7 +1,5 @@
 """An account's trouble is shown to the application, and raises no critical alert."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Any
 from uuid import uuid4

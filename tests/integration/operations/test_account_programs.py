@@ -1,7 +1,5 @@
 """Accounts that run the same program, with the same ids, each get the result that they would get alone."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.account_programs import Platform, find_differences

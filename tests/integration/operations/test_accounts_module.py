@@ -1,7 +1,5 @@
 """``outbox_mail.accounts`` works with every kind of connection, role and schema."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

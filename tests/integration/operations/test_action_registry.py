@@ -1,7 +1,5 @@
 """The interfaces take their actions from one registry, and explain a refusal truthfully for both channels."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import psycopg

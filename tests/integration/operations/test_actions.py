@@ -1,7 +1,5 @@
 """Requeue, cancel and discard, and the actor and reason that they record."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 from uuid import UUID, uuid4

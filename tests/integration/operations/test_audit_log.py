@@ -1,7 +1,5 @@
 """The audit log records actors and reasons, outlives the messages and contains no recipient data."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import timedelta
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Bulk cancellation stops the messages that a worker claims only briefly, and reports those that it cannot stop."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from types import SimpleNamespace
 from uuid import UUID

@@ -1,7 +1,5 @@
 """Erasure searches every column for an address, and changes nothing else in other people's records."""
 
-from __future__ import annotations
-
 import io
 import json
 import zipfile

@@ -1,7 +1,5 @@
 """From an account's first failed connection or login, every report shows that error, until the account succeeds."""
 
-from __future__ import annotations
-
 import html
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """``doctor`` detects problems and suggests fixes."""
 
-from __future__ import annotations
-
 import socket
 from base64 import b64encode
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """``doctor`` probes the broker as the relay and workers would use it, without leaving keys behind."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import ssl

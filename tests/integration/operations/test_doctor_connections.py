@@ -1,7 +1,5 @@
 """``doctor`` warns before the running processes can exhaust ``max_connections``."""
 
-from __future__ import annotations
-
 import re
 from contextlib import ExitStack
 from typing import Any

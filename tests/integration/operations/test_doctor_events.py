@@ -1,7 +1,5 @@
 """``doctor`` detects undeliverable events and events that contain email addresses."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """``doctor`` and ``send-test`` check OAuth credentials without disturbing the workers' tokens."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The check names that scripts read from ``doctor --json``, and the text of findings."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import psycopg

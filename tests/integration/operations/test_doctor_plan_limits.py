@@ -1,7 +1,5 @@
 """``doctor`` checks the limits and permissions of an ordinary role, like those that managed hosts hand out."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack
 from typing import Any

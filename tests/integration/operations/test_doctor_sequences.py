@@ -1,7 +1,5 @@
 """``doctor`` names sequences that are behind their tables and prints a fix."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import psycopg

@@ -1,7 +1,5 @@
 """``doctor`` reports server, database and role settings that interfere with delivery."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Erasure deletes a person's finished messages and keeps those that are still to be sent."""
 
-from __future__ import annotations
-
 import resource
 import signal
 from collections.abc import Callable

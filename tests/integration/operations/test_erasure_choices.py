@@ -1,7 +1,5 @@
 """Erasure stops at an entity that seems to be someone else's, and asks once for each order."""
 
-from __future__ import annotations
-
 import html
 import re
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Following the guide erases a shop's customer completely, and erasing a colleague harms no customer."""
 
-from __future__ import annotations
-
 import html
 import re
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A link to a person never decides whose a record is, and an erased address is never used to send email."""
 
-from __future__ import annotations
-
 from email import message_from_bytes
 from pathlib import Path
 from typing import Any

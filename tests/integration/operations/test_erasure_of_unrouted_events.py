@@ -1,7 +1,5 @@
 """Every way to erase keeps an unrouted event, unless there is evidence that no destination will receive it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple

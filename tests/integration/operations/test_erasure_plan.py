@@ -1,7 +1,5 @@
 """A person's erasure is applied whole or not at all, and never sends an email or drops an event."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

@@ -3,8 +3,6 @@
 The oracle is what was planted: each text lies between numbered markers, and is looked up in a dump by its number.
 """
 
-from __future__ import annotations
-
 import base64
 import html
 import json
@@ -21,7 +19,6 @@ import psycopg
 import pytest
 
 from outbox_mail import emit, enqueue
-from outbox_mail.legacy import build_address_patterns, build_match_sql
 from outbox_mail.mail.search.indexer import update_search_index
 from outbox_mail.operations.privacy.erasure_reports import describe_remaining_rows
 from outbox_mail.operations.privacy.final_check import find_occurrences
@@ -207,12 +204,3 @@ def test_address_is_replaced_in_encoded_text_parts(
     assert re.sub(r"\w+@erased.invalid", "ERASED", parts[0].get_content()) == expected
     assert re.sub(r"\w+@erased.invalid", "ERASED", parts[2].get_content()) == expected
     assert image in stored
-
-
-def test_sql_condition_matches_whole_addresses(connection: Connection) -> None:
-    texts = ["Ask Ada@example.com.", "to%3Dada%40example.com", "sales&ada@example.com", "nada@example.com"]
-    query = f"SELECT note FROM unnest(%(texts)s::text[]) t (note) WHERE {build_match_sql('note')}"
-
-    rows = connection.execute(query, {**build_address_patterns("ada@example.com"), "texts": texts})
-
-    assert [note for (note,) in rows] == texts[:2]

@@ -1,7 +1,5 @@
 """Bounces and complaints in message lists: their state, their filter and their count."""
 
-from __future__ import annotations
-
 import json
 from datetime import UTC, datetime, timedelta
 from typing import Any

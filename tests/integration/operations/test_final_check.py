@@ -1,7 +1,5 @@
 """The check after an erasure finds an address however it is written, and ignores other people's addresses."""
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The one-sentence health summary never understates a problem."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import timedelta
 from typing import Any

@@ -1,7 +1,5 @@
 """Python and SQL agree on which holds are maintenance."""
 
-from __future__ import annotations
-
 import pytest
 
 from outbox_mail.operations.doctor.finding import Severity

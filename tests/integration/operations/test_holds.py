@@ -1,7 +1,5 @@
 """Pausing holds the matching messages, and resuming releases them."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """One-off and recurring maintenance windows for email, and their audit entries."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from typing import Any

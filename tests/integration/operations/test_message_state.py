@@ -1,7 +1,5 @@
 """The displayed state of emails and event deliveries."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Any
 from uuid import UUID

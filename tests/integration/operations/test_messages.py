@@ -1,7 +1,5 @@
 """Filtering, paginating and fetching messages."""
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import Callable

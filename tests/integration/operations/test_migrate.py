@@ -1,7 +1,5 @@
 """Migrations are safe to run concurrently and never wait indefinitely."""
 
-from __future__ import annotations
-
 import threading
 
 import psycopg

@@ -1,7 +1,5 @@
 """Per-minute delivery statistics, as written by workers and read by the charts."""
 
-from __future__ import annotations
-
 import math
 import re
 from contextlib import closing

@@ -1,7 +1,5 @@
 """``migrate`` and ``doctor`` name an application's table that has one of the outbox's names, and their advice works."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import Any

@@ -1,7 +1,5 @@
 """Overview counts are exact for small tables and estimated for large ones."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 from uuid import UUID

@@ -1,7 +1,5 @@
 """``status`` and the gauges show each provider's limits, and how long its backlog will take."""
 
-from __future__ import annotations
-
 import os
 from datetime import timedelta
 from pathlib import Path

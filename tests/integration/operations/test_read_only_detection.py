@@ -1,7 +1,5 @@
 """``is_database_read_only()`` is true only if the database rejects everyone's writes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import psycopg

@@ -1,7 +1,5 @@
 """Any number of emails that the application cancelled count as no failure, and hide none."""
 
-from __future__ import annotations
-
 from base64 import b64encode
 from datetime import timedelta
 from pathlib import Path

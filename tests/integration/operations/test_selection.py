@@ -1,7 +1,5 @@
 """Operator actions change the selected messages and holds, and no others."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import timedelta
 from typing import Any

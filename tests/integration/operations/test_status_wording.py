@@ -1,7 +1,5 @@
 """Status lines and error messages say only what is known."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 
 import pytest

@@ -1,7 +1,5 @@
 """The timeline of a message."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import Any

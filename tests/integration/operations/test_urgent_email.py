@@ -1,7 +1,5 @@
 """The health summary reports urgent email that is late, and a worker that has failed beside a healthy one."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Any
 from uuid import UUID

@@ -1,7 +1,5 @@
 """A shared database with the tables of every channel. Emptying it after each test is faster than recreating it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A flow may have as many messages published as workers recently took from it, plus a few."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from typing import Any

@@ -1,7 +1,5 @@
 """Architecture rules: which module may write a status, and which dependencies an import may load."""
 
-from __future__ import annotations
-
 import ast
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Batched claims and acceptances have the same effect as one statement per row."""
 
-from __future__ import annotations
-
 from typing import Any
 from uuid import uuid4
 

@@ -1,7 +1,5 @@
 """Circuit breakers: concurrent failures produce one hold and one probe message."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Operator queries and actions work on every channel."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Reaper, retention and counts on every channel."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

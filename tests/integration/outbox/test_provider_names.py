@@ -1,7 +1,5 @@
 """Python and SQL agree on the stored form of a provider and its account."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

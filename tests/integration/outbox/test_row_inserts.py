@@ -1,7 +1,5 @@
 """The core inserts rows for any channel through every supported connection type."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 from uuid import UUID

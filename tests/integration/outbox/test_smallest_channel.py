@@ -4,8 +4,6 @@ Its tables are in ``channels.py``. Copy both files to start a new channel.
 """
 # ruff: noqa: ARG002 - the protocols give more than a small channel needs
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields

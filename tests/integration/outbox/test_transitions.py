@@ -1,7 +1,5 @@
 """Every transition from every status, on PostgreSQL: legal ones apply and illegal ones change nothing."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 from uuid import UUID, uuid4

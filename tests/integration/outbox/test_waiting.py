@@ -1,7 +1,5 @@
 """Holds, rate limits, ordering keys and due times delay messages on every channel."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from typing import Any
 from uuid import UUID

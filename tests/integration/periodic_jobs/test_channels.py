@@ -1,7 +1,5 @@
 """Any worker may run the periodic jobs, so they cover events even if that worker has no destinations file."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 

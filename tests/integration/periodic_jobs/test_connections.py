@@ -1,7 +1,5 @@
 """Periodic jobs use their own connections and tolerate a database outage."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from contextlib import closing, contextmanager

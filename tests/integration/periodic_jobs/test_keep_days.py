@@ -1,7 +1,5 @@
 """A template's ``keep_days`` applies to the outbox and the archive without affecting other templates."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

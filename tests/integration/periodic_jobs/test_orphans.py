@@ -1,7 +1,5 @@
 """Unreferenced owned files are deleted once they are old enough."""
 
-from __future__ import annotations
-
 import logging
 import secrets
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """An owned file is deleted after the deletion of its last referencing row commits. Other files are kept."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """The reaper releases expired claims and signals every message that it fails."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 

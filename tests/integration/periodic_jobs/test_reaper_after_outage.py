@@ -1,7 +1,5 @@
 """After a database outage, workers get time to record their outcomes before their leases are taken away."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from datetime import datetime, timedelta

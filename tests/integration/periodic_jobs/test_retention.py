@@ -1,7 +1,5 @@
 """Retention deletes only finished rows, by age and in small batches."""
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """A periodic job indexes every email for search, including late commits, and drops deleted ones."""
 
-from __future__ import annotations
-
 from typing import Any
 from uuid import UUID, uuid4
 

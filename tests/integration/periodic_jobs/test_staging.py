@@ -1,7 +1,5 @@
 """A staging environment may share production's stores, so its periodic jobs delete no file from them."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from typing import Any
 

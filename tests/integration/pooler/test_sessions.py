@@ -1,7 +1,5 @@
 """Recovery from sessions that a pooler closes or rejects."""
 
-from __future__ import annotations
-
 import socket
 import struct
 import threading

@@ -1,7 +1,5 @@
 """Fixtures that connect each HTTP provider to a fake of its API."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Make the conformance suite's short deadline expire only after the server has stalled."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import ExitStack
 from unittest import mock

@@ -1,7 +1,5 @@
 """Built-in providers pass the plug-in conformance suite."""
 
-from __future__ import annotations
-
 import io
 import mailbox
 import ssl

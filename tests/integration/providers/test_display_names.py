@@ -1,7 +1,5 @@
 """Whatever a customer's name contains, the email goes to their address and to no other."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import closing
 from email import message_from_bytes, policy

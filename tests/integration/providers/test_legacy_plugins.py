@@ -1,7 +1,5 @@
 """A provider plug-in written for the 0.1.0 interface still works."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """Receivers can verify the webhook provider's signatures."""
 
-from __future__ import annotations
-
 from base64 import b64encode
 from pathlib import Path
 from types import SimpleNamespace

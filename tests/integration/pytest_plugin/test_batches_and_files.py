@@ -1,7 +1,5 @@
 """``on_error`` and attachments without a store in the fixtures, on both PostgreSQL and SQLite."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from email.message import EmailMessage
 from pathlib import Path

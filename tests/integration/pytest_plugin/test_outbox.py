@@ -1,7 +1,5 @@
 """The pytest plugin's fixtures, on every supported connection type."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Cancelling, reading states and moving time with the fixtures. Each test runs on both PostgreSQL and SQLite."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta

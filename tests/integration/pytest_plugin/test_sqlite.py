@@ -1,7 +1,5 @@
 """The ``outbox`` fixture in test suites that use SQLite."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from decimal import Decimal

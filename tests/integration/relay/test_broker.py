@@ -1,7 +1,5 @@
 """A broker that rejects the relay, is flushed or loses a task only delays messages."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 from unittest import mock

@@ -1,7 +1,5 @@
 """A database error in one channel's job delays that channel only."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import psycopg

@@ -1,7 +1,5 @@
 """One relay serves several channels and supports other broker implementations."""
 
-from __future__ import annotations
-
 import json
 from collections import deque
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """A database that is down, locked or not yet migrated only delays messages."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import psycopg

@@ -1,7 +1,5 @@
 """Concurrent relays with a large backlog lose nothing, publish no duplicates and respect the window."""
 
-from __future__ import annotations
-
 import base64
 import json
 import time

@@ -1,7 +1,5 @@
 """While a snapshot keeps dead rows in the indexes, polls skip them and still find every message."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from datetime import timedelta

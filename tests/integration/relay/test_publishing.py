@@ -1,7 +1,5 @@
 """Each due row is published once and marked as published in the same transaction."""
 
-from __future__ import annotations
-
 import json
 from datetime import UTC, datetime, timedelta
 from typing import Any

@@ -1,7 +1,5 @@
 """A relay that has missed the end of a recurring maintenance window honours the next occurrence."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 
 from tests.support.fixtures.relay import BrokerInspector, OutboxRows, RelayFactory

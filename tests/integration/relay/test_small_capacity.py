@@ -1,7 +1,5 @@
 """Rows that cannot be sent use none of a broker's capacity, which under ``run`` is smaller than a batch."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from datetime import datetime
 from typing import Any

@@ -1,7 +1,5 @@
 """The relay publishes messages from throttles and ended holds as fast as workers take them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import psycopg

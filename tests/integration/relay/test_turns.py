@@ -1,7 +1,5 @@
 """Within a priority, templates take turns, and so do destinations. Each sends its oldest message first."""
 
-from __future__ import annotations
-
 from collections import Counter
 from uuid import UUID
 

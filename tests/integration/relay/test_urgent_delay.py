@@ -1,7 +1,5 @@
 """A backlog delays an urgent message, or the other channel, by one small batch at most."""
 
-from __future__ import annotations
-
 import math
 import threading
 from dataclasses import replace

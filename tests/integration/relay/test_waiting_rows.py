@@ -1,7 +1,5 @@
 """Rows blocked by a hold or an ordering key are parked once and released automatically."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 from uuid import UUID

@@ -1,7 +1,5 @@
 """NOTIFY wakes an idle relay, is skipped for a busy one, and is never required for delivery."""
 
-from __future__ import annotations
-
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor

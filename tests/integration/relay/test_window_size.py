@@ -1,7 +1,5 @@
 """Each Redis queue holds a few tasks for every worker that consumes it, and never more than ``relay_window``."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """No service role can rewrite the audit log."""
 
-from __future__ import annotations
-
 from typing import Any
 from uuid import uuid4
 

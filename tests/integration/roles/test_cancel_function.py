@@ -1,7 +1,5 @@
 """The roles script lets applications cancel emails, and gives them no other way to change one."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

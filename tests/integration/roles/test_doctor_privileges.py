@@ -1,7 +1,5 @@
 """``doctor`` never reports a check as passed if the database role could not run it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import psycopg

@@ -1,7 +1,5 @@
 """Roles are denied everything they do not need, and the grants work in any schema."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import psycopg

@@ -1,7 +1,5 @@
 """``doctor`` reports access that every role, or the role of a public HTTP API, has to the outbox tables."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

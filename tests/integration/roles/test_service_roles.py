@@ -1,7 +1,5 @@
 """The relay, the periodic jobs and the inbox work with their least-privilege roles."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

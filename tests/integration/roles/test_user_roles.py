@@ -1,7 +1,5 @@
 """Support staff, template authors and the console can work with the privileges of their roles."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import timedelta
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A server that limits its connections, and senders that compete for them."""
 
-from __future__ import annotations
-
 import pytest
 
 from outbox_mail.errors import Overload, ProviderError

@@ -1,7 +1,5 @@
 """Accounts' own email providers: their settings, the cache of the application's function, and their connections."""
 
-from __future__ import annotations
-
 import ssl
 import sys
 import threading

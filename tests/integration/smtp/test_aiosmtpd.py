@@ -1,7 +1,5 @@
 """The SMTP client works with aiosmtpd, an independent server implementation."""
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Callable, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The pool reports a server's connection limit, and leaves unused connections to other processes."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

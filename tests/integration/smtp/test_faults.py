@@ -1,7 +1,5 @@
 """Server failures, stalls and malformed replies end within the deadline with the correct error class."""
 
-from __future__ import annotations
-
 import select
 import socket
 import threading

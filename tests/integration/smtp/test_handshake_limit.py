@@ -1,7 +1,5 @@
 """The pool grows gradually, and gives urgent email precedence."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import replace

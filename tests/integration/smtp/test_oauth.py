@@ -1,7 +1,5 @@
 """SMTP authentication with OAuth 2, including failures of the token endpoint and the mail server."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

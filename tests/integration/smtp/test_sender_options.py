@@ -1,7 +1,5 @@
 """The bounce address and DKIM signatures, which are configured per provider."""
 
-from __future__ import annotations
-
 from base64 import b64encode
 from contextlib import closing
 from dataclasses import replace

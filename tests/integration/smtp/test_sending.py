@@ -1,7 +1,5 @@
 """The SMTP client against a well-behaved server."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable
 

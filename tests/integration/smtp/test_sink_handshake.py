@@ -1,7 +1,5 @@
 """The development mail server survives a connection that is lost as its TLS handshake ends."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from unittest.mock import AsyncMock

@@ -1,7 +1,5 @@
 """An SMTP provider can be shared between threads and across a fork."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

@@ -1,7 +1,5 @@
 """SMTP TLS and authentication: insecure setups are rejected and credentials never leak."""
 
-from __future__ import annotations
-
 import base64
 import ssl
 from collections.abc import Callable

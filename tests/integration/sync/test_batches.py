@@ -1,7 +1,5 @@
 """A kind with a ``batch_size`` writes many rows in a request, and each row keeps its own outcome."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Iterable

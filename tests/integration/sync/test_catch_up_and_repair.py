@@ -1,7 +1,5 @@
 """Only ``repair()`` and a replay overwrite the ERP's own changes, and an operator's decisions stand."""
 
-from __future__ import annotations
-
 import pytest
 
 from outbox_mail.sync import SyncCounts

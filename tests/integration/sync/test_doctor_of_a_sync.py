@@ -1,7 +1,5 @@
 """``doctor`` reports a ``Sync`` that does not match its destination, cannot use the database, or has dead letters."""
 
-from __future__ import annotations
-
 import psycopg
 import pytest
 

@@ -1,7 +1,5 @@
 """A row finds its own record, and those of the rows that it links to."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from outbox_mail import Account

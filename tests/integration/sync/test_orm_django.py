@@ -1,7 +1,5 @@
 """A Sync sees what Django saves. The cases run in a subprocess, because Django's settings are process-wide."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

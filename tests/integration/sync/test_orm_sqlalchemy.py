@@ -1,7 +1,5 @@
 """A Sync sees what SQLAlchemy sessions save, in plain and in async code, and never breaks a save."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """``run_sync()`` delivers a Sync's events without a worker, and leaves the database as a worker would."""
 
-from __future__ import annotations
-
 import socket
 import time
 

@@ -1,7 +1,5 @@
 """``run_sync()`` finds an outbox that is not on the application's search path."""
 
-from __future__ import annotations
-
 from tests.support.separate_schema import database_url
 from tests.support.sync_guide import GuideShop, guide_shop, list_outcomes
 

@@ -1,7 +1,5 @@
 """An event that a batch has served uses none of the destination's rate, and says nothing about its health."""
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """A ``Sync`` finds its state in a schema that is not on the application's search path."""
 
-from __future__ import annotations
-
 from outbox_mail.operations.schema.role_script import build_roles_sql
 from tests.support.separate_schema import SCHEMA, database_url
 from tests.support.stored_sync import REJECTED_NAME, Shop, shop

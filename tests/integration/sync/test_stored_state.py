@@ -1,7 +1,5 @@
 """Everything that reads or changes the table of remote ids also copes with the rows and the column of a ``Sync``."""
 
-from __future__ import annotations
-
 import json
 
 import psycopg

@@ -1,7 +1,5 @@
 """An invoice waits for an order whose customer was rejected. Every view of it names the customer, and the reason."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.fixtures.console import _extend_page_budgets, browse

@@ -1,7 +1,5 @@
 """The ERP receives what the application has changed, and nothing else."""
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace

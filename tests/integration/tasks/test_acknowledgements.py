@@ -1,7 +1,5 @@
 """A dedicated worker copies only countdown tasks to Redis, and still returns every unacknowledged task."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -3,8 +3,6 @@
 ``tests/system/installation/test_minimum_versions.py`` runs these tests again with the oldest versions.
 """
 
-from __future__ import annotations
-
 import pytest
 import redis
 from kombu import Connection, Queue

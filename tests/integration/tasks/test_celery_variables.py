@@ -1,7 +1,5 @@
 """The environment variables of the application's own Celery app."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

@@ -1,7 +1,5 @@
 """The tasks and beat entries that ``register_tasks(app)`` adds to an application's own Celery app."""
 
-from __future__ import annotations
-
 import json
 from base64 import b64decode
 from pathlib import Path

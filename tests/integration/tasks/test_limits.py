@@ -1,7 +1,5 @@
 """Rate limiters share their limits through a real Redis server."""
 
-from __future__ import annotations
-
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor

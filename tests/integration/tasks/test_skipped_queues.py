@@ -1,7 +1,5 @@
 """The time that a worker waits in Redis before it reconsiders a queue that it skips."""
 
-from __future__ import annotations
-
 import kombu
 import pytest
 import redis

@@ -1,7 +1,5 @@
 """The periodic jobs of standalone mode."""
 
-from __future__ import annotations
-
 import threading
 
 import psycopg

@@ -1,7 +1,5 @@
 """The schema check that every entry point runs before it starts work."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import psycopg

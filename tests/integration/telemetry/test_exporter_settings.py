@@ -1,7 +1,5 @@
 """An exporter with unusable settings is reported and not started."""
 
-from __future__ import annotations
-
 import socket
 import sys
 

@@ -1,7 +1,5 @@
 """The health of workers and of a relay, as the probes compute it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import psycopg

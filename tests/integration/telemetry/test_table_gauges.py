@@ -1,7 +1,5 @@
 """Gauges computed from the outbox tables of a real database."""
 
-from __future__ import annotations
-
 import threading
 import time
 import urllib.request

@@ -1,7 +1,5 @@
 """Text and HTML that a customer typed never fail an email."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Mapping
 from pathlib import Path

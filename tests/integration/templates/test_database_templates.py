@@ -1,7 +1,5 @@
 """Database templates: pushing, activating, reloading and rendering during a database outage."""
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """``language`` in ``template.toml`` decides the plurals, month names and durations of untranslated text."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from pathlib import Path
 

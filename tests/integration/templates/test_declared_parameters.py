@@ -1,7 +1,5 @@
 """Declared template parameters are validated before rendering."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Templates translate text with gettext catalogues."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor

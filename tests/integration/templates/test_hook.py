@@ -1,7 +1,5 @@
 """The application adds filters, tests and globals through the template hook."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from datetime import date
 from pathlib import Path

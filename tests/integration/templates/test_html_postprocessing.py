@@ -1,7 +1,5 @@
 """Post-processing of rendered HTML: generating the text body and inlining CSS."""
 
-from __future__ import annotations
-
 import email
 from collections.abc import Callable, Mapping
 

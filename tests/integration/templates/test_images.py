@@ -1,7 +1,5 @@
 """Images in a template folder are embedded in its emails and referenced with cid: URLs."""
 
-from __future__ import annotations
-
 import base64
 import email
 import email.policy

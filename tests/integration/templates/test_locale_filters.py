@@ -1,7 +1,5 @@
 """Template filters that localise money, numbers, dates and plurals."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from datetime import date, datetime
 from typing import Any

@@ -1,7 +1,5 @@
 """A locale folder can be spelled in the same ways as a message's locale."""
 
-from __future__ import annotations
-
 import pytest
 
 from outbox_mail.mail.templates import Templates

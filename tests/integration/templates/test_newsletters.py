@@ -3,8 +3,6 @@
 ``newsletters/`` has samples in the style of Word, Mailchimp, MJML and Stripo, each with its expected plain text.
 """
 
-from __future__ import annotations
-
 import email
 import email.policy
 import re

@@ -1,7 +1,5 @@
 """Templates in Python packages, on disk or zipped, and the precedence of template sources."""
 
-from __future__ import annotations
-
 import itertools
 import sys
 import zipfile

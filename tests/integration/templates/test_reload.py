@@ -1,7 +1,5 @@
 """Changed template files are reloaded atomically in every thread, without a restart."""
 
-from __future__ import annotations
-
 import os
 import threading
 import time

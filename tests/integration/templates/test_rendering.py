@@ -1,7 +1,5 @@
 """Template rendering, and errors that give the location of the problem."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Mapping
 from pathlib import Path

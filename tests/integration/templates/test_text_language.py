@@ -1,7 +1,5 @@
 """Plurals and month names follow the language of the text that was chosen, where it is known."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from pathlib import Path
 

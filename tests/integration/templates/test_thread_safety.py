@@ -1,7 +1,5 @@
 """Templates are built and compiled in many threads at once, so they must avoid functions that are not thread-safe."""
 
-from __future__ import annotations
-
 import ast
 import threading
 from concurrent.futures import ThreadPoolExecutor

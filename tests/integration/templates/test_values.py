@@ -1,7 +1,5 @@
 """Templates calculate with decimals and dates, print nothing for None, and may still treat a value as its text."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable
 from datetime import UTC, date, datetime, time, timedelta

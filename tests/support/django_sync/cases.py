@@ -1,7 +1,5 @@
 """Runs the cases of a Sync with Django models: ``python -m tests.support.django_sync.cases URL plain|tenants``."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from contextlib import nullcontext

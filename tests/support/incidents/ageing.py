@@ -1,7 +1,5 @@
 """Makes time pass for the outbox by moving its timestamps into the past."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """What goes wrong in each incident, and the repairs that an operator makes without a command."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from contextlib import closing

@@ -4,8 +4,6 @@ The delivery code, PostgreSQL, the SMTP and HTTP servers and the metrics collect
 steps: ``deliver()`` sends what is due, and ``age()`` makes time pass.
 """
 
-from __future__ import annotations
-
 import json
 import socket
 import threading

@@ -1,7 +1,5 @@
 """Records scrapes on a simulated clock, and evaluates the shipped alert rules on them with promtool."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

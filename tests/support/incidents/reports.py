@@ -1,7 +1,5 @@
 """Reads what ``status``, ``doctor`` and the console tell an operator, in a form that can be compared."""
 
-from __future__ import annotations
-
 import html
 import re
 from collections.abc import Iterable, Mapping

@@ -1,7 +1,5 @@
 """Reads the commands of the runbooks, so that tests run them as they are written."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The application's side of accounts: the functions that tell workers where each tenant's servers are."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

@@ -1,7 +1,5 @@
 """A mock accounting API with OAuth 2 client credentials and idempotency keys."""
 
-from __future__ import annotations
-
 import secrets
 from typing import Any
 from urllib.parse import parse_qsl

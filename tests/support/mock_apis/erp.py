@@ -1,7 +1,5 @@
 """A mock OData ERP with CSRF-protected sessions and ETags. It never detects duplicate orders."""
 
-from __future__ import annotations
-
 import re
 import secrets
 from base64 import b64encode

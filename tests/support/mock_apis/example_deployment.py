@@ -1,7 +1,5 @@
 """Point the destinations in ``examples/api_destinations`` at mock APIs, and inspect their deliveries."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import Any

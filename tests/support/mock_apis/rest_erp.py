@@ -1,7 +1,5 @@
 """A mock of the REST ERP in the guide to syncing. It never detects duplicate references."""
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict, deque
 from copy import deepcopy

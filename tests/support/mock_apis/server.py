@@ -1,7 +1,5 @@
 """The HTTP server that the mock business APIs share."""
 
-from __future__ import annotations
-
 import json
 import threading
 from collections import Counter

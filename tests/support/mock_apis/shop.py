@@ -1,7 +1,5 @@
 """A mock GraphQL shop that reports throttling and errors with status 200."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.support.mock_apis.server import MockApi, Request, Response

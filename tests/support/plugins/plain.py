@@ -3,8 +3,6 @@
 It uses the names from 0.2.0, because the upgrade test also loads it in that release.
 """
 
-from __future__ import annotations
-
 import json
 import threading
 from http.client import HTTPConnection, HTTPException

@@ -1,7 +1,5 @@
 """The command line of the soak test."""
 
-from __future__ import annotations
-
 import argparse
 import gc
 import json

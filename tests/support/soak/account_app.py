@@ -1,7 +1,5 @@
 """The application's functions for accounts, which run in the workers and read the tenants' settings from a file."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

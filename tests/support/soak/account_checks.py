@@ -3,8 +3,6 @@
 Their emails are checked with all the others: each account's server is a provider, and the only correct one.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field

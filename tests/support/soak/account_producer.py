@@ -1,7 +1,5 @@
 """The accounts' traffic: a steady trickle of emails and events, plus the batches that faults commit."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Sequence
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """The accounts' servers: a mail server for each account, and one API at which each has its own token."""
 
-from __future__ import annotations
-
 import json
 import threading
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """The service under test, with its servers, proxies and traffic."""
 
-from __future__ import annotations
-
 import json
 import signal
 import ssl

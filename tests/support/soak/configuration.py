@@ -1,7 +1,5 @@
 """The settings and the providers file of the service under test."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from typing import Final

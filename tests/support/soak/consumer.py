@@ -1,7 +1,5 @@
 """The soak test's Python consumer and its database schema."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from outbox_mail.events.consumers import consumer

@@ -1,7 +1,5 @@
 """The event destinations: HTTP endpoints behind proxies, and a Python consumer with its own database."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from typing import Final, Self
 from uuid import UUID

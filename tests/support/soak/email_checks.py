@@ -1,7 +1,5 @@
 """Reconcile the enqueued emails with the table and with what the providers accepted."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field

@@ -1,7 +1,5 @@
 """Email traffic: a steady mix of healthy and failing emails, plus the batches that faults enqueue."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta

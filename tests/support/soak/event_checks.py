@@ -1,7 +1,5 @@
 """Reconcile the emitted events with the tables and with what each destination received."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field

@@ -5,8 +5,6 @@ Other events are corrections, which replace their order's changes but not its no
 because that could form a cycle that only an operator can resolve.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any, Final
 from uuid import UUID

@@ -1,7 +1,5 @@
 """Poison messages. ``python -m tests.support.soak.poison MODULE`` runs a process that poison emails kill."""
 
-from __future__ import annotations
-
 import os
 import runpy
 import signal

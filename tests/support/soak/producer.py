@@ -1,7 +1,5 @@
 """Base class for producers that keep running through database failures."""
 
-from __future__ import annotations
-
 import random
 import threading
 from abc import ABC, abstractmethod

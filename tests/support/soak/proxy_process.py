@@ -5,8 +5,6 @@ threads of the test, a dozen proxies would split one share and one GIL with the 
 answer at the start of a burst.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import socket

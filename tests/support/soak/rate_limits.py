@@ -1,7 +1,5 @@
 """Rate limits for the fake servers."""
 
-from __future__ import annotations
-
 import threading
 import time
 

@@ -1,7 +1,5 @@
 """An HTTP endpoint that records the events it receives, in order."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 from uuid import UUID
 

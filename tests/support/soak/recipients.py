@@ -1,7 +1,5 @@
 """Recipient addresses, and the SMTP server's replies to the bad ones."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The results of a soak test, as JSON and as a Markdown table."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from dataclasses import dataclass, field
 from typing import Any

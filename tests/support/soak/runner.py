@@ -1,7 +1,5 @@
 """Inject faults until the time is up, then check the delivery guarantees."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Callable, Iterator, Sequence

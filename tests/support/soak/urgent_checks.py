@@ -1,7 +1,5 @@
 """Check the time from the commit of an urgent email until its sending starts."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """A steady trickle of urgent email, whose delays the soak test measures."""
 
-from __future__ import annotations
-
 import itertools
 import time
 from typing import Any, Final, NamedTuple

@@ -1,7 +1,5 @@
 """The API rejects malformed and oversized bodies within bounded CPU time and memory."""
 
-from __future__ import annotations
-
 import json
 import socket
 

@@ -1,7 +1,5 @@
 """The API finishes its requests when a signal stops it."""
 
-from __future__ import annotations
-
 import signal
 import socket
 import threading

@@ -1,7 +1,5 @@
 """Reads stay inside the allowed stores and their size limits, in bounded time and memory."""
 
-from __future__ import annotations
-
 import os
 import socket
 from pathlib import Path

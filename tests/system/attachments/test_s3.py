@@ -1,7 +1,5 @@
 """S3 attachment storage, tested over HTTP with the real driver."""
 
-from __future__ import annotations
-
 import random
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """An application that shares only the database with its worker sends a PDF."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The comparison of reports with and without accounts runs, and its two databases hold the same messages."""
 
-from __future__ import annotations
-
 import math
 
 import psycopg

@@ -1,7 +1,5 @@
 """The ``accounts`` benchmark delivers its probes beside broken accounts, and reports no success without them."""
 
-from __future__ import annotations
-
 import json
 import math
 

@@ -1,7 +1,5 @@
 """The ``application`` benchmark measures a task's wait in a worker that is sending."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from benchmarks.application import BASELINE_COMMIT, start_busy_worker

@@ -1,7 +1,5 @@
 """The ``backlogs`` benchmark measures behind a real backlog, and reports no success without one."""
 
-from __future__ import annotations
-
 import json
 import math
 from contextlib import nullcontext

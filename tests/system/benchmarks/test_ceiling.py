@@ -1,7 +1,5 @@
 """The ``ceiling`` benchmark delivers its emails, and notices lock contention."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 

@@ -1,7 +1,5 @@
 """The ``idle`` benchmark counts an installation's work, and times its emails."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

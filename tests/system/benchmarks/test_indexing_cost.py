@@ -1,7 +1,5 @@
 """The benchmarks charge the search indexing of each email once."""
 
-from __future__ import annotations
-
 from benchmarks import contenders, service
 from benchmarks.infrastructure import start_testbed
 

@@ -1,7 +1,5 @@
 """The peers that use our composer and SMTP client deliver their emails."""
 
-from __future__ import annotations
-
 from benchmarks import contenders, deployments, service
 from benchmarks.infrastructure import start_testbed
 from outbox_mail.testing.waiting import wait_until

@@ -1,7 +1,5 @@
 """Cleanup of the processes that a comparison benchmark starts and suspends."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Suspending and resuming a process together with its children."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

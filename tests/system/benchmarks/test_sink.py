@@ -1,7 +1,5 @@
 """The benchmark servers accept and log emails and events."""
 
-from __future__ import annotations
-
 import json
 import smtplib
 import socket

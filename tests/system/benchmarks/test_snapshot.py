@@ -1,7 +1,5 @@
 """The ``snapshot`` benchmark really holds a snapshot open."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 
 import psycopg

@@ -1,7 +1,5 @@
 """The benchmarks' servers tolerate the suspension of a contender."""
 
-from __future__ import annotations
-
 import psycopg
 
 from benchmarks.infrastructure import start_testbed

@@ -1,7 +1,5 @@
 """Comparison of the working tree with another commit."""
 
-from __future__ import annotations
-
 import math
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Fixtures for running the CLI in a process of its own."""
 
-from __future__ import annotations
-
 import pytest
 
 from outbox_mail.testing.command import CommandRunner

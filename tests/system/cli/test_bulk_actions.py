@@ -1,7 +1,5 @@
 """A bulk action in a terminal."""
 
-from __future__ import annotations
-
 import os
 import pty
 import signal

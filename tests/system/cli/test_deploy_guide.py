@@ -1,7 +1,5 @@
 """The production setup that opens the deployment guide delivers email and events, starting from an empty database."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """``outbox-mail dev`` with its real processes."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

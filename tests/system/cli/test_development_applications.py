@@ -1,7 +1,5 @@
 """Existing applications under ``outbox-mail dev``: encryption, PostgreSQL extensions and Django."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

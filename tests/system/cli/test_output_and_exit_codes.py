@@ -1,7 +1,5 @@
 """Behaviour common to all commands that needs a real process: startup, standard streams and resource limits."""
 
-from __future__ import annotations
-
 import os
 import pty
 import subprocess

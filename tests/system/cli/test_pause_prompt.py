@@ -1,7 +1,5 @@
 """In a terminal, a pause of an unknown name needs confirmation. A script is only warned."""
 
-from __future__ import annotations
-
 import pytest
 
 from outbox_mail.testing.command import CommandRunner

@@ -1,7 +1,5 @@
 """Exporting one person's data in a locale that cannot encode it."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

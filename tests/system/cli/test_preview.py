@@ -1,7 +1,5 @@
 """The ``preview`` command with a browser, and with an output encoding other than UTF-8."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

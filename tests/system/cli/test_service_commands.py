@@ -1,7 +1,5 @@
 """Service commands such as ``outbox-mail relay``, run from an installed package."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

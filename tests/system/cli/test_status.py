@@ -1,7 +1,5 @@
 """The watch mode of the ``status`` command."""
 
-from __future__ import annotations
-
 import json
 import os
 import pty

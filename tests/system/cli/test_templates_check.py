@@ -1,7 +1,5 @@
 """``outbox-mail templates check`` stays within its resource limits."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tables in a real terminal of each common width."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Composing a row produces identical bytes in any environment."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Round trips of randomly generated emails. Run ``python -m benchmarks.roundtrip`` for a larger sample."""
 
-from __future__ import annotations
-
 from benchmarks.roundtrip import find_altered_emails
 
 

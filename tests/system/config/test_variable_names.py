@@ -1,7 +1,5 @@
 """The environment variables that the repository's files mention all exist."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The shared fixtures that the tests in this folder use."""
 
-from __future__ import annotations
-
 from tests.support.fixtures.console import browse
 
 __all__ = ["browse"]

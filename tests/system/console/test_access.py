@@ -1,7 +1,5 @@
 """The cost of rejecting hostile requests, and the console's access options at startup."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The layout and accessibility check judges a page only after its stylesheet has loaded."""
 
-from __future__ import annotations
-
 import pytest
 from playwright.sync_api import Page, Route
 

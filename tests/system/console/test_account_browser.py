@@ -1,7 +1,5 @@
 """In Chromium, an operator finds a held account and tries it again."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 import pytest

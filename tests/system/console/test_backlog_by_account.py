@@ -1,7 +1,5 @@
 """A backlog is reported by account, as it is by template."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

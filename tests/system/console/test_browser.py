@@ -3,8 +3,6 @@
 Set ``SCREENSHOTS=docs/images`` to update the screenshots in the documentation.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """Cancel stops a campaign that real workers are sending, without a pause."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

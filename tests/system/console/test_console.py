@@ -1,7 +1,5 @@
 """The console over HTTP: page content, authentication and HTML escaping."""
 
-from __future__ import annotations
-
 import base64
 import json
 import socket

@@ -1,7 +1,5 @@
 """Finding an email or event and reading its detail page, in Chromium."""
 
-from __future__ import annotations
-
 import pytest
 from playwright.sync_api import Page, expect
 

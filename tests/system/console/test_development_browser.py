@@ -1,7 +1,5 @@
 """Writing a template under ``outbox-mail dev``, and the same template in a production console."""
 
-from __future__ import annotations
-
 import base64
 import threading
 from collections.abc import Iterator

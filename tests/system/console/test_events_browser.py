@@ -1,7 +1,5 @@
 """The event pages in Chromium, at the root and under a path prefix."""
 
-from __future__ import annotations
-
 import pytest
 from playwright.sync_api import Page, expect
 

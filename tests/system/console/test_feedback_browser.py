@@ -1,7 +1,5 @@
 """Following a bounce from the email to the suppression list in Chromium."""
 
-from __future__ import annotations
-
 import pytest
 from playwright.sync_api import Page, expect
 from psycopg.types.json import Jsonb

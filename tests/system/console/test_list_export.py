@@ -1,7 +1,5 @@
 """Date ranges, CSV export and the overview's summary of the queue."""
 
-from __future__ import annotations
-
 import csv
 import re
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """In Chromium, a misspelt pause is refused until the operator insists."""
 
-from __future__ import annotations
-
 import pytest
 from playwright.sync_api import Page, expect
 

@@ -1,7 +1,5 @@
 """An operator chooses which linked records are a person's, in Chromium."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import psycopg

@@ -1,7 +1,5 @@
 """If the database rejects writes, every report says that first, and concludes nothing from heartbeats."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Searching the email list and selecting its rows in Chromium."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from pathlib import Path
 

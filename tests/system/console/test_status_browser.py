@@ -1,7 +1,5 @@
 """In Chromium, the overview and the pages for pauses and destinations say what is true of both channels."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import psycopg

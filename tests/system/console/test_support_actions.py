@@ -1,7 +1,5 @@
 """Retrying, resending and downloading one email while a relay and a worker run."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The most common support requests in Chromium, each within five clicks of the overview."""
 
-from __future__ import annotations
-
 import pytest
 from playwright.sync_api import Page, expect
 from psycopg.types.json import Jsonb

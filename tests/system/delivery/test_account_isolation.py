@@ -1,7 +1,5 @@
 """Through restarts, changing settings and failover, accounts' messages and credentials reach only their own servers."""
 
-from __future__ import annotations
-
 import base64
 import json
 import random

@@ -3,8 +3,6 @@
 The probes and the send deadline are so slow here that neither can explain a delivery.
 """
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 
 import psycopg

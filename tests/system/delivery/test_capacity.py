@@ -3,8 +3,6 @@
 Timeouts are generous, but far shorter than the stalls that they rule out.
 """
 
-from __future__ import annotations
-
 import subprocess
 import threading
 import time

@@ -1,7 +1,5 @@
 """A configured provider gets only probes while its quota is used up, or while only a person can fix its error."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

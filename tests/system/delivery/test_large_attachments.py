@@ -1,7 +1,5 @@
 """A worker with default settings sends a backlog of large emails in bounded memory, and lets small emails pass."""
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Malformed rows inserted with plain SQL do not affect other messages."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import psycopg

@@ -1,7 +1,5 @@
 """Worker memory use for large attachments stays within the documented bound."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

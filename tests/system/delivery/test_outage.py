@@ -3,8 +3,6 @@
 Intervals are about a hundred times shorter than the defaults. Set ``OUTAGE_ROWS=20000`` for a full-size run.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Emails without a template, from ``enqueue()`` to the SMTP server and the operator's commands."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import tracemalloc

@@ -1,7 +1,5 @@
 """Login codes, addresses, passwords and keys appear only where the privacy page says that they do."""
 
-from __future__ import annotations
-
 import base64
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Through backlogs, limits and outages, each person's emails are first attempted in the order of their history."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import random
@@ -90,7 +88,7 @@ class Histories:
                 ids = write([self.build_request(person, each) for each in templates])
             if write in {self.write_plain, self.write_with_django}:
                 templates = len(templates) * [NO_TEMPLATE]
-            self.emails[person] += map(Email, ids, templates)
+            self.emails[person] += map(Email, ids, templates, strict=False)
             time.sleep(self.random.uniform(0, 0.02))
 
     def build_request(self, person, template):

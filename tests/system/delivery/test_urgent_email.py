@@ -1,7 +1,5 @@
 """Urgent email is sent while other work hangs, and while another worker has lost its database."""
 
-from __future__ import annotations
-
 import threading
 from urllib.parse import urlsplit
 from uuid import uuid4

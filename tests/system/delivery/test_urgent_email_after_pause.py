@@ -1,7 +1,5 @@
 """Urgent email gets the first places in a provider's next sending window, although a newsletter could fill it."""
 
-from __future__ import annotations
-
 import math
 import time
 from email.utils import formatdate

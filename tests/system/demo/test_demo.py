@@ -1,7 +1,5 @@
 """End-to-end tests of the demo, which runs every component as a separate process."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """The demo refuses to start if another program takes one of its ports."""
 
-from __future__ import annotations
-
 import socket
 from pathlib import Path
 from urllib.parse import urlsplit

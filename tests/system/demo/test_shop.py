@@ -1,7 +1,5 @@
 """The example shop commits its orders, emails and events atomically."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path

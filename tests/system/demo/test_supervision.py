@@ -1,7 +1,5 @@
 """The demo restarts child processes that die, and they always exit with their parent."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Run the Redis command of docker-compose.yml. No Docker engine is needed."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

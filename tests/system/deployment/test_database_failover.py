@@ -1,7 +1,5 @@
 """Delivery on Celery continues after a streaming standby is promoted, with the manual's URL and runbook."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

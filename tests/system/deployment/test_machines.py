@@ -1,7 +1,5 @@
 """Delivery survives a network partition. Network namespaces simulate separate machines."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import shutil

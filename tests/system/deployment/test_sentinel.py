@@ -1,7 +1,5 @@
 """Delivery continues after Redis Sentinel fails over to a replica."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

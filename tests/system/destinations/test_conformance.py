@@ -1,7 +1,5 @@
 """The Redis stream destination passes the plug-in conformance suite, on a server that the tests restart."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 

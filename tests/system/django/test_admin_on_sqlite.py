@@ -1,7 +1,5 @@
 """The admin works on a developer's SQLite database, where the outbox has no tables."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Celery workers deliver Django email of any permitted size from the database alone."""
 
-from __future__ import annotations
-
 import random
 from email import message_from_bytes
 

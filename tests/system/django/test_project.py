@@ -1,7 +1,5 @@
 """A Django project that was set up as the how-to page says."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

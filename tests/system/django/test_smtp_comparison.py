@@ -1,7 +1,5 @@
 """Every sample email arrives as with Django's SMTP backend, and oversized ones are rejected."""
 
-from __future__ import annotations
-
 import re
 from email import policy
 from email.utils import getaddresses

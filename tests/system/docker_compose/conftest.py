@@ -1,7 +1,5 @@
 """Fixtures for the Docker Compose tests."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The containers' commands and health checks, run as ordinary processes with the environment that Compose resolves."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """The settings, secrets and files that each container receives for a given ``.env``."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

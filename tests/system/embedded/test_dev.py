@@ -1,7 +1,5 @@
 """Running the examples with ``python -m outbox_mail.testing.dev``."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """The fork server reports a request that it could not complete, and serves the next one."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Cleanup after ``python -m outbox_mail.embedded`` receives SIGINT, SIGTERM or SIGKILL."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal
@@ -82,7 +80,7 @@ def _is_alive(pid: int) -> bool:
     try:
         # The field after the name, which may itself hold spaces and brackets.
         state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return False
     return state != "Z"
 

@@ -1,7 +1,5 @@
 """Lifecycle and configuration of the embedded PostgreSQL and Redis servers."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -1,7 +1,5 @@
 """Embedded servers start as root (with or without user namespaces), as a regular user and as a nameless user."""
 
-from __future__ import annotations
-
 import json
 import os
 import platform

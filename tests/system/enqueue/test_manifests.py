@@ -1,7 +1,5 @@
 """Validating a message against its manifest needs few imports."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Real workers run the functions in ``examples/api_destinations`` against mock APIs."""
 
-from __future__ import annotations
-
 from decimal import Decimal
 from uuid import uuid4
 

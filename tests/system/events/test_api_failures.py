@@ -1,7 +1,5 @@
 """A real worker records each failure of an API destination's function against its own event only."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 from uuid import uuid4
 

@@ -1,7 +1,5 @@
 """A real worker's concurrency slots for an API destination with a long deadline."""
 
-from __future__ import annotations
-
 import redis
 
 from outbox_mail import emit

@@ -1,7 +1,5 @@
 """The ``events`` commands preserve delivery order while the relay and workers are running."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from outbox_mail.testing.command import CommandRunner

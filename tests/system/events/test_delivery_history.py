@@ -1,7 +1,5 @@
 """A real reaper respects the longer lease of a destination with a long deadline."""
 
-from __future__ import annotations
-
 import threading
 from typing import Any
 

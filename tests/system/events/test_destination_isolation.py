@@ -1,7 +1,5 @@
 """A slow or unavailable destination delays neither email nor other destinations."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -1,7 +1,5 @@
 """A dry run contacts no destination. The other staging rules do not apply to events."""
 
-from __future__ import annotations
-
 import pytest
 
 from outbox_mail.testing.command import CommandRunner

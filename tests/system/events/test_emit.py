@@ -1,7 +1,5 @@
 """``emit_many`` handles a very large batch."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import psycopg

@@ -1,7 +1,5 @@
 """Events reach their subscribed destinations through real service processes."""
 
-from __future__ import annotations
-
 from tests.support.fixtures.events import DeliveryCounts, EventPipeline
 
 

@@ -1,7 +1,5 @@
 """Declaring an event type in a process that lacks the ``schema`` extra."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """An events-only service needs destinations but no email settings."""
 
-from __future__ import annotations
-
 import pytest
 
 from outbox_mail import enqueue

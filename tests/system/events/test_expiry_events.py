@@ -1,7 +1,5 @@
 """Expired emails emit ``mail.failed`` although the relay's role cannot insert events."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import psycopg

@@ -1,7 +1,5 @@
 """The effect of HTTP receiver responses on event delivery."""
 
-from __future__ import annotations
-
 import threading
 from typing import Any
 

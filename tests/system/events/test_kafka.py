@@ -1,7 +1,5 @@
 """The Kafka destination against librdkafka's mock cluster."""
 
-from __future__ import annotations
-
 import re
 import ssl
 from collections.abc import Iterator

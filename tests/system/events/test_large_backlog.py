@@ -1,7 +1,5 @@
 """A worker delivers a backlog of the largest events within its byte budget."""
 
-from __future__ import annotations
-
 import pytest
 
 from outbox_mail import emit

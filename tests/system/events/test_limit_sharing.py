@@ -1,7 +1,5 @@
 """Processes that use different providers and destinations take nothing from each other's limits."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from outbox_mail import enqueue

@@ -1,7 +1,5 @@
 """A table lock, such as VACUUM FULL takes, stops only the channel that uses the table."""
 
-from __future__ import annotations
-
 import json
 import threading
 from typing import Any

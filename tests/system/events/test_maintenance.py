@@ -1,7 +1,5 @@
 """Events are held during a maintenance window and delivered in order afterwards."""
 
-from __future__ import annotations
-
 import threading
 import time
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Each destination receives an entity's events in order, even after failures."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The RabbitMQ destination against a real broker, if installed. These tests share one module and one server."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Iterator

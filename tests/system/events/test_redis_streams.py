@@ -1,7 +1,5 @@
 """The Redis Streams destination with specially configured servers, and with real service processes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

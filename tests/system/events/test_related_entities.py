@@ -1,7 +1,5 @@
 """First orders wait for their customers in real relays and workers."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from outbox_mail import emit

@@ -1,7 +1,5 @@
 """Renaming a destination while real relays and workers deliver its events."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from outbox_mail.events.outbox import EVENTS

@@ -1,7 +1,5 @@
 """Real relays and workers with different destinations files skip no event."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.fixtures.events import EventPipeline

@@ -1,7 +1,5 @@
 """An event that makes no progress says why, and a locked API turns no event into a dead letter."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from uuid import uuid4

@@ -1,7 +1,5 @@
 """A ``Sync`` keeps its promise in real processes, whatever the ERP's habits, users and outages."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.deployed_erp_shop import DeployedShop, deployed_shop

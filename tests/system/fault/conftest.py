@@ -1,7 +1,5 @@
 """Fixtures for the fault tests."""
 
-from __future__ import annotations
-
 import pytest
 
 from outbox_mail.testing.deployment import Deployment

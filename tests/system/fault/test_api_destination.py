@@ -1,7 +1,5 @@
 """The ERP example creates each order exactly once, although the ERP cannot detect duplicates."""
 
-from __future__ import annotations
-
 import threading
 from queue import SimpleQueue
 

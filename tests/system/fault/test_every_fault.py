@@ -1,7 +1,5 @@
 """Inject faults under traffic, and check that the service recovers without losing messages."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Faults that need a deployment of their own: a broker that is full from the start, a message that kills workers."""
 
-from __future__ import annotations
-
 import re
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Events that kill their process, beside healthy email, at the default concurrency."""
 
-from __future__ import annotations
-
 import signal
 from collections import Counter
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Worker processes share one OAuth grant, whatever the token endpoint's restrictions."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Rotate an expired OAuth 2 client secret without restarting or logging it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import psycopg

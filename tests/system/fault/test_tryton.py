@@ -1,7 +1,5 @@
 """Real workers run the Tryton example against a real Tryton server, whose tables must then match the shop's."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from decimal import Decimal

@@ -1,7 +1,5 @@
 """Tests of untrusted input. Each test must declare its CPU and memory bounds."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.fixtures.templates import folder, write

@@ -4,8 +4,6 @@
 is rendered in a thread, as in a worker.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import resource

@@ -1,7 +1,5 @@
 """HTTP attachment stores that redirect to other servers or send unbounded bodies."""
 
-from __future__ import annotations
-
 import gzip
 import socket
 import threading

@@ -1,7 +1,5 @@
 """An attachment's content type is validated in linear time."""
 
-from __future__ import annotations
-
 import pytest
 
 from outbox_mail.errors import InvalidRequestError

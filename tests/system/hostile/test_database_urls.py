@@ -1,7 +1,5 @@
 """Malformed database URLs are rejected without revealing their passwords."""
 
-from __future__ import annotations
-
 import pytest
 
 from outbox_mail.cli.environment import read_database_url

@@ -1,7 +1,5 @@
 """Invalid DKIM keys are rejected, and the errors never contain key material."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Configuration files that are endless devices or pipes, or contain pathological TOML."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Post-processing rendered HTML takes time proportional to its size."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Silent, slow and endless HTTP responses take bounded time and memory."""
 
-from __future__ import annotations
-
 import pytest
 
 from outbox_mail.errors import ErrorClass, ProviderError

@@ -1,7 +1,5 @@
 """A webhook receiver's response takes bounded time and memory, and cannot expose a secret."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

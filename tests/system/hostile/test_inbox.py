@@ -1,7 +1,5 @@
 """An event receiver rejects malicious requests cheaply."""
 
-from __future__ import annotations
-
 import json
 import time
 

@@ -1,7 +1,5 @@
 """Processing time is linear: four times the input takes about four times as long, not sixteen."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Arbitrary data in Redis can neither delay email for long nor crash a worker."""
 
-from __future__ import annotations
-
 from typing import Any
 from uuid import UUID, uuid4
 

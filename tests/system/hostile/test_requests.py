@@ -1,7 +1,5 @@
 """Producer input, from Python or HTTP, is validated at a cost proportional to its size."""
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 from typing import Any

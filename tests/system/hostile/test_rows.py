@@ -1,7 +1,5 @@
 """Rows inserted with plain SQL either produce a valid email or fail permanently with the field named."""
 
-from __future__ import annotations
-
 import email
 import tracemalloc
 from collections import Counter

@@ -1,7 +1,5 @@
 """Parsing and logging any server response takes bounded time and memory."""
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Slow, malformed and endless SMTP replies take bounded time and memory."""
 
-from __future__ import annotations
-
 import socket
 import time
 from collections.abc import Callable

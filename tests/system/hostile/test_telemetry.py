@@ -1,7 +1,5 @@
 """Untrusted values in metric labels and trace contexts."""
 
-from __future__ import annotations
-
 from typing import Any
 from uuid import uuid4
 

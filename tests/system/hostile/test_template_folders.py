@@ -1,7 +1,5 @@
 """Templates can read only template files inside the template folders."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from pathlib import Path
 

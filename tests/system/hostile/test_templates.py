@@ -1,7 +1,5 @@
 """No template can hang a worker, fill its memory, or reach anything but its parameters."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The server that runs the console and the API."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 import sys

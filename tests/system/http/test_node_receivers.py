@@ -1,7 +1,5 @@
 """A receiver built on the npm packages cloudevents and standardwebhooks accepts our events."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Consumers process each event once with real service processes, despite crashes and replays."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Checks the modules that a receiver's process imports with the inbox."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

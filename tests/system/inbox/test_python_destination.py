@@ -1,7 +1,5 @@
 """The Python destination in a process that is killed after the consumer commits."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The documented HTTP receivers survive crashes between commit and response, and replays."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path

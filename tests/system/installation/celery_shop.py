@@ -1,7 +1,5 @@
 """Runs a copy of ``examples/with_django_celery`` from its Procfile."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

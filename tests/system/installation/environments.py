@@ -1,7 +1,5 @@
 """Creates temporary virtual environments for the version matrices."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

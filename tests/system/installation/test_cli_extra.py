@@ -1,7 +1,5 @@
 """With only the ``cli`` extra, each feature either works or names the extra to install."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import socket

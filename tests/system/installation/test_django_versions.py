@@ -1,7 +1,5 @@
 """The Django tests pass on the long-term support releases and on the newest release."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

@@ -3,8 +3,6 @@
 ``examples/with_django_celery`` is the adopted project. Reversing its ``adoption.patch`` gives the original one.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """The installed package runs outside a checkout on each supported Python version and with each extra."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

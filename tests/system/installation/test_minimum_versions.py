@@ -1,7 +1,5 @@
 """Every runtime extra works with the lowest versions that pyproject.toml allows."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The product works with the newest dependencies, which ``requirements/dev.txt`` holds back in the other tests."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

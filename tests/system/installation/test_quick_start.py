@@ -1,7 +1,5 @@
 """The README's first commands work from a wheel in an empty folder."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import sys

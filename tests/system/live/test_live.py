@@ -3,8 +3,6 @@
 For Postmark, ``postmark://POSTMARK_API_TEST@`` validates an email without delivering it.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 

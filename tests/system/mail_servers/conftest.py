@@ -1,7 +1,5 @@
 """Fixtures for real Postfix and Exim servers, if installed, which listen on loopback and deliver to files."""
 
-from __future__ import annotations
-
 import os
 import pwd
 import shutil

@@ -1,7 +1,5 @@
 """The guide's recipes for receiving bounces, run as the guide's user with real Postfix, Dovecot and getmail."""
 
-from __future__ import annotations
-
 import mailbox
 import os
 import pwd

@@ -1,7 +1,5 @@
 """A burst that exceeds a real server's limits is fully delivered, without using attempts."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

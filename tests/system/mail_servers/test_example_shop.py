@@ -1,7 +1,5 @@
 """The example shop's emails reach each valid recipient once through real mail servers."""
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A bounce that Postfix sends after it has accepted an email."""
 
-from __future__ import annotations
-
 import json
 
 from outbox_mail import enqueue

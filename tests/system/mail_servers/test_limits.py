@@ -1,7 +1,5 @@
 """The SMTP provider against the recipient and session limits of real servers."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing

@@ -1,7 +1,5 @@
 """Applications with their own Alembic environment follow the guide and the advice of ``migrate``."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

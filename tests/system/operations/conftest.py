@@ -1,7 +1,5 @@
 """The shared fixtures that the tests in this folder use."""
 
-from __future__ import annotations
-
 from tests.support.fixtures.console import browse
 from tests.support.fixtures.operations import make_message
 from tests.support.fixtures.pooler import pooler

@@ -1,7 +1,5 @@
 """The reports stay true in the variants of an account's trouble that no runbook describes."""
 
-from __future__ import annotations
-
 import html
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Erasure leaves no trace of an address in the output of pg_dump, through the CLI or the console."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

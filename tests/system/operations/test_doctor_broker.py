@@ -1,7 +1,5 @@
 """``doctor`` probes Redis servers that need a configuration of their own."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from urllib.parse import urlsplit
 

@@ -1,7 +1,5 @@
 """``doctor`` estimates the connections of real processes, and of workers behind PgBouncer."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import psycopg

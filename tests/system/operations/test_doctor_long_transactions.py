@@ -1,7 +1,5 @@
 """``doctor`` names whatever holds back vacuum."""
 
-from __future__ import annotations
-
 import subprocess
 import tempfile
 from collections.abc import Iterator

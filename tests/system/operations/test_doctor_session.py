@@ -1,7 +1,5 @@
 """``doctor`` reports the overhead of JIT, which the embedded PostgreSQL lacks."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import psycopg

@@ -1,7 +1,5 @@
 """Erasure outlasts a real statement timeout."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any

@@ -4,8 +4,6 @@ Each row of ``INCIDENTS`` starts from a healthy installation. The test stages th
 follows the runbook, and compares them again. It then evaluates the shipped alert rules on the scrapes that it took.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil

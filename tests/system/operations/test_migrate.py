@@ -1,7 +1,5 @@
 """Migrations under real server timeouts, and against a server that stops responding."""
 
-from __future__ import annotations
-
 import threading
 
 import psycopg

@@ -1,7 +1,5 @@
 """A real worker writes per-minute delivery statistics."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Email is delivered although an application's table hides ``outbox_events``."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import psycopg

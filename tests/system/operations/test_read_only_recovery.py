@@ -1,7 +1,5 @@
 """Real services survive a read-only database, and resume delivery without a restart."""
 
-from __future__ import annotations
-
 import urllib.request
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager

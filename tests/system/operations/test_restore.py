@@ -1,7 +1,5 @@
 """After a restore by the runbook, every message in the backup arrives, whatever it was waiting for."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from contextlib import ExitStack

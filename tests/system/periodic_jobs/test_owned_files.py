@@ -1,7 +1,5 @@
 """The removal of owned files survives malformed references, symbolic links and a killed process."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import time

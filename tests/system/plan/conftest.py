@@ -1,7 +1,5 @@
 """Tables with mostly finished rows, with stale or fresh planner statistics."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

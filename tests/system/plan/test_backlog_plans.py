@@ -1,7 +1,5 @@
 """With generic plans, the queries that admit messages read a few rows, however many are parked."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import timedelta

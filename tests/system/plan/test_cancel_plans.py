@@ -1,7 +1,5 @@
 """The function behind ``cancel()`` reads only the emails that it selects."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import psycopg

@@ -1,7 +1,5 @@
 """The event list reads indexes, even if its filter matches nothing."""
 
-from __future__ import annotations
-
 import pytest
 
 from outbox_mail.events.outbox import EVENTS

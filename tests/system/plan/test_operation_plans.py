@@ -1,7 +1,5 @@
 """Operator queries read only the rows they need, with fresh or stale statistics."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from itertools import product
 from typing import Any

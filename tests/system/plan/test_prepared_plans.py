@@ -1,7 +1,5 @@
 """The generic plans that workers use (``plan_cache_mode``) read only the rows they need."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 from uuid import UUID

@@ -1,7 +1,5 @@
 """The lookups for required entities read a few rows for each entity, however long its history is."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

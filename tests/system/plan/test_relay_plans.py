@@ -1,7 +1,5 @@
 """Relay queries read only the rows they need, with fresh or stale statistics."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 from unittest import mock

@@ -1,7 +1,5 @@
 """Retention reads only the rows it removes, with fresh or stale statistics."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The search box and the entity page use indexes, with fresh or stale statistics."""
 
-from __future__ import annotations
-
 from uuid import uuid4
 
 from outbox_mail.mail.search.indexer import update_search_index

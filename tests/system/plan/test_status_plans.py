@@ -1,7 +1,5 @@
 """The application's status calls read only the rows of their entities, and are too cheap for JIT compilation."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any

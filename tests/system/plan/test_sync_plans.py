@@ -1,7 +1,5 @@
 """A sync's statements read only the rows that they ask for, and are too cheap for JIT compilation."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import psycopg

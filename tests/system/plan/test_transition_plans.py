@@ -1,7 +1,5 @@
 """Each transition reads only the rows it changes, with fresh or stale statistics."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 from uuid import UUID

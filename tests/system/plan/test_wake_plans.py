@@ -1,7 +1,5 @@
 """The relay reads a bounded number of rows while orders wait, and a few to wake one of them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import psycopg

@@ -1,7 +1,5 @@
 """What an application does on macOS or Windows. ``test_platforms.py`` runs these tests under ``simulation.py``."""
 
-from __future__ import annotations
-
 import importlib
 import io
 import json

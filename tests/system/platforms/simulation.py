@@ -3,8 +3,6 @@
 Dependencies and the kernel remain those of Linux, so this finds missing APIs but not differences in their behaviour.
 """
 
-from __future__ import annotations
-
 import builtins
 import os
 import re

@@ -1,7 +1,5 @@
 """The package works without the APIs that macOS and Windows lack."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """No statement of the service is compiled by PostgreSQL's JIT, which would take seconds for milliseconds of work."""
 
-from __future__ import annotations
-
 import urllib.request
 from collections.abc import Iterator
 from contextlib import closing

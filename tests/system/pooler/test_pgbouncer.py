@@ -1,7 +1,5 @@
 """Everything behind a transaction pooler: no LISTEN, nothing prepared, another server session for each transaction."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import UTC, datetime, timedelta
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Statements are prepared behind a PgBouncer that supports it, and nothing breaks when that support ends."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from typing import Any

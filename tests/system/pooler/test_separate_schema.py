@@ -1,7 +1,5 @@
 """The services and commands find a schema that is on nobody's search path, directly and through PgBouncer."""
 
-from __future__ import annotations
-
 import psycopg
 import pytest
 

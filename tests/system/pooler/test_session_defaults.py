@@ -1,7 +1,5 @@
 """Delivery works with any role or database session defaults, directly and behind a transaction pooler."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 from urllib.parse import urlsplit, urlunsplit

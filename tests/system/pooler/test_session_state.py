@@ -1,7 +1,5 @@
 """Nothing is left on a server session that a transaction pooler gives to the application next."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The pytest plugin costs nothing in test suites that do not use it."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """The ``outbox`` fixture in a Django test suite that uses SQLite, compared with one that uses PostgreSQL."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

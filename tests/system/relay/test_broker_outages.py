@@ -1,7 +1,5 @@
 """A broker that is down, hung, full or restarted only delays messages."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

@@ -1,7 +1,5 @@
 """``python -m relay`` as a subprocess: single runs, health checks, signals and crashes."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """The relay survives a database restart, and its queries time out in real time."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

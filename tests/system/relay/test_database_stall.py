@@ -1,7 +1,5 @@
 """The relay's window refills after the database has stalled in real time."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

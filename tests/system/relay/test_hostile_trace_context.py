@@ -1,7 +1,5 @@
 """A hostile trace context neither reaches a task nor exhausts the relay."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """An idle relay only surveys its tables, and still notices work that nobody announces."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager

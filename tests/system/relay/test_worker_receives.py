@@ -1,7 +1,5 @@
 """A real Celery worker understands what the relay publishes."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Emails and events are delivered when every process uses its least-privilege role."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

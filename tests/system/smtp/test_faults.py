@@ -1,7 +1,5 @@
 """A host's IP addresses share the time until the deadline."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """The SMTP sink run as a subprocess."""
 
-from __future__ import annotations
-
 import base64
 import json
 import signal

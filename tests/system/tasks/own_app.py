@@ -1,7 +1,5 @@
 """An application's own Celery app that includes the delivery tasks. ``OWN_POOL`` selects its pool."""
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

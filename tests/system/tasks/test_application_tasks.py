@@ -1,7 +1,5 @@
 """The application's Celery tasks, called from a consumer, reach the application's broker in every mode."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

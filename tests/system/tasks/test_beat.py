@@ -1,7 +1,5 @@
 """Celery beat survives a Redis failover."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

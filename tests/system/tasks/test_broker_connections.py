@@ -1,7 +1,5 @@
 """The services apply the options in the broker URL, and report a Redis Cluster as unsupported."""
 
-from __future__ import annotations
-
 import json
 import select
 import signal
@@ -197,7 +195,7 @@ def test_sentinel_master_is_reached_over_tls(tls_url: str, deployment: Deploymen
     address = f"sentinel://:{master.password}@{LOOPBACK}:{port}{master.path}"
     url = f"{address};{address}?{master.query}"
     with log.open("wb") as file:
-        sentinel = spawn_child_process([find_redis(), config, "--sentinel"], log=file, death_signal=signal.SIGKILL)
+        process = spawn_child_process([find_redis(), config, "--sentinel"], log=file, death_signal=signal.SIGKILL)
     try:
         wait_until(lambda: "+monitor" in log.read_text(), 60, "the Sentinel")
         relay = deployment.start("relay", "--once", OUTBOX_MAIL_BROKER_URL=url)
@@ -205,8 +203,8 @@ def test_sentinel_master_is_reached_over_tls(tls_url: str, deployment: Deploymen
         assert relay.wait(90) == 0, deployment.log(relay)
         assert probe_broker(url, 5, master_name="mymaster") == "noeviction"
     finally:
-        sentinel.kill()
-        sentinel.wait()
+        process.kill()
+        process.wait()
 
 
 def test_timeout_in_url_overrides_the_setting(deployment: Deployment) -> None:

@@ -1,7 +1,5 @@
 """The services fit a Redis plan with few connections, and ``doctor`` reports a limit that is too low."""
 
-from __future__ import annotations
-
 from collections import Counter
 from contextlib import ExitStack
 from pathlib import Path

@@ -1,7 +1,5 @@
 """An application cancels emails while a real relay and real workers deliver them."""
 
-from __future__ import annotations
-
 import json
 import random
 import threading

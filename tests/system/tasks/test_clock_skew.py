@@ -1,7 +1,5 @@
 """Retries when the clocks of the workers differ from the database's clock."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import psycopg

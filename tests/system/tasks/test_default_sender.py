@@ -1,7 +1,5 @@
 """Services warn at startup if there is no sender, and need no other setting for their Message-IDs."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import psycopg

@@ -1,7 +1,5 @@
 """A delivery outcome must not make the application report an error, because the report is another email."""
 
-from __future__ import annotations
-
 import psycopg
 import pytest
 from celery import Celery

@@ -1,7 +1,5 @@
 """Access control for Flower on its own port."""
 
-from __future__ import annotations
-
 import re
 import socket
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Flower's task list in Chromium. Set ``SCREENSHOTS=docs/images`` to update the screenshot in the documentation."""
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Delivery in an application's own Celery workers, after ``register_tasks(app)``."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """An application's prefork child sends many emails at once, and none of Celery's ways to end it repeats them."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Workers share an SMTP server that allows fewer connections than there are workers."""
 
-from __future__ import annotations
-
 from outbox_mail import enqueue_many
 from outbox_mail.testing.deployment import Deployment
 from outbox_mail.testing.sink import SmtpStep

@@ -1,7 +1,5 @@
 """Workers share a provider's rate limit, and its backlog does not delay other providers."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from pathlib import Path

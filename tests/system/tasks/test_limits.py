@@ -1,7 +1,5 @@
 """Rate limits shared between processes through a real Redis server."""
 
-from __future__ import annotations
-
 import multiprocessing
 import time
 from concurrent.futures import ProcessPoolExecutor

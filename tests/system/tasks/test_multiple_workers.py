@@ -1,7 +1,5 @@
 """Supervision and shutdown of several worker processes started by one command."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

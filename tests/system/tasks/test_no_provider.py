@@ -1,7 +1,5 @@
 """A worker without a configured provider never silently prints emails and marks them SENT."""
 
-from __future__ import annotations
-
 import os
 import pty
 import re

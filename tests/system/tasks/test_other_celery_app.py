@@ -1,7 +1,5 @@
 """Dedicated processes share a Redis database and the environment with the application's own Celery app."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

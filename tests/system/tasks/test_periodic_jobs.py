@@ -1,7 +1,5 @@
 """Periodic jobs run through a real beat and worker, and are safe with two beat processes."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The relay, Celery worker and beat as real processes: priorities, shutdown, health and malformed tasks."""
 
-from __future__ import annotations
-
 import base64
 import json
 import signal

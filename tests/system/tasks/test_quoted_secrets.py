@@ -1,7 +1,5 @@
 """A provider's response is stored without the secrets that it quotes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

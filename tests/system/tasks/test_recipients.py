@@ -1,7 +1,5 @@
 """End-to-end delivery to several recipients: each gets one email or has a recorded failure."""
 
-from __future__ import annotations
-
 from email import message_from_bytes
 from email.policy import default
 from typing import Any

@@ -1,7 +1,5 @@
 """The users in redis-users.acl have exactly the permissions they need."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """End-to-end resource use (database writes and broker size), and the prefork and solo pools."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A rolling deploy, in which only one of the running workers has a new template, fails no email."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from pathlib import Path

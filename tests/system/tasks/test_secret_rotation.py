@@ -1,7 +1,5 @@
 """Running processes pick up a database password that a secret manager has rewritten in its file."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

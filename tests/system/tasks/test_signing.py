@@ -1,7 +1,5 @@
 """A worker signs with the configured DKIM keys and does not start with an unreadable key."""
 
-from __future__ import annotations
-
 import subprocess
 from base64 import b64encode
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Standalone mode: one process relays and delivers without Redis or Celery."""
 
-from __future__ import annotations
-
 import signal
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Every entry point checks the schema and the pool options before it starts work."""
 
-from __future__ import annotations
-
 import subprocess
 from typing import Any
 

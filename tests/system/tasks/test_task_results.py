@@ -1,7 +1,5 @@
 """Tasks span their deliveries and report the outcomes in Celery's monitoring events."""
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import threading

@@ -1,7 +1,5 @@
 """Each Prometheus alert fires on its intended condition and on no other."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

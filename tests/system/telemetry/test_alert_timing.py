@@ -3,8 +3,6 @@
 Both tests run for every shipped rule, so a new rule fails them until it has an entry in ``CAUSES``.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

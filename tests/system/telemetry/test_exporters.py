@@ -1,7 +1,5 @@
 """The real Sentry and OpenTelemetry SDKs, configured as documented and sending to a local collector."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import re

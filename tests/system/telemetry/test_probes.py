@@ -1,7 +1,5 @@
 """The liveness and readiness probes of real processes, during outages and hangs."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

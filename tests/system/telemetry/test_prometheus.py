@@ -1,7 +1,5 @@
 """Alert routing, inhibition and dashboard queries in a real Prometheus and Alertmanager."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import signal

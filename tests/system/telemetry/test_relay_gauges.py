@@ -1,7 +1,5 @@
 """A real relay serves what the alerts need, even while it cannot write to the database."""
 
-from __future__ import annotations
-
 import urllib.request
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Chromium computes the same styles with and without CSS inlining, and follows the same links in both bodies."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from html import escape

@@ -1,7 +1,5 @@
 """The Django guide's django-tenants project, with the real packages and a real worker, beat and relay."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Formatted mailboxes are read correctly by other parsers, and their normalised parts are stable."""
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from email.header import decode_header, make_header

@@ -1,7 +1,5 @@
 """The fast path for ordinary addresses agrees with the full validator, and stored mailboxes round-trip."""
 
-from __future__ import annotations
-
 import string
 
 import email_validator

@@ -1,7 +1,5 @@
 """Commas and semicolons around an address are ignored, as they are in a mail client's address field."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Parsing, storage and wire format of email addresses."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from typing import Any

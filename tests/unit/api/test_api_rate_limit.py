@@ -1,7 +1,5 @@
 """The API's rate limit for each caller."""
 
-from __future__ import annotations
-
 import pytest
 
 from outbox_mail.api.problem_details import ApiProblem

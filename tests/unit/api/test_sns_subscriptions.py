@@ -1,7 +1,5 @@
 """SNS subscriptions are confirmed only for configured topics. No test contacts AWS."""
 
-from __future__ import annotations
-
 import json
 from urllib.parse import parse_qs, urlsplit
 

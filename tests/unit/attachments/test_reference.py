@@ -1,7 +1,5 @@
 """Attachment fields are validated by the same rules on enqueue and when a row is read."""
 
-from __future__ import annotations
-
 import mimetypes
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Storage references cannot escape an allowed store, and any attachment JSON is parsed or rejected."""
 
-from __future__ import annotations
-
 import os.path
 from typing import Any
 

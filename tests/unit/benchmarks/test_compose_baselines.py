@@ -1,7 +1,5 @@
 """The baselines of the ``compose`` benchmark must build the same email as our composer."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from email import message_from_bytes, policy
 

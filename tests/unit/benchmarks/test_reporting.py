@@ -1,7 +1,5 @@
 """Benchmark calculations and reporting. These tests run no benchmarks."""
 
-from __future__ import annotations
-
 import json
 import math
 from contextlib import nullcontext

@@ -1,7 +1,5 @@
 """The layout of tables in a terminal that is too narrow for them."""
 
-from __future__ import annotations
-
 from io import BytesIO, TextIOWrapper
 
 import pytest

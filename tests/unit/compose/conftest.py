@@ -1,7 +1,5 @@
 """Pass ``--hypothesis-profile=thorough --timeout=0`` to generate 10,000 emails per test."""
 
-from __future__ import annotations
-
 from hypothesis import settings
 
 settings.register_profile("thorough", settings.get_profile("explore"), max_examples=10_000)

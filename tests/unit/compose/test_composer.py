@@ -1,7 +1,5 @@
 """Headers, the envelope, and output that depends only on the row and the template."""
 
-from __future__ import annotations
-
 import email.header
 import hashlib
 import os

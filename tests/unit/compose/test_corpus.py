@@ -1,7 +1,5 @@
 """Edge-case headers and bodies, one file each, arrive unchanged over SMTP with and without DKIM."""
 
-from __future__ import annotations
-
 import tomllib
 from base64 import b64encode
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """DKIM signatures are deterministic and verify with an independent implementation."""
 
-from __future__ import annotations
-
 import re
 import time
 import tracemalloc

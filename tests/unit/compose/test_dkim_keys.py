@@ -1,7 +1,5 @@
 """DKIM keys are validated at startup, and errors never contain key material."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from base64 import b64encode

@@ -1,7 +1,5 @@
 """Attachments: international filenames, inline images and header injection."""
 
-from __future__ import annotations
-
 import email
 import tracemalloc
 from email.message import EmailMessage

@@ -1,7 +1,5 @@
 """Composed emails round-trip through the standard library's parser and contain only valid lines."""
 
-from __future__ import annotations
-
 import email
 import re
 from base64 import b64decode

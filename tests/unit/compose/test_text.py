@@ -1,7 +1,5 @@
 """Text parts round-trip in the shortest transfer encoding that is safe in transit."""
 
-from __future__ import annotations
-
 import re
 from base64 import b64decode
 from quopri import decodestring

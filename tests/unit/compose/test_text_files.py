@@ -1,7 +1,5 @@
 """Detection of a text attachment's charset and of calendar invitations."""
 
-from __future__ import annotations
-
 import email
 from email.message import EmailMessage
 from email.policy import default

@@ -1,7 +1,5 @@
 """In-Reply-To and References come from strangers' mail programs, so they are tidied and never refused."""
 
-from __future__ import annotations
-
 import email.policy
 from email.header import Header
 from typing import Any

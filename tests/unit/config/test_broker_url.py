@@ -1,7 +1,5 @@
 """The query options of the broker URL."""
 
-from __future__ import annotations
-
 import pytest
 
 from outbox_mail.config.broker_url import BrokerUrl, parse_broker_url

@@ -1,7 +1,5 @@
 """``--env-file``, with files as editors, shells and other tools save them."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Text files are decoded from the encodings that editors and shells use, or rejected with a reason."""
 
-from __future__ import annotations
-
 import codecs
 from pathlib import Path
 

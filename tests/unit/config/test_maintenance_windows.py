@@ -1,7 +1,5 @@
 """Parsing of maintenance windows, including daylight saving time changes."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from itertools import islice
 

@@ -1,7 +1,5 @@
 """Secrets can be read from the files that ``OUTBOX_MAIL_…_FILE`` variables name."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from pathlib import Path

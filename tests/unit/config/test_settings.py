@@ -1,7 +1,5 @@
 """Invalid settings are rejected when they are loaded."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

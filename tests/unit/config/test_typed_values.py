@@ -1,7 +1,5 @@
 """Values as people write them are read correctly, or rejected with the real cause."""
 
-from __future__ import annotations
-
 from datetime import UTC, time
 from itertools import repeat
 from pathlib import Path

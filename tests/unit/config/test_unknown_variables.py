@@ -1,7 +1,5 @@
 """A misspelt setting fails startup, but unrelated variables with the same prefix do not."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

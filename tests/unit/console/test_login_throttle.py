@@ -1,7 +1,5 @@
 """Wrong passwords are counted by user and address, and forgotten after a minute."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -1,7 +1,5 @@
 """The demo's final check detects every kind of email delivery error."""
 
-from __future__ import annotations
-
 from collections import Counter
 from uuid import UUID, uuid4
 

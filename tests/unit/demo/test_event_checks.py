@@ -1,7 +1,5 @@
 """The demo's final check detects every kind of event delivery error."""
 
-from __future__ import annotations
-
 import tomllib
 from pathlib import Path
 from uuid import uuid4

@@ -1,7 +1,5 @@
 """The demo's command-line options."""
 
-from __future__ import annotations
-
 import pytest
 
 from examples.demo.options import parse

@@ -1,7 +1,5 @@
 """The IP addresses that a destination is allowed to connect to."""
 
-from __future__ import annotations
-
 import pytest
 
 from outbox_mail.errors import ProviderError

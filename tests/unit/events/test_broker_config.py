@@ -1,7 +1,5 @@
 """Broker entries in the destinations file."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from typing import Any

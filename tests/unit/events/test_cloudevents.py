@@ -1,7 +1,5 @@
 """Encoding and decoding of events as CloudEvents."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta, timezone

@@ -1,7 +1,5 @@
 """The share of a process's delivery threads that one destination may use."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

@@ -1,7 +1,5 @@
 """Parsing of the destinations file. Errors name the offending key."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Signing and verification of Standard Webhooks requests."""
 
-from __future__ import annotations
-
 from base64 import b64encode
 
 import pytest

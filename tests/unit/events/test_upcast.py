@@ -1,7 +1,5 @@
 """Upcasting old event versions to the version that a consumer expects."""
 
-from __future__ import annotations
-
 import itertools
 from datetime import UTC, datetime
 from typing import Any

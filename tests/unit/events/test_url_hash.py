@@ -1,7 +1,5 @@
 """The hash of a destination's URL changes with the system that it calls, and not with its credentials."""
 
-from __future__ import annotations
-
 import pytest
 
 from outbox_mail.events.remote_ids import compute_url_hash

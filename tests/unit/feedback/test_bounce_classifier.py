@@ -1,10 +1,7 @@
 """A bounce is hard only if the evidence says that the mailbox does not exist and nothing contradicts it."""
 
-from __future__ import annotations
-
 import pytest
 
-from outbox_mail.mail.feedback import model
 from outbox_mail.mail.feedback.classifier import BounceLabel, classify_bounce, find_status_code
 
 MISSING = [
@@ -154,15 +151,6 @@ def test_hard_label_needs_a_reply_about_the_recipient_or_none(diagnostic, kind):
 
 def test_hard_label_is_not_trusted_with_an_explanation_in_another_language():
     assert classify_bounce(diagnostic="Postilaatikko on täynnä", label=BounceLabel.HARD) == "soft_bounce"
-
-
-def test_released_check_for_the_sender_or_a_rate_limit():
-    with pytest.warns(DeprecationWarning, match="blames_sender_or_rate"):
-        blames = model.blames_sender_or_rate
-    assert blames("550 Sender address rejected")
-    assert blames("550 This user is receiving mail too quickly")
-    assert not blames("550 <sender@example.com> User unknown")
-    assert not blames("552 Mailbox full")
 
 
 def test_most_specific_status_code_is_found():

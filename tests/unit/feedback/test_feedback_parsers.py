@@ -1,7 +1,5 @@
 """The webhook parsers distinguish dead addresses from other failures. The conformance suite covers the basic cases."""
 
-from __future__ import annotations
-
 from typing import Any
 from uuid import uuid4
 

@@ -1,7 +1,5 @@
 """Parsing of bounce (DSN) and complaint (ARF) reports."""
 
-from __future__ import annotations
-
 import random
 from base64 import encodebytes
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Validation of custom email header names and values."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Odd names and other customers' data are enqueued, and never add a recipient."""
 
-from __future__ import annotations
-
 import json
 from email.headerregistry import Address
 from typing import Any

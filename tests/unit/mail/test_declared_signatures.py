@@ -1,7 +1,5 @@
 """The signatures that editors show match the arguments and defaults that the functions really use."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import Callable

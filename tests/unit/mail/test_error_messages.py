@@ -1,7 +1,5 @@
 """Every compose, attachment and template error gives the location, the cause and the remedy."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A SQLModel object with expired attributes causes a warning, because it is stored without them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, ClassVar
 

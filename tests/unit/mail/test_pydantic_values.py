@@ -1,7 +1,5 @@
 """Pydantic models and values in template parameters and event data."""
 
-from __future__ import annotations
-
 import json
 from datetime import timedelta
 from decimal import Decimal

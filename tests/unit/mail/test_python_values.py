@@ -1,7 +1,5 @@
 """Mappings, sequences, dataclasses and enums as template parameters and as event data."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable

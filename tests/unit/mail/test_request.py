@@ -1,7 +1,5 @@
 """Invalid requests are rejected before any write, with an error that gives the field and the remedy."""
 
-from __future__ import annotations
-
 import json
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal

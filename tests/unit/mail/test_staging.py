@@ -1,7 +1,5 @@
 """A staging deployment sends email only to allowed recipients."""
 
-from __future__ import annotations
-
 import email
 import email.policy
 from typing import Any

@@ -1,7 +1,5 @@
 """The status functions load no driver, because the application may have psycopg2 or asyncpg instead of psycopg 3."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """The development mail viewer displays untrusted email safely."""
 
-from __future__ import annotations
-
 import urllib.error
 import urllib.request
 from email.message import EmailMessage

@@ -1,7 +1,5 @@
 """Invisible characters are kept where a name needs them, and escaped where they could deceive."""
 
-from __future__ import annotations
-
 import pytest
 
 from outbox_mail.operations.messages.csv_export import format_csv_rows

@@ -1,7 +1,5 @@
 """``doctor`` reports stored attachments that cannot be deleted."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from tempfile import TemporaryDirectory

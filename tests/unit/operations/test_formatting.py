@@ -1,7 +1,5 @@
 """Formatting of values in the CLI and the console."""
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta, timezone
 
 from outbox_mail.operations.formatting import format_age, format_json

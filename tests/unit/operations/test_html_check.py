@@ -1,7 +1,5 @@
 """Checks for HTML that causes problems in email clients."""
 
-from __future__ import annotations
-
 import pytest
 
 from outbox_mail.operations.templates.lint_html import MAX_HTML_BYTES, check_html

@@ -1,7 +1,5 @@
 """Commands import their dependencies lazily to start quickly."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Which names count as a misspelling of a known name."""
 
-from __future__ import annotations
-
 import pytest
 
 from outbox_mail.operations.close_matches import find_intended_name

@@ -1,7 +1,5 @@
 """Password hashes of console users."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Suppression lists are read in the forms that spreadsheets and providers save."""
 
-from __future__ import annotations
-
 import pytest
 
 from outbox_mail.errors import UsageError

@@ -3,8 +3,6 @@
 In each sample, the part of an address before the ``@`` is the expected result for its row.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """The rule by which a limit is learned from a provider's refusals."""
 
-from __future__ import annotations
-
 import pytest
 
 from outbox_mail.errors import Overload

@@ -1,7 +1,5 @@
 """The order in which the byte budget admits and resumes messages."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 from uuid import uuid4

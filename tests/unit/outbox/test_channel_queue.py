@@ -1,7 +1,5 @@
 """A task's wait for room in a worker's queue."""
 
-from __future__ import annotations
-
 import threading
 from types import SimpleNamespace
 from unittest import mock

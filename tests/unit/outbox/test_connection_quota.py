@@ -1,7 +1,5 @@
 """The order in which waiting threads get a database connection."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 
 from outbox_mail.outbox.db.connection_quota import ConnectionQuota

@@ -1,7 +1,5 @@
 """Decimals in event data and template parameters are written in plain notation."""
 
-from __future__ import annotations
-
 import json
 from decimal import Decimal
 from typing import Any

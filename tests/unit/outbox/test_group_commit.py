@@ -1,7 +1,5 @@
 """Concurrent writers share one statement, and each gets its own result."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Sequence
 from concurrent.futures import Future, ThreadPoolExecutor

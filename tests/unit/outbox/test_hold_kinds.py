@@ -1,7 +1,5 @@
 """The kinds of hold are defined once."""
 
-from __future__ import annotations
-
 import re
 
 from outbox_mail.outbox.holds.kinds import HoldKind

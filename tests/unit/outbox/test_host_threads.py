@@ -1,7 +1,5 @@
 """The accounts on one host share half of the threads, and no account can take all of that half."""
 
-from __future__ import annotations
-
 import pytest
 
 from outbox_mail.errors import BusyError

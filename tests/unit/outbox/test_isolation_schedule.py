@@ -1,7 +1,5 @@
 """How messages suspected of crashing a worker share a process with ordinary messages."""
 
-from __future__ import annotations
-
 import pytest
 
 from outbox_mail.constants import Priority

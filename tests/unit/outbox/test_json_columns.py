@@ -1,7 +1,5 @@
 """Decoding a JSON column never raises an exception or turns a number into infinity."""
 
-from __future__ import annotations
-
 import pytest
 
 from outbox_mail.outbox.db.json import from_json

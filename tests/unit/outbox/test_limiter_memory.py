@@ -1,7 +1,5 @@
 """A denied slot leaves nothing for the garbage collector, which runs rarely in a worker."""
 
-from __future__ import annotations
-
 import gc
 import weakref
 

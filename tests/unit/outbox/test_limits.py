@@ -1,7 +1,5 @@
 """Parsing of rate limits and their enforcement within one process."""
 
-from __future__ import annotations
-
 import math
 import threading
 import time

@@ -1,7 +1,5 @@
 """The rules for when an account may log in."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """The order in which a worker starts its queued messages, and how many may wait for a limit."""
 
-from __future__ import annotations
-
 from typing import Any
 from uuid import uuid4
 

@@ -1,7 +1,5 @@
 """``qualify_sql()`` adds the schema to our names, in every form that the source uses, and to nothing else."""
 
-from __future__ import annotations
-
 import ast
 import re
 import subprocess

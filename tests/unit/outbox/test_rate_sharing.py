@@ -1,7 +1,5 @@
 """Processes that share a rate each get their part of it, however quickly each of them asks."""
 
-from __future__ import annotations
-
 import heapq
 import itertools
 from types import SimpleNamespace

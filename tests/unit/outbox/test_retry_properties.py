@@ -1,7 +1,5 @@
 """Backoff: bounded, growing, spread by jitter, and never shorter than what a provider asked for."""
 
-from __future__ import annotations
-
 import random
 import statistics
 

@@ -1,7 +1,5 @@
 """Recording the types and the order of parameters, and restoring them."""
 
-from __future__ import annotations
-
 import json
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal

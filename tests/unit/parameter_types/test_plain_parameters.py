@@ -1,7 +1,5 @@
 """The single walk over plain parameters agrees with the general one, and gives up on everything else."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, time, tzinfo
 from decimal import Decimal
 from http import HTTPMethod

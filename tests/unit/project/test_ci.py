@@ -1,7 +1,5 @@
 """CI fails if a server cannot be installed or its tests are skipped."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

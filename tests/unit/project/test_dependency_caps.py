@@ -1,7 +1,5 @@
 """A dependency that the source subclasses, or whose private names it imports, has an upper bound."""
 
-from __future__ import annotations
-
 import ast
 import sys
 import tomllib

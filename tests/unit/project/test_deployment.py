@@ -1,7 +1,5 @@
 """Check docker-compose.yml and the Dockerfile against the code. No Docker engine is needed."""
 
-from __future__ import annotations
-
 import importlib.util
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Dependencies are pinned. Those of the image are pinned by hash and audited for vulnerabilities."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

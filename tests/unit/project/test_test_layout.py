@@ -1,7 +1,5 @@
 """Every test belongs to one tier and one folder, and tests import neither each other nor from another test folder."""
 
-from __future__ import annotations
-
 import ast
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Encoding of the message body for the SMTP DATA command."""
 
-from __future__ import annotations
-
 import tracemalloc
 
 import pytest

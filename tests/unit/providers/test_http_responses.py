@@ -1,14 +1,12 @@
 """Interpretation of HTTP response statuses, headers and bodies."""
 
-from __future__ import annotations
-
 import time
 from email.utils import formatdate
 
 import pytest
 
 from outbox_mail.errors import ErrorClass
-from outbox_mail.legacy import classify_status, get_wait_seconds
+from outbox_mail.mail.providers.http.error_rules import get_status_rule
 from outbox_mail.net.http.refusals import get_pause_seconds, get_retry_seconds
 from outbox_mail.net.http.response import HttpResponse
 
@@ -42,7 +40,7 @@ NOW = 1_800_000_000
     ],
 )
 def test_status_maps_to_error_class(status: int, error_class: ErrorClass) -> None:
-    assert classify_status(status) is error_class
+    assert get_status_rule(status).error_class is error_class
 
 
 @pytest.mark.parametrize(
@@ -135,10 +133,6 @@ def test_reset_time_is_relative_to_server_clock(skew_seconds: int, monkeypatch: 
 
     assert get_pause_seconds(HttpResponse(429, headers), "rate") == 35
     assert get_pause_seconds(HttpResponse(200, headers), "rate") == 35
-
-
-def test_released_function_takes_the_name_of_the_reset_header() -> None:
-    assert get_wait_seconds(HttpResponse(429, {"x-wait": "12"}), "x-wait") == 12
 
 
 def test_reset_header_applies_only_to_throttling() -> None:

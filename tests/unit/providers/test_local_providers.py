@@ -1,7 +1,5 @@
 """The console, folder and memory providers."""
 
-from __future__ import annotations
-
 import dataclasses
 import io
 import os

@@ -1,7 +1,5 @@
 """Splitting a composed email into parts recovers its original content."""
 
-from __future__ import annotations
-
 import re
 import tracemalloc
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Parsing and classification of SMTP replies."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """For any API response, a provider returns a result or raises a classified error."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

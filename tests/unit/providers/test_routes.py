@@ -1,7 +1,5 @@
 """Routing rules in the providers file, and their validation errors."""
 
-from __future__ import annotations
-
 import tomllib
 from collections import Counter
 from functools import partial

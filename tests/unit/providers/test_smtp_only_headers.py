@@ -1,7 +1,5 @@
 """An API that ignores a header of its provider's SMTP server still sends the email, and the worker says so once."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from uuid import uuid4
 

@@ -1,7 +1,5 @@
 """Provider URLs are validated at startup, with helpful errors that contain no secrets."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor

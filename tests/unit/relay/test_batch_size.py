@@ -1,7 +1,5 @@
 """Polls take few rows, unless that would limit throughput."""
 
-from __future__ import annotations
-
 from relay.batch_size import BatchSize
 
 _SECONDS_PER_ROW = 0.00005

@@ -1,7 +1,5 @@
 """The relay loop can be used without Celery and Redis."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Polls skip old rows only while full scans are slow, and only for a bounded time."""
 
-from __future__ import annotations
-
 import pytest
 
 from outbox_mail.constants import Priority

@@ -1,7 +1,5 @@
 """The publisher's broker validation, connection options and error messages."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from datetime import UTC, datetime
 from uuid import UUID

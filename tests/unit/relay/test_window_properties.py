@@ -1,7 +1,5 @@
 """The relay's calculations: window capacity, task batching and backoff."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Object representations, as shown in tracebacks and debuggers, contain no secrets."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

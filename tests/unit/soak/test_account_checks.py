@@ -1,7 +1,5 @@
 """Each of the soak test's checks of accounts notices what it is meant to."""
 
-from __future__ import annotations
-
 from unittest.mock import MagicMock
 
 import pytest

@@ -1,7 +1,5 @@
 """A fault that depends on a backlog cannot pass without one."""
 
-from __future__ import annotations
-
 import random
 from itertools import islice
 from unittest.mock import MagicMock

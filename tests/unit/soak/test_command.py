@@ -1,7 +1,5 @@
 """The soak test's options, fault schedule, output and exit code."""
 
-from __future__ import annotations
-
 import json
 import random
 from itertools import islice

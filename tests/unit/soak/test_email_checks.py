@@ -1,7 +1,5 @@
 """Each email check of the soak test detects its violation, and accepts correct behaviour."""
 
-from __future__ import annotations
-
 from typing import Any
 from uuid import UUID
 

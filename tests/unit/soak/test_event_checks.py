@@ -1,7 +1,5 @@
 """Each event check of the soak test detects its violation, and accepts correct behaviour."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from uuid import UUID
 

@@ -1,7 +1,5 @@
 """The soak test's check of the promise for urgent email, on made-up times."""
 
-from __future__ import annotations
-
 from uuid import UUID
 
 import pytest

@@ -1,7 +1,5 @@
 """The pure decisions of a sync."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 

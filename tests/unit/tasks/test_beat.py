@@ -1,7 +1,5 @@
 """Beat's schedule across restarts and clock adjustments."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path

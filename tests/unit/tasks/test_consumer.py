@@ -1,7 +1,5 @@
 """The worker's consumer survives losing its broker connection."""
 
-from __future__ import annotations
-
 import threading
 from pkgutil import resolve_name
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """A process's pending countdowns are limited in number and duration."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

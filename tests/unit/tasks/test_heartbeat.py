@@ -1,7 +1,5 @@
 """Heartbeats stop when a worker's loop or delivery thread hangs, but not while it idles or waits for the broker."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 from unittest import mock

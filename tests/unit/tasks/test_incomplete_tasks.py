@@ -1,7 +1,5 @@
 """A task whose messages are deferred is cheap to report, and leaves nothing for the garbage collector."""
 
-from __future__ import annotations
-
 import gc
 import weakref
 

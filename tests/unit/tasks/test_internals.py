@@ -1,7 +1,5 @@
 """The Celery and kombu internals that ``tasks`` uses exist and are confined to the modules that list them."""
 
-from __future__ import annotations
-
 import ast
 import re
 from functools import reduce

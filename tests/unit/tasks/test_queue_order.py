@@ -1,7 +1,5 @@
 """The order in which a worker polls its queues."""
 
-from __future__ import annotations
-
 import pytest
 
 

@@ -1,7 +1,5 @@
 """The Celery queues from which a worker with a full queue fetches tasks."""
 
-from __future__ import annotations
-
 import os
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """How the worker supervisor handles child processes that exit."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Log output has one line per record and contains no secrets or personal data."""
 
-from __future__ import annotations
-
 import io
 import json
 import logging
@@ -10,8 +8,8 @@ import re
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any
-from uuid import uuid4
+from typing import Any, get_args
+from uuid import UUID, uuid4
 
 import pytest
 
@@ -145,8 +143,8 @@ def test_failing_str_does_not_drop_the_record(root_logger: None) -> None:
 def test_every_signal_is_logged_under_its_name(kind: type[Signal], caplog: pytest.LogCaptureFixture) -> None:
     import dataclasses
 
-    made = {"UUID": uuid4(), "str": "x", "int": 2, "float": 0.123456789, "bool": False}
-    signal = kind(**{field.name: made[str(field.type).removesuffix(" | None")] for field in dataclasses.fields(kind)})
+    made = {UUID: uuid4(), str: "x", int: 2, float: 0.123456789, bool: False}
+    signal = kind(**{field.name: made[(get_args(field.type) or [field.type])[0]] for field in dataclasses.fields(kind)})
     with caplog.at_level(logging.DEBUG):
         SignalLogger()(signal)
 

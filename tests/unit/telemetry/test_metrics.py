@@ -1,7 +1,5 @@
 """Signals update the Prometheus metrics."""
 
-from __future__ import annotations
-
 import dataclasses
 import inspect
 import os
@@ -9,8 +7,8 @@ import subprocess
 import sys
 import textwrap
 from pathlib import Path
-from typing import Any
-from uuid import uuid4
+from typing import Any, get_args
+from uuid import UUID, uuid4
 
 import pytest
 
@@ -28,8 +26,8 @@ def value(metrics: Metrics, name: str, **labels: str) -> float:
 def example(kind: type[Signal]) -> Signal:
     values: dict[str, Any] = {}
     for field in (field for field in dataclasses.fields(kind) if not field.kw_only):
-        made: dict[str, Any] = {"UUID": uuid4(), "str": "x", "int": 2, "float": 0.5, "bool": False}
-        values[field.name] = made[str(field.type).removesuffix(" | None")]
+        made = {UUID: uuid4(), str: "x", int: 2, float: 0.5, bool: False}
+        values[field.name] = made[(get_args(field.type) or [field.type])[0]]
     return kind(**values)
 
 

@@ -1,7 +1,5 @@
 """The metrics endpoint, which must not stop the process if it fails to start."""
 
-from __future__ import annotations
-
 import logging
 import socket
 import urllib.request

@@ -1,7 +1,5 @@
 """The worker continues the producer's trace."""
 
-from __future__ import annotations
-
 from typing import Any
 from uuid import uuid4
 

@@ -1,7 +1,5 @@
 """HTML files are decoded with their declared charset, or rejected."""
 
-from __future__ import annotations
-
 import pytest
 
 from outbox_mail.mail.templates.storage.encoding import decode_template_file

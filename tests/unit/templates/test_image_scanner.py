@@ -1,7 +1,5 @@
 """The image scanner agrees with css-inline, which uses a browser's HTML parser."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """CSS is inlined for email clients, and no style sheet can crash a worker."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

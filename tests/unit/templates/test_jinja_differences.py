@@ -1,7 +1,5 @@
 """Each row of the reference's table of differences shows what plain Jinja and a worker render."""
 
-from __future__ import annotations
-
 import json
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
@@ -49,7 +47,7 @@ def render_with_plain_jinja(folder: Path, file: str) -> str:
         environment.install_null_translations(newstyle=True)
     try:
         return environment.get_template(file).render(PARAMETERS)
-    except (TypeError, ValueError, jinja2.TemplateError):
+    except TypeError, ValueError, jinja2.TemplateError:
         return "error"
 
 

@@ -1,7 +1,5 @@
 """Which locale an email has, where its translations are found, and which language its filters print."""
 
-from __future__ import annotations
-
 import pytest
 
 from outbox_mail.cli.environment import read_default_locale

@@ -1,7 +1,5 @@
 """The date, number and plural filters print what Babel prints for the value that the application enqueued."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Parsing and validation of ``template.toml``."""
 
-from __future__ import annotations
-
 import pytest
 
 from outbox_mail.mail.templates.manifest import Manifest, parse_manifest

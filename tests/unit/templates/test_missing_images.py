@@ -1,7 +1,5 @@
 """An email with a ``cid:`` image that nothing provides is sent, and the check, previews and the worker warn."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from uuid import uuid4
 

@@ -1,7 +1,5 @@
 """Validation of template names and locales, which come from untrusted rows."""
 
-from __future__ import annotations
-
 import pytest
 
 from outbox_mail.mail.templates.names import (

@@ -1,7 +1,5 @@
 """Rendering with any parameters returns content or raises a template error."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Parameter declarations in a manifest: validation, defaults and upgrades of old rows."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A pattern gives the right result or an error that shows what to write, and ``templates check`` finds the error."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Template sources other than folders."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

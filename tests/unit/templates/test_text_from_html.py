@@ -1,7 +1,5 @@
 """Conversion of HTML to plain text in linear time."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

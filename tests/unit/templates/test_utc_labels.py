@@ -1,7 +1,5 @@
 """The words "UTC offset" introduce a local time's offset, and do not label that time as UTC."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from zoneinfo import ZoneInfo
 

@@ -1,7 +1,5 @@
 """``ApiServer`` stops although its clients keep their connections."""
 
-from __future__ import annotations
-
 import socket
 
 from outbox_mail.testing.apis.server import ApiServer

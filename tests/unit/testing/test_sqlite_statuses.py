@@ -1,7 +1,5 @@
 """The SQLite test outbox derives statuses by the same rules as PostgreSQL."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from uuid import UUID
 

@@ -1,7 +1,5 @@
 """``manage.py outbox_mail``, which runs ``outbox-mail`` with the project's settings."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import subprocess

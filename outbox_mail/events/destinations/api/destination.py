@@ -1,7 +1,5 @@
 """The API destination, which delivers an event by calling the user's function with an HTTP client."""
 
-from __future__ import annotations
-
 import logging
 import os
 import threading

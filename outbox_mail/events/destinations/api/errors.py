@@ -1,7 +1,5 @@
 """Convert the exceptions that a destination's functions raise to delivery errors."""
 
-from __future__ import annotations
-
 import logging
 import traceback
 from collections.abc import Callable

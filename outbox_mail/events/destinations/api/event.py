@@ -1,7 +1,5 @@
 """The event that an API destination passes to its function."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Mapping

@@ -1,8 +1,7 @@
 """Load and validate the functions named by a destination's ``call`` and ``login`` keys."""
 
-from __future__ import annotations
-
 import inspect
+from annotationlib import Format
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -42,7 +41,7 @@ def validate_function(key: str, function: UserFunction) -> None:
             raise ConfigurationError(f"{key}: the function must not be a generator. Remove the yield statement")
     try:
         # A decorator may supply some arguments, so only the outermost signature matters.
-        inspect.signature(function, follow_wrapped=False).bind(*parameters)
+        inspect.signature(function, follow_wrapped=False, annotation_format=Format.FORWARDREF).bind(*parameters)
     except TypeError:
         raise ConfigurationError(f"{key}: the function has the wrong parameters. {remedy}") from None
     except ValueError:

@@ -1,7 +1,5 @@
 """Run an API destination's function against scripted responses, for previews and tests."""
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Iterable

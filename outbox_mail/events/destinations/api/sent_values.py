@@ -1,7 +1,5 @@
 """Mask the values that an API function has sent, which it may have read from anywhere, in the text of an error."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Collection
@@ -132,5 +130,5 @@ class _Fields:
 def _decode(content: bytes, charset: str | None = None) -> str:
     try:
         return content.decode(charset or json.detect_encoding(content))
-    except (ValueError, LookupError):
+    except ValueError, LookupError:
         return content.decode("latin-1")

@@ -1,7 +1,5 @@
 """The login state that a destination's threads share, and the httpx client that uses and renews it."""
 
-from __future__ import annotations
-
 import logging
 import os
 import threading
@@ -285,7 +283,7 @@ class SessionClient(httpx.Client):
 
     account: str | None = None
     """In a login function, the account to log in as. It is set only if the destination has ``per_account = true``."""
-    credentials: Mapping[str, str] = MappingProxyType({})
+    credentials: Mapping[str, str] = frozendict()
     """In a login function, the ``credentials`` that the destination's ``account_settings`` function returned."""
 
     def __init__(

@@ -1,7 +1,5 @@
 """An httpx transport that sends requests through a destination's own HTTP client."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Read the fields of a webhook notification, any of which may be missing, null or of an unexpected type."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Mapping
@@ -50,7 +48,7 @@ def read_time(source: object, *path: str) -> datetime | None:
     text = read_text(source, *path)
     try:
         found = datetime.fromisoformat(text) if ":" in text else datetime.fromtimestamp(float(text), UTC)
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         return None
     return found.replace(tzinfo=found.tzinfo or UTC) if found.year in _PLAUSIBLE_YEARS else None
 
@@ -71,7 +69,7 @@ def parse_embedded_json(text: str) -> Any:
     """Parse JSON that a notification contains as a string. Return None if it is not valid JSON."""
     try:
         return json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
 
 

@@ -1,7 +1,5 @@
 """Find the parser for a provider's webhook notifications."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from typing import Final
 

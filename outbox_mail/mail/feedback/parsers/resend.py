@@ -1,7 +1,5 @@
 """Parse Resend's webhooks."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

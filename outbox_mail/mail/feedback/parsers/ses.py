@@ -1,7 +1,5 @@
 """Parse the Amazon SES events that Amazon SNS delivers."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from outbox_mail.mail.feedback.classifier import BounceLabel, find_status_code

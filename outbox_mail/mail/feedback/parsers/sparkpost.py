@@ -1,7 +1,5 @@
 """Parse SparkPost's event webhooks."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from outbox_mail.mail.feedback.classifier import BounceLabel, find_status_code

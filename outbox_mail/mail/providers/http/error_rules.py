@@ -1,7 +1,5 @@
 """Declarative rules that classify API errors. The reference documentation is generated from them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final

@@ -1,7 +1,5 @@
 """The optional data that is sent to a provider along with an email: its id, its tags and its tracking setting."""
 
-from __future__ import annotations
-
 import logging
 import re
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """URL options shared by HTTP providers."""
 
-from __future__ import annotations
-
 from typing import Final
 from urllib.parse import SplitResult, unquote, urlsplit
 

@@ -1,7 +1,5 @@
 """The base class for HTTP providers. Subclasses build the request and interpret the response."""
 
-from __future__ import annotations
-
 import json
 import logging
 import re
@@ -10,7 +8,6 @@ from binascii import b2a_base64
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from hashlib import sha256
-from types import MappingProxyType
 from typing import Any, Final, Self
 from urllib.parse import urlsplit
 from uuid import UUID, uuid5
@@ -98,7 +95,7 @@ class HttpProvider(ABC):
     """Whether the provider URL takes the ``forward_id`` and ``forward_tags`` options."""
     controls_tracking = True
     """Whether the API can turn open and click tracking on or off for one email."""
-    smtp_only_headers: Mapping[str, str] = MappingProxyType({})
+    smtp_only_headers: Mapping[str, str] = frozendict()
     """Maps each header that only the provider's SMTP server obeys to advice. A key matches the start of a name."""
     forwarding = ForwardingOptions()
     """The data that the provider receives in addition to the email."""
@@ -234,8 +231,6 @@ class HttpProvider(ABC):
             "the provider's activity log before resending it",
             error_class=ErrorClass.UNKNOWN,
         )
-
-    unreadable = build_unreadable_response_error  # Alias for compatibility with 0.2.
 
     def _warn_about_smtp_only_headers(self, mail: ComposedEmail) -> None:
         """Log each such header once. Obeying it could make the API reject an email, as for an unknown stream."""

@@ -1,7 +1,5 @@
 """Sets the envelope sender to which mail servers return bounces, as configured by the ``bounces_to`` option."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from typing import Final

@@ -3,8 +3,6 @@
 Servers use reply codes inconsistently, so the three-digit reply code is used only as a last resort.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """Recognises a server's limits on connections, and on emails per connection, whatever their wording."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections import deque

@@ -1,7 +1,5 @@
 """An SMTP connection pool that grows to one connection per concurrent send, and reports the server's limit."""
 
-from __future__ import annotations
-
 import math
 import threading
 import time

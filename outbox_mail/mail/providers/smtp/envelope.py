@@ -1,7 +1,5 @@
 """Builds the SMTP commands and body for an email, checking them against the server's extensions."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final

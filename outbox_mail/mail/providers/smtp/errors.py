@@ -1,7 +1,5 @@
 """Converts SMTP rejections into ``ProviderError``."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

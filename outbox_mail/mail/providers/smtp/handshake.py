@@ -1,7 +1,5 @@
 """Opens an SMTP connection by reading the greeting, sending EHLO, negotiating TLS and authenticating."""
 
-from __future__ import annotations
-
 import base64
 import socket
 import ssl

@@ -1,10 +1,8 @@
 """Parses the OAuth 2 options of an SMTP URL."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from outbox_mail.config.secret_files import Secret
 from outbox_mail.errors import ConfigurationError
@@ -12,9 +10,8 @@ from outbox_mail.mail.providers.http.options import parse_proxy, validate_api_ur
 from outbox_mail.mail.providers.smtp.oauth_tokens import sign_jwt_assertion
 from outbox_mail.mail.providers.url import UrlOptions
 from outbox_mail.net.http.options import HttpOptions
-
-if TYPE_CHECKING:
-    from outbox_mail.net.oauth import OAuthClient
+lazy from outbox_mail.net.http.client import HttpClient
+lazy from outbox_mail.net.oauth import OAuthClient, OAuthGrant
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,9 +89,6 @@ def parse_oauth_options(query: UrlOptions, service_name: str, mailbox: str, ca_f
     url = token_url or service.token_url.format(tenant=tenant)
     validate_api_url(url, "token_url")
     scope = scope or (service.mailbox_scope if refresh_token else service.application_scope)
-    # Imported lazily because they require an optional extra.
-    from outbox_mail.net.http.client import HttpClient  # noqa: PLC0415
-    from outbox_mail.net.oauth import OAuthClient, OAuthGrant  # noqa: PLC0415
 
     grant = OAuthGrant(
         url,

@@ -1,10 +1,11 @@
 """Signs the token requests of Google service accounts."""
 
-from __future__ import annotations
-
 import json
 import time
 from typing import Any, Final
+
+lazy import jwt
+lazy from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from outbox_mail.config.secret_files import Secret
 from outbox_mail.errors import ConfigurationError
@@ -17,10 +18,6 @@ def sign_jwt_assertion(secret: Secret, mailbox: str, scope: str, token_url: str)
 
     Raises ``ConfigurationError`` if the service account key is invalid.
     """
-    # Imported lazily because only service accounts need the oauth extra.
-    import jwt  # noqa: PLC0415
-    from cryptography.hazmat.primitives.serialization import load_pem_private_key  # noqa: PLC0415
-
     text, now = secret.read(), int(time.time())
     try:
         account = json.loads(text)
@@ -39,7 +36,7 @@ def sign_jwt_assertion(secret: Secret, mailbox: str, scope: str, token_url: str)
             key = jwt.Key.load(key, "RS256")
         name = {"kid": str(account["private_key_id"])} if "private_key_id" in account else None
         signed: str = jwt.encode(claims, key, algorithm="RS256", headers=name)
-    except (ValueError, TypeError, KeyError, jwt.InvalidKeyError):
+    except ValueError, TypeError, KeyError, jwt.InvalidKeyError:
         raise ConfigurationError(
             "provider URL: service_account_key is not a valid Google service account JSON key file. Download a JSON "
             "key from the Google Cloud console"

@@ -1,7 +1,5 @@
 """Parses ``smtp://`` and ``smtps://`` URLs."""
 
-from __future__ import annotations
-
 import base64
 import ssl
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """The email provider that sends through an SMTP server."""
 
-from __future__ import annotations
-
 import json
 import os
 import time

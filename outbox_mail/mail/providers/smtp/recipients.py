@@ -1,7 +1,5 @@
 """Tracks recipient outcomes across SMTP transactions and selects the next group of recipients."""
 
-from __future__ import annotations
-
 import random
 import re
 from collections.abc import Mapping, Sequence

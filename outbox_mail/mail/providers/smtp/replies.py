@@ -1,7 +1,5 @@
 """Parses and classifies the replies of an SMTP server, treating their text as untrusted input."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, field
 from functools import cached_property

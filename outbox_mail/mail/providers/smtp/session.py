@@ -1,7 +1,5 @@
 """Runs SMTP transactions on a single connection."""
 
-from __future__ import annotations
-
 import re
 import ssl
 import time
@@ -190,7 +188,7 @@ class SmtpSession:
                 self._read_reply()
             if last:
                 self._read_pipelined_data_reply(transaction)
-        except (TransportError, ProviderError):
+        except TransportError, ProviderError:
             self.usable = False
         transaction.stage = SmtpStage.MAIL
 

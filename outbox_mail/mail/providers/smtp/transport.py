@@ -1,7 +1,5 @@
 """Socket I/O for SMTP, with one deadline for the whole exchange instead of a timeout for each operation."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 from enum import Enum

@@ -3,8 +3,6 @@
 This module needs neither Jinja2 nor a database. Its error messages never include parameter values.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Make None print nothing in ``%`` formats, whatever conversion the field asks for."""
 
-from __future__ import annotations
-
 import re
 from typing import Any, Final
 

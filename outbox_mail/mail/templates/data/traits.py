@@ -11,8 +11,6 @@ Traits are a dict with any of these keys:
 This module needs neither Jinja2 nor a database.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -33,7 +31,7 @@ class RichValue:
     """A value that behaves as ``_plain``, and has traits too. Templates may read its public instance attributes."""
 
     _plain: Any = None
-    _traits: Mapping[str, Any] = MappingProxyType({})
+    _traits: Mapping[str, Any] = frozendict()
 
 
 class RichContainer(RichValue):

@@ -6,8 +6,6 @@ A parameter is stored as JSON text, and templates and custom filters may treat i
 This module needs neither Jinja2 nor a database.
 """
 
-from __future__ import annotations
-
 import math
 import numbers
 import operator

@@ -5,8 +5,6 @@ Without a recorded or declared type, ``"15"`` may be a price or a house number. 
 formatted as an amount.
 """
 
-from __future__ import annotations
-
 import operator
 from collections.abc import Callable, Mapping
 from decimal import Decimal

@@ -4,8 +4,6 @@ The style sheets stay in the email and the copies are never ``!important``, so i
 outranks every other rule, so it is left out if a conditional rule (``@media``, ``:hover``) could override the original.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from html import escape

@@ -1,7 +1,5 @@
 """Parse style sheets into rules, and tell the rules that always apply from those that depend on the email client."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from html import unescape

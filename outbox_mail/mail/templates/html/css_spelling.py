@@ -1,7 +1,5 @@
 """Normalize the spelling of CSS declarations, to recognize those that another inliner has already copied."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from typing import Any, Final

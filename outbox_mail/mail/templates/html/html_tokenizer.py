@@ -4,8 +4,6 @@ This allows targeted edits that leave the rest of an email untouched. lxml and c
 reserialize the whole document. See https://html.spec.whatwg.org/multipage/parsing.html
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Final, NamedTuple

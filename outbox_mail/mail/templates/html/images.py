@@ -1,7 +1,5 @@
 """Embed the images that a template references by relative path: ``<img src="images/logo.png">``."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 import threading

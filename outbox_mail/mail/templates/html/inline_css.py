@@ -1,7 +1,5 @@
 """Copy CSS from ``<style>`` elements into ``style`` attributes, for email clients that strip those elements."""
 
-from __future__ import annotations
-
 import re
 import secrets
 from collections import Counter
@@ -106,7 +104,7 @@ def apply_style_sheets(html: str, *, max_chars: int) -> StyledHtml:
         if doctype is not None:
             matched = matched.replace("<!DOCTYPE html>", doctype[0], 1)
         return _write_styles(html, matched, rules, max_chars) or unchanged
-    except (InlineError, RecursionError, ValueError):
+    except InlineError, RecursionError, ValueError:
         return unchanged
 
 

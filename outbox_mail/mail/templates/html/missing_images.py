@@ -3,8 +3,6 @@
 Such an email is still sent: the image may be optional, hidden, or part of a customer's quoted reply.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from typing import Final

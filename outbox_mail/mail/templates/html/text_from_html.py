@@ -4,8 +4,6 @@ This walks the libxml2 tree in linear time and space. Existing libraries are uns
 memory for tables (4 GB for 280 KB), and html2text has an incompatible license.
 """
 
-from __future__ import annotations
-
 import re
 from itertools import islice
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """Static analysis of templates: find the parameters and files they reference, without rendering."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Final

@@ -1,7 +1,5 @@
 """Work out which template parameter a Jinja2 expression refers to, without rendering the template."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Detect unsafe template HTML: script URLs, and parameters that could break out of an attribute."""
 
-from __future__ import annotations
-
 import re
 from bisect import bisect_right
 from collections.abc import Iterator

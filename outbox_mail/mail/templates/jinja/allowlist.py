@@ -4,8 +4,6 @@ Parameters come from JSON, so a short allowlist is enough. Jinja2's own sandbox 
 only underscore-prefixed names and a few dangerous ones.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Mapping
 from functools import partial

@@ -3,8 +3,6 @@
 A date without a recorded or declared type is a plain ISO 8601 string, which has only ``DATE_ATTRIBUTES``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import date, datetime, time
 from decimal import Decimal

@@ -4,8 +4,6 @@
 Lazy filters (``map``, ``select``, ``batch``, …) return lists here, so that they can be measured immediately.
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 from collections.abc import Callable, Mapping

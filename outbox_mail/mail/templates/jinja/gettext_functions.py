@@ -4,8 +4,6 @@ Jinja2's own functions support one style at a time, format text outside the rend
 as safe HTML.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
@@ -112,7 +110,7 @@ def _parse_count(value: Any) -> int:
     reject_joined_digits(value)
     try:
         number = abs(float(value))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise FilterValueError("the count of a plural message must be a number", value) from None
     # gettext has rules only for integers. In most languages, fractions take the same form as 2.
     return int(number) if number.is_integer() else 2

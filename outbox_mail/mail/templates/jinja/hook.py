@@ -3,8 +3,6 @@
 The functions are trusted code, but templates exchange only plain data with them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, MappingView
 from dataclasses import dataclass, field
 from functools import cache
@@ -122,7 +120,7 @@ def _wrap_value(environment: ResourceLimitedEnvironment, name: str, value: Any) 
             environment.require_plain_data(argument)
         try:
             result = value(*args, **kwargs)
-        except (UndefinedError, RenderLimitError, MemoryError):
+        except UndefinedError, RenderLimitError, MemoryError:
             raise
         except Exception as error:  # noqa: BLE001 - its message may contain a parameter's value
             environment.meter.count_value_size([template_args, kwargs])  # Reports a missing parameter.

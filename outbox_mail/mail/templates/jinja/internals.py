@@ -5,8 +5,6 @@ runtime objects, ``value_filters.py`` on the functions behind the built-in filte
 ``wrap_str_format()``, whose formatters ``string_limits.py`` extends.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Final
 

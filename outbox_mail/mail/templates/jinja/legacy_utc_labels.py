@@ -5,8 +5,6 @@ The filters print a Django project's UTC datetimes in its current time zone, whi
 This guess is frozen: keep its results, and add no cases. A filter's ``timezone`` argument bypasses it.
 """
 
-from __future__ import annotations
-
 import html
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A Jinja2 sandbox that restricts attribute access and resource use in untrusted templates."""
 
-from __future__ import annotations
-
 import re
 import types
 from collections.abc import Callable, ItemsView, Iterator, KeysView, ValuesView

@@ -1,7 +1,5 @@
 """Check the size of string operations whose output can be much larger than their input, before they run."""
 
-from __future__ import annotations
-
 import re
 import types
 from collections.abc import Callable, Iterable, Mapping

@@ -1,7 +1,5 @@
 """Adapt Jinja2's built-in filters to None and to the strings that also behave as decimals and dates."""
 
-from __future__ import annotations
-
 import functools
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping

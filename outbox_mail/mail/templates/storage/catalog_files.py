@@ -1,7 +1,5 @@
 """Parse gettext catalogues in the ``.po`` and ``.mo`` formats."""
 
-from __future__ import annotations
-
 import codecs
 import re
 import struct
@@ -47,7 +45,7 @@ def parse_catalog(data: bytes, name: str) -> ParsedCatalog:
         return ParsedCatalog(data, messages, None)
     try:
         return ParsedCatalog(data, messages, c2py(rule[1].strip()))
-    except (ValueError, SyntaxError):
+    except ValueError, SyntaxError:
         raise ValueError("the Plural-Forms header has an invalid expression") from None
 
 
@@ -101,7 +99,7 @@ def _parse_mo(data: bytes) -> dict[str, tuple[str, ...]]:
         order = _BYTE_ORDERS[data[:4]]
         count, *tables = struct.unpack_from(f"{order}3I", data, 8)
         spans = [struct.unpack_from(f"{order}2I", data, table + 8 * row) for row in range(count) for table in tables]
-    except (KeyError, struct.error):
+    except KeyError, struct.error:
         raise ValueError("the file is not a compiled gettext catalogue") from None
     # The gettext module does not check the total, so overlapping entries could exhaust its memory.
     if sum(size for size, _ in spans) > len(data) or any(start + size > len(data) for size, start in spans):
@@ -122,5 +120,5 @@ def _find_charset(data: bytes) -> str:
 def _decode(data: bytes, charset: str) -> str:
     try:
         return data.decode(charset)
-    except (UnicodeError, LookupError):
+    except UnicodeError, LookupError:
         raise ValueError("the file is not UTF-8, and its Content-Type header does not name its charset") from None

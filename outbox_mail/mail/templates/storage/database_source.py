@@ -4,8 +4,6 @@ Template versions are immutable, and every activation adds a row to ``email_temp
 therefore only needs to read the highest id in that table.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

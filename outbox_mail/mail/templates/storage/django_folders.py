@@ -1,7 +1,5 @@
 """Tell outbox templates from Django's, when both are in a project's ``templates`` folder."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from pathlib import Path

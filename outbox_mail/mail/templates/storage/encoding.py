@@ -1,7 +1,5 @@
 """Decode template files, including HTML in legacy code pages."""
 
-from __future__ import annotations
-
 import codecs
 import re
 from typing import Final

@@ -1,7 +1,5 @@
 """Cache values built from template files, and rebuild them when the files change."""
 
-from __future__ import annotations
-
 import errno
 import logging
 import os
@@ -11,7 +9,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from outbox_mail.errors import ErrorClass, TemplateError
 from outbox_mail.mail.templates.storage.encoding import decode_template_file
@@ -19,7 +17,6 @@ from outbox_mail.mail.templates.storage.sources import AnyPath, InMemoryPath, ge
 
 logger = logging.getLogger("outbox_mail.mail.templates.file_cache")  # Logging configurations use this name.
 
-T = TypeVar("T")
 
 Signature = tuple[int, int, int] | str
 """A fingerprint that changes whenever a file changes.
@@ -101,7 +98,7 @@ class FileChangeTracker:
 def _list_visible_names(folder: AnyPath) -> list[str]:
     try:
         return sorted(entry.name for entry in folder.iterdir() if not entry.name.startswith("."))
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return []
     except OSError as error:
         raise build_unreadable_error(folder, error) from None
@@ -116,7 +113,7 @@ def read_file_fingerprint(path: AnyPath) -> Signature | None:
         return path.get_fingerprint()
     try:
         status = os.stat(path)  # noqa: PTH116 - twice as fast as Path.stat, and called for every file of a template
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     except OSError as error:
         if error.errno == errno.ENAMETOOLONG:
@@ -149,7 +146,7 @@ def _read_file_bytes(path: AnyPath, max_bytes: int) -> bytes | None:
 
 
 @dataclass(slots=True)
-class _CacheEntry(Generic[T]):
+class _CacheEntry[T]:
     watch: FileChangeTracker
     value: T | None
     error: TemplateError | None
@@ -162,7 +159,7 @@ class _CacheEntry(Generic[T]):
         return self.value
 
 
-class FileBackedCache(Generic[T]):
+class FileBackedCache[T]:
     """A thread-safe cached value that is rebuilt when the files that it was built from change."""
 
     def __init__(self, make: Callable[[FileChangeTracker], T], timing: ReloadIntervals) -> None:

@@ -1,7 +1,5 @@
 """The file names that make a folder a template, and advice for folders that are laid out differently."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Sequence
 from contextlib import suppress

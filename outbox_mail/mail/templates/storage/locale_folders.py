@@ -1,7 +1,5 @@
 """Match the names of locale folders to locales, so that ``pt-BR``, ``pt_BR`` and ``pt-br`` mean the same."""
 
-from __future__ import annotations
-
 import re
 from functools import lru_cache
 from typing import Final

@@ -1,7 +1,5 @@
 """Find and load template files, searching the template folders in order and preferring the most specific locale."""
 
-from __future__ import annotations
-
 import copy
 import re
 import threading

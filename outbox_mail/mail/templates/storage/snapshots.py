@@ -1,7 +1,5 @@
 """Store deduplicated snapshots of the template versions used to render emails."""
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import threading

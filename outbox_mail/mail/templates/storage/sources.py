@@ -3,8 +3,6 @@
 This module does not require Jinja2.
 """
 
-from __future__ import annotations
-
 import hashlib
 import importlib
 import importlib.resources

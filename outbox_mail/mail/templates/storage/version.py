@@ -1,7 +1,5 @@
 """Identify a template version by hashing its files and the versions of the rendering libraries."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Mapping

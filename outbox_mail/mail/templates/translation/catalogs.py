@@ -1,7 +1,5 @@
 """Find the gettext catalogues of a locale in the template sources, and look up translations in them."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """Choose the locale of plurals, month names and durations for a template whose manifest has ``language``."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection
 from contextlib import suppress

@@ -5,8 +5,6 @@ This guess is frozen: keep its results, and add no cases. ``language`` in ``temp
 Without evidence, the text is taken to be in the message's language, because a template may be written in any language.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable
 from pathlib import PurePosixPath

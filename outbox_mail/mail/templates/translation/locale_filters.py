@@ -4,8 +4,6 @@ Formats come from the CLDR data in Babel (https://babel.pocoo.org), and may chan
 A retry after such an upgrade can therefore send different bytes from the first attempt.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Callable, Iterator
@@ -362,7 +360,7 @@ def _report_invalid_pattern(name: str, pattern: object) -> Iterator[None]:
         raise _build_value_error(name, f"format must be a string of at most {_MAX_CHARS} characters", pattern)
     try:
         yield
-    except (ValueError, LookupError, AttributeError):
+    except ValueError, LookupError, AttributeError:
         example = _EXAMPLE_PATTERNS.get(name, "#,##0.00")
         problem = f'format is not a CLDR pattern that fits this filter, such as "{example}"'
         raise _build_value_error(name, problem, pattern) from None
@@ -385,7 +383,7 @@ def _read_moment(name: str, value: object, timezone: object, *, is_labelled_utc:
         if isinstance(moment.tzinfo, UtcWithDisplayZone):
             # Legacy: only the frozen guess in jinja/legacy_utc_labels.py sets is_labelled_utc.
             return moment.astimezone(UTC if is_labelled_utc else moment.tzinfo.display_zone)
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         raise _build_value_error(name, _NO_DATE, value) from None
     return moment
 

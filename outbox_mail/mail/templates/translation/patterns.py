@@ -5,8 +5,6 @@ letter that is not a field as it is. Patterns such as ``HH:mm UTC`` rely on that
 can have meant what it prints. A pattern that is merely suspicious is printed, and ``templates check`` warns about it.
 """
 
-from __future__ import annotations
-
 import re
 from functools import lru_cache
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Faults that break one account's email and events. Each lasts until the healthy accounts have sent past it."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager

@@ -1,7 +1,5 @@
 """The definition of a fault: how to inject it, and which side effects it may have."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """The list of all faults, and the order in which a run injects them."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Bad messages among healthy ones: poison messages and runs of bad recipients."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Iterator
 from contextlib import contextmanager

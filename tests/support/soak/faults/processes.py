@@ -1,7 +1,5 @@
 """Process faults: crashes, freezes, graceful shutdowns and clock skew."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Provider faults: account-level rejections, throttling and failover."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Final

@@ -1,7 +1,5 @@
 """Faults of the HTTP endpoints that receive events."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Final

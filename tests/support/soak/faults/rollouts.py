@@ -1,7 +1,5 @@
 """Configuration changes, rolled out one process at a time while traffic flows."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final

@@ -1,7 +1,5 @@
 """PostgreSQL, Redis and network faults."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress

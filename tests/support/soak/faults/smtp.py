@@ -1,7 +1,5 @@
 """SMTP server faults: outages, dropped connections and session limits."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Rate limits that the service must learn while it has a backlog."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
