@@ -130,7 +130,7 @@ lint: .venv/.installed-dev
 
 # The services, the development servers and the POSIX attachment store do not run on Windows.
 POSIX_ONLY := attachments/local.py embedded/(__main__|launch|postgres|process) \
-	dev/(database|environment|stack|supervisor) testing/(deployment|dev|fork_server|rabbitmq|.*/__main__)
+	dev/(database|environment|stack|supervisor) testing/.*/__main__
 
 platforms: .venv/.installed-dev
 	@$(RUN) -m mypy --platform darwin --cache-dir .mypy_cache/darwin

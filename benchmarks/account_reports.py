@@ -34,7 +34,7 @@ from outbox_mail.outbox.process_registry import record_heartbeat
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.runtime.wiring import build_heartbeat_details
 from outbox_mail.settings import ENV_PREFIX, load_settings
-from outbox_mail.testing.command import COMMAND
+from tests.support.command_runner import COMMAND
 from tests.support.commands import InProcessRunner
 
 TARGETS: Final[Mapping[str, Target]] = {"overview_vs_no_accounts": AtMost(1.2), "status_vs_no_accounts": AtMost(1.2)}

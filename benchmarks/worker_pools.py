@@ -24,8 +24,8 @@ from outbox_mail import enqueue_many
 from outbox_mail.embedded import PostgresServer, RedisServer
 from outbox_mail.embedded.process import spawn_child_process
 from outbox_mail.operations.migrate import migrate
-from outbox_mail.testing.deployment import build_service_environment
 from outbox_mail.testing.waiting import wait_until
+from tests.support.deployment import build_service_environment
 
 ROOT = Path(__file__).parent.parent
 TICKS = os.sysconf("SC_CLK_TCK")

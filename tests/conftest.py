@@ -19,10 +19,10 @@ from hypothesis.internal.conjecture import providers
 
 from outbox_mail.embedded import PostgresServer, RedisServer, ports
 from outbox_mail.operations.migrate import migrate
-from outbox_mail.testing.deployment import Deployment, build_service_environment
 from outbox_mail.testing.sink import Sink
 from outbox_mail.testing.waiting import wait_until
 from tests.support.databases import ReusableDatabase
+from tests.support.deployment import Deployment, build_service_environment
 from tests.support.logins import make_logins
 from tests.support.polling import LeastPrivilegeDeployment, PersistentConnection
 

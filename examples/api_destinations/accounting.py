@@ -1,11 +1,11 @@
 """Create and void invoices in an accounting API that uses OAuth 2 and idempotency keys."""
 
-import httpx
+import httpx2
 
 from outbox_mail.events import ApiEvent, EventRefusedError
 
 
-def send(event: ApiEvent, client: httpx.Client) -> str | None:
+def send(event: ApiEvent, client: httpx2.Client) -> str | None:
     """Deliver the event. Only ``invoice.issued`` returns an id, so no other event can replace the invoice's id."""
     # A retry after a lost response sends the same key and body, so the API repeats its first response.
     headers = {"Idempotency-Key": event.idempotency_key}
@@ -25,7 +25,7 @@ def send(event: ApiEvent, client: httpx.Client) -> str | None:
     return None
 
 
-def read_invoice_id(response: httpx.Response) -> str:
+def read_invoice_id(response: httpx2.Response) -> str:
     """Return the id in a response. Raises ``EventRefusedError`` if the API reports a validation error instead."""
     body = response.json()
     if errors := body.get("ValidationErrors"):

@@ -3,20 +3,20 @@
 These events carry data, which suits orders that are never edited. ``tryton`` shows how to sync records that change.
 """
 
-import httpx
+import httpx2
 
 from outbox_mail.events import ApiEvent, EventRefusedError
 
 STATUSES = {"order.paid": "Released", "order.cancelled": "Cancelled"}
 
 
-def login(client: httpx.Client) -> None:
+def login(client: httpx2.Client) -> None:
     """Start a session. The client keeps the session's cookies."""
     response = client.get("", headers={"X-CSRF-Token": "Fetch"})
     client.headers["X-CSRF-Token"] = response.headers["X-CSRF-Token"]
 
 
-def send(event: ApiEvent, client: httpx.Client) -> str | None:
+def send(event: ApiEvent, client: httpx2.Client) -> str | None:
     """Deliver the event. Only ``order.placed`` returns an id, so no other event can replace the order's number."""
     if event.type == "order.placed":
         return create_order(event, client)
@@ -26,7 +26,7 @@ def send(event: ApiEvent, client: httpx.Client) -> str | None:
     return None
 
 
-def create_order(event: ApiEvent, client: httpx.Client) -> str:
+def create_order(event: ApiEvent, client: httpx2.Client) -> str:
     """Create the sales order unless an earlier attempt did, and return its number."""
     reference = event.entity[1]
     if event.may_be_duplicate:
@@ -38,7 +38,7 @@ def create_order(event: ApiEvent, client: httpx.Client) -> str:
     return str(client.post("SalesOrders", json={"Reference": reference, "Items": items}).json()["Number"])
 
 
-def update_status(event: ApiEvent, client: httpx.Client) -> None:
+def update_status(event: ApiEvent, client: httpx2.Client) -> None:
     """Release or cancel the sales order."""
     path, status = f"SalesOrders('{event.remote_id}')", STATUSES[event.type]
     order = client.get(path)

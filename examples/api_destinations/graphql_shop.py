@@ -4,7 +4,7 @@ Emit ``stock.counted`` with ``replaces=["stock.counted"]``, so that only the lat
 rejection.
 """
 
-import httpx
+import httpx2
 
 from outbox_mail.events import ApiEvent, EventRefusedError, RetryLater
 
@@ -15,7 +15,7 @@ mutation ($sku: String!, $quantity: Int!) {
 """
 
 
-def send(event: ApiEvent, client: httpx.Client) -> str:
+def send(event: ApiEvent, client: httpx2.Client) -> str:
     """Set the product's stock and return the shop's item id. An absolute quantity is safe to send twice."""
     variables = {"sku": event.entity[1], "quantity": event.data["quantity"]}
     body = client.post("graphql", json={"query": MUTATION, "variables": variables}).json()

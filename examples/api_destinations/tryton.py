@@ -8,7 +8,7 @@ import os
 from decimal import Decimal
 from typing import Any
 
-import httpx
+import httpx2
 
 from outbox_mail.events import EventRefusedError, PostponeEvent
 from outbox_mail.sync import Api, Kind, OnCreate, Ref, Sync
@@ -34,7 +34,7 @@ RECEIVABLE_ACCOUNT, REVENUE_ACCOUNT = "1200", "4000"
 """The codes of the accounts that invoices use."""
 
 
-def login(client: httpx.Client) -> None:
+def login(client: httpx2.Client) -> None:
     """Start a session. The client keeps its cookie, and logs in again when Tryton answers 401."""
     credentials = [os.environ["TRYTON_USER"], {"password": os.environ["TRYTON_PASSWORD"]}]
     client.post("session/login", json={"params": credentials})
@@ -130,7 +130,7 @@ tryton = Sync(
 tryton.watch()
 
 
-def create_named_record(client: httpx.Client, kind: str, code: str, name: str) -> None:
+def create_named_record(client: httpx2.Client, kind: str, code: str, name: str) -> None:
     """Create a party, or a product together with its template."""
     if kind == "customer":
         create(client, "party.party", {"code": code, "name": name})
@@ -140,7 +140,7 @@ def create_named_record(client: httpx.Client, kind: str, code: str, name: str) -
         create(client, "product.template", template | {"products": [["create", [{"suffix_code": code}]]]})
 
 
-def update_details(client: httpx.Client, kind: str, record: Record, details: Record) -> None:
+def update_details(client: httpx2.Client, kind: str, record: Record, details: Record) -> None:
     """Rename a party or a product. Tryton makes an archived record read-only, so archiving comes last."""
     model, _, _ = MODELS[kind]
     try:
@@ -154,14 +154,14 @@ def update_details(client: httpx.Client, kind: str, record: Record, details: Rec
         set_active(client, model, record, active=details["active"])
 
 
-def set_active(client: httpx.Client, model: str, record: Record, *, active: bool) -> None:
+def set_active(client: httpx2.Client, model: str, record: Record, *, active: bool) -> None:
     """Archive or restore the record, unless it is already in that state."""
     if record["active"] != active:
         call(client, f"{model}.write", [record["id"]], {"active": active})
         record["active"] = active
 
 
-def update_sale(client: httpx.Client, sale: Record, changes: Record) -> None:
+def update_sale(client: httpx2.Client, sale: Record, changes: Record) -> None:
     """Reopen the sale, write what differs, and cancel it, as far as the changes ask for each."""
     if changes.get("is_cancelled") is False and sale["state"] == "cancelled":
         call(client, "sale.sale.draft", [sale["id"]])
@@ -187,13 +187,13 @@ def check_draft(sale: Record) -> None:
         raise EventRefusedError(f"The sale is no longer a draft in Tryton: its state is {sale['state']}.")
 
 
-def build_header(client: httpx.Client, billing: Record) -> Record:
+def build_header(client: httpx2.Client, billing: Record) -> Record:
     """Return a sale's party and invoice address."""
     party_id = billing["party"] or find_by_code(client, "party.party", GUEST)["id"]
     return {"party": party_id, "invoice_address": save_address(client, party_id, billing["address"])}
 
 
-def build_lines(client: httpx.Client, lines: list[Record]) -> list[Record]:
+def build_lines(client: httpx2.Client, lines: list[Record]) -> list[Record]:
     """Return a sale's lines, each in the unit of its product."""
     products = search(client, "product.product", ["id", "in", [line["product"] for line in lines]], "sale_uom")
     units = {product["id"]: product["sale_uom"] for product in products}
@@ -208,7 +208,7 @@ def build_lines(client: httpx.Client, lines: list[Record]) -> list[Record]:
     ]
 
 
-def save_address(client: httpx.Client, party_id: int, billing_address: Record | None) -> int | None:
+def save_address(client: httpx2.Client, party_id: int, billing_address: Record | None) -> int | None:
     """Give the party the order's billing address, if there is one, and return the address's id."""
     if billing_address is None:
         return None
@@ -217,7 +217,7 @@ def save_address(client: httpx.Client, party_id: int, billing_address: Record | 
     return int(found[0]["id"]) if found else create(client, "party.address", address)
 
 
-def create_invoice(client: httpx.Client, reference: str, sale_id: int, amount: str) -> int:
+def create_invoice(client: httpx2.Client, reference: str, sale_id: int, amount: str) -> int:
     """Create a draft invoice for a payment. Tryton rejects it until the sale has an address."""
     [sale] = search(client, "sale.sale", ["id", "=", sale_id], "party", "invoice_address")
     receivable = find_by_code(client, "account.account", RECEIVABLE_ACCOUNT)
@@ -228,7 +228,7 @@ def create_invoice(client: httpx.Client, reference: str, sale_id: int, amount: s
     return create(client, "account.invoice", header | invoice)
 
 
-def count_stock(client: httpx.Client, product_id: int, quantity: int) -> None:
+def count_stock(client: httpx2.Client, product_id: int, quantity: int) -> None:
     """Set the product's stock level with an inventory."""
     location = find_by_code(client, "stock.location", STORAGE_LOCATION)
     # An absolute quantity is safe to send twice, and an inventory that was left unconfirmed moves no stock.
@@ -245,25 +245,25 @@ def summarise_lines(lines: list[Record]) -> list[tuple[int, float, Decimal | Non
     ]
 
 
-def find_by_code(client: httpx.Client, model: str, code: str) -> Record:
+def find_by_code(client: httpx2.Client, model: str, code: str) -> Record:
     """Return a record that is set up in Tryton itself, or postpone the event until it exists."""
     if found := search(client, model, ["code", "=", code]):
         return found[0]
     raise PostponeEvent(30, f"Tryton has no {model} with the code {code}")
 
 
-def search(client: httpx.Client, model: str, condition: list[Any], *fields: str) -> list[Record]:
+def search(client: httpx2.Client, model: str, condition: list[Any], *fields: str) -> list[Record]:
     """Return the matching records, including archived ones."""
     arguments = [condition], 0, None, None, ["id", *fields]
     return list(call(client, f"{model}.search_read", *arguments, context={"active_test": False}))
 
 
-def create(client: httpx.Client, model: str, record: Record) -> int:
+def create(client: httpx2.Client, model: str, record: Record) -> int:
     """Create a record, and return its id. The user's preferences select the company, and with it the currency."""
     return int(call(client, f"{model}.create", [record], context=call(client, "res.user.get_preferences", True))[0])
 
 
-def call(client: httpx.Client, method: str, *arguments: Any, context: dict[str, Any] | None = None) -> Any:
+def call(client: httpx2.Client, method: str, *arguments: Any, context: dict[str, Any] | None = None) -> Any:
     """Call a model's method and return its result. Tryton reports errors with status 200."""
     request = {"id": 1, "method": f"model.{method}", "params": [*arguments, context or {}]}
     match client.post("rpc/", json=request).json():

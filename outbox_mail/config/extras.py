@@ -29,7 +29,7 @@ MODULES_BY_EXTRA: Final = {
         "typer",
     ),
     "service": ("amqp", "celery", "kombu", "redis"),
-    "http": ("httptools", "httpx"),
+    "http": ("httptools", "httpx2"),
     "kafka": ("confluent_kafka",),
     "ses": ("botocore",),
     "oauth": ("cryptography", "jwt"),

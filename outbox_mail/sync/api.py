@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 from outbox_mail.errors import EventRefusedError
 
 if TYPE_CHECKING:
-    import httpx
+    import httpx2
 
     from outbox_mail.events.destinations.api.event import ApiEvent
 
@@ -27,10 +27,10 @@ class Api(ABC):
     """The most references to pass to ``search()``."""
     event: ApiEvent
     """The event that is being delivered. It has the ``account`` and an ``idempotency_key``."""
-    client: httpx.Client
+    client: httpx2.Client
     """The destination's client, which raises an exception for any status outside 2xx."""
 
-    def __init__(self, event: ApiEvent, client: httpx.Client) -> None:
+    def __init__(self, event: ApiEvent, client: httpx2.Client) -> None:
         self.event, self.client = event, client
 
     @abstractmethod

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, Final
 from uuid import uuid4
 
-import httpx
+import httpx2
 
 from outbox_mail.constants import POSTPONED_CODE
 from outbox_mail.errors import (
@@ -64,7 +64,7 @@ _LEASE_CHECK_SECONDS: Final = 3
 _SUPERSEDED_REASON: Final = "The row's remote id changed during the attempt"
 
 
-def deliver_event(source: Source, api_class: type[Api], event: ApiEvent, client: httpx.Client) -> SyncOutcome:
+def deliver_event(source: Source, api_class: type[Api], event: ApiEvent, client: httpx2.Client) -> SyncOutcome:
     """Bring the record of the event's row in step, and return the outcome."""
     if event.delivery is None:
         raise EventRefusedError("A Sync cannot be previewed, because it stores what it has written. Use run_sync()")

@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-import httpx
+import httpx2
 
 from outbox_mail.errors import EventRefusedError, RetryLater, SessionExpiredError
 from outbox_mail.events.event import DeliveryDetails
@@ -255,13 +255,13 @@ def _describe_writes(members: Sequence[_Member], record_ids: Sequence[str | None
 
 
 def _is_rejection(error: Exception) -> bool:
-    if isinstance(error, httpx.HTTPStatusError):
+    if isinstance(error, httpx2.HTTPStatusError):
         return error.response.status_code in _REJECTION_STATUSES
     return isinstance(error, EventRefusedError)
 
 
 def _is_outage(error: Exception) -> bool:
     """Return whether no row can have caused the error. After any other, each row goes alone."""
-    if isinstance(error, httpx.HTTPStatusError):
+    if isinstance(error, httpx2.HTTPStatusError):
         return error.response.status_code in _OUTAGE_STATUSES
-    return isinstance(error, RetryLater | SessionExpiredError | httpx.ConnectError | httpx.ConnectTimeout)
+    return isinstance(error, RetryLater | SessionExpiredError | httpx2.ConnectError | httpx2.ConnectTimeout)

@@ -7,7 +7,7 @@ Each function takes the states that the attempt last saved. A row whose state an
 from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple
 
-import httpx
+import httpx2
 
 from outbox_mail.errors import EventRefusedError, PostponeEvent, RetryLater, SessionExpiredError
 from outbox_mail.sync.emission import SyncEvent, emit_separately
@@ -79,10 +79,10 @@ def correct_late_writes(source: Source, writes: Mapping[Key, Write]) -> None:
 
 def may_still_be_running(error: Exception) -> bool:
     """Return whether the API may still be processing the request that raised ``error``."""
-    if isinstance(error, httpx.HTTPStatusError):
+    if isinstance(error, httpx2.HTTPStatusError):
         return error.response.status_code in _GATEWAY_STATUSES
     is_answered = isinstance(error, EventRefusedError | PostponeEvent | RetryLater | SessionExpiredError)
-    return not (is_answered or isinstance(error, httpx.ConnectError | httpx.ConnectTimeout))
+    return not (is_answered or isinstance(error, httpx2.ConnectError | httpx2.ConnectTimeout))
 
 
 def _lock_own(store: Store, expected: Mapping[Key, SyncState]) -> dict[Key, Entry]:

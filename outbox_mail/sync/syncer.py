@@ -6,7 +6,7 @@ from contextlib import AbstractContextManager, asynccontextmanager, contextmanag
 from typing import Any, Final
 from uuid import UUID
 
-lazy import httpx
+lazy import httpx2
 
 from outbox_mail.errors import InvalidRequestError
 from outbox_mail.events.request import build_event_row
@@ -65,7 +65,7 @@ class Sync:
         )
         self._reporter = SaveReporter(self.source)
 
-    def __call__(self, event: ApiEvent, client: httpx.Client) -> object:
+    def __call__(self, event: ApiEvent, client: httpx2.Client) -> object:
         """Bring the record of the event's row in step. Workers call this, and need its result unchanged."""
         return deliver_event(self.source, self.api, event, client)
 

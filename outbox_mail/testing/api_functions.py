@@ -6,7 +6,7 @@ from typing import Any
 from urllib.parse import urlsplit
 from uuid import UUID, uuid4
 
-import httpx
+import httpx2
 
 from outbox_mail.config.module_loader import load_module
 from outbox_mail.config.toml_table import TomlKeys
@@ -33,7 +33,7 @@ def run_api_function(
     type: str,  # noqa: A002 - named after the event's attribute
     entity: tuple[str, object],
     data: Any = None,
-    responses: Iterable[httpx.Response | httpx.TransportError] = (),
+    responses: Iterable[httpx2.Response | httpx2.TransportError] = (),
     login: UserFunction | None = None,
     url: str = "https://api.example/",
     version: int = 1,
@@ -47,9 +47,9 @@ def run_api_function(
 ) -> ApiFunctionResult:
     """Deliver one event through the function as a worker's first attempt would, and return the outcome and requests.
 
-    The requests, including those of ``login``, receive the ``responses`` in order. Use ``httpx.ConnectError`` for a
-    request that never arrives, and ``httpx.ReadTimeout`` for a lost response. Raises ``AssertionError`` unless there is
-    exactly one response for each request.
+    The requests, including those of ``login``, receive the ``responses`` in order. Use ``httpx2.ConnectError`` for a
+    request that never arrives, and ``httpx2.ReadTimeout`` for a lost response. Raises ``AssertionError`` unless there
+    is exactly one response for each request.
 
     ``related_remote_ids`` maps each entity in ``after`` or ``requires``, such as ``("customer", 7)``, to its remote id.
     ``upcasts`` names the module with the upcasters, like the destination's key of that name.

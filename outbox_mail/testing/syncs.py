@@ -7,7 +7,7 @@ from typing import Final
 from urllib.parse import urlsplit
 from uuid import UUID
 
-import httpx
+import httpx2
 
 from outbox_mail.config.toml_table import TomlKeys
 from outbox_mail.errors import DeliveryError, ErrorClass, UsageError
@@ -57,7 +57,7 @@ class RowResult:
 class SyncResult:
     """What one call of ``run_sync()`` has done."""
 
-    requests: list[httpx.Request]
+    requests: list[httpx2.Request]
     """The requests in order, including those of ``login``."""
     rows: list[RowResult]
     """The rows that had an outstanding event."""
@@ -90,8 +90,8 @@ class SyncResult:
 def run_sync(
     sync: Sync,
     *,
-    responses: Iterable[httpx.Response | httpx.TransportError] = (),
-    transport: httpx.BaseTransport | Callable[[httpx.Request], httpx.Response] | None = None,
+    responses: Iterable[httpx2.Response | httpx2.TransportError] = (),
+    transport: httpx2.BaseTransport | Callable[[httpx2.Request], httpx2.Response] | None = None,
     login: UserFunction | None = None,
     url: str = "https://api.example/",
     credentials: Mapping[str, str] | None = None,
@@ -106,10 +106,10 @@ def run_sync(
 
     Args:
         sync: The ``Sync``. Its database must be PostgreSQL, and have the outbox's tables.
-        responses: One response for each request, in order. Use ``httpx.ConnectError`` for a request that never arrives,
-            and ``httpx.ReadTimeout`` for a lost response.
-        transport: Your fake API, instead of ``responses``. It is an httpx transport, or a function that takes a request
-            and returns a response. It may raise the same two errors. Any other exception fails the test.
+        responses: One response for each request, in order. Use ``httpx2.ConnectError`` for a request that never
+            arrives, and ``httpx2.ReadTimeout`` for a lost response.
+        transport: Your fake API, instead of ``responses``. It is an httpx2 transport, or a function that takes a
+            request and returns a response. It may raise the same two errors. Any other exception fails the test.
         login: The destination's ``login`` function.
         url: The destination's ``url``.
         credentials: The value of ``client.credentials``.
@@ -144,20 +144,20 @@ class _FakeApi(ResponseScript):
 
     def __init__(
         self,
-        responses: Iterable[httpx.Response | httpx.TransportError],
-        transport: httpx.BaseTransport | Callable[[httpx.Request], httpx.Response] | None,
+        responses: Iterable[httpx2.Response | httpx2.TransportError],
+        transport: httpx2.BaseTransport | Callable[[httpx2.Request], httpx2.Response] | None,
     ) -> None:
         super().__init__(responses)
         if transport is not None and self.unused:
             raise UsageError("transport", "cannot be combined with responses", "Pass only one of them")
-        self._handle = transport.handle_request if isinstance(transport, httpx.BaseTransport) else transport
+        self._handle = transport.handle_request if isinstance(transport, httpx2.BaseTransport) else transport
         self._error: BaseException | None = None
 
-    def answer(self, request: httpx.Request, _deadline: Deadline) -> HttpResponse:
+    def answer(self, request: httpx2.Request, _deadline: Deadline) -> HttpResponse:
         if self._handle is not None:
             try:
                 self.unused.append(self._handle(request))
-            except httpx.TransportError as error:
+            except httpx2.TransportError as error:
                 self.unused.append(error)
             except BaseException as error:  # noqa: BLE001 - check() raises it, and pytest.fail() is no Exception
                 self._error = self._error or error

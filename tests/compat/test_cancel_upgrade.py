@@ -12,8 +12,8 @@ import pytest
 
 from outbox_mail import cancel, enqueue, enqueue_message
 from outbox_mail.operations.migrate import migrate
-from outbox_mail.testing.deployment import Deployment
 from tests.support.commands import InProcessRunner
+from tests.support.deployment import Deployment
 from tests.support.downgrades import downgrade
 from tests.support.emails import read_statuses
 from tests.support.empty_database import empty_url

@@ -18,9 +18,9 @@ import pytest
 from outbox_mail.embedded import PostgresServer
 from outbox_mail.operations.doctor import Severity
 from outbox_mail.operations.doctor.database import check_constraints_and_indexes
-from outbox_mail.testing.deployment import Deployment
 from outbox_mail.testing.sink import Fault, FaultAction, SmtpStep
 from tests.support.console_server import run_console
+from tests.support.deployment import Deployment
 from tests.support.releases import Shell, open_shell
 
 RECEIVERS = """

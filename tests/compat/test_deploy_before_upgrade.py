@@ -16,9 +16,9 @@ from outbox_mail.outbox.signals import Signals
 from outbox_mail.runtime.periodic_jobs import PeriodicJobs
 from outbox_mail.runtime.wiring import build_attachment_stores, build_database
 from outbox_mail.settings import load_settings
-from outbox_mail.testing.deployment import Deployment
 from tests.support.api_client import run_api
 from tests.support.commands import InProcessRunner
+from tests.support.deployment import Deployment
 from tests.support.empty_database import empty_url
 from tests.support.fixtures.console import Browser
 from tests.support.logins import build_role_url

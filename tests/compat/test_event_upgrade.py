@@ -13,7 +13,7 @@ import pytest
 from outbox_mail import emit
 from outbox_mail.embedded import PostgresServer
 from outbox_mail.operations.migrate import migrate
-from outbox_mail.testing.deployment import Deployment
+from tests.support.deployment import Deployment
 from tests.support.event_receiver import Receiver
 from tests.support.fixtures.events import EventPipeline
 

@@ -15,8 +15,8 @@ from outbox_mail import Attachment, cancel, enqueue
 from outbox_mail.operations.migrate import migrate
 from outbox_mail.operations.schema.role_script import build_roles_sql
 from outbox_mail.operations.schema.version import LATEST_VERSION
-from outbox_mail.testing.deployment import Deployment
 from tests.support.commands import InProcessRunner
+from tests.support.deployment import Deployment
 from tests.support.downgrades import downgrade
 from tests.support.emails import insert_email, read_statuses
 from tests.support.releases import Shell, open_shell

@@ -15,8 +15,8 @@ import psycopg
 import pytest
 
 from outbox_mail import enqueue_many
-from outbox_mail.testing.deployment import Deployment
 from outbox_mail.testing.sink import AcceptedEmail, Fault, FaultAction, Sink, SmtpStep
+from tests.support.deployment import Deployment
 from tests.support.releases import PREVIOUS_VERSION, RELEASES, Shell, open_shell
 
 VERSIONS = [pytest.param("0.1.0", marks=pytest.mark.release), PREVIOUS_VERSION]

@@ -10,7 +10,7 @@ import psycopg
 import pytest
 
 from outbox_mail.embedded import PostgresServer
-from outbox_mail.testing.deployment import Deployment
+from tests.support.deployment import Deployment
 from tests.support.releases import open_shell, run_script
 
 MANIFEST = """sensitive = ["voucher"]

@@ -9,8 +9,8 @@ import pytest
 
 from outbox_mail import enqueue
 from outbox_mail.mail.templates.names import PLAIN
-from outbox_mail.testing.deployment import Deployment
 from tests.support.commands import InProcessRunner
+from tests.support.deployment import Deployment
 from tests.support.emails import insert_email
 
 Connection = psycopg.Connection[Any]

@@ -15,8 +15,8 @@ from outbox_mail import emit
 from outbox_mail.events import DELETED
 from outbox_mail.testing.api_functions import run_api_function
 from outbox_mail.testing.apis.server import Reply
-from outbox_mail.testing.deployment import Deployment
 from tests.support.api_destinations import server
+from tests.support.deployment import Deployment
 from tests.support.mock_apis.example_deployment import count_deliveries
 
 __all__ = ["server"]

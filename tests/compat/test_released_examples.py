@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
+from outbox_mail.dev.environment import build_libpq_environment
 from outbox_mail.embedded import PostgresServer
-from outbox_mail.testing.deployment import Deployment
-from outbox_mail.testing.dev import build_libpq_environment
-from outbox_mail.testing.fork_server import start_python
+from tests.support.deployment import Deployment
+from tests.support.fork_server import start_python
 from tests.support.mock_apis.accounting import MockAccounting
 from tests.support.mock_apis.erp import MockErp
 from tests.support.mock_apis.example_deployment import ORDER, SECRETS, count_deliveries, emit_events, redirect_to_mock

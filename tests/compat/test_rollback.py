@@ -13,8 +13,8 @@ import pytest
 from outbox_mail import enqueue_many
 from outbox_mail.operations.schema.role_script import build_roles_sql
 from outbox_mail.operations.schema.version import LATEST_VERSION
-from outbox_mail.testing.deployment import Deployment
 from tests.support.commands import InProcessRunner
+from tests.support.deployment import Deployment
 from tests.support.guides import read_section
 from tests.support.releases import PREVIOUS_VERSION, RELEASES, open_shell
 

@@ -9,7 +9,7 @@ import pytest
 
 from outbox_mail import emit, enqueue_many
 from outbox_mail.operations.schema.version import LATEST_VERSION
-from outbox_mail.testing.deployment import Deployment
+from tests.support.deployment import Deployment
 from tests.support.empty_database import empty_url
 from tests.support.guides import GUIDES
 from tests.support.releases import PREVIOUS_VERSION, RELEASES, open_shell

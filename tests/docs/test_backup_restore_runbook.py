@@ -12,7 +12,7 @@ from outbox_mail.events.fan_out import route_events
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.outbox import transitions
-from outbox_mail.testing.deployment import Deployment
+from tests.support.deployment import Deployment
 from tests.support.event_receiver import Receiver
 from tests.support.restore_runbook import RestoreRunbook
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import boto3
-import httpx
+import httpx2
 import pytest
 from moto.server import ThreadedMotoServer
 
@@ -21,9 +21,9 @@ from outbox_mail.events import PostponeEvent
 from outbox_mail.events.destinations.api.errors import describe_error
 from outbox_mail.testing.api_functions import run_api_function
 from outbox_mail.testing.apis.server import Fault, Reply
-from outbox_mail.testing.command import CommandRunner
-from outbox_mail.testing.deployment import Deployment
 from tests.support.api_destinations import build, catch_failure, server
+from tests.support.command_runner import CommandRunner
+from tests.support.deployment import Deployment
 from tests.support.guides import read_section
 from tests.support.mock_apis.erp import MockErp
 from tests.support.mock_apis.example_deployment import SECRETS, count_deliveries, emit_events, redirect_to_mock
@@ -221,7 +221,7 @@ def test_sqs_recipe_does_not_repeat_an_unanswered_request(fault, catches_everyth
 
 
 def test_read_only_lookup_lets_a_refused_write_wait() -> None:
-    responses = [httpx.Response(200, json={"id": 7}), httpx.Response(503)]
+    responses = [httpx2.Response(200, json={"id": 7}), httpx2.Response(503)]
     event = {"type": "order.placed", "entity": ("order", 42), "data": {"email": "ada@example.com"}}
 
     def search_and_order(extensions: dict[str, bool]) -> Any:
@@ -245,12 +245,12 @@ def test_locked_order_is_postponed() -> None:
 
     event = {"type": "order.cancelled", "entity": ("order", 42), "remote_id": "7001", "at_most_once": True}
 
-    locked = run_api_function(send, **event, responses=[httpx.Response(423)])
+    locked = run_api_function(send, **event, responses=[httpx2.Response(423)])
 
     assert locked.outcome == "wait"
     assert locked.error.code == "event_postponed"
     assert locked.error.retry_after_seconds == 60
-    assert run_api_function(send, **event, responses=[httpx.Response(204)]).outcome == "sent"
+    assert run_api_function(send, **event, responses=[httpx2.Response(204)]).outcome == "sent"
 
 
 @pytest.mark.parametrize(
@@ -302,7 +302,7 @@ def test_limited_merchant_does_not_hold_up_another(deployment: Deployment, proje
 @pytest.mark.parametrize(("invoices", "writes"), [([], ["/orders/7/invoices"]), ([3], [])])
 def test_order_entered_by_hand_is_invoiced_once(invoices: list[int], writes: list[str]) -> None:
     responses = [
-        httpx.Response(200, json=body) for body in (FOUND_ORDERS, OPEN_ORDER | {"invoices": invoices}, *writes)
+        httpx2.Response(200, json=body) for body in (FOUND_ORDERS, OPEN_ORDER | {"invoices": invoices}, *writes)
     ]
 
     result = run_api_function(load_function(ORDERS), type="order.paid", entity=("order", 42), responses=responses)
@@ -313,7 +313,7 @@ def test_order_entered_by_hand_is_invoiced_once(invoices: list[int], writes: lis
 
 def run_payment(send: Any, bodies: list[Any]) -> Any:
     """Deliver a payment as a replay does, to an ERP that answers with the bodies."""
-    responses = [httpx.Response(200, json=body) for body in bodies]
+    responses = [httpx2.Response(200, json=body) for body in bodies]
     return run_api_function(send, type="order.paid", entity=("order", 42), may_be_duplicate=True, responses=responses)
 
 
@@ -336,11 +336,11 @@ def test_invoice_does_not_replace_the_id_of_its_order() -> None:
     send, order = load_function(ORDERS), ("order", 42)
 
     def run(type_: str, remote_id: str | None, answer: int):
-        responses = [httpx.Response(200, json={"id": answer})]
+        responses = [httpx2.Response(200, json={"id": answer})]
         if remote_id is None:
-            responses.insert(0, httpx.Response(200, json=[]))
+            responses.insert(0, httpx2.Response(200, json=[]))
         if type_ == "order.paid":
-            responses.insert(0, httpx.Response(200, json=OPEN_ORDER))
+            responses.insert(0, httpx2.Response(200, json=OPEN_ORDER))
         return run_api_function(send, type=type_, entity=order, data={}, remote_id=remote_id, responses=responses)
 
     assert run("order.placed", None, 7).remote_id == "7"
@@ -353,7 +353,7 @@ def test_invoice_does_not_replace_the_id_of_its_order() -> None:
 def test_cancellation_of_an_order_that_was_never_created_is_not_a_dead_letter() -> None:
     send = load_function(ORDERS)
 
-    responses = [httpx.Response(200, json=[])]
+    responses = [httpx2.Response(200, json=[])]
 
     result = run_api_function(send, type="order.cancelled", entity=("order", 42), data={}, responses=responses)
 
@@ -363,7 +363,7 @@ def test_cancellation_of_an_order_that_was_never_created_is_not_a_dead_letter() 
 
 def test_correction_updates_the_order_that_the_replaced_event_created() -> None:
     send = load_function(ORDERS)
-    responses = [httpx.Response(200, json=FOUND_ORDERS), httpx.Response(204)]
+    responses = [httpx2.Response(200, json=FOUND_ORDERS), httpx2.Response(204)]
 
     result = run_api_function(
         send, type="order.changed", entity=("order", 42), data={}, may_be_duplicate=True, responses=responses
@@ -378,9 +378,9 @@ def test_correction_creates_a_rejected_order_and_updates_an_existing_one() -> No
     event = {"type": "order.changed", "entity": ("order", 42), "data": {}}
 
     created = run_api_function(
-        send, **event, responses=[httpx.Response(200, json=[]), httpx.Response(201, json={"id": 7})]
+        send, **event, responses=[httpx2.Response(200, json=[]), httpx2.Response(201, json={"id": 7})]
     )
-    updated = run_api_function(send, **event, remote_id="7", responses=[httpx.Response(204)])
+    updated = run_api_function(send, **event, remote_id="7", responses=[httpx2.Response(204)])
 
     assert created.remote_id == "7"
     assert [request.url.path for request in updated.requests] == ["/orders/7"]
@@ -388,7 +388,7 @@ def test_correction_creates_a_rejected_order_and_updates_an_existing_one() -> No
 
 @pytest.mark.parametrize(("status", "outcome"), [(422, "failed"), (400, "wait"), (404, "wait")])
 def test_only_an_explicit_rejection_fails_an_order_immediately(status: int, outcome: str) -> None:
-    responses = [httpx.Response(200, json=[]), httpx.Response(status)]
+    responses = [httpx2.Response(200, json=[]), httpx2.Response(status)]
 
     result = run_api_function(load_function(ORDERS), type="order.placed", entity=("order", 42), responses=responses)
 
@@ -528,11 +528,11 @@ def test_order_looks_up_a_customer_who_predates_the_connection() -> None:
     event = {"type": "order.placed", "entity": ("order", 42), "data": {"customer": 7}}
 
     responses = [
-        httpx.Response(200, json=[{"id": "C-2", "reference": "71"}, {"id": "C-1", "reference": "7"}]),
-        httpx.Response(201, json={"id": "SO-1"}),
+        httpx2.Response(200, json=[{"id": "C-2", "reference": "71"}, {"id": "C-1", "reference": "7"}]),
+        httpx2.Response(201, json={"id": "SO-1"}),
     ]
     found = run_api_function(send, **event, responses=responses)
-    missing = run_api_function(send, **event, responses=[httpx.Response(200, json=[])])
+    missing = run_api_function(send, **event, responses=[httpx2.Response(200, json=[])])
 
     assert found.outcome == "sent"
     assert found.requests[0].url.params["reference"] == "7"

@@ -6,7 +6,7 @@ from textwrap import dedent
 from typing import Annotated
 from uuid import UUID
 
-import httpx
+import httpx2
 import psycopg
 import pytest
 from fastapi import Header
@@ -87,8 +87,8 @@ def build_shop(database_url):
 
 def test_concurrent_requests_get_and_see_only_their_own_tenants_messages(connection, database_url):
     async def run_requests():
-        transport = httpx.ASGITransport(build_shop(build_role_url("producer", database_url)))
-        async with httpx.AsyncClient(transport=transport, base_url="http://shop.example") as client:
+        transport = httpx2.ASGITransport(build_shop(build_role_url("producer", database_url)))
+        async with httpx2.AsyncClient(transport=transport, base_url="http://shop.example") as client:
 
             async def ask_both(method, path):
                 requests = [

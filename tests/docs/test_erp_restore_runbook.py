@@ -6,8 +6,8 @@ from copy import deepcopy
 from pathlib import Path
 from unittest.mock import patch
 
-from outbox_mail.testing.command import CommandRunner
-from outbox_mail.testing.deployment import Deployment
+from tests.support.command_runner import CommandRunner
+from tests.support.deployment import Deployment
 from tests.support.mock_apis.erp import MockErp
 from tests.support.mock_apis.example_deployment import ORDER, configure_example, count_deliveries, emit_events
 from tests.support.mock_apis.server import Response

@@ -14,7 +14,7 @@ from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import sessionmaker
 
 from outbox_mail.sync import Sync
-from outbox_mail.testing.deployment import Deployment
+from tests.support.deployment import Deployment
 from tests.support.mock_apis.example_deployment import SECRETS, redirect_to_mock
 from tests.support.mock_apis.rest_erp import INCOMPLETE_NAME
 from tests.support.sync_guide import (

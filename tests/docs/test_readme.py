@@ -6,7 +6,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-import httpx
+import httpx2
 import psycopg
 import pytest
 from sqlalchemy import create_engine
@@ -95,12 +95,12 @@ def test_sync_example_creates_the_customer_before_its_order(root: Path, database
     exec(read_snippet(root, "api", "keep-an-erp-in-step") + example, names)
     records = {"/customers": [], "/orders": []}
 
-    def answer(request: httpx.Request) -> httpx.Response:
+    def answer(request: httpx2.Request) -> httpx2.Response:
         path = request.url.path
         if request.method == "POST":
             records[path].append({"id": f"{path[1]}1", **json.loads(request.content)})
-            return httpx.Response(201, json=records[path][-1])
-        return httpx.Response(200, json=records["/customers"][0] if path == "/customers/c1" else records[path])
+            return httpx2.Response(201, json=records[path][-1])
+        return httpx2.Response(200, json=records["/customers"][0] if path == "/customers/c1" else records[path])
 
     with names["Session"].begin() as session:
         session.add_all([SyncedOrder(id=41, customer_id=7, status="placed"), SyncedCustomer(id=7, name="Ada")])

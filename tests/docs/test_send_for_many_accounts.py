@@ -8,7 +8,7 @@ from functools import partial
 from types import ModuleType, SimpleNamespace
 from urllib.parse import parse_qs
 
-import httpx
+import httpx2
 import pytest
 
 from outbox_mail import (
@@ -193,9 +193,9 @@ def test_revoked_grant_holds_the_account_until_the_tenant_reconnects(connection,
         ("access_denied", AccountUnavailableError),
         ("admin_policy_enforced", AccountUnavailableError),
         ("unauthorized_client 7000112", AccountUnavailableError),
-        ("invalid_client", httpx.HTTPStatusError),
-        ("unauthorized_client 700016", httpx.HTTPStatusError),
-        ("temporarily_unavailable", httpx.HTTPStatusError),
+        ("invalid_client", httpx2.HTTPStatusError),
+        ("unauthorized_client 700016", httpx2.HTTPStatusError),
+        ("temporarily_unavailable", httpx2.HTTPStatusError),
     ],
 )
 def test_only_an_oauth_error_that_the_tenant_must_fix_holds_the_account(monkeypatch, error, exception):

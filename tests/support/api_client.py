@@ -13,8 +13,8 @@ from urllib.parse import urlsplit
 import jsonschema_rs
 
 from outbox_mail.api.openapi import build_openapi_document
-from outbox_mail.testing.command import CommandRunner
-from outbox_mail.testing.fork_server import start_python
+from tests.support.command_runner import CommandRunner
+from tests.support.fork_server import start_python
 
 
 class ApiResponse(NamedTuple):

@@ -2,12 +2,12 @@
 
 import time
 
-import httpx
+import httpx2
 
 from outbox_mail.events import ApiEvent, PostponeEvent, RetryLater
 
 
-def send(event: ApiEvent, client: httpx.Client) -> str:
+def send(event: ApiEvent, client: httpx2.Client) -> str:
     if event.type == "order.broken":
         raise ValueError("no tax code for Atlantis")
     if event.type == "order.throttled" and not event.may_be_duplicate:

@@ -18,8 +18,8 @@ from outbox_mail.outbox.signals import Signals
 from outbox_mail.settings import Settings
 from outbox_mail.telemetry.json_formatter import JsonFormatter
 from outbox_mail.telemetry.log_signals import SignalLogger
-from outbox_mail.testing.command import CommandRunner
 from tests.support.api_client import ApiClient, ApiResponse
+from tests.support.command_runner import CommandRunner
 
 
 class ThreadedApiClient(ApiClient):

@@ -23,7 +23,7 @@ from outbox_mail.events.types import _declared as declared_event_types
 from outbox_mail.events.upcast import _steps as upcast_steps
 from outbox_mail.mail.secrets import keys
 from outbox_mail.mail.templates.jinja import hook
-from outbox_mail.testing.command import COMMAND, CommandResult, CommandRunner
+from tests.support.command_runner import COMMAND, CommandResult, CommandRunner
 
 # These caches assume that settings and files stay the same for the life of a process.
 _PROCESS_CACHES: Final = (

@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import NamedTuple
 from urllib.parse import urlsplit
 
-from outbox_mail.testing.command import CommandRunner
-from outbox_mail.testing.fork_server import start_python
+from tests.support.command_runner import CommandRunner
+from tests.support.fork_server import start_python
 
 PROXY_USERS_FILE = """
 [proxy]

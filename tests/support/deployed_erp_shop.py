@@ -7,7 +7,7 @@ import psycopg
 import pytest
 
 from outbox_mail.sync import Sync
-from outbox_mail.testing.deployment import Deployment
+from tests.support.deployment import Deployment
 from tests.support.erp_shop import KINDS, Erp, ErpShop, format_destination
 from tests.support.mock_apis.rest_erp import MockRestErp
 

@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from urllib.request import urlopen
 
-from outbox_mail.testing.command import COMMAND, CommandRunner
 from outbox_mail.testing.waiting import wait_until
+from tests.support.command_runner import COMMAND, CommandRunner
 
 FREE_PORTS = ("--viewer-port=0", "--console-port=0")
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import psycopg
 
-from outbox_mail.testing.deployment import Deployment
+from tests.support.deployment import Deployment
 from tests.support.logins import build_role_url
 
 

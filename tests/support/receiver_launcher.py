@@ -12,7 +12,7 @@ from typing import Any
 FRAMEWORK, PORT, DIES_AT = sys.argv[1], int(sys.argv[2]), int(sys.argv[3])
 
 # Optional dependencies. A None entry in sys.modules makes the import fail.
-SERVICE = "celery kombu redis lxml msgspec psycopg_pool pydantic_settings prometheus_client httpcore"
+SERVICE = "celery kombu redis lxml msgspec psycopg_pool pydantic_settings prometheus_client httpcore2"
 sys.modules.update(dict.fromkeys(SERVICE.split()))  # type: ignore[arg-type]
 
 

@@ -8,8 +8,8 @@ from pathlib import Path
 
 from outbox_mail.embedded import PostgresServer
 from outbox_mail.embedded.binaries import find_postgres
-from outbox_mail.testing.command import CommandResult, CommandRunner
-from outbox_mail.testing.deployment import Deployment
+from tests.support.command_runner import CommandResult, CommandRunner
+from tests.support.deployment import Deployment
 from tests.support.logins import build_role_url
 
 _DOCS = Path(__file__).parents[2] / "docs/operations"

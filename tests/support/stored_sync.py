@@ -26,7 +26,7 @@ from outbox_mail.outbox.signals import Signals
 from outbox_mail.runtime.wiring import build_database, build_event_delivery
 from outbox_mail.settings import Settings
 from outbox_mail.sync import Api, Kind, Ref, Sync
-from outbox_mail.testing.command import CommandResult
+from tests.support.command_runner import CommandResult
 from tests.support.commands import InProcessRunner
 from tests.support.handles import driver_url
 from tests.support.logins import build_role_url

@@ -9,7 +9,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-import httpx
+import httpx2
 import pytest
 
 from outbox_mail.testing.syncs import SyncResult, run_sync
@@ -73,14 +73,14 @@ class GuideErp(MockRestErp):
     def handle(self, request: Request) -> Response:
         return super().handle(replace(request, path=request.path.replace("/payments", "/invoices")))
 
-    def answer(self, request: httpx.Request) -> httpx.Response:
+    def answer(self, request: httpx2.Request) -> httpx2.Response:
         """Answer a request without the network."""
         headers = Message()
         for name, value in request.headers.items():
             headers[name] = value
         fields = request.url.params.multi_items()
         response = self.handle(Request(request.method, request.url.path, fields, headers, request.content))
-        return httpx.Response(response.status, json=response.body, headers=response.headers)
+        return httpx2.Response(response.status, json=response.body, headers=response.headers)
 
     def run(self, sync: Any, **options: Any) -> SyncResult:
         """Deliver the Sync's events to this ERP."""

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from outbox_mail import EventStatus, get_event_statuses
-from outbox_mail.testing.deployment import Deployment
+from tests.support.deployment import Deployment
 from tests.support.mock_apis.example_deployment import SECRETS, redirect_to_mock
 from tests.support.mock_apis.rest_erp import MockRestErp
 

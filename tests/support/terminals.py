@@ -7,8 +7,8 @@ import termios
 from contextlib import suppress
 from pathlib import Path
 
-from outbox_mail.testing.command import COMMAND, CommandRunner
-from outbox_mail.testing.fork_server import start_python
+from tests.support.command_runner import COMMAND, CommandRunner
+from tests.support.fork_server import start_python
 
 
 def run_in_terminal(

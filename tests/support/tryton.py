@@ -14,7 +14,7 @@ from pathlib import Path
 from socketserver import StreamRequestHandler, ThreadingTCPServer
 from typing import Any
 
-import httpx
+import httpx2
 
 from examples.api_destinations.tryton import GUEST, RECEIVABLE_ACCOUNT, REVENUE_ACCOUNT, call
 from outbox_mail.embedded.ports import LOOPBACK, pick_free_port
@@ -70,7 +70,7 @@ class Tryton:
     def call(self, method: str, *arguments: Any) -> Any:
         """Call a model's method as the administrator."""
         url = f"http://{LOOPBACK}:{self.port}/erp/"
-        with httpx.Client(base_url=url, auth=("admin", PASSWORD), timeout=_TIMEOUT_SECONDS, trust_env=False) as client:
+        with httpx2.Client(base_url=url, auth=("admin", PASSWORD), timeout=_TIMEOUT_SECONDS, trust_env=False) as client:
             return call(client, method, *arguments)
 
     def create_master_data(self) -> None:

@@ -15,10 +15,10 @@ from typing import Final
 import pytest
 
 from outbox_mail.settings import ENV_PREFIX
-from outbox_mail.testing.command import COMMAND
-from outbox_mail.testing.fork_server import start_python
 from outbox_mail.testing.waiting import wait_until
+from tests.support.command_runner import COMMAND
 from tests.support.dev_process import FREE_PORTS
+from tests.support.fork_server import start_python
 
 _STEP: Final = re.compile(
     r"^(?:`(?P<file>[\w./]+)`\n\n)?```(?P<kind>\w+)\n(?P<text>.*?)^```$", re.DOTALL | re.MULTILINE

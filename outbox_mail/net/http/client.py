@@ -1,7 +1,7 @@
 """An HTTP client with a total deadline per request and keep-alive connections shared between threads.
 
-httpx and urllib3 have only a timeout for each operation. The client uses HTTP/1.1, because losing one HTTP/2 connection
-would leave the outcomes of many requests unknown.
+httpx2 and urllib3 have only a timeout for each operation. The client uses HTTP/1.1, because losing one HTTP/2
+connection would leave the outcomes of many requests unknown.
 """
 
 import os

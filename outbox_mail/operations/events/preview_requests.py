@@ -7,7 +7,7 @@ from json import loads
 from typing import Any, Final, cast
 from uuid import UUID
 
-import httpx
+import httpx2
 from psycopg import Connection
 
 from outbox_mail.errors import RefusedError, UsageError
@@ -87,16 +87,16 @@ def fetch_outgoing_event(connection: Connection[Any], id_: UUID, destination: st
     )
 
 
-def parse_response(text: str) -> httpx.Response:
+def parse_response(text: str) -> httpx2.Response:
     """Parse ``STATUS [BODY]``, or a JSON object with the keys ``status``, ``headers`` and ``json``."""
     try:
         match = re.fullmatch(r"([2-5][0-9]{2})(?:\s+(.*))?", text.strip(), re.DOTALL)
         if match:
-            return httpx.Response(int(match[1]), content=match[2] or "")
+            return httpx2.Response(int(match[1]), content=match[2] or "")
         fields = loads(text)
         status = fields.get("status", 200)
         if fields.keys() <= {"status", "headers", "json"} and status in range(200, 600):
-            return httpx.Response(int(status), headers=fields.get("headers"), json=fields.get("json"))
+            return httpx2.Response(int(status), headers=fields.get("headers"), json=fields.get("json"))
     except ValueError, TypeError, AttributeError, RecursionError:
         pass
     raise UsageError(
@@ -107,7 +107,7 @@ def parse_response(text: str) -> httpx.Response:
 
 
 def preview_requests(
-    destination: Destination, event: OutgoingEvent, responses: Sequence[httpx.Response]
+    destination: Destination, event: OutgoingEvent, responses: Sequence[httpx2.Response]
 ) -> RequestPreview:
     """Call the destination's function with a client that sends nothing. The login and OAuth are skipped.
 
@@ -127,7 +127,7 @@ def preview_requests(
             f"{event.destination} cannot be previewed, because its Sync stores what it has written",
             "Test it with run_sync() from outbox_mail.testing.syncs",
         )
-    scripted = list(responses) + [httpx.Response(200, json={})] * MAX_DEFAULT_RESPONSES
+    scripted = list(responses) + [httpx2.Response(200, json={})] * MAX_DEFAULT_RESPONSES
     script = ResponseScript(scripted)
     config = api.session.config
     if config.tokens:
@@ -154,7 +154,7 @@ def preview_requests(
     return RequestPreview(requests, result.outcome, result.remote_id, error_code, error_message)
 
 
-def _mask_request(request: httpx.Request, status: int | None, redact: Callable[[str], str]) -> PreviewedRequest:
+def _mask_request(request: httpx2.Request, status: int | None, redact: Callable[[str], str]) -> PreviewedRequest:
     headers = {}
     for raw_name, _ in request.headers.raw:
         name = raw_name.decode("latin-1")

@@ -3,10 +3,10 @@
 import os
 from pathlib import Path
 
+from outbox_mail.dev.environment import build_libpq_environment
 from outbox_mail.embedded import PostgresServer
-from outbox_mail.testing.dev import build_libpq_environment
-from outbox_mail.testing.fork_server import start_python
 from tests.docs.examples.example_loader import get_example_folder
+from tests.support.fork_server import start_python
 
 
 def test_django_example_passes_its_tests(postgres: PostgresServer, tmp_path: Path) -> None:

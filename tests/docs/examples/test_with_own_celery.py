@@ -5,9 +5,9 @@ from pathlib import Path
 
 from celery import Celery
 
-from outbox_mail.testing.deployment import Deployment
-from outbox_mail.testing.fork_server import start_python
 from tests.docs.examples.example_loader import get_example_folder, load_example_tests
+from tests.support.deployment import Deployment
+from tests.support.fork_server import start_python
 
 EXAMPLE = get_example_folder(__file__)
 globals().update(load_example_tests(EXAMPLE))

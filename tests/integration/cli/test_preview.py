@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 from psycopg.types.json import Jsonb
 
-from outbox_mail.testing.command import CommandResult
 from outbox_mail.testing.sink import Sink
+from tests.support.command_runner import CommandResult
 from tests.support.commands import InProcessRunner
 from tests.support.emails import insert_email
 

@@ -16,7 +16,7 @@ from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.storage import snapshots
 from outbox_mail.outbox import transitions
 from outbox_mail.outbox.records import ProviderAcceptance
-from outbox_mail.testing.command import CommandResult
+from tests.support.command_runner import CommandResult
 from tests.support.commands import InProcessRunner
 from tests.support.leases import claim_message
 

@@ -7,7 +7,7 @@ import psycopg
 import pytest
 
 from outbox_mail import emit
-from outbox_mail.testing.command import CommandResult
+from tests.support.command_runner import CommandResult
 from tests.support.commands import InProcessRunner
 from tests.support.emails import insert_email
 from tests.support.failed_events import insert_failed_order_event

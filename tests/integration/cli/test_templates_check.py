@@ -10,7 +10,7 @@ from outbox_mail.mail.templates.storage.sources import EMPTY_SOURCE
 from outbox_mail.operations.doctor.finding import Severity
 from outbox_mail.operations.doctor.templates import check_templates
 from outbox_mail.settings import Settings
-from outbox_mail.testing.command import CommandResult
+from tests.support.command_runner import CommandResult
 from tests.support.commands import InProcessRunner
 from tests.support.sample_templates import GOOD
 

@@ -8,7 +8,7 @@ import pytest
 from outbox_mail.operations.doctor.finding import CheckResult, Severity
 from outbox_mail.operations.doctor.templates import check_templates
 from outbox_mail.settings import load_settings
-from outbox_mail.testing.command import CommandResult
+from tests.support.command_runner import CommandResult
 from tests.support.commands import InProcessRunner
 from tests.support.sample_templates import GOOD
 

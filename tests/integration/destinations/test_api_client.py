@@ -1,4 +1,4 @@
-"""A function's client sends and returns what a plain httpx client does, except for the documented safeguards."""
+"""A function's client sends and returns what a plain httpx2 client does, except for the documented safeguards."""
 
 import gzip
 import io
@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 import h11
-import httpx
+import httpx2
 import pytest
 
 from outbox_mail.errors import ProviderError
@@ -83,7 +83,7 @@ def server() -> Iterator[Recorder]:
         recorder.shutdown()
 
 
-Call = Callable[[httpx.Client], httpx.Response]
+Call = Callable[[httpx2.Client], httpx2.Response]
 
 
 def request(method: str, url: str = "orders", **options: Any) -> Call:
@@ -98,12 +98,12 @@ def post(**options: Any) -> Call:
     return request("POST", **options)
 
 
-def get_twice(client: httpx.Client) -> httpx.Response:
+def get_twice(client: httpx2.Client) -> httpx2.Response:
     client.get("login")
     return client.get("orders")
 
 
-def read_stream(client: httpx.Client) -> httpx.Response:
+def read_stream(client: httpx2.Client) -> httpx2.Response:
     with client.stream("GET", "orders") as response:
         response.read()
     return response
@@ -118,7 +118,7 @@ class Case:
     settings: dict[str, Any] = field(default_factory=dict)
     """The attributes that a login function sets on the client."""
     differences: dict[str, Any] = field(default_factory=dict)
-    """Our value for each observation that differs from httpx. None means that we have no such observation."""
+    """Our value for each observation that differs from httpx2. None means that we have no such observation."""
 
     def build_url(self, server: Recorder) -> str:
         return f"http://{self.host}:{server.server_address[1]}{self.path}"
@@ -162,7 +162,7 @@ IDENTICAL = {
     "accepted codings": Case(get(headers={"Accept-Encoding": "gzip;q=1.0, identity; q=0.5"})),
     "basic auth": Case(settings={"auth": ("shop", "şifre")}),
     "digest auth": Case(
-        lambda client: client.post("orders", content=b"x", auth=httpx.DigestAuth("shop", "password")),
+        lambda client: client.post("orders", content=b"x", auth=httpx2.DigestAuth("shop", "password")),
         [reply(b"", 'WWW-Authenticate: Digest realm="r", nonce="n"', status="401 Unauthorized"), reply()],
     ),
     "json": Case(post(json={"name": "Zoë", "lines": [1.5, None]})),
@@ -283,13 +283,13 @@ SAFEGUARDS = {
 }
 
 
-def observe(case: Case, client: httpx.Client, server: Recorder) -> dict[str, Any]:
+def observe(case: Case, client: httpx2.Client, server: Recorder) -> dict[str, Any]:
     """Make the call, and return what the server received and what the caller got back."""
     server.replies, server.requests = list(case.replies), []
     seen: dict[str, Any] = {}
     try:
         response = case.call(client)
-    except (httpx.HTTPError, ProviderError) as error:
+    except (httpx2.HTTPError, ProviderError) as error:
         seen["result"] = error.code if isinstance(error, ProviderError) else type(error).__name__
     else:
         seen["result"] = response.content
@@ -309,7 +309,7 @@ def observe(case: Case, client: httpx.Client, server: Recorder) -> dict[str, Any
 def observe_function(case: Case, build: Callable[..., Any], server: Recorder) -> dict[str, Any]:
     seen: dict[str, Any] = {}
 
-    def login(client: httpx.Client) -> None:
+    def login(client: httpx2.Client) -> None:
         for name, value in case.settings.items():
             setattr(client, name, value)
 
@@ -318,10 +318,10 @@ def observe_function(case: Case, build: Callable[..., Any], server: Recorder) ->
 
 
 def find_differences(case: Case, build: Callable[..., Any], server: Recorder) -> dict[str, Any]:
-    # httpx's own Accept-Encoding depends on which packages are installed.
+    # httpx2's own Accept-Encoding depends on which packages are installed.
     headers = {"User-Agent": get_user_agent(), "Accept-Encoding": "gzip, deflate"}
     options = {"headers": headers, "trust_env": False, "verify": False, "timeout": 30.0}
-    with httpx.Client(base_url=case.build_url(server), **options, **case.settings) as client:
+    with httpx2.Client(base_url=case.build_url(server), **options, **case.settings) as client:
         plain = observe(case, client, server)
     ours = observe_function(case, build, server)
     names = ours.keys() | plain.keys()

@@ -7,7 +7,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from uuid import UUID
 
-import httpx
+import httpx2
 import pytest
 
 from outbox_mail.errors import ConfigurationError, ErrorClass, FailureScope, HeldError
@@ -43,7 +43,7 @@ def test_replacing_a_remote_id_logs_a_warning(stored, returned, logged, build, c
 
 def test_function_makes_several_requests_and_returns_the_remote_id(build, server) -> None:
     def send(event, client):
-        assert isinstance(client, httpx.Client)
+        assert isinstance(client, httpx2.Client)
         assert event.may_be_duplicate is True
         assert event.remote_id == "SO-0"
         assert 0 < event.remaining_seconds <= 60
@@ -93,7 +93,7 @@ def test_unchecked_error_status_is_never_a_success(status, error_class, reach, b
 def test_function_can_accept_a_status_or_follow_a_redirect(build, server) -> None:
     def send(event, client):
         assert client.get("orders/1", extensions={"accept_statuses": [404]}).status_code == 404
-        with pytest.raises(httpx.HTTPStatusError) as caught:
+        with pytest.raises(httpx2.HTTPStatusError) as caught:
             client.post("orders")
         assert caught.value.response.json() == {"duplicate": True}
         return client.get("old", follow_redirects=True).json()["id"]
@@ -159,7 +159,7 @@ def test_login_cannot_postpone_an_event(build) -> None:
 def test_return_values(build) -> None:
     for value, stored in [(None, None), (0, "0"), ("Ş-1", "Ş-1"), (UUID(int=1), str(UUID(int=1)))]:
         assert deliver(build(lambda *_, value=value: value)).remote_id == stored
-    for value in [False, True, "", "x" * 256, "a\0b", {"id": 1}, 1.5, 10**5000, httpx.Response(200)]:
+    for value in [False, True, "", "x" * 256, "a\0b", {"id": 1}, 1.5, 10**5000, httpx2.Response(200)]:
         error = catch_failure(build(lambda *_, value=value: value))
         assert error.code == "invalid_remote_id"
         assert error.error_class == ErrorClass.PERMANENT
@@ -231,7 +231,7 @@ def test_at_most_once_with_a_lost_response_a_read_only_post_and_an_sdk(build, se
     def retry_after_lost_response(event, client):
         try:
             client.post("orders")
-        except httpx.TransportError:
+        except httpx2.TransportError:
             raise RetryLater(1) from None
 
     def search(event, client):
@@ -268,7 +268,7 @@ def test_endless_response_is_an_error(build, server) -> None:
 
 def test_request_timeout_leaves_time_for_a_lookup(build, server) -> None:
     def send(event, client):
-        with pytest.raises(httpx.TimeoutException):
+        with pytest.raises(httpx2.TimeoutException):
             client.post("orders", timeout=0.2)
         server.always = None
         return client.get("orders").json()["id"]
@@ -348,5 +348,5 @@ def test_only_loopback_urls_are_local(keys, is_local) -> None:
 
 
 def test_public_names_do_not_import_httpx() -> None:
-    code = "import sys; from outbox_mail.events import ApiEvent, RetryLater; assert 'httpx' not in sys.modules"
+    code = "import sys; from outbox_mail.events import ApiEvent, RetryLater; assert 'httpx2' not in sys.modules"
     subprocess.run([sys.executable, "-c", code], check=True)

@@ -1,6 +1,6 @@
 """An API destination does not repeat a write that may have taken effect."""
 
-import httpx
+import httpx2
 import pytest
 
 from outbox_mail.errors import ErrorClass
@@ -33,7 +33,7 @@ def test_function_can_wait_only_after_a_write_that_was_refused(signal, status: i
         client.post("orders", extensions={"accept_statuses": [status]})
         raise signal()
 
-    responses = [httpx.Response(status)]
+    responses = [httpx2.Response(status)]
     assert run_api_function(send, **ORDER, responses=responses, at_most_once=True).outcome == outcome
     assert run_api_function(send, **ORDER, responses=responses).outcome == "wait"
 
@@ -43,7 +43,7 @@ def test_destination_still_pauses_after_an_unknown_outcome() -> None:
         client.post("orders")
         raise RetryLater(30)
 
-    result = run_api_function(send, **ORDER, responses=[httpx.Response(200)], at_most_once=True)
+    result = run_api_function(send, **ORDER, responses=[httpx2.Response(200)], at_most_once=True)
     assert result.outcome == "failed"
     assert result.error.pause_seconds == 30
 
@@ -52,13 +52,13 @@ def test_destination_still_pauses_after_an_unknown_outcome() -> None:
 @pytest.mark.parametrize("is_reachable", [True, False])
 def test_sdk_can_wait_only_if_no_response_was_lost(signal, is_reachable: bool, build, server) -> None:
     def refuse(request):
-        raise httpx.ConnectTimeout("timed out") from TimeoutError()
+        raise httpx2.ConnectTimeout("timed out") from TimeoutError()
 
     def send(event, client):
-        with httpx.Client(transport=None if is_reachable else httpx.MockTransport(refuse), trust_env=False) as sdk:
+        with httpx2.Client(transport=None if is_reachable else httpx2.MockTransport(refuse), trust_env=False) as sdk:
             try:
-                sdk.post(server.url, timeout=httpx.Timeout(60, read=0.05))
-            except httpx.TransportError:
+                sdk.post(server.url, timeout=httpx2.Timeout(60, read=0.05))
+            except httpx2.TransportError:
                 raise signal() from None
 
     destination = build(send, url=None, allow=None)
@@ -74,7 +74,7 @@ def test_login_does_not_repeat_a_write_that_was_redirected(at_most_once: bool, o
         client.post("orders", follow_redirects=True)
 
     logins = []
-    responses = [httpx.Response(303, headers={"Location": "/orders/1"}), httpx.Response(401)]
+    responses = [httpx2.Response(303, headers={"Location": "/orders/1"}), httpx2.Response(401)]
     result = run_api_function(send, **ORDER, login=logins.append, responses=responses, at_most_once=at_most_once)
 
     assert [request.method for request in result.requests] == ["POST", "GET"]
@@ -85,12 +85,12 @@ def test_login_does_not_repeat_a_write_that_was_redirected(at_most_once: bool, o
 @pytest.mark.parametrize(
     ("answer", "is_unanswered"),
     [
-        *((httpx.Response(status), True) for status in (408, 502, 503, 504, 524)),
-        *((httpx.Response(status), False) for status in (409, 429, 500, 521)),
-        (httpx.Response(503, headers={"Retry-After": "0"}), False),
-        (httpx.Response(408, headers={"Retry-After": "1"}), True),
-        (httpx.ReadTimeout("lost"), True),
-        (httpx.ConnectError("refused"), False),
+        *((httpx2.Response(status), True) for status in (408, 502, 503, 504, 524)),
+        *((httpx2.Response(status), False) for status in (409, 429, 500, 521)),
+        (httpx2.Response(503, headers={"Retry-After": "0"}), False),
+        (httpx2.Response(408, headers={"Retry-After": "1"}), True),
+        (httpx2.ReadTimeout("lost"), True),
+        (httpx2.ConnectError("refused"), False),
     ],
     ids=repr,
 )
@@ -117,7 +117,7 @@ def test_login_does_not_repeat_an_unanswered_write() -> None:
         client.post("orders", extensions={"accept_statuses": [504]})
         raise SessionExpiredError
 
-    result = run_api_function(send, **ORDER, login=lambda _: None, responses=[httpx.Response(504)])
+    result = run_api_function(send, **ORDER, login=lambda _: None, responses=[httpx2.Response(504)])
     assert len(result.requests) == 1
     assert result.error.may_still_be_running
 
@@ -143,7 +143,7 @@ def test_error_after_an_answered_write_is_not_attributed_to_an_sdk(status: int) 
         client.post("orders", extensions={"accept_statuses": [409]})
         raise KeyError("id")
 
-    assert not run_api_function(send, **ORDER, responses=[httpx.Response(status)]).error.may_still_be_running
+    assert not run_api_function(send, **ORDER, responses=[httpx2.Response(status)]).error.may_still_be_running
 
 
 @each_signal
@@ -159,6 +159,6 @@ def test_timeout_behind_a_signal_is_a_lost_response(signal, keys, build) -> None
 
 def test_sdk_that_is_used_beside_the_client_may_still_be_running() -> None:
     def send(event, client):
-        raise httpx.ReadTimeout("timed out")
+        raise httpx2.ReadTimeout("timed out")
 
     assert run_api_function(send, **ORDER).error.may_still_be_running

@@ -5,7 +5,7 @@ import time
 from contextlib import suppress
 from types import SimpleNamespace
 
-import httpx
+import httpx2
 import pytest
 
 from outbox_mail.config.toml_table import TomlKeys
@@ -32,7 +32,7 @@ def test_only_a_403_that_outlasts_its_pause_ends_the_session(monkeypatch, header
 
     table = {"url": "https://erp.example/"}
     statuses = [each for status in statuses_by_second.values() for each in (200, status)]
-    script = ResponseScript(httpx.Response(status, headers=headers) for status in statuses)
+    script = ResponseScript(httpx2.Response(status, headers=headers) for status in statuses)
     config = read_http_config(TomlKeys(table, {}), table, {})
     session = api_session.ApiSession("erp", config, log_in, sender=script.answer)
     deadline, started_at = Deadline.after(600), time.monotonic()
@@ -41,7 +41,7 @@ def test_only_a_403_that_outlasts_its_pause_ends_the_session(monkeypatch, header
         monkeypatch.setattr(api_session, "time", SimpleNamespace(monotonic=lambda at=started_at + second: at))
         with (
             session.open_client(session.create_transport(deadline), deadline) as client,
-            suppress(httpx.HTTPStatusError),
+            suppress(httpx2.HTTPStatusError),
         ):
             client.post("search")
             client.post("orders")

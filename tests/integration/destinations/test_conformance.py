@@ -10,7 +10,7 @@ from datetime import datetime
 from types import ModuleType
 from typing import Any
 
-import httpx
+import httpx2
 import psycopg
 import pytest
 
@@ -119,7 +119,7 @@ class DocumentReceiver(Receiver):
         return Reply(201, {"id": len(self.events)})
 
 
-def post_document(event: ApiEvent, client: httpx.Client) -> int:
+def post_document(event: ApiEvent, client: httpx2.Client) -> int:
     body = {name: value for name, value in asdict(event).items() if name in Event.__slots__}
     return client.post("documents", content=json.dumps(body, default=str)).json()["id"]
 

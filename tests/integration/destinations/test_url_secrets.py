@@ -4,7 +4,7 @@ import logging
 import re
 from urllib.parse import quote, quote_plus, unquote
 
-import httpx
+import httpx2
 import pytest
 
 from outbox_mail.events import EventRefusedError
@@ -75,7 +75,7 @@ def test_credentials_in_a_request_url_are_masked(userinfo, build, server) -> Non
     def send(event, client):
         try:
             client.get(client.base_url.copy_with(userinfo=userinfo))
-        except httpx.HTTPStatusError as error:
+        except httpx2.HTTPStatusError as error:
             raise EventRefusedError(str(error)) from None
 
     server.next(Reply(400))

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from outbox_mail.testing.deployment import Deployment
+from tests.support.deployment import Deployment
 
 # The delays before retries and polls stay short, because no test needs a step to finish within one of them.
 _LONG_TIMEOUTS = {

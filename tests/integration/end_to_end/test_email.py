@@ -6,7 +6,7 @@ import psycopg
 import pytest
 
 from outbox_mail import enqueue, enqueue_many
-from outbox_mail.testing.deployment import Deployment
+from tests.support.deployment import Deployment
 
 pytestmark = pytest.mark.quick
 

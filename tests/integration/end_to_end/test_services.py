@@ -4,7 +4,7 @@ import signal
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
-import httpx
+import httpx2
 import psycopg
 import pytest
 
@@ -13,7 +13,7 @@ from outbox_mail.embedded import ports
 from outbox_mail.operations.doctor import Severity, broker_checks
 from outbox_mail.operations.status.processes import list_processes, read_process_health
 from outbox_mail.settings import load_settings
-from outbox_mail.testing.deployment import Deployment
+from tests.support.deployment import Deployment
 from tests.support.sink_gate import SinkGate
 
 pytestmark = pytest.mark.quick
@@ -25,8 +25,8 @@ REQUEST: Any = {"to": "a@example.com", "template": "HELLO", "parameters": {"name
 def query_flower(port: int, path: str) -> dict[str, Any]:
     """Return a response of Flower's API, or an empty dictionary while Flower is starting."""
     try:
-        response = httpx.get(f"http://127.0.0.1:{port}/api/{path}", timeout=60, trust_env=False)
-    except httpx.ConnectError:
+        response = httpx2.get(f"http://127.0.0.1:{port}/api/{path}", timeout=60, trust_env=False)
+    except httpx2.ConnectError:
         return {}
     return dict(response.raise_for_status().json())
 

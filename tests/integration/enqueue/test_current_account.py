@@ -3,7 +3,7 @@
 import asyncio
 from email.message import EmailMessage
 
-import httpx
+import httpx2
 import psycopg
 import pytest
 import sqlalchemy as sa
@@ -182,7 +182,7 @@ def test_run_api_function_passes_the_account_as_a_worker_does(account, expected)
         seen.append(event.account)
         client.get("orders")
 
-    responses = [httpx.Response(200)]
+    responses = [httpx2.Response(200)]
     run_api_function(
         deliver, type="order.paid", entity=("order", 1), account=account, login=log_in, responses=responses
     )

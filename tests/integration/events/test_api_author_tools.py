@@ -1,6 +1,6 @@
 """``outbox-mail events preview`` and ``run_api_function()`` run a destination's function without sending anything."""
 
-import httpx
+import httpx2
 import pytest
 
 from outbox_mail import emit
@@ -131,15 +131,15 @@ def create(event, client):
 @pytest.mark.parametrize(
     ("response", "at_most_once", "outcome"),
     [
-        (httpx.Response(201, json={"id": 7}), False, "sent"),
-        (httpx.Response(422), False, "failed"),
-        (httpx.Response(400), False, "wait"),
-        (httpx.Response(404), False, "wait"),
-        (httpx.Response(412), False, "retry"),
-        (httpx.Response(429), False, "wait"),
-        (httpx.ConnectError("down"), True, "wait"),
-        (httpx.ReadTimeout("lost"), False, "retry"),
-        (httpx.ReadTimeout("lost"), True, "failed"),
+        (httpx2.Response(201, json={"id": 7}), False, "sent"),
+        (httpx2.Response(422), False, "failed"),
+        (httpx2.Response(400), False, "wait"),
+        (httpx2.Response(404), False, "wait"),
+        (httpx2.Response(412), False, "retry"),
+        (httpx2.Response(429), False, "wait"),
+        (httpx2.ConnectError("down"), True, "wait"),
+        (httpx2.ReadTimeout("lost"), False, "retry"),
+        (httpx2.ReadTimeout("lost"), True, "failed"),
     ],
 )
 def test_scripted_responses_determine_the_outcome(response, at_most_once, outcome, outbox_run_api_function) -> None:
@@ -153,8 +153,10 @@ def test_scripted_login_is_renewed() -> None:
     def login(client):
         client.headers["X-Token"] = client.get("login").text
 
-    responses = [httpx.Response(200, text="a"), httpx.Response(401), httpx.Response(200, text="b")]
-    result = run_api_function(create, **ORDER, login=login, responses=[*responses, httpx.Response(201, json={"id": 7})])
+    responses = [httpx2.Response(200, text="a"), httpx2.Response(401), httpx2.Response(200, text="b")]
+    result = run_api_function(
+        create, **ORDER, login=login, responses=[*responses, httpx2.Response(201, json={"id": 7})]
+    )
     assert [request.headers.get("X-Token") for request in result.requests] == [None, "a", None, "b"]
 
 
@@ -162,7 +164,7 @@ def test_script_must_match_the_requests() -> None:
     with pytest.raises(AssertionError, match="No response is left for POST"):
         run_api_function(create, **ORDER)
     with pytest.raises(AssertionError, match="1 response unused"):
-        run_api_function(create, **ORDER, responses=[httpx.Response(422), httpx.Response(200)])
+        run_api_function(create, **ORDER, responses=[httpx2.Response(422), httpx2.Response(200)])
 
 
 def test_preview_reports_an_exception_without_a_log_line(preview) -> None:

@@ -4,7 +4,7 @@ import gzip
 import json
 import tracemalloc
 
-import httpx
+import httpx2
 import pytest
 
 from outbox_mail import get_event_statuses
@@ -103,11 +103,11 @@ def test_request_that_cannot_be_compared_masks_every_unfamiliar_word(options, st
 
 
 def test_many_requests_are_not_kept_in_memory() -> None:
-    sent = SentRequests(httpx.URL("http://127.0.0.1/"))
+    sent = SentRequests(httpx2.URL("http://127.0.0.1/"))
     tracemalloc.start()
     try:
         for number in range(100):
-            sent.add(httpx.Request("POST", "http://127.0.0.1/", content=bytes([number]) * 200_000))
+            sent.add(httpx2.Request("POST", "http://127.0.0.1/", content=bytes([number]) * 200_000))
         _, peak_bytes = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()

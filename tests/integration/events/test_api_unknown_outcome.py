@@ -5,7 +5,7 @@ from contextlib import ExitStack, closing
 from datetime import timedelta
 from types import SimpleNamespace
 
-import httpx
+import httpx2
 import pytest
 from psycopg.rows import namedtuple_row
 
@@ -104,7 +104,7 @@ def test_function_cannot_shorten_the_wait(signal, start, server) -> None:
 
 def test_sdk_waits_for_the_deadline(start) -> None:
     def send(event, client):
-        raise httpx.ReadTimeout("timed out")
+        raise httpx2.ReadTimeout("timed out")
 
     assert start(send, "deadline_seconds = 600", has_url=False)().wait_seconds >= 600
 

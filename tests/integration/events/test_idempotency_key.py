@@ -1,6 +1,6 @@
 """``event.idempotency_key`` stays while an outcome is unknown, and changes after a definite rejection."""
 
-import httpx
+import httpx2
 import pytest
 
 from outbox_mail.config.toml_table import TomlKeys
@@ -16,7 +16,7 @@ from tests.support.correcting_shop import shop, start
 
 __all__ = ["shop", "start"]
 
-LOST = httpx.ReadTimeout("lost")
+LOST = httpx2.ReadTimeout("lost")
 
 
 def post(_event, client):
@@ -45,7 +45,7 @@ def attempt(shop, event_id, function=post, response=201, *, has_client=True):
         function(event, client)
 
     table = {"url": "https://erp.example/"}
-    script = ResponseScript([httpx.Response(response) if isinstance(response, int) else response])
+    script = ResponseScript([httpx2.Response(response) if isinstance(response, int) else response])
     config = read_http_config(TomlKeys(table, {}), table, {})
     session = ApiSession("erp", config, None, base_url=config.url, sender=script.answer)
     shop.worker.destinations["erp"] = ApiDestination("erp", send, session if has_client else None)

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 from uuid import UUID
 
-import httpx
+import httpx2
 import pytest
 
 from outbox_mail import emit
@@ -77,17 +77,17 @@ def bodies(server) -> list[Any]:
     return received
 
 
-def send_euros(event: ApiEvent, client: httpx.Client) -> None:
+def send_euros(event: ApiEvent, client: httpx2.Client) -> None:
     client.post("orders", json={"euros": event.data["total"]})
 
 
-def send_cents_as_euros(event: ApiEvent, client: httpx.Client) -> None:
+def send_cents_as_euros(event: ApiEvent, client: httpx2.Client) -> None:
     client.post("orders", json={"euros": event.data["total"] // 100})
 
 
 def run(*, requests: int, **arguments: Any) -> ApiFunctionResult:
     defaults = {"type": TYPE, "version": 3, "data": {"total": 1200}, "upcasts": WAITING}
-    responses = [httpx.Response(200, json={})] * requests
+    responses = [httpx2.Response(200, json={})] * requests
     return run_api_function(send_euros, entity=("order", 1), responses=responses, **(defaults | arguments))
 
 

@@ -6,7 +6,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
-import httpx
+import httpx2
 import pytest
 
 from outbox_mail.errors import ConfigurationError, ProviderError
@@ -23,7 +23,7 @@ CALL = f"{__name__}:post_order"
 each_kind = pytest.mark.parametrize("keys", [{"secrets": []}, {"call": CALL}], ids=["webhook", "api"])
 
 
-def post_order(_event: object, client: httpx.Client) -> None:
+def post_order(_event: object, client: httpx2.Client) -> None:
     client.post("", json={})
 
 

@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from functools import partial
 
-import httpx
+import httpx2
 import psycopg
 import pytest
 
@@ -45,7 +45,7 @@ class PermissionApi(FakeApi):
         return Reply(202)
 
 
-def post_order(_event: object, client: httpx.Client) -> None:
+def post_order(_event: object, client: httpx2.Client) -> None:
     client.post("orders")
 
 

@@ -8,7 +8,7 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
 
-import httpx
+import httpx2
 import pytest
 import trustme
 from cryptography.hazmat.primitives import serialization
@@ -206,7 +206,7 @@ class SessionReceiver(FakeApi):
         return Reply(200, self.cookie.encode()) if received.headers.get("cookie", "") == self.cookie else Reply(403)
 
 
-def log_in(client: httpx.Client) -> None:
+def log_in(client: httpx2.Client) -> None:
     client.post(client.base_url.join("/login"))
 
 

@@ -92,7 +92,7 @@ def test_import_loads_no_broker_template_engine_or_provider_sdk() -> None:
         "redis",
         "jinja2",
         "boto3",
-        "httpx",
+        "httpx2",
         "psycopg",
         "psycopg2",
         "pydantic",

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import Any
 
-import httpx
+import httpx2
 import pytest
 
 from outbox_mail.errors import EventRefusedError, InvalidRequestError
@@ -36,7 +36,7 @@ class AllOrNoneErp(BulkErp):
     def create_many(self, kind, records):
         try:
             return super().create_many(kind, records)
-        except httpx.HTTPStatusError as error:
+        except httpx2.HTTPStatusError as error:
             raise EventRefusedError("Nothing was created") from error
 
 
@@ -327,7 +327,7 @@ def test_wrong_return_value_is_reported_and_causes_no_duplicate(shop: LocalShop,
 @pytest.mark.parametrize("method", ["search", "create_many"])
 def test_rows_are_batched_again_after_an_outage(shop: LocalShop, method: str, monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse_connection(*_):
-        raise httpx.ConnectError("Connection refused")
+        raise httpx2.ConnectError("Connection refused")
 
     deploy(shop)
     save_customers(shop)

@@ -3,7 +3,7 @@
 import socket
 import time
 
-import httpx
+import httpx2
 import pytest
 from sqlalchemy import create_engine, text
 from sqlalchemy.orm import sessionmaker
@@ -24,8 +24,8 @@ def shop(guide_shop: GuideShop) -> GuideShop:
     return guide_shop
 
 
-def no_match() -> httpx.Response:
-    return httpx.Response(200, json=[])
+def no_match() -> httpx2.Response:
+    return httpx2.Response(200, json=[])
 
 
 def get_status(shop: GuideShop, kind: str, id_: int):
@@ -41,7 +41,7 @@ def test_outcomes_are_stored_without_a_socket_or_a_pause(shop: GuideShop, monkey
     with monkeypatch.context() as patch:
         patch.setattr(socket.socket, "connect", lambda *_: pytest.fail("connected"))
         patch.setattr(time, "sleep", lambda _: pytest.fail("slept"))
-        result = shop.run(transport=httpx.MockTransport(shop.erp.answer))
+        result = shop.run(transport=httpx2.MockTransport(shop.erp.answer))
 
     assert list_outcomes(result) == {
         "customer 7": "sent",
@@ -80,10 +80,10 @@ def test_works_in_a_transaction_that_is_rolled_back(shop: GuideShop, connection,
 
 
 def test_lost_response_is_tried_again_by_the_next_call(shop: GuideShop) -> None:
-    def lose_creation(request: httpx.Request) -> httpx.Response:
+    def lose_creation(request: httpx2.Request) -> httpx2.Response:
         response = shop.erp.answer(request)
         if request.method == "POST":
-            raise httpx.ReadTimeout("lost")
+            raise httpx2.ReadTimeout("lost")
         return response
 
     shop.save("customer", 7, name="Ada")
@@ -98,7 +98,7 @@ def test_lost_response_is_tried_again_by_the_next_call(shop: GuideShop) -> None:
 def test_outage_is_one_attempt_for_each_call(shop: GuideShop) -> None:
     shop.save("customer", 7, name="Ada")
 
-    result = run_sync(shop.sync, responses=[no_match(), httpx.ConnectError("down")])
+    result = run_sync(shop.sync, responses=[no_match(), httpx2.ConnectError("down")])
 
     assert result.get_row("customer", 7).outcome == "wait"
     assert list_outcomes(shop.run()) == {"customer 7": "sent"}
@@ -118,11 +118,11 @@ def test_other_events_are_left_for_their_own_sync(shop: GuideShop, connection) -
 
 
 def test_login_url_and_credentials(shop: GuideShop) -> None:
-    def login(client: httpx.Client) -> None:
+    def login(client: httpx2.Client) -> None:
         client.headers["Authorization"] = client.post("login", json=dict(client.credentials)).json()["token"]
 
     shop.save("customer", 7, name="Ada")
-    responses = [httpx.Response(200, json={"token": "T"}), no_match(), httpx.Response(201, json={"id": 1})]
+    responses = [httpx2.Response(200, json={"token": "T"}), no_match(), httpx2.Response(201, json={"id": 1})]
 
     result = run_sync(
         shop.sync, responses=responses, login=login, url="https://erp.example/v2/", credentials={"a": "b"}
@@ -136,7 +136,7 @@ def test_login_url_and_credentials(shop: GuideShop) -> None:
     ("options", "error", "message"),
     [
         ({"responses": [no_match()]}, AssertionError, "No response is left for POST"),
-        ({"responses": [httpx.Response(422), no_match()]}, AssertionError, "left 1 response unused.*customer 7"),
+        ({"responses": [httpx2.Response(422), no_match()]}, AssertionError, "left 1 response unused.*customer 7"),
         ({"transport": lambda _: {}["missing"]}, KeyError, "missing"),
         ({"transport": lambda _: no_match(), "responses": [no_match()]}, UsageError, "cannot be combined"),
     ],
@@ -149,7 +149,7 @@ def test_fault_of_the_test_is_raised(shop: GuideShop, options, error, message) -
 
 
 def test_api_that_forgets_its_records_ends_the_run(shop: GuideShop) -> None:
-    def forget(request: httpx.Request) -> httpx.Response:
+    def forget(request: httpx2.Request) -> httpx2.Response:
         shop.erp.restore()
         return shop.erp.answer(request)
 

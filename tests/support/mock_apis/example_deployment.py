@@ -7,7 +7,7 @@ from typing import Any
 import psycopg
 
 from outbox_mail import emit_many
-from outbox_mail.testing.deployment import Deployment
+from tests.support.deployment import Deployment
 from tests.support.mock_apis.accounting import CLIENT_SECRET
 from tests.support.mock_apis.erp import AUTHORIZATION
 from tests.support.mock_apis.server import MockApi

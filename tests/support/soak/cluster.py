@@ -20,10 +20,10 @@ from outbox_mail.embedded import PostgresServer, RedisServer
 from outbox_mail.embedded.ports import LOOPBACK
 from outbox_mail.operations.migrate import migrate
 from outbox_mail.testing.apis.postmark import PostmarkApi
-from outbox_mail.testing.deployment import Deployment, build_service_environment
 from outbox_mail.testing.sink import AcceptedEmail, Sink
 from outbox_mail.testing.waiting import wait_until
 from tests.support.crash import KILL_PARENT_VARIABLE
+from tests.support.deployment import Deployment, build_service_environment
 from tests.support.proxy import Proxy
 from tests.support.soak import consumer, poison
 from tests.support.soak.account_producer import AccountProducer

@@ -12,7 +12,7 @@ import sys
 from pathlib import Path
 from typing import Self
 
-from outbox_mail.testing.fork_server import start_python
+from tests.support.fork_server import start_python
 from tests.support.proxy import Proxy
 
 

@@ -5,7 +5,7 @@ from typing import Any
 
 from outbox_mail import Attachment, aenqueue, enqueue
 from outbox_mail.dev.inbox.messages import ReceivedAttachment, ReceivedEmail
-from outbox_mail.testing.deployment import Deployment
+from tests.support.deployment import Deployment
 from tests.support.handles import ASYNC_HANDLES, HANDLES, Handle
 from tests.support.logins import build_role_url
 

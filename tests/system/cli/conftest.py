@@ -2,7 +2,7 @@
 
 import pytest
 
-from outbox_mail.testing.command import CommandRunner
+from tests.support.command_runner import CommandRunner
 from tests.support.fixtures.cli import emails, empty_project, templates, write
 
 __all__ = ["emails", "empty_project", "templates", "write"]

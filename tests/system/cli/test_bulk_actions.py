@@ -8,8 +8,8 @@ from typing import Any
 
 import psycopg
 
-from outbox_mail.testing.command import COMMAND, CommandRunner
 from outbox_mail.testing.waiting import wait_until
+from tests.support.command_runner import COMMAND, CommandRunner
 from tests.support.stored_emails import count_by_status, insert_failed
 
 Connection = psycopg.Connection[Any]

@@ -9,9 +9,9 @@ import psycopg
 import pytest
 
 from outbox_mail import emit
-from outbox_mail.testing.command import CommandRunner
-from outbox_mail.testing.deployment import Deployment
 from outbox_mail.testing.sink import Sink
+from tests.support.command_runner import CommandRunner
+from tests.support.deployment import Deployment
 from tests.support.empty_database import empty_url
 from tests.support.event_receiver import Receiver
 from tests.support.guides import read_section

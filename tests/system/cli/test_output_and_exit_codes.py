@@ -10,9 +10,9 @@ from typing import Any
 import psycopg
 import pytest
 
-from outbox_mail.testing.command import COMMAND, CommandRunner
-from outbox_mail.testing.fork_server import start_python
+from tests.support.command_runner import COMMAND, CommandRunner
 from tests.support.emails import insert_email, insert_emails
+from tests.support.fork_server import start_python
 
 Connection = psycopg.Connection[Any]
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from outbox_mail.testing.command import CommandRunner
+from tests.support.command_runner import CommandRunner
 from tests.support.emails import Connection, insert_email
 from tests.support.terminals import run_in_terminal
 

@@ -3,7 +3,7 @@
 import json
 from pathlib import Path
 
-from outbox_mail.testing.command import CommandRunner
+from tests.support.command_runner import CommandRunner
 from tests.support.emails import Connection, insert_email
 
 

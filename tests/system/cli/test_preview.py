@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from outbox_mail.testing.command import CommandResult, CommandRunner
+from tests.support.command_runner import CommandResult, CommandRunner
 
 Preview = Callable[..., CommandResult]
 

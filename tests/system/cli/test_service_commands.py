@@ -12,8 +12,8 @@ import psycopg
 import pytest
 
 from outbox_mail import emit
-from outbox_mail.testing.command import CommandRunner
-from outbox_mail.testing.deployment import Deployment
+from tests.support.command_runner import CommandRunner
+from tests.support.deployment import Deployment
 
 
 @pytest.fixture(scope="module")

@@ -11,8 +11,8 @@ import psycopg
 import pytest
 
 from outbox_mail.outbox.process_registry import record_heartbeat
-from outbox_mail.testing.command import COMMAND, CommandRunner
 from outbox_mail.testing.waiting import wait_until
+from tests.support.command_runner import COMMAND, CommandRunner
 
 
 def test_watch_prints_updates_until_interrupted(run: CommandRunner, connection: psycopg.Connection[Any]) -> None:

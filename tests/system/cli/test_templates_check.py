@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from outbox_mail.testing.command import CommandRunner
+from tests.support.command_runner import CommandRunner
 from tests.support.sample_templates import GOOD
 
 

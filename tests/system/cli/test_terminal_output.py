@@ -8,7 +8,7 @@ import psycopg
 from rich.cells import cell_len
 
 from outbox_mail.mail.templates.names import PLAIN
-from outbox_mail.testing.command import CommandRunner
+from tests.support.command_runner import CommandRunner
 from tests.support.emails import insert_email
 from tests.support.event_routes import configure, set_workers
 from tests.support.failed_events import insert_failed_delivery, insert_failed_order_event

@@ -10,7 +10,7 @@ import pytest
 from outbox_mail.console.auth import AccessPolicy
 from outbox_mail.console.login_throttle import MAX_FAILURES, MAX_FAILURES_PER_USER
 from outbox_mail.operations.auth.console_users import read_users_file
-from outbox_mail.testing.command import CommandRunner
+from tests.support.command_runner import CommandRunner
 from tests.support.fixtures.console import Browser
 from tests.support.users_files import (
     PASSWORD,

@@ -5,9 +5,9 @@ import re
 import pytest
 from playwright.sync_api import Page, expect
 
-from outbox_mail.testing.deployment import Deployment
 from tests.support.browser import CHROMIUM, assert_accessible, browser, page, url, wait_for_time_zone
 from tests.support.commands import InProcessRunner
+from tests.support.deployment import Deployment
 from tests.support.emails import Connection, insert_emails
 
 __all__ = ["browser", "page", "url"]

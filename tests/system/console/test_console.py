@@ -17,8 +17,8 @@ from outbox_mail.operations.holds import pause_resume
 from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.outbox.process_registry import record_heartbeat
 from outbox_mail.outbox.records import AttemptFailure
-from outbox_mail.testing.command import CommandRunner
 from tests.support.circuits import open_circuit
+from tests.support.command_runner import CommandRunner
 from tests.support.console_server import Console, run_console
 from tests.support.logins import build_role_url
 from tests.support.sample_emails import insert_dead_letter

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import Browser, Page, expect
 
-from outbox_mail.testing.command import CommandRunner
 from tests.support.browser import PATIENCE_MILLISECONDS, browser
+from tests.support.command_runner import CommandRunner
 from tests.support.console_server import run_console
 from tests.support.dev_process import DevProcess, start_dev
 

@@ -6,8 +6,8 @@ from typing import Any
 import psycopg
 
 from outbox_mail.operations.audit_log import list_audit_entries
-from outbox_mail.testing.deployment import Deployment
 from tests.support.commands import InProcessRunner
+from tests.support.deployment import Deployment
 from tests.support.logins import build_role_url
 from tests.support.sample_emails import insert_waiting
 

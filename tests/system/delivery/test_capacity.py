@@ -18,8 +18,8 @@ from outbox_mail import emit, enqueue_many
 from outbox_mail.constants import EVENT_QUEUES
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.operations.holds import pause_resume
-from outbox_mail.testing.deployment import Deployment
 from outbox_mail.testing.sink import Fault, FaultAction, SmtpStep
+from tests.support.deployment import Deployment
 from tests.support.event_receiver import Receiver
 
 SDK = {"call": "tests.support.sdk_functions:send"}

@@ -12,7 +12,7 @@ import pytest
 
 from outbox_mail import Attachment, enqueue
 from outbox_mail.constants import Priority
-from outbox_mail.testing.deployment import Deployment
+from tests.support.deployment import Deployment
 
 pytestmark = pytest.mark.release
 

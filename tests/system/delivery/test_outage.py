@@ -12,8 +12,8 @@ import psycopg
 import pytest
 
 from outbox_mail import enqueue_many
-from outbox_mail.testing.deployment import Deployment
 from outbox_mail.testing.sink import Fault, FaultAction, Sink, SmtpStep
+from tests.support.deployment import Deployment
 
 ROWS = int(os.environ.get("OUTAGE_ROWS", "500"))
 DRAIN_SECONDS = 60 + ROWS / 20

@@ -18,7 +18,7 @@ from outbox_mail.mail.secrets.keys import SETTING
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.runtime.wiring import build_email_delivery
 from outbox_mail.settings import load_settings
-from outbox_mail.testing.deployment import Deployment
+from tests.support.deployment import Deployment
 from tests.support.observers import fetch_page, record_redis_commands
 
 CODE, PERSON, PASSWORD = "code8c1f55", "7d20e9", "password5b77aa"

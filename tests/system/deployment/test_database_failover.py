@@ -20,10 +20,10 @@ from outbox_mail import emit, enqueue
 from outbox_mail.embedded import PostgresServer
 from outbox_mail.embedded.binaries import find_postgres
 from outbox_mail.operations.migrate import migrate
-from outbox_mail.testing.command import CommandRunner
-from outbox_mail.testing.deployment import Deployment, build_service_environment
 from outbox_mail.testing.sink import Sink, SinkBehaviour
 from outbox_mail.testing.waiting import wait_until
+from tests.support.command_runner import CommandRunner
+from tests.support.deployment import Deployment, build_service_environment
 from tests.support.event_receiver import Receiver
 from tests.support.incidents import runbooks
 

@@ -19,8 +19,8 @@ from outbox_mail.embedded.binaries import find_redis
 from outbox_mail.embedded.ports import LOOPBACK, pick_free_port
 from outbox_mail.embedded.process import spawn_child_process
 from outbox_mail.operations.doctor.broker import probe_broker
-from outbox_mail.testing.deployment import Deployment
 from outbox_mail.testing.waiting import wait_until
+from tests.support.deployment import Deployment
 
 pytestmark = pytest.mark.timeout(180)
 MASTER = "mail-broker"

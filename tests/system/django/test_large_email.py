@@ -7,7 +7,7 @@ import pytest
 from django.db import connections
 
 from outbox_mail.django import EmailBackend
-from outbox_mail.testing.deployment import Deployment
+from tests.support.deployment import Deployment
 from tests.support.django_messages import build_message
 from tests.support.handles import django_connection
 

@@ -18,9 +18,9 @@ import psycopg
 import pytest
 
 from outbox_mail.embedded import PostgresServer
-from outbox_mail.testing.fork_server import start_python
 from outbox_mail.testing.sink import Sink
 from outbox_mail.testing.waiting import wait_until
+from tests.support.fork_server import start_python
 from tests.support.guides import read_section
 from tests.support.head_revision import read_head_revision
 

@@ -5,12 +5,12 @@ from pathlib import Path
 
 import pytest
 
-from outbox_mail.testing import fork_server
+from tests.support import fork_server
 
 # Runs in the server before it starts, and kills a process during the first request.
 _FAULT = """
 import os, signal
-from outbox_mail.testing import fork_server
+from tests.support import fork_server
 fork_server._PRELOADED_MODULES = ()
 original, server = os.{function}, os.getpid()
 def call(*args):

@@ -196,7 +196,7 @@ def test_ctrl_c_during_initialisation_leaves_no_process(tmp_path: Path, run: Cal
 
 _DEPLOYER = """
 import os, pathlib, signal, sys
-from outbox_mail.testing.deployment import Deployment
+from tests.support.deployment import Deployment
 
 here = pathlib.Path(sys.argv[1])
 child = Deployment(here, here, dict(os.environ), "", None).start("http.server", "0", "--bind", "127.0.0.1")

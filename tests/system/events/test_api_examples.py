@@ -4,7 +4,7 @@ from decimal import Decimal
 from uuid import uuid4
 
 from outbox_mail import emit
-from outbox_mail.testing.deployment import Deployment
+from tests.support.deployment import Deployment
 from tests.support.mock_apis.accounting import UNKNOWN_CUSTOMER, MockAccounting
 from tests.support.mock_apis.erp import UNKNOWN_PRODUCT, MockErp
 from tests.support.mock_apis.example_deployment import ORDER, configure_example, count_deliveries, emit_events

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from outbox_mail.testing.command import CommandRunner
+from tests.support.command_runner import CommandRunner
 from tests.support.fixtures.events import DeliveryCounts, EventPipeline
 
 REASON = ("--reason", "fixed", "--yes", "--json")

@@ -2,7 +2,7 @@
 
 import pytest
 
-from outbox_mail.testing.command import CommandRunner
+from tests.support.command_runner import CommandRunner
 from tests.support.fixtures.events import EventPipeline
 
 SENT = "SELECT error_code, staging FROM outbox_event_deliveries WHERE status = 'SENT'"

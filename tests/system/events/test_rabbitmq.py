@@ -26,12 +26,12 @@ from outbox_mail.events.inbox_store import build_create_inbox_table_sql
 from outbox_mail.outbox.deliver.classify import classify_error
 from outbox_mail.outbox.deliver.provider import Deadline
 from outbox_mail.testing.destinations import DeliveredEvent, DestinationCase, build_sample_event
-from outbox_mail.testing.rabbitmq import RabbitServer
 from outbox_mail.testing.waiting import wait_until
 from tests.support.conformance import BuiltInDestinationConformance
 from tests.support.fixtures.events import EventPipeline
 from tests.support.guides import read_section
 from tests.support.proxy import Proxy
+from tests.support.rabbitmq import RabbitServer
 
 pytestmark = pytest.mark.skipif(not RabbitServer.is_installed(), reason="RabbitMQ is not installed: see .ci/rabbitmq")
 

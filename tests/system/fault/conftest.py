@@ -2,7 +2,7 @@
 
 import pytest
 
-from outbox_mail.testing.deployment import Deployment
+from tests.support.deployment import Deployment
 
 
 @pytest.fixture

@@ -3,7 +3,7 @@
 import threading
 from queue import SimpleQueue
 
-from outbox_mail.testing.deployment import Deployment
+from tests.support.deployment import Deployment
 from tests.support.mock_apis.erp import MockErp
 from tests.support.mock_apis.example_deployment import ORDER, configure_example, count_deliveries, emit_events
 from tests.support.mock_apis.server import Request, Response

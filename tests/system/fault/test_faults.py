@@ -11,7 +11,7 @@ import pytest
 
 from outbox_mail import enqueue_many
 from outbox_mail.embedded import RedisServer
-from outbox_mail.testing.deployment import Deployment
+from tests.support.deployment import Deployment
 
 TIMEOUT_SECONDS = 90
 

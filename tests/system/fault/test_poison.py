@@ -9,7 +9,7 @@ import psycopg
 import pytest
 
 from outbox_mail import emit, enqueue
-from outbox_mail.testing.deployment import Deployment
+from tests.support.deployment import Deployment
 
 CONSUMER = """
 import os, pathlib, signal, time

@@ -6,7 +6,7 @@ import pytest
 
 from outbox_mail.testing.apis.oauth import TokenApi
 from outbox_mail.testing.apis.server import ApiServer, FakeApi, Fault, ReceivedRequest, Reply
-from outbox_mail.testing.deployment import Deployment
+from tests.support.deployment import Deployment
 from tests.support.mock_apis.example_deployment import count_deliveries, emit_events
 
 

@@ -7,7 +7,7 @@ import psycopg
 from outbox_mail import enqueue_many
 from outbox_mail.testing.apis.oauth import TokenApi
 from outbox_mail.testing.apis.server import ApiServer
-from outbox_mail.testing.deployment import Deployment
+from tests.support.deployment import Deployment
 
 MAILS = 20
 

@@ -11,8 +11,8 @@ import pytest
 
 from examples.api_destinations.models import Base, Customer, Order, Payment, Product, Session, StockLevel, engine
 from examples.api_destinations.tryton import tryton as tryton_sync
-from outbox_mail.testing.command import CommandRunner
-from outbox_mail.testing.deployment import Deployment
+from tests.support.command_runner import CommandRunner
+from tests.support.deployment import Deployment
 from tests.support.mock_apis.example_deployment import configure_example, count_deliveries
 from tests.support.tryton import CUSTOMER, PASSWORD, SKUS, TEMPLATE, UNSALABLE_SKU, USER, LossyProxy, Sale, Tryton
 

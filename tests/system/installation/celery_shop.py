@@ -7,7 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-import httpx
+import httpx2
 import psycopg
 from psycopg.conninfo import conninfo_to_dict
 
@@ -37,7 +37,7 @@ class Shop:
         self._commands = dict(line.split(": ", 1) for line in (folder / "Procfile").read_text().splitlines())
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
         self._connection = psycopg.connect(database_url, autocommit=True)
-        self._http = httpx.Client(trust_env=False, timeout=_TIMEOUT_SECONDS)
+        self._http = httpx2.Client(trust_env=False, timeout=_TIMEOUT_SECONDS)
 
     def migrate(self) -> None:
         self.start("release")
@@ -90,7 +90,7 @@ class Shop:
             assert not exited, f"exited: {exited}"
             try:
                 return condition()
-            except httpx.ConnectError:
+            except httpx2.ConnectError:
                 return None
 
         try:

@@ -10,7 +10,7 @@ from importlib.metadata import packages_distributions
 from pathlib import Path
 from typing import Any
 
-import httpx
+import httpx2
 import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
@@ -21,7 +21,7 @@ from outbox_mail import emit, enqueue
 from outbox_mail.cli.app import app
 from outbox_mail.config.extras import MINIMUM_VERSIONS, MODULES_BY_EXTRA
 from outbox_mail.embedded.ports import pick_free_port
-from outbox_mail.testing.deployment import Deployment
+from tests.support.deployment import Deployment
 from tests.system.installation.environments import PROJECT, ROOT, create_environment
 
 COMMANDS_THAT_WORK = [
@@ -324,7 +324,7 @@ def test_web_server_works_with_its_own_extra(
     with subprocess.Popen(command, cwd=tmp_path, env=environment) as server:
         try:
             deployment.wait_until(lambda: server.poll() is not None or is_listening(port))
-            response = httpx.get(f"http://127.0.0.1:{port}/", timeout=60, trust_env=False)
+            response = httpx2.get(f"http://127.0.0.1:{port}/", timeout=60, trust_env=False)
         finally:
             server.terminate()
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from outbox_mail.testing.deployment import Deployment
+from tests.support.deployment import Deployment
 from tests.support.dev_process import start_dev
 from tests.support.event_receiver import Receiver
 from tests.support.pythons import OLDEST_PYTHON, find_python

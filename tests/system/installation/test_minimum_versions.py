@@ -95,7 +95,7 @@ TEST_TOOLS = [
     "fakeredis[lua]",
     "flask-cors",
     "greenlet",
-    "httpx",
+    "httpx2",
     "hypothesis",
     "moto[s3]",
     "playwright",

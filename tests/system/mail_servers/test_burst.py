@@ -7,7 +7,7 @@ import psycopg
 import pytest
 
 from outbox_mail import enqueue_many
-from outbox_mail.testing.deployment import Deployment
+from tests.support.deployment import Deployment
 
 MailServer = Any
 Serve = Callable[..., MailServer]

@@ -13,7 +13,7 @@ from examples.demo.expectations import FinalState
 from examples.demo.scenario import Scenario
 from examples.demo.services import build_service_environment
 from outbox_mail import enqueue
-from outbox_mail.testing.deployment import Deployment
+from tests.support.deployment import Deployment
 
 MailServer = Any
 

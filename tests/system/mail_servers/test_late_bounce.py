@@ -3,7 +3,7 @@
 import json
 
 from outbox_mail import enqueue
-from outbox_mail.testing.command import CommandRunner
+from tests.support.command_runner import CommandRunner
 from tests.support.fixtures.events import pipeline  # noqa: F401 - a fixture
 from tests.support.logins import build_role_url
 

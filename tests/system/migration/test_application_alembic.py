@@ -14,8 +14,8 @@ import pytest
 from outbox_mail import enqueue
 from outbox_mail.alembic import TABLES
 from outbox_mail.embedded import PostgresServer
-from outbox_mail.testing.command import CommandRunner
-from outbox_mail.testing.fork_server import start_python
+from tests.support.command_runner import CommandRunner
+from tests.support.fork_server import start_python
 from tests.support.guides import read_section
 from tests.support.handles import driver_url
 from tests.support.head_revision import read_head_revision

@@ -18,7 +18,7 @@ import pytest
 
 from outbox_mail.cli.commands import actions
 from outbox_mail.mail.feedback.model import FeedbackKind
-from outbox_mail.testing.command import COMMAND
+from tests.support.command_runner import COMMAND
 from tests.support.fixtures.console import Browser
 from tests.support.incidents import causes, runbooks
 from tests.support.incidents.causes import MERCHANTS, Cause, break_accounts, pause, wait

@@ -7,7 +7,7 @@ import psycopg
 
 from outbox_mail import enqueue
 from outbox_mail.operations.status.throughput import read_throughput
-from outbox_mail.testing.deployment import Deployment
+from tests.support.deployment import Deployment
 
 Connection = psycopg.Connection[Any]
 

@@ -5,7 +5,7 @@ from typing import Any
 import psycopg
 
 from outbox_mail import enqueue
-from outbox_mail.testing.deployment import Deployment
+from tests.support.deployment import Deployment
 
 
 def test_email_is_sent_while_the_events_table_is_hidden(

@@ -18,8 +18,8 @@ from outbox_mail.operations.doctor import read_only
 from outbox_mail.operations.health import assess_health
 from outbox_mail.operations.migrate import migrate
 from outbox_mail.settings import load_settings
-from outbox_mail.testing.command import CommandRunner
-from outbox_mail.testing.deployment import Deployment
+from tests.support.command_runner import CommandRunner
+from tests.support.deployment import Deployment
 from tests.support.logins import make_logins
 from tests.support.read_only import make_database_read_only, make_server_read_only
 from tests.support.sink_gate import SinkGate

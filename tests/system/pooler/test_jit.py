@@ -15,9 +15,9 @@ from outbox_mail.embedded import PostgresServer, ports
 from outbox_mail.operations.holds.pause_resume import pause
 from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.operations.migrate import migrate
-from outbox_mail.testing.command import CommandRunner
-from outbox_mail.testing.deployment import Deployment
+from tests.support.command_runner import CommandRunner
 from tests.support.databases import ReusableDatabase
+from tests.support.deployment import Deployment
 from tests.support.emails import insert_email, insert_emails
 from tests.support.logins import make_logins
 

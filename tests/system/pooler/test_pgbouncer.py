@@ -12,8 +12,8 @@ import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from outbox_mail import MessageRequest, aenqueue_many, enqueue, enqueue_many
-from outbox_mail.testing.command import CommandRunner
-from outbox_mail.testing.deployment import Deployment
+from tests.support.command_runner import CommandRunner
+from tests.support.deployment import Deployment
 from tests.support.emails import insert_email
 
 Pooler = Any

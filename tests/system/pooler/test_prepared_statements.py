@@ -12,7 +12,7 @@ from psycopg import Connection
 from outbox_mail import enqueue_many
 from outbox_mail.outbox.db import prepared
 from outbox_mail.outbox.db.connections import SessionFactory
-from outbox_mail.testing.deployment import Deployment
+from tests.support.deployment import Deployment
 from tests.support.doctor_checks import run_pooler_check
 from tests.support.pgbouncer import Pgbouncer
 

@@ -16,9 +16,9 @@ from outbox_mail.outbox.signals import Signals
 from outbox_mail.settings import load_settings
 from outbox_mail.telemetry.gauges import DatabaseGaugeCollector
 from outbox_mail.telemetry.setup import make_connection_factory
-from outbox_mail.testing.command import CommandRunner
-from outbox_mail.testing.deployment import Deployment
 from relay.database import build_session_factory
+from tests.support.command_runner import CommandRunner
+from tests.support.deployment import Deployment
 from tests.support.handles import sqlalchemy_session
 
 HELLO: dict[str, Any] = {"to": "a@example.com", "template": "HELLO", "parameters": {"name": "Ayşe"}}

@@ -12,9 +12,9 @@ from outbox_mail.errors import MigrationError
 from outbox_mail.operations.migrate import _build_alembic_config, build_migration_sql, list_pending_migrations, migrate
 from outbox_mail.operations.schema.migration_connection import open_transaction
 from outbox_mail.outbox.db import connections
-from outbox_mail.testing.command import CommandRunner
-from outbox_mail.testing.deployment import Deployment
 from outbox_mail.testing.waiting import wait_until
+from tests.support.command_runner import CommandRunner
+from tests.support.deployment import Deployment
 from tests.support.pgbouncer import Pgbouncer
 
 _POOL_SIZE = 3

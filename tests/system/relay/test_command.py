@@ -13,8 +13,8 @@ import pytest
 import redis
 
 from outbox_mail.embedded import RedisServer
-from outbox_mail.testing.fork_server import start_python
 from outbox_mail.testing.waiting import wait_until
+from tests.support.fork_server import start_python
 
 Connection = psycopg.Connection[Any]
 Process = subprocess.Popen[bytes]

@@ -6,7 +6,7 @@ from typing import Any
 import psycopg
 
 from outbox_mail import emit, enqueue
-from outbox_mail.testing.deployment import Deployment
+from tests.support.deployment import Deployment
 from tests.support.fixtures.roles import Login
 from tests.support.role_destinations import build_destinations_toml
 

@@ -8,7 +8,7 @@ import pytest
 import redis
 
 from outbox_mail import emit
-from outbox_mail.testing.deployment import Deployment
+from tests.support.deployment import Deployment
 
 _APP = """
 import os

@@ -30,9 +30,9 @@ from outbox_mail.operations.doctor import Severity
 from outbox_mail.operations.doctor.broker import probe_broker
 from outbox_mail.operations.doctor.broker_checks import check_broker
 from outbox_mail.settings import load_settings
-from outbox_mail.testing.deployment import Deployment
 from outbox_mail.testing.waiting import wait_until
 from tasks.celery_compat import create_redis_client
+from tests.support.deployment import Deployment
 
 UNSUPPORTED = "Redis Cluster is not supported"
 

@@ -13,7 +13,7 @@ from outbox_mail.operations.doctor import Severity
 from outbox_mail.operations.doctor.broker_checks import check_broker
 from outbox_mail.outbox.process_registry import record_heartbeat
 from outbox_mail.settings import load_settings
-from outbox_mail.testing.deployment import Deployment
+from tests.support.deployment import Deployment
 
 SMALL_PLAN = {"maxclients": "20", "rename-command CONFIG": '""'}
 

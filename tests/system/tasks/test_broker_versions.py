@@ -12,7 +12,7 @@ import pytest
 
 from outbox_mail import enqueue
 from outbox_mail.embedded import RedisServer
-from outbox_mail.testing.deployment import Deployment
+from tests.support.deployment import Deployment
 
 
 def test_worker_consumes_again_after_redis_outages(

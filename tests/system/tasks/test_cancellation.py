@@ -14,9 +14,9 @@ import psycopg
 import pytest
 
 from outbox_mail import Priority, cancel, enqueue, enqueue_many
-from outbox_mail.testing.deployment import Deployment
 from outbox_mail.testing.sink import Fault, FaultAction, SmtpStep
 from tests.support.commands import InProcessRunner
+from tests.support.deployment import Deployment
 from tests.support.sink_gate import SinkGate
 from tests.support.soak.email_checks import count_deliveries
 

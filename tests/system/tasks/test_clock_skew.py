@@ -5,7 +5,7 @@ from typing import Any
 import psycopg
 
 from outbox_mail import enqueue
-from outbox_mail.testing.deployment import Deployment
+from tests.support.deployment import Deployment
 
 
 def test_countdown_from_a_fast_clock_does_not_delay_the_retry(

@@ -6,7 +6,7 @@ import psycopg
 import pytest
 
 from outbox_mail import enqueue
-from outbox_mail.testing.deployment import Deployment
+from tests.support.deployment import Deployment
 
 
 @pytest.mark.parametrize("command", ["relay.standalone", "celery -A tasks worker"])

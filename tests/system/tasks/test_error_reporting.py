@@ -5,7 +5,7 @@ import pytest
 from celery import Celery
 
 from outbox_mail import constants, emit, enqueue
-from outbox_mail.testing.deployment import Deployment
+from tests.support.deployment import Deployment
 
 APP = "tests.support.reporting_app"
 CONSUMER = f"""

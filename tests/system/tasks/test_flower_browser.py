@@ -10,8 +10,8 @@ from playwright.sync_api import expect, sync_playwright
 
 from outbox_mail import enqueue
 from outbox_mail.embedded import ports
-from outbox_mail.testing.deployment import Deployment
 from tests.support.browser import CHROMIUM, PATIENCE_MILLISECONDS, launch_chromium
+from tests.support.deployment import Deployment
 
 
 @pytest.mark.skipif(CHROMIUM is None, reason="no Chromium is installed: run .ci/browser")

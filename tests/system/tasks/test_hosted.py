@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
-import httpx
+import httpx2
 import psycopg
 import pytest
 import redis
@@ -18,9 +18,9 @@ from celery import Celery
 from outbox_mail import constants, enqueue_many
 from outbox_mail.embedded import ports
 from outbox_mail.operations.status.processes import list_processes
-from outbox_mail.testing.deployment import Deployment
-from outbox_mail.testing.rabbitmq import RabbitServer
+from tests.support.deployment import Deployment
 from tests.support.proxy import Proxy
+from tests.support.rabbitmq import RabbitServer
 
 Connection = psycopg.Connection[Any]
 APP = "tests.support.host_app"
@@ -74,7 +74,7 @@ def test_worker_and_beat_deliver_whatever_the_app_configures(
     deployment.wait_until(lambda: "outbox_mail.deliver.retry" in deployment.log(worker))
     deployment.wait_until(lambda: deployment.log(worker).count("Task outbox_mail.reap[") >= 4)
     deployment.wait_until(lambda: {each.kind for each in list_processes(connection)} == {"relay", "worker", "beat"})
-    deployment.wait_until(lambda: httpx.get(f"http://127.0.0.1:{port}/readyz", trust_env=False).status_code == 200)
+    deployment.wait_until(lambda: httpx2.get(f"http://127.0.0.1:{port}/readyz", trust_env=False).status_code == 200)
 
     for child in (worker, beat):
         child.terminate()

@@ -14,7 +14,7 @@ import pytest
 from celery import Celery
 
 from outbox_mail import constants, emit_many, enqueue_many
-from outbox_mail.testing.deployment import Deployment
+from tests.support.deployment import Deployment
 from tests.support.doctor_checks import run_connections_check
 from tests.support.logins import build_role_url
 from tests.support.proxy import Proxy

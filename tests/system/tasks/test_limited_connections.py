@@ -1,8 +1,8 @@
 """Workers share an SMTP server that allows fewer connections than there are workers."""
 
 from outbox_mail import enqueue_many
-from outbox_mail.testing.deployment import Deployment
 from outbox_mail.testing.sink import SmtpStep
+from tests.support.deployment import Deployment
 
 
 def test_three_workers_share_two_connections(deployment: Deployment, connection) -> None:

@@ -9,8 +9,8 @@ import pytest
 
 from outbox_mail import MessageRequest, enqueue_many
 from outbox_mail.outbox.limits.rate_limit_store import BURST_SECONDS
-from outbox_mail.testing.deployment import Deployment
 from outbox_mail.testing.sink import Sink
+from tests.support.deployment import Deployment
 
 RATE = 10
 

@@ -16,9 +16,9 @@ import psycopg
 import pytest
 
 from outbox_mail import enqueue
-from outbox_mail.testing.deployment import Deployment
-from outbox_mail.testing.fork_server import start_python
 from outbox_mail.testing.waiting import wait_until
+from tests.support.deployment import Deployment
+from tests.support.fork_server import start_python
 
 Connection = psycopg.Connection[Any]
 

@@ -12,7 +12,7 @@ from outbox_mail import enqueue
 from outbox_mail.operations.doctor import Severity
 from outbox_mail.operations.doctor.broker_checks import check_shared_broker
 from outbox_mail.settings import load_settings
-from outbox_mail.testing.deployment import Deployment
+from tests.support.deployment import Deployment
 
 OTHER_BROKER = "redis://127.0.0.1:1/0"
 VARIABLES = {

@@ -11,7 +11,7 @@ import redis
 from outbox_mail import Attachment, MessageRequest, Priority, enqueue, enqueue_many
 from outbox_mail.constants import UPKEEP_QUEUE
 from outbox_mail.embedded.ports import pick_free_port
-from outbox_mail.testing.deployment import Deployment
+from tests.support.deployment import Deployment
 
 Connection = psycopg.Connection[Any]
 

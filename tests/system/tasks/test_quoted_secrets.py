@@ -8,7 +8,7 @@ import pytest
 
 from outbox_mail import enqueue
 from outbox_mail.dev.sink.behaviour import Fault, FaultAction, SmtpStep
-from outbox_mail.testing.deployment import Deployment
+from tests.support.deployment import Deployment
 
 
 @pytest.mark.parametrize("step", [SmtpStep.RCPT, SmtpStep.END])

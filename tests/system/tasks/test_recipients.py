@@ -8,8 +8,8 @@ from uuid import UUID
 import psycopg
 
 from outbox_mail import enqueue
-from outbox_mail.testing.command import CommandRunner
-from outbox_mail.testing.deployment import Deployment
+from tests.support.command_runner import CommandRunner
+from tests.support.deployment import Deployment
 
 Connection = psycopg.Connection[Any]
 LATER = b"451 4.7.1 greylisted, come again\r\n"

@@ -16,7 +16,7 @@ from outbox_mail.operations.doctor.broker import probe_broker
 from outbox_mail.outbox.limits.rate_limit_store import FULL_SHARE, AppliedLimit
 from outbox_mail.outbox.limits.rate_limiter import RateLimiter
 from outbox_mail.outbox.limits.rate_limits import RateLimits
-from outbox_mail.testing.deployment import Deployment
+from tests.support.deployment import Deployment
 
 
 @pytest.fixture(scope="module")

@@ -9,7 +9,7 @@ import redis
 
 from outbox_mail import enqueue_many
 from outbox_mail.constants import QUEUES, Priority
-from outbox_mail.testing.deployment import Deployment
+from tests.support.deployment import Deployment
 
 WINDOW = 50
 PATIENCE_SECONDS = 90

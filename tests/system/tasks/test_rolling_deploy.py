@@ -10,7 +10,7 @@ import psycopg
 import pytest
 
 from outbox_mail import enqueue, enqueue_many
-from outbox_mail.testing.deployment import Deployment
+from tests.support.deployment import Deployment
 
 Connection = psycopg.Connection[Any]
 HEALTHY: Any = {"to": "a@example.com", "template": "HELLO", "parameters": {"name": "x"}}

@@ -8,7 +8,7 @@ import psycopg
 import pytest
 
 from outbox_mail import enqueue
-from outbox_mail.testing.deployment import Deployment
+from tests.support.deployment import Deployment
 from tests.support.rotating_login import RotatingLogin
 
 

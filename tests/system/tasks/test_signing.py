@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives.asymmetric.rsa import generate_private_key
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
 
 from outbox_mail import enqueue
-from outbox_mail.testing.deployment import Deployment
+from tests.support.deployment import Deployment
 
 Connection = psycopg.Connection[Any]
 

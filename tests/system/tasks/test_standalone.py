@@ -8,7 +8,7 @@ import pytest
 
 from outbox_mail import Priority, enqueue, enqueue_many
 from outbox_mail.operations.status.processes import list_processes
-from outbox_mail.testing.deployment import Deployment
+from tests.support.deployment import Deployment
 from tests.support.proxy import Proxy
 from tests.support.sink_gate import SinkGate
 

@@ -14,7 +14,7 @@ from celery import Celery
 
 from outbox_mail import constants, enqueue
 from outbox_mail.dev.sink.connection import Connection as SinkConnection
-from outbox_mail.testing.deployment import Deployment
+from tests.support.deployment import Deployment
 
 Connection = psycopg.Connection[Any]
 

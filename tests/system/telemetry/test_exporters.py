@@ -17,7 +17,7 @@ from opentelemetry.proto.trace.v1.trace_pb2 import Status
 from outbox_mail import emit, enqueue
 from outbox_mail.constants import UPKEEP_QUEUE
 from outbox_mail.events.outbox import EVENTS
-from outbox_mail.testing.deployment import Deployment
+from tests.support.deployment import Deployment
 
 PRIVATE = "zeynep4711"
 TRACE_ID = "0af7651916cd43dd8448eb211c80319c"

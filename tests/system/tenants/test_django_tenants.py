@@ -19,9 +19,9 @@ import redis
 
 from outbox_mail import constants
 from outbox_mail.embedded import PostgresServer, RedisServer
-from outbox_mail.testing.fork_server import start_python
 from outbox_mail.testing.sink import Sink
 from outbox_mail.testing.waiting import wait_until
+from tests.support.fork_server import start_python
 from tests.support.guides import read_section
 
 SNIPPETS = dict(

@@ -8,7 +8,7 @@ import pytest
 from outbox_mail.cli.main import apply_env_files
 from outbox_mail.config.env_file import read_env_file
 from outbox_mail.errors import ConfigurationError, UsageError
-from outbox_mail.testing.command import CommandRunner
+from tests.support.command_runner import CommandRunner
 
 
 @pytest.fixture

@@ -53,13 +53,13 @@ def find_closely_used_packages(source: str) -> set[str]:
 @pytest.mark.parametrize(
     ("source", "packages"),
     [
-        ("import httpx\nclass Session(httpx.Client): ...", {"httpx"}),
+        ("import httpx2\nclass Session(httpx2.Client): ...", {"httpx2"}),
         ("import rich.table\nclass Grid(rich.table.Table): ...", {"rich"}),
         ("def build():\n from psycopg import Cursor as Base\n class Rows(Base[int]): ...", {"psycopg"}),
         ("from redis._parsers import Encoder", {"redis"}),
         ("from celery import _state", {"celery"}),
         ("import celery._state", {"celery"}),
-        ("from httpx import Client, __version__\nclient = Client()", set()),
+        ("from httpx2 import Client, __version__\nclient = Client()", set()),
         ("from enum import Enum\nfrom outbox_mail import _names\nclass Kind(Enum): ...", set()),
     ],
 )
@@ -81,9 +81,3 @@ def test_closely_used_dependencies_are_capped() -> None:
 
     assert users.keys() >= INSTALLED_BY_THE_APPLICATION
     assert uncapped == {}, "In pyproject.toml, limit each of these to less than its next major version"
-
-
-def test_prereleases_of_httpx_1_are_excluded() -> None:
-    [httpx] = [each for each in list_runtime_requirements() if each.name == "httpx"]
-
-    assert list(httpx.specifier.filter(["0.28.1", "0.29.0", "1.0.dev6"], prereleases=True)) == ["0.28.1", "0.29.0"]

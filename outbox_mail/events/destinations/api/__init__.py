@@ -3,5 +3,5 @@
 Start with ``destination.py``. The function receives the event in ``event.py`` and the client in ``session.py``, which
 sends its requests through ``transport.py``. ``errors.py`` classifies the exceptions that the function raises.
 
-This file imports nothing, because producers import ``event.py`` and may not have httpx installed.
+This file imports nothing, because producers import ``event.py`` and may not have httpx2 installed.
 """

@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any, Final, Self
 from uuid import UUID
 
-import httpx
+import httpx2
 
 from outbox_mail.config.toml_table import TomlKeys
 from outbox_mail.errors import (
@@ -233,7 +233,7 @@ class ApiDestination:
         """Add to the failure what the failure policy and masking need to know about the call's requests."""
         failure.used_client = transport.has_attempted_request
         # The text of any other exception becomes a note, which only the history stores.
-        is_quoted = isinstance(error, httpx.HTTPStatusError | EventRefusedError | PostponeEvent | ProviderError)
+        is_quoted = isinstance(error, httpx2.HTTPStatusError | EventRefusedError | PostponeEvent | ProviderError)
         # A sync masks the outcome of a batch itself, because another call has sent the values.
         if is_quoted and failure.mask_sent_values is None:
             failure.mask_sent_values = partial(transport.sent.mask, public=(*event.entity, event.type, self.name))
@@ -276,7 +276,7 @@ def _is_refused_write(error: BaseException, failure: ProviderError, transport: A
     """Return whether the API has refused a write. A failed lookup says nothing about an earlier attempt's write."""
     if failure.error_class in {ErrorClass.UNAVAILABLE, ErrorClass.UNKNOWN}:
         return False
-    if isinstance(error, httpx.HTTPStatusError):
+    if isinstance(error, httpx2.HTTPStatusError):
         return error.response.is_client_error and is_write_request(error.request)
     return failure.error_class is ErrorClass.PERMANENT and (transport is None or transport.has_attempted_write)
 

@@ -5,7 +5,7 @@ import traceback
 from collections.abc import Callable
 from typing import Final
 
-import httpx
+import httpx2
 
 from outbox_mail.constants import POSTPONED_CODE
 from outbox_mail.errors import (
@@ -53,7 +53,7 @@ _MAX_SCANNED_LENGTH: Final = 16_384
 _LOST_RESPONSE_ERRORS: Final = frozenset(
     {"ConnectionResetError", "IncompleteRead", "ReadError", "ReadTimeout", "ReadTimeoutError", "RemoteProtocolError"}
 )
-"""The exception classes with which http.client, urllib3, requests, botocore and httpx report a lost response."""
+"""The exception classes with which http.client, urllib3, requests, botocore and httpx2 report a lost response."""
 _CONNECT_ERRORS: Final = frozenset({"ConnectError", "ConnectTimeout", "ConnectTimeoutError"})
 """The exception classes with which the same libraries report that a request was never sent."""
 
@@ -64,9 +64,9 @@ def classify_exception(name: str, error: BaseException, redact: Redactor, accoun
     Text that may contain event data is added as a note. Only the delivery's history stores notes, whereas a message
     can be copied to a hold and the audit log, which erasure does not cover.
     """
-    if isinstance(error, httpx.HTTPStatusError) and RAW_RESPONSE in error.response.extensions:
+    if isinstance(error, httpx2.HTTPStatusError) and RAW_RESPONSE in error.response.extensions:
         return _classify_status(name, error.response, redact)
-    if isinstance(error, httpx.TransportError) and isinstance(error.__cause__, ProviderError):
+    if isinstance(error, httpx2.TransportError) and isinstance(error.__cause__, ProviderError):
         error = error.__cause__
     text = _read_exception_text(error, redact)
     if isinstance(error, ProviderError):
@@ -92,8 +92,8 @@ def classify_login_exception(
     if cause.error_class is ErrorClass.UNAVAILABLE and not isinstance(error, PostponeEvent):
         cause.is_connection_failure = True
         return cause
-    is_server_error = isinstance(error, httpx.HTTPStatusError) and error.response.is_server_error
-    is_outage = isinstance(error, httpx.TransportError) or is_server_error
+    is_server_error = isinstance(error, httpx2.HTTPStatusError) and error.response.is_server_error
+    is_outage = isinstance(error, httpx2.TransportError) or is_server_error
     is_temporary = is_outage and cause.error_class is not ErrorClass.OPERATOR
     return ProviderError(
         "login_failed",
@@ -115,7 +115,7 @@ def follows_lost_response(error: BaseException) -> bool:
     is_timeout_explained = False
     link: BaseException | None = error
     while link is not None and id(link) not in seen:
-        if isinstance(link, httpx.TransportError) and isinstance(link.__cause__, ProviderError):
+        if isinstance(link, httpx2.TransportError) and isinstance(link.__cause__, ProviderError):
             return False
         class_names = {kind.__name__ for kind in type(link).__mro__}
         if class_names & _LOST_RESPONSE_ERRORS:
@@ -131,9 +131,9 @@ def follows_lost_response(error: BaseException) -> bool:
 
 def is_raised_by_client(error: BaseException) -> bool:
     """Return whether the destination's own client raised the exception for a status or a network failure."""
-    if isinstance(error, httpx.HTTPStatusError):
+    if isinstance(error, httpx2.HTTPStatusError):
         return RAW_RESPONSE in error.response.extensions
-    return isinstance(error, httpx.TransportError) and isinstance(error.__cause__, ProviderError)
+    return isinstance(error, httpx2.TransportError) and isinstance(error.__cause__, ProviderError)
 
 
 def describe_error(error: ProviderError) -> str:
@@ -200,7 +200,7 @@ def _clamp_delay(seconds: float) -> float:
     return min(max(seconds, _MIN_RETRY_SECONDS), _MAX_RETRY_SECONDS)
 
 
-def _classify_status(name: str, response: httpx.Response, redact: Redactor) -> ProviderError:
+def _classify_status(name: str, response: httpx2.Response, redact: Redactor) -> ProviderError:
     request = response.request
     error = classify_response(name, response.extensions[RAW_RESPONSE], redact, overrides=API_STATUSES)
     error.is_conflict = _CONFLICT.matches(response.status_code)

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final, Literal
 
-import httpx
+import httpx2
 
 from outbox_mail.errors import ErrorClass, ProviderError
 from outbox_mail.events.destinations.base import Destination
@@ -39,7 +39,7 @@ class ApiFunctionResult:
     Only an explicit rejection, such as a 422, fails at once. After a 400 or 404 the event waits, and it fails later if
     it is rejected again while other events succeed.
     """
-    requests: list[httpx.Request]
+    requests: list[httpx2.Request]
     remote_id: str | None = None
     """The id that the function returned, or ``DELETED``."""
     error: ProviderError | None = None
@@ -50,31 +50,31 @@ class ApiFunctionResult:
 
 
 class ResponseScript:
-    """Answers requests from a list instead of the network. An httpx exception in the list is a network failure."""
+    """Answers requests from a list instead of the network. An httpx2 exception in the list is a network failure."""
 
-    def __init__(self, responses: Iterable[httpx.Response | httpx.TransportError]) -> None:
+    def __init__(self, responses: Iterable[httpx2.Response | httpx2.TransportError]) -> None:
         self.unused = deque(responses)
-        self.requests: list[httpx.Request] = []
-        self.unanswered: httpx.Request | None = None
+        self.requests: list[httpx2.Request] = []
+        self.unanswered: httpx2.Request | None = None
         """The first request for which no response was left."""
 
-    def answer(self, request: httpx.Request, _deadline: Deadline) -> HttpResponse:
+    def answer(self, request: httpx2.Request, _deadline: Deadline) -> HttpResponse:
         """Record the request and return the next response. Raises ``ProviderError`` for a network failure."""
         # The client changes a request in place when it repeats it after a login.
-        copy = httpx.Request(request.method, request.url, headers=request.headers, content=request.content)
+        copy = httpx2.Request(request.method, request.url, headers=request.headers, content=request.content)
         self.requests.append(copy)
         if not self.unused:
             self.unanswered = self.unanswered or copy
             raise ProviderError("no_scripted_response", "the function made more requests than there are responses")
         response = self.unused.popleft()
-        if isinstance(response, httpx.ConnectError | httpx.ConnectTimeout):
+        if isinstance(response, httpx2.ConnectError | httpx2.ConnectTimeout):
             raise ProviderError(
                 "http_connect_failed",
                 "the connection failed",
                 error_class=ErrorClass.UNAVAILABLE,
                 is_connection_failure=True,
             )
-        if isinstance(response, httpx.TransportError):
+        if isinstance(response, httpx2.TransportError):
             raise ProviderError("outcome_unknown", "the response was lost", error_class=ErrorClass.UNKNOWN)
         pairs = tuple((name.decode("latin-1").lower(), value.decode("latin-1")) for name, value in response.headers.raw)
         return HttpResponse(response.status_code, dict(pairs), response.read(), header_pairs=pairs)

@@ -9,7 +9,7 @@ from typing import Final
 from urllib.parse import unquote, unquote_plus
 from xml.parsers import expat
 
-import httpx
+import httpx2
 
 from outbox_mail.outbox.quoted_text import MAX_COMPARED_CHARS, build_redactor, iter_strings, mask_unfamiliar_words
 from outbox_mail.text import HIDDEN, redact_text
@@ -23,13 +23,13 @@ _PART_PARAMETER: Final = re.compile(r'\b(name|filename)="([^"]*)"')
 class SentRequests:
     """The requests of one call. They are parsed only if there is an error to mask."""
 
-    def __init__(self, base_url: httpx.URL) -> None:
+    def __init__(self, base_url: httpx2.URL) -> None:
         self._base_path = base_url.raw_path.partition(b"?")[0].rstrip(b"/") + b"/"
         self._requests: set[tuple[bytes, str, bytes]] = set()
         self._size_bytes = 0
         self._is_complete = True
 
-    def add(self, request: httpx.Request) -> None:
+    def add(self, request: httpx2.Request) -> None:
         """Keep the request's path, query and body, unless it is a repetition, is compressed or exceeds the limit."""
         target, body = request.url.raw_path.removeprefix(self._base_path), request.content
         entry = (target, request.headers.get("content-type", ""), body)

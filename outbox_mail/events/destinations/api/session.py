@@ -1,4 +1,4 @@
-"""The login state that a destination's threads share, and the httpx client that uses and renews it."""
+"""The login state that a destination's threads share, and the httpx2 client that uses and renews it."""
 
 import logging
 import os
@@ -16,7 +16,7 @@ from typing import Any, Final, cast
 from urllib.parse import unquote_plus
 from urllib.request import Request
 
-import httpx
+import httpx2
 
 from outbox_mail.config.toml_table import TomlKeys
 from outbox_mail.errors import ErrorClass, ProviderError, copy_error
@@ -51,8 +51,8 @@ _PUBLIC_HEADERS: Final = frozenset(
 _REMEMBERED_LOGINS: Final = 4
 
 _is_sending: Final = ContextVar("is_sending", default=False)
-# httpx logs every URL, which may contain a session id or personal data. The application's own requests still appear.
-logging.getLogger("httpx").addFilter(lambda _record: not _is_sending.get())
+# httpx2 logs every URL, which may contain a session id or personal data. The application's own requests still appear.
+logging.getLogger("httpx2").addFilter(lambda _record: not _is_sending.get())
 
 
 def read_login(keys: TomlKeys) -> UserFunction | None:
@@ -65,13 +65,13 @@ def read_login(keys: TomlKeys) -> UserFunction | None:
 class LoginState:
     """The client settings that one login produced. Only the cookie jar changes afterwards."""
 
-    url: httpx.URL
+    url: httpx2.URL
     """The base URL as it was configured, with its query and without an added slash."""
-    base_url: httpx.URL
-    headers: httpx.Headers
-    params: httpx.QueryParams = field(default_factory=httpx.QueryParams)
+    base_url: httpx2.URL
+    headers: httpx2.Headers
+    params: httpx2.QueryParams = field(default_factory=httpx2.QueryParams)
     cookies: CookieJar = field(default_factory=CookieJar)
-    auth: httpx.Auth | None = None
+    auth: httpx2.Auth | None = None
     cookie_names: frozenset[str] = frozenset()
     """The names of the cookies that the login set. Only these are shared between attempts."""
 
@@ -133,11 +133,11 @@ class ApiSession:
         self._name, self._sender, self._account = name, sender, account
         self._credentials, self._gate = credentials or {}, gate
         self._given_base_url = base_url
-        self._url = httpx.URL(base_url) if base_url else httpx.URL(config.url).copy_with(raw_path=b"/")
+        self._url = httpx2.URL(base_url) if base_url else httpx2.URL(config.url).copy_with(raw_path=b"/")
         self._base_url = self._url.copy_with(query=None)
         # A webhook needs little more than the status, so it does not ask for compression.
         defaults = _DEFAULT_HEADERS if base_url else {"Accept": "*/*"}
-        self._headers = httpx.Headers({**defaults, "User-Agent": get_user_agent()})
+        self._headers = httpx2.Headers({**defaults, "User-Agent": get_user_agent()})
         self._headers.update(config.headers)
         self._environment_secrets = find_environment_secrets(os.environ)
         self._login_secrets: deque[set[str]] = deque(maxlen=_REMEMBERED_LOGINS)
@@ -207,14 +207,14 @@ class ApiSession:
         finally:
             lock.release()
 
-    def record_response(self, request: httpx.Request, response: HttpResponse) -> None:
+    def record_response(self, request: httpx2.Request, response: HttpResponse) -> None:
         """Make the next attempt log in if a 403 outlasts the pause that it requested.
 
         Some rate limiters add their headers to every response, so an expired session would look throttled forever.
         """
         # This takes no lock, which a login may hold for long. A race can only add or postpone one login.
         now, target = time.monotonic(), (request.method, request.url.path)
-        if response.status != httpx.codes.FORBIDDEN or is_access_denied(response):
+        if response.status != httpx2.codes.FORBIDDEN or is_access_denied(response):
             # An expired CSRF token stops only some requests, so the others do not show that the session is valid.
             if target == self._forbidden_request:
                 self._forbidden_request = None
@@ -233,7 +233,7 @@ class ApiSession:
         try:
             with self.open_client(transport, deadline) as client:
                 client.post(url, headers=headers, content=body, extensions={ALLOW_INCOMPLETE: True})
-        except httpx.HTTPError as error:
+        except httpx2.HTTPError as error:
             if isinstance(error.__cause__, ProviderError):
                 raise copy_error(error.__cause__) from None
             if transport.last_response is None:
@@ -278,8 +278,8 @@ class ApiSession:
         return LoginState(self._url, client.base_url, client.headers, client.params, jar, client.auth, cookie_names)
 
 
-class SessionClient(httpx.Client):
-    """An httpx client that raises for error statuses, and repeats a request after throttling or an expired login."""
+class SessionClient(httpx2.Client):
+    """An httpx2 client that raises for error statuses, and repeats a request after throttling or an expired login."""
 
     account: str | None = None
     """In a login function, the account to log in as. It is set only if the destination has ``per_account = true``."""
@@ -304,27 +304,27 @@ class SessionClient(httpx.Client):
         self.login_state, self._renewal = state, renewal
         self._api_transport = transport
 
-    def build_request(self, method: str, url: httpx.URL | str, **options: Any) -> httpx.Request:
-        """Build a request that keeps the query in ``url``, which httpx discards if there are other parameters."""
-        target, configured = httpx.URL(url), self.login_state.url
+    def build_request(self, method: str, url: httpx2.URL | str, **options: Any) -> httpx2.Request:
+        """Build a request that keeps the query in ``url``, which httpx2 discards if there are other parameters."""
+        target, configured = httpx2.URL(url), self.login_state.url
         written = target.query.decode()
         if not str(url).partition("?")[0] and self.base_url.path == f"{configured.path}/":
-            # httpx would request the base URL with the slash that it has added.
+            # httpx2 would request the base URL with the slash that it has added.
             target = configured.copy_with(query=None)
         request = super().build_request(method, target, **options)
-        params = httpx.QueryParams(options.get("params"))
+        params = httpx2.QueryParams(options.get("params"))
         if written or params or self.params or configured.query:
             defaults = _encode_params(self.params.merge(params)), configured.query.decode()
             request.url = _replace_query(request.url, _add_missing_fields(_remove_fields(written, params), *defaults))
         return request
 
-    def send(self, request: httpx.Request, **options: Any) -> httpx.Response:
-        """Send the request. Raises ``httpx.HTTPStatusError`` unless the status is 2xx or in ``accept_statuses``."""
+    def send(self, request: httpx2.Request, **options: Any) -> httpx2.Response:
+        """Send the request. Raises ``httpx2.HTTPStatusError`` unless the status is 2xx or in ``accept_statuses``."""
         accepted = request.extensions.get("accept_statuses", ())
         if not isinstance(accepted, list | tuple | set | frozenset | range):
             raise TypeError("accept_statuses: must be a list of statuses, such as [404]")
         request.read()
-        throttled: list[httpx.Response] = []
+        throttled: list[httpx2.Response] = []
         token = _is_sending.set(True)
         try:
             response = self._send_within_limit(request, accepted, options, throttled)
@@ -355,11 +355,11 @@ class SessionClient(httpx.Client):
 
     def _send_within_limit(
         self,
-        request: httpx.Request,
+        request: httpx2.Request,
         accepted: Container[int],
         options: Mapping[str, Any],
-        throttled: list[httpx.Response],
-    ) -> httpx.Response:
+        throttled: list[httpx2.Response],
+    ) -> httpx2.Response:
         """Send the request, and repeat it while it is throttled and may wait. ``auth`` signs each repetition anew.
 
         Each response that leads to a repetition is appended to ``throttled``.
@@ -376,7 +376,7 @@ class SessionClient(httpx.Client):
             throttled.append(response)
             repeats += 1
 
-    def _requires_slash(self, request: httpx.Request, response: httpx.Response) -> bool:
+    def _requires_slash(self, request: httpx2.Request, response: httpx2.Response) -> bool:
         """Return whether the server redirected a request for the base URL only to add a trailing slash."""
         return (
             response.next_request is not None
@@ -384,7 +384,7 @@ class SessionClient(httpx.Client):
             and (response.status_code in _MOVED_STATUSES or not is_write_request(request))
         )
 
-    def _switch_state(self, new: LoginState, request: httpx.Request) -> None:
+    def _switch_state(self, new: LoginState, request: httpx2.Request) -> None:
         """Move the client and the request to a new login, keeping the values that the function has set itself."""
         old, self.login_state = self.login_state, new
         for headers in (self.headers, request.headers):
@@ -415,11 +415,11 @@ def _is_login_rejected(failure: ProviderError, response: HttpResponse | None) ->
     return response.status < HTTPStatus.INTERNAL_SERVER_ERROR and response.status not in _UNCHECKED_LOGIN_STATUSES
 
 
-def _is_denied(response: httpx.Response) -> bool:
+def _is_denied(response: httpx2.Response) -> bool:
     return is_access_denied(response.extensions[RAW_RESPONSE])
 
 
-def _is_repeatable(request: httpx.Request, refusal: httpx.Response) -> bool:
+def _is_repeatable(request: httpx2.Request, refusal: httpx2.Response) -> bool:
     """Return whether a refused request had no effect. A write may have taken effect before it was redirected."""
     return not (is_write_request(request) and any(each.is_redirect for each in refusal.history))
 
@@ -432,20 +432,20 @@ def _replace_cookies(cookies: CookieJar, old: LoginState, new: LoginState) -> Co
     return jar
 
 
-def _replace_params(params: httpx.QueryParams, old: LoginState, new: LoginState) -> httpx.QueryParams:
+def _replace_params(params: httpx2.QueryParams, old: LoginState, new: LoginState) -> httpx2.QueryParams:
     for name in {*old.params, *new.params}:
         if params.get(name) == old.params.get(name):
             params = params.set(name, new.params[name]) if name in new.params else params.remove(name)
     return params
 
 
-def _replace_base(url: httpx.URL, old: LoginState, new: LoginState) -> httpx.URL:
+def _replace_base(url: httpx2.URL, old: LoginState, new: LoginState) -> httpx2.URL:
     if old.base_url == new.base_url or not url.raw_path.startswith(old.base_url.raw_path):
         return url
     return url.copy_with(raw_path=new.base_url.raw_path + url.raw_path.removeprefix(old.base_url.raw_path))
 
 
-def _encode_params(params: httpx.QueryParams) -> str:
+def _encode_params(params: httpx2.QueryParams) -> str:
     """Encode the parameters with ``%20`` for spaces, because OData servers read ``+`` as a plus sign."""
     return str(params).replace("+", "%20")
 
@@ -458,10 +458,10 @@ def _remove_fields(query: str, names: Container[str]) -> str:
 def _add_missing_fields(query: str, *defaults: str) -> str:
     """Append the fields of each default query whose names are not present yet."""
     for default in filter(None, defaults):
-        query = "&".join(filter(None, [query, _remove_fields(default, httpx.QueryParams(query))]))
+        query = "&".join(filter(None, [query, _remove_fields(default, httpx2.QueryParams(query))]))
     return query
 
 
-def _replace_query(url: httpx.URL, query: str) -> httpx.URL:
+def _replace_query(url: httpx2.URL, query: str) -> httpx2.URL:
     """Return the URL with the given query."""
     return url if url.query == query.encode() else url.copy_with(query=query.encode() or None)

@@ -1,4 +1,4 @@
-"""An httpx transport that sends requests through a destination's own HTTP client."""
+"""An httpx2 transport that sends requests through a destination's own HTTP client."""
 
 import re
 import time
@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Final
 
-import httpx
+import httpx2
 
 from outbox_mail.errors import ErrorClass, FailureScope, ProviderError
 from outbox_mail.events.destinations.api.sent_values import SentRequests
@@ -22,9 +22,9 @@ from outbox_mail.outbox.limits.throttled_calls import ThrottledRequest
 
 MAX_RESPONSE_BYTES: Final = 10 * 1024 * 1024
 RAW_RESPONSE: Final = "outbox_mail.response"
-"""The key in ``httpx.Response.extensions`` that holds the underlying ``HttpResponse``."""
+"""The key in ``httpx2.Response.extensions`` that holds the underlying ``HttpResponse``."""
 ALLOW_INCOMPLETE: Final = "outbox_mail.allow_incomplete"
-"""The key in ``httpx.Request.extensions`` with which a caller that needs only the status accepts a truncated body."""
+"""The key in ``httpx2.Request.extensions`` with which a caller that needs only the status accepts a truncated body."""
 
 _READ_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS"})
 _HEADER_VALUE: Final = re.compile(r"(?![ \t])[^\x00-\x08\x0a-\x1f\x7f]*(?<![ \t])")
@@ -32,16 +32,16 @@ _HEADER_NAME: Final = re.compile(rb"\n([^:\s]+):")
 _STATUS_LINE: Final = re.compile(rb"(\S+) +\d+ ?([^\r\n]*)")
 
 Headers = list[tuple[str, str]]
-RequestSender = Callable[[httpx.Request, Deadline], HttpResponse]
+RequestSender = Callable[[httpx2.Request, Deadline], HttpResponse]
 """A function that replaces the network in previews and tests. It raises ``ProviderError`` for a network failure."""
 
 
-class ApiTransport(httpx.BaseTransport):
+class ApiTransport(httpx2.BaseTransport):
     """Sends the requests of one delivery attempt or login, and records whether they may have changed anything."""
 
     def __init__(self, config: HttpConfig, deadline: Deadline, sender: RequestSender | None = None) -> None:
         self._config, self._deadline, self._sender = config, deadline, sender
-        url = httpx.URL(config.url)
+        url = httpx2.URL(config.url)
         self._origin = _get_origin(url)
         self.sent = SentRequests(url)
         self.write_count = 0
@@ -58,8 +58,8 @@ class ApiTransport(httpx.BaseTransport):
         self.check_login: Callable[[], None] = lambda: None
         """Raises ``ProviderError`` if the attempt must not use the login that it has just been given."""
 
-    def handle_request(self, request: httpx.Request) -> httpx.Response:
-        """Send the request. A network failure raises an httpx exception whose cause is a ``ProviderError``."""
+    def handle_request(self, request: httpx2.Request) -> httpx2.Response:
+        """Send the request. A network failure raises an httpx2 exception whose cause is a ``ProviderError``."""
         if _get_origin(request.url) != self._origin:
             # The credentials, client certificate and allow list are meant for the configured origin only.
             raise ProviderError(
@@ -85,10 +85,10 @@ class ApiTransport(httpx.BaseTransport):
                 text = f"the response is larger than {MAX_RESPONSE_BYTES // 2**20} MiB"
             cause = ProviderError("http_response_incomplete", text, error_class=ErrorClass.UNKNOWN)
             self.has_unanswered_write |= is_write_request(request)
-            raise httpx.ReadError(text) from cause
+            raise httpx2.ReadError(text) from cause
         return _convert_response(response)
 
-    def wait_to_repeat(self, response: httpx.Response, started_at: float, repeats: int, *, is_first: bool) -> bool:
+    def wait_to_repeat(self, response: httpx2.Response, started_at: float, repeats: int, *, is_first: bool) -> bool:
         """Wait if the response says that the request was throttled. Return whether to send the request again."""
         wait = self._deadline.wait_to_repeat
         # No request is repeated after an unanswered write, because the API may still be processing that write.
@@ -100,7 +100,7 @@ class ApiTransport(httpx.BaseTransport):
             return False
         return wait(ThrottledRequest(started_at, pause_seconds, repeats, is_first, self.write_count > 0))
 
-    def _send_with_token(self, request: httpx.Request, headers: Headers) -> HttpResponse:
+    def _send_with_token(self, request: httpx2.Request, headers: Headers) -> HttpResponse:
         tokens = self._config.tokens
         if tokens is None or "authorization" in request.headers:
             return self._send(request, headers)
@@ -110,7 +110,7 @@ class ApiTransport(httpx.BaseTransport):
 
         return tokens.send_with_token(send, self._deadline)
 
-    def _send(self, request: httpx.Request, headers: Headers) -> HttpResponse:
+    def _send(self, request: httpx2.Request, headers: Headers) -> HttpResponse:
         deadline = self._deadline
         if (timeout_seconds := request.extensions.get("timeout", {}).get("read")) is not None:
             deadline = replace(deadline, at=min(deadline.at, time.monotonic() + timeout_seconds))
@@ -125,15 +125,15 @@ class ApiTransport(httpx.BaseTransport):
             self.write_count -= is_write and not was_sent
             self.has_unanswered_write |= is_write and was_sent
             if deadline.remaining_seconds():
-                raise (httpx.ReadError if was_sent else httpx.ConnectError)(str(error)) from error
-            raise (httpx.ReadTimeout if was_sent else httpx.ConnectTimeout)(str(error)) from error
-        if httpx.codes.is_client_error(response.status) or response.status == httpx.codes.SERVICE_UNAVAILABLE:
+                raise (httpx2.ReadError if was_sent else httpx2.ConnectError)(str(error)) from error
+            raise (httpx2.ReadTimeout if was_sent else httpx2.ConnectTimeout)(str(error)) from error
+        if httpx2.codes.is_client_error(response.status) or response.status == httpx2.codes.SERVICE_UNAVAILABLE:
             self.write_count -= is_write
         if is_write and _is_gateway_failure(response):
             self.has_unanswered_write = True
         return response
 
-    def _perform_request(self, request: httpx.Request, headers: Headers, deadline: Deadline) -> HttpResponse:
+    def _perform_request(self, request: httpx2.Request, headers: Headers, deadline: Deadline) -> HttpResponse:
         if self._sender:
             deadline.check_remaining("before the request was made")
             return self._sender(request, deadline)
@@ -143,19 +143,19 @@ class ApiTransport(httpx.BaseTransport):
         )
 
 
-def is_write_request(request: httpx.Request) -> bool:
+def is_write_request(request: httpx2.Request) -> bool:
     """Return whether the request may change data in the API."""
     return request.method not in _READ_METHODS and not request.extensions.get("read_only")
 
 
 def _is_gateway_failure(response: HttpResponse) -> bool:
     """Return whether a gateway may have stopped waiting for the API. Some report that with 408 or 503."""
-    if response.status == httpx.codes.SERVICE_UNAVAILABLE:
+    if response.status == httpx2.codes.SERVICE_UNAVAILABLE:
         return "retry-after" not in response.headers
-    return response.status == httpx.codes.REQUEST_TIMEOUT or GATEWAY_FAILURE.matches(response.status)
+    return response.status == httpx2.codes.REQUEST_TIMEOUT or GATEWAY_FAILURE.matches(response.status)
 
 
-def _get_origin(url: httpx.URL) -> tuple[str, str, int | None]:
+def _get_origin(url: httpx2.URL) -> tuple[str, str, int | None]:
     return url.scheme, url.host, url.port
 
 
@@ -169,19 +169,19 @@ def _limit_codings(headers: Headers) -> Headers:
     return [(name, limit(value) if name.lower() == "accept-encoding" else value) for name, value in headers]
 
 
-def _convert_response(response: HttpResponse) -> httpx.Response:
+def _convert_response(response: HttpResponse) -> httpx2.Response:
     spellings = {name.decode("latin-1").lower(): name for name in _HEADER_NAME.findall(response.head)}
     headers = [
         (spellings.get(name) or name.encode("latin-1"), value.encode("latin-1"))
         for name, value in response.header_pairs
-        # httpx would decompress the body without a size limit.
+        # httpx2 would decompress the body without a size limit.
         if name != "content-encoding" or not response.body
     ]
     extensions: dict[str, object] = {RAW_RESPONSE: response}
     if status_line := _STATUS_LINE.match(response.head):
         extensions |= {"http_version": status_line[1], "reason_phrase": status_line[2]}
-    return httpx.Response(
-        response.status, headers=headers, stream=httpx.ByteStream(response.body), extensions=extensions
+    return httpx2.Response(
+        response.status, headers=headers, stream=httpx2.ByteStream(response.body), extensions=extensions
     )
 
 

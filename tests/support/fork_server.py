@@ -103,7 +103,7 @@ def start_python(
     if can_use_fork_server(environ):
         return _ForkedProcess(arguments, files, environ, folder)
     stdin, stdout, stderr = files
-    return subprocess.Popen(  # noqa: S603 - the command comes from a test
+    return subprocess.Popen(
         [sys.executable, *arguments], stdin=stdin, stdout=stdout, stderr=stderr, env=environ, cwd=folder
     )
 
@@ -163,7 +163,7 @@ def _start_fork_server() -> socket.socket:
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with theirs:
         # The server exits when this end of the socket is closed.
-        process = subprocess.Popen([sys.executable, "-c", _PROGRAM], stdin=theirs.fileno(), cwd=_CHECKOUT)  # noqa: S603
+        process = subprocess.Popen([sys.executable, "-c", _PROGRAM], stdin=theirs.fileno(), cwd=_CHECKOUT)
     # The server is never waited for, so prevent Popen's ResourceWarning.
     process.returncode = 0
     return ours
@@ -193,7 +193,7 @@ def main() -> None:
         if first == "-m":
             sys.argv, sys.path[0] = others, folder
             # This is what -m calls. The public API restores sys.argv, which Celery needs to restart a worker.
-            runpy._run_module_as_main(others[0])  # type: ignore[attr-defined]  # noqa: SLF001
+            runpy._run_module_as_main(others[0])  # type: ignore[attr-defined]
         else:
             sys.argv, sys.path[0] = [first, *others], str(Path(first).parent)
             runpy.run_path(first, run_name="__main__")

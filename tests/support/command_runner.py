@@ -10,7 +10,7 @@ from tempfile import TemporaryFile
 from typing import Any, Final
 
 from outbox_mail.settings import ENV_PREFIX
-from outbox_mail.testing.fork_server import start_python
+from tests.support.fork_server import start_python
 
 COMMAND: Final = Path(sys.executable).parent / "outbox-mail"
 _TIMEOUT_SECONDS: Final = 60

@@ -52,7 +52,7 @@ class RabbitServer(EmbeddedServer):
     def call(self, function: str, arguments: str = "") -> str:
         """Call an Erlang function on the server, such as ``rabbit stop``, and return the resulting term as text."""
         command = ["erl_call", "-address", f"{ports.LOOPBACK}:{self._control_port}", "-a", f"{function} [{arguments}]"]
-        done = subprocess.run(  # noqa: S603 - runs erl_call with arguments from a test
+        done = subprocess.run(
             command,
             env={"HOME": str(self._folder), "PATH": "/usr/bin:/bin"},
             capture_output=True,

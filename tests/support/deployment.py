@@ -16,8 +16,8 @@ import psycopg
 from outbox_mail.embedded.process import spawn_child_process
 from outbox_mail.outbox.db.connections import merge_url_options
 from outbox_mail.outbox.db.qualified_names import qualify_sql
-from outbox_mail.testing.fork_server import can_use_fork_server, start_python
 from outbox_mail.testing.sink import Sink
+from tests.support.fork_server import can_use_fork_server, start_python
 
 _SHUTDOWN_TIMEOUT_SECONDS = 60
 _LOG_CHARS = 3000
