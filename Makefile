@@ -150,13 +150,12 @@ format: .venv/.installed-dev
 	@$(RUN) -m ruff format .
 
 # Existing pins are kept where pyproject.toml allows. Local index URLs are not written to the lock files.
-LOCK = $(RUN) -m uv pip compile --quiet --no-config --universal --no-annotate --custom-compile-command 'make lock' $(ARGS)
-LOCK_IMAGE = $(LOCK) --python-version 3.15 --generate-hashes
+LOCK = $(RUN) -m uv pip compile --quiet --no-config --universal --python-version 3.15 --no-annotate --custom-compile-command 'make lock' $(ARGS)
+LOCK_IMAGE = $(LOCK) --generate-hashes
 
 # dev.txt has no hashes, because pip accepts none in the constraints of an editable install.
-# The upgrade tests run earlier releases, which need css-inline 0. The image and make matrix use the newest version.
 lock: .venv/.installed-lock
-	@$(LOCK) --python-version 3.11 --extra dev --extra docs --upgrade-package 'css-inline<1' --output-file $(PINS) pyproject.toml
+	@$(LOCK) --extra dev --extra docs --output-file $(PINS) pyproject.toml
 	@$(LOCK_IMAGE) $(addprefix --extra ,$(EXTRAS_image)) --output-file requirements/image.txt pyproject.toml
 	@$(RUN) -c 'import tomllib; print(*tomllib.load(open("pyproject.toml", "rb"))["build-system"]["requires"], sep="\n")' | \
 		$(LOCK_IMAGE) --output-file requirements/build.txt -
