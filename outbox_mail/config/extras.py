@@ -15,6 +15,7 @@ MODULES_BY_EXTRA: Final = {
         "alembic",
         "babel",
         "css_inline",
+        "dotenv",
         "fsspec",
         "jinja2",
         "lxml",

@@ -1,14 +1,14 @@
 """Read user-edited files (templates, parameters, settings and secrets) with size and encoding checks."""
 
-import codecs
 import re
 from pathlib import Path
 from typing import IO, Any, Final
 lazy import tomllib
 
+lazy import webencodings
+
 from outbox_mail.errors import ConfigurationError
 
-_UTF_16: Final = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 _MAX_BYTES: Final = 1_000_000
 _LONG_KEY: Final = re.compile(r"""(?<![\w-])(?:(?:[\w-]++|"[^"\n]*+"|'[^'\n]*+')[ \t]*+\.[ \t]*+){100}""", re.ASCII)
 """Matches a dotted key with over 100 parts. tomllib parses such keys in quadratic time, which can take minutes."""
@@ -18,18 +18,15 @@ _CURLY_QUOTE: Final = re.compile(r"^[ \t\w.-]++=[ \t]*+\[?+[ \t]*+[\u2018-\u201f
 
 
 def decode_text(content: bytes) -> str:
-    """Decode UTF-8, or UTF-16 with a byte order mark as saved by Windows.
-
-    A UTF-8 byte order mark is ignored. Raises ``ValueError`` for other encodings instead of guessing.
-    """
+    """Decode UTF-8, or UTF-16 with a byte order mark as saved by Windows. Raises ``ValueError`` for anything else."""
     try:
-        text = content.decode("utf-16" if content.startswith(_UTF_16) else "utf-8-sig")
+        text: str = webencodings.decode(content, "utf-8", errors="strict")[0]
     except UnicodeDecodeError as error:
-        line = content.count(b"\n", 0, error.start) + 1
-        raise ValueError(f"the file is not UTF-8 (line {line}, byte {error.start})") from None
+        line = error.object.count(b"\n", 0, error.start) + 1
+        raise ValueError(f"the file is not UTF-8 (line {line}) and must be saved as UTF-8") from None
     if "\0" in text:
-        # UTF-16 without a byte order mark decodes as UTF-8 with a NUL after each character.
-        raise ValueError("the file is not UTF-8 (it contains NUL characters)")
+        # UTF-32, and UTF-16 without a byte order mark, can decode without an error.
+        raise ValueError("the file is not UTF-8 (it contains NUL characters) and must be saved as UTF-8")
     return text
 
 
