@@ -14,6 +14,7 @@ from outbox_mail.errors import DeliveryError, ErrorClass, UsageError
 from outbox_mail.events.channel import EventMessage
 from outbox_mail.events.destinations.api.destination import ApiDestination
 from outbox_mail.events.destinations.api.functions import UserFunction, validate_function
+from outbox_mail.events.destinations.api.httpx_objects import check_test_values
 from outbox_mail.events.destinations.api.script import Outcome, ResponseScript
 from outbox_mail.events.destinations.api.session import ApiSession
 from outbox_mail.events.destinations.http_config import read_http_config
@@ -150,13 +151,16 @@ class _FakeApi(ResponseScript):
         super().__init__(responses)
         if transport is not None and self.unused:
             raise UsageError("transport", "cannot be combined with responses", "Pass only one of them")
+        check_test_values("transport", [transport])
         self._handle = transport.handle_request if isinstance(transport, httpx2.BaseTransport) else transport
         self._error: BaseException | None = None
 
     def answer(self, request: httpx2.Request, _deadline: Deadline) -> HttpResponse:
         if self._handle is not None:
             try:
-                self.unused.append(self._handle(request))
+                response = self._handle(request)
+                check_test_values("transport", [response])
+                self.unused.append(response)
             except httpx2.TransportError as error:
                 self.unused.append(error)
             except BaseException as error:  # noqa: BLE001 - check() raises it, and pytest.fail() is no Exception
@@ -166,6 +170,7 @@ class _FakeApi(ResponseScript):
     def check(self) -> None:
         """Raise a fault of the test itself, which the destination would report as a failed attempt."""
         if self._error:
+            check_test_values("transport", [self._error])
             raise self._error
         if request := self.unanswered:
             raise AssertionError(f"No response is left for {request.method} {request.url}. Add one to responses")

@@ -249,7 +249,9 @@ SAFEGUARDS = {
     ],
     "Compression": [
         decompressed(GZIP),
-        decompressed(GZIP + b"\r\n", "GZIP"),
+        decompressed(GZIP, "GZIP"),
+        # httpx2 rejects the line break that some servers append.
+        Case(replies=encoded(GZIP + b"\r\n"), differences={"result": TEXT}),
         decompressed(zlib.compress(TEXT), "deflate"),
         decompressed(zlib.compress(TEXT, wbits=-15), "deflate"),
         decompressed(gzip.compress(zlib.compress(TEXT)), "deflate, gzip"),

@@ -3,6 +3,7 @@
 import socket
 import time
 
+import httpx
 import httpx2
 import pytest
 from sqlalchemy import create_engine, text
@@ -93,6 +94,22 @@ def test_lost_response_is_tried_again_by_the_next_call(shop: GuideShop) -> None:
 
     assert result.get_row("customer", 7).remote_id == str(shop.erp.get("customers", 7)["id"])
     assert {request.method for request in result.requests} == {"GET"}
+
+
+def refuse_with_httpx(_request):
+    raise httpx.ConnectError("down")
+
+
+@pytest.mark.parametrize(
+    "transport",
+    [httpx.MockTransport(lambda _: httpx.Response(200)), lambda _: httpx.Response(200), refuse_with_httpx],
+    ids=["transport", "response", "error"],
+)
+def test_fake_api_that_uses_httpx_is_refused(shop: GuideShop, transport) -> None:
+    shop.save("customer", 7, name="Ada")
+
+    with pytest.raises(UsageError, match="httpx2"):
+        run_sync(shop.sync, transport=transport)
 
 
 def test_outage_is_one_attempt_for_each_call(shop: GuideShop) -> None:

@@ -61,7 +61,7 @@ _STILL_RUNNING_RETRY_SECONDS: Final = 5.0
 _POSSIBLE_WRITE_NOTE: Final = (
     'A request may have changed data. If it only reads, send it with extensions={"read_only": True}'
 )
-# retry_deliveries.py finds these calls in the history by the words "may still be running", which 0.6.0 also wrote.
+# retry_deliveries.py finds these calls in the history by the words "may still be running".
 _STILL_RUNNING_NOTE: Final = "The request may still be running, so a retry waits for deadline_seconds"
 
 

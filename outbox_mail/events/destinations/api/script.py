@@ -9,6 +9,7 @@ from typing import Final, Literal
 import httpx2
 
 from outbox_mail.errors import ErrorClass, ProviderError
+from outbox_mail.events.destinations.api.httpx_objects import check_test_values
 from outbox_mail.events.destinations.base import Destination
 from outbox_mail.events.event import OutgoingEvent
 from outbox_mail.net.http.response import HttpResponse
@@ -54,6 +55,7 @@ class ResponseScript:
 
     def __init__(self, responses: Iterable[httpx2.Response | httpx2.TransportError]) -> None:
         self.unused = deque(responses)
+        check_test_values("responses", self.unused)
         self.requests: list[httpx2.Request] = []
         self.unanswered: httpx2.Request | None = None
         """The first request for which no response was left."""

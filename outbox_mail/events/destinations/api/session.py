@@ -11,7 +11,6 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from http import HTTPStatus
 from http.cookiejar import Cookie, CookieJar
-from types import MappingProxyType
 from typing import Any, Final, cast
 from urllib.parse import unquote_plus
 from urllib.request import Request
@@ -23,6 +22,7 @@ from outbox_mail.errors import ErrorClass, ProviderError, copy_error
 from outbox_mail.events.destinations.account_http import AccountHttp
 from outbox_mail.events.destinations.api.errors import classify_login_exception
 from outbox_mail.events.destinations.api.functions import UserFunction, call_function, load_function
+from outbox_mail.events.destinations.api.httpx_objects import check_client_values
 from outbox_mail.events.destinations.api.transport import (
     ALLOW_INCOMPLETE,
     RAW_RESPONSE,
@@ -254,7 +254,7 @@ class ApiSession:
         # A login that waited for a rate limit would block every thread of the destination.
         transport = self.create_transport(replace(deadline, wait_to_repeat=None))
         with SessionClient(transport, LoginState(self._url, self._base_url, self._headers)) as client:
-            client.account, client.credentials = self._account, MappingProxyType(self._credentials)
+            client.account, client.credentials = self._account, frozendict(self._credentials)
             initial_path = client.base_url.path
             try:
                 if self.login:
@@ -304,8 +304,13 @@ class SessionClient(httpx2.Client):
         self.login_state, self._renewal = state, renewal
         self._api_transport = transport
 
+    def __setattr__(self, name: str, value: object) -> None:
+        check_client_values([value])
+        super().__setattr__(name, value)
+
     def build_request(self, method: str, url: httpx2.URL | str, **options: Any) -> httpx2.Request:
         """Build a request that keeps the query in ``url``, which httpx2 discards if there are other parameters."""
+        check_client_values([url, *options.values()])
         target, configured = httpx2.URL(url), self.login_state.url
         written = target.query.decode()
         if not str(url).partition("?")[0] and self.base_url.path == f"{configured.path}/":
@@ -320,6 +325,7 @@ class SessionClient(httpx2.Client):
 
     def send(self, request: httpx2.Request, **options: Any) -> httpx2.Response:
         """Send the request. Raises ``httpx2.HTTPStatusError`` unless the status is 2xx or in ``accept_statuses``."""
+        check_client_values([request, *options.values()])
         accepted = request.extensions.get("accept_statuses", ())
         if not isinstance(accepted, list | tuple | set | frozenset | range):
             raise TypeError("accept_statuses: must be a list of statuses, such as [404]")
