@@ -166,6 +166,15 @@ def test_check_reports_an_unusable_function(setting: str, value: Any, is_valid: 
     assert ids == ([] if is_valid else ["outbox_mail.W009"])
 
 
+def test_check_accepts_a_function_whose_annotation_is_not_imported(monkeypatch: pytest.MonkeyPatch) -> None:
+    def get_tenant() -> Tenant: ...  # noqa: F821 - as if it were imported under TYPE_CHECKING
+
+    monkeypatch.setattr("os.get_tenant", get_tenant, raising=False)
+
+    with override_settings(OUTBOX_MAIL_CURRENT_ACCOUNT="os.get_tenant"):
+        assert [each.id for each in check_settings() if "CURRENT_ACCOUNT" in each.msg] == []
+
+
 def test_setting_without_the_app_is_refused(connection: Connection) -> None:
     with (
         override_settings(OUTBOX_MAIL_CURRENT_ACCOUNT="os.getcwd"),
