@@ -1,7 +1,6 @@
-"""Storage references cannot escape an allowed store, and any attachment JSON is parsed or rejected."""
+"""Storage references cannot escape an allowed store, and attachment JSON is parsed only if it is valid."""
 
 import os.path
-from typing import Any
 
 import pytest
 from hypothesis import given
@@ -43,31 +42,61 @@ def test_storage_ref_cannot_escape_its_folder(text: str) -> None:
         assert os.path.normpath(path) == path
 
 
-@pytest.mark.slow
-@given(
-    st.lists(
-        st.fixed_dictionaries(
-            {},
-            optional={
-                "filename": _json | st.just("a.pdf"),
-                "content_type": _json | st.just("text/plain"),
-                "storage_ref": _refs | _json | st.just("file:///srv/files/a"),
-                "owned": _json,
-                "content_id": _json,
-            },
-        ),
-        max_size=3,
-    )
-    | _json
+_words = st.text("abcxyz019", min_size=1, max_size=8)
+_valid_attachments = st.fixed_dictionaries(
+    {
+        "filename": st.text("abcçğ語019", min_size=1, max_size=12).map("{}.pdf".format),
+        "storage_ref": st.builds(str.__add__, st.sampled_from(["file:///srv/files/", "s3://bucket/mail/"]), _words),
+    },
+    optional={
+        "content_type": st.sampled_from([None, "text/plain", "image/png"]),
+        "owned": st.booleans(),
+        "content_id": st.none() | _words,
+        "unknown": _json,
+    },
 )
-def test_any_attachment_json_is_parsed_or_rejected(value: Any) -> None:
-    refs: tuple[AttachmentRef, ...] = ()
-    code = "attachment_invalid"
-    try:
-        refs = parse_attachment_refs(value)
-    except AttachmentError as error:
-        code = error.code
-    assert code == "attachment_invalid"
-    for ref in refs:
-        assert "/" not in ref.filename
-        assert not set("\r\n\0") & set(ref.filename + ref.content_type + ref.storage_ref + (ref.content_id or ""))
+_not_text = _json.filter(lambda value: not isinstance(value, str | None))
+_control_characters = st.sampled_from("\r\n\0")
+_INVALID_VALUES = {
+    "filename": _not_text | st.sampled_from([None, "", "a/b.pdf"]) | _control_characters.map("a{}b.pdf".format),
+    "content_type": _not_text | _words | _control_characters.map("text/{}plain".format),
+    "storage_ref": _not_text
+    | st.sampled_from([None, "", "file:///srv/../etc"])
+    | _control_characters.map("file:///srv/a{}b".format),
+    "owned": _json.filter(lambda value: not isinstance(value, bool)),
+    "content_id": _not_text | _control_characters.map("a{}b".format),
+}
+
+
+@given(st.lists(_valid_attachments, max_size=3))
+def test_valid_attachments_are_parsed(items):
+    assert parse_attachment_refs(items) == tuple(
+        AttachmentRef(
+            item["filename"],
+            item.get("content_type") or "application/pdf",
+            item["storage_ref"],
+            item.get("owned", False),
+            item.get("content_id"),
+        )
+        for item in items
+    )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("field", _INVALID_VALUES)
+@given(earlier=st.lists(_valid_attachments, max_size=2), item=_valid_attachments, data=st.data())
+def test_one_invalid_field_is_rejected_by_its_path(field, earlier, item, data):
+    with pytest.raises(AttachmentError) as caught:
+        parse_attachment_refs([*earlier, item | {field: data.draw(_INVALID_VALUES[field])}])
+
+    assert caught.value.code == "attachment_invalid"
+    assert str(caught.value).startswith(f"attachments[{len(earlier)}].{field}:")
+
+
+@pytest.mark.slow
+@given(_json.filter(lambda value: value not in (None, [])))
+def test_json_of_another_shape_is_rejected(value):
+    with pytest.raises(AttachmentError) as caught:
+        parse_attachment_refs(value)
+
+    assert caught.value.code == "attachment_invalid"
