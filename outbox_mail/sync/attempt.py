@@ -72,25 +72,20 @@ def deliver_event(source: Source, api_class: type[Api], event: ApiEvent, client:
         message = f"{event.delivery.destination}: call names the Sync of {source.destination}. Give both the same name"
         raise build_setup_error("sync_misconfigured", message)
     kind_name, reference = event.entity
-    # Legacy: the recipe in the manual of 0.8.0 emitted this type. Its events overwrite whatever differs, as they did.
-    is_recipe_event = event.type == f"{kind_name}.sync"
-    if kind_name not in source.kinds or not (is_recipe_event or event.type.startswith("sync.")):
+    if kind_name not in source.kinds or not event.type.startswith("sync."):
         message = f"The Sync of {source.destination} has no kind for {event.type}. Check its kinds and events"
         raise build_rejection("sync_unknown_event", message)
     key = Key(kind_name, reference, event.delivery.owner)
     with source.enter_account(key.account):
-        attempt = _Attempt(source, api_class(event, client), key, event.delivery, is_recipe_event=is_recipe_event)
-        return attempt.run()
+        return _Attempt(source, api_class(event, client), key, event.delivery).run()
 
 
 class _Attempt:
-    def __init__(self, source: Source, api: Api, key: Key, delivery: DeliveryDetails, *, is_recipe_event: bool) -> None:
+    def __init__(self, source: Source, api: Api, key: Key, delivery: DeliveryDetails) -> None:
         self._source, self._api, self._key, self._delivery = source, api, key, delivery
         self._links = LinkResolver(source, api, key, delivery.url_hash)
         self._id = uuid4().hex
         self._deadline_seconds = min(api.event.remaining_seconds, _MAX_DEADLINE_SECONDS)
-        self._is_repetition = is_recipe_event or delivery.is_replay
-        """Whether the event asks for the record to be overwritten, although it has no note that says so."""
         self._has_used_api = False
 
     def run(self) -> SyncOutcome:
@@ -116,7 +111,7 @@ class _Attempt:
         """Return the record's id if a batch has written this event's changes. This reads no row, and writes nothing."""
         with self._source.orm.begin() as handle:
             entry = self._open_store(handle).read([self._key]).get(self._key)
-        if entry is None or self._is_repetition or self._is_repair():
+        if entry is None or self._is_repair():
             return None
         return entry.state.record_id if entry.state.served_sequence >= self._api.event.sequence else None
 
@@ -138,7 +133,7 @@ class _Attempt:
             snapshot = self._lock_snapshot(store)
             row, state, _ = snapshot
             # The note of a cancelled repair may have been passed over, so a requeued one must not rely on it.
-            if self._is_repetition or self._is_repair():
+            if self._is_repair():
                 state = transitions.apply_note(state, Note(Reason.REPAIR))
             rejection = transitions.find_rejection(state, row)
             if transitions.is_behind(state, row) or row.key != self._key:
@@ -164,7 +159,7 @@ class _Attempt:
         return snapshot
 
     def _is_repair(self) -> bool:
-        return Note.from_data(self._api.event.data).reason is Reason.REPAIR
+        return self._delivery.is_replay or Note.from_data(self._api.event.data).reason is Reason.REPAIR
 
     def _mark_if_served(self, error: ProviderError) -> ProviderError:
         error.is_already_served = not self._has_used_api

@@ -56,7 +56,7 @@ def replay(
         typer.Option(
             "--keep-ids",
             help="Keep passing the stored remote ids. Use it only if no document was lost, or if the function checks "
-            "each id, as the sync recipe does.",
+            "each id.",
         ),
     ] = False,
     dry_run: Annotated[

@@ -40,16 +40,10 @@ def _check_route(check_name: str, source: Source, config: DestinationConfig) -> 
             f"the destination does not subscribe to the events of {', '.join(missed)}",
             f"{advice}, restart relays and workers, and call catch_up()",
         )
-    elif foreign := [pattern for pattern in config.events if not _is_own_pattern(pattern, source)]:
+    elif foreign := [pattern for pattern in config.events if not pattern.startswith(source.get_event_type(""))]:
         yield report_warning(
             check_name, f"the destination also subscribes to {', '.join(foreign)}, which are not the Sync's", advice
         )
-
-
-def _is_own_pattern(pattern: str, source: Source) -> bool:
-    # Legacy: a Sync also accepts the events of the recipe in the manual of 0.8.0.
-    recipe_patterns = {f"{kind}.sync" for kind in (*source.kinds, "*")}
-    return pattern.startswith(source.get_event_type("")) or pattern in recipe_patterns
 
 
 def _check_access(check_name: str, source: Source) -> Iterator[CheckResult]:

@@ -26,7 +26,7 @@ def check_sync(shop: Shop) -> CheckResult:
     ("options", "level", "text"),
     [
         ({}, Severity.OK, "customer, order, invoice"),
-        ({"events": '"sync.erp.*", "*.sync"'}, Severity.OK, "customer"),
+        ({"events": '"sync.erp.*", "*.sync"'}, Severity.WARNING, "*.sync"),
         ({"sync_name": "books"}, Severity.PROBLEM, "the Sync of books"),
         ({"events": '"sync.erp.order"'}, Severity.PROBLEM, "events of customer, invoice"),
         ({"events": '"*"'}, Severity.WARNING, 'events = ["sync.erp.*"]'),
