@@ -127,8 +127,6 @@ class TomlKeys:
         """Raise ``ConfigurationError`` if the table has a key that was never read. ``others`` lists keys to ignore."""
         reject_unknown_keys(self._unread, {*self._known, *others})
 
-    refuse_the_rest = reject_unknown  # Released name, which plug-ins may use.
-
     def _pop_value(self, key: str, default: Any) -> Any:
         self._known.append(key)
         return self._unread.pop(key, default)

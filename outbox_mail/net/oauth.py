@@ -293,7 +293,7 @@ class OAuthClient:
                 store.release(stored, claim)
             raise
         stored.access_tokens[audience], stored.refresh_token = token, rotated or stored.refresh_token
-        # Workers of earlier releases know only the file, which also outlives a database restore.
+        # The file outlives a database restore.
         is_written = bool(rotated) and self._write_refresh_token(configured, rotated)
         alias = self._derive_key(rotated, audience) if is_written else None
         self._saver = threading.Thread(

@@ -11,9 +11,7 @@ import json
 import reprlib
 from collections.abc import Generator, Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import fields
 from datetime import UTC, datetime
-from itertools import zip_longest
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
@@ -132,12 +130,6 @@ def select_json_rows(sql: str, parameters: Mapping[str, str]) -> JsonRows:
     # No hold has an empty provider name. As in the console, an email is linked to a provider's hold by the relay.
     rows = yield Statement(f"SELECT to_json(result)::text FROM ({sql}) result", {**parameters, "only_provider": ""})
     return [json.loads(text) for (text,) in rows]
-
-
-def restore_pickled_state(instance: Any, state: list[Any]) -> None:
-    """Set a status from a pickle. One that an earlier release wrote lacks the last fields, which become None."""
-    for attribute, value in zip_longest(fields(instance), state):
-        object.__setattr__(instance, attribute.name, value)
 
 
 def read_outcome(row: Mapping[str, Any]) -> Outcome:

@@ -1,8 +1,7 @@
 """The ``Attachment`` class, which applications pass to ``enqueue()`` to attach a file to an email."""
 
 import io
-from dataclasses import dataclass, field, fields, replace
-from itertools import zip_longest
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, BinaryIO, Final, Self
 
@@ -245,16 +244,6 @@ class Attachment:
         if self.content_id is not None:
             row["content_id"] = self.content_id
         return row
-
-
-def _restore_pickled_state(attachment: Attachment, state: list[Any]) -> None:
-    """Set the fields from a pickle. One that an earlier release wrote lacks the last fields, which become None."""
-    for attribute, value in zip_longest(fields(attachment), state):
-        object.__setattr__(attachment, attribute.name, value)
-
-
-# In early releases of Python 3.11, @dataclass overwrites this method if the class itself defines it.
-Attachment.__setstate__ = _restore_pickled_state  # type: ignore[attr-defined]
 
 
 def _clean_filename(value: object) -> str:

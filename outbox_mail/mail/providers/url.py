@@ -224,5 +224,3 @@ class UrlOptions:
             problem = f"unknown option {name!r}. Did you mean {suggestions[0]}?" if suggestions else "unknown option."
             known = f"Options are: {', '.join(self._known)}" if self._known else "This provider takes no options"
             raise ConfigurationError(f"provider URL: {problem} {known}")
-
-    refuse_the_rest = reject_unknown  # Released name, which plug-ins may use.

@@ -1,7 +1,6 @@
 """An application can show a destination's own reason for an error, which is masked everywhere else."""
 
 import asyncio
-import base64
 import pickle
 
 import psycopg
@@ -25,11 +24,6 @@ from tests.support.logins import build_role_url
 __all__ = ["build", "server", "worker"]
 
 MASKED = "no product with the code ***"
-PICKLE_OF_0_5_0 = base64.b64decode(
-    "gASVmAAAAAAAAACMG291dGJveF9tYWlsLmV2ZW50cy5zdGF0dXNlc5SMC0V2ZW50U3RhdHVzlJOU"
-    "KYGUXZQoTowFb3JkZXKUSwGGlIwKb3JkZXIucGFpZJRLAowDZXJwlIwHYmxvY2tlZJROTk5OTk5o"
-    "AIwJRXZlbnRXYWl0lJOUKYGUXZQoaAZOjAZmYWlsZWSUjAZubyAqKiqUZWKFlGViLg=="
-)
 
 
 def read_statuses(worker, role="producer"):
@@ -110,12 +104,3 @@ def test_detail_is_masked_until_the_roles_are_updated_and_then_only_producers_ga
     assert read_statuses(worker)[0].error_detail == PRODUCT_REJECTION
     assert read_statuses(worker, "support")[0].error_detail == MASKED
     assert read_statuses(worker, "api")[0].error_detail == MASKED
-
-
-def test_status_that_an_earlier_release_pickled_has_no_detail():
-    status = pickle.loads(PICKLE_OF_0_5_0)
-
-    assert status.error_detail is None
-    assert status.waiting_for[0].error_detail is None
-    assert status.waiting_for[0].error == "no ***"
-    assert pickle.loads(pickle.dumps(status)) == status

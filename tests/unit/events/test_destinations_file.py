@@ -36,7 +36,7 @@ class Sink:
     def from_table(cls, _name, table, environment):
         keys = TomlKeys(table, environment)
         made = cls(keys.text("url"), keys.secrets("secrets"))
-        keys.refuse_the_rest()
+        keys.reject_unknown()
         return made
 
 
@@ -132,7 +132,7 @@ class StrictDestination:
     def from_table(cls, _name, table, environment):
         keys = TomlKeys(table, environment)
         keys.text("python")
-        keys.refuse_the_rest()
+        keys.reject_unknown()
 
 
 @pytest.mark.parametrize(

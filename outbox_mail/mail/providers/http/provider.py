@@ -219,10 +219,6 @@ class HttpProvider(ABC):
         by_status = find_refusal_rule(STATUSES, answer, self.rate_headers)
         return ApiRejection(by_status.error_class, code, words, reach=by_status.reach)
 
-    def judged(self, answer: HttpResponse, code: str, words: str) -> ApiRejection:
-        """Classify an error response. This is an alias of ``classify_by_rules()`` for plug-ins written for 0.2."""
-        return self.classify_by_rules(answer, code, words)
-
     def build_unreadable_response_error(self, answer: HttpResponse) -> ProviderError:
         """Return the ``outcome_unknown`` error for a 2xx response whose body is not in the expected format."""
         return ProviderError(
