@@ -16,14 +16,13 @@ from uuid import uuid4
 
 import redis
 from celery import Celery
-from kombu.exceptions import KombuError
+from kombu.exceptions import BatchPublishError, KombuError
 
 from outbox_mail.config.broker_url import find_connection_advice
 from outbox_mail.constants import BROKER_MARK_KEY, Priority
 from outbox_mail.errors import ConfigurationError
 
 from .broker import EMPTY, Broker, BrokerError, ChannelConfig, DeliveryTask, SharedBrokerError, format_redacted_error
-from .transports import pipeline_publishes
 
 _PEEK_COUNT: Final = 50
 """The number of messages inspected at the front of a queue to find the oldest timestamp."""
@@ -49,14 +48,14 @@ class Publisher(Broker):
         self._mark, self._marked_at = "", -_SHARED_SECONDS
 
     def publish(self, tasks: Sequence[DeliveryTask], published_at: datetime) -> int:
-        """Publish the tasks in a single Redis pipeline and return the total number of message ids.
+        """Publish the tasks through a Redis pipeline, and return the total number of message ids.
 
         ``published_at`` is stored in the ``timestamp`` property of every task, so that the relay can later find the
         age of the oldest queued task.
         """
         with self._translate_errors():
             producer = self._get_producer()
-            with pipeline_publishes(producer.channel):
+            with producer.batch():
                 for task in tasks:
                     arguments = (list(task.ids),)
                     headers, properties, body, _ = self._app.amqp.as_task_v2(
@@ -160,8 +159,10 @@ class Publisher(Broker):
             yield
         except (redis.RedisError, KombuError, OSError) as error:
             self.close()
-            message = format_redacted_error(error)
-            advice = find_connection_advice(error)
+            # A failed batch says only that it failed, and its cause says why.
+            cause = (error.__cause__ or error) if isinstance(error, BatchPublishError) else error
+            message = format_redacted_error(cause)
+            advice = find_connection_advice(cause)
             if advice:
                 message = f"{message.removesuffix('.')}. {advice}"
             raise BrokerError(message) from None

@@ -2,15 +2,12 @@
 
 They rely on undocumented APIs: kombu's ``Channel.conn_or_acquire``, ``Channel._create_client`` and
 ``SentinelChannel._sentinel_managed_pool``, and redis-py's ``Connection._connect`` and ``SentinelConnectionPool.proxy``.
-``tests/system/installation/test_minimum_versions.py`` also exercises them with the oldest supported versions.
 """
 
 # mypy: allow-untyped-calls
 
 import logging
 import socket
-from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
 from functools import cache
 from typing import Any
 
@@ -24,22 +21,6 @@ from outbox_mail.config.broker_url import CLUSTER_ADVICE, CLUSTER_PROBLEM, find_
 from .sentinel import get_master_watcher
 
 _log = logging.getLogger(__name__)
-
-
-@contextmanager
-def pipeline_publishes(channel: Any) -> Iterator[None]:
-    """Send the messages that the block publishes on a Redis channel in one round trip, unless the block raises.
-
-    The block must publish to the default exchange, which reads nothing from Redis. No other thread may use the channel.
-    kombu's own ``Producer.batch()`` requires version 5.7.
-    """
-    with channel.conn_or_acquire() as client, client.pipeline(transaction=False) as pipeline:
-        channel.conn_or_acquire = lambda: nullcontext(pipeline)
-        try:
-            yield
-        finally:
-            del channel.conn_or_acquire
-        pipeline.execute()
 
 
 class RedisClusterError(KombuError):

@@ -10,22 +10,17 @@ Surviving broker outages:
 - ``celery.worker.consumer:Consumer.on_connection_error_before_connected``
 - ``celery.worker.consumer:Consumer.on_connection_error_after_connected``
 
-Passing acknowledgements and monitoring events from task threads to the event loop:
+Ending idle task threads:
 
 - ``celery.worker.consumer:Consumer.register_with_event_loop``
-- ``celery.worker.consumer:Consumer.call_soon``
-- ``celery.worker.consumer:Consumer._flush_events``
 """
 
 import logging
 import random
-import socket
-import threading
 import time
 import warnings
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Any, Final
@@ -36,7 +31,6 @@ from celery.worker import state
 from celery.worker.consumer import Consumer as CeleryConsumer
 from kombu.exceptions import KombuError
 
-from outbox_mail.config.broker_versions import find_broker_version_problem
 from outbox_mail.outbox.deliver.pre_send_errors import describe_exception
 
 from ._redis_qos import MALFORMED_MESSAGE_ERRORS
@@ -56,8 +50,6 @@ _OPTIONAL_TEXT_HEADERS: Final = ("shadow", "root_id", "parent_id", "group", "arg
 
 # Operators may filter by this released logger name.
 _log = logging.getLogger(f"{__package__}.celery_compat")
-event_buffer_lock: Final = threading.Lock()
-"""Before version 5.7, Celery drops the monitoring events that a thread adds to the buffer during a flush."""
 
 
 def end_idle_task_threads(pool: Threads) -> None:
@@ -84,44 +76,24 @@ class Consumer(CeleryConsumer):
     _idle_timer: Any = None
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
-        problem = find_broker_version_problem()
-        if problem:
-            raise SystemExit(f"tasks: {problem}")
         # Workers are independent, and discovering the others would add a second to every start.
         kwargs |= {"without_mingle": True, "without_gossip": True}
         kwargs["heartbeat_interval"] = kwargs.get("heartbeat_interval") or _HEARTBEAT_EVENT_SECONDS
         if isinstance(kwargs["pool"], Threads):
             kwargs["initial_prefetch_count"] = _PREFETCH_COUNT
             kwargs["pool"].executor = ThreadPoolExecutor(_MAX_RUNNING_TASKS, "task")
-        self._wakeup_reader, self._wakeup_writer = socket.socketpair()
-        self._wakeup_writer.setblocking(False)
         super().__init__(*args, **kwargs)
         known: tuple[type[Exception], ...] = self.conninfo.connection_errors
         self.connection_errors = (*known, *MALFORMED_MESSAGE_ERRORS)
 
     def register_with_event_loop(self, hub: Any) -> None:
-        """Let ``call_soon()`` wake the event loop, and schedule the end of idle task threads."""
+        """Schedule the end of idle task threads."""
         super().register_with_event_loop(hub)
-        hub.add_reader(self._wakeup_reader, self._wakeup_reader.recv, 4096)
         if isinstance(self.pool, Threads):
             # This method runs again after each reconnection to the broker.
             if self._idle_timer:
                 self._idle_timer.cancel()
             self._idle_timer = hub.call_repeatedly(_IDLE_CHECK_SECONDS, end_idle_task_threads, self.pool)
-
-    def call_soon(self, *args: Any, **kwargs: Any) -> Any:
-        """Schedule a callback, such as an acknowledgement, and wake the event loop.
-
-        Before version 5.7, kombu's loop would sleep until its next timer, and fetch no tasks in the meantime.
-        """
-        callback = super().call_soon(*args, **kwargs)
-        with suppress(BlockingIOError):
-            self._wakeup_writer.send(b"\0")
-        return callback
-
-    def _flush_events(self) -> None:
-        with event_buffer_lock:
-            super()._flush_events()
 
     def create_task_handler(self, *args: Any, **kwargs: Any) -> Callable[[Any], None]:
         """Return a handler that drops malformed tasks, and requeues valid tasks if receiving them raises an error.

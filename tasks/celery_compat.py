@@ -71,7 +71,7 @@ from kombu.utils.scheduling import priority_cycle
 
 from outbox_mail.constants import EVENT_QUEUES, QUEUES, UPKEEP_QUEUE
 
-from ._consumer import Consumer, event_buffer_lock
+from ._consumer import Consumer
 from ._redis_qos import OutboxQoS
 from .results import IncompleteTaskError
 
@@ -110,7 +110,7 @@ class PriorityRoundRobin(priority_cycle):
         return list(filter(PriorityRoundRobin.can_take_tasks, self.items[:n]))
 
     def update(self, names: Iterable[str]) -> None:
-        """Sort the queues by priority. Before version 5.7, kombu passes them in random order."""
+        """Sort the queues by priority, whatever the order in which they were declared."""
         super().update(sorted(names, key=lambda name: _QUEUE_PRIORITIES.get(name, math.inf)))
 
     def rotate(self, last_used: str) -> None:
@@ -184,8 +184,7 @@ class ReportingRequest(Request):
 
     def send_event(self, kind: str, **fields: Any) -> None:
         """Send a monitoring event."""
-        with event_buffer_lock:
-            super().send_event(kind, **self._add_result(fields))
+        super().send_event(kind, **self._add_result(fields))
 
     def _add_result(self, fields: dict[str, Any]) -> dict[str, Any]:
         """Add the result and runtime to an event's fields if the task failed or will be retried.
@@ -226,9 +225,8 @@ class QuietRequest(DedicatedRequest):
         is_idle = kind == "task-succeeded" and not re.search(r": [1-9]", fields["result"])
         if is_idle or kind == "task-started" or not (self.eventer and self.eventer.enabled):
             return
-        with event_buffer_lock:
-            self.eventer.send("task-received", uuid=self.id, name=self.name, args="()", kwargs="{}", retries=0)
-            self.eventer.send(kind, uuid=self.id, **self._add_result(fields))
+        self.eventer.send("task-received", uuid=self.id, name=self.name, args="()", kwargs="{}", retries=0)
+        self.eventer.send(kind, uuid=self.id, **self._add_result(fields))
 
 
 def release_prefetch_slot() -> bool:
@@ -319,7 +317,7 @@ def list_consumed_queues(app: Celery) -> list[str]:
     return sorted(app.amqp.queues.consume_from)
 
 
-class _PoolChoice(click.Choice):  # type: ignore[type-arg]  # not generic in Click 8.1
+class _PoolChoice(click.Choice[str]):
     """The Click parameter type for ``--pool``, which accepts only the supported pools.
 
     Celery's own parameter type would silently replace an explicit ``prefork`` with the configured thread pool.

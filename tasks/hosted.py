@@ -14,7 +14,6 @@ from celery import Celery, Task
 from celery import signals as celery_signals
 
 from outbox_mail import constants
-from outbox_mail.config.broker_versions import find_broker_version_problem
 from outbox_mail.django.service_settings import load_application_settings
 from outbox_mail.errors import ConfigurationError, MigrationError, OutboxMailError
 from outbox_mail.mail.providers.config import load_provider_config
@@ -88,9 +87,6 @@ def prepare_worker(app: Celery) -> None:
 def start_delivery(worker: Any, queues: list[str]) -> None:
     """Make a worker consume the outbox's queues. Raises ``OutboxMailError`` if it cannot deliver."""
     app, pool = worker.app, get_pool_name(worker)
-    problem = find_broker_version_problem()
-    if problem:
-        raise ConfigurationError(problem)
     _configure_process(app, serves_metrics=True)
     protect_connection_cleanup(worker.consumer)
     if has_fixed_queue_order(app):

@@ -45,7 +45,7 @@ MODULES_BY_EXTRA: Final = {
     "embedded": ("psutil",),
 }
 """The top-level modules that each extra adds. A module that is listed twice is attributed to the first extra."""
-MINIMUM_VERSIONS: Final = {"celery": (5, 5), "redis": (5, 0, 1)}
+MINIMUM_VERSIONS: Final = {"celery": (5, 7), "redis": (8, 2)}
 """The ``cli`` extra installs beside any version of these packages, so older ones count as missing."""
 
 
@@ -86,7 +86,7 @@ def describe_missing_extras(feature: str, extras: list[str]) -> str:
 
 def _is_installed(module: str) -> bool:
     if module not in MINIMUM_VERSIONS:
-        # Once imported, kombu 5.5 has no __spec__, which makes find_spec() raise.
+        # Once imported, kombu has no __spec__, which makes find_spec() raise.
         return sys.modules.get(module) is not None or find_spec(module) is not None
 
     version = next((each.version for each in distributions(name=module)), "0")

@@ -9,10 +9,8 @@ from email import policy
 from email.errors import MessageError
 from typing import Any, Final
 
-import django
 from django.conf import global_settings
 from django.core.mail import EmailMessage
-from django.core.mail import message as django_message
 from django.core.mail.backends import smtp
 
 from outbox_mail.django.anymail import read_anymail_options
@@ -86,8 +84,8 @@ def _normalize_extra_headers(message: EmailMessage) -> EmailMessage:
 
 def _serialize_email(message: EmailMessage) -> SerializedEmail:
     """Serialize the email as Django's SMTP backend does."""
-    # A subclass written for an earlier version of Django may not accept a policy.
-    takes_policy = django.VERSION >= (6, 0) and inspect.signature(message.message).parameters
+    # A subclass may override message() without the policy argument.
+    takes_policy = inspect.signature(message.message).parameters
     options: dict[str, Any] = {"policy": policy.SMTP} if takes_policy else {}
     return parse_serialized_email(message.message(**options).as_bytes())
 
@@ -152,10 +150,7 @@ def _is_accepted_by_django(value: Any) -> bool:
     # Skip the constructor, which needs SMTP settings.
     backend: Any = object.__new__(smtp.EmailBackend)
     try:
-        if hasattr(backend, "prep_address"):
-            backend.prep_address(value)
-        else:
-            django_message.sanitize_address(value, "utf-8")
+        backend.prep_address(value)
     except ValueError, MessageError:
         return False
     return True

@@ -2,7 +2,6 @@
 
 from typing import Any
 
-import django
 from django.conf import settings
 from django.utils.module_loading import import_string
 
@@ -14,7 +13,7 @@ def find_outbox_mailers() -> dict[str, dict[str, Any]]:
 
     The ``EMAIL_BACKEND`` setting is treated as the mailer named ``default``.
     """
-    if django.VERSION >= (6, 1) and hasattr(settings, "MAILERS"):
+    if hasattr(settings, "MAILERS"):
         mailers = settings.MAILERS
     else:
         mailers = {"default": {"BACKEND": getattr(settings, "EMAIL_BACKEND", "")}}

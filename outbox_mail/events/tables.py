@@ -28,7 +28,6 @@ from sqlalchemy.dialects.postgresql import ARRAY, JSON, JSONB
 from outbox_mail.constants import ORDERING_HOLD_ID, Priority
 from outbox_mail.outbox.columns import (
     STORAGE_PARAMETERS,
-    build_storage_options,
     define_account_check,
     define_account_column,
     define_account_index,
@@ -119,7 +118,7 @@ outbox_events: Final = Table(
         postgresql_where=text("idempotency_key IS NOT NULL"),
     ),
     comment="The events that the application has emitted",
-    **build_storage_options(**STORAGE_PARAMETERS),
+    postgresql_with=STORAGE_PARAMETERS,
 )
 """The table of emitted events. The relay creates a delivery for each destination that subscribes to an event."""
 define_account_index(outbox_events)
@@ -131,7 +130,7 @@ outbox_event_entities: Final = Table(
     Column("entity_id", Text, primary_key=True),
     Column("last_seq", BigInteger, nullable=False),
     comment="The number of each entity's latest event",
-    **build_storage_options(fillfactor="50"),
+    postgresql_with={"fillfactor": "50"},
 )
 """The table that stores the last sequence number of each entity.
 

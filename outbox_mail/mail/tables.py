@@ -31,7 +31,6 @@ from sqlalchemy.dialects.postgresql import ARRAY, JSONB, TSVECTOR
 from outbox_mail.mail.cancel_function import CANCEL_FUNCTIONS, read_statement
 from outbox_mail.mail.recipient_index import ORDERED_ID_SQL, RECIPIENT_INDEX
 from outbox_mail.outbox.columns import (
-    build_storage_options,
     define_account_check,
     define_account_index,
     define_archive_table,
@@ -208,7 +207,7 @@ email_search: Final = Table(
     # A short GIN pending list makes inserts a third faster and also speeds up searches.
     Index("email_search_words", "words", postgresql_using="gin", postgresql_with={"gin_pending_list_limit": "1024"}),
     comment="The search index for live and archived emails",
-    **build_storage_options(autovacuum_vacuum_scale_factor="0.02", autovacuum_analyze_scale_factor="0.02"),
+    postgresql_with={"autovacuum_vacuum_scale_factor": "0.02", "autovacuum_analyze_scale_factor": "0.02"},
 )
 """The search index for live and archived messages.
 

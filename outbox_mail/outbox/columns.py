@@ -2,7 +2,6 @@
 
 from typing import Any, Final
 
-import sqlalchemy
 from sqlalchemy import (
     BigInteger,
     Boolean,
@@ -42,16 +41,6 @@ STORAGE_PARAMETERS: Final = {
     "autovacuum_analyze_scale_factor": "0.02",
     "autovacuum_vacuum_cost_delay": "0",
 }
-
-
-def build_storage_options(**parameters: str) -> dict[str, Any]:
-    """Return the ``Table`` keyword arguments that set PostgreSQL storage parameters.
-
-    SQLAlchemy 2.0 has no option for storage parameters, so on that version they are appended to the USING clause.
-    """
-    if sqlalchemy.__version__ >= "2.1":
-        return {"postgresql_with": parameters}
-    return {"postgresql_using": f"heap WITH ({', '.join(map(' = '.join, parameters.items()))})"}
 
 
 _UNFINISHED: Final = f"status IN ('{Status.PENDING}', '{Status.SENDING}')"
@@ -120,7 +109,7 @@ def define_outbox_table(
         *_build_constraints(name),
         *_build_indexes(name, unfinished),
         comment=comment,
-        **build_storage_options(**STORAGE_PARAMETERS),
+        postgresql_with=STORAGE_PARAMETERS,
     )
 
 

@@ -20,7 +20,7 @@ from sqlalchemy import (
 )
 from sqlalchemy.dialects.postgresql import ARRAY, JSONB
 
-from outbox_mail.outbox.columns import build_storage_options, define_timestamp_column
+from outbox_mail.outbox.columns import define_timestamp_column
 
 
 def define_processes_table(metadata: MetaData) -> Table:
@@ -150,7 +150,7 @@ def define_relay_state_table(metadata: MetaData) -> Table:
         ),
         CheckConstraint("id = 1", name="outbox_relay_state_one_row_check"),
         comment="A single row of state that all relays share",
-        **build_storage_options(fillfactor="50"),
+        postgresql_with={"fillfactor": "50"},
     )
 
 

@@ -86,10 +86,7 @@ def _record_span(
 ) -> Iterator[Span]:
     tracer = trace.get_tracer("outbox_mail")
     context = _PROPAGATOR.extract(_extract_trace_headers(trace_context))
-    # Without an SDK, OpenTelemetry before 1.40 would drop the parent, and outgoing requests would lose the trace.
-    parent = trace.use_span(trace.get_current_span(context), record_exception=False, set_status_on_exception=False)
     with (
-        parent,
         tracer.start_as_current_span(
             "outbox_mail.deliver",
             context=context,

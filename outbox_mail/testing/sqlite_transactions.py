@@ -6,7 +6,7 @@ from typing import Any
 from unittest.mock import patch
 from uuid import UUID
 
-from sqlalchemy import event, exc
+from sqlalchemy import event
 
 
 class TransactionTracker:
@@ -81,24 +81,15 @@ class TransactionTracker:
         def pop_savepoint(*_: Any) -> int:
             return starts.pop() if starts else 0
 
-        self._listen("begin", begin)
-        self._listen("savepoint", lambda *_: starts.append(len(self._pending)))
-        self._listen("release_savepoint", pop_savepoint)
-        self._listen("rollback_savepoint", lambda *_: self._finish(pop_savepoint(), committed=False))
-        self._listen("commit", commit)
-        self._listen("rollback", lambda _: self._finish(committed=False))
+        self._add_listener(self._connection, "begin", begin)
+        self._add_listener(self._connection, "savepoint", lambda *_: starts.append(len(self._pending)))
+        self._add_listener(self._connection, "release_savepoint", pop_savepoint)
+        self._add_listener(
+            self._connection, "rollback_savepoint", lambda *_: self._finish(pop_savepoint(), committed=False)
+        )
+        self._add_listener(self._connection, "commit", commit)
+        self._add_listener(self._connection, "rollback", lambda _: self._finish(committed=False))
         self._add_listener(self._connection.engine, "handle_error", undo_failed_commit)
-
-    def _listen(self, name: str, listener: Callable[..., object]) -> None:
-        def filter_event(connection: Any, *args: Any) -> None:
-            if connection is self._connection:
-                listener(connection, *args)
-
-        try:
-            self._add_listener(self._connection, name, listener)
-        except exc.InvalidRequestError:
-            # Early SQLAlchemy 2.0 releases cannot listen on a connection from engine.execution_options().
-            self._add_listener(self._connection.engine, name, filter_event)
 
     def _add_listener(self, target: Any, name: str, listener: Callable[..., object]) -> None:
         event.listen(target, name, listener)

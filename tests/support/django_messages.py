@@ -1,11 +1,9 @@
 """Django emails for comparing the outbox backend with Django's SMTP backend."""
 
 from email.message import MIMEPart
-from email.mime.image import MIMEImage
 from email.mime.text import MIMEText
 from typing import Any
 
-import django
 from django.core.mail import EmailMessage, EmailMultiAlternatives
 from django.utils.functional import lazystr
 
@@ -66,13 +64,9 @@ def build_message(kind: type[EmailMessage] = EmailMultiAlternatives, **attribute
 
 
 def build_inline_image() -> Any:
-    if django.VERSION >= (6, 0):
-        part = MIMEPart()
-        part.set_content(BINARY, "image", "png", disposition="inline", cid="<logo>")
-        return part
-    image = MIMEImage(BINARY, "png")
-    image["Content-ID"] = "<logo>"
-    return image
+    part = MIMEPart()
+    part.set_content(BINARY, "image", "png", disposition="inline", cid="<logo>")
+    return part
 
 
 TEXTS = {

@@ -19,7 +19,7 @@ from outbox_mail.celery import register_tasks
 _DATABASE = conninfo_to_dict(os.environ["SHOP_DATABASE_URL"])
 
 settings.configure(
-    ADMINS=["refused@example.com"] if django.VERSION >= (6,) else [("Admin", "refused@example.com")],
+    ADMINS=["refused@example.com"],
     SERVER_EMAIL="shop@example.com",
     SECRET_KEY="test",
     EMAIL_BACKEND="outbox_mail.django.EmailBackend",

@@ -10,8 +10,6 @@ import pytest
 
 # The beginnings of skip reasons that do not indicate a failed installation.
 _EXPECTED_REASONS = (
-    # Tests of a feature that an older Django in the version matrix lacks.
-    "Django 5.1 added ",
     # Tests that depend on the user, privileges or signal handling of the process.
     "only root ",
     "no Python is accessible to user ",

@@ -1,6 +1,5 @@
 """The Redis Streams destination, which also works with Valkey."""
 
-import re
 from collections.abc import Mapping
 from typing import Any, ClassVar, Final, Self
 
@@ -102,7 +101,7 @@ class _RedisSession:
             socket_timeout=None,
             protocol=2,
             # The faster C parser requires a real socket.
-            parser_class=_ResponseParser,
+            parser_class=_RESP2Parser,
         )
         try:
             self._connection.connect()  # type: ignore[no-untyped-call]
@@ -162,28 +161,16 @@ class _RedisSocketConnection(redis.Connection):
 
     def __init__(self, wire: BrokerSocket, **options: Any) -> None:
         self._wire = wire
-        super().__init__(**options)  # type: ignore[no-untyped-call]
-        # Skip CLIENT SETINFO, which may not be permitted. The arguments for this differ between versions of redis-py.
-        self.driver_info = self.lib_name = self.lib_version = None
+        # Skip CLIENT SETINFO, which may not be permitted.
+        super().__init__(driver_info=None, **options)  # type: ignore[no-untyped-call]
 
     def _connect(self) -> BrokerSocket:
         return self._wire
 
 
-class _ResponseParser(_RESP2Parser):
-    """A parser that keeps the server's error code, which older versions of redis-py discard."""
-
-    @classmethod
-    def parse_error(cls, response: str) -> redis.RedisError:
-        error: redis.RedisError = super().parse_error(response)  # type: ignore[no-untyped-call]
-        code = response.partition(" ")[0]
-        error.status_code = code if re.fullmatch(r"[A-Z][A-Z0-9_]*", code) else None
-        return error
-
-
 def _classify_error(error: redis.RedisError) -> ProviderError | None:
     """Convert a server error response into a ``ProviderError``. Return None for any other error."""
-    code = getattr(error, "status_code", None)
+    code = error.status_code
     if not code:
         return None
     # The response to an unknown command echoes its arguments, which may include a password or the event.

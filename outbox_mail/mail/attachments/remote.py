@@ -20,12 +20,8 @@ _LIST_TIMEOUT_SECONDS: Final = 100.0
 _HTTP_SCHEMES: Final = ("http", "https")
 _NOT_FOUND_STATUSES: Final = (404, 410)
 _CHUNK_BYTES: Final = 1 << 20
-# These file systems wrap other stores, so a path inside them could point anywhere. The classes are matched by name,
-# because older versions of fsspec have no ChainedFileSystem, which is now the base of the last three.
-_WRAPPING_CLASSES: Final = frozenset(
-    {"AbstractArchiveFileSystem", "LocalFileSystem", "ChainedFileSystem"}
-    | {"AsyncFileSystemWrapper", "CachingFileSystem", "DirFileSystem"}
-)
+# These file systems wrap other stores, so a path inside them could point anywhere.
+_WRAPPING_CLASSES: Final = frozenset({"AbstractArchiveFileSystem", "LocalFileSystem", "ChainedFileSystem"})
 _WRAPPING_NAMES: Final = frozenset({"reference", "generic", "data", "git", "github", "gist", "jupyter", "jlab"})
 
 

@@ -107,7 +107,7 @@ def decode_words(text: str) -> str:
 
 def _is_charset(name: str) -> bool:
     try:
-        # Python 3.15 warns about a name that is not ASCII.
+        # lookup() warns about a name that is not ASCII.
         return name.isascii() and codecs.lookup(name).name not in _NON_CHARSET_CODECS
     except LookupError, ValueError:
         return False

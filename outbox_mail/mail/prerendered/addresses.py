@@ -1,15 +1,12 @@
 """Convert the addresses of a finished email, which may use syntax that ``enqueue()`` does not accept."""
 
 from email import utils
-from typing import Any, Final, NamedTuple
+from typing import NamedTuple
 
 from outbox_mail.mail.addresses.display_names import clean_display_name
 from outbox_mail.mail.addresses.mailbox import MailboxError
 from outbox_mail.mail.addresses.parse import build_mailbox, parse_mailbox
 from outbox_mail.mail.headers.decoding import decode_header_text
-
-_LENIENT: Final[dict[str, Any]] = {"strict": False} if getattr(utils, "supports_strict_parsing", False) else {}
-"""By default, recent versions of Python discard a whole header if one of its addresses is malformed."""
 
 
 class ConvertedAddress(NamedTuple):
@@ -45,7 +42,8 @@ def parse_address_header(value: str) -> list[ConvertedAddress]:
     """Return the addresses in an unfolded header value."""
     if not value:
         return []
-    pairs = utils.getaddresses([value], **_LENIENT)
+    # Strict parsing discards a whole header if one of its addresses is malformed.
+    pairs = utils.getaddresses([value], strict=False)
     return [_convert_pair(decode_header_text(name), address) for name, address in pairs]
 
 

@@ -160,7 +160,7 @@ def _split_headers(mail: SerializedEmail, replaced: set[str]) -> tuple[dict[str,
         key = name.lower()
         if key in WORKER_HEADERS or (key in REPLACEABLE_HEADERS and not (key in pending and value)):
             continue
-        # Django 4.2 writes an overridden address header twice.
+        # A message may repeat an address header, and only the first is kept.
         pending.discard(key)
         # A Message-ID that is still here is not a plain id, and is sent as it was written.
         if counts[key] == 1 and len(column) < MAX_HEADERS and key != "message-id":

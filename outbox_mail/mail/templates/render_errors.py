@@ -114,7 +114,7 @@ def _describe_problem(error: Exception, source: str) -> str:
 
 def _locate_error(error: Exception) -> tuple[str | None, int | None]:
     if isinstance(error, TemplateSyntaxError):
-        # For an unclosed delimiter, Jinja2 3.1 reports the file in ``name``.
+        # For an unclosed delimiter, Jinja2 reports the file in ``name``.
         return error.filename or error.name, error.lineno
     if isinstance(error, (TemplateTooComplexError, UnreadableFileError)):
         return error.file, None

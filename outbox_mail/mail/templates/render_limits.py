@@ -21,7 +21,7 @@ from outbox_mail.mail.templates.data.traits import RichDict, RichTuple, read_tra
 try:
     # Escapes like ``escape`` but skips creating a ``Markup`` object, which costs five times as much.
     from markupsafe._speedups import _escape_inner as escaped
-except ImportError:  # MarkupSafe 2, or a build without the C extension
+except ImportError:  # A build without the C extension
     from markupsafe import escape as escaped
 
 _CLOCK_CHECK_INTERVAL: Final = 2000

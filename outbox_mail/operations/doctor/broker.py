@@ -30,14 +30,6 @@ _OWN_BINDINGS: Final = frozenset(
 )
 _DEFAULT_BINDING: Final = "_kombu.binding.celery"
 _MAX_SCANS: Final = 100
-_ERROR_CODES: Final = {
-    redis.exceptions.ReadOnlyError: "READONLY",
-    redis.exceptions.OutOfMemoryError: "OOM",
-    redis.exceptions.NoPermissionError: "NOPERM",
-    redis.exceptions.AuthenticationError: "NOAUTH",
-    redis.exceptions.BusyLoadingError: "LOADING",
-}
-"""The error codes that redis-py removes from its messages. Only its newest versions have ``status_code``."""
 
 
 class CommandRefusedError(ValueError):
@@ -315,7 +307,7 @@ def _execute_command(connection: redis.Connection, command: str, *arguments: str
     except redis.InvalidResponse, ValueError:
         raise ValueError(f"the server is not Redis (invalid response to {command}). Check the host and port") from None
     except redis.RedisError as error:
-        code = getattr(error, "status_code", None) or _ERROR_CODES.get(type(error))
+        code = error.status_code
         if not code and not isinstance(error, redis.ResponseError):
             raise OSError(str(error)) from error
         # redis-py removes the error codes that it recognises from the message.

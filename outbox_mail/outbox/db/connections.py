@@ -206,7 +206,7 @@ class TimeoutConnection(PoolerConnection):
 
     def wait(self, gen: PQGen[RV], interval: float = 0.1, timeout: float | None = None) -> RV:
         """Wait for the server's response. Raise ``psycopg.OperationalError`` on timeout."""
-        if timeout is not None:  # Passed only by psycopg 3.3.6 and later.
+        if timeout is not None:  # The caller has its own limit, as notifies() does.
             return super().wait(gen, interval, timeout)
         return super().wait(limit_wait(gen, self.pgconn, self.response_timeout_seconds, self.on_wait), interval)
 

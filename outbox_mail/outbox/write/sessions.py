@@ -42,11 +42,7 @@ def _find_only_bind(session: Any) -> Any:
     if callable(session):
         session = session()  # A scoped session.
     session = getattr(session, "sync_session", session)
-    bind_map = getattr(session, "binds", None)
-    if not bind_map:
-        # The attribute is private before SQLAlchemy 2.1.
-        bind_map = getattr(session, "_Session__binds", {})
-    binds = set(bind_map.values())
+    binds = set(session.binds.values())
     candidates = {bind for bind in binds if bind.dialect.name == "postgresql"}
     if not candidates:
         candidates = binds

@@ -84,7 +84,7 @@ class TokenApi(FakeApi):
         try:
             claims = jwt.decode(
                 form["assertion"],
-                jwt.Key.load(self.public_key, "RS256") if hasattr(jwt, "Key") else self.public_key,
+                jwt.Key.load(self.public_key, "RS256"),
                 algorithms=["RS256"],
                 options={"verify_aud": False, "verify_iat": False},
             )

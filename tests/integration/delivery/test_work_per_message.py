@@ -42,8 +42,6 @@ from tests.support.http_destinations import Receiver
 EXPECTED_CALLS = Path(__file__).with_name("expected_calls")
 HEADROOM = 1.1
 MESSAGES = 10
-# Python 3.12 and later run these without a call.
-COMPREHENSIONS = {"<listcomp>", "<dictcomp>", "<setcomp>"}
 
 
 @dataclass
@@ -60,7 +58,7 @@ class Work:
         if code is psycopg.Cursor.execute.__code__:
             self.statements.append(" ".join(str(frame.f_locals["query"]).split())[:200])
         # Generated code, such as the methods of a dataclass, differs between Python versions.
-        is_portable = code.co_filename.endswith(".py") and code.co_name not in COMPREHENSIONS
+        is_portable = code.co_filename.endswith(".py")
         if module.startswith("outbox_mail.") and is_portable:
             self.calls[f"{module.removeprefix('outbox_mail.')}:{code.co_qualname}"] += 1
 

@@ -86,7 +86,7 @@ def test_email_to_staff_never_calls_the_function(connection: Connection) -> None
         def emit(self, record: logging.LogRecord) -> None:
             EmailBackend().send_messages([build_email(from_email=record.getMessage())])
 
-    staff = ["ops@example.com"] if hasattr(mail, "mailers") else [("Ops", "ops@example.com")]
+    staff = ["ops@example.com"]
     with override_settings(ADMINS=staff, MANAGERS=staff, SERVER_EMAIL="app@example.com"), use_function(pytest.fail):
         mail.mail_admins("Signup", "Hello", connection=EmailBackend())
         mail.mail_managers("Signup", "Hello", connection=EmailBackend())

@@ -9,7 +9,6 @@ from threading import Thread
 from typing import Any
 from unittest.mock import patch
 
-import django
 import psycopg
 import pytest
 from asgiref.sync import sync_to_async
@@ -29,7 +28,6 @@ Connection = psycopg.Connection[Any]
 Send = Callable[[], object]
 
 POOL_SIZE = 2
-needs_pool = pytest.mark.skipif(django.VERSION < (5, 1), reason="Django 5.1 added connection pools")
 
 
 class Databases:
@@ -65,7 +63,7 @@ class Databases:
                 del connections[alias]
 
 
-@pytest.fixture(params=["plain", "persistent", pytest.param("pool", marks=needs_pool)])
+@pytest.fixture(params=["plain", "persistent", "pool"])
 def databases(request: pytest.FixtureRequest, database_url: str, connection: Connection) -> Iterator[Databases]:
     with ExitStack() as stack:
         databases = Databases(stack.enter_context(django_connection(database_url)))

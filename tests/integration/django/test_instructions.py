@@ -10,7 +10,6 @@ from typing import Any
 from unittest.mock import patch
 from uuid import UUID
 
-import django
 import psycopg
 import pytest
 from django.core.mail import get_connection, send_mail
@@ -359,7 +358,6 @@ def test_integer_tags_become_strings(connection: Connection) -> None:
     assert connection.execute("SELECT tags FROM email_messages").fetchall() == [(["order", "42"],)]
 
 
-@pytest.mark.skipif(django.VERSION < (5, 1), reason="Django 5.1 added connection pools")
 def test_error_report_does_not_need_a_pooled_connection(connection: Connection) -> None:
     own = connections["default"]
     options = own.settings_dict["OPTIONS"] | {"pool": {"min_size": 1, "max_size": 1, "timeout": 5}}

@@ -124,14 +124,3 @@ def test_importing_the_library_loads_fewer_modules_than_sqlalchemy_has() -> None
         for statement in ("import sqlalchemy", "import outbox_mail")
     ]
     assert counted[1] < counted[0]
-
-
-def test_no_regular_expression_repeats_a_group_possessively(root: Path) -> None:
-    """Python before 3.11.5, as on Debian 12, matches ``(?:ab)*+`` wrongly. Write ``(?>(?:ab)*)`` instead."""
-    possessive_group = re.compile(r"(?<!\\)\)[*+?]\+(?!,)")
-
-    offenders = [
-        path.relative_to(root) for path in list_source_files(root) if possessive_group.search(path.read_text())
-    ]
-
-    assert offenders == []

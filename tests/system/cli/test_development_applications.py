@@ -8,7 +8,6 @@ import sys
 from pathlib import Path
 from textwrap import dedent
 
-import django
 import pytest
 
 from outbox_mail.config.env_file import read_env_file
@@ -78,11 +77,10 @@ def test_missing_extension_is_explained_and_the_remedy_works() -> None:
 def test_new_django_project_follows_the_guide(tmp_path: Path) -> None:
     subprocess.run([sys.executable, "-m", "django", "startproject", "mysite", "."], check=True)
     with Path("mysite/settings.py").open("a") as settings:
-        settings.write(read_snippets("use-with-django", "Configure the backend", "python")[django.VERSION >= (6, 1)])
+        settings.write(read_snippets("use-with-django", "Configure the backend", "python")[1])
         settings.writelines(read_snippets("use-with-django", "Try it locally", "python"))
     [example] = read_snippets("use-with-django", "Test your project", "python")
-    if django.VERSION >= (6, 1):
-        example = re.sub(r'EMAIL_BACKEND=(".*")', r'MAILERS={"default": {"BACKEND": \1}}', example)
+    example = re.sub(r'EMAIL_BACKEND=(".*")', r'MAILERS={"default": {"BACKEND": \1}}', example)
     Path("mysite/test_guide.py").write_text(example)
     start, send = read_snippets("use-with-django", "Try it locally", "sh")
     arguments = shlex.split(start.replace("runserver", f"runserver {pick_free_port()}"))[2:]

@@ -13,7 +13,6 @@ from pathlib import Path
 from textwrap import dedent
 from urllib.parse import urlsplit
 
-import django
 import psycopg
 import pytest
 
@@ -25,7 +24,8 @@ from tests.support.guides import read_section
 from tests.support.head_revision import read_head_revision
 
 PROJECT = Path(__file__).parents[2] / "integration/django/project"
-HAS_MAILERS = django.VERSION >= (6, 1)
+MAILERS = 1
+"""The position of the snippet with ``MAILERS``, which the guide shows after that with ``EMAIL_BACKEND``."""
 
 
 def read_snippets(heading: str) -> list[str]:
@@ -67,10 +67,9 @@ def manage(postgres: PostgresServer, tmp_path: Path) -> Iterator[ManageCommand]:
     """The project with an empty database."""
     project = shutil.copytree(PROJECT, tmp_path / "project")
     manage = ManageCommand(project, os.environ | {"SHOP_DATABASE_URL": postgres.get_database_url("shop")})
-    manage.add_settings(read_snippets("Configure the backend")[HAS_MAILERS])
+    manage.add_settings(read_snippets("Configure the backend")[MAILERS])
     [example] = read_snippets("Test your project")
-    if HAS_MAILERS:
-        example = re.sub(r'EMAIL_BACKEND=(".*")', r'MAILERS={"default": {"BACKEND": \1}}', example)
+    example = re.sub(r'EMAIL_BACKEND=(".*")', r'MAILERS={"default": {"BACKEND": \1}}', example)
     (project / "shop/test_page.py").write_text(example)
     postgres.create_database("shop")
 
@@ -154,7 +153,7 @@ def test_new_project_warns_on_sqlite_and_works_with_a_second_database(manage: Ma
     subprocess.run([sys.executable, "-m", "django", "startproject", "shop"], cwd=tmp_path, check=True)
     # PGHOST keeps a URL that is wrongly built from the SQLite settings away from the system's server.
     new = ManageCommand(tmp_path / "shop", manage.environ | {"PGHOST": str(tmp_path)})
-    new.add_settings(read_snippets("Configure the backend")[HAS_MAILERS])
+    new.add_settings(read_snippets("Configure the backend")[MAILERS])
     assert "outbox_mail.W002" in new("check")
     assert "outbox_mail.W002" in new("outbox_mail", "status", exit_code=2)
 
@@ -312,9 +311,7 @@ invoice.send()""")
 def test_error_reports_reach_admins_without_the_database(manage: ManageCommand) -> None:
     logging, *variants = read_snippets("Report errors when the database is down")
     with Sink() as sink:
-        smtp = (
-            variants[HAS_MAILERS].replace("mail.example.com", "127.0.0.1").replace("25", str(urlsplit(sink.url).port))
-        )
+        smtp = variants[MAILERS].replace("mail.example.com", "127.0.0.1").replace("25", str(urlsplit(sink.url).port))
         manage.add_settings(logging + smtp + 'DATABASES["default"]["NAME"] = "missing"')
 
         printed = manage.run_code("""

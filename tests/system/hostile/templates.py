@@ -187,7 +187,6 @@ HUGE = {
 COSTLY = {
     "namespaces in namespaces": "{% set p = namespace(v=1) %}{% for i in range(100) %}"
     "{% set p.v = namespace(a=p.v, b=p.v) %}{% endfor %}{{ [p.v]|string }}{{ '%s' % [p.v] }}",
-    # Python 3.15 compiles this, and Python 3.11 does not.
     "many branches": "{% if 0 %}" + "{% elif x %}" * 3000 + "{% endif %}",
     "many macros": "".join(f"{{% macro b{i}(x=1, y=2) %}}{{% endmacro %}}" for i in range(1000)),
     "many blocks": "".join(f"{{% block b{i} %}}{{% endblock %}}" for i in range(1000)),

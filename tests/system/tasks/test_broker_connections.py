@@ -13,7 +13,6 @@ from pathlib import Path
 from urllib.parse import urlsplit
 from urllib.request import urlopen
 
-import kombu
 import psycopg
 import pytest
 import redis
@@ -117,8 +116,7 @@ def test_services_use_tls_and_url_options_on_kubernetes(tls_url: str, deployment
     assert "broker_option_ignored" in deployment.log(worker)
 
     assert probe_broker(f"{url}doctor", 5) == "noeviction"
-    # kombu 5.5 has no client_name option.
-    names = {"relay", "worker", "flower"} if kombu.VERSION >= (5, 6) else set()
+    names = {"relay", "worker", "flower"}
     with redis.Redis.from_url(redis_url) as client:
         deployment.wait_until(lambda: names <= {each["name"] for each in client.client_list()})
 

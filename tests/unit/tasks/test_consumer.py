@@ -9,7 +9,6 @@ import pytest
 from celery import Celery
 from celery.bootsteps import CLOSE
 from celery.concurrency.thread import TaskPool
-from kombu.asynchronous import Hub
 
 
 @pytest.fixture
@@ -86,22 +85,6 @@ def test_acknowledgement_on_a_lost_connection_does_not_end_the_worker(consumer: 
     made.start()
 
     assert starts == [1, 0, 1]
-
-
-def test_scheduled_callback_wakes_the_event_loop(consumer: Any) -> None:
-    app, hub = Celery(broker="redis://127.0.0.1:1/0", set_as_current=False), Hub()
-    controller = SimpleNamespace(use_eventloop=True, consumer=None)
-    made = consumer(lambda _: None, app=app, hostname="worker@here", controller=controller, hub=hub, pool=None)
-    made.register_with_event_loop(hub)
-    assert not hub.poller.poll(0)
-
-    made.call_soon(lambda: None)
-
-    [(ready, _)] = hub.poller.poll(0)
-    read, arguments = hub.readers[ready]
-    read(*arguments)
-    assert not hub.poller.poll(0)
-    hub.close()
 
 
 @pytest.mark.usefixtures("consumer")

@@ -4,7 +4,7 @@ import re
 import secrets
 from collections import Counter
 from functools import cache, lru_cache
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from css_inline import CSSInliner, InlineError
 
@@ -57,15 +57,6 @@ _MATCHED_ELEMENT: Final = re.compile(
     rf'="(--{_MARKER}[^"]*+)"'
 )
 _RULE_NUMBER: Final = re.compile(r": ?(\d+)")
-# Both sets of options apply only the extra CSS, keep <style> and <link> elements, and load nothing. css-inline 0.29
-# introduced the first and warns about the second, which version 1 rejects.
-_INLINER_OPTIONS: Final[dict[str, Any]] = {"style_tags": "keep", "link_tags": "keep", "keep_uninlined_css": "none"}
-_INLINER_OPTIONS_BEFORE_0_29: Final[dict[str, Any]] = {
-    "inline_style_tags": False,
-    "keep_style_tags": True,
-    "keep_link_tags": True,
-    "load_remote_stylesheets": False,
-}
 
 
 class StyledHtml(NamedTuple):
@@ -125,10 +116,8 @@ def _compile_matcher(sheets: tuple[StyleSheet, ...]) -> tuple[CSSInliner, list[M
                 MatchedRule(highest if is_conditional else specificity, position, is_conditional, rule.declarations)
             )
     extra_css = "\n".join(labels)
-    try:
-        return CSSInliner(extra_css=extra_css, **_INLINER_OPTIONS), rules
-    except TypeError:
-        return CSSInliner(extra_css=extra_css, **_INLINER_OPTIONS_BEFORE_0_29), rules
+    # Apply only the extra CSS, keep <style> and <link> elements, and load nothing.
+    return CSSInliner(extra_css=extra_css, style_tags="keep", link_tags="keep", keep_uninlined_css="none"), rules
 
 
 @lru_cache(maxsize=32)

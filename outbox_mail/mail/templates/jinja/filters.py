@@ -61,8 +61,6 @@ def _wrap_filter_with_limits(
     check = _CHECKS.get(name)
     limits = _LIMITS.get(name, {})
     checked = bool(check or limits)
-    # Only checked filters are inspected, and all are Python functions. For a built-in such as abs(), signature() calls
-    # ast.parse(), which is not thread-safe on Python 3.11.7.
     parameters = inspect.signature(function).parameters if checked else ()
     # Some filters are marked only on a wrapper, whose reported signature omits the context.
     names = [name for name in parameters if name not in _CONTEXTS]

@@ -1,16 +1,15 @@
-"""The overrides of Jinja2's private code: its lexer, its code generator and parts of its environment.
+"""The overrides of Jinja2's private code: its code generator and parts of its environment.
 
 Review this module when you upgrade Jinja2. Three others rely on undocumented names: ``allowlist.py`` on the classes of
 runtime objects, ``value_filters.py`` on the functions behind the built-in filters, and ``sandbox.py`` on
 ``wrap_str_format()``, whose formatters ``string_limits.py`` extends.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final
 
 from jinja2 import nodes
 from jinja2.compiler import CodeGenerator, Frame
-from jinja2.lexer import TOKEN_FLOAT, Lexer, Token
 from jinja2.sandbox import ImmutableSandboxedEnvironment
 
 from outbox_mail.mail.templates.jinja.gettext_functions import find_format_strings, find_gettext_calls
@@ -20,7 +19,6 @@ from outbox_mail.mail.templates.render_limits import RenderCostMeter, RenderLimi
 CALLED: Final = "called"
 """The ``ctx`` that distinguishes the ``Getattr`` in ``x.items()`` from the one in ``x.items``."""
 
-_FLOAT_TEXT: Final = "float_text"
 _LOOP_STEP: Final = "slow()"
 _VALUE: Final = "value"
 _KIND: Final = "kind"
@@ -185,23 +183,6 @@ def _get_autoescape_expression(frame: Frame) -> str | bool:
     return "context.eval_ctx.autoescape" if frame.eval_ctx.volatile else frame.eval_ctx.autoescape
 
 
-class _ThreadSafeLexer(Lexer):
-    """Converts float literals with ``float()``.
-
-    Jinja2 uses ``ast.literal_eval()``, which can raise ``SystemError`` on Python 3.11.7 if another thread is parsing
-    Python source.
-    """
-
-    def wrap(
-        self, stream: Iterable[tuple[int, str, str]], name: str | None = None, filename: str | None = None
-    ) -> Iterator[Token]:
-        """Convert the values of the raw tokens in ``stream``."""
-        # Jinja2 leaves tokens of an unknown type unchanged.
-        renamed = ((line, _FLOAT_TEXT if kind == TOKEN_FLOAT else kind, text) for line, kind, text in stream)
-        for token in super().wrap(renamed, name, filename):
-            yield Token(token.lineno, TOKEN_FLOAT, float(token.value)) if token.type == _FLOAT_TEXT else token  # type: ignore[arg-type]
-
-
 class MeteredEnvironment(ImmutableSandboxedEnvironment):
     """The base of the sandbox, which connects Jinja2's compiler, loader and output to a ``RenderCostMeter``."""
 
@@ -219,11 +200,6 @@ class MeteredEnvironment(ImmutableSandboxedEnvironment):
         # Compiled templates call concat to join macro and block output. Set via __dict__ because it is typed as a
         # method.
         self.__dict__["concat"] = self.meter.join_output
-
-    @property
-    def lexer(self) -> _ThreadSafeLexer:
-        """A lexer for the current options, which a template hook may change."""
-        return _ThreadSafeLexer(self)
 
     def make_globals(self, d: Mapping[str, Any] | None) -> dict[str, Any]:
         """Return a file's globals as a dict, because Jinja2's ``ChainMap`` is slow to copy for each include."""

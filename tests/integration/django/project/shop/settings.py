@@ -3,15 +3,13 @@
 import os
 from urllib.parse import urlsplit
 
-import django
-
 _database = urlsplit(os.environ["SHOP_DATABASE_URL"])
 
 SECRET_KEY = "not secret"
 ROOT_URLCONF = "shop.urls"
 USE_TZ = True
 ALLOWED_HOSTS = ["*"]
-ADMINS = ["ops@example.com" if django.VERSION >= (6, 0) else ("Ops", "ops@example.com")]
+ADMINS = ["ops@example.com"]
 PASSWORD_HASHERS = ["django.contrib.auth.hashers.MD5PasswordHasher"]
 INSTALLED_APPS = [
     "django.contrib.admin",

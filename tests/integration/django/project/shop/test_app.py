@@ -2,7 +2,6 @@
 
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from unittest import skipUnless
 from unittest.mock import Mock, patch
 
 from django.contrib.auth.models import User
@@ -14,7 +13,7 @@ from django.test import TestCase, TransactionTestCase, override_settings
 from outbox_mail import emit, enqueue
 from outbox_mail.django.models import Message
 
-from .mailers import HAS_MAILERS, use_outbox_backend
+from .mailers import use_outbox_backend
 
 
 class ModelTests(TestCase):
@@ -79,7 +78,6 @@ class SystemCheckTests(TestCase):
             with override_settings(OUTBOX_MAIL_ATTACHMENT_STORE=store):
                 assert [each.id for each in run_checks()] == ["outbox_mail.W003"]
 
-    @skipUnless(HAS_MAILERS, "requires MAILERS")
     def test_invalid_mailer_options(self) -> None:
         for option, code in {"using": "W001", "attachment_store": "W003", "priority": "W005", "host": "W005"}.items():
             with use_outbox_backend(**{option: "wrong"}):

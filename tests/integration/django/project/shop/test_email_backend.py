@@ -8,7 +8,6 @@ from contextlib import redirect_stderr, suppress
 from io import StringIO
 from logging.handlers import QueueHandler
 from queue import Queue
-from unittest import skipUnless
 from unittest.mock import patch
 
 from django.contrib.auth.models import User
@@ -24,7 +23,7 @@ from outbox_mail.django.models import Message
 from outbox_mail.errors import InvalidRequestError
 from outbox_mail.testing.enqueued_messages import list_enqueued_messages
 
-from .mailers import HAS_MAILERS, use_outbox_backend
+from .mailers import use_outbox_backend
 
 
 def fetch_subjects() -> list[str]:
@@ -129,7 +128,6 @@ class AtomicBackendTests(TestCase):
 
         assert fetch_subjects() == []
 
-    @skipUnless(HAS_MAILERS, "requires MAILERS")
     def test_priority_is_a_mailer_option(self) -> None:
         with use_outbox_backend(priority=Priority.HIGH):
             mail.send_mail("S", "t", None, ["ayse@example.com"], using="default")

@@ -1,14 +1,8 @@
-"""Worker behaviour that differs between the supported versions of Celery, kombu and redis-py.
+"""A worker reconnects to the broker."""
 
-``tests/system/installation/test_minimum_versions.py`` runs these tests again with the oldest versions.
-"""
-
-import json
-import os
 from pathlib import Path
 
 import psycopg
-import pytest
 
 from outbox_mail import enqueue
 from outbox_mail.embedded import RedisServer
@@ -40,29 +34,3 @@ def test_worker_consumes_again_after_redis_outages(
         assert worker.poll() is None
         deployment.end()
     assert deployment.build_delivery_report().copies == 0
-
-
-@pytest.mark.parametrize(
-    "command",
-    [
-        ["tasks.start"],
-        ["celery", "-A", "tasks", "worker"],
-        ["celery", "-A", "tests.support.host_app", "worker", "-Q", "mail.high"],
-    ],
-    ids=" ".join,
-)
-def test_worker_does_not_start_with_the_faulty_combination(
-    deployment: Deployment, tmp_path: Path, command: list[str]
-) -> None:
-    packages = tmp_path / "packages"
-    for name, version in {"kombu": "5.6.2", "redis": "8.2.1"}.items():
-        (folder := packages / f"{name}-{version}.dist-info").mkdir(parents=True)
-        (folder / "METADATA").write_text(f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n")
-
-    config = json.dumps({"broker_url": deployment.environment["OUTBOX_MAIL_BROKER_URL"]})
-
-    worker = deployment.start(*command, PYTHONPATH=os.fspath(packages), HOST_CONFIG=config)
-
-    assert worker.wait(90) == 1
-    assert "pip install 'kombu[redis]==5.6.2'" in deployment.log(worker)
-    assert "Traceback" not in deployment.log(worker)
