@@ -1,13 +1,14 @@
-# Needs Python 3.11 or newer with its venv module, and make. Everything else is installed into .venv.
+# Needs Python 3.15 or newer with its venv module, and make. Everything else is installed into .venv.
 #
 # ARGS is passed on: make demo ARGS="--orders 200 --exit", make test ARGS="tests/unit -x".
 
 SHELL := /bin/sh
 MAKEFLAGS += --no-builtin-rules
 
+CHECK_VERSION := import sys; sys.exit(sys.version_info < (3, 15))
 ifndef PYTHON
-PYTHON := $(shell for python in python3 python3.15 python3.14 python3.13 python3.12 python3.11 python; do \
-	$$python -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null && { echo $$python; break; }; done)
+PYTHON := $(shell for python in python3 python3.15 python; do \
+	$$python -c '$(CHECK_VERSION)' 2>/dev/null && { echo $$python; break; }; done)
 endif
 
 # A relative path works wherever the checkout is, even if its path contains special characters.
@@ -39,10 +40,10 @@ help:
 	@echo 'make slow    run the other tests of CI: databases, services, browsers and faults   ARGS="-k tryton"'
 	@echo 'make alone   run the slow tests that need an idle machine'
 	@echo 'make test-all  run the quick and the slow tests'
-	@echo 'make nightly  run further seeds and examples, volume tests and the programs of older releases'
+	@echo 'make nightly  run further seeds and examples, and volume tests'
 	@echo 'make coverage  report the line and branch coverage of test and slow   TIERS=test for the first alone'
-	@echo 'make matrix  test on other Python versions, and on the minimum and newest dependency versions'
-	@echo 'make release-check  install the servers and other Pythons, run nightly and matrix, and compare speed with the last release (needs root)'
+	@echo 'make matrix  install the package into new environments, with the minimum and newest dependency versions'
+	@echo 'make release-check  install the servers, run nightly and matrix, and compare speed with the last release (needs root)'
 	@echo 'make simulate  check failures and delays in new random scenarios  ARGS="--seconds 60 --seed 7"'
 	@echo 'make soak    inject random faults under email and event load   ARGS="--seconds 60 --seed 7 --json"'
 	@echo 'make bench   benchmark against comparable projects   ARGS="relay --json"; names: ARGS=--help'
@@ -176,8 +177,9 @@ install_with = $(1) hatchling editables setuptools && $(1) $(PACKAGES)
 # uv is several times faster than pip, but does not read pip's configuration, such as a company's index.
 # .installing exists while either runs, so that an interrupted install restarts from an empty environment.
 .venv/.installed-%: pyproject.toml $(PINS)
-	@test -n "$(PYTHON)" || { echo 'No Python 3.11 or newer was found. Install one, or name it: make $(MAKECMDGOALS) PYTHON=/path/to/python3' >&2; exit 1; }
-	@if [ -e .venv/.installing ] || ! $(RUN) -c 'import pip' 2>/dev/null; then \
+	@if [ -e .venv/.installing ] || ! $(RUN) -c 'import pip; $(CHECK_VERSION)' 2>/dev/null; then \
+		$(or $(PYTHON),false) -c '$(CHECK_VERSION)' || { \
+			echo 'outbox-mail needs Python 3.15 or newer. Install it, or name it: make $(MAKECMDGOALS) PYTHON=/path/to/python3.15' >&2; exit 1; }; \
 		echo 'Making .venv with $(PYTHON)' >&2; \
 		$(PYTHON) -m venv --clear .venv >&2 || { \
 			echo 'The venv module does not work. On Debian and Ubuntu: apt-get install python3-venv' >&2; rm -rf .venv; exit 1; }; \

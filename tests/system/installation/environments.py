@@ -1,4 +1,4 @@
-"""Creates temporary virtual environments for the version matrices."""
+"""Creates temporary virtual environments for the installation tests."""
 
 import json
 import os
@@ -22,10 +22,10 @@ def run_command(*command: str | Path, folder: Path, **environment: str) -> str:
     return result.stdout
 
 
-def create_environment(folder: Path, *install_arguments: str | Path, python: str = sys.executable) -> Path:
+def create_environment(folder: Path, *install_arguments: str | Path) -> Path:
     """Install packages into a new virtual environment in ``folder``, and return its ``bin`` directory."""
     programs = folder / "venv" / "bin"
-    run_command(*UV, "venv", "--python", python, programs.parent, folder=folder)
+    run_command(*UV, "venv", "--python", sys.executable, programs.parent, folder=folder)
     run_command(*UV, "pip", "install", "--python", programs / "python", *install_arguments, folder=folder)
     return programs
 

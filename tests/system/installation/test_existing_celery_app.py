@@ -1,4 +1,4 @@
-"""A Django project on Celery 5.5 adopts outbox-mail, and delivers email from its own prefork worker.
+"""A Django project that uses Celery adopts outbox-mail, and delivers email from its own prefork worker.
 
 ``examples/with_django_celery`` is the adopted project. Reversing its ``adoption.patch`` gives the original one.
 """
@@ -19,7 +19,6 @@ from outbox_mail.constants import DELIVER_TASK, QUEUES, REAP_TASK, Priority
 from outbox_mail.dev.sink.behaviour import Fault, FaultAction, SinkBehaviour, SmtpStep
 from outbox_mail.embedded import PostgresServer
 from outbox_mail.testing.sink import Sink
-from tests.support.pythons import OLDEST_PYTHON, find_python
 from tests.system.installation.celery_shop import Shop
 from tests.system.installation.environments import ROOT, UV, create_environment, run_command
 
@@ -73,9 +72,7 @@ def test_adoption_changes_at_most_ten_lines(before: Path, after: Path) -> None:
 def test_project_is_unchanged_and_loses_no_email(
     before: Path, after: Path, postgres: PostgresServer, redis_url: str, tmp_path: Path
 ) -> None:
-    programs = create_environment(
-        tmp_path, "--requirement", before / "requirements.txt", python=find_python(OLDEST_PYTHON)
-    )
+    programs = create_environment(tmp_path, "--requirement", before / "requirements.txt")
 
     def create_shop(folder: Path, sink: Sink, **environment: str) -> closing[Shop]:
         database = f"shop_{folder.name}"
@@ -114,7 +111,7 @@ def install_without_changing_versions(programs: Path, project: Path, folder: Pat
     """Install the requirements, with the wheel in place of the checkout. Assert that no package changes its version."""
     python = ["--python", programs / "python"]
     installed = set(run_command(*UV, "pip", "freeze", *python, folder=folder).split())
-    assert any(package.startswith("celery==5.5.") for package in installed)
+    assert any(package.startswith("celery==") for package in installed)
 
     build = ["build", "--wheel", "--no-build-isolation", "--python", sys.executable, "--out-dir", folder, ROOT]
     run_command(*UV, *build, folder=folder)

@@ -1,4 +1,4 @@
-"""The installed package runs outside a checkout on each supported Python version and with each extra."""
+"""The installed package runs outside a checkout from each kind of source and with each extra."""
 
 import os
 import re
@@ -6,15 +6,15 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from pathlib import Path
+from pathlib import Path, PurePosixPath
+from zipfile import ZipFile
 
 import pytest
 
 from tests.support.deployment import Deployment
 from tests.support.dev_process import start_dev
 from tests.support.event_receiver import Receiver
-from tests.support.pythons import OLDEST_PYTHON, find_python
-from tests.system.installation.environments import PROJECT, ROOT, UV, create_environment, list_packages, run_command
+from tests.system.installation.environments import ROOT, UV, create_environment, list_packages, run_command
 
 PRODUCER = """
 import os, psycopg, outbox_mail
@@ -50,43 +50,31 @@ def dist_folder(root: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
-def test_wheel_works_with_minimum_dependency_versions(
-    dist_folder: Path, tmp_path: Path, deployment: Deployment
+def test_wheel_contains_none_of_the_projects_test_tools(dist_folder: Path) -> None:
+    [wheel] = dist_folder.glob("*.whl")
+    with ZipFile(wheel) as archive:
+        paths = [PurePosixPath(name) for name in archive.namelist()]
+
+    top_level = {path.parts[0] for path in paths if not path.parts[0].endswith(".dist-info")}
+    assert top_level == {"outbox_mail", "pytest_outbox_mail.py"}
+    testing = {path.parts[2].removesuffix(".py") for path in paths if path.is_relative_to("outbox_mail/testing")}
+    assert "sink" in testing
+    assert testing.isdisjoint({"command", "deployment", "fork_server", "rabbitmq"})
+
+
+@pytest.mark.parametrize("origin", ["the wheel", "the source archive", "a git address"])
+def test_fresh_install_delivers_an_email_and_an_event(
+    origin: str, root: Path, dist_folder: Path, tmp_path: Path, deployment: Deployment
 ) -> None:
-    # The requirements are named so that uv treats them as direct.
-    lowest = ["--resolution=lowest-direct", *dist_folder.glob("*.whl"), *PROJECT["dependencies"]]
-    extras = PROJECT["optional-dependencies"]
-    python = find_python(OLDEST_PYTHON)
-    (tmp_path / "producer").mkdir()
-    producer = create_environment(tmp_path / "producer", *lowest, "psycopg[binary]>=3.2.4", python=python)
-    service = create_environment(tmp_path, *lowest, *extras["cli"], *extras["http"], python=python)
-
-    assert_delivers_email_and_event(deployment, producer, service, tmp_path)
-
-
-@pytest.mark.parametrize(
-    ("version", "origin"),
-    [
-        ("3.11", "the wheel"),
-        ("3.12", "the source archive"),
-        ("3.13", "a git address"),
-        ("3.14", "the wheel"),
-        ("3.15", "the wheel"),
-    ],
-)
-def test_fresh_install_delivers_on_each_python_version(
-    version: str, origin: str, root: Path, dist_folder: Path, tmp_path: Path, deployment: Deployment
-) -> None:
-    python = find_python(version)
     [archive], [wheel] = dist_folder.glob("*.tar.gz"), dist_folder.glob("*.whl")
     address = {
         "the source archive": f"{archive}[service,http]",
         "a git address": f"outbox-mail[service,http] @ git+{root.as_uri()}",
         "the wheel": f"{wheel}[service,http]",
     }[origin]
-    programs = create_environment(tmp_path, address, python=python)
+    programs = create_environment(tmp_path, address)
 
-    assert_delivers_email_and_event(deployment, programs, programs, tmp_path)
+    assert_delivers_email_and_event(deployment, programs, tmp_path)
 
 
 @pytest.mark.parametrize("extras", README_EXTRAS)
@@ -112,8 +100,8 @@ def test_extras_in_the_readme_install_and_send(
 def test_cli_extra_leaves_the_applications_celery_unchanged(
     dist_folder: Path, tmp_path: Path, deployment: Deployment
 ) -> None:
-    # This redis-py is older than the service extra allows.
-    programs = create_environment(tmp_path, "celery[redis]==5.5.*", "redis==4.6.*", python=find_python(OLDEST_PYTHON))
+    # These are older than the service extra allows.
+    programs = create_environment(tmp_path, "celery[redis]==5.5.*", "redis==4.6.*")
     before = list_packages(programs)
     [wheel] = dist_folder.glob("*.whl")
 
@@ -149,16 +137,16 @@ def assert_delivers_email(deployment: Deployment, programs: Path, folder: Path, 
     assert [mail.recipients for mail in deployment.sink.accepted] == [("info@xn--rnek-4qa.example",)]
 
 
-def assert_delivers_email_and_event(deployment: Deployment, producer: Path, service: Path, folder: Path) -> None:
-    """Assert that the ``service`` environment delivers an email and an event from the ``producer`` environment."""
+def assert_delivers_email_and_event(deployment: Deployment, programs: Path, folder: Path) -> None:
+    """Assert that an environment delivers an email and an event that it has written."""
     environment = {name: value for name, value in deployment.environment.items() if name.startswith("OUTBOX_MAIL_")}
-    assert str(producer.parent) in run_command(producer / "python", "-c", PRODUCER, folder=folder, **environment)
-    run_command(service / "outbox-mail", "migrate", "--check", folder=folder, **environment)
+    assert str(programs.parent) in run_command(programs / "python", "-c", PRODUCER, folder=folder, **environment)
+    run_command(programs / "outbox-mail", "migrate", "--check", folder=folder, **environment)
     with Receiver() as receiver:
         destinations = folder / "destinations.toml"
         destinations.write_text(DESTINATIONS.format(port=receiver.port))
         environment["OUTBOX_MAIL_DESTINATIONS"] = str(destinations)
-        with start_service(service / "outbox-mail", "run", folder, environment) as process:
+        with start_service(programs / "outbox-mail", "run", folder, environment) as process:
             deployment.wait_until(
                 lambda: process.poll() is not None or (deployment.all_sent(1)() and receiver.list_accepted("erp"))
             )

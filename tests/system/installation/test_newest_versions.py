@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.pythons import NEWEST_PYTHON, OLDEST_PYTHON, find_python
 from tests.system.installation.environments import PROJECT, ROOT, create_environment, run_command
 
 TESTS = [
@@ -31,9 +30,8 @@ WARNING_OPTIONS = [
 @pytest.mark.matrix
 @pytest.mark.timeout(1200)
 @pytest.mark.usefixtures("public_authorities")
-@pytest.mark.parametrize("version", [OLDEST_PYTHON, NEWEST_PYTHON])
-def test_product_works_with_newest_versions(version: str, tmp_path: Path) -> None:
-    programs = create_environment(tmp_path, f"--editable={ROOT}[dev]", python=find_python(version))
+def test_product_works_with_newest_versions(tmp_path: Path) -> None:
+    programs = create_environment(tmp_path, f"--editable={ROOT}[dev]")
 
     options = ["--quiet", "--tb=short", "--strict-skips", *WARNING_OPTIONS]
     run_command(programs / "python", "-m", "pytest", *options, *TESTS, folder=ROOT)
@@ -41,17 +39,14 @@ def test_product_works_with_newest_versions(version: str, tmp_path: Path) -> Non
 
 @pytest.mark.matrix
 @pytest.mark.usefixtures("public_authorities")
-@pytest.mark.parametrize("version", [OLDEST_PYTHON, NEWEST_PYTHON])
-def test_fresh_installation_prints_no_warning(version: str, hello: Path, tmp_path: Path) -> None:
-    python = find_python(version)
+def test_fresh_installation_prints_no_warning(hello: Path, tmp_path: Path) -> None:
     # outbox_mail.testing imports pytest.
-    programs = create_environment(tmp_path, f"{ROOT}[{','.join(RUNTIME_EXTRAS)}]", "pytest", python=python)
+    programs = create_environment(tmp_path, f"{ROOT}[{','.join(RUNTIME_EXTRAS)}]", "pytest")
     (hello / "HELLO/body.html").write_text("<style>p { color: red }</style><p>Hello {{ name }}</p>")
     (hello / "HELLO/template.toml").write_text('language = "en"\n[samples.default]\nname = "Ada"\n')
     environment = os.environ | {
         # As an error, a warning could be caught and never be seen.
-        # On Python 3.11, pygal's import hook causes an ImportWarning, which is hidden by default.
-        "PYTHONWARNINGS": "always,ignore:PluginImportFixer.find_spec() not found:ImportWarning",
+        "PYTHONWARNINGS": "always",
         "OUTBOX_MAIL_TEMPLATES": str(hello),
         "OUTBOX_MAIL_DEFAULT_SENDER": "shop@example.com",
         # Importing the Celery tasks needs the setting, but opens no connection.

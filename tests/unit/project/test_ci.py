@@ -77,7 +77,7 @@ def test_failed_benchmark_fails_the_release_check(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("failing", INSTALLERS)
 def test_failed_installer_fails_the_run(failing: str, tmp_path: Path) -> None:
-    result = run_script("release-check" if failing == "pythons" else "run", tmp_path, failing)
+    result = run_script("run", tmp_path, failing)
 
     assert result.returncode == 1
     assert {"slow", "nightly", "matrix"}.isdisjoint(list_test_targets(result))
