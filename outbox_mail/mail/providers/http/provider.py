@@ -203,7 +203,7 @@ class HttpProvider(ABC):
 
     def refusal(self, answer: HttpResponse) -> ApiRejection | None:
         """Return an ``ApiRejection`` that describes an error response, or None if the email was accepted."""
-        return None if answer.accepted else self.judged(answer, "", answer.text)
+        return None if answer.accepted else self.classify_by_rules(answer, "", answer.text)
 
     def classify_by_rules(self, answer: HttpResponse, code: str, words: str) -> ApiRejection:
         """Classify an error response with the first matching rule, or by its HTTP status if no rule matches.
