@@ -1,5 +1,5 @@
 -- Least-privilege roles for the components of outbox-mail. Run this as the owner of the tables, who must be allowed
--- to create roles on the first run. Run it again after each upgrade.
+-- to create roles on the first run. Run it again after each migration.
 --
 -- These roles cannot log in. Give each program its own login role and make that a member:
 --     CREATE ROLE shop LOGIN PASSWORD '…' IN ROLE outbox_producer;
@@ -28,22 +28,26 @@ END $$;
 DO $grants$
 BEGIN
 
--- After a rollback, keep the privileges on the newer schema. The statements below would revoke those on new columns.
-IF to_regclass('outbox_alembic_version') IS NOT NULL AND has_table_privilege('outbox_worker', 'email_messages', 'SELECT') THEN
-    IF EXISTS (SELECT FROM outbox_alembic_version WHERE version_num > '0023') THEN
+IF to_regclass('outbox_alembic_version') IS NOT NULL THEN
+    IF EXISTS (SELECT FROM outbox_alembic_version WHERE version_num < '0024') THEN
+        RAISE 'These privileges are for revision 0024 of the outbox. Run outbox-mail migrate first.';
+    END IF;
+    -- After a rollback, keep the privileges on the newer schema. The statements below would revoke some.
+    IF EXISTS (SELECT FROM outbox_alembic_version WHERE version_num > '0024')
+        AND has_table_privilege('outbox_worker', 'email_messages', 'SELECT') THEN
         RAISE NOTICE 'A newer release has migrated the outbox, so the privileges of the roles were left as they are.';
         RETURN;
     END IF;
 END IF;
 
 REVOKE ALL ON email_attempts, email_feedback, email_files_to_remove, email_messages, email_messages_archive,
-    email_search, email_search_progress, email_sent_template_files, email_sent_templates, email_suppressions,
-    email_template_activations, email_template_files, email_template_retention, email_template_versions,
-    outbox_alembic_version, outbox_event_attempts, outbox_event_deliveries, outbox_event_deliveries_archive,
-    outbox_event_entities, outbox_event_holds, outbox_event_remote_ids, outbox_event_routes, outbox_events,
-    outbox_holds, outbox_inbox, outbox_journal, outbox_minutes, outbox_oauth_tokens, outbox_processes,
-    outbox_provider_records, outbox_relay_state FROM outbox_producer, outbox_api, outbox_relay, outbox_worker,
-    outbox_beat, outbox_console, outbox_support, outbox_author;
+    email_outbox_files, email_search, email_search_progress, email_sent_template_files, email_sent_templates,
+    email_suppressions, email_template_activations, email_template_files, email_template_retention,
+    email_template_versions, outbox_alembic_version, outbox_event_attempts, outbox_event_deliveries,
+    outbox_event_deliveries_archive, outbox_event_entities, outbox_event_holds, outbox_event_remote_ids,
+    outbox_event_routes, outbox_events, outbox_holds, outbox_inbox, outbox_journal, outbox_minutes, outbox_oauth_tokens,
+    outbox_processes, outbox_provider_records, outbox_relay_state FROM outbox_producer, outbox_api, outbox_relay,
+    outbox_worker, outbox_beat, outbox_console, outbox_support, outbox_author;
 
 REVOKE ALL ON SEQUENCE outbox_turns_seq_seq, email_attempts_id_seq, email_template_activations_id_seq,
     outbox_event_attempts_id_seq, outbox_event_holds_id_seq, outbox_event_routes_id_seq, outbox_events_position_seq,
@@ -53,88 +57,97 @@ REVOKE ALL ON SEQUENCE outbox_turns_seq_seq, email_attempts_id_seq, email_templa
 -- outbox_producer cannot read parameters or event data, or change messages except by cancelling emails.
 GRANT INSERT (id, priority, send_at, expires_at, tags, entity_type, entity_id, ordering_key, idempotency_key,
     trace_context, "to", cc, bcc, template, parameters, parameter_types, schema_version, attachments, locale, sender,
-    reply_to, headers, due_at, ordering_seq) ON email_messages TO outbox_producer;
+    reply_to, headers, account, due_at, ordering_seq) ON email_messages TO outbox_producer;
+GRANT INSERT (id, content) ON email_outbox_files TO outbox_producer;
 GRANT SELECT (id, idempotency_key, template, "to", cc, bcc) ON email_messages TO outbox_producer;
 GRANT SELECT (priority) ON email_messages TO outbox_producer;
 GRANT INSERT (id, type, version, entity_type, entity_id, seq, priority, occurred_at, idempotency_key, trace_context,
-    related_entities, data) ON outbox_events TO outbox_producer;
-GRANT SELECT (id, idempotency_key, type, entity_type, entity_id) ON outbox_events TO outbox_producer;
+    related_entities, required_entities, replaced_types, retried_types, account, data) ON outbox_events TO
+    outbox_producer;
+GRANT SELECT (id, idempotency_key, type, entity_type, entity_id, account) ON outbox_events TO outbox_producer;
 GRANT SELECT, INSERT, UPDATE ON outbox_event_entities TO outbox_producer;
 GRANT SELECT ON outbox_relay_state TO outbox_producer;
 GRANT USAGE ON SEQUENCE outbox_turns_seq_seq TO outbox_producer;
 GRANT SELECT, INSERT, UPDATE, DELETE ON outbox_inbox TO outbox_producer;
 GRANT SELECT (id, entity_type, entity_id, status, due_at, sent_at, failed_at, attempt_count, error_code, error_message,
-    hold_id, ordering_key, tags, created_at, send_at, provider_message_id) ON email_messages TO outbox_producer;
+    hold_id, ordering_key, tags, account, created_at, send_at, provider_message_id) ON email_messages TO
+    outbox_producer;
 GRANT SELECT (outcomes) ON email_messages TO outbox_producer;
 GRANT SELECT (message_id, error_code, failed_at) ON email_attempts TO outbox_producer;
 GRANT SELECT (provider) ON email_messages, outbox_event_deliveries TO outbox_producer;
 GRANT SELECT (message_id, failed_at) ON outbox_event_attempts TO outbox_producer;
 GRANT SELECT (id, entity_type, entity_id, status, due_at, sent_at, failed_at, attempt_count, error_code, error_message,
-    hold_id, ordering_key, tags, event_id, destination, type, ordering_seq, blocks) ON outbox_event_deliveries TO
-    outbox_producer;
+    hold_id, ordering_key, tags, account, event_id, destination, type, ordering_seq, blocks) ON outbox_event_deliveries
+    TO outbox_producer;
 GRANT SELECT (id, kind, scope, value, starts_at, until, probe_id, early_probe_at) ON outbox_holds, outbox_event_holds TO
     outbox_producer;
 GRANT SELECT (message_id, provider_message_id, provider, event_key, recipient, kind, code, detail, occurred_at,
     received_at) ON email_feedback TO outbox_producer;
 GRANT SELECT (seq, position, created_at, routed_at, related_entities) ON outbox_events TO outbox_producer;
+GRANT SELECT (required_entities, replaced_types, retried_types) ON outbox_events TO outbox_producer;
 GRANT SELECT (destination, events, backfill_cursor, registered_at, retired_at) ON outbox_event_routes TO
     outbox_producer;
 GRANT SELECT (entity_type, entity_id, destination, remote_id, seq, stale) ON outbox_event_remote_ids TO outbox_producer;
-GRANT SELECT (revision, url_hash, assigned_at) ON outbox_event_remote_ids TO outbox_producer;
+GRANT SELECT (revision, url_hash, assigned_at, sync_state) ON outbox_event_remote_ids TO outbox_producer;
 GRANT INSERT (entity_type, entity_id, destination, remote_id, seq, stale) ON outbox_event_remote_ids TO outbox_producer;
+GRANT UPDATE (sync_state) ON outbox_event_remote_ids TO outbox_producer;
 GRANT SELECT (created_at) ON outbox_event_deliveries TO outbox_producer;
 
 -- outbox_api cannot read parameters or event data, or change messages except by cancelling emails.
 GRANT INSERT (id, priority, send_at, expires_at, tags, entity_type, entity_id, ordering_key, idempotency_key,
     trace_context, "to", cc, bcc, template, parameters, parameter_types, schema_version, attachments, locale, sender,
-    reply_to, headers, due_at, ordering_seq) ON email_messages TO outbox_api;
+    reply_to, headers, account, due_at, ordering_seq) ON email_messages TO outbox_api;
+GRANT INSERT (id, content) ON email_outbox_files TO outbox_api;
 GRANT SELECT (id, idempotency_key, template, "to", cc, bcc) ON email_messages TO outbox_api;
 GRANT SELECT (priority) ON email_messages TO outbox_api;
 GRANT INSERT (id, type, version, entity_type, entity_id, seq, priority, occurred_at, idempotency_key, trace_context,
-    related_entities, data) ON outbox_events TO outbox_api;
-GRANT SELECT (id, idempotency_key, type, entity_type, entity_id) ON outbox_events TO outbox_api;
+    related_entities, required_entities, replaced_types, retried_types, account, data) ON outbox_events TO outbox_api;
+GRANT SELECT (id, idempotency_key, type, entity_type, entity_id, account) ON outbox_events TO outbox_api;
 GRANT SELECT, INSERT, UPDATE ON outbox_event_entities TO outbox_api;
 GRANT SELECT ON outbox_relay_state TO outbox_api;
 GRANT USAGE ON SEQUENCE outbox_turns_seq_seq TO outbox_api;
 GRANT SELECT, INSERT, UPDATE, DELETE ON outbox_inbox TO outbox_api;
 GRANT SELECT (id, entity_type, entity_id, status, due_at, sent_at, failed_at, attempt_count, error_code, error_message,
-    hold_id, ordering_key, tags, created_at, send_at, provider_message_id) ON email_messages TO outbox_api;
+    hold_id, ordering_key, tags, account, created_at, send_at, provider_message_id) ON email_messages TO outbox_api;
 GRANT SELECT (outcomes) ON email_messages TO outbox_api;
 GRANT SELECT (message_id, error_code, failed_at) ON email_attempts TO outbox_api;
 GRANT SELECT (provider) ON email_messages, outbox_event_deliveries TO outbox_api;
 GRANT SELECT (message_id, failed_at) ON outbox_event_attempts TO outbox_api;
 GRANT SELECT (id, entity_type, entity_id, status, due_at, sent_at, failed_at, attempt_count, error_code, error_message,
-    hold_id, ordering_key, tags, event_id, destination, type, ordering_seq, blocks) ON outbox_event_deliveries TO
-    outbox_api;
+    hold_id, ordering_key, tags, account, event_id, destination, type, ordering_seq, blocks) ON outbox_event_deliveries
+    TO outbox_api;
 GRANT SELECT (id, kind, scope, value, starts_at, until, probe_id, early_probe_at) ON outbox_holds, outbox_event_holds TO
     outbox_api;
 GRANT SELECT (message_id, provider_message_id, provider, event_key, recipient, kind, code, detail, occurred_at,
     received_at) ON email_feedback TO outbox_api;
 GRANT SELECT (seq, position, created_at, routed_at, related_entities) ON outbox_events TO outbox_api;
+GRANT SELECT (required_entities, replaced_types, retried_types) ON outbox_events TO outbox_api;
 GRANT SELECT (destination, events, backfill_cursor, registered_at, retired_at) ON outbox_event_routes TO outbox_api;
 GRANT SELECT (entity_type, entity_id, destination, remote_id, seq, stale) ON outbox_event_remote_ids TO outbox_api;
 GRANT SELECT (id, status, priority, created_at, send_at, due_at, expires_at, published_at, locked_at, sent_at,
     failed_at, claims, reap_count, attempt_count, at_most_once, error_code, hold_id, ordering_key, ordering_seq, tags,
-    staging, trace_context, provider, bound_until, failure_history, refund_claim, template, template_version, "to", cc,
-    bcc, sender, reply_to, locale, schema_version, entity_type, entity_id, idempotency_key, error_message,
+    staging, trace_context, provider, bound_until, failure_history, refund_claim, account, template, template_version,
+    "to", cc, bcc, sender, reply_to, locale, schema_version, entity_type, entity_id, idempotency_key, error_message,
     provider_message_id, outcomes) ON email_messages TO outbox_api;
 GRANT SELECT (id, status, priority, created_at, send_at, due_at, expires_at, published_at, locked_at, sent_at,
     failed_at, claims, reap_count, attempt_count, at_most_once, error_code, hold_id, ordering_key, ordering_seq, tags,
-    staging, trace_context, provider, bound_until, failure_history, refund_claim, template, template_version, "to", cc,
-    bcc, sender, reply_to, locale, schema_version, entity_type, entity_id, idempotency_key, error_message,
+    staging, trace_context, provider, bound_until, failure_history, refund_claim, account, template, template_version,
+    "to", cc, bcc, sender, reply_to, locale, schema_version, entity_type, entity_id, idempotency_key, error_message,
     provider_message_id, outcomes, archived_at) ON email_messages_archive TO outbox_api;
 GRANT SELECT (id, status, priority, created_at, send_at, due_at, expires_at, published_at, locked_at, sent_at,
     failed_at, claims, reap_count, attempt_count, at_most_once, error_code, hold_id, ordering_key, ordering_seq, tags,
-    staging, trace_context, provider, bound_until, failure_history, refund_claim, event_id, destination, type,
-    entity_type, entity_id, blocks, has_related_entities, idempotency_key, error_message, provider_message_id, outcomes,
-    unsent_claims, lease_seconds) ON outbox_event_deliveries TO outbox_api;
+    staging, trace_context, provider, bound_until, failure_history, refund_claim, account, event_id, destination, type,
+    entity_type, entity_id, blocks, has_related_entities, is_replacing, idempotency_key, error_message,
+    provider_message_id, outcomes, unsent_claims, lease_seconds, waits_for) ON outbox_event_deliveries TO outbox_api;
 GRANT SELECT (id, status, priority, created_at, send_at, due_at, expires_at, published_at, locked_at, sent_at,
     failed_at, claims, reap_count, attempt_count, at_most_once, error_code, hold_id, ordering_key, ordering_seq, tags,
-    staging, trace_context, provider, bound_until, failure_history, refund_claim, event_id, destination, type,
-    entity_type, entity_id, blocks, has_related_entities, idempotency_key, error_message, provider_message_id, outcomes,
-    unsent_claims, lease_seconds, archived_at) ON outbox_event_deliveries_archive TO outbox_api;
+    staging, trace_context, provider, bound_until, failure_history, refund_claim, account, event_id, destination, type,
+    entity_type, entity_id, blocks, has_related_entities, is_replacing, idempotency_key, error_message,
+    provider_message_id, outcomes, unsent_claims, lease_seconds, waits_for, archived_at) ON
+    outbox_event_deliveries_archive TO outbox_api;
 GRANT SELECT (id, type, version, entity_type, entity_id, seq, priority, occurred_at, idempotency_key, trace_context,
-    related_entities, position, created_at, routed_at) ON outbox_events TO outbox_api;
+    related_entities, required_entities, replaced_types, retried_types, account, position, created_at, routed_at) ON
+    outbox_events TO outbox_api;
 GRANT SELECT ON email_attempts, outbox_event_attempts, outbox_holds, outbox_event_holds, email_search,
     email_search_progress, outbox_journal, outbox_minutes, outbox_processes, outbox_relay_state TO outbox_api;
 GRANT SELECT ON outbox_event_routes, outbox_alembic_version TO outbox_api;
@@ -148,23 +161,26 @@ GRANT SELECT ON email_template_versions, email_template_files, email_template_ac
 -- outbox_relay cannot read addresses, parameters or event data.
 GRANT SELECT (id, status, priority, created_at, send_at, due_at, expires_at, published_at, locked_at, sent_at,
     failed_at, claims, reap_count, attempt_count, at_most_once, error_code, hold_id, ordering_key, ordering_seq, tags,
-    staging, trace_context, provider, bound_until, failure_history, refund_claim, template, template_version) ON
-    email_messages TO outbox_relay;
+    staging, trace_context, provider, bound_until, failure_history, refund_claim, account, template, template_version)
+    ON email_messages TO outbox_relay;
 GRANT SELECT (id, status, priority, created_at, send_at, due_at, expires_at, published_at, locked_at, sent_at,
     failed_at, claims, reap_count, attempt_count, at_most_once, error_code, hold_id, ordering_key, ordering_seq, tags,
-    staging, trace_context, provider, bound_until, failure_history, refund_claim, event_id, destination, type,
-    entity_type, entity_id, blocks, has_related_entities) ON outbox_event_deliveries TO outbox_relay;
+    staging, trace_context, provider, bound_until, failure_history, refund_claim, account, event_id, destination, type,
+    entity_type, entity_id, blocks, has_related_entities, is_replacing, waits_for) ON outbox_event_deliveries TO
+    outbox_relay;
 GRANT UPDATE (status, published_at, locked_at, sent_at, failed_at, error_code, error_message, hold_id) ON
     email_messages, outbox_event_deliveries TO outbox_relay;
 GRANT UPDATE (blocks) ON outbox_event_deliveries TO outbox_relay;
-GRANT UPDATE (priority, ordering_seq, due_at) ON outbox_event_deliveries TO outbox_relay;
+GRANT UPDATE (priority, ordering_seq, due_at, is_replacing) ON outbox_event_deliveries TO outbox_relay;
+GRANT UPDATE (waits_for) ON outbox_event_deliveries TO outbox_relay;
 GRANT SELECT (entity_type, entity_id, destination, seq, stale) ON outbox_event_remote_ids TO outbox_relay;
 GRANT INSERT (id, status, priority, created_at, send_at, due_at, expires_at, published_at, locked_at, sent_at,
     failed_at, claims, reap_count, attempt_count, at_most_once, error_code, hold_id, ordering_key, ordering_seq, tags,
-    staging, trace_context, provider, bound_until, failure_history, refund_claim, event_id, destination, type,
-    entity_type, entity_id, blocks, has_related_entities) ON outbox_event_deliveries TO outbox_relay;
+    staging, trace_context, provider, bound_until, failure_history, refund_claim, account, event_id, destination, type,
+    entity_type, entity_id, blocks, has_related_entities, is_replacing) ON outbox_event_deliveries TO outbox_relay;
 GRANT SELECT (id, type, version, entity_type, entity_id, seq, priority, occurred_at, idempotency_key, trace_context,
-    related_entities, position, created_at, routed_at) ON outbox_events TO outbox_relay;
+    related_entities, required_entities, replaced_types, retried_types, account, position, created_at, routed_at) ON
+    outbox_events TO outbox_relay;
 GRANT UPDATE (routed_at) ON outbox_events TO outbox_relay;
 GRANT SELECT, INSERT, UPDATE, DELETE ON outbox_holds, outbox_event_holds, outbox_processes TO outbox_relay;
 GRANT SELECT, INSERT, UPDATE ON outbox_relay_state TO outbox_relay;
@@ -179,6 +195,7 @@ GRANT SELECT (reason, created_at) ON email_suppressions TO outbox_relay;
 
 -- outbox_worker cannot create emails, or change their addresses or template.
 GRANT SELECT, DELETE ON email_messages, outbox_event_deliveries, outbox_events TO outbox_worker;
+GRANT SELECT, DELETE ON email_outbox_files TO outbox_worker;
 GRANT UPDATE (status, due_at, expires_at, published_at, locked_at, sent_at, failed_at, claims, reap_count,
     attempt_count, at_most_once, error_code, error_message, hold_id, staging, provider, bound_until, failure_history,
     refund_claim, provider_message_id, outcomes, template_version) ON email_messages TO outbox_worker;
@@ -205,7 +222,8 @@ GRANT SELECT, INSERT ON email_feedback TO outbox_worker;
 GRANT SELECT, INSERT, UPDATE ON email_suppressions TO outbox_worker;
 GRANT DELETE ON email_feedback TO outbox_worker;
 GRANT INSERT (id, type, version, entity_type, entity_id, seq, priority, occurred_at, idempotency_key, trace_context,
-    related_entities, data) ON outbox_events TO outbox_worker;
+    related_entities, required_entities, replaced_types, retried_types, account, data) ON outbox_events TO
+    outbox_worker;
 GRANT SELECT, INSERT, UPDATE ON outbox_event_entities TO outbox_worker;
 GRANT SELECT ON SEQUENCE outbox_turns_seq_seq, email_attempts_id_seq, email_template_activations_id_seq,
     outbox_event_attempts_id_seq, outbox_event_holds_id_seq, outbox_event_routes_id_seq, outbox_events_position_seq,
@@ -227,9 +245,11 @@ GRANT UPDATE (status, due_at, expires_at, published_at, locked_at, sent_at, fail
     outbox_event_deliveries TO outbox_console;
 GRANT INSERT (id, status, priority, created_at, send_at, due_at, expires_at, published_at, locked_at, sent_at,
     failed_at, claims, reap_count, attempt_count, at_most_once, error_code, hold_id, ordering_key, ordering_seq, tags,
-    staging, trace_context, provider, bound_until, failure_history, refund_claim, event_id, destination, type,
-    entity_type, entity_id, blocks, has_related_entities, error_message, history) ON outbox_event_deliveries TO
-    outbox_console;
+    staging, trace_context, provider, bound_until, failure_history, refund_claim, account, event_id, destination, type,
+    entity_type, entity_id, blocks, has_related_entities, is_replacing, error_message, history) ON
+    outbox_event_deliveries TO outbox_console;
+GRANT UPDATE (waits_for) ON outbox_event_deliveries TO outbox_console;
+GRANT UPDATE (is_replacing) ON outbox_event_deliveries TO outbox_console;
 GRANT UPDATE (error_message, outcomes, history, provider_message_id) ON outbox_event_deliveries_archive TO
     outbox_console;
 GRANT SELECT ON outbox_events TO outbox_console;
@@ -248,9 +268,10 @@ GRANT SELECT ON outbox_journal TO outbox_console;
 GRANT INSERT (channel, action, done_by, reason, about, messages, message_ids) ON outbox_journal TO outbox_console;
 GRANT UPDATE (messages, message_ids) ON outbox_journal TO outbox_console;
 GRANT SELECT, INSERT, UPDATE, DELETE ON email_files_to_remove TO outbox_console;
+GRANT SELECT ON email_outbox_files TO outbox_console;
 GRANT INSERT (id, priority, send_at, expires_at, tags, entity_type, entity_id, ordering_key, idempotency_key,
     trace_context, "to", cc, bcc, template, parameters, parameter_types, schema_version, attachments, locale, sender,
-    reply_to, headers, due_at, ordering_seq) ON email_messages TO outbox_console;
+    reply_to, headers, account, due_at, ordering_seq) ON email_messages TO outbox_console;
 GRANT USAGE ON SEQUENCE outbox_turns_seq_seq TO outbox_console;
 GRANT UPDATE ("to", cc, bcc, sender, reply_to, headers, parameters, attachments, tags, idempotency_key, entity_type,
     entity_id, ordering_key, trace_context, parameter_types) ON email_messages, email_messages_archive TO
@@ -260,7 +281,7 @@ GRANT UPDATE (error_message) ON email_attempts, outbox_event_attempts TO outbox_
 GRANT UPDATE (words) ON email_search TO outbox_console;
 GRANT UPDATE (entity_id, ordering_key, trace_context) ON outbox_event_deliveries, outbox_event_deliveries_archive TO
     outbox_console;
-GRANT UPDATE (entity_id, idempotency_key, related_entities) ON outbox_events TO outbox_console;
+GRANT UPDATE (entity_id, idempotency_key, related_entities, required_entities) ON outbox_events TO outbox_console;
 GRANT SELECT, DELETE ON outbox_event_entities TO outbox_console;
 GRANT UPDATE (entity_id) ON outbox_event_entities TO outbox_console;
 GRANT SELECT ON email_template_versions, email_template_files, email_template_activations, email_sent_templates,
@@ -272,26 +293,29 @@ GRANT SELECT, INSERT, UPDATE, DELETE ON email_feedback, email_suppressions TO ou
 -- outbox_support cannot read parameters or event data, or change anything.
 GRANT SELECT (id, status, priority, created_at, send_at, due_at, expires_at, published_at, locked_at, sent_at,
     failed_at, claims, reap_count, attempt_count, at_most_once, error_code, hold_id, ordering_key, ordering_seq, tags,
-    staging, trace_context, provider, bound_until, failure_history, refund_claim, template, template_version, "to", cc,
-    bcc, sender, reply_to, locale, schema_version, entity_type, entity_id, idempotency_key, error_message,
+    staging, trace_context, provider, bound_until, failure_history, refund_claim, account, template, template_version,
+    "to", cc, bcc, sender, reply_to, locale, schema_version, entity_type, entity_id, idempotency_key, error_message,
     provider_message_id, outcomes) ON email_messages TO outbox_support;
 GRANT SELECT (id, status, priority, created_at, send_at, due_at, expires_at, published_at, locked_at, sent_at,
     failed_at, claims, reap_count, attempt_count, at_most_once, error_code, hold_id, ordering_key, ordering_seq, tags,
-    staging, trace_context, provider, bound_until, failure_history, refund_claim, template, template_version, "to", cc,
-    bcc, sender, reply_to, locale, schema_version, entity_type, entity_id, idempotency_key, error_message,
+    staging, trace_context, provider, bound_until, failure_history, refund_claim, account, template, template_version,
+    "to", cc, bcc, sender, reply_to, locale, schema_version, entity_type, entity_id, idempotency_key, error_message,
     provider_message_id, outcomes, archived_at) ON email_messages_archive TO outbox_support;
 GRANT SELECT (id, status, priority, created_at, send_at, due_at, expires_at, published_at, locked_at, sent_at,
     failed_at, claims, reap_count, attempt_count, at_most_once, error_code, hold_id, ordering_key, ordering_seq, tags,
-    staging, trace_context, provider, bound_until, failure_history, refund_claim, event_id, destination, type,
-    entity_type, entity_id, blocks, has_related_entities, idempotency_key, error_message, provider_message_id, outcomes,
-    unsent_claims, lease_seconds) ON outbox_event_deliveries TO outbox_support;
+    staging, trace_context, provider, bound_until, failure_history, refund_claim, account, event_id, destination, type,
+    entity_type, entity_id, blocks, has_related_entities, is_replacing, idempotency_key, error_message,
+    provider_message_id, outcomes, unsent_claims, lease_seconds, waits_for) ON outbox_event_deliveries TO
+    outbox_support;
 GRANT SELECT (id, status, priority, created_at, send_at, due_at, expires_at, published_at, locked_at, sent_at,
     failed_at, claims, reap_count, attempt_count, at_most_once, error_code, hold_id, ordering_key, ordering_seq, tags,
-    staging, trace_context, provider, bound_until, failure_history, refund_claim, event_id, destination, type,
-    entity_type, entity_id, blocks, has_related_entities, idempotency_key, error_message, provider_message_id, outcomes,
-    unsent_claims, lease_seconds, archived_at) ON outbox_event_deliveries_archive TO outbox_support;
+    staging, trace_context, provider, bound_until, failure_history, refund_claim, account, event_id, destination, type,
+    entity_type, entity_id, blocks, has_related_entities, is_replacing, idempotency_key, error_message,
+    provider_message_id, outcomes, unsent_claims, lease_seconds, waits_for, archived_at) ON
+    outbox_event_deliveries_archive TO outbox_support;
 GRANT SELECT (id, type, version, entity_type, entity_id, seq, priority, occurred_at, idempotency_key, trace_context,
-    related_entities, position, created_at, routed_at) ON outbox_events TO outbox_support;
+    related_entities, required_entities, replaced_types, retried_types, account, position, created_at, routed_at) ON
+    outbox_events TO outbox_support;
 GRANT SELECT ON email_attempts, outbox_event_attempts, outbox_holds, outbox_event_holds, email_search,
     email_search_progress, outbox_journal, outbox_minutes, outbox_processes, outbox_relay_state TO outbox_support;
 GRANT SELECT ON outbox_event_routes, outbox_alembic_version TO outbox_support;
@@ -303,90 +327,6 @@ GRANT SELECT ON email_feedback, email_suppressions TO outbox_support;
 GRANT SELECT, INSERT ON email_template_versions, email_template_files, email_template_activations TO outbox_author;
 GRANT SELECT ON outbox_journal TO outbox_author;
 GRANT INSERT (channel, action, done_by, reason, about, messages, message_ids) ON outbox_journal TO outbox_author;
-
--- These columns exist from migration 0017, and producers also work without them.
-IF EXISTS (SELECT FROM pg_attribute WHERE attname = 'replaced_types' AND attrelid IN (
-    'outbox_events'::regclass, 'outbox_event_deliveries'::regclass, 'outbox_event_remote_ids'::regclass)) THEN
-GRANT INSERT (required_entities, replaced_types) ON outbox_events TO outbox_producer;
-GRANT SELECT (required_entities, replaced_types) ON outbox_events TO outbox_producer;
-GRANT INSERT (required_entities, replaced_types) ON outbox_events TO outbox_api;
-GRANT SELECT (required_entities, replaced_types) ON outbox_events TO outbox_api;
-GRANT SELECT (is_replacing) ON outbox_event_deliveries TO outbox_api;
-GRANT SELECT (is_replacing) ON outbox_event_deliveries_archive TO outbox_api;
-GRANT SELECT (is_replacing) ON outbox_event_deliveries TO outbox_relay;
-GRANT UPDATE (is_replacing) ON outbox_event_deliveries TO outbox_relay;
-GRANT INSERT (is_replacing) ON outbox_event_deliveries TO outbox_relay;
-GRANT SELECT (required_entities, replaced_types) ON outbox_events TO outbox_relay;
-GRANT INSERT (required_entities, replaced_types) ON outbox_events TO outbox_worker;
-GRANT INSERT (is_replacing) ON outbox_event_deliveries TO outbox_console;
-GRANT UPDATE (is_replacing) ON outbox_event_deliveries TO outbox_console;
-GRANT UPDATE (required_entities) ON outbox_events TO outbox_console;
-GRANT SELECT (is_replacing) ON outbox_event_deliveries TO outbox_support;
-GRANT SELECT (is_replacing) ON outbox_event_deliveries_archive TO outbox_support;
-GRANT SELECT (required_entities, replaced_types) ON outbox_events TO outbox_support;
-END IF;
-
--- These columns exist from migration 0019, and producers also work without them.
-IF EXISTS (SELECT FROM pg_attribute WHERE attname = 'retried_types' AND attrelid IN (
-    'outbox_events'::regclass, 'outbox_event_deliveries'::regclass, 'outbox_event_remote_ids'::regclass)) THEN
-GRANT INSERT (retried_types) ON outbox_events TO outbox_producer;
-GRANT SELECT (retried_types) ON outbox_events TO outbox_producer;
-GRANT INSERT (retried_types) ON outbox_events TO outbox_api;
-GRANT SELECT (retried_types) ON outbox_events TO outbox_api;
-GRANT SELECT (retried_types) ON outbox_events TO outbox_relay;
-GRANT INSERT (retried_types) ON outbox_events TO outbox_worker;
-GRANT SELECT (retried_types) ON outbox_events TO outbox_support;
-END IF;
-
--- These columns exist from migration 0021, and producers also work without them.
-IF EXISTS (SELECT FROM pg_attribute WHERE attname = 'waits_for' AND attrelid IN (
-    'outbox_events'::regclass, 'outbox_event_deliveries'::regclass, 'outbox_event_remote_ids'::regclass)) THEN
-GRANT INSERT (account) ON email_messages TO outbox_producer;
-GRANT INSERT (account) ON outbox_events TO outbox_producer;
-GRANT SELECT (account) ON outbox_events TO outbox_producer;
-GRANT SELECT (account) ON email_messages TO outbox_producer;
-GRANT SELECT (account) ON outbox_event_deliveries TO outbox_producer;
-GRANT INSERT (account) ON email_messages TO outbox_api;
-GRANT INSERT (account) ON outbox_events TO outbox_api;
-GRANT SELECT (account) ON outbox_events TO outbox_api;
-GRANT SELECT (account) ON email_messages TO outbox_api;
-GRANT SELECT (account) ON outbox_event_deliveries TO outbox_api;
-GRANT SELECT (account) ON email_messages_archive TO outbox_api;
-GRANT SELECT (account, waits_for) ON outbox_event_deliveries TO outbox_api;
-GRANT SELECT (account, waits_for) ON outbox_event_deliveries_archive TO outbox_api;
-GRANT SELECT (account) ON email_messages TO outbox_relay;
-GRANT SELECT (account, waits_for) ON outbox_event_deliveries TO outbox_relay;
-GRANT UPDATE (waits_for) ON outbox_event_deliveries TO outbox_relay;
-GRANT INSERT (account) ON outbox_event_deliveries TO outbox_relay;
-GRANT SELECT (account) ON outbox_events TO outbox_relay;
-GRANT INSERT (account) ON outbox_events TO outbox_worker;
-GRANT INSERT (account) ON outbox_event_deliveries TO outbox_console;
-GRANT UPDATE (waits_for) ON outbox_event_deliveries TO outbox_console;
-GRANT INSERT (account) ON email_messages TO outbox_console;
-GRANT SELECT (account) ON email_messages TO outbox_support;
-GRANT SELECT (account) ON email_messages_archive TO outbox_support;
-GRANT SELECT (account, waits_for) ON outbox_event_deliveries TO outbox_support;
-GRANT SELECT (account, waits_for) ON outbox_event_deliveries_archive TO outbox_support;
-GRANT SELECT (account) ON outbox_events TO outbox_support;
-END IF;
-
--- These columns exist from migration 0023, and producers also work without them.
-IF EXISTS (SELECT FROM pg_attribute WHERE attname = 'sync_state' AND attrelid IN (
-    'outbox_events'::regclass, 'outbox_event_deliveries'::regclass, 'outbox_event_remote_ids'::regclass)) THEN
-GRANT SELECT (sync_state) ON outbox_event_remote_ids TO outbox_producer;
-GRANT UPDATE (sync_state) ON outbox_event_remote_ids TO outbox_producer;
-END IF;
-
--- This table exists from migration 0018, and producers also work without it.
-IF EXISTS (SELECT FROM pg_class optional JOIN pg_class messages USING (relnamespace)
-    WHERE optional.oid = to_regclass('email_outbox_files') AND messages.oid = 'email_messages'::regclass) THEN
-REVOKE ALL ON email_outbox_files FROM outbox_producer, outbox_api, outbox_relay, outbox_worker, outbox_beat,
-    outbox_console, outbox_support, outbox_author;
-GRANT INSERT (id, content) ON email_outbox_files TO outbox_producer;
-GRANT INSERT (id, content) ON email_outbox_files TO outbox_api;
-GRANT SELECT, DELETE ON email_outbox_files TO outbox_worker;
-GRANT SELECT ON email_outbox_files TO outbox_console;
-END IF;
 
 -- Feedback about an email without secrets is stored unmasked. This function reveals nothing else about parameters.
 DO $$
@@ -408,27 +348,26 @@ GRANT EXECUTE ON FUNCTION outbox_emails_without_secrets(uuid[]) TO outbox_api;
 -- Applications cancel emails through this function, because their roles cannot update the table.
 DECLARE
     place regnamespace := (SELECT relnamespace FROM pg_class WHERE oid = 'email_messages'::regclass);
-    target regprocedure := to_regprocedure(place || '.outbox_cancel_emails(uuid, text, text, text, text, text)');
+    target regprocedure := (place || '.outbox_cancel_emails_v3(uuid, text, text, text, text, text[], boolean, text, boolean)')::regprocedure;
     wrappers regprocedure[] := ARRAY[
-        to_regprocedure(place || '.outbox_cancel_emails_v2(uuid, text, text, text, text, text, boolean)'),
-        to_regprocedure(place || '.outbox_cancel_emails_v3(uuid, text, text, text, text, text[], boolean, text, boolean)')];
+        (place || '.outbox_cancel_emails(uuid, text, text, text, text, text)')::regprocedure,
+        (place || '.outbox_cancel_emails_v2(uuid, text, text, text, text, text, boolean)')::regprocedure];
     wrapper regprocedure;
     holder regrole;
 BEGIN
-    IF target IS NOT NULL THEN
-        FOR holder IN SELECT grantee FROM pg_proc, aclexplode(proacl)
-            WHERE oid = target AND NOT prosecdef AND grantee NOT IN (0, proowner)
-        LOOP
-            EXECUTE format('REVOKE ALL ON FUNCTION %s FROM %s CASCADE', target, holder);
-        END LOOP;
-        EXECUTE format('REVOKE ALL ON FUNCTION %s FROM PUBLIC', target);
-        EXECUTE format('GRANT EXECUTE ON FUNCTION %s TO outbox_producer, outbox_api', target);
-        EXECUTE format('ALTER FUNCTION %s SECURITY DEFINER SET search_path = pg_catalog, %s, pg_temp', target, place);
-    END IF;
+    FOR holder IN SELECT grantee FROM pg_proc, aclexplode(proacl)
+        WHERE oid = target AND NOT prosecdef AND grantee NOT IN (0, proowner)
+    LOOP
+        EXECUTE format('REVOKE ALL ON FUNCTION %s FROM %s CASCADE', target, holder);
+    END LOOP;
+    EXECUTE format('REVOKE ALL ON FUNCTION %s FROM PUBLIC', target);
+    EXECUTE format('GRANT EXECUTE ON FUNCTION %s TO outbox_producer, outbox_api', target);
+    EXECUTE format('ALTER FUNCTION %s SECURITY DEFINER SET search_path = pg_catalog, %s, pg_temp', target, place);
     -- A wrapper runs as its caller, who still needs the privilege on the function above.
-    FOREACH wrapper IN ARRAY array_remove(wrappers, NULL) LOOP
+    FOREACH wrapper IN ARRAY wrappers LOOP
         EXECUTE format('GRANT EXECUTE ON FUNCTION %s TO PUBLIC', wrapper);
-        EXECUTE format('ALTER FUNCTION %s SET search_path = pg_catalog, %s, pg_temp', wrapper, place);
+        EXECUTE format('ALTER FUNCTION %s SECURITY INVOKER SET search_path = pg_catalog, %s, pg_temp',
+            wrapper, place);
     END LOOP;
 END;
 
@@ -486,8 +425,6 @@ BEGIN
     EXECUTE format('GRANT EXECUTE ON FUNCTION %s TO outbox_producer', target);
 END;
 
--- This function reads a column that exists from migration 0021.
-IF EXISTS (SELECT FROM pg_attribute WHERE attname = 'account' AND attrelid = 'outbox_event_deliveries'::regclass) THEN
 -- Applications forget or confirm one account's remote ids through this audited function.
 DECLARE
     place regnamespace := (SELECT relnamespace FROM pg_class WHERE oid = 'outbox_event_deliveries'::regclass);
@@ -535,7 +472,6 @@ BEGIN
     EXECUTE format('REVOKE ALL ON FUNCTION %s FROM PUBLIC', target);
     EXECUTE format('GRANT EXECUTE ON FUNCTION %s TO outbox_producer', target);
 END;
-END IF;
 
 -- A Sync reads its own events through this function. It reveals the data of no other event.
 DECLARE

@@ -240,9 +240,9 @@ class Cancellation(_StrictModel):
         None, description="The template's name. Without it, `entity` selects all of the entity's emails."
     )
     free_sent_keys: bool | None = Field(
-        None,
+        False,
         description="Whether the emails that are too late to cancel free their idempotency keys too. "
-        "Use `true` to move a reminder, and `false` to stop a newsletter that may be resumed.",
+        "Use `true` to send a moved reminder even if the old one has gone out.",
     )
 
 

@@ -25,7 +25,7 @@ from outbox_mail.operations.messages.delivery_report import RecipientDelivery, l
 from outbox_mail.operations.messages.search import find_rows, require_feedback_access
 from outbox_mail.operations.messages.state import fetch_current_hold, read_message_states
 from outbox_mail.operations.name_owners import read_accounts
-from outbox_mail.operations.schema.version import REQUIRED_VERSION, read_table_revision
+from outbox_mail.operations.schema.version import LATEST_VERSION, read_table_revision
 from outbox_mail.operations.search_terms import find_entities, may_be_subject
 from outbox_mail.outbox.accounts import is_host_name, parse_provider_name
 from outbox_mail.outbox.db.qualified_names import qualify_sql
@@ -92,9 +92,9 @@ def find_database_problem() -> str | None:
         if elsewhere := describe_outbox_elsewhere(partial(fetch_column, database)):
             return f"The outbox was not found: {elsewhere}."
         return f"These tables are missing: {', '.join(missing_tables)}. Run manage.py migrate --database {alias}."
-    if read_table_revision(lambda query: fetch_column(database, _qualify_sql(query, database))) < REQUIRED_VERSION:
+    if read_table_revision(lambda query: fetch_column(database, _qualify_sql(query, database))) < LATEST_VERSION:
         return (
-            f"This release requires revision {REQUIRED_VERSION} of the outbox tables. "
+            f"This release requires revision {LATEST_VERSION} of the outbox tables. "
             f"Run outbox-mail migrate, or manage.py migrate --database {alias}."
         )
     return None

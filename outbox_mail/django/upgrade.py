@@ -63,7 +63,7 @@ def build_upgrade_operation(version: str, *, since: str = "") -> RunPython:
 
 
 def build_optional_operation(version: str, *, since: str) -> RunPython:
-    """Return a migration operation for a schema version that processes do not require.
+    """Return a migration operation that upgrades an outbox from the schema version ``since``.
 
     It does nothing without an outbox, as after faked migrations. Reversing it leaves the schema as it is.
     """

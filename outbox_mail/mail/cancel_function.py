@@ -16,8 +16,6 @@ V2_FUNCTION_SIGNATURE: Final = f"{V2_FUNCTION_NAME}(uuid, text, text, text, text
 V3_FUNCTION_NAME: Final = "outbox_cancel_emails_v3"
 V3_FUNCTION_SIGNATURE: Final = f"{V3_FUNCTION_NAME}(uuid, text, text, text, text, text[], boolean, text, boolean)"
 CANCEL_FUNCTIONS: Final = (FUNCTION_NAME, V2_FUNCTION_NAME, V3_FUNCTION_NAME)
-GUESSED_SETTING: Final = "outbox_mail.cancel_guessed"
-"""A setting that is ``true`` if the last call that returned rows needed ``free_sent_keys``, but lacked it."""
 
 CANCEL_REASON: Final = "cancelled by the application"
 
@@ -38,27 +36,26 @@ _GRANT_FUNCTION_SQL: Final = f"""\
 -- Applications cancel emails through this function, because their roles cannot update the table.
 DECLARE
     place regnamespace := (SELECT relnamespace FROM pg_class WHERE oid = 'email_messages'::regclass);
-    target regprocedure := to_regprocedure(place || '.{FUNCTION_SIGNATURE}');
+    target regprocedure := (place || '.{V3_FUNCTION_SIGNATURE}')::regprocedure;
     wrappers regprocedure[] := ARRAY[
-        to_regprocedure(place || '.{V2_FUNCTION_SIGNATURE}'),
-        to_regprocedure(place || '.{V3_FUNCTION_SIGNATURE}')];
+        (place || '.{FUNCTION_SIGNATURE}')::regprocedure,
+        (place || '.{V2_FUNCTION_SIGNATURE}')::regprocedure];
     wrapper regprocedure;
     holder regrole;
 BEGIN
-    IF target IS NOT NULL THEN
-        FOR holder IN SELECT grantee FROM pg_proc, aclexplode(proacl)
-            WHERE oid = target AND NOT prosecdef AND grantee NOT IN (0, proowner)
-        LOOP
-            EXECUTE format('REVOKE ALL ON FUNCTION %s FROM %s CASCADE', target, holder);
-        END LOOP;
-        EXECUTE format('REVOKE ALL ON FUNCTION %s FROM PUBLIC', target);
-        EXECUTE format('GRANT EXECUTE ON FUNCTION %s TO {{roles}}', target);
-        EXECUTE format('ALTER FUNCTION %s SECURITY DEFINER SET search_path = pg_catalog, %s, pg_temp', target, place);
-    END IF;
+    FOR holder IN SELECT grantee FROM pg_proc, aclexplode(proacl)
+        WHERE oid = target AND NOT prosecdef AND grantee NOT IN (0, proowner)
+    LOOP
+        EXECUTE format('REVOKE ALL ON FUNCTION %s FROM %s CASCADE', target, holder);
+    END LOOP;
+    EXECUTE format('REVOKE ALL ON FUNCTION %s FROM PUBLIC', target);
+    EXECUTE format('GRANT EXECUTE ON FUNCTION %s TO {{roles}}', target);
+    EXECUTE format('ALTER FUNCTION %s SECURITY DEFINER SET search_path = pg_catalog, %s, pg_temp', target, place);
     -- A wrapper runs as its caller, who still needs the privilege on the function above.
-    FOREACH wrapper IN ARRAY array_remove(wrappers, NULL) LOOP
+    FOREACH wrapper IN ARRAY wrappers LOOP
         EXECUTE format('GRANT EXECUTE ON FUNCTION %s TO PUBLIC', wrapper);
-        EXECUTE format('ALTER FUNCTION %s SET search_path = pg_catalog, %s, pg_temp', wrapper, place);
+        EXECUTE format('ALTER FUNCTION %s SECURITY INVOKER SET search_path = pg_catalog, %s, pg_temp',
+            wrapper, place);
     END LOOP;
 END;"""
 

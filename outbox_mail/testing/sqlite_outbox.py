@@ -1,7 +1,7 @@
 """An in-memory replacement for the outbox tables, for test suites that run on SQLite."""
 
 import json
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from contextlib import ExitStack
 from dataclasses import asdict
@@ -12,7 +12,7 @@ from uuid import UUID, uuid4
 from outbox_mail.constants import APPLICATION_CANCEL_CODE
 from outbox_mail.events.shared_entity_check import list_own_related_entities, warn_about_shared_entities
 from outbox_mail.mail.cancel_function import CANCEL_REASON
-from outbox_mail.mail.cancellation import CancelResult, EmailSelector, log_omitted_free_sent_keys
+from outbox_mail.mail.cancellation import CancelResult, EmailSelector
 from outbox_mail.mail.enqueue import EMAIL_MESSAGES
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.outbox.message_state import append_original_error
@@ -98,15 +98,13 @@ class SqliteOutbox:
     def cancel(self, connection: Any, selector: EmailSelector) -> CancelResult:
         """Cancel emails in the connection's transaction, as the database function does."""
         selected = _select_emails(self.list_rows(EMAIL_MESSAGES.name), selector)
-        must_guess = selector.free_sent_keys is None and (selector.id or selector.idempotency_key or selector.entity_id)
-        guessed_keys = _guess_keys_to_free(selector, selected) if must_guess else set()
         result = CancelResult(cancelled=[], too_late=[])
         updates = []
         for row in selected:
             id_ = UUID(row["id"])
             if row.get("sent_at"):
                 result.too_late.append(id_)
-                if selector.free_sent_keys or row["idempotency_key"] in guessed_keys:
+                if selector.free_sent_keys:
                     updates.append(_Update(uuid4(), id_, {"idempotency_key": None}))
             else:
                 result.cancelled.append(id_)
@@ -172,32 +170,6 @@ def _select_emails(rows: Sequence[StoredRow], selector: EmailSelector) -> list[S
         and all(row[name] in values for name, values in accepted_values.items())
         and row.get("error_code") != APPLICATION_CANCEL_CODE
     ]
-
-
-def _guess_keys_to_free(selector: EmailSelector, selected: Sequence[StoredRow]) -> set[str]:
-    """Return the keys of sent emails that a call without ``free_sent_keys`` frees. Legacy: this guess is frozen."""
-    sent = [row for row in selected if row.get("sent_at") and row["idempotency_key"] is not None]
-    if sent:
-        log_omitted_free_sent_keys()
-    mailings = _find_mailings(selected)
-    names_emails = selector.id or selector.idempotency_key or selector.template
-    return {
-        row["idempotency_key"] for row in sent if row["template"] not in mailings and (names_emails or row["send_at"])
-    }
-
-
-def _find_mailings(rows: Iterable[StoredRow]) -> set[str]:
-    """Return the templates for which no single email with an idempotency key reaches all the recipients."""
-    # Legacy: this is part of the frozen guess in ``_guess_keys_to_free()``.
-    recipients = defaultdict(set)
-    largest_counts = Counter[str]()
-    for row in rows:
-        if row["idempotency_key"] is not None:
-            template = row["template"]
-            addresses = [*row["to"], *row["cc"], *row["bcc"]]
-            recipients[template].update(addresses)
-            largest_counts[template] = max(largest_counts[template], len(addresses))
-    return {template for template, count in largest_counts.items() if len(recipients[template]) > count}
 
 
 def parse_time(text: str | None) -> datetime | None:

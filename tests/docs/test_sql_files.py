@@ -83,7 +83,6 @@ def test_source_files_agree_with_the_python_definitions() -> None:
     of_function = [
         build_set_clause(CANCEL, at="coalesce(m.failed_at, now())"),
         f"'{constants.APPLICATION_CANCELLING_CODE}'",
-        f"'{cancel_function.GUESSED_SETTING}'",
         f"{constants.PRERENDERED_NAMES}",
         f" {AdvisoryLock.CANCELLATION})",
     ]
@@ -91,4 +90,4 @@ def test_source_files_agree_with_the_python_definitions() -> None:
     for fragment in [*shared, build_set_clause(CANCEL)]:
         assert fragment in cancel_function.read_statement("complete_cancellation")
     for fragment in shared + of_function:
-        assert fragment in cancel_function.read_statement(cancel_function.FUNCTION_NAME)
+        assert fragment in cancel_function.read_statement(cancel_function.V3_FUNCTION_NAME)

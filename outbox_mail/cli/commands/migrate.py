@@ -23,9 +23,7 @@ lazy from outbox_mail.operations.schema.revisions import (
 )
 lazy from outbox_mail.operations.schema.role_script import build_roles_sql
 lazy from outbox_mail.operations.schema.version import (
-    OPTIONAL_FEATURES,
     describe_newer_revision,
-    describe_optional_revisions,
 )
 
 
@@ -89,9 +87,6 @@ def _check_migrations(schema: str, *, json: bool) -> None:
         print_json({"pending": state.pending})
     else:
         _print_revisions("pending", state.pending, "No pending migrations.")
-        pending_ids = [revision.id for revision in state.pending]
-        if pending_ids and OPTIONAL_FEATURES.keys() >= set(pending_ids):
-            typer.echo(f"{describe_optional_revisions(pending_ids)}.")
         if state.pending:
             with connect_database(allow_outdated=True) as connection:
                 run_query = migrations.make_query_runner(connection)
@@ -125,8 +120,7 @@ def _apply_migrations(schema: str, *, json: bool) -> None:
         granted = run_query("SELECT 1 FROM pg_class WHERE oid = to_regclass('outbox_processes') AND relacl IS NOT NULL")
         if granted and (applied or before.missing_tables):
             typer.echo(
-                "→ To give existing roles access to the new tables, apply the SQL printed by outbox-mail "
-                "migrate --roles"
+                "→ To update the privileges of existing roles, apply the SQL printed by outbox-mail migrate --roles"
             )
         access = find_public_access(connection)
         if access:

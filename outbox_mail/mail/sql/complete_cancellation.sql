@@ -1,8 +1,8 @@
--- Cancels an email that outbox_cancel_emails() marked in flight, after the failure of that attempt was recorded.
+-- Cancels an email that outbox_cancel_emails_v3() marked in flight, after the failure of that attempt was recorded.
 --
 -- An email may have arrived if a recipient was accepted, or if the outcome of an attempt is unknown. It then keeps the
 -- attempt's error, and also its idempotency key, so that enqueuing it again sends no second copy. An email whose failure
--- was final keeps its error too. The content is removed, as in outbox_cancel_emails.sql.
+-- was final keeps its error too. The content is removed, as in outbox_cancel_emails_v3.sql.
 --
 -- Each OFFSET 0 makes the planner look up the attempts of this email, instead of hashing the attempts of all emails.
 -- The last IS TRUE hides the status from the partial indexes, so that the row is found by its primary key.

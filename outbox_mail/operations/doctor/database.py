@@ -31,9 +31,6 @@ from outbox_mail.operations.schema.name_clashes import (
 from outbox_mail.operations.schema.revisions import Revision, format_upgrade_advice
 from outbox_mail.operations.schema.version import (
     LATEST_VERSION,
-    OPTIONAL_FEATURES,
-    OPTIONAL_OBJECTS,
-    describe_optional_revisions,
     find_newer_revision,
     read_current_revisions,
 )
@@ -134,8 +131,8 @@ def check_migrations(connection: Connection[Any]) -> CheckResult:
 
 
 def _check_revision(run_query: QueryRunner, pending: list[Revision]) -> CheckResult:
-    listed = ", ".join(f"{revision.id} ({revision.title})" for revision in pending)
-    if any(revision.id not in OPTIONAL_FEATURES for revision in pending):
+    if pending:
+        listed = ", ".join(f"{revision.id} ({revision.title})" for revision in pending)
         return report_problem("migrations", f"not applied: {listed}", format_upgrade_advice(run_query, pending))
     missing_tables = list_missing_tables(run_query)
     if missing_tables:
@@ -143,12 +140,6 @@ def _check_revision(run_query: QueryRunner, pending: list[Revision]) -> CheckRes
             "migrations",
             f"missing tables: {', '.join(missing_tables)}",
             "Restore them from a backup, or run outbox-mail migrate to recreate them without their data",
-        )
-    if pending:
-        return report_warning(
-            "migrations",
-            f"not applied: {listed}. {describe_optional_revisions([revision.id for revision in pending])}",
-            format_upgrade_advice(run_query, pending),
         )
     newer_revision = find_newer_revision(read_current_revisions(run_query))
     if newer_revision:
@@ -170,9 +161,6 @@ def check_constraints_and_indexes(connection: Connection[Any]) -> CheckResult:
     for table in (*mail.tables.values(), *events.tables.values()):
         checks.update(str(check.name) for check in table.constraints if isinstance(check, CheckConstraint))
         indexes.update(str(index.name) for index in table.indexes)
-    for revision in read_pending_migrations(connection):
-        checks.difference_update(OPTIONAL_OBJECTS.get(revision.id, ()))
-        indexes.difference_update(OPTIONAL_OBJECTS.get(revision.id, ()))
     valid = connection.execute(
         """SELECT conname FROM pg_constraint WHERE contype = 'c'
                 AND connamespace = (SELECT relnamespace FROM pg_class WHERE oid = to_regclass(%(table)s))

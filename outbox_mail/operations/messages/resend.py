@@ -159,7 +159,7 @@ def resend_email(
         about = {"original": str(id_), "copy": str(copy)}
         if recipients:
             about["redirected"] = "yes"
-        # outbox_cancel_emails() finds the copy through this entry, and relies on the order of the ids.
+        # outbox_cancel_emails_v3() finds the copy through this entry, and relies on the order of the ids.
         audit_log.add_entry(
             connection, MAIL, "resend", by=by, reason=reason, about=about, messages=1, message_ids=[id_, copy]
         )

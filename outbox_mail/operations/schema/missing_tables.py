@@ -11,7 +11,7 @@ from outbox_mail.events.tables import inbox_metadata
 from outbox_mail.events.tables import metadata as events
 from outbox_mail.mail.cancel_function import CANCEL_FUNCTIONS, read_statement
 from outbox_mail.mail.tables import metadata as mail
-from outbox_mail.operations.schema.version import OPTIONAL_TABLES, find_newer_revision, read_current_revisions
+from outbox_mail.operations.schema.version import LATER_TABLES, find_newer_revision, read_current_revisions
 from outbox_mail.outbox.db.schema_location import QueryRunner
 
 _METADATA: Final = (mail, events, inbox_metadata)
@@ -22,13 +22,13 @@ def list_missing_tables(run_query: QueryRunner, names: Collection[str] = _TABLES
     """Return those of the named tables that are not on the search path. By default, check all tables of this release.
 
     The inbox is not reported on its own, because a database that was created from the metadata need not have one.
-    An optional table is reported only once its migration has been applied.
+    A table is reported only once its migration has been applied.
     """
     array = ",".join(sorted(names))
     missing = list(run_query(f"SELECT name FROM unnest('{{{array}}}'::text[]) name WHERE to_regclass(name) IS NULL"))
-    if OPTIONAL_TABLES.keys() & missing:
+    if LATER_TABLES.keys() & missing:
         version = max(read_current_revisions(run_query), default="")
-        missing = [name for name in missing if OPTIONAL_TABLES.get(name, "") <= version]
+        missing = [name for name in missing if LATER_TABLES.get(name, "") <= version]
     if set(missing) == inbox_metadata.tables.keys():
         return []
     return missing

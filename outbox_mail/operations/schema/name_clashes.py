@@ -10,7 +10,7 @@ from outbox_mail.errors import MigrationError
 from outbox_mail.events.tables import inbox_metadata
 from outbox_mail.events.tables import metadata as events
 from outbox_mail.mail.tables import metadata as mail
-from outbox_mail.operations.schema.version import OPTIONAL_TABLES
+from outbox_mail.operations.schema.version import LATER_TABLES
 from outbox_mail.outbox.db.schema_location import QueryRunner
 
 _TABLES: Final = {**mail.tables, **events.tables, **inbox_metadata.tables}
@@ -70,8 +70,8 @@ def report_name_clashes(
     [target] = run_query("SELECT quote_ident(current_schema())")
     clashes = [clash for clash in find_name_clashes(run_query) if clash.quoted_schema == target]
     message = f"database: cannot migrate. {format_name_clash_notice(clashes)}"
-    # An optional table is created only if it does not exist, so its migration would take over the application's.
-    if any(since < OPTIONAL_TABLES.get(clash.name, "") <= version for clash in clashes):
+    # A later table is created only if it does not exist, so its migration would take over the application's.
+    if any(since < LATER_TABLES.get(clash.name, "") <= version for clash in clashes):
         raise MigrationError(message)
     try:
         yield

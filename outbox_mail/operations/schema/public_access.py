@@ -4,7 +4,7 @@ from typing import Any, Final, NamedTuple
 
 from psycopg import Connection
 
-from outbox_mail.mail.cancel_function import FUNCTION_NAME
+from outbox_mail.mail.cancel_function import V3_FUNCTION_NAME
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.schema.grants import DATABASE_ROLES, PREFIX, list_granted_tables
 from outbox_mail.operations.schema.sequences import SEQUENCE_COLUMNS
@@ -95,7 +95,7 @@ def find_public_access(connection: Connection[Any]) -> PublicAccess | None:
 
 
 def _find_function_access(connection: Connection[Any]) -> PublicAccess | None:
-    parameters = {"table": MAIL.table, "function": FUNCTION_NAME, "api_roles": list(_API_ROLES)}
+    parameters = {"table": MAIL.table, "function": V3_FUNCTION_NAME, "api_roles": list(_API_ROLES)}
     rows = connection.execute(_CANCELLING_ROLES_SQL, parameters).fetchall()
     if not rows:
         return None

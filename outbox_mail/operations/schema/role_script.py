@@ -16,25 +16,16 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.accounts.remote_ids import build_change_function_sql
 from outbox_mail.operations.schema.audit_log_guard import AUDIT_LOG_GUARD_SQL
 from outbox_mail.operations.schema.grants import ALL_SEQUENCES, DATABASE_ROLES, PREFIX, Grant, list_granted_tables
-from outbox_mail.operations.schema.version import LATEST_VERSION, OPTIONAL_TABLES
+from outbox_mail.operations.schema.version import LATEST_VERSION
 from outbox_mail.outbox.db.locks import AdvisoryLock
 from outbox_mail.outbox.holds.account_errors import build_account_errors_function_sql
 from outbox_mail.sync.note_reader import build_notes_function_sql
 
 _MAX_PREFIX_CHARS: Final = 40
 
-_COLUMNS_BY_REVISION: Final = {
-    "0017": ("replaced_types", "required_entities", "is_replacing"),
-    "0019": ("retried_types",),
-    "0021": ("waits_for", "account"),
-    "0023": ("sync_state",),
-}
-"""The columns that are granted only if they exist, because producers also use the roles on an older schema."""
-_RECENT_COLUMNS: Final = frozenset(column for columns in _COLUMNS_BY_REVISION.values() for column in columns)
-
 _HEADER_SQL: Final = """\
 -- Least-privilege roles for the components of outbox-mail. Run this as the owner of the tables, who must be allowed
--- to create roles on the first run. Run it again after each upgrade.
+-- to create roles on the first run. Run it again after each migration.
 --
 -- These roles cannot log in. Give each program its own login role and make that a member:
 --     CREATE ROLE shop LOGIN PASSWORD '…' IN ROLE {prefix}producer;
@@ -44,32 +35,16 @@ _BEGIN_GRANTS_SQL: Final = """\
 DO $grants$
 BEGIN
 
--- After a rollback, keep the privileges on the newer schema. The statements below would revoke those on new columns.
-IF to_regclass('{version_table}') IS NOT NULL AND has_table_privilege('{prefix}worker', 'email_messages', 'SELECT') THEN
-    IF EXISTS (SELECT FROM {version_table} WHERE version_num > '{version}') THEN
+IF to_regclass('{version_table}') IS NOT NULL THEN
+    IF EXISTS (SELECT FROM {version_table} WHERE version_num < '{version}') THEN
+        RAISE 'These privileges are for revision {version} of the outbox. Run outbox-mail migrate first.';
+    END IF;
+    -- After a rollback, keep the privileges on the newer schema. The statements below would revoke some.
+    IF EXISTS (SELECT FROM {version_table} WHERE version_num > '{version}')
+        AND has_table_privilege('{prefix}worker', 'email_messages', 'SELECT') THEN
         RAISE NOTICE 'A newer release has migrated the outbox, so the privileges of the roles were left as they are.';
         RETURN;
     END IF;
-END IF;"""
-
-_RECENT_GRANTS_SQL: Final = """\
--- These columns exist from migration {version}, and producers also work without them.
-IF EXISTS (SELECT FROM pg_attribute WHERE attname = '{column}' AND attrelid IN (
-    'outbox_events'::regclass, 'outbox_event_deliveries'::regclass, 'outbox_event_remote_ids'::regclass)) THEN
-{grants}
-END IF;"""
-
-_WITH_ACCOUNTS_SQL: Final = """\
--- This function reads a column that exists from migration 0021.
-IF EXISTS (SELECT FROM pg_attribute WHERE attname = 'account' AND attrelid = 'outbox_event_deliveries'::regclass) THEN
-{statements}
-END IF;"""
-
-_OPTIONAL_TABLE_SQL: Final = """\
--- This table exists from migration {version}, and producers also work without it.
-IF EXISTS (SELECT FROM pg_class optional JOIN pg_class messages USING (relnamespace)
-    WHERE optional.oid = to_regclass('{table}') AND messages.oid = 'email_messages'::regclass) THEN
-{statements}
 END IF;"""
 
 _CREATE_ROLES_SQL: Final = """\
@@ -134,48 +109,22 @@ def _generate_role_statements(schema: str, prefix: str) -> Iterator[str]:
         yield f"SET LOCAL search_path = {quote_schema(schema)};"
     yield _CREATE_ROLES_SQL.format(lock=AdvisoryLock.ROLES, roles=", ".join(f"'{role}'" for role in roles))
     yield _BEGIN_GRANTS_SQL.format(version_table=VERSION_TABLE, version=LATEST_VERSION, prefix=prefix)
-    tables = ", ".join(table for table in list_granted_tables() if table not in OPTIONAL_TABLES)
+    tables = ", ".join(list_granted_tables())
     yield _wrap_long_statement(f"REVOKE ALL ON {tables} FROM {all_roles};")
     yield _wrap_long_statement(f"REVOKE ALL ON {ALL_SEQUENCES} FROM {all_roles};")
-    optional_statements = {
-        table: [_wrap_long_statement(f"REVOKE ALL ON {table} FROM {all_roles};")] for table in OPTIONAL_TABLES
-    }
     for name, definition in DATABASE_ROLES.items():
         role = f"{prefix}{name}"
-        lines = [f"-- {role} {definition.restrictions}."]
-        for grant in definition.grants:
-            if grant.tables[0] in OPTIONAL_TABLES:
-                optional_statements[grant.tables[0]].append(_build_grant_sql(grant, role))
-                continue
-            older_columns = tuple(column for column in grant.columns if column not in _RECENT_COLUMNS)
-            if older_columns or not grant.columns:
-                lines.append(_build_grant_sql(grant._replace(columns=older_columns), role))
-        yield "\n".join(lines)
-    for version in _COLUMNS_BY_REVISION:
-        yield _build_recent_grants_sql(version, prefix)
-    for table, statements in optional_statements.items():
-        yield _OPTIONAL_TABLE_SQL.format(version=OPTIONAL_TABLES[table], table=table, statements="\n".join(statements))
+        grants = "\n".join(_build_grant_sql(grant, role) for grant in definition.grants)
+        yield f"-- {role} {definition.restrictions}.\n{grants}"
     yield _SECRECY_FUNCTION_SQL.format(role=f"{prefix}api")
     yield build_grant_function_sql([f"{prefix}producer", f"{prefix}api"])
     yield build_error_details_function_sql(f"{prefix}producer")
     yield build_account_errors_function_sql(f"{prefix}producer", MAIL, EVENTS)
-    yield _WITH_ACCOUNTS_SQL.format(statements=build_change_function_sql(f"{prefix}producer"))
+    yield build_change_function_sql(f"{prefix}producer")
     yield build_notes_function_sql(f"{prefix}producer")
     yield AUDIT_LOG_GUARD_SQL
     yield "END $grants$;"
     yield "COMMIT;"
-
-
-def _build_recent_grants_sql(version: str, prefix: str) -> str:
-    """Return the SQL that grants the columns of a revision, if the database has them."""
-    added_columns = _COLUMNS_BY_REVISION[version]
-    grants = []
-    for name, definition in DATABASE_ROLES.items():
-        for grant in definition.grants:
-            columns = tuple(column for column in grant.columns if column in added_columns)
-            if columns:
-                grants.append(_build_grant_sql(grant._replace(columns=columns), f"{prefix}{name}"))
-    return _RECENT_GRANTS_SQL.format(version=version, column=added_columns[0], grants="\n".join(dict.fromkeys(grants)))
 
 
 def _build_grant_sql(grant: Grant, role: str) -> str:

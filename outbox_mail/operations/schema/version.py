@@ -45,33 +45,10 @@ _RECIPIENT_ORDER_VERSION: Final = "0022"
 """The revision from which one person's emails keep their order, and ``cancel()`` finds copies, accounts and tags."""
 _SYNC_VERSION: Final = "0023"
 """The revision that adds the column in which a ``Sync`` remembers what it has written."""
-REQUIRED_VERSION: Final = _LANES_VERSION
-"""The oldest revision that services and commands support, which is the last one of the previous release."""
-OPTIONAL_FEATURES: Final = {
-    _RECIPIENT_ORDER_VERSION: (
-        "ordered delivery of one person's emails, or cancel() by account, by tag or on the copies of an email"
-    ),
-    _SYNC_VERSION: "outbox_mail.sync",
-}
-"""Maps each revision that no process requires to the feature that does."""
-OPTIONAL_OBJECTS: Final = {
-    _RECIPIENT_ORDER_VERSION: (
-        "email_messages_recipient",
-        "email_messages_account",
-        "email_messages_tags",
-        "outbox_events_account",
-    ),
-    _SYNC_VERSION: (
-        "outbox_event_remote_ids_links",
-        "outbox_event_remote_ids_synced",
-        "outbox_event_remote_ids_records",
-    ),
-}
-"""Maps each optional revision to the indexes and CHECK constraints that it creates."""
-OPTIONAL_TABLES: Final = {"email_outbox_files": _ATTACHMENTS_VERSION}
+LATEST_VERSION: Final = "0024"
+"""The last revision that this release contains, which its services and commands require."""
+LATER_TABLES: Final = {"email_outbox_files": _ATTACHMENTS_VERSION}
 """Maps each table that is newer than ``TABLES_VERSION`` to the revision that creates it."""
-LATEST_VERSION: Final = max(REQUIRED_VERSION, *OPTIONAL_FEATURES)
-"""The last revision that this release contains."""
 
 # Each table is checked, because one of them may have been recreated from the latest metadata.
 _HAS_REPLACES_COLUMNS_SQL: Final = """
@@ -109,12 +86,6 @@ def describe_newer_revision(revision: str) -> str:
     )
 
 
-def describe_optional_revisions(pending: Sequence[str]) -> str:
-    """Return a sentence that names what does not work until the given ``OPTIONAL_FEATURES`` revisions are applied."""
-    features = " or ".join(OPTIONAL_FEATURES[revision] for revision in pending)
-    return f"Delivery works, but you cannot use {features} yet"
-
-
 def read_current_revisions(run_query: QueryRunner) -> list[str]:
     """Return a list that contains the database's current revision id, or an empty list if no migration has run.
 
@@ -142,21 +113,18 @@ def read_current_revisions(run_query: QueryRunner) -> list[str]:
 
 
 def read_table_revision(run_query: QueryRunner) -> str:
-    """Return the revision to compare with ``REQUIRED_VERSION``, or an empty string if no migration has run.
+    """Return the revision to compare with ``LATEST_VERSION``, or an empty string if no migration has run.
 
-    It disregards the functions behind ``cancel()``, so that a restore without them does not stop delivery.
+    It trusts the version table, so that a restore without the functions behind ``cancel()`` does not stop delivery.
     """
-    recorded = _read_recorded_revisions(run_query)
-    if recorded is None and all(run_query(_HAS_LANES_SQL)):
-        return _LANES_VERSION
-    return max(recorded or read_current_revisions(run_query), default="")
+    return max(_read_recorded_revisions(run_query) or read_current_revisions(run_query), default="")
 
 
 def describe_outdated_schema(revision: str) -> str:
-    """Return the error message for a database that has not reached ``REQUIRED_VERSION``."""
+    """Return the error message for a database that has not reached ``LATEST_VERSION``."""
     state = f"the schema is at revision {revision}" if revision else "the outbox tables are missing"
     return (
-        f"database: {state}, and this release requires revision {REQUIRED_VERSION}. "
+        f"database: {state}, and this release requires revision {LATEST_VERSION}. "
         "Run outbox-mail migrate, or your Django or Alembic migrations if they manage these tables"
     )
 
@@ -178,7 +146,7 @@ def _find_later_revision(run_query: QueryRunner) -> str:
         return _REPLACES_VERSION
     if not any(run_query(_HAS_RETRIES_COLUMN_SQL)):
         return _ATTACHMENTS_VERSION
-    if not _cancels_emails_in_flight(run_query):
+    if not any(_cancels_emails_in_flight(run_query, each) for each in (FUNCTION_SIGNATURE, V3_FUNCTION_SIGNATURE)):
         return _RETRIES_VERSION
     return _find_index_revision(run_query)
 
@@ -191,7 +159,9 @@ def _find_index_revision(run_query: QueryRunner) -> str:
         return _LANES_VERSION
     if not any(run_query(_HAS_SYNC_INDEX_SQL)):
         return _RECIPIENT_ORDER_VERSION
-    return _SYNC_VERSION
+    if not _cancels_emails_in_flight(run_query, V3_FUNCTION_SIGNATURE):
+        return _SYNC_VERSION
+    return LATEST_VERSION
 
 
 def _find_intact_revision(run_query: QueryRunner, recorded: str) -> str:
@@ -205,8 +175,9 @@ def _find_intact_revision(run_query: QueryRunner, recorded: str) -> str:
     return recorded
 
 
-def _cancels_emails_in_flight(run_query: QueryRunner) -> bool:
-    return any(APPLICATION_CANCELLING_CODE in source for source in _read_function_source(run_query, FUNCTION_SIGNATURE))
+def _cancels_emails_in_flight(run_query: QueryRunner, signature: str) -> bool:
+    """Return whether the function itself marks the emails that are being sent, which a wrapper does not."""
+    return any(APPLICATION_CANCELLING_CODE in source for source in _read_function_source(run_query, signature))
 
 
 def _has_function(run_query: QueryRunner, signature: str) -> bool:

@@ -10,7 +10,7 @@ import psycopg
 
 from outbox_mail.errors import MigrationError
 from outbox_mail.operations.schema.version import (
-    REQUIRED_VERSION,
+    LATEST_VERSION,
     describe_outdated_schema,
     read_table_revision,
 )
@@ -62,7 +62,7 @@ def find_schema_problem(connection: psycopg.Connection[Any]) -> str | None:
     """
     run_query = partial(_fetch_column, connection)
     version = read_table_revision(run_query)
-    if version >= REQUIRED_VERSION:
+    if version >= LATEST_VERSION:
         if has_outdated_grants(connection):
             return (
                 "database: this role lacks privileges that this release needs. "
@@ -77,7 +77,7 @@ def find_schema_problem(connection: psycopg.Connection[Any]) -> str | None:
 def refuse_outdated_schema(connection: psycopg.Connection[Any]) -> None:
     """Raise ``MigrationError`` if the outbox is too old. The caller's queries report missing tables and privileges."""
     version = read_table_revision(partial(_fetch_column, connection))
-    if version and version < REQUIRED_VERSION:
+    if version and version < LATEST_VERSION:
         raise MigrationError(describe_outdated_schema(version))
 
 
@@ -110,7 +110,7 @@ def wait_for_schema(settings: Settings, signals: Signals, *, process: str, wait:
             require_migrated_schema(settings, process=process)
         except MigrationError as error:
             if time.monotonic() >= log_at:
-                _log.error("schema_outdated", extra={"required": REQUIRED_VERSION, "advice": str(error)})
+                _log.error("schema_outdated", extra={"required": LATEST_VERSION, "advice": str(error)})
                 log_at = time.monotonic() + _LOG_INTERVAL_SECONDS
         except psycopg.Error as error:
             first_line = str(error).partition("\n")[0]

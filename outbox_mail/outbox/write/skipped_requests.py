@@ -87,7 +87,7 @@ def _warn_about_failed_message(id_: str, error_code: str) -> None:
     if error_code in OPERATOR_ACTION_CODES:
         warn_caller(
             f"idempotency_key: already used by message {id_}, which was {error_code}, so this request sends "
-            "nothing. To send it, call cancel() with free_sent_keys=False, then enqueue it again with the same key"
+            "nothing. To send it, call cancel(), then enqueue it again with the same key"
         )
     else:
         warn_caller(

@@ -5,16 +5,18 @@ import random
 from datetime import timedelta
 
 import pytest
+from psycopg.errors import InvalidParameterValue
 
 from outbox_mail import CancelResult, InvalidRequestError, acancel, cancel, enqueue_many
+from outbox_mail.mail.cancel_function import CANCEL_FUNCTIONS
 from outbox_mail.operations.messages.actions import CANCEL, apply_action
+from tests.support.downgrades import downgrade
 from tests.support.emails import insert_email
 from tests.support.handles import ASYNC_HANDLES, HANDLES
 
 pytestmark = pytest.mark.filterwarnings("error::UserWarning", "ignore:.*cancelled while it was being sent")
 
 ENTITY = ("course", 7)
-WARNING = "free_sent_keys_omitted"
 ADDRESSES = ["ayse@example.com", "bo@example.com", "can@example.com"]
 PARTLY_ACCEPTED = {"ayse@example.com": {"state": "accepted"}, "bo@example.com": {"state": "deferred"}}
 IN_TIME = {
@@ -120,7 +122,7 @@ def test_kept_key_prevents_a_duplicate_until_it_is_freed(connection, state):
 
 
 @pytest.mark.parametrize("handle", [*HANDLES, *ASYNC_HANDLES], ids=lambda handle: handle.__name__)
-def test_each_handle_passes_the_argument_or_warns(handle, database_url, connection, caplog):
+def test_each_handle_passes_the_argument(handle, database_url, connection):
     calls = [{"free_sent_keys": False, "template": "NOTE"}, {}, {"free_sent_keys": True}]
     insert_in_state(connection, "sent", idempotency_key="key")
 
@@ -138,25 +140,44 @@ def test_each_handle_passes_the_argument_or_warns(handle, database_url, connecti
                 cancel(mine, entity=ENTITY, **arguments)
                 mine.commit()
         [(key,)] = connection.execute("SELECT idempotency_key FROM email_messages")
-        effects.append((key, caplog.messages.count(WARNING)))
+        effects.append(key)
 
-    assert effects == [("key", 0), ("key", 1), (None, 1)]
+    assert effects == ["key", "key", None]
 
 
 @pytest.mark.parametrize("state", STATES)
-def test_omitted_argument_warns_once_if_it_would_have_mattered(connection, caplog, state):
-    for key in ("first", "second"):
-        insert_in_state(connection, state, idempotency_key=key)
-    insert_in_state(connection, state, template="WITHOUT_KEY")
+@pytest.mark.parametrize(
+    "call",
+    [
+        *(f"{name}(id => %s)" for name in CANCEL_FUNCTIONS),
+        *(f"{name}(id => %s, free_sent_keys => NULL)" for name in CANCEL_FUNCTIONS[1:]),
+    ],
+)
+def test_sql_functions_keep_the_key_by_default(connection, state, call):
+    id_ = insert_in_state(connection, state, idempotency_key="key")
 
-    with connection.transaction():
-        cancel(connection, entity=ENTITY, template="NOTE")
-        cancel(connection, entity=ENTITY, template="WITHOUT_KEY")
+    connection.execute(f"SELECT FROM {call}", [id_])
 
-    assert caplog.messages.count(WARNING) == (state in TOO_LATE)
+    [(key,)] = connection.execute("SELECT idempotency_key FROM email_messages")
+    assert key == ("key" if state in TOO_LATE else None)
 
 
-@pytest.mark.parametrize("value", ["false", 0, 1])
+@pytest.mark.parametrize("name", CANCEL_FUNCTIONS[:2])
+def test_tag_of_a_shorter_function_selects_nothing_by_itself(connection, name):
+    with pytest.raises(InvalidParameterValue):
+        connection.execute(f"SELECT FROM {name}(id => NULL, tag => 'news')")
+
+
+def test_default_keeps_the_key_before_the_migration(connection, database_url):
+    downgrade(database_url, "0023")
+    id_ = insert_in_state(connection, "sent", idempotency_key="key")
+
+    assert cancel(connection, id=id_) == CancelResult([], [id_])
+
+    assert connection.execute("SELECT idempotency_key FROM email_messages").fetchall() == [("key",)]
+
+
+@pytest.mark.parametrize("value", ["false", 0, 1, None])
 def test_argument_must_be_a_boolean(connection, value):
     with pytest.raises(InvalidRequestError) as caught:
         cancel(connection, entity=ENTITY, free_sent_keys=value)
@@ -207,7 +228,7 @@ def test_advice_resumes_a_newsletter_that_an_operator_stopped(connection, select
     mark_sent(connection, [sent])
     for id_ in stopped:
         apply_action(connection, CANCEL, id_, by="ayse", reason="wrong link")
-    with pytest.warns(UserWarning, match=r"cancel\(\) with free_sent_keys=False, then enqueue it again with the same"):
+    with pytest.warns(UserWarning, match=r"cancel\(\), then enqueue it again with the same"):
         enqueue_many(connection, newsletter)
     assert list_pending_keys(connection) == []
 

@@ -42,7 +42,7 @@ def recreate_function(owner: Connection) -> None:
         owner.execute(f"DROP FUNCTION {name}; {definition}".encode())
 
 
-def count_cancelled_as(owner: Connection, role: str, free_sent_keys: bool | None = None) -> int:
+def count_cancelled_as(owner: Connection, role: str, free_sent_keys: bool = False) -> int:
     with owner.transaction(force_rollback=True):
         owner.execute(f"SET LOCAL ROLE {role}".encode())
         return len(cancel(owner, entity=ORDER, free_sent_keys=free_sent_keys).cancelled)
@@ -58,8 +58,8 @@ def test_application_can_cancel_but_not_update(connection: Connection, login: Lo
             application.execute("UPDATE email_messages SET status = 'PENDING'")
 
 
-@pytest.mark.parametrize("free_sent_keys", [None, True])
-def test_other_roles_cannot_call_the_function(owner: Connection, free_sent_keys: bool | None) -> None:
+@pytest.mark.parametrize("free_sent_keys", [False, True])
+def test_other_roles_cannot_call_the_function(owner: Connection, free_sent_keys: bool) -> None:
     for role in ["cancel_test", *(f"outbox_{name}" for name in DATABASE_ROLES.keys() - {"producer", "api"})]:
         with pytest.raises(InsufficientPrivilege, match="permission denied for function outbox_cancel_emails"):
             count_cancelled_as(owner, role, free_sent_keys)
@@ -96,7 +96,7 @@ def test_one_grant_is_enough_if_new_functions_are_private(owner: Connection) -> 
     recreate_function(owner)
 
     apply_roles(owner)
-    owner.execute("GRANT EXECUTE ON FUNCTION outbox_cancel_emails TO cancel_test")
+    owner.execute("GRANT EXECUTE ON FUNCTION outbox_cancel_emails_v3 TO cancel_test")
 
     for role in ("outbox_producer", "cancel_test"):
         assert count_cancelled_as(owner, role, free_sent_keys=True) == 1
@@ -104,7 +104,7 @@ def test_one_grant_is_enough_if_new_functions_are_private(owner: Connection) -> 
 
 def test_script_keeps_another_prefix_and_a_later_grant(owner: Connection) -> None:
     apply_roles(owner, "cancel_")
-    owner.execute("GRANT EXECUTE ON FUNCTION outbox_cancel_emails TO cancel_test")
+    owner.execute("GRANT EXECUTE ON FUNCTION outbox_cancel_emails_v3 TO cancel_test")
 
     apply_roles(owner)
 
@@ -133,7 +133,7 @@ def test_overloads_in_the_outbox_schema_are_not_called(owner: Connection) -> Non
 def test_public_access_to_the_function_is_reported_until_it_is_revoked(owner: Connection) -> None:
     recreate_function(owner)
     assert find_public_access(owner) is None
-    owner.execute("ALTER FUNCTION outbox_cancel_emails SECURITY DEFINER")
+    owner.execute("ALTER FUNCTION outbox_cancel_emails_v3 SECURITY DEFINER")
 
     access = find_public_access(owner)
 
@@ -143,18 +143,34 @@ def test_public_access_to_the_function_is_reported_until_it_is_revoked(owner: Co
     assert find_public_access(owner) is None
 
 
-def test_script_runs_before_and_after_the_migration(connection: Connection, database_url: str) -> None:
-    downgrade(database_url, "0015")
+def test_script_asks_for_the_migration_first(connection: Connection, database_url: str) -> None:
+    downgrade(database_url)
+
+    with pytest.raises(psycopg.errors.RaiseException, match="outbox-mail migrate"):
+        connection.execute(build_roles_sql().encode())
+    connection.execute("ROLLBACK")
+
+
+@pytest.mark.parametrize("function", CANCEL_FUNCTIONS)
+def test_migration_keeps_who_may_cancel(connection: Connection, database_url: str, function: str) -> None:
     connection.execute(build_roles_sql().encode())
-    enqueue(connection, to="ada@example.com", template="HELLO", entity=ORDER)
+    downgrade(database_url, "0023")
+    connection.execute("GRANT EXECUTE ON FUNCTION outbox_cancel_emails TO outbox_support")
+    connection.execute("REVOKE EXECUTE ON FUNCTION outbox_cancel_emails FROM outbox_api")
+    id_ = enqueue(connection, to="ada@example.com", template="HELLO")
 
     migrate(database_url)
-    with pytest.raises(InsufficientPrivilege, match="migrate --roles"):
-        count_cancelled_as(connection, "outbox_producer")
-    connection.execute(build_roles_sql().encode())
 
-    assert count_cancelled_as(connection, "outbox_producer") == 1
-    assert count_cancelled_as(connection, "outbox_producer", free_sent_keys=True) == 1
+    def call_as(role: str) -> list[Any]:
+        with connection.transaction(force_rollback=True):
+            connection.execute(f"SET LOCAL ROLE {role}".encode())
+            return connection.execute(f"SELECT * FROM {function}(id => %s)".encode(), [id_]).fetchall()
+
+    for role in ("outbox_producer", "outbox_support"):
+        assert call_as(role) == [(id_, True)]
+    for role in ("outbox_api", "outbox_relay", "outbox_worker"):
+        with pytest.raises(InsufficientPrivilege, match="for function"):
+            call_as(role)
 
 
 def test_recreating_another_table_keeps_the_producers_access(connection: Connection, database_url: str) -> None:

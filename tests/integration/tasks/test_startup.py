@@ -6,17 +6,12 @@ import psycopg
 import pytest
 
 from outbox_mail.operations.migrate import migrate
-from outbox_mail.operations.schema.revisions import list_revisions_after
 from outbox_mail.operations.schema.role_script import build_roles_sql
-from outbox_mail.operations.schema.version_check import REQUIRED_VERSION, find_schema_problem, has_outdated_grants
+from outbox_mail.operations.schema.version_check import find_schema_problem, has_outdated_grants
 from tests.support.downgrades import downgrade
 from tests.support.logins import build_role_url
 
 Connection = psycopg.Connection[Any]
-
-
-def test_every_migration_is_required_unless_it_only_changes_comments_or_adds_a_feature() -> None:
-    assert {revision.id for revision in list_revisions_after([REQUIRED_VERSION])} <= {"0022", "0023"}
 
 
 @pytest.mark.parametrize("role", ["worker", "relay"])
