@@ -16,7 +16,7 @@ from tests.system.installation.environments import UV, run_command
 @pytest.mark.timeout(600)
 @pytest.mark.usefixtures("public_authorities")
 def test_install_and_two_commands_put_an_email_in_the_viewer(root: Path, tmp_path: Path, redis_url: str) -> None:
-    block = re.findall(r"```sh\n(.*?)```", (root / "README.md").read_text(), re.DOTALL)[0]
+    block = re.findall(r"```sh\n(.*?)```", (root / "README.md").read_text(), re.DOTALL)[1]
     install, init, dev = (shlex.split(line, comments=True) for line in block.splitlines())
     programs, folder = tmp_path / "venv/bin", tmp_path / "project"
     folder.mkdir()
