@@ -13,32 +13,12 @@ from outbox_mail.outbox.policy.model import LONG_PAUSE_SECONDS, ClassifiedFailur
 
 _SMTP_CODES: Final = re.compile(r"\b[45]\d\d\b|\b[45]\.\d{1,3}\.\d{1,3}(?= )")
 
-# These guesses from an error's code are frozen: keep their results, and add no cases. An error states the same facts
-# with ``is_connection_failure``, ``may_blame_message`` and ``quotes_smtp_reply``.
-_LEGACY_CONNECTION_CODES: Final = (
-    "_connect_failed",
-    "_host_unknown",
-    "login_failed",
-    "oauth_refused",
-    "oauth_unavailable",
-)
-"""Legacy: a plug-in that does not set ``is_connection_failure`` may rely on these endings."""
-_LEGACY_BROKER_PREFIXES: Final = ("amqp_", "kafka_", "redis_")
-"""Legacy: a plug-in's outage with such a code never fails a message."""
-_LEGACY_HTTP_STATUS: Final = re.compile(r"http_\d{3}")
-"""Legacy: a plug-in's operator error with such a code may be about one message."""
-_LEGACY_SMTP_PREFIX: Final = "smtp_"
-"""Legacy: a plug-in's overload with such a code may be about one message."""
-_LEGACY_REPLY_PREFIXES: Final = (_LEGACY_SMTP_PREFIX, "recipients_")
-"""Legacy: a plug-in's error with such a code quotes an SMTP reply."""
-
 
 def classify_error(error: DeliveryError) -> ClassifiedFailure:
     """Convert a delivery error to the ``ClassifiedFailure`` that the failure policy evaluates."""
     overload = get_overload(error)
-    quotes_reply = error.quotes_smtp_reply or error.code.startswith(_LEGACY_REPLY_PREFIXES)
     # Only the codes are kept. The rest of the text varies between equal rejections, and may name a person.
-    reply_codes = _SMTP_CODES.findall(str(error)[:200])[:2] if quotes_reply else []
+    reply_codes = _SMTP_CODES.findall(str(error)[:200])[:2] if error.quotes_smtp_reply else []
     return ClassifiedFailure(
         error_class=error.error_class,
         reach=error.reach,
@@ -46,7 +26,7 @@ def classify_error(error: DeliveryError) -> ClassifiedFailure:
         reply_codes=tuple(reply_codes),
         retry_after_seconds=error.retry_after_seconds or 0.0,
         pause_seconds=error.pause_seconds or 0.0,
-        is_connection_failure=error.is_connection_failure or error.code.endswith(_LEGACY_CONNECTION_CODES),
+        is_connection_failure=error.is_connection_failure,
         may_blame_message=_may_blame_message(error, overload),
         is_partly_delivered=error.is_partly_delivered,
         overload=overload,
@@ -60,11 +40,7 @@ def classify_error(error: DeliveryError) -> ClassifiedFailure:
 def _may_blame_message(error: DeliveryError, overload: Overload | None) -> bool:
     if error.may_blame_message is not None:
         return error.may_blame_message
-    if overload is not None and not error.code.startswith(_LEGACY_SMTP_PREFIX):
-        return False
-    if error.error_class is ErrorClass.OPERATOR:
-        return bool(_LEGACY_HTTP_STATUS.fullmatch(error.code))
-    return not (error.error_class is ErrorClass.UNAVAILABLE and error.code.startswith(_LEGACY_BROKER_PREFIXES))
+    return overload is None and error.error_class is not ErrorClass.OPERATOR
 
 
 def get_overload(response: DeliveryError | SendResult) -> Overload | None:

@@ -213,7 +213,11 @@ def test_expired_lease_is_not_retried_and_keeps_the_key(harness, cancel_email, c
 def test_fallback_provider_is_not_tried_after_a_cancellation(harness, monkeypatch, is_cancelled):
     harness.use_limits(RateLimits(), ProviderRoutes(("first", "second")))
     first, second = harness.delivery.dispatch.providers.values()
-    first.fail_next(ProviderError("smtp_connect_failed", "timed out", error_class=ErrorClass.UNAVAILABLE))
+    first.fail_next(
+        ProviderError(
+            "smtp_connect_failed", "timed out", error_class=ErrorClass.UNAVAILABLE, is_connection_failure=True
+        )
+    )
     if is_cancelled:
         run_during_next_send(first, monkeypatch, lambda id_: cancel_as_application(harness.connection, id_))
     id_ = harness.enqueue(**EMAIL)

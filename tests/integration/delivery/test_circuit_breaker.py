@@ -28,7 +28,9 @@ from tests.support.holds import release_ended_holds
 DeliveryHarness = Any
 
 WRONG_KEY = ProviderError("smtp_535", "bad credentials", error_class=ErrorClass.OPERATOR)
-UNREACHABLE = ProviderError("smtp_connect_failed", "refused", error_class=ErrorClass.TRANSIENT)
+UNREACHABLE = ProviderError(
+    "smtp_connect_failed", "refused", error_class=ErrorClass.TRANSIENT, is_connection_failure=True
+)
 OVERLOADED = ProviderError("smtp_421", "too busy", error_class=ErrorClass.TRANSIENT)
 IN_DOUBT = ProviderError("outcome_unknown", "no answer", error_class=ErrorClass.UNKNOWN)
 
@@ -472,7 +474,9 @@ def test_unknown_outcome_does_not_fail_over_on_retry_after(harness: DeliveryHarn
 
 def test_hold_omits_recipient_addresses(harness: DeliveryHarness) -> None:
     words = 'relay <ayse@example.com>: "ayse yılmaz"@example.com refused'
-    harness.provider.fail_next(ProviderError("smtp_connect_failed", words, error_class=ErrorClass.TRANSIENT))
+    harness.provider.fail_next(
+        ProviderError("smtp_connect_failed", words, error_class=ErrorClass.TRANSIENT, is_connection_failure=True)
+    )
 
     harness.deliver(harness.enqueue())
 

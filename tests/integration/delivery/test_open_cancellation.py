@@ -53,7 +53,9 @@ def cancel_during_next_send(harness: DeliveryHarness, application: Connection, m
 
 def park_under_open_circuit(harness: DeliveryHarness, *ids: UUID) -> None:
     """Park the emails under a circuit breaker whose probe is due."""
-    harness.provider.fail_next(ProviderError("smtp_connect_failed", "refused", error_class=ErrorClass.TRANSIENT))
+    harness.provider.fail_next(
+        ProviderError("smtp_connect_failed", "refused", error_class=ErrorClass.TRANSIENT, is_connection_failure=True)
+    )
     harness.deliver(*ids)
     harness.connection.execute("UPDATE outbox_holds SET probe_at = now()")
 

@@ -45,7 +45,9 @@ def test_an_unreadable_history_is_replaced(harness, unreadable):
 
 
 def test_an_email_with_an_unreadable_history_can_be_the_probe(harness, unreadable):
-    harness.provider.fail_next(ProviderError("smtp_connect_failed", "refused", error_class=ErrorClass.TRANSIENT))
+    harness.provider.fail_next(
+        ProviderError("smtp_connect_failed", "refused", error_class=ErrorClass.TRANSIENT, is_connection_failure=True)
+    )
     harness.deliver(harness.enqueue(), unreadable)
     harness.connection.execute("UPDATE outbox_holds SET probe_at = now()")
 

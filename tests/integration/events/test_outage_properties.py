@@ -24,7 +24,13 @@ SEEDS = [*range(3), *(pytest.param(seed, marks=pytest.mark.release) for seed in 
 EVENT_COUNT = 40
 WHOLE_PRODUCT = ["product.created", "product.changed"]
 OUTAGES = [
-    ProviderError(code, "unavailable", error_class=ErrorClass.UNAVAILABLE, reach=FailureScope.ONE)
+    ProviderError(
+        code,
+        "unavailable",
+        error_class=ErrorClass.UNAVAILABLE,
+        reach=FailureScope.ONE,
+        is_connection_failure=code == "login_failed",
+    )
     for code in ("http_503", "http_429", "http_408", "login_failed")
 ]
 

@@ -25,6 +25,7 @@ THROTTLED = ProviderError("http_429", "slow down", error_class=ErrorClass.UNAVAI
 TRY_LATER = ProviderError("http_403", "later", error_class=ErrorClass.UNAVAILABLE, retry_after_seconds=5)
 LOCKED = ProviderError("http_423", "later", error_class=ErrorClass.UNAVAILABLE, retry_after_seconds=5)
 LOGIN_FAILED = ProviderError("http_401", "log in", error_class=ErrorClass.OPERATOR, reach=FailureScope.ALL)
+WRONG_URL.may_blame_message = LOGIN_FAILED.may_blame_message = True  # As an HTTP destination reports them.
 
 
 def emit_backlog(shop: Shop, changes: int) -> None:

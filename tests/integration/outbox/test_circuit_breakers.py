@@ -33,7 +33,9 @@ from tests.support.leases import claim_message
 
 Connection = psycopg.Connection[Any]
 FAILURE = AttemptFailure("transient", "smtp_421", "busy", "smtp")
-UNREACHABLE = ProviderError("smtp_connect_failed", "refused", error_class=ErrorClass.TRANSIENT)
+UNREACHABLE = ProviderError(
+    "smtp_connect_failed", "refused", error_class=ErrorClass.TRANSIENT, is_connection_failure=True
+)
 QUOTA = ProviderError("smtp_550", "quota", error_class=ErrorClass.UNAVAILABLE, pause_seconds=600)
 REJECTED = ProviderError("smtp_554", "no", reach=FailureScope.PERHAPS_ALL)
 DEFERRED = ProviderError("smtp_451", "later", error_class=ErrorClass.TRANSIENT, reach=FailureScope.PERHAPS_ALL)

@@ -26,28 +26,32 @@ def build_http_error(status, headers=None):
 
 
 @pytest.mark.parametrize(
-    ("code", "fields"), [("http_403", {"error_class": ErrorClass.OPERATOR}), ("smtp_454", {"overload": Overload.RATE})]
+    ("code", "fields"),
+    [
+        ("pigeon_connect_failed", {"error_class": ErrorClass.UNAVAILABLE}),
+        ("redis_down", {"error_class": ErrorClass.UNAVAILABLE}),
+        ("http_403", {"error_class": ErrorClass.OPERATOR}),
+        ("smtp_454", {"overload": Overload.RATE}),
+        ("recipients_unknown", {}),
+    ],
 )
-def test_older_plug_in_blames_the_message_by_its_code_unless_it_sets_the_field(code, fields):
-    named, plain, explicit = (ProviderError(name, "no", **fields) for name in (code, "plain", code))
-    explicit.may_blame_message = False
+def test_code_implies_no_other_field(code, fields):
+    named, plain = (classify_error(ProviderError(name, "550 5.7.1 no", **fields)) for name in (code, "plain"))
 
-    assert classify_error(named).may_blame_message
-    assert not classify_error(plain).may_blame_message
-    assert not classify_error(explicit).may_blame_message
+    assert named == plain._replace(code=code)
 
 
-def test_older_plug_in_still_marks_an_smtp_reply_by_its_code():
-    assert classify_error(ProviderError("smtp_refused", "550 5.7.1 no")).reply_codes == ("550", "5.7.1")
-    assert classify_error(ProviderError("refused", "550 5.7.1 no")).reply_codes == ()
+@pytest.mark.parametrize(
+    ("fields", "default"),
+    [({}, True), ({"error_class": ErrorClass.OPERATOR}, False), ({"overload": Overload.RATE}, False)],
+)
+def test_error_can_say_whether_the_message_may_be_to_blame(fields, default):
+    error = ProviderError("refused", "no", **fields)
+    assert classify_error(error).may_blame_message is default
 
+    error.may_blame_message = not default
 
-def test_older_plug_in_still_reports_a_connection_failure_by_its_code():
-    assert classify_error(ProviderError("pigeon_connect_failed", "refused")).is_connection_failure
-
-
-def test_older_plug_in_still_reports_a_broker_outage_by_its_code():
-    assert not classify_error(ProviderError("redis_down", "no", error_class=ErrorClass.UNAVAILABLE)).may_blame_message
+    assert classify_error(error).may_blame_message is not default
 
 
 def test_built_in_errors_set_their_fields():

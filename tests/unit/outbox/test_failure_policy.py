@@ -12,7 +12,9 @@ from outbox_mail.settings import Settings
 from tests.support.circuits import make_attempt
 
 NOW = 1000.0
-REFUSED = classify_error(ProviderError("smtp_connect_failed", "refused", error_class=ErrorClass.UNAVAILABLE))
+REFUSED = classify_error(
+    ProviderError("smtp_connect_failed", "refused", error_class=ErrorClass.UNAVAILABLE, is_connection_failure=True)
+)
 
 
 @pytest.mark.parametrize(("idle_seconds", "admitted"), [(0.1, True), (5, False)])
