@@ -14,7 +14,8 @@ Start at ``Templates.render()`` in ``library.py``. A render takes these steps:
 ``jinja/internals.py``, and ``docs/reference/templates.md`` lists the differences that a template's author can see.
 
 The same files and parameters must keep rendering the same bytes, because providers' idempotency tokens depend on them.
-The guesses in the ``legacy_*`` modules are therefore frozen.
+Nothing is inferred from a template's words: its language comes from ``template.toml`` or the default locale, and a time
+zone from the filter's argument or the value.
 
 The exports are imported lazily, so that producers can read manifests without installing Jinja2.
 """

@@ -28,8 +28,7 @@ from outbox_mail.mail.templates.storage.lookup import CompiledTemplateCache, Loc
 from outbox_mail.mail.templates.storage.sources import AnyPath
 from outbox_mail.mail.templates.storage.version import build_snapshot
 from outbox_mail.mail.templates.translation.catalogs import LocaleCatalogs
-from outbox_mail.mail.templates.translation.declared_language import FileLanguages
-from outbox_mail.mail.templates.translation.legacy_text_language import find_other_translations, find_text_locale
+from outbox_mail.mail.templates.translation.file_languages import FileLanguages
 from outbox_mail.mail.templates.translation.locale_filters import (
     DEFAULT_LOCALE,
     LocaleFilters,
@@ -60,8 +59,6 @@ class LoadedTemplate:
     catalogs: LocaleCatalogs
     default_locale: str
     """The default locale with which a snapshot is rendered. It is empty if the manifest's language applies."""
-    other_translations: frozenset[str]
-    """The locales of the template's translations, if the legacy guess of its language depends on them."""
     versions: dict[object, TemplateSnapshot] = field(default_factory=dict)
 
     @property
@@ -91,8 +88,6 @@ class LoadedTemplate:
         if len(self.versions) >= _MAX_SNAPSHOTS:
             return None
         files = {path: source.encode() for path, source in dict(sources).items()} | self.catalogs.files
-        # Empty files stand in for the translations, so that rendering the snapshot chooses the same language.
-        files |= {f"{self.name}/{locale}/{SUBJECT}": b"" for locale in self.other_translations}
         files[f"{self.name}/{FILE_NAME}"] = self.manifest_text.encode()
         files |= {f"{self.name}/{path}": image.data for path, image in images.items()}
         return self.versions.setdefault(key, build_snapshot(self.name, self.default_locale, files))
@@ -151,24 +146,12 @@ class TemplateLoader:
         loader.watch = watch
         loader.own = root
         catalogs = LocaleCatalogs(folders, locale, watch, self._environment.meter)
-        filters = LocaleFilters(resolve_locale(catalogs.locale))
-        environment = self._build_environment(loader, catalogs, filters)
-        languages = None
-        if manifest.language is not None:
-            languages = FileLanguages(name, manifest.language, lookup_order, environment, catalogs)
-            loader.select_environment = languages.select_environment
+        environment = self._build_environment(loader, catalogs)
+        language = manifest.language or _choose_default_language(default_locale, locale)
+        languages = FileLanguages(name, language, lookup_order, environment, catalogs)
+        loader.select_environment = languages.select_environment
         subject, text, html = _load_subject_and_bodies(environment, loader, root, name, lookup_order)
-        if languages is not None:
-            languages.follow_body([str(body.filename) for body in (text, html) if body is not None], loader)
-        other_translations: frozenset[str] = frozenset()
-        if manifest.language is None and chain and is_known_locale(chain[0]):
-            # Legacy: guess the language.
-            own_sources = list(loader.sources.values())
-            watch.list_folder(root / name)
-            other_translations = find_other_translations(root / name, folders, environment, loader, chain)
-            text_locale = find_text_locale(environment, own_sources, other_translations, resolve_locale(default_locale))
-            if text_locale and text_locale.language != filters.text_locale.language:
-                filters.text_locale = filters.plural_locale = text_locale
+        languages.follow_body([str(body.filename) for body in (text, html) if body is not None], loader)
         locale_folders = [find_locale_folder(root / name, tag, watch) for tag in lookup_order]
         image_folders = (*(root / f"{name}/{folder}" for folder in locale_folders), root / name, root)
         return LoadedTemplate(
@@ -183,12 +166,9 @@ class TemplateLoader:
             manifest_text=manifest_text,
             catalogs=catalogs,
             default_locale="" if is_language_the_default else default_locale,
-            other_translations=other_translations,
         )
 
-    def _build_environment(
-        self, loader: LocaleLoader, catalogs: LocaleCatalogs, filters: LocaleFilters
-    ) -> ResourceLimitedEnvironment:
+    def _build_environment(self, loader: LocaleLoader, catalogs: LocaleCatalogs) -> ResourceLimitedEnvironment:
         """Return a Jinja2 environment with the locale's filters and translations, customised by the template hook.
 
         Raises a retryable ``TemplateError`` if the hook cannot be loaded.
@@ -207,7 +187,7 @@ class TemplateLoader:
         environment.report_markup = loader.report_markup
         environment.globals = self._environment.globals.copy()
         environment.globals.update({"locale": catalogs.locale})
-        add_filters(environment, filters.get_filters())
+        add_filters(environment, LocaleFilters(resolve_locale(catalogs.locale)).get_filters())
         apply_hook_options(environment, options)
         return environment
 
@@ -220,6 +200,13 @@ def _choose_locale(name: str, chain: tuple[str, ...], default_locale: str) -> st
         # For example "Turkish". Sending in the default language is better than failing, but deserves a warning.
         logger.warning("template_locale_unknown", extra={"template": name, "locale": chain[0]})
     return build_locale_chain(default_locale)[0]
+
+
+def _choose_default_language(default_locale: str, locale: str) -> str:
+    """Return the language of untranslated text if the manifest states none: that of the default locale."""
+    default, requested = resolve_locale(default_locale), resolve_locale(locale)
+    # The default en-GB says that the text is English, not that a reader in en-US should get British dates.
+    return locale if (default.language, default.script) == (requested.language, requested.script) else default_locale
 
 
 def _parse_and_check_manifest(text: str) -> Manifest:

@@ -13,13 +13,13 @@ from outbox_mail.mail.templates.inspection.expressions import ITEM
 from outbox_mail.mail.templates.manifest import FILE_NAME, Manifest
 from outbox_mail.mail.templates.storage.layout import is_common_locale
 from outbox_mail.mail.templates.storage.locale_folders import parse_folder_locale
+from outbox_mail.operations.templates.lint_defaults import check_language, check_time_zones
 from outbox_mail.operations.templates.lint_findings import (
     LintFinding,
     convert_error_to_finding,
     deduplicate_findings,
     make_manifest_finding,
 )
-from outbox_mail.operations.templates.lint_guesses import check_language, check_time_zones
 from outbox_mail.operations.templates.lint_patterns import check_patterns
 from outbox_mail.operations.templates.lint_samples import BUILT_IN_PARAMETERS, TEST_ADDRESS, SampleLinter
 from outbox_mail.operations.templates.provider_support import ProviderSupport
@@ -91,8 +91,7 @@ class _TemplateLinter:
             yield from self._check_translations(analysis, locale)
             yield from check_patterns(self.name, analysis, locale)
             yield from check_time_zones(self.name, analysis, locale)
-            if not locale:
-                yield from check_language(self.name, manifest, analysis)
+            yield from check_language(self.name, manifest, analysis, locale)
             yield from self.sample_linter.check(manifest, analysis, locale)
         yield from self._check_parameter_declarations(manifest, used, all_seen=not broken)
 

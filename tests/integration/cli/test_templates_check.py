@@ -428,6 +428,7 @@ def test_preview_without_a_sample_asks_for_parameters(write: Any, tmp_path: Path
 
 TIMES = "[samples.default]\na = 2027-01-04T14:00:00Z\nb = 2027-01-04T15:00:00Z\n"
 NO_LANGUAGE = {"template.toml": TIMES}
+LANGUAGE_MISSING = [("language_missing", False, "", "X/template.toml", None)]
 
 
 @pytest.mark.parametrize(
@@ -447,12 +448,30 @@ NO_LANGUAGE = {"template.toml": TIMES}
         ({"body.txt": "OUTCOME at {{ a | time }}"}, []),
         (
             {"body.txt": "{{ 0 | plural(other='# tests') }}", **NO_LANGUAGE},
-            [("language_missing", False, "", "X/template.toml", None)],
+            LANGUAGE_MISSING,
         ),
         (
             {"body.txt": "{{ 2 | money('EUR', format_type='name') }}", **NO_LANGUAGE},
-            [("language_missing", False, "", "X/template.toml", None)],
+            LANGUAGE_MISSING,
         ),
+        ({"body.txt": "{{ a | date('d MMM') }}", **NO_LANGUAGE}, LANGUAGE_MISSING),
+        ({"body.txt": "{{ a | time('short') }}", **NO_LANGUAGE}, LANGUAGE_MISSING),
+        ({"body.txt": "{{ a | date(locale=none) }}", **NO_LANGUAGE}, LANGUAGE_MISSING),
+        ({"body.txt": "{{ [a, b] | map('date') | join }}", **NO_LANGUAGE}, LANGUAGE_MISSING),
+        ({"body.txt": "{% include 'X/' ~ 'n.txt' %}", "n.txt": "{{ a | date }}", **NO_LANGUAGE}, LANGUAGE_MISSING),
+        (
+            {
+                "body.txt": "Hi",
+                "de/subject.txt": "Hallo",
+                "de/body.txt": "{% include 'X/n.txt' %}",
+                "n.txt": "{{ 0 | plural(other='# tests') }}",
+                **NO_LANGUAGE,
+            },
+            LANGUAGE_MISSING,
+        ),
+        ({"body.txt": "Hi", "de/subject.txt": "Hallo", "de/body.txt": "{{ a | date }}", **NO_LANGUAGE}, []),
+        ({"body.txt": "{{ a | date('short') }} {{ a | datetime('dd.MM.y HH:mm') }}", **NO_LANGUAGE}, []),
+        ({"body.txt": "{{ a | time }} and {{ b | time(timezone='UTC') }}"}, []),
         ({"body.txt": "{{ a | date }}"}, []),
         ({"body.txt": "{{ a | date(locale='en') }} {{ 2 | money('EUR') }}", **NO_LANGUAGE}, []),
     ],

@@ -67,22 +67,8 @@ def send(value: object) -> None:
         ([NEW_YEAR, timedelta(days=182)], "{{ (v[0] + v[1]) | time(locale='de') }}", "01:30"),
         (NEW_YEAR, "{{ v.replace(month=7) | time(locale='de') }}", "01:30"),
         (NEW_YEAR, "{{ v | date(timezone='UTC') }}", "Dec 31, 2026"),
-        (NEW_YEAR, "{{ v | time(locale='de') }} UTC", "23:30 UTC"),
-        (NEW_YEAR, "{{ v | date }} at {{ v | time('H:mm') }} (UTC).", "Dec 31, 2026 at 23:30 (UTC)."),
-        ([NEW_YEAR, NEW_YEAR], "{{ v[0] | time('H') }}-{{ v[1] | time('H') }} UTC", "23-23 UTC"),
-        (NEW_YEAR, "{{ v | time('H:mm') }} UTC+1", "0:30 UTC+1"),
-        (NEW_YEAR, "{{ v | time('H:mm') }} UTC{{ '+1' }}", "0:30 UTC+1"),
+        (NEW_YEAR, "{{ v | time('H:mm') }} UTC", "0:30 UTC"),
         (NEW_YEAR, "{{ v | time('H:mm') }} ({{ v | time('H:mm', timezone='UTC') }} UTC)", "0:30 (23:30 UTC)"),
-        (NEW_YEAR, "{{ v | time('H') }} (UTC: {{ v | time('H', timezone='UTC') }})", "0 (UTC: 23)"),
-        (NEW_YEAR, "{{ v | time('H') }} (UTC time =\n{{ v | time('H', 'UTC') }})", "0 (UTC time =\n23)"),
-        (NEW_YEAR, "{{ v | time('H') }} (UTC: <b id=u>{{ v | time('H', timezone='UTC') }})", "0 (UTC: <b id=u>23)"),
-        (NEW_YEAR, "{{ v | time('H') }} (UTC, or {{ v | time('H', 'Asia/Tokyo') }})", "23 (UTC, or 8)"),
-        (NEW_YEAR, "{{ v | time('H') }} (UTC, {{ v | date(timezone='UTC') }})", "23 (UTC, Dec 31, 2026)"),
-        (NEW_YEAR, "{{ v | time('H') }} (UTC; ends {{ v | time('H', 'UTC') }})", "23 (UTC; ends 23)"),
-        (NEW_YEAR, "{{ v | time('H') }} (UTC) on {{ v | date(timezone='UTC') }}", "23 (UTC) on Dec 31, 2026"),
-        (NEW_YEAR, "{{ v | time('H') }} (UTC {{ '+01:00' }})", "0 (UTC +01:00)"),
-        (NEW_YEAR, "{{ v | time('H') }} UTC: {{ 'launch' }}", "23 UTC: launch"),
-        (NEW_YEAR, "{{ v | time('H') }} (UTC) {{ 'launch' }}", "23 (UTC) launch"),
         ([NEW_YEAR, None], "{{ v[0] | time('H', v[1]) }} ({{ v[0] | time('H', 'UTC') }} UTC)", "0 (23 UTC)"),
         ([NEW_YEAR, ""], "{{ v[0] | time('H', timezone=v[1] or 'UTC') }} UTC", "23 UTC"),
         ([Order(at=NEW_YEAR)], "{{ v[0].at | date }}", "Jan 1, 2027"),
@@ -103,38 +89,6 @@ def test_only_the_filters_print_a_utc_datetime_in_the_time_zone_of_the_enqueuing
         send(value)
 
     assert render_message(list_enqueued_messages(connection)[0], tmp_path).text == expected
-
-
-@pytest.mark.parametrize(
-    ("suffix", "hour"),
-    [
-        ("UTC {{ v.offset }}", "09"),
-        ("UTC&nbsp;<span class='zone'>{{ v.offset }}</span>", "09"),
-        ("(UTC offset {{ v.offset }})", "09"),
-        ("UTC -{{ 5 }}", "09"),
-        ("UTC&minus;5", "09"),
-        ("UTC\N{EN DASH}5", "09"),
-        ("UTC {{ v.at | time('xxx') }}", "09"),
-        ("UTC{% if v.offset %}{{ v.offset }}{% endif %}", "09"),
-        ("UTC {% if v.offset %}-{% else %}+{% endif %}5", "09"),
-        ("UTC\n{{ v.room }}", "14"),
-        ("UTC - {{ v.room }}", "14"),
-        ("UTC</b> {{ v.room }}", "14"),
-        ("UTC {{ v.at | date }}", "14"),
-        ("UTC {{ v.at | date('long') }}", "14"),
-        ("UTC {{ _('sharp') }}", "14"),
-        ("UTC\N{EN DASH}{{ v.at | time }} UTC", "14"),
-        ("UTC{% if v.room %}, {{ v.room }}{% endif %}", "14"),
-    ],
-)
-def test_utc_before_a_possible_offset_is_not_a_label(
-    connection: Connection, tmp_path: Path, suffix: str, hour: str
-) -> None:
-    write_template(tmp_path, "{{ v.at | time('HH') }} " + suffix)
-    with timezone.override("America/New_York"):
-        send({"at": datetime(2027, 1, 4, 14, tzinfo=UTC), "offset": "-05:00", "room": "Hall"})
-
-    assert render_message(list_enqueued_messages(connection)[0], tmp_path).text[:2] == hour
 
 
 @pytest.mark.parametrize(("zone", "expected"), [("Etc/Unknown", "00:30"), (ZoneInfo("Asia/Tokyo"), "08:30")])

@@ -168,7 +168,7 @@ def test_unreachable_database_is_not_a_message_error(
 ) -> None:
     push_files(FILES)
     switchable_database.cut = True
-    for ask in (lambda: templates.render("PAID", {"n": 1}), templates.list_at_most_once_names, templates.names):
+    for ask in (lambda: templates.render("PAID", {"n": 1}), templates.list_at_most_once_names, templates.list_names):
         with pytest.raises(TemplateError) as caught:
             ask()
         assert caught.value.error_class is ErrorClass.UNAVAILABLE

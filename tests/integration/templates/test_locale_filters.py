@@ -24,7 +24,8 @@ def render(write: Write) -> Render:
     """A function that renders one expression and normalises all kinds of spaces."""
 
     def rendered(expression: str, locale: str | None = None, **parameters: Any) -> str:
-        templates = write({"T/subject.txt": "s", "T/body.txt": "{{ " + expression + " }}"})
+        manifest = f'language = "{locale or "en"}"'
+        templates = write({"T/subject.txt": "s", "T/body.txt": "{{ " + expression + " }}", "T/template.toml": manifest})
         content = templates.render("T", parameters, locale=locale)
         assert content.text is not None
         return content.text.translate(SPACES)

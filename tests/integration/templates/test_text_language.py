@@ -1,4 +1,4 @@
-"""Plurals and month names follow the language of the text that was chosen, where it is known."""
+"""Without ``language`` in ``template.toml``, untranslated text is in the default locale's language."""
 
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -8,6 +8,7 @@ import pytest
 from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.sent_templates import build_templates_from_snapshot
 from outbox_mail.mail.templates.storage.file_cache import ReloadIntervals
+from outbox_mail.mail.templates.storage.version import build_snapshot
 
 Write = Callable[[Mapping[str, str]], Templates]
 
@@ -31,7 +32,6 @@ def build_files(body: str, others: Mapping[str, str]) -> dict[str, str]:
         ("{{ '2027-01-31' | date('long') }}", "uk", 0, "January 31, 2027"),
         ("{{ 'PT2H' | duration }}", "uk", 0, "2 hours"),
         ("{{ n | money('EUR', format_type='name') }}", "uk", 2, "2.00 euros"),
-        (MONTH, "de-AT", 0, "Jänner"),
         ("{{ '2027-01-31' | date('MMMM', locale='fr') }}", "uk", 0, "janvier"),
     ],
 )
@@ -39,6 +39,13 @@ def test_words_follow_the_chosen_text(
     write: Write, translation: Mapping[str, str], *, body: str, locale: str, count: int, expected: str
 ) -> None:
     assert write(build_files(body, translation)).render("T", {"n": count}, locale=locale).text == expected
+
+
+@pytest.mark.parametrize("translation", [GERMAN_FOLDER, GERMAN_CATALOG], ids=["folder", "gettext"])
+def test_translated_body_is_in_the_locale_of_the_message(write: Write, translation: Mapping[str, str]) -> None:
+    content = write(build_files("{{ _('Hello') }} " + MONTH, translation)).render("T", {}, locale="de-AT")
+
+    assert content.text.endswith("Jänner")
 
 
 @pytest.mark.parametrize(
@@ -57,52 +64,45 @@ def test_figures_follow_the_recipient(write: Write, body: str, locale: str, expe
     assert write(build_files(body, GERMAN_FOLDER)).render("T", {}, locale=locale).text == expected
 
 
+@pytest.mark.parametrize("subject", ["Your order has shipped", "Ваш заказ отправлен"])
+def test_words_of_a_template_do_not_choose_its_language(write: Write, subject: str) -> None:
+    body = "{{ 21 | plural(one='# item was', other='# items were') }} sent on {{ '2027-07-01' | date('d MMMM') }}"
+
+    content = write({"T/subject.txt": subject, "T/body.txt": body}).render("T", {}, locale="ru")
+
+    assert content.text == "21 items were sent on 1 July"
+
+
 @pytest.mark.parametrize(
-    "others",
+    ("default", "locale", "expected"),
     [
-        pytest.param({}, id="no translation"),
-        pytest.param({"T/subject.txt": "Votre facture", "T/en/body.txt": "Hello"}, id="English is a translation"),
-        pytest.param({"T/subject.txt": "Votre facture", **GERMAN_FOLDER}, id="French without accents"),
-        pytest.param(
-            {"T/subject.txt": "Votre commande New Balance est en route depuis ce matin", **GERMAN_FOLDER},
-            id="French with an English name",
-        ),
-        pytest.param({"T/fr-CA/body.txt": "Bonjour"}, id="regional variant"),
-        pytest.param({"T/old/body.txt": "Bonjour"}, id="folder that is no language"),
-        pytest.param({"T/subject.txt": "Échéance", **GERMAN_FOLDER}, id="text is not English"),
-        pytest.param(
-            {"T/subject.txt": "{{ 'Facture' if locale == 'fr' else 'Your invoice is due' }}", **GERMAN_FOLDER},
-            id="translated in a condition",
-        ),
-        pytest.param(GERMAN_CATALOG, id="catalogue of other templates"),
-        pytest.param(
-            {"T/subject.txt": "{% include '_p/s.txt' %}", "_p/fr/s.txt": "Salut", **GERMAN_FOLDER}, id="include"
-        ),
+        ("tr", "uk", "31 Ocak 2027"),
+        ("tr", "en", "31 Ocak 2027"),
+        ("tr", "de", "31. Januar 2027"),
+        ("en-GB", "uk", "31 January 2027"),
+        ("en-GB", "en-US", "January 31, 2027"),
+        ("sr-Latn", "sr-Cyrl", "31. januar 2027."),
     ],
 )
-def test_text_that_may_be_in_the_recipients_language_keeps_its_words(write: Write, others: Mapping[str, str]) -> None:
-    assert write(build_files(MONTH, others)).render("T", {}, locale="fr").text == "janvier"
+def test_untranslated_text_is_in_the_language_of_the_default_locale(
+    write: Write, folder: Path, default: str, locale: str, expected: str
+) -> None:
+    date = "{{ '2027-01-31' | date('long') }}"
+    write(build_files(date, {"T/de/body.txt": date}))
+
+    content = Templates([folder], default_locale=default).render("T", {}, locale=locale)
+
+    assert content.text == expected
+    assert content.template_snapshot is not None
+    assert build_templates_from_snapshot(content.template_snapshot).render("T", {}, locale=locale).text == expected
 
 
-def test_untranslated_text_is_in_the_default_locale(write: Write, folder: Path) -> None:
-    write(build_files(f"Ödeme: {MONTH}", {"T/subject.txt": "Fatura", **GERMAN_FOLDER}))
+def test_stored_snapshot_with_an_empty_file_for_another_translation_renders() -> None:
+    files = {"T/subject.txt": b"Due", "T/body.txt": MONTH.encode(), "T/de/subject.txt": b"", "T/template.toml": b""}
 
-    assert Templates([folder], default_locale="tr").render("T", {}, locale="uk").text == "Ödeme: Ocak"
+    content = build_templates_from_snapshot(build_snapshot("T", "en", files)).render("T", {}, locale="uk")
 
-
-@pytest.mark.parametrize("locale", ["en", "uk"])
-def test_english_text_stays_english_under_another_default_locale(write: Write, folder: Path, locale: str) -> None:
-    write(build_files(MONTH, GERMAN_FOLDER))
-
-    assert Templates([folder], default_locale="tr").render("T", {}, locale=locale).text == "January"
-
-
-def test_english_html_is_recognised_among_its_markup(write: Write) -> None:
-    style = "<style>td { color: red; font-family: Arial, sans-serif; padding: 0 }</style>"
-    body = f'{style}<p class="main wide first" style="margin: auto">Zoë, pay by&nbsp;{MONTH}</p>'
-    files = {"T/subject.txt": "Your invoice", "T/body.html": body, **GERMAN_FOLDER}
-
-    assert "January" in write(files).render("T", {}, locale="uk").text
+    assert (content.subject, content.text) == ("Due", "January")
 
 
 def test_broken_file_that_is_not_rendered_fails_no_email(write: Write) -> None:
@@ -122,8 +122,8 @@ def test_snapshot_renders_the_words_that_were_sent(write: Write, translation: Ma
 def test_added_translation_is_noticed(write: Write, folder: Path) -> None:
     write(build_files(MONTH, {}))
     templates = Templates([folder], timing=ReloadIntervals(0, 0, 0))
-    assert templates.render("T", {}, locale="fr").text == "janvier"
+    assert templates.render("T", {}, locale="de").text == "January"
 
     write(GERMAN_FOLDER)
 
-    assert templates.render("T", {}, locale="fr").text == "January"
+    assert templates.render("T", {}, locale="de").text == "Januar"

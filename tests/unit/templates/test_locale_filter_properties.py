@@ -5,6 +5,7 @@ import re
 from collections.abc import Callable
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
+from functools import cache
 from typing import Any
 from zoneinfo import ZoneInfo
 
@@ -55,12 +56,15 @@ def render(tmp_path_factory: pytest.TempPathFactory) -> Render:
         (folder / name).mkdir()
         (folder / name / "subject.txt").write_text("s")
         (folder / name / "body.txt").write_text("{{ " + expression + " }}")
-    templates = Templates([folder], limits=RenderLimits(cpu_seconds=60))
+
+    @cache
+    def open_templates(locale: str) -> Templates:
+        return Templates([folder], limits=RenderLimits(cpu_seconds=60), default_locale=locale)
 
     def render_filter(name: str, locale: str, **parameters: Any) -> str:
         row = build_message_row({"to": "ada@example.com", "template": name, "parameters": parameters})
         restored = restore_parameters(json.loads(row["parameters"]), json.loads(row.get("parameter_types", "null")))
-        return str(templates.render(name, restored, locale=locale).text)
+        return str(open_templates(locale).render(name, restored, locale=locale).text)
 
     return render_filter
 

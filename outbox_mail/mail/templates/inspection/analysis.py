@@ -43,6 +43,8 @@ class FilterUse:
     line: int
     pattern: str | None = None
     """The date or number pattern, if the filter takes one and it is a literal."""
+    has_literal_locale: bool = False
+    """Whether the call names a locale, as in ``locale="de"``. A variable may be empty, which means the default."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,6 +78,8 @@ class TemplateAnalysis:
     uses_hook: bool = False
     """Whether the template uses any of the application's filters, tests or globals."""
     filters: tuple[FilterUse, ...] = ()
+    is_complete: bool = True
+    """Whether ``files`` has every file. Only rendering finds one that is optional or has a computed name."""
 
     @property
     def uses_parameters(self) -> bool:
@@ -96,6 +100,7 @@ def analyze_template(environment: Environment, loader: LocaleLoader) -> Template
     translated: set[str] = set()
     filters: list[FilterUse] = []
     uses_hook = False
+    is_complete = True
     # Jinja2 does not report uses of globals, but a parameter may override those that were added for this template.
     parser = environment.overlay()
     parser.globals = (environment.linked_to or environment).globals
@@ -115,7 +120,9 @@ def analyze_template(environment: Environment, loader: LocaleLoader) -> Template
             for found in _find_parameter_uses(tree, file):
                 used.setdefault(found.path, found)
             names.collect_definitions(tree)
-            for name, line in _find_referenced_files(tree):
+            references = list(_find_referenced_files(tree))
+            is_complete &= len(references) == len(list(tree.find_all(_REFERENCES)))
+            for name, line in references:
                 try:
                     includes.setdefault(file, set()).add(str(loader.load(environment, name).filename))
                 except (TemplateNotFound, DisallowedFileError) as error:
@@ -136,14 +143,29 @@ def analyze_template(environment: Environment, loader: LocaleLoader) -> Template
         translated_files=frozenset(translated),
         uses_hook=uses_hook or _uses_hook_global(added, used),
         filters=tuple(filters),
+        is_complete=is_complete,
     )
 
 
 def _find_filter_uses(environment: Environment, tree: nodes.Template, file: str) -> Iterator[FilterUse]:
-    for node in tree.find_all(nodes.Filter):
+    for node in map(_unwrap_map, tree.find_all(nodes.Filter)):
         if not is_hook_filter(environment, node.name):
             keywords = frozenset(str(keyword.key) for keyword in node.kwargs)
-            yield FilterUse(node.name, len(node.args), keywords, file, node.lineno, _find_literal_pattern(node))
+            pattern = _find_literal_pattern(node)
+            yield FilterUse(node.name, len(node.args), keywords, file, node.lineno, pattern, _has_literal_locale(node))
+
+
+def _unwrap_map(node: nodes.Filter) -> nodes.Filter:
+    """Return the filter that ``map("date", "long")`` applies to each item, or any other filter unchanged."""
+    match node:
+        case nodes.Filter(name="map", args=[nodes.Const(value=str(name)), *arguments]):
+            return nodes.Filter(node.node, name, arguments, node.kwargs, None, None, lineno=node.lineno)
+    return node
+
+
+def _has_literal_locale(node: nodes.Filter) -> bool:
+    values = (keyword.value for keyword in node.kwargs if str(keyword.key) == "locale")
+    return any(isinstance(value, nodes.Const) and value.value for value in values)
 
 
 def _find_literal_pattern(node: nodes.Filter) -> str | None:

@@ -13,7 +13,6 @@ from jinja2.compiler import CodeGenerator, Frame
 from jinja2.sandbox import ImmutableSandboxedEnvironment
 
 from outbox_mail.mail.templates.jinja.gettext_functions import find_format_strings, find_gettext_calls
-from outbox_mail.mail.templates.jinja.legacy_utc_labels import mark_filters_labelled_utc
 from outbox_mail.mail.templates.render_limits import RenderCostMeter, RenderLimitError
 
 CALLED: Final = "called"
@@ -35,7 +34,6 @@ class ResourceLimitedCodeGenerator(CodeGenerator):
 
     def visit_Template(self, node: nodes.Template, frame: Frame | None = None) -> None:  # noqa: N802 - named by Jinja2
         """Compile a template file, first recording its gettext calls for ``visit_Name``."""
-        mark_filters_labelled_utc(self.environment, node)
         calls = list(find_gettext_calls(self.environment, node))
         formatted = set(map(id, find_format_strings(node))) if calls else set()
         self._gettext_names = {id(call.node): (is_literal, id(call) in formatted) for call, is_literal in calls}

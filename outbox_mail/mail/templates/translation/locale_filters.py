@@ -173,14 +173,12 @@ class LocaleFilters:
         format: object = "medium",  # noqa: A002 - as in Babel
         timezone: object = None,
         locale: object = None,
-        *,
-        is_labelled_utc: bool = False,
     ) -> str:
         """Format a date for the locale, as in ``order.date | date("long")``.
 
         If ``timezone`` is given, a value that has a time is first converted to that time zone.
         """
-        moment = _read_moment("date", value, timezone, is_labelled_utc=is_labelled_utc)
+        moment = _read_moment("date", value, timezone)
         return self._format_moment("date", dates.format_date, moment, format, locale)
 
     def time(
@@ -189,11 +187,9 @@ class LocaleFilters:
         format: object = "short",  # noqa: A002 - as in Babel
         timezone: object = None,
         locale: object = None,
-        *,
-        is_labelled_utc: bool = False,
     ) -> str:
         """Format a time of day for the locale, as in ``slot | time(timezone="Europe/Istanbul")``."""
-        moment = _read_moment("time", value, timezone, is_labelled_utc=is_labelled_utc)
+        moment = _read_moment("time", value, timezone)
         return self._format_moment("time", dates.format_time, moment, format, locale)
 
     def datetime(
@@ -202,11 +198,9 @@ class LocaleFilters:
         format: object = "medium",  # noqa: A002 - as in Babel
         timezone: object = None,
         locale: object = None,
-        *,
-        is_labelled_utc: bool = False,
     ) -> str:
         """Format a date and time for the locale, as in ``paid_at | datetime("long", timezone="Europe/Istanbul")``."""
-        moment = _read_moment("datetime", value, timezone, is_labelled_utc=is_labelled_utc)
+        moment = _read_moment("datetime", value, timezone)
         return self._format_moment("datetime", dates.format_datetime, moment, format, locale)
 
     def _format_moment(
@@ -366,7 +360,7 @@ def _report_invalid_pattern(name: str, pattern: object) -> Iterator[None]:
         raise _build_value_error(name, problem, pattern) from None
 
 
-def _read_moment(name: str, value: object, timezone: object, *, is_labelled_utc: bool) -> datetime | time:
+def _read_moment(name: str, value: object, timezone: object) -> datetime | time:
     """Return the value of a date filter, in the time zone in which it is to be printed."""
     zone = None if _is_blank(timezone) or timezone == _UNKNOWN_ZONE else _load_timezone(name, timezone)
     try:
@@ -381,8 +375,7 @@ def _read_moment(name: str, value: object, timezone: object, *, is_labelled_utc:
         if zone is not None:
             return moment.astimezone(zone)
         if isinstance(moment.tzinfo, UtcWithDisplayZone):
-            # Legacy: only the frozen guess in jinja/legacy_utc_labels.py sets is_labelled_utc.
-            return moment.astimezone(UTC if is_labelled_utc else moment.tzinfo.display_zone)
+            return moment.astimezone(moment.tzinfo.display_zone)
     except ValueError, OverflowError, OSError:
         raise _build_value_error(name, _NO_DATE, value) from None
     return moment

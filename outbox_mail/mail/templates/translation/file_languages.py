@@ -1,4 +1,4 @@
-"""Choose the locale of plurals, month names and durations for a template whose manifest has ``language``."""
+"""Choose the locale of plurals, month names and durations in each file of a template."""
 
 import re
 from collections.abc import Collection
@@ -36,7 +36,8 @@ class _File:
 class FileLanguages:
     """Makes month names and durations follow the language of the body, and a plural the language of its words.
 
-    A file that a locale folder or a catalogue translates is in the message's locale. Any other is in ``language``.
+    A file that a locale folder or a catalogue translates is in the message's locale. Any other is in ``language``,
+    which comes from the manifest or from the default locale.
     """
 
     def __init__(
