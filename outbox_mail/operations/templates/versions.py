@@ -14,6 +14,7 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.names import is_template_name
 from outbox_mail.mail.templates.storage.database_source import Unit, fetch_active_folders, flatten_folders
+from outbox_mail.mail.templates.storage.encoding import convert_stored_file
 from outbox_mail.mail.templates.storage.sources import (
     DATABASE,
     EMPTY_SOURCE,
@@ -214,7 +215,7 @@ def _read_version_files(connection: Connection[Any], name: str, version: int) ->
             f"template {name!r} has no version {version} in the database. "
             f"To list its versions, run outbox-mail templates history {name}"
         )
-    return {path: bytes(content) for path, content in rows}
+    return {path: convert_stored_file(bytes(content), path) for path, content in rows}
 
 
 def _build_template_source(units: dict[Unit, dict[str, bytes]]) -> InMemoryPath:

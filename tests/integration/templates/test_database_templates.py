@@ -22,6 +22,7 @@ from outbox_mail.operations.templates.versions import (
     activate_template_version,
     list_active_versions,
     list_template_versions,
+    load_template_version,
     push_templates,
 )
 from outbox_mail.outbox.signals import Signals
@@ -265,6 +266,8 @@ def test_syntax_error_aborts_push_and_gives_location(
     [
         ({"PAID/setup.sh": "rm"}, "unsupported file type"),
         ({"PAID/body.txt": b"\xff"}, "not UTF-8"),
+        ({"PAID/body.html": "<meta charset=windows-1254>Ayşe".encode("cp1254")}, "not UTF-8"),
+        ({"_translations/tr.po": 'msgid "a"\nmsgstr "b"'.encode("utf-16-le")}, "not UTF-8"),
         ({"PAID/body.txt": "x" * (MAX_TEXT_BYTES + 1)}, "larger than"),
         ({"PAID/logo.png": b"\0" * 1_000_001}, "larger than"),
         ({"PAID/a b.txt": "t"}, "not a valid template file name"),
@@ -366,3 +369,28 @@ def test_waiting_message_uses_new_push_with_one_connection(
     sent = [path.read_text() for path in (tmp_path / "sent").rglob("*") if path.is_file()]
     subjects = sorted(line for text in sent for line in text.splitlines() if line.startswith("Subject:"))
     assert subjects == ["Subject: first", "Subject: second", "Subject: second"]
+
+
+@pytest.mark.parametrize(
+    ("label", "encoding", "text"),
+    [
+        ("windows-1254", "cp1254", "Ayşe"),
+        ("iso-8859-1", "cp1252", "“Zoë” 12 €"),
+        ("shift_jis", "shift_jis", "領収書"),
+        ("cp850", "cp850", "Zoë"),
+        ("unicode", "utf-16", "Ayşe"),
+    ],
+)
+def test_stored_version_in_another_encoding_renders(
+    connection: Connection, templates: Templates, push_files: Push, *, label: str, encoding: str, text: str
+) -> None:
+    push_files({"PAID/subject.txt": "Paid", "PAID/body.html": "<p>First</p>"})
+    page = f"<meta charset={label}><p>{text}</p>".encode(encoding)
+    connection.execute("UPDATE email_template_files SET content = %s WHERE path = 'body.html'", [page])
+
+    assert templates.render("PAID", {}).text.strip() == text
+
+    push_files({"PAID/subject.txt": "Paid", "PAID/body.html": "<p>Second</p>"})
+
+    assert load_template_version(connection, "PAID", 1, default_locale="").render("PAID", {}).text.strip() == text
+    assert activate_template_version(connection, "PAID", 1, by="ada", reason="Roll back").changed

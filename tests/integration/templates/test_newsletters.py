@@ -53,7 +53,7 @@ def test_newsletter_keeps_images_text_and_outlook_markup(folder: Path, editor: s
 
 
 @pytest.mark.parametrize("editor", EDITORS)
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "cp1254"])
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-8"])
 @pytest.mark.parametrize("line_end", ["\n", "\r\n"])
 def test_encoding_and_line_endings_do_not_affect_output(
     folder: Path, editor: str, encoding: str, line_end: str

@@ -1,8 +1,8 @@
-"""HTML files are decoded with their declared charset, or rejected."""
+"""Template files are UTF-8, or UTF-16 with a byte-order mark. Stored HTML may also be in its declared charset."""
 
 import pytest
 
-from outbox_mail.mail.templates.storage.encoding import decode_template_file
+from outbox_mail.mail.templates.storage.encoding import convert_stored_file, decode_template_file
 
 TEXT = "Merhaba Ayşe,\r\nİstanbul'dan ağır bir kış: “ılık” çay 12 €\r\n"
 
@@ -26,28 +26,26 @@ TEXT = "Merhaba Ayşe,\r\nİstanbul'dan ağır bir kış: “ılık” çay 12 �
         ("utf-8-sig", "UTF-8"),
     ],
 )
-def test_declared_charset_is_used_and_rewritten(meta: str, encoding: str, label: str) -> None:
+def test_stored_page_is_read_and_declares_utf_8(meta: str, encoding: str, label: str) -> None:
     page = f"<html>\n<!-- saved -->\n<head>{meta}</head><body>{TEXT}charset=koi8-r</body></html>"
 
-    read = decode_template_file(page.replace("{}", label).encode(encoding), "body.html")
+    stored = page.replace("{}", label).encode(encoding)
+
+    read = decode_template_file(convert_stored_file(stored, "body.html"), "body.html")
 
     assert read.lower() == page.replace("{}", "utf-8").lower()
 
 
-@pytest.mark.parametrize(
-    ("data", "problem"),
-    [
-        (TEXT.encode("cp1254"), "not UTF-8"),
-        (f"<meta charset=utf-8>{TEXT}".encode("cp1254"), "not UTF-8"),
-        # Bytes that are invalid in the code page, and invalid charset names.
-        (b"<meta charset=windows-1254>\x81", "not valid cp1254"),
-        (b"<meta charset=hex>\xff", "not UTF-8"),
-        (b"<meta charset=unicode_escape>\xff", "not UTF-8"),
-    ],
-)
-def test_code_page_is_never_guessed(data: bytes, problem: str) -> None:
-    with pytest.raises(ValueError, match=problem):
-        decode_template_file(data, "body.html")
+@pytest.mark.parametrize("encoding", ["cp1254", "utf-16-le", "utf-16-be", "utf-32", "utf-32-be"])
+@pytest.mark.parametrize("page", [f"<meta charset=windows-1254>{TEXT}", "<p>Ayşe</p>"])
+def test_other_encoding_is_refused(page: str, encoding: str) -> None:
+    with pytest.raises(ValueError, match="not UTF-8"):
+        decode_template_file(page.encode(encoding), "body.html")
+
+
+@pytest.mark.parametrize("data", [b"\xff", b"<meta charset=windows-1254>\x81", b"<meta charset=hex>\xff"])
+def test_unreadable_stored_file_is_left_for_rendering_to_report(data: bytes) -> None:
+    assert convert_stored_file(data, "body.html") == data
 
 
 def test_text_file_cannot_declare_charset() -> None:
@@ -55,7 +53,7 @@ def test_text_file_cannot_declare_charset() -> None:
 
     assert decode_template_file(said.encode(), "body.txt") == said
     with pytest.raises(ValueError, match="not UTF-8"):
-        decode_template_file(f"{said}ş".encode("cp1254"), "body.txt")
+        decode_template_file(convert_stored_file(f"{said}ş".encode("cp1254"), "body.txt"), "body.txt")
 
 
 def test_charset_scan_is_bounded() -> None:

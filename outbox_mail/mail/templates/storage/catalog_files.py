@@ -73,7 +73,10 @@ def _parse_po(data: bytes) -> dict[str, tuple[str, ...]]:
     try:
         text = decode_text(data)
     except ValueError:
-        text = _decode(data, _find_charset(data))
+        charset = _find_charset(data)
+        if charset == "utf-8":
+            raise
+        text = _decode(data, charset)
     collector = _MessageCollector()
     try:
         PoFileParser(collector, abort_invalid=True).parse(_normalize_po_lines(text))

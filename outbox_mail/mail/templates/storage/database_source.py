@@ -15,6 +15,7 @@ import psycopg
 from psycopg import Connection
 
 from outbox_mail.errors import DatabaseUnavailableError, ErrorClass, TemplateError, get_error_class_name
+from outbox_mail.mail.templates.storage.encoding import convert_stored_file
 from outbox_mail.mail.templates.storage.file_cache import REFRESH_TIMEOUT_SECONDS
 from outbox_mail.mail.templates.storage.sources import DATABASE, FileTree
 
@@ -118,7 +119,7 @@ def fetch_active_folders(
     if missing:
         rows = connection.execute(_FILES, [[name for name, _ in missing], [version for _, version in missing]])
         for name, version, path, content in rows:
-            fetched[name, version][path] = bytes(content)
+            fetched[name, version][path] = convert_stored_file(bytes(content), path)
     return {unit: fetched[unit] if unit in fetched else known[unit] for unit in active}
 
 
