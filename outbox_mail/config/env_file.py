@@ -1,34 +1,17 @@
 """Read ``.env`` files. Errors give the line number but never the value, which may be a secret."""
 
+import io
 import re
 from collections import ChainMap
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
+from dotenv.parser import Binding, parse_stream
+
 from outbox_mail.config.files import decode_text, read_file
 from outbox_mail.errors import ConfigurationError
 
-# python-dotenv is not used, because its versions disagree about comments and backslashes in values.
-_ASSIGNMENT: Final = re.compile(
-    r"""
-    (?>(?:export[^\S\n]++)?) (?P<name_quote>'?) (?P<name>[^\s=\#']++) (?P=name_quote)
-    (?>(?:
-        [^\S\n]*+ = [^\S\n]*+
-        (?P<value>
-            ' (?>(?:[^'\\]|\\[\s\S])*) '
-          | " (?>(?:[^"\\]|\\[\s\S])*) "
-            # Without quotes, only a hash sign after whitespace starts a comment.
-          | (?!['"]) (?>(?:[^\S\n]*+ (?!(?<=\s)\#) \S++)*)
-        )
-    )?)
-    [^\S\n]*+ (?:\#.*)? $
-    """,
-    re.VERBOSE | re.MULTILINE,
-)
-_NEXT_STATEMENT: Final = re.compile(r"^[^\S\n]*+(?=[^\s#])", re.MULTILINE)
-_SINGLE_QUOTED_ESCAPE: Final = re.compile(r"\\([\\'])")
-_DOUBLE_QUOTED_ESCAPE: Final = re.compile(r"""\\[\\'"abfnrtv]""")
 _SYNTAX_ADVICE: Final = "expected NAME=value. Close any quotes, remove shell commands, and start comments with #"
 _NAME: Final = re.compile(r"[A-Za-z_][\w.-]*", re.ASCII)
 # Passwords and hashes often contain a dollar sign, so without braces only a separate upper-case word is a reference.
@@ -54,33 +37,31 @@ def read_env_file(path: Path, environment: Mapping[str, str]) -> dict[str, str]:
         raise ConfigurationError(f"--env-file {path}: {error}. Specify a UTF-8 file of NAME=value lines") from None
     variables: dict[str, str] = {}
     known = ChainMap(variables, dict(environment))
-    text = text.replace("\r\n", "\n").replace("\r", "\n")
-    position = 0
-    while statement := _NEXT_STATEMENT.search(text, position):
+    # dotenv_values() would skip invalid lines, empty undefined references and expand a password in single quotes.
+    for binding in parse_stream(io.StringIO(text, newline=None)):
         try:
-            assignment = _ASSIGNMENT.match(text, statement.end())
-            if assignment is None:
-                raise ValueError(_SYNTAX_ADVICE)  # noqa: TRY301 - reported like the other errors in a line
-            variables.update(_parse_assignment(assignment["name"], assignment["value"], known))
+            variables.update(_read_binding(binding, known))
         except ValueError as error:
-            line = text.count("\n", 0, statement.end()) + 1
+            source, line = binding.original
+            line += source.removesuffix(source.lstrip()).count("\n")
             raise ConfigurationError(f"--env-file {path}, line {line}: {error}") from None
-        position = assignment.end()
     return variables
 
 
-def _parse_assignment(name: str, source: str | None, known: Mapping[str, str]) -> dict[str, str]:
-    # Docker uses a name without a value to pass a variable through.
-    if source is None and name in known:
-        return {}
-    if source is None or not _NAME.fullmatch(name):
+def _read_binding(binding: Binding, known: Mapping[str, str]) -> dict[str, str]:
+    """Return the variable that a statement defines, if any. Raises ``ValueError`` if the statement is invalid."""
+    name, value = binding.key, binding.value
+    if binding.error:
         raise ValueError(_SYNTAX_ADVICE)
+    # Docker uses a name without a value to pass a variable through.
+    if name is None or (value is None and name in known):
+        return {}
+    if value is None or not _NAME.fullmatch(name):
+        raise ValueError(_SYNTAX_ADVICE)
+    source = binding.original.string.partition("=")[2].lstrip()
     if source.startswith("'"):
-        return {name: _SINGLE_QUOTED_ESCAPE.sub(r"\1", source[1:-1])}
-    value = source
-    if source.startswith('"'):
-        value = _DOUBLE_QUOTED_ESCAPE.sub(lambda escape: escape[0].encode().decode("unicode_escape"), source[1:-1])
-    elif _CURLY_QUOTE.fullmatch(value):
+        return {name: value}
+    if not source.startswith('"') and _CURLY_QUOTE.fullmatch(value):
         raise ValueError("the value is in curly quotes. Replace them with straight quotes")
     if _WINDOWS_PATH.match(source) and not value.isprintable():
         raise ValueError("a backslash in double quotes starts an escape sequence. Put the path in single quotes")
