@@ -22,7 +22,7 @@ from outbox_mail.cli.parsing import get_operator_name, parse_recipients, parse_t
 from outbox_mail.errors import NotFoundError, UsageError
 from outbox_mail.outbox.own_names import find_owner, to_visible_name
 from outbox_mail.text import format_quantity
-lazy from outbox_mail.config.files import read_with_size_limit
+lazy from outbox_mail.config.files import decode_text, read_file, read_with_size_limit
 lazy from outbox_mail.operations.feedback import suppressions
 lazy from outbox_mail.operations.feedback.suppression_csv import (
     MAX_FILE_BYTES,
@@ -222,7 +222,7 @@ def import_file(
         ),
     ] = None,
     column: Annotated[
-        str | None, typer.Option(help="The heading of the address column. Default: auto-detected.")
+        str | None, typer.Option(help="The heading of the address column. Default: a usual one, such as email.")
     ] = None,
     account: ForAccount = None,
     skip_invalid: Annotated[
@@ -335,17 +335,15 @@ def _parse_filters(
     return {name: value for name, value in filters.items() if value is not None}
 
 
-def _read_file(path: Path) -> bytes:
-
+def _read_file(path: Path) -> str:
     try:
         if str(path) == "-":
-            return read_with_size_limit(sys.stdin.buffer, MAX_FILE_BYTES)
-        with path.open("rb") as file:
-            return read_with_size_limit(file, MAX_FILE_BYTES)
+            return decode_text(read_with_size_limit(sys.stdin.buffer, MAX_FILE_BYTES))
+        return decode_text(read_file(path, MAX_FILE_BYTES))
     except OSError as error:
         raise UsageError("file", f"{path}: {error.strerror}", "Check the path and permissions") from None
     except ValueError as error:
-        raise UsageError("file", str(error), "Split it into several files") from None
+        raise UsageError("file", f"{path}: {error}", "Save it as CSV in UTF-8, in files of at most 250 MB") from None
 
 
 def _list_shared_entries(connection: Connection[Any], filters: dict[str, Any]) -> list[Suppression]:
@@ -409,19 +407,18 @@ def _report_skipped_rows(parsed: SuppressionFile) -> list[dict[str, object]]:
 
 
 def _report_type_columns(parsed: SuppressionFile, kind: KindChoice | None) -> None:
-    """Name the columns that decided the kinds, if they overrode ``--kind`` or were guessed."""
-    if kind is None and not parsed.is_type_column_guessed:
+    """Name the columns that decided the kinds, if they overrode ``--kind``."""
+    if kind is None:
         return
     counts = Counter(each.value for _, each in parsed.entries)
     source = ", ".join(f'"{heading}"' for heading in parsed.type_headings[:_MAX_REPORTED_LINES])
-    if kind:
-        del counts[kind.value]
-        source += " instead of --kind"
+    del counts[kind.value]
     if not counts:
         return
     kinds = ", ".join(f"{name}: {count:,}" for name, count in counts.items())
     typer.echo(
-        f"outbox-mail: read the kind of {format_quantity(counts.total(), 'row')} from {source} ({kinds}). "
+        f"outbox-mail: read the kind of {format_quantity(counts.total(), 'row')} from {source} instead of --kind "
+        f"({kinds}). "
         "If that is wrong, remove any imported entries, then import only the address column with --kind",
         err=True,
     )

@@ -1,12 +1,10 @@
 """Read and write suppression lists in the CSV formats that spreadsheets and email providers export."""
 
-import codecs
 import csv
 import io
 import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
 from itertools import islice
@@ -28,14 +26,17 @@ from outbox_mail.text import make_printable, redact_text
 
 MAX_FILE_BYTES: Final = 250_000_000
 
-_DELIMITERS: Final = ",;\t|"
+_DELIMITERS: Final = "\t;,|"
+"""In order of preference, because a heading may contain a comma."""
 _MAX_TITLE_ROWS: Final = 50
-_SAMPLE_ROWS: Final = 1000
+_MAX_SNIFFED_CHARS: Final = 2000
 _ADDRESS_COLUMNS: Final = ("emailaddress", "email", "recipientemail", "recipient", "contactemail", "address")
-_PLAIN_COLUMNS: Final = frozenset(
-    {"", "id", "name", "firstname", "lastname", "fullname", "note", "notes", "comment", "comments", "remarks"}
-)
+_PLAIN_COLUMNS: Final = frozenset({"id", "name", "firstname", "lastname", "fullname"})
 """The headings that a plain list of addresses may have besides the address."""
+_HEADING_ADVICE: Final = (
+    'Start the file with a row of headings: "email" for the addresses, and "kind" for a column of values such as '
+    "BOUNCE or COMPLAINT. If the addresses have another heading, pass it with --column"
+)
 _MAX_COUNTED_VALUES: Final = 1000
 _MAX_VALUE_CHARS: Final = 80
 # An address may itself begin with apostrophes. Escaping those too keeps the escape reversible.
@@ -61,8 +62,6 @@ class SuppressionFile:
     """Whether the entries are manual only because neither the file nor the caller gave a kind."""
     type_headings: list[str] = field(default_factory=list)
     """The printable headings of the columns from which the kinds were read."""
-    is_type_column_guessed: bool = False
-    """Whether one of those columns was chosen for its values instead of its heading."""
 
     def count_ignored_rows(self) -> dict[str, int]:
         """Return the number of rows without an entry, by cause."""
@@ -104,29 +103,31 @@ def _escape_formula(text: str) -> str:
 
 
 def parse_suppressions_csv(
-    content: bytes, *, default_kind: SuppressionKind | None = None, column: str | None = None
+    text: str, *, default_kind: SuppressionKind | None = None, column: str | None = None
 ) -> SuppressionFile:
     """Parse a CSV file or a list with one address per line.
 
-    ``column`` is the address column's heading, which is detected by default. ``default_kind`` applies to rows that
+    ``column`` is the address column's heading, if it is not a usual one. ``default_kind`` applies to rows that
     state no type. Without it, the entries of a plain list are manual. Raises ``UsageError`` if the file is not CSV, the
     address column is unclear, or ``default_kind`` is needed.
     """
-    text = _decode(content)
-    layout = _detect_layout(text, column)
+    # Exports that were joined into one file each start with a byte order mark.
+    text = text.replace("\ufeff", "")
+    layout = _read_layout(text, column)
     parsed = SuppressionFile()
-    sample = [cells for _, cells in islice(_read_data_rows(text, layout), _SAMPLE_ROWS)]
-    columns = find_type_columns(layout.header, sample, layout.address_column)
+    columns = find_type_columns(layout.header, layout.address_column)
     parsed.type_headings = [_format_heading(layout, each.position) for each in columns]
-    parsed.is_type_column_guessed = any(not each.name for each in columns)
     if not columns and default_kind is None:
-        _require_plain_list(layout, sample)
+        _require_plain_list(text, layout)
         default_kind = SuppressionKind.MANUAL
         parsed.is_kind_assumed = True
     classify = lru_cache(_MAX_COUNTED_VALUES)(partial(classify_row, columns, default_kind=default_kind))
     describe = lru_cache(_MAX_COUNTED_VALUES)(partial(_format_values, layout, columns))
     skipped: Counter[SkipCause] = Counter()
     for line, cells in _read_data_rows(text, layout):
+        if any(cells[len(layout.header) or 1 :]):
+            parsed.invalid.append((line, "the row has too many values. Quote a value that contains the delimiter"))
+            continue
         values = tuple(_get_cell(cells, each.position) for each in columns)
         verdict = classify(values)
         if isinstance(verdict, SkipCause):
@@ -163,21 +164,21 @@ def _get_cell(cells: Sequence[str], index: int) -> str:
     return ""
 
 
-def _require_plain_list(layout: _Layout, sample: Sequence[Sequence[str]]) -> None:
+def _require_plain_list(text: str, layout: _Layout) -> None:
     """Reject a file whose other columns show that it may list customers or opt-outs instead of addresses to block."""
-    for cells in sample:
+    others = {index for index, heading in enumerate(layout.header) if normalize_name(heading) not in _PLAIN_COLUMNS}
+    others.discard(layout.address_column)
+    if not others:
+        return
+    for _, cells in _read_data_rows(text, layout):
         for index, cell in enumerate(cells):
-            if index < len(layout.header):
-                is_plain = normalize_name(layout.header[index]) in _PLAIN_COLUMNS
-            else:
-                # A row with several addresses is reported as invalid.
-                is_plain = "@" in cell or (cell.isdigit() and index < layout.address_column)
-            if cell and not is_plain and index != layout.address_column:
+            if cell and index in others:
                 raise UsageError(
                     "file",
                     f"has other data ({_format_heading(layout, index)}), but no column that says why an address is "
                     "suppressed",
-                    "If every address should be suppressed, pass --kind: complaint for opt-outs, hard_bounce or manual",
+                    'Give that column the heading "kind". If there is none and every address should be suppressed, '
+                    "pass --kind: complaint for opt-outs, hard_bounce or manual",
                 )
 
 
@@ -197,17 +198,6 @@ def _format_cell(cell: str) -> str:
     if len(text) > _MAX_VALUE_CHARS:
         return text[: _MAX_VALUE_CHARS - 1] + "…"
     return text
-
-
-def _decode(content: bytes) -> str:
-    # Only the addresses matter, so a name or comment in a legacy encoding does not reject the file.
-    encoding = "utf-8"
-    if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        encoding = "utf-16"
-    text = content.decode(encoding, "replace").replace("\ufeff", "")
-    if "\0" in text:
-        raise UsageError("file", "is not a text file", "Save it as CSV in UTF-8")
-    return text.rstrip("\x1a")
 
 
 def _read_rows(text: str, delimiter: str) -> Iterator[tuple[int, list[str]]]:
@@ -230,81 +220,54 @@ def _read_data_rows(text: str, layout: _Layout) -> Iterator[tuple[int, list[str]
             yield line, cells
 
 
-def _detect_layout(text: str, column: str | None) -> _Layout:
-    """Find the header row under any title rows, or else the only column that contains addresses."""
-    samples: dict[str, list[tuple[int, list[str]]]] = {delimiter: [] for delimiter in _DELIMITERS}
-    start = text[:1_000_000]
-    for delimiter, rows in samples.items():
-        with suppress(UsageError):
-            rows.extend(islice(_read_rows(start, delimiter), _MAX_TITLE_ROWS))
+def _read_layout(text: str, column: str | None) -> _Layout:
+    """Find the heading row, which precedes the first address. A file without one must have one address per line."""
     wanted = _ADDRESS_COLUMNS if column is None else (normalize_name(column),)
-    layouts = []
-    for delimiter, rows in samples.items():
-        layout = _find_header(delimiter, rows, wanted)
-        if layout:
-            layouts.append(layout)
-    if layouts:
-        return max(layouts, key=lambda layout: len(layout.header))
-    advice = 'Give that column the heading "email", or pass its heading with --column'
-    if column is not None:
-        raise UsageError("file", f"has no column {column[:100]!r}", advice)
-    for delimiter, rows in samples.items():
-        layout = _find_only_address_column(delimiter, rows)
-        if layout:
-            return layout
-    raise UsageError("file", "cannot tell which column contains the addresses", advice)
-
-
-def _find_header(delimiter: str, rows: Sequence[tuple[int, list[str]]], wanted: Sequence[str]) -> _Layout | None:
     layout = None
-    for line, cells in rows:
-        names = [normalize_name(cell) for cell in cells]
-        if layout is not None and any("@" in cell for cell in cells):
+    for number, line in enumerate(islice(io.StringIO(text, newline=""), _MAX_TITLE_ROWS), start=1):
+        delimiter = _sniff_delimiter(line)
+        cells = _split_line(line, delimiter)
+        if "@" in line:
+            if layout is None and column is None:
+                return _require_address_list(text, delimiter)
             break
-        headings = [name for name in wanted if name in names]
-        if headings:
-            if any("@" in cell for cell in cells):
-                return None
-            if names.count(headings[0]) > 1:
-                raise UsageError(f"line {line}", "has several columns with the same address heading", "Rename one")
-            layout = _Layout(delimiter, line + 1, names.index(headings[0]), cells)
-        elif len(cells) == 1 and _is_address(cells[0]):
-            # These are entries, not a title, so a heading further down must not hide them.
-            return None
+        names = [normalize_name(cell) for cell in cells]
+        if heading := next((name for name in wanted if name in names), None):
+            if names.count(heading) > 1:
+                raise UsageError(f"line {number}", "has several columns with the same address heading", "Rename one")
+            layout = _Layout(delimiter, number + 1, names.index(heading), cells)
+    if layout is None:
+        raise UsageError("file", f"has no column {(column or 'email')[:100]!r} above its addresses", _HEADING_ADVICE)
     return layout
 
 
-def _find_only_address_column(delimiter: str, rows: Sequence[tuple[int, list[str]]]) -> _Layout | None:
-    # "|" is valid in an address, so a whole line such as "7|ayse@example.com" could be mistaken for one.
-    if delimiter != "|" and rows and all("|" in cells[0] for _, cells in rows):
-        return None
-    columns = {index for _, cells in rows for index, cell in enumerate(cells) if _is_address(cell)}
-    if len(columns) != 1:
-        return None
-    first = next(index for index, (_, cells) in enumerate(rows) if any("@" in cell for cell in cells))
-    line, cells = rows[first]
-    # The address column may have a heading in another language while the type columns have known ones.
-    header: Sequence[str] = ()
-    if first > 0:
-        _, previous_cells = rows[first - 1]
-        if len(previous_cells) == len(cells):
-            header = previous_cells
-    return _Layout(delimiter, line, columns.pop(), header)
+def _require_address_list(text: str, delimiter: str) -> _Layout:
+    line, cells = next(_read_rows(text, delimiter))
+    if "@" not in cells[0] or any(cells[1:]):
+        raise UsageError(
+            f"line {line}", "is neither a single address nor a row with an address heading", _HEADING_ADVICE
+        )
+    return _Layout(delimiter, line, 0)
+
+
+def _sniff_delimiter(line: str) -> str:
+    sniffer = csv.Sniffer()
+    sniffer.preferred = list(_DELIMITERS)
+    try:
+        return sniffer.sniff(line[:_MAX_SNIFFED_CHARS], _DELIMITERS).delimiter
+    except csv.Error:
+        # The line has one column.
+        return ","
+
+
+def _split_line(line: str, delimiter: str) -> list[str]:
+    """Return the cells of a line that may be a title, and so need not be valid CSV."""
+    reader = csv.reader([line[: csv.field_size_limit()]], delimiter=delimiter, skipinitialspace=True)
+    return [cell.strip() for cell in next(reader)]
 
 
 def _parse_address_cell(cells: Sequence[str], layout: _Layout) -> str:
-    index = layout.address_column
-    cell = _get_cell(cells, index)
-    if "\ufffd" in cell:
-        raise MailboxError("the address is not in UTF-8", "Save the file as CSV in UTF-8")
-    if len(layout.header) <= 1 and any(_is_address(other) for other in cells[index + 1 :]):
-        raise MailboxError("the row has several addresses", "Write one address per line")
+    cell = _get_cell(cells, layout.address_column)
     if _FORMULA.match(cell):
         cell = cell.removeprefix("'")
     return parse_suppression_address(cell)
-
-
-def _is_address(cell: str) -> bool:
-    with suppress(MailboxError):
-        return "@" in cell and bool(parse_suppression_address(cell))
-    return False

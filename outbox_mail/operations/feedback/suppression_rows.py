@@ -47,7 +47,7 @@ class TypeColumn(NamedTuple):
 
     position: int
     name: str
-    """The normalized heading, or an empty string if the column was chosen for its values."""
+    """The normalized heading."""
     role: ColumnRole
 
 
@@ -144,26 +144,18 @@ def normalize_name(name: str) -> str:
     return _NOT_A_LETTER.sub("", normalize("NFKC", name[:100])).lower()
 
 
-def find_type_columns(header: Sequence[str], sample: Sequence[Sequence[str]], address_column: int) -> list[TypeColumn]:
-    """Return the columns that have a known heading, or else those that contain a label in the sample rows."""
+def find_type_columns(header: Sequence[str], address_column: int) -> list[TypeColumn]:
+    """Return the columns that have a known heading, or none if they hold only details."""
     names = [normalize_name(heading) for heading in header]
-    # A person may be called Hard, and an invalid address may be any word.
-    excluded = {address_column, *(index for index, name in enumerate(names) if name.endswith("name"))}
     roles = _ROLES | {name: role for name, (role, others) in _DEPENDENT_HEADINGS.items() if others & set(names)}
-    columns = {
-        index: TypeColumn(index, name, roles[name])
+    columns = [
+        TypeColumn(index, name, roles[name])
         for index, name in enumerate(names)
-        if name in roles and index not in excluded
-    }
-    if all(column.role is ColumnRole.DETAIL for column in columns.values()):
-        # Legacy: this guess is frozen. A known heading, such as "kind", bypasses it.
-        for cells in sample:
-            for index, cell in enumerate(cells):
-                if index not in excluded and _MEANINGS.get(normalize_name(cell)) not in {None, _Meaning.MANUAL}:
-                    columns[index] = TypeColumn(index, "", ColumnRole.TYPE)
-    if all(column.role is ColumnRole.DETAIL for column in columns.values()):
+        if name in roles and index != address_column
+    ]
+    if all(column.role is ColumnRole.DETAIL for column in columns):
         return []
-    return list(columns.values())
+    return columns
 
 
 def classify_row(

@@ -4,6 +4,7 @@ import csv
 import io
 import re
 import shlex
+from pathlib import Path
 from typing import Any
 
 import psycopg
@@ -85,6 +86,18 @@ def test_invalid_input_adds_nothing(run: InProcessRunner, connection: psycopg.Co
     assert "line 3" in imported.err
     assert run("suppressions", "import", "-", "--skip-invalid", "--json", stdin=text).json["invalid"] == 1
     assert fetch_kinds(connection) == {"ayse@example.com": "manual"}
+
+
+@pytest.mark.parametrize("encoding", ["cp1254", "utf-16-le", "utf-32"])
+def test_a_file_in_another_encoding_is_rejected(run: InProcessRunner, tmp_path: Path, encoding: str) -> None:
+    file = tmp_path / "blocked.csv"
+    file.write_text("name,email\nŞule,sule@example.com", encoding)
+
+    result = run("suppressions", "import", str(file))
+
+    assert result.code == 2
+    assert f"{file}: the file is not UTF-8" in result.err
+    assert "Save it as CSV in UTF-8" in result.err
 
 
 def test_a_complaint_never_replaces_a_stricter_kind(run: InProcessRunner, connection: psycopg.Connection[Any]) -> None:
@@ -199,14 +212,12 @@ def test_an_unknown_status_fails_the_import_unless_it_may_be_skipped(
 @pytest.mark.parametrize(
     ("header", "options", "source"),
     [
-        ("email,duration", "--kind complaint", '"duration" instead of --kind'),
-        ("email,duration", "--kind complaint --dry-run", '"duration" instead of --kind'),
+        ("email,Type", "--kind complaint", '"Type" instead of --kind'),
+        ("email,Type", "--kind complaint --dry-run", '"Type" instead of --kind'),
         ("email,Type", "--kind complaint --json", '"Type" instead of --kind'),
-        ("", "--kind manual", '"column 2" instead of --kind'),
-        ("email,duration", "", '"duration"'),
     ],
 )
-def test_a_column_that_overrides_the_kind_or_was_guessed_is_named(
+def test_a_column_that_overrides_the_kind_is_named(
     run: InProcessRunner, header: str, options: str, source: str
 ) -> None:
     result = run("suppressions", "import", "-", *options.split(), stdin=f"{header}\na@x.com,permanent")

@@ -15,7 +15,8 @@ EXPORTS = {
     "ses": """EmailAddress,Reason,LastUpdateTime
         hard_bounce@x.com,BOUNCE,2026-03-01T10:00:00Z
         complaint@x.com,COMPLAINT,2026-03-01T10:00:00Z""",
-    "ses-text-output": "hard_bounce@x.com\tBOUNCE\t2026-03-01\ncomplaint@x.com\tCOMPLAINT\t2026-03-01",
+    "ses-text-output-with-headings": "email\tkind\tdate\n"
+    "hard_bounce@x.com\tBOUNCE\t2026-03-01\ncomplaint@x.com\tCOMPLAINT\t2026-03-01",
     "ses-notifications": """Email,Reason,Bounce Type,Bounce Subtype
         soft@x.com,Bounce,Transient,General
         soft@x.com,Bounce,Permanent,MailboxFull
@@ -148,8 +149,6 @@ EXPORTS = {
         complaint@x.com,unsubscribed,Too many emails
         unknown@x.com,,Ticket 81
         unknown@x.com""",
-    "unknown-address-heading": "E-posta;Status\nunknown@x.com;Lead\nunknown@x.com;Customer",
-    "unknown-type-heading": "Email,Newsletter\nactive@x.com,subscribed\nunknown@x.com,paused",
     "own-export": "address,kind,source,created_at\nmanual@x.com,manual,spam,\ncomplaint@x.com,complaint,manual,",
 }
 
@@ -160,7 +159,7 @@ def test_each_row_has_the_expected_result(name: str) -> None:
     results = [*SuppressionKind, "soft", "active", "unknown"]
     expected = Counter({result: text.count(f"{result}@x.com") for result in results})
 
-    parsed = parse_suppressions_csv(text.encode())
+    parsed = parse_suppressions_csv(text)
 
     assert [address for address, _ in parsed.entries] == [f"{kind}@x.com" for _, kind in parsed.entries]
     skipped = Counter(soft=parsed.soft_bounces, active=parsed.active, unknown=parsed.unknown)
@@ -177,28 +176,30 @@ def test_each_row_has_the_expected_result(name: str) -> None:
         pytest.param("Email Address,OPTIN_TIME\na@x.com,2026-03-01", "OPTIN_TIME", id="mailchimp-subscribed"),
         pytest.param("Email Address,CLEAN_TIME\na@x.com,2026-03-01", "CLEAN_TIME", id="mailchimp-cleaned"),
         ("Email,Source\na@x.com,manual", "Source"),
-        ("E-posta;Durum\na@x.com;abone", "Durum"),
-        ("a@x.com,abone", "column 2"),
+        ("Email;Durum\na@x.com;abone", "Durum"),
+        ("Email,Newsletter\na@x.com,subscribed", "Newsletter"),
+        ("Email,Note\na@x.com,unsubscribed", "Note"),
+        ("Email,\na@x.com,abone", "column 2"),
     ],
 )
 def test_a_table_without_a_type_column_needs_a_kind(text: str, column: str) -> None:
     with pytest.raises(UsageError, match=rf"\({column}\).*--kind"):
-        parse_suppressions_csv(text.encode())
+        parse_suppressions_csv(text)
 
-    parsed = parse_suppressions_csv(text.encode(), default_kind=SuppressionKind.COMPLAINT)
+    parsed = parse_suppressions_csv(text, default_kind=SuppressionKind.COMPLAINT)
     assert parsed.entries == [("a@x.com", "complaint")]
 
 
-@pytest.mark.parametrize("text", ["a@x.com", "E-posta\na@x.com", "7;a@x.com", "Name,Email,Note\nHard,a@x.com,Left"])
+@pytest.mark.parametrize("text", ["a@x.com", "id;email\n7;a@x.com", "Name,Email,Note\nHard,a@x.com,"])
 def test_a_plain_list_needs_no_kind(text: str) -> None:
-    assert parse_suppressions_csv(text.encode()).entries == [("a@x.com", "manual")]
+    assert parse_suppressions_csv(text).entries == [("a@x.com", "manual")]
 
 
 def test_the_default_kind_does_not_override_a_value() -> None:
     values = ["", "cleaned", "550", "subscribed", "AutoResponder", "5.2.2", "unsub"]
     text = "email,status\n" + "\n".join(f"{index}@x.com,{value}" for index, value in enumerate(values))
 
-    parsed = parse_suppressions_csv(text.encode(), default_kind=SuppressionKind.HARD_BOUNCE)
+    parsed = parse_suppressions_csv(text, default_kind=SuppressionKind.HARD_BOUNCE)
 
     assert dict(parsed.entries) == {f"{index}@x.com": "hard_bounce" for index in range(3)} | {"6@x.com": "complaint"}
 
@@ -206,14 +207,12 @@ def test_the_default_kind_does_not_override_a_value() -> None:
 def test_replies_are_counted_together_without_their_addresses() -> None:
     text = "email,reason\n" + "\n".join(f"{name}@x.com,552 <{name}@x.com> is full" for name in ("ali", "ece"))
 
-    assert parse_suppressions_csv(text.encode()).skipped_values == {
-        ("soft_bounce", "reason = 552 <***@x.com> is full"): 2
-    }
+    assert parse_suppressions_csv(text).skipped_values == {("soft_bounce", "reason = 552 <***@x.com> is full"): 2}
 
 
 @pytest.mark.parametrize("heading", ["event", "Event Type"])
 def test_a_delivery_log_does_not_say_that_a_bounce_was_hard(heading: str) -> None:
-    content = f"email,{heading}\nayse@example.com,bounced".encode()
+    content = f"email,{heading}\nayse@example.com,bounced"
 
     assert parse_suppressions_csv(content).entries == []
     assert parse_suppressions_csv(content, default_kind=SuppressionKind.HARD_BOUNCE).entries == [
