@@ -23,10 +23,10 @@ def decode_text(content: bytes) -> str:
         text: str = webencodings.decode(content, "utf-8", errors="strict")[0]
     except UnicodeDecodeError as error:
         line = error.object.count(b"\n", 0, error.start) + 1
-        raise ValueError(f"the file is not UTF-8 (line {line}) and must be saved as UTF-8") from None
+        raise ValueError(f"the file is not UTF-8 (line {line}, byte {error.start})") from None
     if "\0" in text:
         # UTF-32, and UTF-16 without a byte order mark, can decode without an error.
-        raise ValueError("the file is not UTF-8 (it contains NUL characters) and must be saved as UTF-8")
+        raise ValueError("the file is not UTF-8 (it contains NUL characters)")
     return text
 
 
@@ -74,7 +74,7 @@ def read_toml(path: Path, description: str) -> dict[str, Any]:
     ``description`` is used in error messages to tell the user what kind of file is expected.
     """
     try:
-        content = read_file(path)
+        text = decode_text(read_file(path))
     except FileNotFoundError:
         raise ConfigurationError(f"{path}: the file does not exist. Specify {description}") from None
     except OSError as error:
@@ -82,8 +82,8 @@ def read_toml(path: Path, description: str) -> dict[str, Any]:
             f"{path}: cannot read the file ({describe_read_error(error)}). Check the path and permissions"
         ) from None
     except ValueError as error:
-        raise ConfigurationError(f"{path}: {error}. Specify {description}") from None
+        raise ConfigurationError(f"{path}: {error}. Specify {description}, saved as UTF-8") from None
     try:
-        return parse_toml(decode_text(content))
+        return parse_toml(text)
     except ValueError as error:
         raise ConfigurationError(f"{path}: invalid TOML ({error})") from None

@@ -40,7 +40,7 @@ class Secret:
         except (OSError, ValueError) as error:
             raise ConfigurationError(
                 f"{self.location}the file named by {self.option}_file can't be read ({describe_read_error(error)}). "
-                "Check that it exists and is a text file that this process may read"
+                "Check that it exists and is a UTF-8 text file that this process may read"
             ) from None
         if not text:
             raise ConfigurationError(
@@ -141,7 +141,7 @@ def read_secret(environment: Mapping[str, str], name: str) -> str:
             else f"can't be read ({describe_read_error(error)})"
         )
         raise ConfigurationError(
-            f"{name}{SUFFIX}: {_describe_path(file)} {problem}. Specify a file that this process can read"
+            f"{name}{SUFFIX}: {_describe_path(file)} {problem}. Specify a UTF-8 file that this process can read"
         ) from None
     if value and value != secret:
         raise ConfigurationError(f"{name} and {name}{SUFFIX} are both set, with different values. Unset one of them")

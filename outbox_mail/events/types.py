@@ -114,7 +114,9 @@ def _build_validator(schema: Any) -> _Validator:
         try:
             schema = json.loads(decode_text(Path(schema).read_bytes()))
         except (OSError, ValueError, RecursionError) as error:
-            raise InvalidRequestError("schema", f"{schema}: {error}", "Pass the path of a JSON Schema file") from None
+            raise InvalidRequestError(
+                "schema", f"{schema}: {error}", "Pass the path of a JSON Schema file in UTF-8"
+            ) from None
     if isinstance(schema, Mapping):
         return _build_json_schema_validator(dict(schema))
     raise InvalidRequestError(

@@ -40,7 +40,7 @@ def read_sent_ids(path: Path) -> SentIds:
     except OSError as error:
         raise UsageError("--sent-ids", f"cannot read {path} ({describe_read_error(error)})", "Check the path") from None
     except ValueError as error:
-        raise UsageError("--sent-ids", str(error), "Save the ids as UTF-8, in files of at most 50 MB") from None
+        raise UsageError("--sent-ids", f"{path}: {error}", "Save the ids as UTF-8, in files of at most 50 MB") from None
     ids, ignored_lines = [], []
     for number, line in enumerate(text.splitlines(), start=1):
         value = line.strip(_PADDING)

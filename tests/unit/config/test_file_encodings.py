@@ -33,5 +33,5 @@ def test_supported_encodings_yield_same_text(how: str, tmp_path: Path) -> None:
     [b"\xff\xfea", *map("Ayşe".encode, ("cp1254", "utf-16-le", "utf-16-be", "utf-32", "utf-32-le", "utf-32-be"))],
 )
 def test_any_other_encoding_is_rejected_with_the_reason(content: bytes) -> None:
-    with pytest.raises(ValueError, match=r"not UTF-8 .* saved as UTF-8"):
+    with pytest.raises(ValueError, match="not UTF-8"):
         decode_text(content)
