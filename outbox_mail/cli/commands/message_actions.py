@@ -36,7 +36,6 @@ _SentIds = Annotated[
         "on each line. Emails with several recipients are left out.",
     ),
 ]
-_IgnoredRate = Annotated[float | None, typer.Option(hidden=True, help="Ignored. Only actions that send have a rate.")]
 
 
 def _build_sending_command(action: MessageAction, channel: str) -> Command:
@@ -75,14 +74,13 @@ def _build_stopping_command(action: MessageAction, channel: str) -> Command:
         by: options.OperatorName = None,
         sent_ids: _SentIds = None,
         limit: Limit = None,
-        rate: _IgnoredRate = None,
         dry_run: options.DryRun = False,
         force: options.Force = False,
         yes: options.Yes = False,
         json: options.Json = False,
         **filters: Any,
     ) -> None:
-        bulk_options = BulkOptions(limit, rate, dry_run=dry_run, force=force, yes=yes, json=json)
+        bulk_options = BulkOptions(limit, None, dry_run=dry_run, force=force, yes=yes, json=json)
         criteria = build_filter(channel, filters)
         if sent_ids is not None:
             if ids:

@@ -16,8 +16,6 @@ from outbox_mail.operations.filters import MessageFilter
 from outbox_mail.operations.messages import actions, cancellation
 from outbox_mail.operations.messages.actions import (
     CANCEL,
-    DISCARD,
-    MessageAction,
     apply_bulk_action,
     find_eligible_messages,
 )
@@ -129,19 +127,6 @@ def test_locked_message_is_reported_and_does_not_hold_up_the_others(
 
     assert result.done == [free]
     assert "1 message could not be cancelled while locked" in result.warning
-
-
-@pytest.mark.parametrize("action", [CANCEL, DISCARD], ids=lambda action: action.name)
-def test_action_that_does_not_send_accepts_and_ignores_a_rate(
-    connection: Connection, run: InProcessRunner, action: MessageAction, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    for _ in range(2):
-        insert(connection, MAIL, action.status)
-    monkeypatch.setattr(actions, "time", SimpleNamespace(monotonic=lambda: 0, sleep=lambda _: pytest.fail("it waited")))
-
-    result = run(action.name, "--template", "T", "--reason", "r", "--yes", "--rate", "0.01")
-
-    assert result.out == f"2 messages {action.done}.\n"
 
 
 def test_command_fails_if_a_message_may_still_be_sent(connection: Connection, run: InProcessRunner) -> None:

@@ -70,6 +70,6 @@ def test_command_stops_a_campaign(deployment: Deployment, connection: Connection
     start_campaign(deployment, connection)
     unsent = deployment.count_by_status()["PENDING"]
 
-    result = run("cancel", "--template", "HELLO", "--reason", "wrong prices", "--yes", "--rate", "20")
+    result = run("cancel", "--template", "HELLO", "--reason", "wrong prices", "--yes")
 
     assert_campaign_stopped(deployment, result.out, unsent=unsent)
