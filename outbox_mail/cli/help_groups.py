@@ -48,7 +48,7 @@ class SectionedHelpGroup(TyperGroup):
             usage_error: Any = error
             message = str(getattr(error, "message", ""))
             if message.startswith("Got unexpected extra argument"):
-                usage_error.message += '. Quote a value with spaces, as in --entity "order 42" or --since "7d ago"'
+                usage_error.message += '. Quote a value with spaces, as in --entity "order 42"'
             elif message.startswith(_PYDANTIC_PREFIX):
                 usage_error.message = message.removeprefix(_PYDANTIC_PREFIX)
             raise

@@ -5,28 +5,22 @@ import os
 import re
 import sys
 from contextlib import suppress
-from datetime import UTC, datetime, timedelta, tzinfo
+from datetime import UTC, datetime, time, timedelta, tzinfo
 from typing import Final
 
 from outbox_mail.config.maintenance_windows import parse_time_zone
-from outbox_mail.config.timestamps import parse_clock_time, parse_timestamp
+from outbox_mail.config.timestamps import parse_timestamp
 from outbox_mail.errors import UsageError
 from outbox_mail.operations.search_terms import parse_entity as parse_entity  # noqa: PLC0414 - used by the commands
 lazy from outbox_mail.operations.filters import split_addresses
 
-_DURATION: Final = re.compile(r"(?P<count>\d{1,6}) ?(?P<unit>[a-z]+)(?P<ago> ago)?")
-_CLOCK: Final = re.compile(r"(\d{1,2}:\d{2}(?::\d{2})?(?: ?[ap]m\b)?)(?: ?([a-z+-].*))?", re.IGNORECASE)
-_UNITS: Final = {
-    **dict.fromkeys(("s", "sec", "second", "seconds"), timedelta(seconds=1)),
-    **dict.fromkeys(("m", "min", "minute", "minutes"), timedelta(minutes=1)),
-    **dict.fromkeys(("h", "hour", "hours"), timedelta(hours=1)),
-    **dict.fromkeys(("d", "day", "days"), timedelta(days=1)),
-    **dict.fromkeys(("w", "week", "weeks"), timedelta(weeks=1)),
-}
+_DURATION: Final = re.compile(r"(?P<count>\d{1,6})(?P<unit>[smhdw])")
+_CLOCK: Final = re.compile(r"(\d\d:\d\d(?::\d\d)?)(?: ?([a-z+-].*))?", re.IGNORECASE)
+_UNITS: Final = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days", "w": "weeks"}
 
 
 def parse_time(name: str, raw: str | None) -> datetime | timedelta | None:
-    """Parse a duration (``90s``, ``15m``, ``2h``, ``7d ago``) or an ISO 8601 date or time.
+    """Parse a duration (``90s``, ``15m``, ``2h``, ``7d``) or an ISO 8601 date or time.
 
     A time zone such as ``Europe/Istanbul`` may follow the time. A date without a time zone is read as UTC, and a
     warning is printed if the local time zone is different. A time of day such as ``09:30`` means its most recent
@@ -38,15 +32,15 @@ def parse_time(name: str, raw: str | None) -> datetime | timedelta | None:
     if clock:
         return _find_next_occurrence(name, *clock.groups(), after=datetime.now(UTC) - timedelta(days=1))
     duration = _DURATION.fullmatch(raw.strip())
-    if duration and duration["unit"] in _UNITS:
-        return int(duration["count"]) * _UNITS[duration["unit"]]
+    if duration:
+        return timedelta(**{_UNITS[duration["unit"]]: int(duration["count"])})
     try:
         parsed = parse_timestamp(raw)
     except ValueError as error:
         problem, _, hint = str(error).partition("'. ")
         if hint:
             raise UsageError(name, f"{problem}'", hint) from None
-        raise UsageError(name, problem, 'Use 2h, 7d, 22:00, 2026-07-01 or "2026-07-01 09:30 Europe/Istanbul"') from None
+        raise UsageError(name, problem, 'Use 2h, 7d, 09:30, 2026-07-01 or "2026-07-01 09:30 Europe/Istanbul"') from None
     if parsed.tzinfo is None:
         parsed = parsed.replace(tzinfo=UTC)
         _warn_assumed_utc(name, parsed)
@@ -96,9 +90,6 @@ def parse_future_time(
     """
     if raw is None:
         return None
-    duration = _DURATION.fullmatch(raw.strip())
-    if duration and duration["ago"]:
-        raise UsageError(name, f"{raw.strip()[:40]!r} is in the past", "Use a duration such as 2h, or a future time")
     clock = _CLOCK.fullmatch(raw.strip())
     if clock is None:
         return parse_time(name, raw)
@@ -130,7 +121,7 @@ def _format_utc_offset(moment: datetime) -> str:
 
 def _find_next_occurrence(name: str, clock: str, zone: str | None, *, after: datetime) -> datetime:
     try:
-        at = parse_clock_time(clock)
+        at = time.fromisoformat(clock)
     except ValueError:
         raise UsageError(name, f"{clock!r} is not a valid time of day", "Use 00:00 to 23:59") from None
     time_zone = _parse_zone(name, zone) if zone else None

@@ -23,12 +23,13 @@ EMAIL = {"to": "ayse@example.com", "template": "HELLO"}
 @pytest.mark.parametrize(
     ("typed", "expected"),
     [
-        ("2027-01-10 22.30", "2027-01-10T22:30:00+00:00"),
-        ("2027-01-10 22.30.15 Europe/Istanbul", "2027-01-10T22:30:15+03:00"),
-        ("2026-07-01 9:30", "2026-07-01T09:30:00+00:00"),
-        (" 2026/7/1,\u00a0 9:30\u202fPM utc+3 ", "2026-07-01T21:30:00+03:00"),
-        ("2026-07-01 12am America/New_York", "2026-07-01T00:00:00-04:00"),
-        ("2026-07-01 9:30 America/New_York", "2026-07-01T09:30:00-04:00"),
+        ("2027-01-10 22:30", "2027-01-10T22:30:00+00:00"),
+        ("2027-01-10 22:30:15 Europe/Istanbul", "2027-01-10T22:30:15+03:00"),
+        (" 2026-07-01\u00a0 21:30 utc+3 ", "2026-07-01T21:30:00+03:00"),
+        ("2026-07-01 09:30 America/New_York", "2026-07-01T09:30:00-04:00"),
+        ("2026-07-01 09:30:00 UTC", "2026-07-01T09:30:00+00:00"),
+        ("2026-07-01T09:30:00.123456-04:00", "2026-07-01T09:30:00.123456-04:00"),
+        ("1900-07-01T09:30:00+01:56:56", "1900-07-01T09:30:00+01:56:56"),
         ("2026-07-01t09:30:00.5z", "2026-07-01T09:30:00.500000+00:00"),
         ("2026-07-01 09:30:00.5 +03", "2026-07-01T09:30:00.500000+03:00"),
         ("20260701T093000Z", "2026-07-01T09:30:00+00:00"),
@@ -41,14 +42,38 @@ def test_time_is_read_as_intended(typed: str, expected: str) -> None:
     assert parse_future_time("from", typed).isoformat() == expected
 
 
-@pytest.mark.parametrize("clock", ["22.5", "22,30", "22:30.5", "22-10", "22:00-23:00", "13pm", "930", "9:30+03:75"])
+@pytest.mark.parametrize(
+    "clock",
+    [
+        "22.30",
+        "22.30.15",
+        "09:30 pm",
+        "9:30",
+        "22.5",
+        "22,30",
+        "22:30.5",
+        "22-10",
+        "22:00-23:00",
+        "13pm",
+        "930",
+        "9:30+03:75",
+    ],
+)
 def test_ambiguous_time_is_rejected(clock: str) -> None:
     with pytest.raises(UsageError):
         parse_future_time("from", f"2027-01-10 {clock}")
 
 
-def test_time_of_day_accepts_the_twelve_hour_clock() -> None:
-    assert parse_future_time("from", "9:30 pm UTC").astimezone(UTC).time() == time(21, 30)
+def test_time_of_day_may_have_a_zone() -> None:
+    assert parse_future_time("from", "21:30 UTC").astimezone(UTC).time() == time(21, 30)
+
+
+@pytest.mark.parametrize(
+    "typed", ["22.30", "09:30 pm", "2026/07/01", "01.07.2026", "2026-7-1", "2 hours", "7d ago", "1M"]
+)
+def test_other_spellings_are_rejected(typed: str) -> None:
+    with pytest.raises(UsageError):
+        parse_future_time("from", typed)
 
 
 @pytest.mark.parametrize("zone", ["CEST", "cest", "PDT", "IST", "BST", "MSK"])
@@ -58,7 +83,7 @@ def test_zone_abbreviation_is_explained(zone: str) -> None:
 
 
 def test_api_and_templates_read_times_like_the_commands(tmp_path: Path) -> None:
-    typed = "2027-01-10 9.30Z"
+    typed = "2027-01-10 09:30 UTC"
     (tmp_path / "T").mkdir()
     (tmp_path / "T/subject.txt").write_text("{{ at | time }}")
     (tmp_path / "T/body.txt").write_text("")
