@@ -74,7 +74,7 @@ def test_date_uses_the_recipients_timezone(render: Render) -> None:
     assert render("'2026-07-01T23:30:00Z' | date('long', timezone='Europe/Istanbul')") == "July 2, 2026"
 
 
-@pytest.mark.parametrize("due", [date(2027, 1, 31), "2027-01-31", "2027/1/31"])
+@pytest.mark.parametrize("due", [date(2027, 1, 31), "2027-01-31", "20270131"])
 @pytest.mark.parametrize("use", ["date('long'", "datetime('MMMM d, y'"])
 def test_date_without_a_time_is_not_converted(render: Render, use: str, due: object) -> None:
     assert render(f"due | {use}, timezone='America/New_York')", due=due) == "January 31, 2027"

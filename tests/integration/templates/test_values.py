@@ -160,7 +160,7 @@ def test_typed_text_can_be_copied() -> None:
         ('"number"', Decimal("19.5"), "x * 2", "39.0"),
         ('"money"', {"amount": "4.90", "currency": "USD"}, "(40 + x.amount)|money(x.currency)", "$44.90"),
         ('"date"', "2026-07-01", "x.weekday() ~ ' ' ~ x", "2 2026-07-01"),
-        ('"datetime"', "2026-07-01 9:30", "x.isoformat() ~ ' ' ~ x", "2026-07-01T09:30:00 2026-07-01 9:30"),
+        ('"datetime"', "2026-07-01 09:30", "x.isoformat() ~ ' ' ~ x", "2026-07-01T09:30:00 2026-07-01 09:30"),
         ('{ type = "list", items = { type = "object", fields = { y = "decimal" } } }', [{"y": "2"}], "x[0].y * 2", "4"),
         ('{ type = "list", items = "string" }', ["9.0", "10.0"], "x|max", "9.0"),
         ('{ type = "decimal", default = "4.90" }', None, "x * 2", "9.80"),

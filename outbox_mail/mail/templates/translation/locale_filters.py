@@ -48,7 +48,7 @@ _MIN_INTENDED_AMOUNT: Final = Decimal("1E-8")
 # Implements CLDR's currencySpacing, which Babel omits: an alphabetic currency ("TRY") is spaced from the digits.
 _LETTER_DIGIT_BOUNDARY: Final = re.compile(r"(?<=[^\W\d_])(?=\d)|(?<=\d)(?=[^\W\d_])")
 _TIME_OF_DAY: Final = re.compile(r"\d\d:\d\d(:\d\d(\.\d{1,6})?)?(Z|[+-]\d\d:\d\d)?", re.ASCII)
-_DATE_ONLY: Final = re.compile(r"\d{4}[-/]\d\d?[-/]\d\d?|\d{8}|\d{4}-?W\d\d(-?\d)?", re.IGNORECASE)
+_DATE_ONLY: Final = re.compile(r"\d{4}-?(\d\d-?\d\d|W\d\d-?\d)", re.IGNORECASE)
 _DIGIT_PLACEHOLDER: Final = re.compile("[#0@]")
 # A timedelta as we or pydantic store it. Fractional seconds are not displayed.
 _DURATION: Final = re.compile(
