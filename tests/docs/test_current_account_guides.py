@@ -126,7 +126,7 @@ def test_tenants_log_lists_its_own_recipients(connection):
 
 
 def test_adopting_the_function_sends_no_email_twice_and_cancels_earlier_ones(connection):
-    guide = run_snippet("upgrade.md", "adopt-function")
+    guide = run_snippet("send-for-many-accounts.md", "adopt-function")
     enqueue_once, cancel_old_and_new = guide["enqueue_once"], guide["cancel_old_and_new"]
     receipt = {"to": "ada@example.com", "idempotency_key": "acme-receipt-1", **CONTENT}
     reminder = {"to": "bob@example.com", "entity": ("visit", "acme-1"), **CONTENT}

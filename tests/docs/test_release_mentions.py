@@ -1,4 +1,4 @@
-"""The manual describes the current release. Earlier ones belong in the upgrade guide and the changelog."""
+"""The manual describes the current release. Earlier ones belong in the changelog."""
 
 import re
 from pathlib import Path
@@ -6,12 +6,19 @@ from pathlib import Path
 from tests.support.releases import RELEASES
 
 VERSIONS = "|".join(map(re.escape, RELEASES))
-MENTION = re.compile(rf"(?<![\d.])(?:{VERSIONS})(?!\.?\d)|\b(?:earlier|older)\s+releases?\b", re.IGNORECASE)
+VERSION = re.compile(rf"(?<![\d.])(?:{VERSIONS})(?!\.?\d)")
+EARLIER_RELEASE = re.compile(r"\b(?:earlier|older)\s+releases?\b", re.IGNORECASE)
+
+
+def find_pages(root: Path, pattern: re.Pattern[str]) -> list[str]:
+    pages = [root / "README.md", *sorted(root.glob("docs/**/*.md"))]
+    return [page.relative_to(root).as_posix() for page in pages if pattern.search(page.read_text())]
+
+
+def test_no_page_names_an_earlier_release(root: Path) -> None:
+    assert VERSION.search((root / "CHANGELOG.md").read_text())
+    assert find_pages(root, VERSION) == []
 
 
 def test_only_the_upgrade_guide_mentions_earlier_releases(root: Path) -> None:
-    pages = [root / "README.md", *sorted(root.glob("docs/**/*.md"))]
-
-    mentioning = [page.relative_to(root).as_posix() for page in pages if MENTION.search(page.read_text())]
-
-    assert mentioning == ["docs/how-to/upgrade.md"]
+    assert find_pages(root, EARLIER_RELEASE) == ["docs/how-to/upgrade.md"]

@@ -95,7 +95,7 @@ def test_migration_reuses_prebuilt_indexes(database_url: str, root: Path) -> Non
     with open_transaction(database_url) as before:
         command.downgrade(_build_alembic_config(before), "0004")
     with psycopg.connect(database_url, autocommit=True) as connection:
-        sql = "".join(read_sql_example(root, name, "upgrade") for name in ("ahead", "events-ahead"))
+        sql = "".join(read_sql_example(root, name, "../../CHANGELOG") for name in ("ahead", "events-ahead"))
         for statement in sql.split(";")[:-1]:
             connection.execute(statement.encode())
 
