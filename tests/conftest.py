@@ -255,6 +255,13 @@ def public_authorities(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture(scope="session")
+def download_environ() -> dict[str, str]:
+    """Environment variables with the system's CA certificates, for downloads that the whole run shares."""
+    environ = {name: value for name, value in os.environ.items() if name != "SSL_CERT_FILE"}
+    return environ if _AUTHORITIES is None else environ | {"SSL_CERT_FILE": _AUTHORITIES}
+
+
+@pytest.fixture(scope="session")
 def root() -> Path:
     """The repository's root directory."""
     return Path(__file__).parent.parent

@@ -7,7 +7,7 @@ import dis
 import inspect
 import json
 import sys
-import warnings
+from annotationlib import Format, get_annotations
 from collections.abc import Iterator
 from contextlib import suppress
 from importlib import import_module
@@ -33,7 +33,11 @@ def resolve(name: str) -> Any:
 
 def list_exports(module: ModuleType) -> list[str]:
     """Return the module's ``__all__``, or else the public classes and functions that it defines."""
-    defined = [key for key, value in vars(module).items() if getattr(value, "__module__", None) == module.__name__]
+    defined = [
+        key
+        for key, value in vars(module).items()
+        if callable(value) and getattr(value, "__module__", None) == module.__name__
+    ]
     return [key for key in getattr(module, "__all__", defined) if not key.startswith("_")]
 
 
@@ -41,7 +45,7 @@ def list_members(cls: type) -> Iterator[str]:
     """Yield the class's methods and attributes, including those that its constructor assigns."""
     yield from dir(cls)
     for base in cls.__mro__:
-        yield from getattr(base, "__annotations__", ())
+        yield from get_annotations(base, format=Format.FORWARDREF)
         if inspect.isfunction(constructor := vars(base).get("__init__")):
             yield from (each.argval for each in dis.get_instructions(constructor) if each.opname == "STORE_ATTR")
 
@@ -49,7 +53,7 @@ def list_members(cls: type) -> Iterator[str]:
 def list_parameters(value: Any) -> Parameters | None:
     """Return the parameters of a callable, or None if it has no signature."""
     try:
-        parameters = inspect.signature(value).parameters.values()
+        parameters = inspect.signature(value, annotation_format=Format.FORWARDREF).parameters.values()
     except TypeError, ValueError:
         return None
     return [(each.name, int(each.kind), each.default is not each.empty) for each in parameters]
@@ -93,14 +97,9 @@ def is_compatible(old: Parameters, new: Parameters | None) -> bool:
 
 def main() -> None:
     names: dict[str, Parameters | None] = {}
-    deprecated = []
     for name in json.load(sys.stdin):
-        with warnings.catch_warnings(record=True) as caught:
-            warnings.simplefilter("always")
-            names |= describe(name)
-        if any(each.category is DeprecationWarning and each.filename == __file__ for each in caught):
-            deprecated.append(name)
-    print(json.dumps({"names": names, "deprecated": deprecated}))
+        names |= describe(name)
+    print(json.dumps(names))
 
 
 if __name__ == "__main__":

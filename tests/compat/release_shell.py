@@ -11,6 +11,8 @@ import sys
 from contextlib import redirect_stdout
 from contextvars import copy_context
 from datetime import datetime
+from importlib.util import find_spec
+from pkgutil import resolve_name
 from typing import Any
 
 import psycopg
@@ -31,11 +33,11 @@ def run_command(*arguments: str) -> dict[str, Any]:
     return {"code": code, "output": output.buffer.getvalue().decode()}
 
 
-def enqueue(*, send_at: str | None = None, attachment: str | None = None, **message: Any) -> Any:
+def enqueue(*, send_at: str | None = None, attachment: dict[str, str] | None = None, **message: Any) -> Any:
     if send_at:
         message["send_at"] = datetime.fromisoformat(send_at)
-    if attachment:
-        message["attachments"] = [outbox_mail.Attachment.from_bytes(b"Mug,2", filename="a.csv", store=attachment)]
+    if attachment is not None:
+        message["attachments"] = [outbox_mail.Attachment.from_bytes(b"Mug,2", filename="a.csv", **attachment)]
     with psycopg.connect(os.environ["OUTBOX_MAIL_DATABASE_URL"]) as connection:
         return outbox_mail.enqueue(connection, **message)
 
@@ -45,9 +47,9 @@ def cancel(role: str, **selector: Any) -> Any:
         return outbox_mail.cancel(connection, **selector).cancelled
 
 
-def emit(type_: str, order: str, **options: Any) -> Any:
+def emit(type_: str, id_: str, entity_type: str = "order", **options: Any) -> Any:
     with psycopg.connect(os.environ["OUTBOX_MAIL_DATABASE_URL"]) as connection:
-        return outbox_mail.emit(connection, type_, {"note": "Ayşe"}, entity=("order", order), **options)
+        return outbox_mail.emit(connection, type_, {"note": "Ayşe"}, entity=(entity_type, id_), **options)
 
 
 def report_feedback(report: str) -> dict[str, Any]:
@@ -60,6 +62,14 @@ def run_retention() -> None:
 
     with redirect_stdout(sys.stderr):
         retain()
+
+
+def call(function: str, *arguments: Any, **options: Any) -> Any:
+    return resolve_name(function)(*arguments, **options)
+
+
+def locate(*modules: str) -> list[str]:
+    return [find_spec(module).origin for module in modules]
 
 
 if __name__ == "__main__":

@@ -1,23 +1,20 @@
 """Cancellation works across upgrades, and the current version runs on the schemas of earlier releases."""
 
 import subprocess
-import sys
-from email.message import EmailMessage
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
-from uuid import UUID
 
 import psycopg
 import pytest
 
-from outbox_mail import cancel, enqueue, enqueue_message
+from outbox_mail import cancel, enqueue
 from outbox_mail.operations.migrate import migrate
 from tests.support.commands import InProcessRunner
 from tests.support.deployment import Deployment
 from tests.support.downgrades import downgrade
-from tests.support.emails import read_statuses
 from tests.support.empty_database import empty_url
-from tests.support.releases import open_shell
+from tests.support.releases import get_python, open_shell
 
 __all__ = ["empty_url"]
 
@@ -33,45 +30,6 @@ events.create_all(engine)
 """
 
 
-def enqueue_each_kind(connection: Connection) -> list[UUID]:
-    message = EmailMessage()
-    message["From"], message["To"], message["Subject"] = "shop@example.com", "ada@example.com", "Hello"
-    message.set_content("Hello")
-    return [
-        enqueue(connection, to="ada@example.com", template="HELLO", parameters={"name": "Ada"}),
-        enqueue(connection, to="ada@example.com", template="FIXED"),
-        enqueue(connection, to="ada@example.com", subject="Hello", text="Hello"),
-        enqueue_message(connection, message),
-    ]
-
-
-@pytest.mark.release
-def test_0_4_0_does_not_send_a_cancelled_email_that_its_operator_requeues(
-    deployment: Deployment, format_13_release: Path, connection: Connection, hello: Path
-) -> None:
-    (hello / "FIXED").mkdir()
-    (hello / "FIXED/subject.txt").write_text("No parameters")
-    (hello / "FIXED/body.txt").write_text("No parameters")
-    kept, cancelled = enqueue_each_kind(connection), enqueue_each_kind(connection)
-    for id_ in cancelled:
-        cancel(connection, id=id_)
-    environment = deployment.environment | {"PYTHONPATH": str(format_13_release)}
-    old = type(deployment)(format_13_release, deployment.folder, environment, deployment.database_url, deployment.sink)
-
-    with open_shell(format_13_release, environment) as shell:
-        shell.run(f"requeue {' '.join(map(str, cancelled))} --reason mistake")
-    assert set(read_statuses(connection).values()) == {"PENDING"}
-    try:
-        old.start_relay()
-        old.start_worker()
-        old.wait_until(lambda: old.count_by_status().keys() <= {"SENT", "FAILED"})
-    finally:
-        old.end()
-
-    assert read_statuses(connection) == dict.fromkeys(kept, "SENT") | dict.fromkeys(cancelled, "parameter_gone")
-    assert len(deployment.sink.accepted) == len(kept)
-
-
 def test_services_are_healthy_before_the_migration(deployment: Deployment, connection: Connection) -> None:
     outbox_mail = InProcessRunner(OUTBOX_MAIL_DATABASE_URL=deployment.database_url)
     downgrade(deployment.database_url, "0021")
@@ -85,22 +43,9 @@ def test_services_are_healthy_before_the_migration(deployment: Deployment, conne
     assert outbox_mail("status").code == 0
 
 
-def test_0_5_0_adopts_tables_from_the_current_metadata(root: Path, format_15_release: Path, empty_url: str) -> None:
-    subprocess.run([sys.executable, "-c", CREATE_TABLES, empty_url], cwd=root, check=True)
-
-    with open_shell(format_15_release, {"OUTBOX_MAIL_DATABASE_URL": empty_url}) as shell:
-        shell.run("migrate")
-        id_ = shell.call("enqueue", to="ada@example.com", template="HELLO")
-        assert shell.call("cancel", "none", id=id_) == [id_]
-
-    assert migrate(empty_url) == []
-    with psycopg.connect(empty_url) as connection:
-        assert connection.execute("SELECT FROM outbox_cancel_emails(idempotency_key => 'k')").fetchall() == []
-
-
-def test_0_7_0_cancels_emails_before_and_after_the_migration(format_19_release: Path, empty_url: str) -> None:
+def test_previous_release_cancels_emails_before_and_after_the_migration(previous_release: Path, empty_url: str) -> None:
     with (
-        open_shell(format_19_release, {"OUTBOX_MAIL_DATABASE_URL": empty_url, "USER": "ayse"}) as shell,
+        open_shell(previous_release, {"OUTBOX_MAIL_DATABASE_URL": empty_url, "USER": "ayse"}) as shell,
         psycopg.connect(empty_url, autocommit=True) as connection,
     ):
         shell.run("migrate")
@@ -114,26 +59,27 @@ def test_0_7_0_cancels_emails_before_and_after_the_migration(format_19_release: 
         )
         assert shell.call("cancel", "outbox_producer", id=before) == [before]
 
-        assert migrate(empty_url)[0].id == "0022"
+        migrate(empty_url)
 
         assert shell.call("cancel", "outbox_producer", id=after) == [after]
         assert shell.call("cancel", "outbox_producer", id=original) == [copy]
 
 
 @pytest.mark.parametrize(
-    ("release", "first_revision"),
+    ("version", "first_revision"),
     [
-        ("format_13_release", "0016"),
-        ("format_15_release", "0018"),
-        ("format_17_release", "0020"),
-        ("format_19_release", "0022"),
-        ("format_20_release", "0023"),
+        ("0.4.0", "0016"),
+        ("0.5.0", "0018"),
+        ("0.6.0", "0020"),
+        ("0.7.0", "0022"),
+        ("0.8.0", "0023"),
     ],
 )
 def test_tables_from_the_metadata_of_a_release_are_upgraded(
-    request: pytest.FixtureRequest, empty_url: str, release: str, first_revision: str
+    checkout_of: Callable[[str], Path], empty_url: str, version: str, first_revision: str
 ) -> None:
-    subprocess.run([sys.executable, "-c", CREATE_TABLES, empty_url], cwd=request.getfixturevalue(release), check=True)
+    release = checkout_of(version)
+    subprocess.run([get_python(release), "-c", CREATE_TABLES, empty_url], cwd=release, check=True)
 
     assert migrate(empty_url)[0].id == first_revision
 

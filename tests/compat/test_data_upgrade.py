@@ -21,7 +21,7 @@ from outbox_mail.operations.doctor.database import check_constraints_and_indexes
 from outbox_mail.testing.sink import Fault, FaultAction, SmtpStep
 from tests.support.console_server import run_console
 from tests.support.deployment import Deployment
-from tests.support.releases import Shell, open_shell
+from tests.support.releases import Shell, deploy_release, open_shell
 
 RECEIVERS = """
 import os, time
@@ -81,6 +81,7 @@ class OldOutbox:
     shell: Shell
     destinations: list[str]
     has_accounts: bool
+    has_database_files: bool
     emails: dict[str, str] = field(default_factory=dict)
     events: dict[str, str] = field(default_factory=dict)
 
@@ -145,20 +146,19 @@ def new(deployment: Deployment, postgres: PostgresServer, tmp_path: Path) -> Ite
 
 
 @pytest.fixture
-def old(new: Deployment, each_data_release: Path, hello: Path, tmp_path: Path) -> Iterator[OldOutbox]:
+def old(new: Deployment, each_release: Path, hello: Path, tmp_path: Path) -> Iterator[OldOutbox]:
     """Yield a running release, with each feature that it has turned on for both versions."""
     functions = {}
-    if (each_data_release / "outbox_mail/events").exists():
+    if (each_release / "outbox_mail/events").exists():
         functions |= {"erp": "python", "bus": "python"}
         new.environment["OUTBOX_MAIL_DESTINATIONS"] = str(tmp_path / "destinations.toml")
         new.environment["OUTBOX_MAIL_PARAMETER_KEYS"] = f"first:{b64encode(os.urandom(32)).decode()}"
-    if (each_data_release / "outbox_mail/mail/feedback").exists():
+    if (each_release / "outbox_mail/mail/feedback").exists():
         functions["crm"] = "call"
         new.environment["OUTBOX_MAIL_SUPPRESSION"] = "true"
     tables = (f'[destinations.{n}]\n{key} = "receivers:{n}"\nevents = ["order.*"]\n' for n, key in functions.items())
     (tmp_path / "destinations.toml").write_text("".join(tables))
-    environment = new.environment | {
-        "PYTHONPATH": f"{each_data_release}{os.pathsep}{tmp_path}",
+    settings = {
         "IS_BROKEN": "1",
         "OUTBOX_MAIL_RETRY_SCHEDULE_SECONDS": "3600",
         "OUTBOX_MAIL_WORKER_CONCURRENCY": "16",
@@ -167,11 +167,11 @@ def old(new: Deployment, each_data_release: Path, hello: Path, tmp_path: Path) -
         "OUTBOX_MAIL_RETENTION_FAILED_DAYS": "0.00000001",
         **({"OUTBOX_MAIL_RETENTION_EVENT_SENT_DAYS": "0.00000001"} if functions else {}),
     }
-    (tmp_path / "old").mkdir()
-    deployment = Deployment(each_data_release, tmp_path / "old", environment, new.database_url, new.sink)
     with ExitStack() as cleanup:
+        deployment = cleanup.enter_context(deploy_release(each_release, new))
+        deployment.environment |= settings
         cleanup.callback(kill_processes, deployment)
-        shell = cleanup.enter_context(open_shell(each_data_release, environment))
+        shell = cleanup.enter_context(open_shell(each_release, deployment.environment))
         shell.run("migrate")
         shell.run(f"templates push {hello} --reason first")
         if functions:
@@ -179,10 +179,12 @@ def old(new: Deployment, each_data_release: Path, hello: Path, tmp_path: Path) -
         execute(
             deployment, "CREATE TABLE received (n serial, destination text, event_id text, note text, remote_id text)"
         )
-        deployment.start_relay()
+        # Unlike start_relay(), this uses no role, because the first release has none.
+        deployment.start("relay")
         deployment.start("celery", "-A", "tasks", "worker")
-        has_accounts = (each_data_release / "docs/how-to/send-for-many-accounts.md").exists()
-        yield OldOutbox(deployment, shell, list(functions), has_accounts)
+        has_accounts = (each_release / "docs/how-to/send-for-many-accounts.md").exists()
+        has_database_files = deployment.query("SELECT to_regclass('email_outbox_files')") != [(None,)]
+        yield OldOutbox(deployment, shell, list(functions), has_accounts, has_database_files)
 
 
 def kill_processes(deployment: Deployment) -> None:
@@ -237,8 +239,8 @@ def fill_emails(old: OldOutbox) -> None:
     old.shell.run("pause tag later --reason waiting")
     store = old.deployment.environment["OUTBOX_MAIL_ATTACHMENT_STORES"]
     encrypted = {"sensitive": ["name"]} if old.destinations else {}
-    old.enqueue("paused", tags=["later"], ordering_key="key", attachment=store, **encrypted)
-    old.enqueue("ordered", ordering_key="key")
+    old.enqueue("paused", tags=["later"], ordering_key="key", attachment={"store": store}, **encrypted)
+    old.enqueue("ordered", ordering_key="key", attachment={} if old.has_database_files else {"store": store})
     behaviour.faults = [Fault(SmtpStep.END, FaultAction.SILENCE)]
     old.enqueue("sending")
     old.deployment.wait_until(lambda: behaviour.faults[0].struck)
@@ -307,19 +309,21 @@ def assert_emails_finish(old: OldOutbox, shell: Shell, new: Deployment) -> None:
         new.wait_until(lambda: new.count_by_status() == counts | {"SENT": len(running) - 1, "PENDING": 3}, 30)
     shell.run("resume tag later")
     new.wait_until(lambda: new.count_by_status() == counts | {"SENT": len(running) + 1, "PENDING": 1}, 30)
+    execute(new, f"UPDATE email_messages SET send_at = now(), due_at = now() WHERE id = '{old.emails['scheduled']}'")
+    new.wait_until(lambda: new.count_by_status() == {"SENT": len(running) + 2, "FAILED": counts["FAILED"]}, 30)
 
     emails = [message_from_bytes(each.data, policy=policy.default) for each in new.sink.accepted]
     names = [email["Subject"].removeprefix("Hello ") for email in emails]
-    assert Counter(names[:-2]) == Counter(running)
-    assert names[-2:] == ["paused", "ordered"]
-    assert [part.get_content() for part in emails[-2].iter_attachments()] == ["Mug,2"]
+    assert Counter(names[:-3]) == Counter(running)
+    assert names[-3:] == ["paused", "ordered", "scheduled"]
+    assert [part.get_content() for email in emails for part in email.iter_attachments()] == ["Mug,2"] * 2
 
 
 def assert_events_finish(old: OldOutbox, shell: Shell, new: Deployment) -> None:
     assert shell.call("emit", "order.paid", "sent", idempotency_key="sent", **old.account) == old.events["sent"]
     events = old.events | {"next": shell.call("emit", "order.paid", "sent", **old.account)}
-    count = 6 * len(old.destinations)
-    new.wait_until(lambda: count_deliveries(new) == {"SENT": count - 5, "FAILED": 2, "PENDING": 3}, 30)
+    count = 7 * len(old.destinations)
+    new.wait_until(lambda: count_deliveries(new) == {"SENT": count - 6, "FAILED": 2, "PENDING": 4}, 30)
     shell.run("events resume destination bus")
     shell.run("events requeue --entity order:failed --reason fixed --yes")
     new.wait_until(lambda: count_deliveries(new) == {"SENT": count - 1, "FAILED": 1}, 30)
@@ -337,12 +341,22 @@ def assert_events_finish(old: OldOutbox, shell: Shell, new: Deployment) -> None:
             assert rows[received.index("next")][2] == f"id-of-{events['sent']}"
 
 
-def test_data_survives_the_upgrade(old: OldOutbox, new: Deployment, deployment: Deployment) -> None:
+def assert_snapshot_outlives_the_template(old: OldOutbox, shell: Shell, hello: Path) -> None:
+    (hello / "HELLO/body.txt").write_text("Goodbye {{ name }}")
+    shell.run(f"templates push {hello} --reason second")
+    text = shell.run(f"read {old.emails['sent']} --text")
+    assert "Hello sent" in text
+    assert "Goodbye" not in text
+
+
+def test_data_survives_the_upgrade(old: OldOutbox, new: Deployment, deployment: Deployment, hello: Path) -> None:
     fill_archive(old)
     if old.destinations:
         fill_events(old)
     fill_emails(old)
     kill_processes(old.deployment)
+    if old.destinations:
+        old.emit("unrouted")
     assert new.count_by_status().keys() == {"PENDING", "SENDING", "SENT", "FAILED"}
     shown = {name: old.shell.read_json(f"show {id_}") for name, id_ in old.emails.items() if "archived" not in name}
     columns = dict(
@@ -372,3 +386,4 @@ def test_data_survives_the_upgrade(old: OldOutbox, new: Deployment, deployment: 
         assert_emails_finish(old, shell, new)
         if old.destinations:
             assert_events_finish(old, shell, new)
+            assert_snapshot_outlives_the_template(old, shell, hello)

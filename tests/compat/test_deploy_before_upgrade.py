@@ -22,7 +22,7 @@ from tests.support.deployment import Deployment
 from tests.support.empty_database import empty_url
 from tests.support.fixtures.console import Browser
 from tests.support.logins import build_role_url
-from tests.support.releases import PREVIOUS_VERSION, RELEASES, open_shell
+from tests.support.releases import PREVIOUS_VERSION, open_shell
 
 __all__ = ["empty_url"]
 
@@ -42,7 +42,7 @@ TOKENS = f'[tokens.shop]\nhashes = ["{hash_token("of shop")}"]\ntemplates = ["*"
 @pytest.fixture
 def new(request: pytest.FixtureRequest, deployment: Deployment, empty_url: str, tmp_path: Path) -> Iterator[Deployment]:
     """A deployment of this version, on a database that an earlier release has set up."""
-    release = request.getfixturevalue(RELEASES[request.param])
+    release = request.getfixturevalue("checkout_of")(request.param)
     (tmp_path / "erp.py").write_text(RECEIVER)
     (tmp_path / "destinations.toml").write_text('[destinations.erp]\npython = "erp:receive"\nevents = ["order.*"]')
     (tmp_path / "files").mkdir()

@@ -1,4 +1,4 @@
-"""The settings, metrics, error codes and log events that each release documents still exist."""
+"""The settings, metrics, error codes and log events that the previous release documents still exist."""
 
 import ast
 import re
@@ -49,35 +49,37 @@ def find_log_events(checkout: Path) -> set[str]:
     return set(re.findall(r'\.(?:debug|info|warning|error|exception)\(\s*"(\w+)"', "".join(read_sources(checkout))))
 
 
-def test_metrics_keep_their_names_and_labels(each_release: Path) -> None:
+def test_metrics_keep_their_names_and_labels(previous_release: Path) -> None:
     current = {each.name: set(each.labels) for each in (*METRICS, *GAUGES, *MAIL_GAUGES, *EVENT_GAUGES)}
 
-    for name, (*_, labels, _description) in read_rows(each_release, "metrics.md", "outbox_").items():
+    for name, (*_, labels, _description) in read_rows(previous_release, "metrics.md", "outbox_").items():
         assert find_code_spans(labels) <= current[name], name
 
 
-def test_event_metrics_keep_their_names(each_release_with_events: Path) -> None:
+def test_event_metrics_keep_their_names(previous_release: Path) -> None:
     metrics = Metrics()
     metrics(Published(channel="events", count=1, seconds=0, oldest_age_seconds=0, republished=0))
     current = {each.name for each in (*metrics.build_registry().collect(), *EVENT_GAUGES)}
 
-    documented = re.findall(r"\b(outbox_events_\w+?)(?:_total)?\b", read_manual(each_release_with_events))
+    documented = re.findall(r"\b(outbox_events_\w+?)(?:_total)?\b", read_manual(previous_release))
     assert documented
     assert set(documented) - current == set()
 
 
-def test_error_codes_remain_in_the_source(root: Path, each_release: Path) -> None:
-    documented = {*read_rows(each_release, "errors.md")}
-    documented |= find_code_spans((each_release / "docs/reference/providers.md").read_text())
-    codes = {name for name in documented if re.fullmatch(r"[a-z\d_]+", name)} & find_literals(each_release)
+def test_error_codes_remain_in_the_source(root: Path, previous_release: Path) -> None:
+    documented = {*read_rows(previous_release, "errors.md")}
+    documented |= find_code_spans((previous_release / "docs/reference/providers.md").read_text())
+    codes = {name for name in documented if re.fullmatch(r"[a-z\d_]+", name)} & find_literals(previous_release)
 
     assert {"template_not_found", "poison", "timeout"} <= codes
     assert codes - find_literals(root) == set()
 
 
-def test_log_events_keep_their_names(root: Path, each_release: Path) -> None:
-    documented = find_log_events(each_release) & set(re.findall(r"\w+_\w+|(?<=`)\w+(?=`)", read_manual(each_release)))
-    for *_, logged_as in read_rows(each_release, "signals.md").values():
+def test_log_events_keep_their_names(root: Path, previous_release: Path) -> None:
+    documented = find_log_events(previous_release) & set(
+        re.findall(r"\w+_\w+|(?<=`)\w+(?=`)", read_manual(previous_release))
+    )
+    for *_, logged_as in read_rows(previous_release, "signals.md").values():
         documented |= find_code_spans(logged_as)
 
     assert "accepted" in documented
@@ -92,9 +94,11 @@ def list_valid_values(kind: str, default: str) -> set[str]:
 
 
 def test_settings_accept_their_documented_values(
-    each_release: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    previous_release: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    old = {name: cells for name, cells in read_rows(each_release, "settings.md", ENV_PREFIX).items() if len(cells) > 2}
+    old = {
+        name: cells for name, cells in read_rows(previous_release, "settings.md", ENV_PREFIX).items() if len(cells) > 2
+    }
     current = {f"{ENV_PREFIX}{name.upper()}" for name in Settings.model_fields}
     monkeypatch.setenv("OUTBOX_MAIL_DATABASE_URL", "postgresql://u@127.0.0.1/x")
     monkeypatch.setenv("OUTBOX_MAIL_PROVIDER_URL", "console:")

@@ -1,8 +1,8 @@
-"""Version 0.3.0 and the current version send each other's emails with the right text."""
+"""The emails that 0.3.0 enqueued, before rows recorded the types of their parameters, are sent with the right text."""
 
 import os
 from base64 import b64encode
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from email import message_from_bytes, policy
 from pathlib import Path
 
@@ -22,7 +22,7 @@ nickname = { type = "string", default = "customer" }
 order = { type = "object", fields = { shipping = { type = "object", fields = { fee = "decimal" } } } }
 voucher = "decimal"
 """
-# Version 0.3.0 renders these expressions correctly, so they must give the same text in both directions.
+# Version 0.3.0 renders these expressions correctly, so their text must not change.
 RECEIPT = {
     "price": "15.00",
     'price | money("USD")': "$15.00",
@@ -97,12 +97,13 @@ def assert_sends_receipts(deployment: Deployment, templates: list[str]) -> None:
 
 
 def test_current_worker_sends_the_rows_of_0_3_0(
-    deployment: Deployment, format_10_release: Path, empty_url: str, hello: Path
+    deployment: Deployment, checkout_of: Callable[[str], Path], empty_url: str, hello: Path
 ) -> None:
+    release = checkout_of("0.3.0")
     environment = deployment.environment | {"OUTBOX_MAIL_DATABASE_URL": empty_url}
-    with open_shell(format_10_release, environment) as old:
+    with open_shell(release, environment) as old:
         old.run("migrate")
-    enqueue_receipts(format_10_release, empty_url, hello, list(TEMPLATES))
+    enqueue_receipts(release, empty_url, hello, list(TEMPLATES))
 
     with open_shell(deployment.root, environment) as new, psycopg.connect(empty_url, autocommit=True) as connection:
         new.run("migrate")
@@ -110,14 +111,3 @@ def test_current_worker_sends_the_rows_of_0_3_0(
 
     upgraded = type(deployment)(deployment.root, deployment.folder, environment, empty_url, deployment.sink)
     assert_sends_receipts(upgraded, list(TEMPLATES))
-
-
-@pytest.mark.release
-def test_worker_of_0_3_0_sends_current_rows(deployment: Deployment, format_10_release: Path, hello: Path) -> None:
-    templates = ["UNDECLARED", "DECLARED"]
-    enqueue_receipts(deployment.root, deployment.database_url, hello, templates)
-    assert deployment.query("SELECT count(parameter_types) FROM email_messages") == [(4,)]
-
-    environment = deployment.environment | {"PYTHONPATH": str(format_10_release)}
-    old = type(deployment)(format_10_release, deployment.folder, environment, deployment.database_url, deployment.sink)
-    assert_sends_receipts(old, templates)

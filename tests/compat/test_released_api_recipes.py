@@ -1,23 +1,26 @@
-"""The API functions and corrections in the 0.6.0 guides work with the current relay and worker."""
+"""The API functions, corrections and sync in the previous release's guides work with the current relay and worker."""
 
+import os
 import re
-import runpy
+import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
-import httpx
+import httpx2
 import psycopg
 import pytest
 from sqlalchemy import NullPool, create_engine
 from sqlalchemy.orm import sessionmaker
 
 from outbox_mail import emit
-from outbox_mail.events import DELETED
 from outbox_mail.testing.api_functions import run_api_function
 from outbox_mail.testing.apis.server import Reply
 from tests.support.api_destinations import server
 from tests.support.deployment import Deployment
 from tests.support.mock_apis.example_deployment import count_deliveries
+from tests.support.sync_guide import MODELS
+from tests.support.upgrade_steps import apply_upgrade_steps
 
 __all__ = ["server"]
 
@@ -25,14 +28,15 @@ ORDER = ("order", 42)
 
 
 @pytest.fixture(scope="module")
-def recipes(format_17_release: Path) -> dict[str, str]:
+def recipes(previous_release: Path) -> dict[str, str]:
     """Return the Python code under each second-level heading of the guides."""
     text = "".join(
-        (format_17_release / f"docs/how-to/{page}.md").read_text() for page in ("call-an-api", "send-events")
+        (previous_release / f"docs/{page}.md").read_text()
+        for page in ("how-to/call-an-api", "reference/event-ordering")
     )
     return {
         section.partition("\n")[0]: "".join(re.findall(r"```python\n(.*?)```", section, re.DOTALL))
-        for section in text.split("\n## ")
+        for section in apply_upgrade_steps(text).split("\n## ")
     }
 
 
@@ -57,9 +61,9 @@ def test_rejected_order_and_invoice_are_corrected(
     emit(connection, "order.placed", {}, entity=ORDER)
     emit(connection, "order.paid", {}, entity=ORDER)
     deployment.wait_until(lambda: count_deliveries(deployment) == {"FAILED": 1, "PENDING": 1})
-    run_code(recipes["Manage deliveries"], Session=sessionmaker(engine), emit=emit)
+    run_code(recipes["Corrections with several event types"], Session=sessionmaker(engine), emit=emit)
     deployment.wait_until(lambda: count_deliveries(deployment) == {"FAILED": 2, "SENT": 1})
-    run_code(recipes["Manage deliveries"], Session=sessionmaker(engine), emit=emit)
+    run_code(recipes["Corrections with several event types"], Session=sessionmaker(engine), emit=emit)
     deployment.wait_until(lambda: count_deliveries(deployment) == {"FAILED": 1, "SENT": 3})
     emit(connection, "order.cancelled", {}, entity=ORDER, replaces=["order.placed", "order.changed"])
     deployment.wait_until(lambda: count_deliveries(deployment) == {"FAILED": 1, "SENT": 4})
@@ -76,7 +80,7 @@ def test_first_function_passes_its_documented_test(recipes: dict[str, str]) -> N
 
 def test_limited_merchant_is_postponed(recipes: dict[str, str]) -> None:
     send = run_code(recipes["Handle a limit for each merchant"])["send"]
-    responses = [httpx.Response(429, headers={"Retry-After": "7"})]
+    responses = [httpx2.Response(429, headers={"Retry-After": "7"})]
 
     result = run_api_function(
         send, type="stock.counted", entity=("stock", 1), data={"merchant": 1}, responses=responses
@@ -96,10 +100,15 @@ def test_order_reads_its_customers_id(recipes: dict[str, str]) -> None:
     assert result.remote_id == "C-9"
 
 
-def test_tryton_example_deletes_a_product(format_17_release: Path) -> None:
-    send = runpy.run_path(str(format_17_release / "examples/api_destinations/tryton.py"))["send"]
-    responses = [httpx.Response(200, json={"result": None})]
+def test_sync_passes_its_documented_test(previous_release: Path, database_url: str, tmp_path: Path) -> None:
+    page = apply_upgrade_steps((previous_release / "docs/how-to/keep-an-erp-in-step.md").read_text())
+    snippets = dict(re.findall(r"<!-- tested: ([\w-]+) -->\n```python\n(.*?)```", page, re.DOTALL))
+    (package := tmp_path / "shop").mkdir()
+    for name, code in {"models": MODELS, "erp_api": snippets["api"], "erp": snippets["sqlalchemy"]}.items():
+        (package / f"{name}.py").write_text(code)
+    prelude = "from shop.models import *; Base.metadata.create_all(engine)"
+    program = "\n".join([prelude, snippets["test"], "test_new_customer_is_created()"])
 
-    result = run_api_function(send, type="product.deleted", entity=("product", 1), remote_id="7", responses=responses)
-
-    assert result.remote_id == DELETED
+    subprocess.run(
+        [sys.executable, "-c", program], cwd=tmp_path, env=os.environ | {"SHOP_DATABASE_URL": database_url}, check=True
+    )

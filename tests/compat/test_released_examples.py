@@ -1,4 +1,4 @@
-"""The examples of earlier releases run unchanged against the current code."""
+"""The examples of the previous release run against the current code, after the changelog's steps."""
 
 import json
 import os
@@ -16,17 +16,14 @@ from tests.support.mock_apis.accounting import MockAccounting
 from tests.support.mock_apis.erp import MockErp
 from tests.support.mock_apis.example_deployment import ORDER, SECRETS, count_deliveries, emit_events, redirect_to_mock
 from tests.support.mock_apis.shop import MockShop
-from tests.support.releases import PREVIOUS_VERSION, RELEASES
-
-VERSIONS_WITH_APIS = [pytest.param("0.3.0.dev0", marks=pytest.mark.release), PREVIOUS_VERSION]
-VERSIONS = [pytest.param("0.2.0", marks=pytest.mark.release), *VERSIONS_WITH_APIS]
+from tests.support.upgrade_steps import apply_upgrade_steps
 
 
-@pytest.fixture(scope="module", params=VERSIONS)
-def checkout(request: pytest.FixtureRequest, root: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+@pytest.fixture(scope="module")
+def checkout(previous_release: Path, root: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return a folder with the released examples beside the current code."""
     folder = tmp_path_factory.mktemp("examples")
-    shutil.copytree(request.getfixturevalue(RELEASES[request.param]) / "examples", folder / "examples")
+    shutil.copytree(previous_release / "examples", folder / "examples")
     for name in ("outbox_mail", "relay", "tasks", "migrations", "celeryconfig.py", "redis-users.acl"):
         (folder / name).symlink_to(root / name)
     return folder
@@ -47,20 +44,11 @@ def run_module(folder: Path, *arguments: str, **variables: str) -> str:
     return output
 
 
-def run_example_tests(checkout: Path, postgres: PostgresServer, tmp_path: Path, name: str) -> None:
+@pytest.mark.parametrize("name", ["django", "fastapi", "fastapi_reminders", "flask", "own_celery", "plain_sql"])
+def test_example_passes_its_own_tests(checkout: Path, postgres: PostgresServer, tmp_path: Path, name: str) -> None:
     options = (f"--basetemp={tmp_path}", "-W", "error:outbox_mail.:DeprecationWarning")
 
     run_module(checkout / f"examples/with_{name}", "pytest", *options, **build_libpq_environment(postgres.url))
-
-
-@pytest.mark.parametrize("name", ["django", "fastapi", "flask", "own_celery", "plain_sql"])
-def test_example_passes_its_own_tests(checkout: Path, postgres: PostgresServer, tmp_path: Path, name: str) -> None:
-    run_example_tests(checkout, postgres, tmp_path, name)
-
-
-@pytest.mark.parametrize("checkout", [PREVIOUS_VERSION], indirect=True)
-def test_reminders_example_passes_its_own_tests(checkout: Path, postgres: PostgresServer, tmp_path: Path) -> None:
-    run_example_tests(checkout, postgres, tmp_path, "fastapi_reminders")
 
 
 def test_demo_delivers_every_email_and_event(checkout: Path, tmp_path: Path) -> None:
@@ -74,13 +62,11 @@ def test_demo_delivers_every_email_and_event(checkout: Path, tmp_path: Path) -> 
     assert outcome["orders"] == 20
 
 
-@pytest.mark.parametrize("version", VERSIONS_WITH_APIS)
-def test_api_destinations_call_their_apis(
-    request: pytest.FixtureRequest, deployment: Deployment, version: str, tmp_path: Path
-) -> None:
-    release = request.getfixturevalue(RELEASES[version])
+def test_api_destinations_call_their_apis(previous_release: Path, deployment: Deployment, tmp_path: Path) -> None:
     # Another package name ensures that the current examples are not imported instead.
-    folder = shutil.copytree(release / "examples/api_destinations", tmp_path / "released_apis")
+    folder = shutil.copytree(previous_release / "examples/api_destinations", tmp_path / "released_apis")
+    for module in folder.glob("*.py"):
+        module.write_text(apply_upgrade_steps(module.read_text()))
     file = folder / "destinations.toml"
     with MockErp() as erp, MockShop(["A-1"]) as shop, MockAccounting() as accounting:
         text = file.read_text().replace("examples.api_destinations", folder.name)

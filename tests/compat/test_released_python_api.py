@@ -1,4 +1,4 @@
-"""The public Python API of each release still imports without a warning and accepts the same arguments."""
+"""The Python API in the previous release's manual still imports and accepts the same arguments."""
 
 import re
 from collections.abc import Callable, Iterator
@@ -9,40 +9,13 @@ import pytest
 
 from tests.compat.interface import is_compatible, list_parameters
 from tests.support.releases import read_manual, run_script
+from tests.support.upgrade_steps import REMOVED_ARGUMENTS, REMOVED_NAMES
 
-# Applications receive these objects from public functions and fixtures without importing their classes.
-RETURNED_CLASSES = (
-    "events.consumers.Consumer",
-    "events.event.Outgoing",
-    "events.standing.Standing",
-    "http.options.HttpOptions",
-    "mail.message.Message",
-    "mail.providers.parts.Contact",
-    "mail.providers.parts.File",
-    "mail.providers.parts.Parts",
-    "mail.templates.manifest.Manifest",
-    "operations.holds.Lifted",
-    "operations.preview.Wanted",
-    "operations.revisions.Revision",
-    "testing.arriving.Arriving",
-    "testing.deployment.Deployment",
-    "testing.outbox.AskedEvent",
-    "testing.outbox.AskedMail",
-    "testing.outbox.AskedOutbox",
-)
-# 0.2.0 changed these undocumented parts of 0.1.0, so they are compared with 0.2.0 only.
-CHANGED_IN_0_2_0 = (
-    "mail.templates.TemplatePolicy",
-    "mail.templates.Templates:is_at_hand",
-    "mail.templates.Templates:render",
-    "operations.holds.Hold",
-    "testing.sink.Behaviour",
-)
-# Undocumented members of 0.3.0.dev0 that only the worker's own code used.
-CHANGED_IN_0_3_0 = (
-    "mail.message.Message:locked_at",
-    "service.tasks.heartbeat.HeartbeatStep:start_heartbeat_thread",
-)
+
+def read_code(release: Path) -> str:
+    """Return the code blocks and spans of the release's manual, and its examples."""
+    examples = [file.read_text() for file in (release / "examples").rglob("*.py")]
+    return "\n".join([*re.findall(r"```.*?```|`[^`]+`", read_manual(release), re.DOTALL), *examples])
 
 
 def find_public_names(release: Path) -> Iterator[str]:
@@ -59,35 +32,24 @@ def find_public_names(release: Path) -> Iterator[str]:
                 yield ".".join(file.relative_to(release).with_suffix("").parts).removesuffix(".__init__")
 
 
-def test_public_names_keep_their_members_and_arguments(
-    root: Path, each_release: Path, released: Path, format_8_release: Path
-) -> None:
-    returned = {f"outbox_mail.{name}" for name in RETURNED_CLASSES}
-    old = run_script("interface.py", each_release, sorted({*find_public_names(each_release), *returned}))["names"]
-    # Applications construct neither these objects nor signals.
-    received = returned | {name for name in old if name.startswith("outbox_mail.outbox.signals.")}
+def test_public_names_keep_their_members_and_arguments(root: Path, previous_release: Path) -> None:
+    described = run_script("interface.py", previous_release, sorted(set(find_public_names(previous_release))))
+    # A class's other members are not public.
+    documented = set(re.findall(r"\w+", read_code(previous_release))) | {""}
+    old = {name: parameters for name, parameters in described.items() if name.partition(":")[2] in documented}
 
-    current = run_script("interface.py", root, [name for name in old if ":" not in name])
+    new = run_script("interface.py", root, [name for name in old if ":" not in name])
 
-    new = current["names"]
-    for name in {released: CHANGED_IN_0_2_0, format_8_release: CHANGED_IN_0_3_0}.get(each_release, ()):
-        del old[f"outbox_mail.{name}"]
     assert {"outbox_mail.enqueue", "outbox_mail.InvalidRequestError:field"} <= old.keys()
-    assert {
-        "missing": sorted(old.keys() - new.keys()),
-        "deprecated": sorted(set(current["deprecated"]) - returned),
-        "incompatible": sorted(
-            name
-            for name in old.keys() & new.keys() - received
-            if old[name] is not None and not is_compatible(old[name], new[name])
-        ),
-    } == {"missing": [], "deprecated": [], "incompatible": []}
-
-
-def test_deprecated_path_is_detected(root: Path) -> None:
-    names = ["outbox_mail.enqueue", "outbox_mail.misspelt"]
-
-    assert run_script("interface.py", root, names)["deprecated"] == ["outbox_mail.misspelt"]
+    removed = re.compile(rf"outbox_mail\.({'|'.join(REMOVED_NAMES)})")
+    assert sorted(old.keys() - new.keys()) == sorted(filter(removed.fullmatch, old))
+    # Applications receive signals, and do not construct them.
+    called = {
+        name: [each for each in parameters if each[0] not in REMOVED_ARGUMENTS]
+        for name, parameters in old.items()
+        if name in new and parameters is not None and not name.startswith("outbox_mail.outbox.signals.")
+    }
+    assert [name for name in called if not is_compatible(called[name], new[name])] == []
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""The current code has every command, option, route, JSON key and task name that a running release has."""
+"""The current code has every command, option, route, JSON key and task name that the previous release has."""
 
 from collections import defaultdict
 from collections.abc import Callable
@@ -29,14 +29,14 @@ def describe(postgres: PostgresServer, tmp_path_factory: pytest.TempPathFactory)
 
 @pytest.mark.parametrize("kind", ["commands", "options", "routes", "json", "tasks"])
 def test_released_interface_is_still_available(
-    describe: Describe, root: Path, each_release: Path, previous_release: Path, kind: str
+    describe: Describe, root: Path, previous_release: Path, kind: str
 ) -> None:
     assert describe(previous_release)[kind]
-    assert sorted(describe(each_release)[kind] - describe(root)[kind]) == []
+    assert sorted(describe(previous_release)[kind] - describe(root)[kind]) == []
 
 
-def test_no_option_became_required(describe: Describe, root: Path, each_release: Path) -> None:
-    old, new = describe(each_release), describe(root)
+def test_no_option_became_required(describe: Describe, root: Path, previous_release: Path) -> None:
+    old, new = describe(previous_release), describe(root)
 
     assert [name for name in new["required"] - old["required"] if name.partition(":")[0] in old["commands"]] == []
 
@@ -49,8 +49,8 @@ def test_scenario_records_feedback(describe: Describe, previous_release: Path) -
     assert any(key.startswith("show {sent}") and key.endswith(".delivery[].state") for key in old["json"])
 
 
-def test_scenario_runs_every_command_with_json_output(describe: Describe, each_release: Path) -> None:
-    old = describe(each_release)
+def test_scenario_runs_every_command_with_json_output(describe: Describe, previous_release: Path) -> None:
+    old = describe(previous_release)
 
     assert "pause: #0=template" in old["options"]
     assert old["exercised"] == {name for name in old["options"] if name.endswith(" --json")}

@@ -2,13 +2,9 @@
 
 import re
 import subprocess
-import sys
-from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import psycopg
-import pytest
 
 from outbox_mail import enqueue_many
 from outbox_mail.operations.schema.role_script import build_roles_sql
@@ -16,7 +12,7 @@ from outbox_mail.operations.schema.version import LATEST_VERSION
 from tests.support.commands import InProcessRunner
 from tests.support.deployment import Deployment
 from tests.support.guides import read_section
-from tests.support.releases import PREVIOUS_VERSION, RELEASES, open_shell
+from tests.support.releases import open_shell
 
 Connection = psycopg.Connection[Any]
 
@@ -39,18 +35,6 @@ settings.configure(INSTALLED_APPS=["outbox_mail.django"], DATABASES={"default": 
 django.setup()
 call_command("migrate")
 """
-
-
-@pytest.fixture
-def older(request: pytest.FixtureRequest, deployment: Deployment, tmp_path: Path) -> Iterator[Deployment]:
-    """Yield a deployment of the given version that shares the database, its roles and Redis with ``deployment``."""
-    checkout = request.getfixturevalue(RELEASES[request.param])
-    folder = tmp_path / "older"
-    folder.mkdir()
-    environment = deployment.environment | {"PYTHONPATH": str(checkout)}
-    older = type(deployment)(checkout, folder, environment, deployment.database_url, deployment.sink)
-    yield older
-    older.end()
 
 
 def read_health_command() -> str:
@@ -78,7 +62,9 @@ def deliver(deployment: Deployment, total: int) -> None:
 
 
 def run_django_migrations(deployment: Deployment) -> None:
-    subprocess.run([sys.executable, "-c", DJANGO_MIGRATE], cwd=deployment.root, env=deployment.environment, check=True)
+    subprocess.run(
+        [deployment.python, "-c", DJANGO_MIGRATE], cwd=deployment.root, env=deployment.environment, check=True
+    )
 
 
 def test_rollback_to_this_release_needs_no_change_to_the_entry_point(
@@ -100,28 +86,17 @@ def test_rollback_to_this_release_needs_no_change_to_the_entry_point(
     assert len(deployment.sink.accepted) == 10
 
 
-@pytest.mark.parametrize(
-    ("older", "migrate_exit_code"),
-    # The guide says to remove the migrate command of 0.4.0 and earlier, because it fails.
-    [
-        pytest.param("0.3.0", 1, marks=pytest.mark.release),
-        pytest.param("0.6.0", 0, marks=pytest.mark.release),
-        pytest.param("0.7.0", 0, marks=pytest.mark.release),
-        (PREVIOUS_VERSION, 0),
-    ],
-    indirect=["older"],
-)
 def test_rollback_and_forward_again(
-    deployment: Deployment, older: Deployment, connection: Connection, migrate_exit_code: int
+    deployment: Deployment, previous_deployment: Deployment, connection: Connection
 ) -> None:
+    older = previous_deployment
     run_django_migrations(deployment)
     functions = connection.execute(READ_FUNCTIONS).fetchall()
     leave_pending_emails(deployment, connection)
 
     with open_shell(older.root, older.environment) as shell:
-        assert shell.call("run_command", "migrate")["code"] == migrate_exit_code
-        if migrate_exit_code == 0:
-            connection.execute(shell.run("migrate --roles").encode())
+        shell.run("migrate")
+        connection.execute(shell.run("migrate --roles").encode())
         run_django_migrations(older)
         assert connection.execute(READ_FUNCTIONS).fetchall() == functions
         deliver(older, 10)

@@ -1,4 +1,4 @@
-"""Workers of 0.5.0 and of this version can share a Redis during a deploy or a rollback."""
+"""Workers of the previous release and of this version can share a Redis during a deploy or a rollback."""
 
 from pathlib import Path
 
@@ -9,9 +9,9 @@ from tests.support.releases import run_script
 
 @pytest.mark.parametrize("is_rollback", [False, True], ids=["deploy", "rollback"])
 def test_versions_share_limits_and_pauses_and_keep_what_each_has_learned(
-    format_15_release: Path, root: Path, redis_url: str, is_rollback: bool
+    previous_release: Path, root: Path, redis_url: str, is_rollback: bool
 ) -> None:
-    running, starting = (root, format_15_release) if is_rollback else (format_15_release, root)
+    running, starting = (root, previous_release) if is_rollback else (previous_release, root)
 
     before = run_script("limit_user.py", running, {"url": redis_url, "accepted": 100})
     other = run_script("limit_user.py", starting, {"url": redis_url, "accepted": 0})

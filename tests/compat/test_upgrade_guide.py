@@ -1,22 +1,21 @@
-"""The upgrade guide's steps work on a database with rows in every table, while the old processes keep delivering."""
+"""The upgrade guide's steps work on a database with rows in every table, while the previous release keeps running."""
 
 import re
 from contextlib import ExitStack
 from pathlib import Path
 
 import psycopg
-import pytest
 
-from outbox_mail import emit, enqueue_many
 from outbox_mail.operations.schema.version import LATEST_VERSION
 from tests.support.deployment import Deployment
 from tests.support.empty_database import empty_url
 from tests.support.guides import GUIDES
-from tests.support.releases import PREVIOUS_VERSION, RELEASES, open_shell
+from tests.support.logins import build_role_url
+from tests.support.releases import Shell, deploy_release, open_shell
 
 __all__ = ["empty_url"]
 
-EMAILS = [{"to": "ada@example.com", "template": "HELLO", "parameters": {"name": "Ada"}}] * 10
+EMAIL = {"to": "ada@example.com", "template": "HELLO", "parameters": {"name": "Ada"}}
 RECEIVER = """
 from outbox_mail.events import consumer
 
@@ -42,11 +41,7 @@ INSERT INTO outbox_oauth_tokens (id, claims, saved_claim) VALUES ('crm', 1, 1);
 INSERT INTO email_search (message_id, created_at, words)
     SELECT id, created_at, 'ada' FROM email_messages LIMIT 1 ON CONFLICT DO NOTHING;
 INSERT INTO outbox_turns DEFAULT VALUES;
-DO $$ BEGIN
-    IF to_regclass('email_outbox_files') IS NOT NULL THEN
-        INSERT INTO email_outbox_files (id, content) VALUES (gen_random_uuid(), 'invoice');
-    END IF;
-END $$;
+INSERT INTO email_outbox_files (id, content) VALUES (gen_random_uuid(), 'invoice');
 INSERT INTO email_search_progress (id) VALUES (1) ON CONFLICT DO NOTHING;
 INSERT INTO email_files_to_remove (storage_ref) VALUES ('file:///nonexistent/receipt.pdf');
 INSERT INTO email_template_retention (template, place, passed_at) VALUES ('HELLO', 'email_messages', now());
@@ -66,28 +61,26 @@ def list_empty_tables(deployment: Deployment) -> list[str]:
     return [table for (table,) in tables if not deployment.query(f"SELECT FROM {table} LIMIT 1")]
 
 
-def deliver(deployment: Deployment, total: int) -> None:
-    """Add ten emails and ten events, and wait until ``total`` of each have arrived."""
-    with psycopg.connect(deployment.database_url) as connection:
-        enqueue_many(connection, EMAILS)
-        for number in range(10):
-            emit(connection, "order.paid", {}, entity=("order", number))
-    deployment.wait_until(deployment.all_sent(total))
+def deliver(deployment: Deployment, shell: Shell, total: int) -> None:
+    """Add ten emails and ten events, cancel another email, and wait until ``total`` of each have arrived."""
+    for number in range(10):
+        shell.call("enqueue", **EMAIL)
+        shell.call("emit", "order.paid", number)
+    unwanted = shell.call("enqueue", **EMAIL, send_at="2099-01-01T00:00+00:00")
+    assert shell.call("cancel", "outbox_producer", id=unwanted) == [unwanted]
+    deployment.wait_until(lambda: deployment.count_by_status() == {"SENT": total, "FAILED": total // 10})
     sent_events = "SELECT count(*) FROM outbox_event_deliveries WHERE status = 'SENT'"
     deployment.wait_until(lambda: deployment.query(sent_events) == [(total,)])
     assert len(deployment.sink.accepted) == total
     assert deployment.query("SELECT count(*) FROM received") == [(total,)]
 
 
-@pytest.mark.parametrize("version", ["0.4.0", PREVIOUS_VERSION])
 def test_delivery_continues_and_doctor_passes(
-    request: pytest.FixtureRequest, deployment: Deployment, empty_url: str, hello: Path, tmp_path: Path, version: str
+    previous_release: Path, deployment: Deployment, empty_url: str, hello: Path, tmp_path: Path
 ) -> None:
-    release = request.getfixturevalue(RELEASES[version])
     migrate, print_roles, doctor = read_guide_commands()
     (tmp_path / "erp.py").write_text(RECEIVER)
     (tmp_path / "destinations.toml").write_text('[destinations.erp]\npython = "erp:receive"\nevents = ["order.*"]')
-    (tmp_path / "old").mkdir()
     environment = deployment.environment | {
         "OUTBOX_MAIL_DATABASE_URL": empty_url,
         "OUTBOX_MAIL_DESTINATIONS": str(tmp_path / "destinations.toml"),
@@ -95,16 +88,17 @@ def test_delivery_continues_and_doctor_passes(
         "PYTHONPATH": str(tmp_path),
         "RECEIVER_URL": empty_url,
     }
-    old_environment = environment | {"PYTHONPATH": f"{release}:{tmp_path}"}
-    old = type(deployment)(release, tmp_path / "old", old_environment, empty_url, deployment.sink)
     new = type(deployment)(deployment.root, tmp_path, environment, empty_url, deployment.sink)
+    as_producer = environment | {"OUTBOX_MAIL_DATABASE_URL": build_role_url("producer", empty_url)}
     with (
+        deploy_release(previous_release, new) as old,
         psycopg.connect(empty_url, autocommit=True) as connection,
         open_shell(old.root, old.environment) as old_shell,
         open_shell(new.root, new.environment) as shell,
+        open_shell(old.root, as_producer) as old_producer,
+        open_shell(new.root, as_producer) as producer,
         ExitStack() as cleanup,
     ):
-        cleanup.callback(old.end)
         cleanup.callback(new.end)
         old_shell.run("migrate")
         connection.execute(old_shell.run("migrate --roles").encode())
@@ -113,20 +107,20 @@ def test_delivery_continues_and_doctor_passes(
         old_shell.run("pause tag later --reason waiting")
         old_shell.run("suppressions add blocked@example.com --reason asked")
         old.start("relay.standalone")
-        deliver(old, 10)
+        deliver(old, old_producer, 10)
         connection.execute(FILL_OTHER_TABLES)
         assert list_empty_tables(old) == []
 
         shell.run(migrate)
         assert new.query("SELECT version_num FROM outbox_alembic_version") == [(LATEST_VERSION,)]
-        deliver(old, 20)
+        deliver(old, old_producer, 20)
 
         connection.execute(shell.run(print_roles).encode())
-        deliver(old, 30)
+        deliver(old, old_producer, 30)
 
         old.end()
         new.start("relay.standalone")
-        deliver(new, 40)
+        deliver(new, producer, 40)
         new.wait_until(lambda: shell.call("run_command", "health", "relay", "worker", "beat")["code"] == 0)
 
         result = shell.call("run_command", *doctor.split())

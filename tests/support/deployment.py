@@ -51,6 +51,7 @@ class Deployment:
     children: list[subprocess.Popen[bytes]] = field(default_factory=list)
     within: Sequence[str] = ()
     """A prefix for every service command, such as ``nsenter``."""
+    python: str = sys.executable
 
     def start(self, *arguments: str, **environment: str) -> subprocess.Popen[bytes]:
         """Start ``python -m`` with the given arguments and extra environment variables, and return the process.
@@ -59,8 +60,8 @@ class Deployment:
         """
         environ = self.environment | environment
         with (self.folder / f"{len(self.children)}.log").open("wb") as log:
-            if self.within or not can_use_fork_server(environ):
-                command = [*self.within, sys.executable, "-m", *arguments]
+            if self.within or self.python != sys.executable or not can_use_fork_server(environ):
+                command = [*self.within, self.python, "-m", *arguments]
                 child = spawn_child_process(
                     command, log=log, death_signal=signal.SIGKILL, environ=environ, folder=self.root
                 )

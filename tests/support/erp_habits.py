@@ -3,38 +3,35 @@
 from collections.abc import Callable
 from typing import NamedTuple
 
-from tests.support import synced_shop
 from tests.support.deployed_erp_shop import DeployedShop
-
-Shop = synced_shop.Shop | DeployedShop
 
 SEARCH_DELAY_SECONDS = 2
 DEADLINE_SECONDS = 5
 
 
-def wait_for_record(shop: Shop, table: str, reference: int) -> None:
+def wait_for_record(shop: DeployedShop, table: str, reference: int) -> None:
     shop.deployment.wait_until(lambda: shop.erp.find(table, reference))
 
 
-def pay_at_once(shop: Shop) -> None:
+def pay_at_once(shop: DeployedShop) -> None:
     shop.save("order", 100, customer_id=7, lines=[(1, 1)])
     wait_for_record(shop, "orders", 100)
     shop.pay(100, 500)
 
 
-def register_similar_customers(shop: Shop) -> None:
+def register_similar_customers(shop: DeployedShop) -> None:
     for id_ in (81, 18, 82, 8):
         shop.save("customer", id_, name=f"Customer {id_}")
         shop.wait_for()
     shop.save("order", 100, customer_id=8, lines=[(1, 1)])
 
 
-def place_large_order(shop: Shop) -> None:
+def place_large_order(shop: DeployedShop) -> None:
     shop.add_shared_products(range(200, 320))
     shop.save("order", 101, customer_id=7, lines=[(id_, 1) for id_ in range(200, 320)])
 
 
-def edit_closed_records(shop: Shop) -> None:
+def edit_closed_records(shop: DeployedShop) -> None:
     shop.save("product", 1, archived=True)
     shop.pay(42, 500)
     shop.wait_for()
@@ -42,7 +39,7 @@ def edit_closed_records(shop: Shop) -> None:
     shop.pay(42, -200)
 
 
-def order_lost_product(shop: Shop) -> None:
+def order_lost_product(shop: DeployedShop) -> None:
     backup = shop.erp.back_up()
     shop.save("product", 30, name="Lost")
     shop.wait_for()
@@ -55,7 +52,7 @@ def order_lost_product(shop: Shop) -> None:
 class Habit(NamedTuple):
     attributes: dict[str, object]
     """The attributes of the mock ERP."""
-    provoke: Callable[[Shop], None]
+    provoke: Callable[[DeployedShop], None]
     """An everyday use of the shop that meets the habit."""
 
 
@@ -68,7 +65,7 @@ HABITS = {
 }
 
 
-def start_shop(shop: Shop, habits: list[str]) -> None:
+def start_shop(shop: DeployedShop, habits: list[str]) -> None:
     # Idempotency keys would hide a failed lookup.
     shop.erp.remembers_keys = False
     for name in habits:

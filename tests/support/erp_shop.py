@@ -40,8 +40,6 @@ class Order(Base):
     customer_id = Column(ForeignKey(Customer.id))
     status = Column(Text, default="open")
     note = Column(Text)
-    paid_cents = Column(Integer, default=0)
-    """Only the recipe of 0.8.0 reads this."""
     tenant = Column(Text)
     lines = relationship("Line", cascade="all, delete-orphan", order_by="Line.id")
 

@@ -1,25 +1,19 @@
-"""An older version and the current one can share a database and Redis without losing or duplicating email."""
+"""The previous release and the current code can share a database and Redis without losing or duplicating email."""
 
-import json
 import subprocess
-import sys
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from datetime import UTC, datetime, timedelta
 from email import message_from_bytes, policy
 from pathlib import Path
-from typing import Any
 
-import psycopg
 import pytest
 
-from outbox_mail import enqueue_many
 from outbox_mail.testing.sink import AcceptedEmail, Fault, FaultAction, Sink, SmtpStep
 from tests.support.deployment import Deployment
-from tests.support.releases import PREVIOUS_VERSION, RELEASES, Shell, open_shell
+from tests.support.logins import build_role_url
+from tests.support.releases import deploy_release
 
-VERSIONS = [pytest.param("0.1.0", marks=pytest.mark.release), PREVIOUS_VERSION]
 RATE = 100
 NO_REPUBLISH = {"OUTBOX_MAIL_REPUBLISH_SECONDS": "600"}
 """Delays republishing, which would otherwise hide a task that the other version's worker cannot parse."""
@@ -64,35 +58,19 @@ with psycopg.connect(url) as connection:
 
 
 @pytest.fixture
-def older(request: pytest.FixtureRequest, deployment: Deployment, tmp_path: Path) -> Iterator[Deployment]:
-    """Yield a deployment that shares the database and Redis of ``deployment``. By default, it runs 0.1.0."""
-    released = request.getfixturevalue(RELEASES[getattr(request, "param", "0.1.0")])
-    folder = tmp_path / "older"
-    folder.mkdir()
+def older(previous_release: Path, deployment: Deployment, tmp_path: Path) -> Iterator[Deployment]:
+    """Yield a deployment of the previous release that shares the database, its roles and Redis with ``deployment``."""
     deployment.environment |= NO_REPUBLISH | {"OUTBOX_MAIL_ATTACHMENT_STORES": tmp_path.as_uri()}
-    environment = deployment.environment | {"PYTHONPATH": str(released)}
-    old_deployment = Deployment(released, folder, environment, deployment.database_url, deployment.sink)
-    yield old_deployment
-    old_deployment.end()
-
-
-@pytest.fixture
-def shells(deployment: Deployment, older: Deployment) -> Iterator[list[Shell]]:
-    """Yield a shell for 0.1.0 and one for the current version."""
-    with open_shell(older.root, older.environment) as old, open_shell(deployment.root, deployment.environment) as new:
-        yield [old, new]
-
-
-def start_worker(version: Deployment, **environment: str) -> subprocess.Popen[bytes]:
-    """Start a worker with the command that 0.1.0 documents."""
-    return version.start("celery", "-A", "tasks", "worker", **environment)
+    with deploy_release(previous_release, deployment) as older:
+        yield older
 
 
 def run_producer(version: Deployment, folder: Path, count: int) -> str:
     """Enqueue three ordered and ``count`` unordered emails. Return the id of the first, which uses every option."""
     file = folder / "sales.csv"
     file.write_text("Mug,2\n")
-    script = [sys.executable, "-c", PRODUCER, version.root, version.database_url, file, str(count)]
+    url = build_role_url("producer", version.database_url)
+    script = [version.python, "-c", PRODUCER, version.root, url, file, str(count)]
     return subprocess.run(
         script, cwd=version.root, env=version.environment, capture_output=True, text=True, check=True
     ).stdout.strip()
@@ -118,7 +96,6 @@ def assert_delivered_intact(accepted: Sequence[AcceptedEmail], id_: str) -> None
 
 
 @pytest.mark.parametrize("downgrade", [False, True], ids=["upgrade", "downgrade"])
-@pytest.mark.parametrize("older", VERSIONS, indirect=True)
 def test_upgrade_during_provider_outage_sends_each_email_once(
     deployment: Deployment, older: Deployment, tmp_path: Path, downgrade: bool
 ) -> None:
@@ -127,14 +104,14 @@ def test_upgrade_during_provider_outage_sends_each_email_once(
         Fault(SmtpStep.CONNECT, FaultAction.REPLY_AND_CLOSE, b"421 4.3.2 down\r\n", times=None)
     ]
     id_ = run_producer(first, tmp_path, 20)
-    stopped = [first.start_relay(), start_worker(first)]
+    stopped = [first.start_relay(), first.start_worker()]
     deployment.wait_until(lambda: count_parked(deployment) >= 15)
 
     first.end()
     assert [process.returncode for process in stopped] == [0, 0]
     assert run_producer(second, tmp_path, 20) == id_, "a repeated idempotency key must return the same id"
     second.start_relay()
-    start_worker(second)
+    second.start_worker()
     tried = deployment.sink.connections
     deployment.wait_until(lambda: count_parked(deployment) >= 35 and deployment.sink.connections > tried)
     deployment.sink.behaviour.faults = []
@@ -143,7 +120,6 @@ def test_upgrade_during_provider_outage_sends_each_email_once(
 
 
 @pytest.mark.parametrize("older_relay", [True, False], ids=["older relay", "current relay"])
-@pytest.mark.parametrize("older", VERSIONS, indirect=True)
 def test_a_producer_wakes_the_relay_of_the_other_version(
     deployment: Deployment, older: Deployment, tmp_path: Path, older_relay: bool
 ) -> None:
@@ -155,7 +131,6 @@ def test_a_producer_wakes_the_relay_of_the_other_version(
     deployment.wait_until(lambda: deployment.query("SELECT FROM email_messages WHERE published_at IS NOT NULL"))
 
 
-@pytest.mark.parametrize("older", [*VERSIONS, pytest.param("0.3.0", marks=pytest.mark.release)], indirect=True)
 def test_both_versions_share_the_backlog_and_rate_limit(
     deployment: Deployment, older: Deployment, tmp_path: Path
 ) -> None:
@@ -166,7 +141,7 @@ def test_both_versions_share_the_backlog_and_rate_limit(
             del version.environment["OUTBOX_MAIL_PROVIDER_URL"]
             version.environment |= {"OUTBOX_MAIL_PROVIDERS": str(file), "SHOP_URL": sink.url}
             version.start_relay()
-            start_worker(version)
+            version.start_worker()
         # Wait for all processes: the current version starts faster and would otherwise send everything.
         deployment.wait_until(lambda: deployment.query("SELECT count(*) FROM outbox_processes") == [(4,)])
         # Run the producers concurrently, or the first batch could be sent before the second producer starts.
@@ -184,54 +159,3 @@ def test_both_versions_share_the_backlog_and_rate_limit(
     assert max(ahead) <= 0.05 * RATE + 8
     assert deployment.query("SELECT max(attempt_count) FROM email_messages") == [(0,)]
     assert deployment.query("SELECT count(error_code) FROM email_messages") == [(0,)]
-
-
-def find_missing_keys(old: Any, new: Any, path: str = "") -> set[str]:
-    """Return the paths of the keys in ``old`` that ``new`` lacks. Lists are compared by their first element."""
-    if isinstance(old, dict) and isinstance(new, dict):
-        deeper = [find_missing_keys(value, new[key], f"{path}.{key}") for key, value in old.items() if key in new]
-        return {f"{path}.{key}" for key in old.keys() - new.keys()}.union(*deeper)
-    if isinstance(old, list) and isinstance(new, list):
-        return find_missing_keys(old[0], new[0], f"{path}[]") if old and new else set()
-    return set()
-
-
-@pytest.mark.release
-def test_the_commands_of_both_versions_work_on_one_outbox(deployment: Deployment, shells: list[Shell]) -> None:
-    later = datetime.now(UTC) + timedelta(days=1)
-    mail: Any = {"template": "HELLO", "parameters": {"name": "x"}, "tags": ["shop"]}
-    refused = [mail | {"to": "refused@example.com"}] * 2
-    with psycopg.connect(deployment.database_url, autocommit=True) as connection:
-        ids = enqueue_many(connection, [*refused, *[mail | {"to": "ayse@example.com", "send_at": later}] * 2])
-    bad, other_bad, waiting, other_waiting = map(str, ids)
-    deployment.start_relay()
-    start_worker(deployment)
-    deployment.wait_until(lambda: deployment.count_by_status() == {"FAILED": 2, "PENDING": 2})
-
-    def compare_commands(*pairs: tuple[Sequence[str], Sequence[str]]) -> None:
-        """Run each pair on 0.1.0 and the current version, and compare exit codes and JSON keys."""
-        for pair in pairs:
-            old, new = (shell.call("run_command", *each, "--json") for shell, each in zip(shells, pair, strict=True))
-            assert old["code"] == new["code"], (pair, old, new)
-            lost = find_missing_keys(json.loads(old["output"]), json.loads(new["output"]))
-            # The old commands print whole rows, including data that only the current version stores.
-            assert lost <= {".parameter_types", ".alive.worker[].details.templates"}, pair
-
-    commands = "status", "list", f"show {bad} --parameters", "providers", "health relay worker", "health beat", "doctor"
-    compare_commands(*((arguments.split(), arguments.split()) for arguments in commands))
-    options = "--reason", "test", "--yes"
-    compare_commands(
-        (["pause", "template", "HELLO", *options[:2]], ["pause", "tag", "shop", *options[:2]]),
-        (["cancel", waiting, *options], ["cancel", other_waiting, *options]),
-        (["requeue", other_waiting, *options], ["requeue", waiting, *options]),
-    )
-    # Unlike 0.1.0, the current version preserves send_at on requeue, so make the messages due.
-    deployment.query("UPDATE email_messages SET due_at = now() WHERE status = 'PENDING' RETURNING id")
-    deployment.wait_until(lambda: count_parked(deployment) == 2)
-    compare_commands((["resume", "tag", "shop"], ["resume", "template", "HELLO"]))
-    deployment.wait_until(lambda: deployment.count_by_status() == {"FAILED": 2, "SENT": 2})
-    compare_commands(
-        (["discard", bad, *options], ["discard", other_bad, *options]),
-        (["erase", other_bad, "--yes"], ["erase", bad, "--yes"]),
-    )
-    assert deployment.count_by_status() == {"SENT": 2}

@@ -1,0 +1,117 @@
+"""The migrations keep the calls, owner and privileges of the cancel function, and an application's own objects."""
+
+import asyncio
+from typing import Any
+
+import asyncpg
+import psycopg
+import pytest
+
+from outbox_mail import Attachment, cancel, enqueue
+from outbox_mail.operations.migrate import migrate
+from outbox_mail.operations.schema.role_script import build_roles_sql
+from tests.support.downgrades import downgrade
+
+Connection = psycopg.Connection[Any]
+
+EMAIL = {"to": "ada@example.com", "template": "HELLO", "parameters": {"name": "Ada"}}
+READ_FUNCTION = """
+    SELECT proowner, prosecdef, proconfig,
+        ARRAY(SELECT unnest(coalesce(proacl, acldefault('f', proowner)))::text ORDER BY 1)
+    FROM pg_proc WHERE proname = 'outbox_cancel_emails'"""
+
+
+def test_released_sql_calls_resolve(connection: Connection, database_url: str) -> None:
+    id_ = enqueue(connection, **EMAIL, idempotency_key="k", entity=("order", 1), tags=["news"])
+    values = [id_, "k", "order", "1", "HELLO", "news"]
+    calls = [
+        *((", ".join(["{}"] * count), values[:count]) for count in (1, 2, 4, 5, 6)),
+        ("NULL, {}", ["k"]),
+        ("{}, template => {}", [id_, "HELLO"]),
+        ("id => {}", [id_]),
+        ("idempotency_key := {}", ["k"]),
+        ("entity_type => {}, entity_id => {}, tag => {}::text", ["order", "1", "news"]),
+    ]
+
+    async def check_calls() -> None:
+        # asyncpg leaves the types of parameters to the server.
+        client = await asyncpg.connect(database_url)
+        try:
+            for arguments, given in calls:
+                query = f"SELECT * FROM outbox_cancel_emails({arguments})"
+                with_literals = [query.format(*(f"'{value}'" for value in given))]
+                with_parameters = [query.format(*(f"${number}" for number in range(1, 7))), *given]
+                for call in (with_literals, with_parameters):
+                    await client.execute("BEGIN")
+                    assert dict(await client.fetchrow(*call)) == {"message_id": id_, "cancelled": True}, call
+                    await client.execute("ROLLBACK")
+        finally:
+            await client.close()
+
+    asyncio.run(check_calls())
+
+
+@pytest.mark.parametrize("argument_types", ["", "(uuid, text, text, text, text, text)"])
+def test_released_grant_and_revoke_decide_who_can_cancel(
+    connection: Connection, database_url: str, argument_types: str
+) -> None:
+    privilege = f"EXECUTE ON FUNCTION outbox_cancel_emails{argument_types}"
+    downgrade(database_url, "0017")
+    connection.execute(f"GRANT {privilege} TO outbox_support".encode())
+    id_ = enqueue(connection, **EMAIL)
+
+    migrate(database_url)
+
+    connection.execute(f"REVOKE {privilege} FROM outbox_support; SET ROLE outbox_support".encode())
+    with pytest.raises(psycopg.errors.InsufficientPrivilege):
+        cancel(connection, id=id_)
+    connection.execute(f"RESET ROLE; GRANT {privilege} TO outbox_support; SET ROLE outbox_support".encode())
+    assert cancel(connection, id=id_).cancelled == [id_]
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        "GRANT EXECUTE ON FUNCTION outbox_cancel_emails TO outbox_support WITH GRANT OPTION",
+        "ALTER DEFAULT PRIVILEGES GRANT EXECUTE ON FUNCTIONS TO outbox_support",
+        "ALTER FUNCTION outbox_cancel_emails OWNER TO outbox_console",
+    ],
+)
+def test_function_keeps_its_owner_and_privileges(connection: Connection, database_url: str, change: str) -> None:
+    downgrade(database_url, "0017")
+    connection.execute(f"{build_roles_sql()} {change}".encode())
+    before = connection.execute(READ_FUNCTION).fetchall()
+
+    migrate(database_url)
+
+    assert connection.execute(READ_FUNCTION).fetchall() == before
+
+
+def test_restoring_the_wrapper_keeps_the_privileges(connection: Connection, database_url: str) -> None:
+    connection.execute("DROP FUNCTION outbox_cancel_emails_v2")
+    id_ = enqueue(connection, **EMAIL)
+
+    migrate(database_url)
+
+    connection.execute("SET ROLE outbox_producer; SET search_path = ''")
+    query = "SELECT * FROM public.outbox_cancel_emails_v2(%s, free_sent_keys => true)"
+    assert connection.execute(query, [id_]).fetchall() == [(id_, True)]
+
+
+def test_dependent_function_keeps_working(connection: Connection, database_url: str) -> None:
+    downgrade(database_url, "0017")
+    connection.execute("CREATE FUNCTION stop(uuid) RETURNS bool RETURN (outbox_cancel_emails($1)).cancelled")
+
+    migrate(database_url)
+
+    assert connection.execute("SELECT stop(%s)", [enqueue(connection, **EMAIL)]).fetchone() == (True,)
+
+
+def test_application_keeps_its_email_attachments_table(connection: Connection, database_url: str) -> None:
+    downgrade(database_url, "0017")
+    connection.execute("CREATE TABLE email_attachments AS SELECT 'a.pdf' AS path")
+
+    migrate(database_url)
+    enqueue(connection, **EMAIL, attachments=[Attachment.from_bytes(b"Mug,2", filename="a.csv")])
+
+    assert connection.execute("TABLE email_attachments").fetchall() == [("a.pdf",)]

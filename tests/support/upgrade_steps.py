@@ -1,0 +1,20 @@
+"""The changelog's steps for the programs in the previous release's manual. Every other program must run unchanged."""
+
+import re
+
+REMOVED_NAMES = (
+    # The launcher, which ``outbox-mail dev`` replaces.
+    r"testing\.dev(\.\w+)?",
+    # Aliases of former names, which the manual mentions only in other senses.
+    r"operations\.doctor\.examine\.examine",
+    r".*\.(Deadline:(require|share)|OutgoingEvent:received|Mailbox:header|HeaderError:place|(Manifests|Signals):of)",
+    r".*\.(Templates:(names|policy)|ApiServer:(pop|take)|Reply:content)",
+)
+"""Patterns for the names in ``outbox_mail`` that no longer exist."""
+REMOVED_ARGUMENTS = {"copies_matter", "made_of", "remains", "stand_ins", "waits_alone"}
+"""The former names of fields, which constructors accepted as keywords."""
+
+
+def apply_upgrade_steps(code: str) -> str:
+    """Return a program's source as its owner has to change it."""
+    return re.sub(r"\bhttpx\b", "httpx2", code)
