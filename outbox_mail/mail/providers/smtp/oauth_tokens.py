@@ -2,7 +2,7 @@
 
 import json
 import time
-from typing import Final
+from typing import Any, Final
 
 lazy import jwt
 lazy from cryptography.hazmat.primitives.serialization import load_pem_private_key
@@ -30,7 +30,8 @@ def sign_jwt_assertion(secret: Secret, mailbox: str, scope: str, token_url: str)
             "exp": now + _ASSERTION_SECONDS,
         }
         # PyJWT rejects a key of the wrong type.
-        key = jwt.Key.load(load_pem_private_key(str(account["private_key"]).encode(), password=None), "RS256")
+        private_key: Any = load_pem_private_key(str(account["private_key"]).encode(), password=None)
+        key = jwt.Key.load(private_key, "RS256")
         name = {"kid": str(account["private_key_id"])} if "private_key_id" in account else None
         signed: str = jwt.encode(claims, key, algorithm="RS256", headers=name)
     except ValueError, TypeError, KeyError, jwt.InvalidKeyError:
