@@ -56,9 +56,9 @@ def test_every_filter_is_listed_and_renders_as_documented(reference: str, tmp_pa
         (tmp_path / name / "subject.txt").write_text("s")
         (tmp_path / name / "body.txt").write_text(example.replace("\\|", "|"))
 
-    templates = Templates([tmp_path])
+    libraries = [Templates([tmp_path], default_locale=locale) for locale in ("en", "tr")]
     for name, _, *shown in rows:
-        assert [templates.render(name, {}, locale=locale).text for locale in ("en", "tr")] == shown
+        assert [templates.render(name, {}).text for templates in libraries] == shown
 
 
 def test_rendering_limits_match_the_code(reference: str) -> None:
