@@ -19,7 +19,7 @@ from outbox_mail.mail.templates.storage.encoding import convert_stored_file
 from outbox_mail.mail.templates.storage.file_cache import REFRESH_TIMEOUT_SECONDS
 from outbox_mail.mail.templates.storage.sources import DATABASE, FileTree
 
-logger = logging.getLogger("outbox_mail.mail.templates.database_source")  # Logging configurations use this name.
+logger = logging.getLogger(__name__)
 
 Unit = tuple[str, int]
 """The name and version of a template or layout folder."""

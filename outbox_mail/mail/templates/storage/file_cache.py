@@ -15,7 +15,7 @@ from outbox_mail.errors import ErrorClass, TemplateError
 from outbox_mail.mail.templates.storage.encoding import decode_template_file
 from outbox_mail.mail.templates.storage.sources import AnyPath, InMemoryPath, get_latest_version_path
 
-logger = logging.getLogger("outbox_mail.mail.templates.file_cache")  # Logging configurations use this name.
+logger = logging.getLogger(__name__)
 
 
 Signature = tuple[int, int, int] | str

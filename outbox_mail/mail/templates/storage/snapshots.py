@@ -20,7 +20,7 @@ from outbox_mail.mail.compose.content import TemplateSnapshot
 from outbox_mail.mail.templates.manifest import FILE_NAME, Manifest, parse_manifest
 from outbox_mail.outbox.status import Status
 
-logger = logging.getLogger("outbox_mail.mail.templates.snapshots")  # Logging configurations use this name.
+logger = logging.getLogger(__name__)
 
 RENEW_SECONDS: Final = 3600.0
 _RETRY_SECONDS: Final = 60.0

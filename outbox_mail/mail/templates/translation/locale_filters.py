@@ -27,7 +27,7 @@ from outbox_mail.mail.templates.names import build_locale_chain
 from outbox_mail.mail.templates.placeholders import HIDDEN
 from outbox_mail.mail.templates.translation.patterns import normalize_date_pattern, validate_number_pattern
 
-logger = logging.getLogger("outbox_mail.mail.templates.locale_filters")  # Logging configurations use this name.
+logger = logging.getLogger(__name__)
 
 DEFAULT_LOCALE: Final = "en"
 """The locale that is used if the message, the settings and the template's manifest specify none."""
