@@ -1,20 +1,15 @@
-"""A third-party destination that posts events to ``plain://127.0.0.1:PORT/NAME``.
-
-It uses the names from 0.2.0, because the upgrade test also loads it in that release.
-"""
+"""A third-party destination that posts events to ``plain://127.0.0.1:PORT/NAME``."""
 
 import json
 import threading
 from http.client import HTTPConnection, HTTPException
 from urllib.parse import urlsplit
 
-from outbox_mail.errors import ErrorClass, ProviderError, Reach
-from outbox_mail.events.destinations.base import Capabilities
-from outbox_mail.outbox.deliver.provider import SendResult
+from outbox_mail.destinations import DestinationCapabilities, ErrorClass, ProviderError, SendResult
 
 
 class Plain:
-    capabilities = Capabilities()
+    capabilities = DestinationCapabilities()
 
     def __init__(self, url):
         self.place, self.path = urlsplit(url).netloc, urlsplit(url).path
@@ -36,7 +31,7 @@ class Plain:
             status = self.post(json.dumps(body).encode(), deadline.remaining_seconds())
         except ConnectionRefusedError as error:
             raise ProviderError(
-                "http_connect_failed", "refused", error_class=ErrorClass.UNAVAILABLE, reach=Reach.ALL
+                "http_connect_failed", "refused", error_class=ErrorClass.UNAVAILABLE, is_connection_failure=True
             ) from error
         except (OSError, HTTPException) as error:
             raise ProviderError("http_lost", "no answer", error_class=ErrorClass.UNKNOWN) from error
