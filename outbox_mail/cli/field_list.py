@@ -5,7 +5,6 @@ from collections.abc import Iterator, Mapping
 from datetime import datetime
 from typing import Any, Final
 
-lazy from rich.console import RenderableType
 lazy from rich.text import Text
 
 from outbox_mail.cli.output import escape_control_characters, format_json, format_time
@@ -17,7 +16,7 @@ _DEFAULTS: Final = {"priority": Priority.NORMAL, "schema_version": 1, "version":
 _LABELS: Final = {"reap_count": "interrupted_attempts", "seq": "sequence"}
 
 
-def format_columns(row: Mapping[str, Any]) -> Iterator[tuple[str, RenderableType]]:
+def format_columns(row: Mapping[str, Any]) -> Iterator[tuple[str, Text | str]]:
     """Yield the label and formatted value of each column, except those that would tell the reader nothing new."""
     for name, value in select_displayed_fields(row).items():
         if name in _SHOWN_IN_TIMELINE or value == _DEFAULTS.get(name):
@@ -28,7 +27,7 @@ def format_columns(row: Mapping[str, Any]) -> Iterator[tuple[str, RenderableType
             yield _LABELS.get(name, name), _format_value(value)
 
 
-def _format_value(value: object) -> RenderableType:
+def _format_value(value: object) -> Text | str:
     if isinstance(value, datetime):
         return f"{format_time(value)} UTC"
     if isinstance(value, list) and all(isinstance(item, str) for item in value):
@@ -39,6 +38,5 @@ def _format_value(value: object) -> RenderableType:
     return str(value)
 
 
-def _format_lines(lines: list[str]) -> RenderableType:
-
+def _format_lines(lines: list[str]) -> Text:
     return Text("\n".join(escape_control_characters(line) for line in lines))

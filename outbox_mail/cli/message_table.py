@@ -10,7 +10,6 @@ lazy from uuid import UUID
 
 lazy from psycopg import Connection
 lazy from psycopg.errors import InsufficientPrivilege
-lazy from rich.table import Table
 lazy from rich.text import Text
 
 from outbox_mail.cli.environment import (
@@ -23,6 +22,7 @@ from outbox_mail.cli.output import build_compactable_text, build_table, build_te
 from outbox_mail.constants import APPLICATION_CANCEL_CODE
 from outbox_mail.outbox.message_state import MessageState, Tone
 from outbox_mail.outbox.status import Status
+lazy from outbox_mail.cli.tables import ResponsiveTable
 lazy from outbox_mail.mail.templates import Templates
 lazy from outbox_mail.mail.templates.storage.sources import EMPTY_SOURCE
 lazy from outbox_mail.operations.messages.subjects import SubjectRenderer
@@ -61,7 +61,9 @@ def render_subjects(
         return {}
 
 
-def build_message_table(outbox: Outbox, messages: Sequence[Mapping[str, Any]], subjects: Mapping[UUID, str]) -> Table:
+def build_message_table(
+    outbox: Outbox, messages: Sequence[Mapping[str, Any]], subjects: Mapping[UUID, str]
+) -> ResponsiveTable:
     """Build a table of messages. In a narrow terminal, each takes two lines, so that its id is never shortened."""
     rows = [_build_cells(outbox, message, subjects) for message in messages]
     columns = [name for name in rows[0] if name not in {"staging", "account"} or any(row[name] for row in rows)]

@@ -4,15 +4,14 @@ import sys
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-lazy from rich.console import Console, RenderableType
-lazy from rich.table import Table
+lazy from rich.console import Console
 lazy from rich.text import Text
 
 from outbox_mail.cli.safe_output import get_unescaped_stream
 from outbox_mail.operations.formatting import format_age, format_json, format_time
 from outbox_mail.operations.visible_names import to_visible_value
 from outbox_mail.telemetry.escape import escape_control_characters
-lazy from outbox_mail.cli.tables import CompactableText, EscapingConsole, ResponsiveTable, build_grid
+lazy from outbox_mail.cli.tables import CompactableText, EscapingConsole, ResponsiveTable, TableColumn, build_grid
 
 __all__ = [
     "STYLES",
@@ -70,14 +69,14 @@ def build_compactable_text(value: str, compact: str, style: str = "") -> Text:
 
 def build_table(
     columns: Sequence[str],
-    rows: Iterable[Sequence[RenderableType | None]],
+    rows: Iterable[Sequence[Text | str | None]],
     *,
     right: Sequence[str] = (),
     whole: Sequence[str] = (),
     shorten: Sequence[str] = (),
     optional: Sequence[str] = (),
     second_line: Sequence[str] = (),
-) -> Table:
+) -> ResponsiveTable:
     """Build a table that fits the terminal. Piped output has every value in full, with one line per row.
 
     Long values wrap between words. If the required columns still do not fit, each value gets a line of its own.
@@ -93,22 +92,17 @@ def build_table(
         optional: Columns to hide if they do not fit, most useful first.
         second_line: Columns to move to an indented second line of each row, if one line is too narrow.
     """
-    result = ResponsiveTable()
-    result.optional = optional
-    result.second_line = second_line
-    for column in columns:
-        result.add_column(
-            column,
-            justify="right" if column in right else "left",
-            overflow="ellipsis" if column in shorten else "fold",
-            no_wrap=column in shorten or column in whole,
-        )
+    result = [
+        TableColumn(name, [], is_right_aligned=name in right, is_whole=name in whole, is_shortened=name in shorten)
+        for name in columns
+    ]
     for row in rows:
-        result.add_row(*(build_text(cell) if isinstance(cell, str) else cell for cell in row))
-    return result
+        for column, cell in zip(result, row, strict=True):
+            column.cells.append(cell if isinstance(cell, Text) else build_text(cell or ""))
+    return ResponsiveTable(result, optional, second_line)
 
 
-def build_field_grid(pairs: Iterable[tuple[str, RenderableType]]) -> Table:
+def build_field_grid(pairs: Iterable[tuple[str, Text | str]]) -> ResponsiveTable:
     """Build a two-column grid of names and values. Long values wrap and are never shortened."""
     return build_grid(
         (build_text(name), build_text(value) if isinstance(value, str) else value) for name, value in pairs

@@ -12,7 +12,7 @@ _MAX_CHARS: Final = 100
 _TIMESTAMP: Final = re.compile(
     r"""
     (?P<iso>
-        \d{4} -? (?: \d\d -? \d\d | W \d\d -? \d )
+        \d{4} -? (?: \d\d -? \d\d | W \d\d -? \d ) (?!-)
         (?: [T ] \d\d : \d\d : \d\d (?: \.\d+ )? [+-] \d\d : [0-5]\d (?: : [\d.]+ )? $   # as isoformat() writes it
           | [T ] \d\d (?!-) (?: :? \d\d (?: :? \d\d (?: [.,] \d+ )? )? )?
         )?+

@@ -11,7 +11,6 @@ lazy from uuid import UUID
 
 import typer
 lazy from psycopg import Connection
-lazy from rich.table import Table
 
 from outbox_mail.cli import options
 from outbox_mail.cli.environment import RESPONSE_TIMEOUT_SECONDS, connect_database
@@ -29,6 +28,7 @@ from outbox_mail.errors import NotFoundError
 from outbox_mail.operations.formatting import format_audit_target, format_iso_utc
 from outbox_mail.operations.spreadsheets import BYTE_ORDER_MARK, escape_spreadsheet_formula
 from outbox_mail.text import format_quantity
+lazy from outbox_mail.cli.tables import ResponsiveTable
 lazy from outbox_mail.operations import audit_log
 lazy from outbox_mail.operations.audit_log import AuditEntry, AuditPage, list_audit_entries
 lazy from outbox_mail.operations.close_matches import format_audit_filter_warning
@@ -118,7 +118,7 @@ def print_audit_log_on_not_found(connection: Connection[Any], id_: UUID, *, json
         raise
 
 
-def build_audit_table(entries: Sequence[AuditEntry]) -> Table:
+def build_audit_table(entries: Sequence[AuditEntry]) -> ResponsiveTable:
     """Build a table of audit entries."""
     return build_table(
         ("when (UTC)", "operator", "action", "target", "reason"),

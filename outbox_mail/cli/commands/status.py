@@ -9,6 +9,7 @@ import typer
 lazy import psycopg
 lazy from rich.console import Group, RenderableType
 lazy from rich.live import Live
+lazy from rich.text import Text
 
 from outbox_mail.cli import options
 from outbox_mail.cli.environment import RESPONSE_TIMEOUT_SECONDS, connect_database
@@ -323,7 +324,7 @@ def _render_limits(limits: Sequence[ProviderLimit], outbox: Outbox) -> Renderabl
 
 
 def _render_destinations(destinations: Sequence[DestinationStatus], troubled: Collection[str]) -> RenderableType:
-    def format_state(item: DestinationStatus) -> RenderableType:
+    def format_state(item: DestinationStatus) -> Text | str:
         if item.state != "open":
             return build_text(item.state_description, "yellow")
         if item.destination in troubled:
@@ -349,5 +350,5 @@ def _render_destinations(destinations: Sequence[DestinationStatus], troubled: Co
     )
 
 
-def _format_problem_count(count: int) -> RenderableType:
+def _format_problem_count(count: int) -> Text | str:
     return build_text(format_capped_count(count), "red" if count else "")

@@ -151,7 +151,7 @@ def parse_suppressions_csv(
 
 def _parse_account_cell(cells: Sequence[str], layout: _Layout) -> str | None:
     """Return the account of a row of our own export. In a provider's file, such a column means something else."""
-    if tuple(layout.header) != _ACCOUNT_EXPORT_COLUMNS:
+    if layout.header != list(_ACCOUNT_EXPORT_COLUMNS):
         return None
     text = _get_cell(cells, len(_EXPORT_COLUMNS))
     return Account(text).id if text else None

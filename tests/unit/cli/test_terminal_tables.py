@@ -50,10 +50,11 @@ def test_shortened_value_ends_in_an_ellipsis_and_keeps_the_columns_aligned(value
         assert cell_len(row.removesuffix(ID)) == header.index("id")
 
 
-def test_ascii_terminal_gets_ascii_marks() -> None:
-    *_, row = render(build_table(["id", "to"], [[ID, "x" * 90]], shorten=["to"]), 80, "ascii")
+def test_ascii_terminal_gets_an_ascii_rule_and_no_ellipsis() -> None:
+    lines = render(build_table(["id", "to"], [[ID, "x" * 90]], shorten=["to"]), 80, "ascii")
 
-    assert row.endswith("x...")
+    assert set(lines[1]) == {"-"}
+    assert "".join(lines).count("x") == 90
 
 
 @pytest.mark.parametrize(
@@ -65,7 +66,7 @@ def test_ascii_terminal_gets_ascii_marks() -> None:
     ],
 )
 def test_columns_are_hidden_and_compacted_by_priority(width: int, expected: list[str]) -> None:
-    row: list[RenderableType] = [ID, TIME, build_compactable_text(f"sent {TIME}", "just now")]
+    row = [ID, TIME, build_compactable_text(f"sent {TIME}", "just now")]
 
     lines = render(build_table(["id", "created", "when"], [row], optional=["when", "created"]), width)
 

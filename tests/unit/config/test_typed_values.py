@@ -69,7 +69,7 @@ def test_time_of_day_may_have_a_zone() -> None:
 
 
 @pytest.mark.parametrize(
-    "typed", ["22.30", "09:30 pm", "2026/07/01", "01.07.2026", "2026-7-1", "2 hours", "7d ago", "1M"]
+    "typed", ["22.30", "09:30 pm", "2026/07/01", "01.07.2026", "2026-7-1", "2026-07-01-03", "2 hours", "7d ago", "1M"]
 )
 def test_other_spellings_are_rejected(typed: str) -> None:
     with pytest.raises(UsageError):
