@@ -3,7 +3,7 @@
 import time
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 lazy import psycopg
@@ -39,16 +39,23 @@ lazy from outbox_mail.constants import RECENT_MINUTES
 lazy from outbox_mail.events.destination_status import DestinationStatus
 lazy from outbox_mail.events.outbox import EVENTS
 lazy from outbox_mail.mail.outbox import MAIL
-lazy from outbox_mail.operations.health import HealthSummary, assess_health
+lazy from outbox_mail.operations.health import assess_health
 lazy from outbox_mail.operations.holds.listing import Hold, describe_hold_target
-lazy from outbox_mail.operations.status.overview import Overview, read_overview
+lazy from outbox_mail.operations.status.overview import read_overview
 lazy from outbox_mail.operations.status.processes import merge_run_records
-lazy from outbox_mail.operations.status.queue_contents import AccountBacklog, count_pending_by_account
-lazy from outbox_mail.operations.status.throughput import RecentProviderStats, read_recent_stats
+lazy from outbox_mail.operations.status.queue_contents import count_pending_by_account
+lazy from outbox_mail.operations.status.throughput import read_recent_stats
 lazy from outbox_mail.outbox.db.read_only import DO_NOT_RESTART, READ_ONLY, is_read_only_host_error
-lazy from outbox_mail.outbox.records import Outbox
 lazy from outbox_mail.outbox.stats.provider_limits import ProviderLimit
 lazy from outbox_mail.settings import Settings, load_settings
+
+# A dataclass evaluates its annotations, which would load lazy imports for every command.
+if TYPE_CHECKING:
+    from outbox_mail.operations.health import HealthSummary
+    from outbox_mail.operations.status.overview import Overview
+    from outbox_mail.operations.status.queue_contents import AccountBacklog
+    from outbox_mail.operations.status.throughput import RecentProviderStats
+    from outbox_mail.outbox.records import Outbox
 
 Watch = Annotated[
     bool, typer.Option("--watch", "-w", help="Refresh every 2 s until Ctrl-C. With --json, print one line per refresh.")
