@@ -12,8 +12,9 @@ from benchmarks.enqueue import compare_with_commit
 from benchmarks.infrastructure import ROOT
 from benchmarks.interleaved_runner import race, runner
 from benchmarks.version_comparison import Version, Workload, export_commit
+from tests.support.releases import PREVIOUS_VERSION, RELEASES
 
-RELEASE = "e6c9391a"
+RELEASE = RELEASES[PREVIOUS_VERSION]
 
 
 def test_release_runs_its_own_code(tmp_path: Path) -> None:
