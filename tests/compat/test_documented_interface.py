@@ -15,6 +15,7 @@ from outbox_mail.telemetry.log_signals import LEVELS, get_log_event_name
 from outbox_mail.telemetry.metric_definitions import METRICS
 from outbox_mail.telemetry.metrics import Metrics
 from tests.support.releases import read_manual
+from tests.support.upgrade_steps import REMOVED_LOG_EVENTS
 
 
 def find_code_spans(text: str) -> set[str]:
@@ -83,7 +84,7 @@ def test_log_events_keep_their_names(root: Path, previous_release: Path) -> None
         documented |= find_code_spans(logged_as)
 
     assert "accepted" in documented
-    assert documented - find_log_events(root) - set(map(get_log_event_name, LEVELS)) == set()
+    assert documented - find_log_events(root) - set(map(get_log_event_name, LEVELS)) == REMOVED_LOG_EVENTS
 
 
 def list_valid_values(kind: str, default: str) -> set[str]:

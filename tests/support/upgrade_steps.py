@@ -13,6 +13,8 @@ REMOVED_NAMES = (
 """Patterns for the names in ``outbox_mail`` that no longer exist."""
 REMOVED_ARGUMENTS = {"copies_matter", "made_of", "remains", "stand_ins", "waits_alone"}
 """The former names of fields, which constructors accepted as keywords."""
+REMOVED_LOG_EVENTS = {"free_sent_keys_omitted"}
+"""``cancel()`` no longer guesses, so it has nothing to warn about."""
 
 
 def apply_upgrade_steps(code: str) -> str:
