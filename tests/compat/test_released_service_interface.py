@@ -9,6 +9,7 @@ import pytest
 
 from outbox_mail.embedded import PostgresServer, RedisServer
 from tests.support.releases import run_script
+from tests.support.upgrade_steps import REMOVED_OPTIONS
 
 Describe = Callable[[Path], dict[str, set[str]]]
 
@@ -32,7 +33,7 @@ def test_released_interface_is_still_available(
     describe: Describe, root: Path, previous_release: Path, kind: str
 ) -> None:
     assert describe(previous_release)[kind]
-    assert sorted(describe(previous_release)[kind] - describe(root)[kind]) == []
+    assert describe(previous_release)[kind] - describe(root)[kind] == (REMOVED_OPTIONS if kind == "options" else set())
 
 
 def test_no_option_became_required(describe: Describe, root: Path, previous_release: Path) -> None:

@@ -8,7 +8,7 @@ from tests.support.releases import run_script
 
 
 @pytest.mark.parametrize("is_rollback", [False, True], ids=["deploy", "rollback"])
-def test_versions_share_limits_and_pauses_and_keep_what_each_has_learned(
+def test_versions_share_limits_pauses_and_learned_rates(
     previous_release: Path, root: Path, redis_url: str, is_rollback: bool
 ) -> None:
     running, starting = (root, previous_release) if is_rollback else (previous_release, root)
@@ -19,4 +19,4 @@ def test_versions_share_limits_and_pauses_and_keep_what_each_has_learned(
 
     assert before["busy"] == []
     assert other["busy"] == after["busy"] == ["rate", "concurrency", "pause"]
-    assert after["learned_rate"] == before["learned_rate"] > other["learned_rate"]
+    assert after["learned_rate"] == other["learned_rate"] == before["learned_rate"]
