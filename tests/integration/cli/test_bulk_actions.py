@@ -214,7 +214,7 @@ def test_scheduled_holds_are_listed_and_cancelled_individually(run: InProcessRun
 
 @pytest.mark.parametrize(("zone", "name"), [("Europe/Istanbul", "+03 (UTC+03:00)"), ("UTC", "UTC")])
 def test_time_of_day_means_next_local_occurrence(run: InProcessRunner, zone: str, name: str) -> None:
-    typed = ("pause", "all", "--from", "22:00", "--until", "1:30:00", "--reason", "r")
+    typed = ("pause", "all", "--from", "22:00", "--until", "01:30:00", "--reason", "r")
 
     # The date is in the database's future, so none of the windows has begun.
     with time_machine.travel(datetime(2199, 12, 24, 12, tzinfo=UTC).timestamp()):
