@@ -58,6 +58,7 @@ _INTERNAL_NAMES: Final = {
     "build_setup_error",
     "copy_error",
     "get_error_class_name",
+    "find_migration_advice",
     "is_missing_migration_error",
 }
 """Functions that are not public, although a public module without ``__all__`` defines them."""

@@ -164,7 +164,6 @@ def forget_remote_ids(handle: Any, account: Account, *, destination: str, reason
 
     Raises:
         InvalidRequestError: An argument is invalid, or there is no READ COMMITTED transaction.
-        ConfigurationError: The role lacks the privileges of ``outbox_producer``.
     """
     return run_statements(handle, _build_change("clear_ids", account, destination, None, by, reason))
 
@@ -194,7 +193,6 @@ def confirm_remote_ids(
 
     Raises:
         InvalidRequestError: An argument is invalid, or there is no READ COMMITTED transaction.
-        ConfigurationError: The role lacks the privileges of ``outbox_producer``.
     """
     return run_statements(handle, _build_change("confirm_ids", account, destination, _hash_url(url), by, reason))
 

@@ -95,11 +95,30 @@ RUN_MIGRATE: Final = (
 """The advice where the catalog cannot be searched for the tables, as in a transaction that the error has aborted."""
 
 
+GRANT_ROLES: Final = (
+    "This database role lacks a privilege. As the owner of the tables, apply the SQL printed by "
+    "outbox-mail migrate --roles, and grant this role the one for its component, such as outbox_producer"
+)
+"""The advice for a statement that the database has refused."""
+
+
 def is_missing_migration_error(error: BaseException) -> bool:
     """Return whether the exception, or the database error that it wraps, reports a missing schema object."""
+    return _has_sqlstate(error, {"42P01", "42703", "42883", "3F000"})  # A table, column, function or schema.
+
+
+def find_migration_advice(error: BaseException) -> str | None:
+    """Return the remedy if a database error reports a missing schema object or privilege, and otherwise None."""
+    if _has_sqlstate(error, {"42501"}):
+        return GRANT_ROLES
+    if _has_sqlstate(error, {"42883"}):  # The role script creates some of the functions.
+        return f"{RUN_MIGRATE}. With separate database roles, also apply the SQL printed by outbox-mail migrate --roles"
+    return RUN_MIGRATE if is_missing_migration_error(error) else None
+
+
+def _has_sqlstate(error: BaseException, states: set[str]) -> bool:
     causes = (error, getattr(error, "orig", None), error.__cause__)
-    states = {getattr(cause, name, None) for cause in causes for name in ("sqlstate", "pgcode")}
-    return not states.isdisjoint({"42P01", "42703", "42883", "3F000"})  # A table, column, function or schema.
+    return any(getattr(cause, name, None) in states for cause in causes for name in ("sqlstate", "pgcode"))
 
 
 class DatabaseUnavailableError(OutboxMailError):

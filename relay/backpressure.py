@@ -65,11 +65,10 @@ class PublishWindow:
         """Size each queue for the live workers, given their heartbeat details."""
         self._relays = relays
         for priority, queue in self._config.queues.items():
-            # Workers of earlier releases report neither their threads nor their queues.
-            consumers = [details for details in workers if queue in details.get(CONSUMED_QUEUES, [queue])]
+            consumers = [details for details in workers if queue in details.get(CONSUMED_QUEUES, ())]
             self._sizes[priority].set_workers(
-                processes=sum(details.get("processes", 1) for details in consumers),
-                threads=sum(details.get(THREADS, self._settings.worker_concurrency) for details in consumers),
+                processes=sum(details["processes"] for details in consumers),
+                threads=sum(details[THREADS] for details in consumers),
             )
 
     def compute_task_limits(self) -> dict[Priority, int]:

@@ -9,7 +9,7 @@ from typing import Any, Final, Protocol
 from psycopg import Connection
 
 from outbox_mail.constants import Priority
-from outbox_mail.errors import RUN_MIGRATE, OutboxMailError, is_missing_migration_error
+from outbox_mail.errors import OutboxMailError, find_migration_advice
 from outbox_mail.outbox.records import Outbox
 
 EMPTY: Final = datetime.max.replace(tzinfo=UTC)
@@ -115,9 +115,9 @@ class Broker(Protocol):
 def format_redacted_error(error: BaseException) -> str:
     """Return the error's class name and the first line of its message, with URL credentials masked.
 
-    If the error was caused by a missing database migration, add advice to run the migrations.
+    If the error was caused by a missing migration or privilege, add the remedy.
     """
     first = next(iter(str(error).splitlines()), "")
     shown = _CREDENTIALS.sub("://***@", first)[:200]
-    advice = f". {RUN_MIGRATE}" if is_missing_migration_error(error) else ""
+    advice = f". {remedy}" if (remedy := find_migration_advice(error)) else ""
     return f"{type(error).__name__}: {shown}{advice}"

@@ -343,7 +343,6 @@ class RedisRateLimitStore(LocalRateLimitStore):
         return estimate
 
     def _swap_estimate(self, client: redis.Redis, key: str, update: EstimateUpdate) -> Estimate | None:
-        # Workers of 0.5.0 store other fields under "estimate", and would overwrite a value that they cannot read.
         swap, keys = client.register_script(_SWAP_SCRIPT), [self._make_key(key, "state")]
         response = swap(keys)
         estimate = None

@@ -119,8 +119,6 @@ class ApiService:
                     return cancel_emails(connection, selector)
                 except psycopg.errors.LockNotAvailable, psycopg.errors.DeadlockDetected:
                     detail = "Another transaction has locked a selected email, so nothing was cancelled"
-                except psycopg.errors.InsufficientPrivilege:
-                    detail = "The database role may not cancel emails until outbox-mail migrate --roles has been run"
                 raise ApiProblem(503, f"{detail}. Send the request again", retry_after_seconds=RETRY_AFTER_SECONDS)
 
     def record_feedback(self, provider: str, feedback: Sequence[Feedback]) -> RecordedFeedback:
@@ -238,7 +236,7 @@ class ApiService:
 
     @contextmanager
     def _connect_to_supported_schema(self) -> Iterator[psycopg.Connection[Any]]:
-        """Yield a connection for a route that needs more than the producer functions, which accept older schemas."""
+        """Yield a connection for a route that needs more than the producer functions, which check no revision."""
         with self._database.connection() as connection:
             if not self._is_schema_supported:
                 refuse_outdated_schema(connection)
@@ -268,6 +266,10 @@ def _translate_errors() -> Iterator[None]:
             raise build_service_unavailable_error(
                 "The database tables are missing or do not match this version. Run outbox-mail migrate, or set "
                 "OUTBOX_MAIL_SCHEMA if they are in a separate schema"
+            ) from None
+        if isinstance(error, psycopg.errors.InsufficientPrivilege):
+            raise build_service_unavailable_error(
+                "The database role lacks a privilege. Apply the SQL from outbox-mail migrate --roles"
             ) from None
         if isinstance(error, psycopg.errors.UniqueViolation):
             raise build_service_unavailable_error("A concurrent request used the same idempotency key") from None

@@ -287,8 +287,7 @@ def _detect_delivery_mode(
     if mail_viewer_url:
         rules = {rule or f"delivered only to the mail viewer at {mail_viewer_url}" for rule in rules}
     return DeliveryMode(
-        # Workers of earlier releases do not report their event mode, so assume the worst.
-        production=None in rules if rules else bool(event_modes & {EventMode.LIVE, None}),
+        production=None in rules if rules else EventMode.LIVE in event_modes,
         rules=sorted(rule for rule in rules if rule),
         workers=len(workers),
         sends_email=bool(rules),

@@ -22,7 +22,7 @@ from outbox_mail.mail.templates.names import PLAIN, PRERENDERED_READABLE
 from outbox_mail.operations.feedback.delivery_state import read_delivery_states
 from outbox_mail.operations.filters import CANCELLED_CODES, MessageFilter, split_addresses, validate_text
 from outbox_mail.operations.messages.delivery_report import RecipientDelivery, list_recipient_deliveries
-from outbox_mail.operations.messages.search import find_rows, require_feedback_access
+from outbox_mail.operations.messages.search import find_rows
 from outbox_mail.operations.messages.state import fetch_current_hold, read_message_states
 from outbox_mail.operations.name_owners import read_accounts
 from outbox_mail.operations.schema.version import LATEST_VERSION, read_table_revision
@@ -141,7 +141,6 @@ def _matches(id_: UUID, criteria: MessageFilter) -> bool:
     conditions, parameters = criteria.to_sql()
     sql = f"SELECT FROM {MAIL.table} m WHERE m.id = %(id)s AND {' AND '.join(conditions)}"
     with _open_cursor() as cursor:
-        require_feedback_access(cursor)
         return bool(cursor.execute(sql, parameters | {"id": id_}).rowcount)
 
 

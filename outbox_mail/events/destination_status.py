@@ -107,10 +107,8 @@ _IS_REJECTED_ROW: Final = """starts_with(m.type, 'sync.' || m.destination || '.'
     AND (m.error_code = 'event_refused' OR starts_with(m.error_code, 'http_4'))
     AND (SELECT NOT r.sync_state ? 'is_deleted' FROM outbox_event_remote_ids r
         WHERE r.entity_type = m.entity_type AND r.entity_id = m.entity_id AND r.destination = m.destination)"""
-# The column is missing before migration 0023, and outbox_support cannot read it.
-_CAN_READ_SYNC_STATE: Final = """SELECT FROM pg_attribute
-    WHERE attrelid = to_regclass('outbox_event_remote_ids') AND attname = 'sync_state'
-        AND has_column_privilege(attrelid, attnum, 'SELECT')"""
+# outbox_support cannot read the column.
+_CAN_READ_SYNC_STATE: Final = "SELECT WHERE has_column_privilege('outbox_event_remote_ids', 'sync_state', 'SELECT')"
 
 
 def _build_distinct_destinations_sql(condition: str) -> str:

@@ -18,8 +18,9 @@ _TABLE: Final = "outbox_event_deliveries"
 
 DETAIL_ACCESS_SQL: Final = f"""(SELECT CASE
     WHEN has_column_privilege('{_TABLE}', 'history', 'SELECT') THEN 'table'
-    WHEN has_function_privilege(to_regprocedure('{_FUNCTION_NAME}(uuid[])'), 'EXECUTE') THEN 'function' END)"""
-"""The role's kind of access to the details, or NULL. A refused query would abort the caller's transaction."""
+    WHEN has_function_privilege(to_regprocedure('{_FUNCTION_NAME}(uuid[])'), 'EXECUTE') IS NOT FALSE
+        THEN 'function' END)"""
+"""The role's kind of access to the details. It is NULL for the roles that must not see them, such as the API's."""
 
 _DETAILS_SQL: Final = f"""\
 SELECT m.id, m.error_message, latest.entry ->> 'text' AS detail

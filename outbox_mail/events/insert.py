@@ -7,13 +7,12 @@ number and insert the event.
 
 from collections import Counter
 from collections.abc import Generator, Mapping, Sequence
-from functools import lru_cache
+from functools import cache, lru_cache
 from typing import Final
 from uuid import UUID
 
 from outbox_mail.outbox.own_names import to_visible_name
 from outbox_mail.outbox.write.bulk_copy import build_copy_sql, iter_copy_chunks
-from outbox_mail.outbox.write.column_lookup import build_has_column_sql
 from outbox_mail.outbox.write.drivers import CopyStatement, Rows, Statement
 from outbox_mail.outbox.write.idempotency import require_distinct_keys, require_same_request
 from outbox_mail.outbox.write.insert import NOTIFY_SQL, build_find_existing_sql, build_notify_sql, encode_rows
@@ -52,7 +51,6 @@ OUTBOX_EVENTS: Final = TableSpec(
         describe=lambda event: f"{event[0]} of {event[1]} {to_visible_name(event[2])}",
         list_argument="events",
     ),
-    recent_columns=("related_entities", "required_entities", "replaced_types", "retried_types", "account"),
 )
 _NOTIFY: Final = build_notify_sql("outbox_events")
 _ENTITIES: Final = """
@@ -65,11 +63,8 @@ _LOCK_SQL: Final = f"""
         INSERT INTO outbox_event_entities AS e (entity_type, entity_id, last_seq)
         SELECT entity_type, entity_id, 0 FROM ({_ENTITIES}) requested
         ON CONFLICT (entity_type, entity_id) DO UPDATE SET last_seq = e.last_seq WHERE false)
-    {SERIALIZABLE_TRANSACTION_SQL}, {build_has_column_sql("outbox_events", "account")}"""
-"""SQL that locks the entity rows without modifying them.
-
-It returns the id of a SERIALIZABLE transaction, and whether events have the ``account`` column.
-"""
+    {SERIALIZABLE_TRANSACTION_SQL}"""
+"""SQL that locks the entity rows without modifying them, and returns the id of a SERIALIZABLE transaction."""
 
 _INCREMENT_SQL: Final = f"""
     INSERT INTO outbox_event_entities AS e (entity_type, entity_id, last_seq) {_ENTITIES}
@@ -80,15 +75,15 @@ _SKIP_USED_KEYS_SQL: Final = "ON CONFLICT (idempotency_key) WHERE idempotency_ke
 """A clause that skips events whose key is in use. A skipped event leaves a gap, so the caller must then roll back."""
 
 
-@lru_cache(maxsize=16)
-def _build_insert_many_sql(omitted_columns: frozenset[str]) -> str:
+@cache
+def _build_insert_many_sql() -> str:
     """Return the SQL that inserts a batch of events and assigns their sequence numbers.
 
     In each input row, ``entity`` is an index into the array of updated sequence counters, and ``later`` is the number
     of later rows for the same entity. An array is used instead of a join, because the planner assumes 100 rows and
     would choose a nested loop even for 20,000.
     """
-    types = {name: kind for name, kind in OUTBOX_EVENTS.types.items() if name not in omitted_columns}
+    types = OUTBOX_EVENTS.types
     return f"""
         WITH entities AS ({_INCREMENT_SQL}),
         raised AS MATERIALIZED (
@@ -140,10 +135,10 @@ def _insert_events(rows: Sequence[Row], *, use_copy: bool, use_savepoint: bool) 
         # Lock in a separate statement, so that the next snapshot includes rows committed during the wait. Per-key locks
         # would exhaust server memory and are unnecessary, because a duplicate has the same entity.
         entities = _encode_entity_counts(_count_by_entity(rows)[0])
-        [(transaction_id, has_account_column)] = yield Statement(_LOCK_SQL, {"entities": entities})
+        [(transaction_id,)] = yield Statement(_LOCK_SQL, {"entities": entities})
         if transaction_id and use_savepoint:
             ids, new_rows = _deduplicate(rows, {})
-            sql = _build_insert_many_sql(OUTBOX_EVENTS.find_omitted_columns(new_rows))
+            sql = _build_insert_many_sql()
             insert = Statement(f"{sql} {_SKIP_USED_KEYS_SQL}", _build_batch_parameters(new_rows))
             if (yield from try_insert_without_lookup(transaction_id, insert, lambda rows: len(rows) == len(new_rows))):
                 return ids
@@ -151,21 +146,19 @@ def _insert_events(rows: Sequence[Row], *, use_copy: bool, use_savepoint: bool) 
         written = yield Statement(_build_insert_event_sql(tuple(rows[0])), rows[0], returns_rows=bool(keys))
         if written or not keys:
             return [UUID(rows[0]["id"])]
-    existing = (yield from _find_existing_ids(rows, keys, has_account_column=has_account_column)) if keys else {}
+    existing = (yield from _find_existing_ids(rows, keys)) if keys else {}
     ids, new_rows = _deduplicate(rows, existing)
     if new_rows and use_copy:
         yield from _insert_rows_with_copy(new_rows)
     elif new_rows:
-        sql = _build_insert_many_sql(OUTBOX_EVENTS.find_omitted_columns(new_rows))
+        sql = _build_insert_many_sql()
         yield Statement(sql, _build_batch_parameters(new_rows), returns_rows=False)
     return ids
 
 
-def _find_existing_ids(
-    rows: Sequence[Row], keys: list[str], *, has_account_column: bool
-) -> Generator[Statement, Rows, dict[str, str]]:
+def _find_existing_ids(rows: Sequence[Row], keys: list[str]) -> Generator[Statement, Rows, dict[str, str]]:
     """Return the event id of each key in use. Raises ``IdempotencyKeyError`` if one belongs to a different request."""
-    sql = build_find_existing_sql(OUTBOX_EVENTS, has_account_column=has_account_column)
+    sql = build_find_existing_sql(OUTBOX_EVENTS)
     found = yield Statement(sql, {"keys": encode_json(keys)})
     by_key = {key: (id_, earlier) for key, id_, earlier in found}
     for index, row in enumerate(rows):

@@ -15,7 +15,7 @@ ERROR_CODE: Final = "destination_missing"
 _REASON: Final = "No running worker has this destination in its destinations file"
 _PROBE_SECONDS: Final = 60
 
-# Workers of earlier releases do not report their destinations, so assume that they have all of them.
+# A worker that started while the routes were locked has not reported its destinations, so assume all of them.
 # Usually a worker has every destination, which one comparison shows much sooner than a lookup for each.
 _WITH_MISSING: Final = f"""
     WITH workers AS MATERIALIZED (

@@ -103,26 +103,21 @@ _IS_MISSING: Final = f"""CASE
     ELSE {_WAS_TOLD} END"""
 
 
-def build_blockers_sql(*, has_requires_column: bool) -> str:
-    """Return ``BLOCKERS_SQL``, or its form for a producer whose database lacks ``required_entities``."""
-    # The concatenation decompresses a large array once, instead of once for each related entity.
-    required = "e.required_entities || '{}'::text[]" if has_requires_column else "NULL::text[]"
-    own_event = f"""
+# The concatenation decompresses a large array once, instead of once for each related entity.
+_OWN_EVENT: Final = """
         SELECT e.position, e.entity_type || ':' || e.entity_id AS entity, e.related_entities,
-            {required} AS required_entities
+            e.required_entities || '{}'::text[] AS required_entities
         FROM outbox_events e WHERE e.id = m.event_id OFFSET 0"""
-    return f"""
+
+BLOCKERS_SQL: Final = f"""
     SELECT related.entity, related.is_required, blocker.id, blocker.event_id, blocker.status, blocker.error_code
-    FROM ({own_event}) own CROSS JOIN LATERAL (
+    FROM ({_OWN_EVENT}) own CROSS JOIN LATERAL (
         SELECT related.* FROM (
             SELECT entity, (entity = ANY (own.required_entities) AND entity <> own.entity) IS TRUE AS is_required
             FROM unnest(own.related_entities) AS entity OFFSET 0) related
         WHERE CASE WHEN related.is_required THEN {_IS_MISSING} ELSE true END OFFSET 0) related
     CROSS JOIN LATERAL ({_BLOCKER}) blocker
     WHERE (related.is_required OR {_POSITION_IN_LINE} < own.position)"""
-
-
-BLOCKERS_SQL: Final = build_blockers_sql(has_requires_column=True)
 """A query for the delivery that ``m`` waits for in each related entity.
 
 That is the entity's first unfinished delivery or, if a required entity has none, its last rejected one.

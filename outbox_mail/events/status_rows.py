@@ -11,7 +11,7 @@ from typing import Final
 from outbox_mail.constants import ORDERING_HOLD_ID
 from outbox_mail.events.error_details import DETAIL_ACCESS_SQL
 from outbox_mail.events.outbox import EVENTS
-from outbox_mail.events.related_entities import AWAITING_BACKFILL_SQL, build_blockers_sql
+from outbox_mail.events.related_entities import AWAITING_BACKFILL_SQL, BLOCKERS_SQL
 from outbox_mail.events.remote_ids import URL_CHANGED_CODE
 from outbox_mail.outbox.claim_conditions import build_first_unfinished_sql
 from outbox_mail.outbox.own_names import build_owner_sql
@@ -22,6 +22,7 @@ from outbox_mail.outbox.status_queries import ENTITIES_SQL, build_is_requested_e
 _RECENT_EVENTS: Final = 20
 """The number of an entity's newest events among which ``latest`` first looks for a delivery to each destination."""
 
+_OUTCOME_COLUMNS: Final = build_outcome_columns_sql(EVENTS)
 _OF_ENTITY: Final = "e.entity_type = requested.entity_type AND e.entity_id = requested.entity_id"
 _EVENT_SEQ: Final = "coalesce((SELECT e.seq FROM outbox_events e WHERE e.id = event_id), ordering_seq)"
 _ORDERING_KEY: Final = "left(s.destination || ':' || s.entity_type || ':' || s.entity_id, 255)"
@@ -40,10 +41,10 @@ _HAS_BACKFILL: Final = """(SELECT count(*) > 0 FROM outbox_event_routes b JOIN o
 
 # The related entities for which the delivery m waits.
 _RELATED_CAUSES: Final = f"""
-    SELECT b.entity, b.event_id FROM ({{blockers}} OFFSET 0) b
+    SELECT b.entity, b.event_id FROM ({BLOCKERS_SQL} OFFSET 0) b
     UNION ALL SELECT b.entity, NULL FROM ({AWAITING_BACKFILL_SQL} OFFSET 0) b"""
 _AWAITED_DELIVERY: Final = f"""
-    SELECT m.id, m.hold_id = {ORDERING_HOLD_ID} AS is_parked, {{outcome_columns}} FROM {EVENTS.table} m
+    SELECT m.id, m.hold_id = {ORDERING_HOLD_ID} AS is_parked, {_OUTCOME_COLUMNS} FROM {EVENTS.table} m
     WHERE m.event_id = causes.event_id AND m.destination = s.destination LIMIT 1"""
 
 # The first unfinished event of the own entity, and the related entities for which it or this event waits.
@@ -60,7 +61,7 @@ _WAITS: Final = f"""
 
 # An awaited delivery is the first unfinished one of its entity, so it can wait only for related entities. The subquery
 # hides the number of ids from the planner, which keeps the cost below the JIT threshold.
-_DELIVERY_WAITS: Final = f"""
+DELIVERY_WAITS_SQL: Final = f"""
     SELECT s.id, (
         SELECT json_agg(w) FROM (
             SELECT causes.entity, causes.event_id, to_json(delivery) AS delivery
@@ -76,9 +77,7 @@ _REMOTE_ID: Final = f"""
         AND NOT r.stale AND (head.status = '{Status.PENDING}' AND head.error_code = '{URL_CHANGED_CODE}') IS NOT TRUE"""
 
 
-def build_event_statuses_sql(
-    parameter_names: Collection[str], *, latest: bool, has_account_column: bool, has_requires_column: bool
-) -> str:
+def build_event_statuses_sql(parameter_names: Collection[str], *, latest: bool) -> str:
     """Return a query for the rows that match all the named parameters.
 
     With ``latest``, the rows include the newest event at each destination, and may include a few older ones.
@@ -87,37 +86,25 @@ def build_event_statuses_sql(
     sources = [_build_deliveries_sql(names, latest=latest), _build_awaited_events_sql(names, latest=latest)]
     if "ids" not in names:
         sources.append(_build_remote_ids_sql(names))
-    account = "e.account" if has_account_column else "NULL::text"
-    outcome_columns = build_outcome_columns_sql(EVENTS, has_account_column=has_account_column)
-    blockers = build_blockers_sql(has_requires_column=has_requires_column)
-    waits = _WAITS.format(blockers=blockers, outcome_columns=outcome_columns)
     return f"""
         SELECT s.source, s.event_id, s.entity_type, s.entity_id, coalesce(event.seq, s.seq) AS seq, s.destination,
             s.patterns, event.type, event.created_at, event.is_routed, event.account,
             to_json(delivery) AS delivery,
             ({_REMOTE_ID}) AS remote_id, {DETAIL_ACCESS_SQL} AS detail_access,
-            CASE WHEN s.source = 'event' OR delivery.status = '{Status.PENDING}' THEN ({waits}) END AS waits
+            CASE WHEN s.source = 'event' OR delivery.status = '{Status.PENDING}' THEN ({_WAITS}) END AS waits
         FROM unnest(ARRAY(SELECT to_json(u) FROM ({" UNION ALL ".join(sources)}) u)) AS chosen (fields)
         CROSS JOIN LATERAL json_to_record(chosen.fields) AS s (
             source text, event_id uuid, entity_type text, entity_id text, seq bigint, destination text, patterns json)
         LEFT JOIN LATERAL (
             SELECT e.type, e.seq, e.created_at AT TIME ZONE 'UTC' AS created_at, e.routed_at IS NOT NULL AS is_routed,
-                {account} AS account
+                e.account
             FROM outbox_events e WHERE e.id = s.event_id LIMIT 1) event ON true
         LEFT JOIN LATERAL (
             SELECT m.id, m.sent_at AT TIME ZONE 'UTC' AS sent_at, m.failed_at AT TIME ZONE 'UTC' AS failed_at,
-                {outcome_columns}
+                {_OUTCOME_COLUMNS}
             FROM {EVENTS.table} m WHERE m.event_id = s.event_id AND m.destination = s.destination LIMIT 1
         ) delivery ON true
         LEFT JOIN LATERAL ({_FIRST_UNFINISHED}) head ON true"""
-
-
-def build_delivery_waits_sql(*, has_account_column: bool, has_requires_column: bool) -> str:
-    """Return a query for the ``id`` and ``waits`` of the awaited deliveries in the parameter ``ids``."""
-    return _DELIVERY_WAITS.format(
-        blockers=build_blockers_sql(has_requires_column=has_requires_column),
-        outcome_columns=build_outcome_columns_sql(EVENTS, has_account_column=has_account_column),
-    )
 
 
 def build_event_page_sql(parameter_names: Collection[str]) -> str:
@@ -137,8 +124,7 @@ def _build_deliveries_sql(names: Collection[str], *, latest: bool) -> str:
         rows = f"({_build_events_by_id_sql(names)}) event CROSS JOIN LATERAL ({of_event}) d"
     elif latest:
         # A replacement is sent ahead of older events, so its success must not hide that one of them is unfinished.
-        matched_columns = "e.type, e.account" if "account" in names else "e.type"
-        first_unfinished = build_first_unfinished_sql(EVENTS, _ORDERING_KEY, f"{columns}, {matched_columns}")
+        first_unfinished = build_first_unfinished_sql(EVENTS, _ORDERING_KEY, f"{columns}, e.type, e.account")
         overtaken = f"""SELECT {columns} FROM ({first_unfinished}) e
             WHERE e.ordering_seq > s.ordering_seq AND {_match_event(names)}"""
         # No index orders an entity's deliveries. They are all read only if a destination has none of the newest events.

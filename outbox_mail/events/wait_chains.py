@@ -6,7 +6,7 @@ A *wait* is a row of ``status_rows.py``, with an ``entity``, an ``event_id`` and
 from collections.abc import Generator, Iterable, Mapping, Sequence
 from typing import Any, Final
 
-from outbox_mail.events.status_rows import build_delivery_waits_sql
+from outbox_mail.events.status_rows import DELIVERY_WAITS_SQL
 from outbox_mail.outbox.status_queries import select_json_rows
 from outbox_mail.outbox.write.drivers import CopyStatement, Rows, Statement
 from outbox_mail.outbox.write.text_encoding import encode_array
@@ -18,10 +18,9 @@ _MAX_DELIVERIES_PER_QUERY: Final = 1000
 
 
 def add_chain_ends(
-    statuses: Sequence[dict[str, Any]], account: str | None, *, has_account_column: bool, has_requires_column: bool
+    statuses: Sequence[dict[str, Any]], account: str | None
 ) -> Generator[Statement | CopyStatement, Rows]:
     """Add to each status's ``waits`` the events at the end of its chains. Each query follows all chains by one step."""
-    sql = build_delivery_waits_sql(has_account_column=has_account_column, has_requires_column=has_requires_column)
     waits_by_delivery: dict[str, list[Wait]] = {}
     reached = [wait for status in statuses for wait in _list_waits_for_other_entities(status)]
     for _ in range(MAX_CHAIN_QUERIES):
@@ -29,7 +28,7 @@ def add_chain_ends(
         ids = sorted(blocked_ids - waits_by_delivery.keys())[:_MAX_DELIVERIES_PER_QUERY]
         if not ids:
             break
-        rows = yield from select_json_rows(sql, {"ids": encode_array(ids)})
+        rows = yield from select_json_rows(DELIVERY_WAITS_SQL, {"ids": encode_array(ids)})
         waits_by_delivery |= {row["id"]: row["waits"] or [] for row in rows}
         reached += [wait for row in rows for wait in row["waits"] or ()]
     for status in statuses:

@@ -26,17 +26,9 @@ from outbox_mail.outbox.status_queries import (
     read_outcome,
     select_json_rows,
 )
-from outbox_mail.outbox.write.column_lookup import build_has_column_sql
 from outbox_mail.outbox.write.drivers import CopyStatement, Rows, Statement
 from outbox_mail.outbox.write.scheduled_predecessors import build_unfinished_of_key_sql
 from outbox_mail.outbox.write.text_encoding import encode_array
-
-EMAIL_COLUMN_LOOKUP: Final = Statement(
-    f"""SELECT {build_has_column_sql(MAIL.table, "account")},
-        has_column_privilege(to_regclass('{MAIL.table}'), 'to', 'SELECT')""",
-    {},
-)
-"""Asks whether ``account`` exists and the role may read ``to``. A refused query would abort the transaction."""
 
 # created_at is the start of a transaction, so a replacement can be older than the email that its transaction cancelled.
 _AGE: Final = f"""least(m.created_at, CASE WHEN m.error_code = '{APPLICATION_CANCEL_CODE}' THEN m.failed_at END)"""
@@ -73,11 +65,6 @@ _BLOCKED_UNTIL: Final = f"""
     WHERE m.status = '{Status.PENDING}' AND m.ordering_key IS NOT NULL
         AND e.id < m.id AND e.send_at > greatest(m.send_at, statement_timestamp())"""
 
-# A role may lack these privileges until the role script has run, and a refused query would abort its transaction.
-_CAN_READ_ACCEPTANCES: Final = f"""SELECT has_column_privilege('{MAIL.table}', 'outcomes', 'SELECT')
-    AND has_column_privilege('{MAIL.attempts}', 'message_id', 'SELECT')
-    AND has_column_privilege('{MAIL.attempts}', 'error_code', 'SELECT')
-    AND has_column_privilege('{MAIL.attempts}', 'failed_at', 'SELECT')"""
 # An outcome has no time. As in the timeline, the first attempt that deferred recipients stands for the acceptance.
 _PARTIAL_ACCEPTANCES: Final = f"""
     SELECT m.* FROM unnest((SELECT %(ids)s::uuid[])) AS requested (id) CROSS JOIN LATERAL (
@@ -88,10 +75,9 @@ _PARTIAL_ACCEPTANCES: Final = f"""
         FROM {MAIL.table} m WHERE m.id = requested.id AND {HAS_ACCEPTED_RECIPIENT} OFFSET 0) m"""
 
 
-def _build_sources_sql(parameter_names: Collection[str]) -> dict[str, str]:
+def _build_sources_sql() -> dict[str, str]:
     """Return the ways to find emails by an index, best first, by the parameter that each needs."""
-    # An older schema lacks the account.
-    emails = f"SELECT {_COLUMNS}{', m.account' if 'account' in parameter_names else ''} FROM {MAIL.table} m"
+    emails = f"SELECT {_COLUMNS}, m.account FROM {MAIL.table} m"
     return {
         "ids": f"""unnest((SELECT %(ids)s::uuid[])) AS requested (id) CROSS JOIN LATERAL (
             {emails} WHERE m.id = requested.id OFFSET 0) m""",
@@ -111,15 +97,13 @@ def _build_filters_sql(parameter_names: Collection[str], source: str) -> str:
 def build_email_page_sql(parameter_names: Collection[str]) -> str:
     """Return a query for the ids on a page of a tag's emails, or else of an account's."""
     if "tag" in parameter_names:
-        return build_page_sql(_build_sources_sql(parameter_names)["tag"], _build_filters_sql(parameter_names, "tag"))
+        return build_page_sql(_build_sources_sql()["tag"], _build_filters_sql(parameter_names, "tag"))
     return build_account_page_sql(MAIL.table, _build_filters_sql(parameter_names, "account"))
 
 
-def build_email_statuses_sql(
-    parameter_names: Collection[str], *, latest: bool, has_account_column: bool, can_read_to: bool
-) -> str:
+def build_email_statuses_sql(parameter_names: Collection[str], *, latest: bool) -> str:
     """Return a query for the emails that match all the named parameters, oldest first."""
-    sources = _build_sources_sql(parameter_names)
+    sources = _build_sources_sql()
     source = next(name for name in sources if name in parameter_names)
     matches = f"FROM {sources[source]} WHERE {_build_filters_sql(parameter_names, source)}"
     ids = f"SELECT m.id {matches}"
@@ -128,14 +112,12 @@ def build_email_statuses_sql(
     elif "limit" in parameter_names:
         place = f"row_number() OVER (PARTITION BY {_GROUP} ORDER BY m.age DESC, m.id DESC)"
         ids = f"SELECT m.id FROM (SELECT m.id, {place} AS place {matches}) m WHERE m.place <= %(limit)s::text::int"
-    to = 'm."to"' if can_read_to else 'NULL AS "to"'
     return f"""
-        SELECT m.*, ({_CAN_READ_ACCEPTANCES}) AS can_read_acceptances
-        FROM unnest(ARRAY({ids})) AS chosen (id) CROSS JOIN LATERAL (
-            SELECT m.id, m.entity_type, m.entity_id, m.template, m.idempotency_key, {to}, {_AGE} AS age,
+        SELECT m.* FROM unnest(ARRAY({ids})) AS chosen (id) CROSS JOIN LATERAL (
+            SELECT m.id, m.entity_type, m.entity_id, m.template, m.idempotency_key, m."to", {_AGE} AS age,
                 m.created_at AT TIME ZONE 'UTC' AS created_at, m.send_at AT TIME ZONE 'UTC' AS send_at,
                 m.sent_at AT TIME ZONE 'UTC' AS sent_at, m.failed_at AT TIME ZONE 'UTC' AS failed_at,
-                {build_outcome_columns_sql(MAIL, has_account_column=has_account_column)},
+                {build_outcome_columns_sql(MAIL)},
                 ({_BLOCKED_UNTIL}) AS blocked_until,
                 CASE WHEN m.status = '{Status.SENT}' THEN ({_FEEDBACK}) END AS feedback
             FROM {MAIL.table} m WHERE m.id = chosen.id OFFSET 0) m
@@ -144,11 +126,7 @@ def build_email_statuses_sql(
 
 def add_partial_acceptances(rows: Iterable[dict[str, Any]]) -> Generator[Statement | CopyStatement, Rows]:
     """Set ``sent_at`` in the rows of the dismissed emails that were accepted for a recipient."""
-    dismissed = {
-        row["id"]: row
-        for row in rows
-        if row["can_read_acceptances"] and derive_state(row["status"], row["error_code"]).is_dismissed
-    }
+    dismissed = {row["id"]: row for row in rows if derive_state(row["status"], row["error_code"]).is_dismissed}
     if not dismissed:
         return
     acceptances = yield from select_json_rows(_PARTIAL_ACCEPTANCES, {"ids": encode_array(list(dismissed))})

@@ -27,9 +27,6 @@ _ACCOUNT_SOURCES: Final = {
 }
 """Maps each large table with an entity index to the table whose account index lists its accounts."""
 
-_HAS_INDEX_SQL: Final = """
-    SELECT c.relname FROM pg_index JOIN pg_class c ON c.oid = indexrelid
-    WHERE indrelid = '{table}'::regclass AND c.relname = '{table}_account'"""
 # Skip through the index from one account to the next. DISTINCT would read every row.
 _ACCOUNTS_SQL: Final = """
     WITH RECURSIVE accounts (name) AS (
@@ -87,11 +84,7 @@ def list_accounts(connection: Connection[Any], table: str) -> list[str]:
 
 def read_accounts(cursor: Cursor[dict[str, Any]], table: str) -> list[str]:
     """Return the result of ``list_accounts()`` through a cursor, which may also be that of Django's admin."""
-    source = _ACCOUNT_SOURCES[table]
-    sql = f"SELECT DISTINCT account AS name FROM {source} WHERE account IS NOT NULL"
-    # Before migration 0022, each step of the skip would scan the table.
-    if cursor.execute(_HAS_INDEX_SQL.format(table=source)).fetchall():
-        sql = _ACCOUNTS_SQL.format(table=source)
+    sql = _ACCOUNTS_SQL.format(table=_ACCOUNT_SOURCES[table])
     return [row["name"] for row in cursor.execute(sql).fetchall()]
 
 

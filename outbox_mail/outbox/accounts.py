@@ -65,10 +65,10 @@ def build_full_name_sql(provider: str, account: str) -> str:
     return f"concat({provider}, '/', {account})"
 
 
-def build_own_provider_sql(route: str | None, account: str = "m.account") -> str:
+def build_own_provider_sql(route: str | None) -> str:
     """Return the SQL for the full name of the own provider of the message ``m``. It is NULL without an account."""
     prefix = f"m.{route} || '/'" if route else f"'{OWN_EMAIL_PROVIDER}/'"
-    return f"({prefix} || {account})"
+    return f"({prefix} || m.account)"
 
 
 def build_provider_part_sql(name: str) -> str:

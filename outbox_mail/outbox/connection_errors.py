@@ -120,24 +120,17 @@ def read_connection_errors(
 ) -> Generator[Statement | CopyStatement, Rows, AccountErrors]:
     """Return the errors of the providers with these full names.
 
-    An open circuit breaker has the provider's latest error. Until one opens, the account's messages show it, if the
-    role may read where they were tried.
+    An open circuit breaker has the provider's latest error. Until one opens, the account's messages show it.
     """
     if not names:
         return AccountErrors({}, {})
-    breakers = {}
-    [role] = yield from select_json_rows(
-        f"""{build_error_access_sql(outbox)}, has_column_privilege('{outbox.table}', 'provider', 'SELECT')
-            AND has_column_privilege('{outbox.attempts}', 'failed_at', 'SELECT') AS may_read_attempts""",
-        {},
-    )
-    if role["access"] is not None:
-        sql = build_account_errors_sql(outbox, role["access"])
-        rows = yield from select_json_rows(sql, {"names": encode_array(list(names))})
-        breakers = {row["value"]: AccountError(row["error_code"], row["reason"]) for row in rows}
+    [role] = yield from select_json_rows(build_error_access_sql(outbox), {})
+    sql = build_account_errors_sql(outbox, can_read_table=role["can_read_table"])
+    rows = yield from select_json_rows(sql, {"names": encode_array(list(names))})
+    breakers = {row["value"]: AccountError(row["error_code"], row["reason"]) for row in rows}
     found = {name: error for name, error in breakers.items() if error.code in _BREAKER_CODES}
     others = [name for name in names if name not in breakers]
-    if others and role["may_read_attempts"]:
+    if others:
         parameters = {"names": encode_array(others), "codes": encode_array(sorted(CONNECTION_ERROR_CODES))}
         rows = yield from select_json_rows(_build_message_errors_sql(outbox), parameters)
         found |= {row["name"]: AccountError(row["error_code"], row["error_message"]) for row in rows}

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import psycopg
 
-from outbox_mail.errors import RUN_MIGRATE, is_missing_migration_error
+from outbox_mail.errors import find_migration_advice
 from outbox_mail.outbox.db.connections import is_alive, open_session
 from outbox_mail.outbox.db.read_only import is_read_only_error
 from outbox_mail.outbox.process_registry import deregister_process, get_process_name, record_heartbeat
@@ -70,7 +70,7 @@ class Heartbeat:
             self._is_first, self.succeeded, self.was_read_only = False, True, False
         except psycopg.Error as error:
             self.succeeded, self.was_read_only = False, is_read_only_error(error)
-            advice = {"advice": RUN_MIGRATE} if is_missing_migration_error(error) else {}
+            advice = {"advice": remedy} if (remedy := find_migration_advice(error)) else {}
             _log.warning("heartbeat_failed", extra={"error": type(error).__name__, **advice})
 
     def deregister(self) -> None:

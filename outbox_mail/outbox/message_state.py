@@ -148,7 +148,7 @@ def derive_state(
     return MessageState.PARTLY_SENT if error_code == PARTLY_SENT_CODE else MessageState.SENT
 
 
-def build_pending_state_sql(outbox: Outbox, account: str = "m.account") -> str:
+def build_pending_state_sql(outbox: Outbox) -> str:
     """Return a subquery for the state of the PENDING message ``m``. It takes the ``only_provider`` parameter."""
     # A pause applies from its start, but the relay links a message to it only when the message is due.
     return f"""(SELECT CASE
@@ -162,4 +162,4 @@ def build_pending_state_sql(outbox: Outbox, account: str = "m.account") -> str:
         FROM (
             SELECT array_agg(h.kind) AS kinds FROM {outbox.holds} h
             WHERE h.id = m.hold_id AND ({IS_THROTTLE} OR {build_hold_is_active_sql("h")})
-                OR {build_hold_matches_sql(outbox, account)}) holds)"""
+                OR {build_hold_matches_sql(outbox)}) holds)"""

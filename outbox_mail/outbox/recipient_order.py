@@ -48,13 +48,6 @@ class EarlierMessageError(Exception):
         self.earlier = earlier
 
 
-def has_recipient_index(connection: Connection[Any], outbox: Outbox) -> bool:
-    """Return whether the table has the index without which the queries of this module would read all of it."""
-    query = f"""SELECT FROM pg_index i JOIN pg_class c ON c.oid = i.indexrelid
-        WHERE i.indrelid = '{outbox.table}'::regclass AND c.relname = '{_get_index(outbox).name}' AND i.indisvalid"""
-    return connection.execute(query).rowcount > 0
-
-
 def _get_index(outbox: Outbox) -> RecipientIndex:
     if outbox.recipient_index is None:
         raise TypeError(f"the channel {outbox.name} has no recipient index")
@@ -161,7 +154,7 @@ def find_earlier_probe(
     provider has rejected still does not, because it may be the cause of the failures. A failed connection leaves no
     history.
     """
-    if outbox.recipient_index is None or not has_recipient_index(connection, outbox):
+    if outbox.recipient_index is None:
         return None
     waits_for_breaker = f"""earlier.failure_history IS NULL AND earlier.hold_id IN (
         SELECT h.id FROM {outbox.holds} h WHERE h.scope = 'provider' AND h.value = %(provider)s AND {IS_BREAKER})"""

@@ -9,8 +9,7 @@ any number of entities, and does not trigger JIT compilation.
 
 import json
 import reprlib
-from collections.abc import Generator, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Generator, Iterable, Mapping
 from datetime import UTC, datetime
 from typing import Any, Final, NamedTuple
 from uuid import UUID
@@ -48,10 +47,6 @@ ENTITIES_SQL: Final = """SELECT * FROM unnest((SELECT %(entity_types)s::text[]),
 The LIMIT removes no row. It makes the planner expect one entity, which matters if entities have long histories.
 """
 
-_INSUFFICIENT_PRIVILEGE: Final = "42501"
-_GRANT_PRIVILEGES: Final = (
-    "This database role may not read statuses: run outbox-mail migrate --roles, and grant outbox_producer to the role"
-)
 # In the other states, the stored error is that of an earlier attempt, or an operator's note.
 _STATES_WITH_ERROR: Final = {MessageState.RETRYING, MessageState.HELD, MessageState.PARTLY_SENT, MessageState.FAILED}
 
@@ -117,12 +112,11 @@ def build_is_requested_entity_sql(row: str) -> str:
     return f"(({row}.entity_type, {row}.entity_id) IN ({ENTITIES_SQL})) IS TRUE"
 
 
-def build_outcome_columns_sql(outbox: Outbox, *, has_account_column: bool) -> str:
+def build_outcome_columns_sql(outbox: Outbox) -> str:
     """Return the columns of the message ``m`` that ``read_outcome()`` needs."""
-    account = "m.account" if has_account_column else "NULL::text"
-    return f"""m.status, m.error_code, m.error_message, m.due_at > now() AS is_postponed, {account} AS account,
-        {build_own_provider_sql(outbox.route, account)} AS own_provider,
-        CASE WHEN m.status = '{Status.PENDING}' THEN {build_pending_state_sql(outbox, account)} END AS pending_state"""
+    return f"""m.status, m.error_code, m.error_message, m.due_at > now() AS is_postponed, m.account,
+        {build_own_provider_sql(outbox.route)} AS own_provider,
+        CASE WHEN m.status = '{Status.PENDING}' THEN {build_pending_state_sql(outbox)} END AS pending_state"""
 
 
 def select_json_rows(sql: str, parameters: Mapping[str, str]) -> JsonRows:
@@ -172,16 +166,3 @@ def sort_by_requested_entity(rows: list[dict[str, Any]], requested: RequestedEnt
     if requested:
         indexes = {entity: index for index, entity in enumerate(requested)}
         rows.sort(key=lambda row: indexes[row["entity_type"], row["entity_id"]])
-
-
-@contextmanager
-def explain_missing_privileges() -> Iterator[None]:
-    """Add the remedy to the driver's error if the database role may not run a status query."""
-    try:
-        yield
-    except Exception as error:
-        for cause in (error, getattr(error, "orig", None), error.__cause__):
-            if _INSUFFICIENT_PRIVILEGE in {getattr(cause, "sqlstate", None), getattr(cause, "pgcode", None)}:
-                error.add_note(_GRANT_PRIVILEGES)
-                break
-        raise

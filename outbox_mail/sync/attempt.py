@@ -9,14 +9,13 @@ import traceback
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 from uuid import uuid4
 
 import httpx2
 
 from outbox_mail.constants import POSTPONED_CODE
 from outbox_mail.errors import (
-    ConfigurationError,
     ErrorClass,
     EventRefusedError,
     FailureScope,
@@ -55,7 +54,7 @@ from outbox_mail.sync.rows import Key, Row, UnsupportedFieldError
 from outbox_mail.sync.snapshots import Snapshot, lock_snapshots
 from outbox_mail.sync.source import Source
 from outbox_mail.sync.state import SyncState
-from outbox_mail.sync.store import Store
+from outbox_mail.sync.store import Store, StoreAccessError
 from outbox_mail.text import make_printable
 
 _REREAD_SECONDS: Final = 0.5
@@ -77,7 +76,10 @@ def deliver_event(source: Source, api_class: type[Api], event: ApiEvent, client:
         raise build_rejection("sync_unknown_event", message)
     key = Key(kind_name, reference, event.delivery.owner)
     with source.enter_account(key.account):
-        return _Attempt(source, api_class(event, client), key, event.delivery).run()
+        try:
+            return _Attempt(source, api_class(event, client), key, event.delivery).run()
+        except StoreAccessError as error:
+            raise build_setup_error("sync_misconfigured", f"{source.destination}: {error}") from None
 
 
 class _Attempt:
@@ -110,18 +112,10 @@ class _Attempt:
     def _find_served_id(self) -> str | None:
         """Return the record's id if a batch has written this event's changes. This reads no row, and writes nothing."""
         with self._source.orm.begin() as handle:
-            entry = self._open_store(handle).read([self._key]).get(self._key)
+            entry = Store(handle, self._source.destination).read([self._key]).get(self._key)
         if entry is None or self._is_repair():
             return None
         return entry.state.record_id if entry.state.served_sequence >= self._api.event.sequence else None
-
-    def _open_store(self, handle: Any) -> Store:
-        store = Store(handle, self._source.destination)
-        try:
-            store.check_access()
-        except ConfigurationError as error:
-            raise build_setup_error("sync_misconfigured", f"{self._source.destination}: {error}") from None
-        return store
 
     def _has_work(self, snapshot: Snapshot) -> bool:
         return snapshot.state.attempt_id == self._id
@@ -129,7 +123,7 @@ class _Attempt:
     def _start(self) -> Snapshot:
         """Read the row and apply its notes. If there is anything to do, the returned state has this attempt's id."""
         with self._source.orm.begin() as handle:
-            store = self._open_store(handle)
+            store = Store(handle, self._source.destination)
             snapshot = self._lock_snapshot(store)
             row, state, _ = snapshot
             # The note of a cancelled repair may have been passed over, so a requeued one must not rely on it.

@@ -75,7 +75,6 @@ class SaveReporter:
         record_id = _validate_remote_id(remote_id)
         self._orm.flush(handle)
         store = Store(handle, self._source.destination)
-        store.check_access()
         with self._orm.join_transaction(handle):
             row = self._lock_row(handle, kind, row_id)
             other = store.find_reference(kind.name, row.key.account, record_id)
@@ -93,7 +92,6 @@ class SaveReporter:
         record_id = _validate_remote_id(remote_id)
         self._orm.flush(handle)
         store = Store(handle, self._source.destination)
-        store.check_access()
         reference = store.find_reference(kind.name, self._choose_account(kind, account), record_id)
         return None if reference is None else self._orm.parse_id(kind, reference)
 
@@ -101,7 +99,6 @@ class SaveReporter:
         """Lock a row, and return the fields whose changes the destination has not confirmed."""
         self._orm.flush(handle)
         store = Store(handle, self._source.destination)
-        store.check_access()
         row = self._lock_row(handle, kind, row_id)
         entry = store.read([row.key]).get(row.key)
         state = entry.state if entry else SyncState()

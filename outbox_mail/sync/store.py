@@ -7,7 +7,7 @@ from functools import cached_property
 from typing import Any, Final, NamedTuple
 
 from outbox_mail.constants import OPERATOR_ACTION_CODES, REPLACED_AFTER_SKIP
-from outbox_mail.errors import ConfigurationError
+from outbox_mail.errors import ConfigurationError, find_migration_advice
 from outbox_mail.events.remote_ids import DELETED, build_forgotten_at_sql
 from outbox_mail.events.statuses import EventStatus, get_event_statuses
 from outbox_mail.outbox.accounts import format_full_name
@@ -16,18 +16,14 @@ from outbox_mail.outbox.own_names import Account, to_stored_name
 from outbox_mail.outbox.write.current_account import NO_ACCOUNT
 from outbox_mail.outbox.write.drivers import Rows, Statement, make_statement_runner
 from outbox_mail.outbox.write.text_encoding import encode_array
-from outbox_mail.sync.note_reader import NOTES_FUNCTION_SIGNATURE, build_notes_sql
+from outbox_mail.sync.note_reader import build_notes_sql
 from outbox_mail.sync.notes import EmittedNote, Note
 from outbox_mail.sync.rows import Key
 from outbox_mail.sync.state import StoredId, SyncState, adopt_stored_id
 lazy from outbox_mail.sync.waiting_rows import LOCK_BATCHES_SQL, WAITING_ROWS_SQL
 
-# A refused query would abort the caller's transaction, so the catalog is asked first.
-_ACCESS_SQL: Final = f"""
-    SELECT has_column_privilege(attrelid, attnum, 'SELECT') AND has_column_privilege(attrelid, attnum, 'UPDATE'),
-        has_column_privilege('outbox_events', 'data', 'SELECT'),
-        has_function_privilege(to_regprocedure('{NOTES_FUNCTION_SIGNATURE}'), 'EXECUTE')
-    FROM pg_attribute WHERE attrelid = to_regclass('outbox_event_remote_ids') AND attname = 'sync_state'"""
+# The owner reads the notes from the table, and outbox_producer through a function.
+_CAN_READ_EVENTS_SQL: Final = "SELECT has_column_privilege('outbox_events', 'data', 'SELECT')"
 
 # Sorting makes this lock rows in the order in which workers store remote ids. OFFSET 0 keeps the planner to one index
 # lookup for each key, whatever the statistics say.
@@ -69,7 +65,6 @@ _READ_NOTES_SQL: Final = """
     WHERE e.type = 'sync.' || %(destination)s || '.' || wanted.type OR delivery.id IS NOT NULL
     ORDER BY e.seq"""
 
-# This reads only what the producer role of 0.8.0 may read, so that a save works before the migration.
 _LIST_KNOWN_SQL: Final = """
     SELECT wanted.type, wanted.id FROM json_to_recordset(CAST(%(keys)s AS json)) AS wanted (type text, id text)
     WHERE EXISTS (
@@ -103,6 +98,10 @@ _LAST_SEQUENCE_SQL: Final = (
 )
 
 
+class StoreAccessError(ConfigurationError):
+    """Raised when the database lacks a migration, or the application's role a privilege, that a Sync needs."""
+
+
 class Entry(NamedTuple):
     """What the table of remote ids holds for a row."""
 
@@ -117,11 +116,13 @@ class Store:
 
     def __init__(self, handle: Any, destination: str) -> None:
         self.handle, self.destination = handle, destination
-        self._run = make_statement_runner(handle)
+        self._run_statement = make_statement_runner(handle)
 
     def check_access(self) -> None:
-        """Raise ``ConfigurationError`` if the column of the states is missing, or the role lacks a privilege."""
-        _ = self._notes_sql
+        """Lock and read a row that does not exist, to raise ``StoreAccessError`` as an attempt would."""
+        key = Key("", "", None)
+        self.lock([key])
+        self.read_notes({key: 0})
 
     def lock_account(self, account: str, forgotten_at: str | None) -> bool:
         """Keep the account's ids from being forgotten until the transaction ends.
@@ -217,15 +218,7 @@ class Store:
 
     @cached_property
     def _notes_sql(self) -> str:
-        access = self._run(Statement(_ACCESS_SQL, {}))
-        if not access:
-            raise ConfigurationError("A Sync needs the column sync_state. Run outbox-mail migrate")
-        [(can_use_states, can_read_table, can_call_function)] = access
-        if not can_use_states or not (can_read_table or can_call_function):
-            raise ConfigurationError(
-                "The application's database role lacks the privileges that a Sync needs. Make it a member of "
-                "outbox_producer, and apply the output of outbox-mail migrate --roles"
-            )
+        [(can_read_table,)] = self._run(Statement(_CAN_READ_EVENTS_SQL, {}))
         notes_sql = build_notes_sql("wanted.type", "wanted.id", "wanted.seq", can_read_table=can_read_table)
         return _READ_NOTES_SQL.format(notes=notes_sql)
 
@@ -242,6 +235,15 @@ class Store:
             state = adopt_stored_id(SyncState.from_json(json.loads(state_json or "{}")), stored)
             entries[Key.from_entity(type_, id_)] = Entry(state, stored, read_at)
         return entries
+
+    def _run(self, statement: Statement) -> Rows:
+        try:
+            return self._run_statement(statement)
+        except Exception as error:
+            if advice := find_migration_advice(error):
+                # The driver's error may quote the statement's parameters.
+                raise StoreAccessError(advice) from None
+            raise
 
     def _query(self, sql: str, **parameters: str) -> Rows:
         return self._run(Statement(sql, {"destination": self.destination, **parameters}))

@@ -1,4 +1,4 @@
-"""Cancellation works across upgrades, and the current version runs on the schemas of earlier releases."""
+"""Cancellation works across upgrades."""
 
 import subprocess
 from collections.abc import Callable
@@ -10,9 +10,6 @@ import pytest
 
 from outbox_mail import cancel, enqueue
 from outbox_mail.operations.migrate import migrate
-from tests.support.commands import InProcessRunner
-from tests.support.deployment import Deployment
-from tests.support.downgrades import downgrade
 from tests.support.empty_database import empty_url
 from tests.support.releases import get_python, open_shell
 
@@ -28,19 +25,6 @@ engine = sqlalchemy.create_engine(sys.argv[1].replace("postgresql:", "postgresql
 mail.create_all(engine)
 events.create_all(engine)
 """
-
-
-def test_services_are_healthy_before_the_migration(deployment: Deployment, connection: Connection) -> None:
-    outbox_mail = InProcessRunner(OUTBOX_MAIL_DATABASE_URL=deployment.database_url)
-    downgrade(deployment.database_url, "0021")
-    enqueue(connection, to="ada@example.com", template="HELLO", parameters={"name": "Ada"})
-
-    deployment.start_relay()
-    deployment.start_worker()
-
-    deployment.wait_until(deployment.all_sent(1))
-    deployment.wait_until(lambda: outbox_mail("health", "relay", "worker").code == 0)
-    assert outbox_mail("status").code == 0
 
 
 def test_previous_release_cancels_emails_before_and_after_the_migration(previous_release: Path, empty_url: str) -> None:
@@ -73,6 +57,7 @@ def test_previous_release_cancels_emails_before_and_after_the_migration(previous
         ("0.6.0", "0020"),
         ("0.7.0", "0022"),
         ("0.8.0", "0023"),
+        ("0.9.0", "0024"),
     ],
 )
 def test_tables_from_the_metadata_of_a_release_are_upgraded(

@@ -1,4 +1,4 @@
-"""Every component works under a recent release's database roles. Services wait if its schema is too old."""
+"""Services wait for the migration. After it, every component works under the previous release's database roles."""
 
 from collections.abc import Iterator
 from contextlib import closing
@@ -22,7 +22,7 @@ from tests.support.deployment import Deployment
 from tests.support.empty_database import empty_url
 from tests.support.fixtures.console import Browser
 from tests.support.logins import build_role_url
-from tests.support.releases import PREVIOUS_VERSION, open_shell
+from tests.support.releases import open_shell
 
 __all__ = ["empty_url"]
 
@@ -40,9 +40,8 @@ TOKENS = f'[tokens.shop]\nhashes = ["{hash_token("of shop")}"]\ntemplates = ["*"
 
 
 @pytest.fixture
-def new(request: pytest.FixtureRequest, deployment: Deployment, empty_url: str, tmp_path: Path) -> Iterator[Deployment]:
-    """A deployment of this version, on a database that an earlier release has set up."""
-    release = request.getfixturevalue("checkout_of")(request.param)
+def new(previous_release: Path, deployment: Deployment, empty_url: str, tmp_path: Path) -> Iterator[Deployment]:
+    """A deployment of this version, on a database that the previous release has set up."""
     (tmp_path / "erp.py").write_text(RECEIVER)
     (tmp_path / "destinations.toml").write_text('[destinations.erp]\npython = "erp:receive"\nevents = ["order.*"]')
     (tmp_path / "files").mkdir()
@@ -53,7 +52,7 @@ def new(request: pytest.FixtureRequest, deployment: Deployment, empty_url: str, 
         "PYTHONPATH": str(tmp_path),
         "RECEIVER_URL": build_role_url("producer", empty_url),
     }
-    with open_shell(release, environment) as shell, psycopg.connect(empty_url, autocommit=True) as owner:
+    with open_shell(previous_release, environment) as shell, psycopg.connect(empty_url, autocommit=True) as owner:
         shell.run("migrate")
         owner.execute(shell.run("migrate --roles").encode())
     new = type(deployment)(deployment.root, tmp_path, environment, empty_url, deployment.sink)
@@ -131,15 +130,8 @@ def check_periodic_jobs(new: Deployment, templates: Path) -> None:
     assert "SENT" not in new.count_by_status()
 
 
-@pytest.mark.release
-@pytest.mark.parametrize(
-    ("new", "is_migrated"),
-    [("0.6.0", True), ("0.7.0", False), ("0.7.0", True), (PREVIOUS_VERSION, False), (PREVIOUS_VERSION, True)],
-    indirect=["new"],
-)
-def test_every_component_works(new: Deployment, hello: Path, is_migrated: bool) -> None:
-    if is_migrated:
-        migrate(new.database_url)
+def test_every_component_works(new: Deployment, hello: Path) -> None:
+    migrate(new.database_url)
     outbox_mail = InProcessRunner(OUTBOX_MAIL_DATABASE_URL=build_role_url("console", new.database_url), USER="ayse")
     services = [new.start_relay(), new.start_worker(), new.start_beat()]
     new.wait_until(lambda: outbox_mail("health", "relay", "worker", "beat").code == 0)
@@ -158,7 +150,6 @@ def test_every_component_works(new: Deployment, hello: Path, is_migrated: bool) 
         assert error not in logs
 
 
-@pytest.mark.parametrize("new", ["0.6.0"], indirect=True)
 @pytest.mark.parametrize("runner", ["run", "celery"])
 def test_services_wait_for_the_migration_and_lose_nothing(new: Deployment, runner: str) -> None:
     order = ("order", 1)

@@ -18,7 +18,7 @@ EMAIL = {"to": "ada@example.com", "template": "HELLO", "parameters": {"name": "A
 READ_FUNCTION = """
     SELECT proowner, prosecdef, proconfig,
         ARRAY(SELECT unnest(coalesce(proacl, acldefault('f', proowner)))::text ORDER BY 1)
-    FROM pg_proc WHERE proname = 'outbox_cancel_emails'"""
+    FROM pg_proc WHERE proname = %s"""
 
 
 def test_released_sql_calls_resolve(connection: Connection, database_url: str) -> None:
@@ -51,22 +51,19 @@ def test_released_sql_calls_resolve(connection: Connection, database_url: str) -
     asyncio.run(check_calls())
 
 
-@pytest.mark.parametrize("argument_types", ["", "(uuid, text, text, text, text, text)"])
-def test_released_grant_and_revoke_decide_who_can_cancel(
-    connection: Connection, database_url: str, argument_types: str
-) -> None:
-    privilege = f"EXECUTE ON FUNCTION outbox_cancel_emails{argument_types}"
+def test_released_grant_lasts_until_it_is_revoked_from_v3(connection: Connection, database_url: str) -> None:
     downgrade(database_url, "0017")
-    connection.execute(f"GRANT {privilege} TO outbox_support".encode())
+    connection.execute("GRANT EXECUTE ON FUNCTION outbox_cancel_emails TO outbox_support")
     id_ = enqueue(connection, **EMAIL)
 
     migrate(database_url)
 
-    connection.execute(f"REVOKE {privilege} FROM outbox_support; SET ROLE outbox_support".encode())
-    with pytest.raises(psycopg.errors.InsufficientPrivilege):
-        cancel(connection, id=id_)
-    connection.execute(f"RESET ROLE; GRANT {privilege} TO outbox_support; SET ROLE outbox_support".encode())
+    connection.execute("SET ROLE outbox_support")
     assert cancel(connection, id=id_).cancelled == [id_]
+    connection.execute("RESET ROLE; REVOKE EXECUTE ON FUNCTION outbox_cancel_emails_v3 FROM outbox_support")
+    connection.execute("SET ROLE outbox_support")
+    with pytest.raises(psycopg.errors.InsufficientPrivilege):
+        connection.execute("SELECT FROM outbox_cancel_emails(%s)", [id_])
 
 
 @pytest.mark.parametrize(
@@ -79,19 +76,20 @@ def test_released_grant_and_revoke_decide_who_can_cancel(
 )
 def test_function_keeps_its_owner_and_privileges(connection: Connection, database_url: str, change: str) -> None:
     downgrade(database_url, "0017")
-    connection.execute(f"{build_roles_sql()} {change}".encode())
-    before = connection.execute(READ_FUNCTION).fetchall()
+    connection.execute(change.encode())
+    before = connection.execute(READ_FUNCTION, ["outbox_cancel_emails"]).fetchall()
 
     migrate(database_url)
 
-    assert connection.execute(READ_FUNCTION).fetchall() == before
+    assert connection.execute(READ_FUNCTION, ["outbox_cancel_emails_v3"]).fetchall() == before
 
 
-def test_restoring_the_wrapper_keeps_the_privileges(connection: Connection, database_url: str) -> None:
+def test_migration_and_role_script_restore_a_wrapper(connection: Connection, database_url: str) -> None:
     connection.execute("DROP FUNCTION outbox_cancel_emails_v2")
     id_ = enqueue(connection, **EMAIL)
 
     migrate(database_url)
+    connection.execute(build_roles_sql().encode())
 
     connection.execute("SET ROLE outbox_producer; SET search_path = ''")
     query = "SELECT * FROM public.outbox_cancel_emails_v2(%s, free_sent_keys => true)"

@@ -148,7 +148,7 @@ def test_move_example_leaves_one_reminder(session, connection, schedule_reminder
 
 
 def postpone_digest(connection, comments):
-    cancel(connection, entity=("user", 7), template="DIGEST")
+    cancel(connection, entity=("user", 7), template="DIGEST", free_sent_keys=True)
     enqueue(
         connection,
         to="ayse@example.com",

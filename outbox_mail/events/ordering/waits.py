@@ -90,9 +90,6 @@ _READ_PAGES: Final = f"""
             AND (m.waits_for, m.priority, m.due_at, m.id) > (hashtextextended(k.key, 0), k.priority, k.due_at, k.id)
         ORDER BY m.waits_for, m.priority, m.due_at, m.id LIMIT %s) m"""
 
-# An operator may run a command with the worker's role, which lacks this privilege. The sweep then ends the waits.
-_MAY_MARK: Final = f"SELECT WHERE has_column_privilege('{EVENTS.table}', 'waits_for', 'UPDATE')"
-
 _MARK_UNCHECKED: Final = f"""
     UPDATE {EVENTS.table} SET waits_for = NULL WHERE id = ANY (ARRAY(
         SELECT locked.id FROM unnest(%s::text[]) k (key) CROSS JOIN LATERAL (
@@ -122,7 +119,7 @@ def wake_deliveries(connection: Connection[Any], keys: Collection[str]) -> None:
 
     Call this after a change that may end a wait without setting ``sent_at`` or ``failed_at``, which the relay watches.
     """
-    if keys and connection.execute(_MAY_MARK).rowcount:
+    if keys:
         connection.execute(_MARK_UNCHECKED, [list(keys)])
 
 

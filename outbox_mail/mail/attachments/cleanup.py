@@ -124,7 +124,6 @@ _RECORD_DATABASE_ORPHANS_SQL: Final = f"""
         WHERE created_at < now() - make_interval(secs => %(seconds)s)),
     candidates (ref) AS (SELECT * FROM old EXCEPT {_ARCHIVED_REFS_SQL} AND EXISTS (SELECT FROM old))
     {_RECORD_CANDIDATES_SQL}"""
-_CAN_LIST_FILES_SQL: Final = "SELECT WHERE has_table_privilege(to_regclass('email_outbox_files'), 'SELECT')"
 
 
 def remove_unreferenced_files(
@@ -222,12 +221,10 @@ def queue_orphaned_files_for_removal(
                     return recorded
         except AttachmentError as error:
             _log.warning("orphan_sweep_failed", extra={"store": store, "error_code": error.code})
-    # The table is optional until it has been created and granted.
-    if connection.execute(_CAN_LIST_FILES_SQL).rowcount:
-        parameters = {"seconds": age_seconds, "limit": max_files - recorded}
-        recorded += _execute_without_timeout(connection, _RECORD_DATABASE_ORPHANS_SQL, parameters)
-        if recorded >= max_files:
-            _log.warning("orphans_swept_in_part", extra={"store": _DATABASE_STORE, "recorded": recorded})
+    parameters = {"seconds": age_seconds, "limit": max_files - recorded}
+    recorded += _execute_without_timeout(connection, _RECORD_DATABASE_ORPHANS_SQL, parameters)
+    if recorded >= max_files:
+        _log.warning("orphans_swept_in_part", extra={"store": _DATABASE_STORE, "recorded": recorded})
     return recorded
 
 

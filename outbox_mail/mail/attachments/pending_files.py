@@ -2,23 +2,19 @@
 
 import json
 from base64 import b64encode
-from collections.abc import Generator, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
 from uuid import uuid4
 
-from outbox_mail.errors import InvalidRequestError, MigrationError
+from outbox_mail.errors import InvalidRequestError
 from outbox_mail.mail.attachments.database_refs import build_database_ref, parse_database_ref
 from outbox_mail.mail.attachments.reference import Attachment
-from outbox_mail.outbox.write.drivers import Rows, Statement
 from outbox_mail.outbox.write.table_spec import Row
 from outbox_mail.outbox.write.text_encoding import encode_json
 
 MAX_BATCH_FILE_BYTES: Final = 50_000_000
 """The total size of one call's distinct files. PostgreSQL needs about ten times as much memory to write them."""
-
-# The result is NULL if the table does not exist.
-_MAY_INSERT_SQL: Final = "SELECT has_column_privilege(to_regclass('email_outbox_files')::oid, 'content', 'INSERT')"
 
 
 class PendingFiles:
@@ -79,21 +75,6 @@ class PendingFiles:
     def is_needed_by(self, rows: Sequence[Row]) -> bool:
         """Return whether any of the rows refers to one of the files."""
         return bool(self.find_contents(rows))
-
-    def require_writable(self) -> Generator[Statement, Rows]:
-        """Raise an error if the database would refuse the files, which would abort the caller's transaction."""
-        self.require_within_limit()
-        [(may_insert,)] = yield Statement(_MAY_INSERT_SQL, {})
-        if may_insert is None:
-            raise MigrationError(
-                "attachments: the table email_outbox_files does not exist. If the outbox is in a separate schema, set "
-                "OUTBOX_MAIL_SCHEMA. Otherwise, run outbox-mail migrate, or pass store"
-            )
-        if not may_insert:
-            raise MigrationError(
-                "attachments: this role may not insert into email_outbox_files. Run outbox-mail migrate --roles, "
-                "or grant it INSERT on that table"
-            )
 
     def build_parameters(self, rows: Sequence[Row]) -> dict[str, str]:
         """Return the parameters of ``insert_sql`` for the files that the rows refer to."""

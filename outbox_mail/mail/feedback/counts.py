@@ -18,13 +18,7 @@ _COUNT_SQL: Final = f"""
 def count_recent_feedback(connection: Connection[Any]) -> dict[tuple[str, str], int]:
     """Return the number of notifications received in the last 15 minutes, keyed by provider and kind.
 
-    Only the newest 100,000 are counted. The result is empty if the database role may not read feedback, because
-    deployments that do not use feedback need not grant that privilege.
+    Only the newest 100,000 are counted.
     """
-    [(is_readable,)] = connection.execute(
-        "SELECT has_column_privilege(to_regclass('email_feedback'), 'kind', 'SELECT')"
-    ).fetchall()
-    if not is_readable:
-        return {}
     rows = connection.execute(_COUNT_SQL, [RECENT_MINUTES, MAX_COUNTED_NOTIFICATIONS])
     return {(provider, kind): count for provider, kind, count in rows}

@@ -67,12 +67,3 @@ def find_emails_by_provider_id(connection: Connection[Any], provider_ids: Collec
         if missing := [each for each in wanted if each not in found]:
             found.update(cursor.execute(_FIND_RECENT, [missing]).fetchall())
     return found
-
-
-def is_table_unused(connection: Connection[Any], table: str) -> bool:
-    """Return whether a table has no data pages, and therefore no rows.
-
-    The check needs no privilege on the table, so a deployment that does not use feedback needs no access to it.
-    """
-    with connection.cursor(row_factory=tuple_row) as cursor:
-        return cursor.execute("SELECT pg_relation_size(%s::regclass)", [table]).fetchone() == (0,)

@@ -6,7 +6,6 @@ from uuid import UUID
 
 from psycopg import Connection
 
-from outbox_mail.mail.feedback.matching import is_table_unused
 from outbox_mail.mail.search.terms import PROVIDER_ID_TSQUERY_SQL
 from outbox_mail.outbox.retention import MAX_SECONDS, run_batches, sleep
 
@@ -51,8 +50,6 @@ def apply_feedback_retention(
 
     The table is scanned once a day, and each run resumes where the previous run stopped.
     """
-    if is_table_unused(connection, "email_feedback"):
-        return 0
     after, finished_recently = connection.execute(_PROGRESS).fetchone() or (None, False)
     if finished_recently:
         return 0

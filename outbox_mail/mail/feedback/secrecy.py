@@ -14,10 +14,9 @@ from outbox_mail.outbox.status import Status
 FUNCTION_NAME: Final = "outbox_emails_without_secrets"
 """The function that answers for a role that may not read parameters. It is installed with the roles."""
 
-_ACCESS_SQL: Final = f"""
-    SELECT has_column_privilege('{MAIL.table}', 'parameters', 'SELECT')
-            AND has_column_privilege('{MAIL.archive}', 'parameters', 'SELECT'),
-        has_function_privilege(to_regprocedure('{FUNCTION_NAME}(uuid[])'), 'EXECUTE')"""
+_CAN_READ_PARAMETERS_SQL: Final = f"""
+    SELECT WHERE has_column_privilege('{MAIL.table}', 'parameters', 'SELECT')
+        AND has_column_privilege('{MAIL.archive}', 'parameters', 'SELECT')"""
 
 
 def build_without_secrets_sql(ids: str, table_prefix: str = "") -> str:
@@ -33,15 +32,12 @@ def build_without_secrets_sql(ids: str, table_prefix: str = "") -> str:
 
 
 def find_emails_without_secrets(connection: Connection[Any], ids: Collection[UUID]) -> set[UUID]:
-    """Return those of the given emails that are known to have had no secrets, or none if the role cannot tell."""
+    """Return those of the given emails that are known to have had no secrets."""
     if not ids:
         return set()
     with connection.cursor(row_factory=tuple_row) as cursor:
-        [(can_read_parameters, can_call_function)] = cursor.execute(_ACCESS_SQL).fetchall()
-        if can_read_parameters:
+        if cursor.execute(_CAN_READ_PARAMETERS_SQL).rowcount:
             query = build_without_secrets_sql("%(ids)s")
-        elif can_call_function:
-            query = f"SELECT {FUNCTION_NAME}(%(ids)s)"
         else:
-            return set()
+            query = f"SELECT {FUNCTION_NAME}(%(ids)s)"
         return {id_ for (id_,) in cursor.execute(query, {"ids": list(ids)})}

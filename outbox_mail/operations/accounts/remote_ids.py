@@ -7,7 +7,7 @@ and that runs the same statement. ``events/remote_ids.py`` has the workers' side
 from collections.abc import Generator
 from typing import Final, Literal
 
-from outbox_mail.errors import ConfigurationError, InvalidRequestError
+from outbox_mail.errors import InvalidRequestError
 from outbox_mail.events.remote_ids import (
     DELETED,
     IS_NOT_DELETED_SQL,
@@ -29,10 +29,8 @@ _PARAMETERS: Final = ("action", "account", "destination", "url_hash", "by", "rea
 _SIGNATURE: Final = f"{_FUNCTION_NAME}({', '.join(['text'] * len(_PARAMETERS))})"
 _PLACEHOLDERS: Final = {name: f"%({name})s::text" for name in _PARAMETERS}
 
-# A refused statement would abort the caller's transaction, so the privileges are read first.
-_INSPECT_SQL: Final = f"""
-    SELECT CASE WHEN has_table_privilege('outbox_event_remote_ids', 'DELETE') THEN 'table'
-            WHEN has_function_privilege(to_regprocedure('{_SIGNATURE}'), 'EXECUTE') THEN 'function' END,
+_INSPECT_SQL: Final = """
+    SELECT has_table_privilege('outbox_event_remote_ids', 'DELETE'),
         current_setting('transaction_isolation'), pg_current_xact_id()::text"""
 _DESTINATIONS_SQL: Final = "SELECT DISTINCT destination FROM outbox_event_routes ORDER BY 1"
 _LOCK_SQL: Final = f"""SELECT pg_current_xact_id()::text
@@ -83,12 +81,7 @@ def change_remote_ids(
     reason: str,
 ) -> Generator[Statement | CopyStatement, Rows, int]:
     """Yield the statements that change and audit the ids of an account's own entities. Return the number of ids."""
-    [(access, isolation, transaction_id)] = yield Statement(_INSPECT_SQL, {})
-    if access is None:
-        raise ConfigurationError(
-            "This database role may not change remote ids: run outbox-mail migrate --roles, "
-            "and grant outbox_producer to the role"
-        )
+    [(can_change_table, isolation, transaction_id)] = yield Statement(_INSPECT_SQL, {})
     # A mistyped name would leave the old ids in use. Before any service has run, as in a test, no name is known.
     known_names = [name for (name,) in (yield Statement(_DESTINATIONS_SQL, {}))]
     if known_names and destination not in known_names:
@@ -108,7 +101,7 @@ def change_remote_ids(
             "Use the transaction that saves the account's settings, such as Django's transaction.atomic()",
         )
     sql = f"SELECT * FROM {_FUNCTION_NAME}({', '.join(_PLACEHOLDERS.values())})"
-    if access == "table":
+    if can_change_table:
         sql = _CHANGE_SQL.format(schema="", **_PLACEHOLDERS)
     values = (action, account, destination, url_hash or "", by, redact_addresses(reason))
     [(count,)] = yield Statement(sql, dict(zip(_PARAMETERS, values, strict=True)))

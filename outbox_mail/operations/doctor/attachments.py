@@ -24,10 +24,7 @@ _DEFAULT_ADVICE: Final = (
     "Check that the attachment store is working. To stop trying to remove these files, "
     "delete their rows from the email_files_to_remove table"
 )
-_DATABASE_ADVICE: Final = (
-    "Upgrade every worker, and let them delete from email_outbox_files: outbox-mail migrate --roles"
-)
-_CAN_READ_QUEUE_SQL: Final = "SELECT WHERE has_table_privilege(to_regclass('email_files_to_remove'), 'SELECT')"
+_DATABASE_ADVICE: Final = "Let the workers delete from email_outbox_files: outbox-mail migrate --roles"
 
 
 def check_attachment_stores(settings: Settings) -> CheckResult:
@@ -65,8 +62,6 @@ def check_leftover_files(connection: Connection[Any], settings: Settings) -> lis
 
     A file is left behind if deleting it failed, or if the outbox is not allowed to delete it.
     """
-    if not settings.attachment_stores and not connection.execute(_CAN_READ_QUEUE_SQL).rowcount:
-        return []
     rows = connection.execute(
         """SELECT error_code, starts_with(storage_ref, %s), count(*), min(storage_ref) FROM email_files_to_remove
             WHERE error_code IS NOT NULL GROUP BY 1, 2 ORDER BY 3 DESC""",

@@ -126,7 +126,7 @@ def _find_configured_destinations(connection: Connection[Any], settings: Setting
     """Return the destinations of the running workers, or else those of the local file. Return None if unknown."""
     workers = read_process_health(connection, stale_seconds=settings.health_stale_seconds).alive["worker"]
     if workers:
-        # Workers of earlier releases do not report their destinations.
+        # A worker that started while the routes were locked has not reported its destinations.
         files = [worker.details.get(HEARTBEAT_KEY) for worker in workers]
         if None in files:
             return None

@@ -105,7 +105,7 @@ def check_workers(connection: Connection[Any], settings: Settings) -> list[Check
 
 
 def check_account_setting(connection: Connection[Any], settings: Settings) -> list[CheckResult]:
-    """Report email workers that disagree about the account provider. Those of earlier releases have none."""
+    """Report email workers that disagree about the account provider."""
     workers = read_process_health(connection, stale_seconds=settings.health_stale_seconds).alive["worker"]
     examples = {
         worker.details.get(ACCOUNT_PROVIDER, "none"): worker.name
@@ -117,7 +117,7 @@ def check_account_setting(connection: Connection[Any], settings: Settings) -> li
     summary = "workers disagree about OUTBOX_MAIL_ACCOUNT_PROVIDER"
     found = f"{summary}: {', '.join(f'{name} has {value}' for value, name in examples.items())}"
     advice = (
-        "Upgrade every email worker and give each the same value. "
+        "Give every email worker the same value. "
         "A worker without it sends an account's email through the configured providers"
     )
     return [report_problem("account provider", found, advice, summary).about(Topic.PROCESSES)]

@@ -47,7 +47,7 @@ def check_processes_use_same_broker(connection: Connection[Any], settings: Setti
 def check_queues(connection: Connection[Any], settings: Settings) -> list[CheckResult]:
     """Check that a worker is consuming the periodic jobs queue and every Celery queue that has waiting messages."""
     workers = read_process_health(connection, stale_seconds=settings.health_stale_seconds).alive["worker"]
-    # There are no queues without a broker, and older workers do not report theirs.
+    # ``outbox-mail run`` reports no queues, and delivers everything.
     if not workers or any(CONSUMED_QUEUES not in worker.details for worker in workers):
         return []
     unconsumed = {UPKEEP_QUEUE}

@@ -7,7 +7,6 @@ from psycopg import Connection
 from outbox_mail.operations.doctor.finding import CheckResult, report_problem, report_warning
 from outbox_mail.operations.schema.grants import DATABASE_ROLES, list_granted_tables
 from outbox_mail.operations.schema.public_access import find_public_access
-from outbox_mail.operations.schema.version_check import has_outdated_grants
 
 _MISSING_PRIVILEGES_SQL: Final = """
     SELECT DISTINCT privilege || ' ON ' || table_name
@@ -25,31 +24,25 @@ _HIDDEN_TABLES_SQL: Final = """
         WHERE polrelid = to_regclass(name) AND polpermissive
             AND CASE member WHEN 0 THEN true ELSE pg_has_role(member, 'USAGE') END)"""
 _LISTED_PRIVILEGES: Final = 5
+_WORKERS_OWN_PRIVILEGE: Final = "INSERT ON outbox_minutes"
+"""A privilege that no other component's role has."""
 
 
 def check_privileges(connection: Connection[Any]) -> list[CheckResult]:
-    """Report privileges that were not updated after the latest migration, or that are too few to run a worker.
-
-    Relays and workers do not start with outdated privileges.
-    """
-    advice = "Run the SQL from outbox-mail migrate --roles as the owner of the tables"
-    if has_outdated_grants(connection):
-        details = "this role's privileges were not updated after the latest migration"
-        return [report_problem("privileges", details, advice)]
+    """Report the privileges of a worker that this role lacks. That is a problem if it is a worker's role."""
     missing = list_missing_privileges(connection)
     if not missing:
         return []
     listed = ", ".join(missing[:_LISTED_PRIVILEGES])
     if len(missing) > _LISTED_PRIVILEGES:
         listed += f" and {len(missing) - _LISTED_PRIVILEGES} more"
-    task = "run a worker"
-    if all(privilege.partition(" ON ")[2] == "email_outbox_files" for privilege in missing):
-        task = "handle attachments without a store"
+    report = report_warning if _WORKERS_OWN_PRIVILEGE in missing else report_problem
     return [
-        report_warning(
+        report(
             "privileges",
-            f"this role cannot {task}, because it lacks {listed}",
-            f"{advice}, and grant outbox_worker to this role. If workers use another role, run doctor as that role",
+            f"this role cannot run a worker, because it lacks {listed}",
+            "Run the SQL from outbox-mail migrate --roles as the owner of the tables, and grant outbox_worker to this "
+            "role. If workers use another role, run doctor as that role",
         )
     ]
 

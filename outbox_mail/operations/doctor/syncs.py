@@ -52,8 +52,7 @@ def _check_access(check_name: str, source: Source) -> Iterator[CheckResult]:
         with source.orm.begin() as handle:
             Store(handle, source.destination).check_access()
     except ConfigurationError as error:
-        found, _, advice = str(error).partition(". ")
-        yield report_problem(check_name, f"its events wait. {found}", advice)
+        yield report_problem(check_name, "its events wait, because the database refuses its statements", str(error))
     except Exception as error:  # noqa: BLE001 - each ORM has its own errors, whose text may contain credentials
         yield report_problem(
             check_name,

@@ -21,7 +21,7 @@ _EXAMPLES: Final = 5
 _REGISTRATION_SECONDS: Final = 5
 """The time allowed for a route's registration to commit. Relays cannot see the route until then."""
 
-# Workers of earlier releases do not report their destinations, so assume that they have all of them.
+# A worker that started while the routes were locked has not reported its destinations, so assume all of them.
 _PROCESSES: Final = f"""
     SELECT p.name FROM outbox_processes p
     WHERE {IS_RUNNING_SQL} AND coalesce(p.details -> '{HEARTBEAT_KEY}' ? %s, p.kind = 'worker') ORDER BY 1"""

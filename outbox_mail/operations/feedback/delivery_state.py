@@ -12,7 +12,6 @@ from outbox_mail.mail.feedback.recipient_states import FEEDBACK_ORDER_SQL, Recip
 from outbox_mail.mail.feedback.references import BELONGS_TO_EMAILS_SQL, read_email_references
 lazy from outbox_mail.operations.row_loading import open_dict_cursor
 
-_IS_READABLE: Final = "SELECT WHERE has_table_privilege(to_regclass('email_feedback'), 'SELECT')"
 _FETCH: Final = f"""
     SELECT * FROM email_feedback WHERE {BELONGS_TO_EMAILS_SQL} AND NOT {IS_AUTOMATIC_REPLY_SQL}
     ORDER BY {FEEDBACK_ORDER_SQL}"""
@@ -31,7 +30,7 @@ def proves_acceptance(states: Sequence[RecipientState]) -> bool:
 def fetch_delivery_states(connection: Connection[Any], message_ids: Iterable[UUID]) -> dict[UUID, list[RecipientState]]:
     """Return the states of the recipients that have feedback, for each of the given live or archived emails.
 
-    Emails without feedback are omitted. The result is empty if the database role cannot read feedback.
+    Emails without feedback are omitted.
     """
     with open_dict_cursor(connection) as cursor:
         return read_delivery_states(cursor, message_ids)
@@ -41,16 +40,9 @@ def read_delivery_states(
     cursor: Cursor[dict[str, Any]], message_ids: Iterable[UUID]
 ) -> dict[UUID, list[RecipientState]]:
     """Like ``fetch_delivery_states()``, but with a cursor. Django's admin may pass one from psycopg2."""
-    if not can_read_feedback(cursor):
-        return {}
     emails = read_email_references(cursor, set(message_ids))
     owners = {provider_id: id_ for id_, email in emails.items() for provider_id in email.provider_ids}
     grouped: dict[UUID, list[dict[str, Any]]] = defaultdict(list)
     for row in cursor.execute(_FETCH, {"ids": list(emails), "provider_ids": list(owners)}):
         grouped[row["message_id"] or owners[row["provider_message_id"]]].append(row)
     return {id_: build_recipient_states(id_, rows) for id_, rows in grouped.items()}
-
-
-def can_read_feedback(cursor: Cursor[dict[str, Any]]) -> bool:
-    """Return whether the database role may read feedback, which deployments without webhooks need not grant."""
-    return bool(cursor.execute(_IS_READABLE).rowcount)

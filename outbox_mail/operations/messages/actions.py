@@ -269,7 +269,7 @@ def _cancel_and_wait(
         ids = [id_ for id_, status in statuses.items() if status is not Status.SENT]
         if not ids:
             break
-        # These were locked, or a worker of an earlier release, which ignores the mark, has released them.
+        # These were locked.
         missed = [id_ for id_ in ids if statuses[id_] is Status.PENDING]
         if missed:
             cancel(missed)

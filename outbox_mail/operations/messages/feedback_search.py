@@ -14,7 +14,6 @@ from outbox_mail.mail.feedback.conditions import IS_PARTLY_REFUSED_SQL, IS_PARTL
 from outbox_mail.mail.feedback.model import FeedbackGroup
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.search.terms import PROVIDER_ID_TSQUERY_SQL, WORDS_MATCH_SQL, build_tsquery
-from outbox_mail.operations.feedback.delivery_state import can_read_feedback
 from outbox_mail.operations.filters import MessageFilter, build_timestamp_sql
 from outbox_mail.operations.messages.pagination import (
     BY_REPORT,
@@ -51,14 +50,9 @@ class FeedbackCount(NamedTuple):
 
 
 def count_emails_by_feedback(connection: Connection[Any]) -> dict[FeedbackGroup, FeedbackCount]:
-    """Count the emails that the list of each group shows for the last ``COUNTED_PERIOD``.
-
-    The result is empty if the database role cannot read feedback.
-    """
+    """Count the emails that the list of each group shows for the last ``COUNTED_PERIOD``."""
     counts = {}
     with open_dict_cursor(connection) as cursor:
-        if not can_read_feedback(cursor):
-            return {}
         for group in FeedbackGroup:
             criteria = MessageFilter(feedback=group, feedback_since=COUNTED_PERIOD)
             parameters = criteria.to_sql()[1] | {"scan_limit": _MAX_COUNTED_REPORTS}

@@ -9,7 +9,6 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 from uuid import UUID
 
-from outbox_mail.errors import RefusedError
 from outbox_mail.mail.feedback.model import FeedbackGroup
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.search.subject_terms import HAS_SUBJECT_SQL
@@ -21,7 +20,6 @@ from outbox_mail.mail.search.terms import (
     build_tsquery,
     is_full_address,
 )
-from outbox_mail.operations.feedback.delivery_state import can_read_feedback
 from outbox_mail.operations.filters import MessageFilter
 from outbox_mail.operations.messages.feedback_search import search_by_feedback
 from outbox_mail.operations.messages.pagination import (
@@ -81,15 +79,6 @@ def choose_sort_order(criteria: MessageFilter) -> SortOrder:
     return BY_ID
 
 
-def require_feedback_access(cursor: Cursor[dict[str, Any]]) -> None:
-    """Raise ``RefusedError`` if the database role cannot read feedback."""
-    if not can_read_feedback(cursor):
-        raise RefusedError(
-            "feedback: the current database role is not allowed to read bounces and complaints. "
-            "Connect as a member of the outbox_support role"
-        )
-
-
 def find_rows(
     cursor: Cursor[dict[str, Any]],
     criteria: MessageFilter,
@@ -118,8 +107,6 @@ def _run_search(
 ) -> FoundRows:
     order = choose_sort_order(criteria)
     is_email = criteria.outbox is MAIL
-    if criteria.feedback:
-        require_feedback_access(cursor)
     if criteria.feedback and order is BY_REPORT:
         scan_limit = _SCAN_LIMIT // _ROWS_PER_REPORT
         return search_by_feedback(cursor, criteria, FeedbackGroup(criteria.feedback), position, limit, scan_limit)

@@ -8,7 +8,6 @@ from uuid import UUID
 from psycopg import Connection
 
 from outbox_mail.events.outbox import EVENTS
-from outbox_mail.mail.feedback.matching import is_table_unused
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.actor_validation import validate_actor, validate_reason
 from outbox_mail.operations.filters import MessageFilter
@@ -106,5 +105,4 @@ def _delete_events(connection: Connection[Any], ids: list[UUID]) -> list[UUID]:
 def _delete_other_rows(connection: Connection[Any], account: str) -> None:
     with begin_unlimited_transaction(connection):
         for table in (MAIL.holds, EVENTS.holds, "email_suppressions", "outbox_event_entities"):
-            if not is_table_unused(connection, table):
-                connection.execute(f"DELETE FROM {table} t WHERE {build_belongs_to_account_sql(table, account)}")
+            connection.execute(f"DELETE FROM {table} t WHERE {build_belongs_to_account_sql(table, account)}")

@@ -14,7 +14,6 @@ from psycopg import Connection
 
 from outbox_mail.constants import ERASED_ADDRESS_SUFFIX
 from outbox_mail.events.outbox import EVENTS
-from outbox_mail.mail.feedback.matching import is_table_unused
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.search.indexer import remove_from_index
 from outbox_mail.operations.actor_validation import validate_actor, validate_reason
@@ -367,10 +366,9 @@ def erase_other_mentions(connection: Connection[Any], address: str, account: str
             if connection.execute("SELECT has_table_privilege(%s::regclass, 'UPDATE')", [table]).fetchone() == (True,):
                 redact(table, IMMUTABLE_COLUMNS[table])
     for table, (subject, *columns) in FEEDBACK_COLUMNS.items():
-        if not is_table_unused(connection, table):
-            with begin_unlimited_transaction(connection):
-                delete(table, subject)
-                redact(table, columns)
+        with begin_unlimited_transaction(connection):
+            delete(table, subject)
+            redact(table, columns)
     with begin_unlimited_transaction(connection):
         redact("outbox_events", ["idempotency_key"])
         # A synced row's links outlive the events of the entities that they name.

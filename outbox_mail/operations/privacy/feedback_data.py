@@ -6,7 +6,6 @@ from uuid import UUID
 
 from psycopg import Connection
 
-from outbox_mail.mail.feedback.matching import is_table_unused
 from outbox_mail.mail.feedback.model import normalize_recipient
 from outbox_mail.mail.feedback.references import BELONGS_TO_EMAILS_SQL, EmailReference
 from outbox_mail.operations.privacy.account_rows import build_belongs_to_account_sql
@@ -16,8 +15,6 @@ from outbox_mail.outbox.own_names import build_visible_name_sql
 
 def export_feedback(connection: Connection[Any], address: str, account: str | None = None) -> list[dict[str, Any]]:
     """Return the notifications about an address, or those about one account's emails to it, oldest first."""
-    if is_table_unused(connection, "email_feedback"):
-        return []
     with open_dict_cursor(connection) as cursor:
         return cursor.execute(
             f"""SELECT message_id, provider, provider_message_id, kind, code, detail, occurred_at, received_at
@@ -32,8 +29,6 @@ def export_suppression(connection: Connection[Any], address: str, account: str |
 
     With ``account``, only that account's own entry counts. Without, a shared entry precedes those of accounts.
     """
-    if is_table_unused(connection, "email_suppressions"):
-        return None
     with open_dict_cursor(connection) as cursor:
         return cursor.execute(
             f"""SELECT reason, source, created_at FROM email_suppressions t
@@ -46,7 +41,7 @@ def export_suppression(connection: Connection[Any], address: str, account: str |
 
 def erase_email_feedback(connection: Connection[Any], emails: Mapping[UUID, EmailReference]) -> None:
     """Delete the feedback about the given emails. Suppressions are kept, because they belong to an address."""
-    if emails and not is_table_unused(connection, "email_feedback"):
+    if emails:
         provider_ids = [provider_id for email in emails.values() for provider_id in email.provider_ids]
         connection.execute(
             f"DELETE FROM email_feedback WHERE {BELONGS_TO_EMAILS_SQL}",

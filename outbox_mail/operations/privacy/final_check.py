@@ -22,7 +22,6 @@ import idna
 from psycopg import Connection
 from psycopg.rows import tuple_row
 
-from outbox_mail.mail.feedback.matching import is_table_unused
 from outbox_mail.mail.feedback.model import normalize_recipient
 from outbox_mail.operations.privacy.account_rows import build_belongs_to_account_sql
 from outbox_mail.operations.schema.grants import list_granted_tables
@@ -168,8 +167,6 @@ def _read_values(
     connection: Connection[Any], table: str, row_filter: str, account: str | None
 ) -> Iterator[tuple[Occurrence, str]]:
     """Yield, as JSON, the values of the rows whose lowercase text matches ``row_filter``."""
-    if is_table_unused(connection, table):
-        return
     with extend_timeout(connection), connection.transaction():
         set_transaction_parameters(connection, {"statement_timeout": "0"})
         types = dict(

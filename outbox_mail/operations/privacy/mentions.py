@@ -8,7 +8,6 @@ from uuid import UUID
 from psycopg import Connection
 
 from outbox_mail.events.outbox import EVENTS
-from outbox_mail.mail.feedback.matching import is_table_unused
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.privacy.account_rows import build_belongs_to_account_sql
 from outbox_mail.operations.privacy.address_matcher import AddressMatcher
@@ -96,11 +95,10 @@ def load_address_matcher(connection: Connection[Any], address: str) -> AddressMa
     """Return a matcher for ``address`` that excludes the similar addresses of other senders and recipients."""
     matcher = AddressMatcher(address)
     for table, mailboxes in _MAILBOXES_SQL.items():
-        if not is_table_unused(connection, table):
-            with begin_unlimited_transaction(connection):
-                query = f"SELECT DISTINCT mailbox FROM {table} t, unnest({mailboxes}) mailbox WHERE mailbox ~ %s"
-                for (mailbox,) in connection.execute(query, [matcher.pattern]):
-                    matcher.exclude_mailbox(mailbox)
+        with begin_unlimited_transaction(connection):
+            query = f"SELECT DISTINCT mailbox FROM {table} t, unnest({mailboxes}) mailbox WHERE mailbox ~ %s"
+            for (mailbox,) in connection.execute(query, [matcher.pattern]):
+                matcher.exclude_mailbox(mailbox)
     return matcher
 
 
@@ -142,8 +140,6 @@ def find_mentions(connection: Connection[Any], address: str, account: str | None
     matcher = load_address_matcher(connection, address)
     mentions: list[Mention] = []
     for table, columns in {**SEARCHED_COLUMNS, **IMMUTABLE_COLUMNS}.items():
-        if table in FEEDBACK_COLUMNS and is_table_unused(connection, table):
-            continue
         query = build_candidates_sql(table, _OWNER_ID_SQL.get(table, "NULL"), columns)
         query += f" AND {build_belongs_to_account_sql(table, account)}"
         if table == "email_search":

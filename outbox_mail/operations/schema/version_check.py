@@ -24,35 +24,7 @@ if TYPE_CHECKING:
 _POLL_SECONDS: Final = 1.0
 _LOG_INTERVAL_SECONDS: Final = 30.0
 
-# Every role that publishes messages may unblock deliveries, and read the routes, is_replacing and whether a
-# remote id exists. Every role that claims messages may also read the remote ids, unless its grants are from an earlier
-# release. Only workers update the provider records. A role that replaces deliveries also records what they wait for.
-# A role that writes an email's parameters also writes their types.
-_HAS_OUTDATED_GRANTS: Final = """
-    SELECT has_column_privilege(to_regclass('email_messages'), 'published_at', 'UPDATE') AND (
-        NOT has_table_privilege(to_regclass('outbox_event_routes'), 'SELECT')
-        OR NOT has_column_privilege(to_regclass('outbox_event_deliveries'), 'blocks', 'UPDATE')
-        OR NOT has_any_column_privilege(to_regclass('outbox_event_remote_ids'), 'SELECT')
-        OR NOT has_column_privilege(to_regclass('outbox_event_deliveries'), 'is_replacing', 'SELECT')
-        OR has_column_privilege(to_regclass('outbox_events'), 'routed_at', 'UPDATE')
-            AND NOT has_column_privilege(to_regclass('outbox_events'), 'retried_types', 'SELECT')
-        OR has_column_privilege(to_regclass('outbox_event_deliveries'), 'is_replacing', 'UPDATE') AND NOT (
-            has_column_privilege(to_regclass('outbox_event_deliveries'), 'waits_for', 'SELECT')
-            AND has_column_privilege(to_regclass('outbox_event_deliveries'), 'waits_for', 'UPDATE'))
-        OR has_table_privilege(to_regclass('outbox_provider_records'), 'UPDATE')
-            AND NOT has_table_privilege(to_regclass('outbox_oauth_tokens'), 'SELECT')
-        OR has_column_privilege(to_regclass('email_messages'), 'claims', 'UPDATE')
-            AND NOT has_table_privilege(to_regclass('outbox_event_remote_ids'), 'SELECT'))
-        OR EXISTS (SELECT FROM unnest(ARRAY['INSERT', 'UPDATE']) privilege
-            WHERE has_column_privilege(to_regclass('email_messages'), 'parameters', privilege)
-                AND NOT has_column_privilege(to_regclass('email_messages'), 'parameter_types', privilege))"""
-
 _log = logging.getLogger(__name__)
-
-
-def has_outdated_grants(connection: psycopg.Connection[Any]) -> bool:
-    """Return whether the current role's privileges were granted for an earlier version of the schema."""
-    return connection.execute(_HAS_OUTDATED_GRANTS).fetchone() == (True,)
 
 
 def find_schema_problem(connection: psycopg.Connection[Any]) -> str | None:
@@ -63,11 +35,6 @@ def find_schema_problem(connection: psycopg.Connection[Any]) -> str | None:
     run_query = partial(_fetch_column, connection)
     version = read_table_revision(run_query)
     if version >= LATEST_VERSION:
-        if has_outdated_grants(connection):
-            return (
-                "database: this role lacks privileges that this release needs. "
-                "Run the SQL from outbox-mail migrate --roles as the owner of the tables"
-            )
         return None
     if elsewhere := describe_outbox_elsewhere(run_query):
         return f"database: {elsewhere}"

@@ -13,7 +13,6 @@ class AdvisoryLock(IntEnum):
 
     ORDERING = 7_035_611
     """The hash seed that turns an ordering key into a lock key. Producers that use raw SQL need it too."""
-    # Relays of release 0.3.0 use 7_035_612.
     MIGRATION = 7_035_613
     """Serializes migrations."""
     ROLES = 7_035_614

@@ -14,7 +14,6 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from psycopg import Connection, Error
-from psycopg.errors import InsufficientPrivilege
 from psycopg.types.json import Jsonb
 
 from outbox_mail.errors import DatabaseUnavailableError, ErrorClass, FailureScope, ProviderError, build_account_error
@@ -167,8 +166,7 @@ def allow_next_login(connection: Connection[Any], channel: str, account: str) ->
 
     This runs in the operator's transaction, so it changes none of that transaction's settings.
     """
-    # Roles that were created for 0.7.0 lack the privilege. Their resume must still end the hold.
-    with suppress(InsufficientPrivilege), connection.transaction():
+    with connection.transaction():
         rejected = connection.execute(
             f"""SELECT provider, state ->> 'login' FROM outbox_provider_records
                 WHERE channel = %s AND {build_account_part_sql("provider")} = %s AND state -> 'login' ? 'retry_at'
@@ -189,7 +187,7 @@ def _save_record(connection: Connection[Any], channel: str, provider: str, recor
 
 
 def _serialize_record(record: LoginRecord) -> dict[str, object]:
-    """Return the value of the ``login`` key. Workers of 0.8.0 read it too, and expect an unset key to be absent."""
+    """Return the value of the ``login`` key. An unset field is absent."""
     stored: dict[str, object] = {"checksum": record.checksum}
     if record.locked_until is not None:
         stored["busy_until"] = record.locked_until

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
 
-from outbox_mail.errors import DeliveryError, ErrorClass
+from outbox_mail.errors import DeliveryError, ErrorClass, find_migration_advice
 from outbox_mail.outbox import transitions
 from outbox_mail.outbox.deliver.delivery import DeliveryPipeline
 from outbox_mail.outbox.deliver.thread_pool import DeliveryThreadPool
@@ -90,6 +90,7 @@ def start_monitor(
             try:
                 job()
             except Exception as error:  # noqa: BLE001 - the next run may succeed
-                _log.warning(failure_event, extra={"exception": type(error).__name__})
+                advice = {"advice": remedy} if (remedy := find_migration_advice(error)) else {}
+                _log.warning(failure_event, extra={"exception": type(error).__name__, **advice})
 
     threading.Thread(target=repeat, name="monitor", daemon=True).start()

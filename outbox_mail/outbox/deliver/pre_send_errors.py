@@ -10,14 +10,17 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from outbox_mail.errors import DeliveryError, ErrorClass, FailureScope, ProviderError
+from outbox_mail.errors import DeliveryError, ErrorClass, FailureScope, ProviderError, find_migration_advice
 
 _log: Final = logging.getLogger(__name__)
 
 
 def describe_exception(error: Exception) -> dict[str, str]:
     """Return the log fields of an exception. Its text may contain secrets; the traceback's source lines do not."""
-    return {"exception": type(error).__name__, "traceback": "".join(traceback.format_tb(error.__traceback__))}
+    fields = {"exception": type(error).__name__, "traceback": "".join(traceback.format_tb(error.__traceback__))}
+    if advice := find_migration_advice(error):
+        fields["advice"] = advice
+    return fields
 
 
 def report_pre_send_error(error: Exception, *, connecting: bool = False) -> ProviderError:

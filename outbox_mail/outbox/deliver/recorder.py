@@ -5,7 +5,6 @@ the same batch. Claiming separately would cost 10% more CPU time per email with 
 ARGS="capacity"``).
 """
 
-import math
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -56,8 +55,6 @@ from outbox_mail.outbox.status import Status
 
 _CLAIM_TIMEOUT_SECONDS: Final = 60.0
 """How long to retry claiming a message while the database is unavailable. The relay later republishes the message."""
-_INDEX_CHECK_SECONDS: Final = 5.0
-"""How often a busy worker checks for the recipient index, so that it needs no restart after the migration."""
 
 
 class RetryScheduler(Protocol):
@@ -172,7 +169,6 @@ class DeliveryStateWriter:
         self._remove_secrets = remove_secrets
         self._lease_seconds_by_provider = lease_seconds_by_provider or {}
         self._add_jitter = add_jitter
-        self._has_recipient_index, self._index_checked_at = False, -math.inf
         self._group_commit: GroupCommit[_WriteRequest, _WriteResult] = GroupCommit(self._write_batch)
 
     def claim_message(self, job: DeliveryJob, list_at_most_once: Callable[[], Sequence[str]]) -> ClaimResult:
@@ -475,20 +471,14 @@ class DeliveryStateWriter:
     def _find_earlier_messages(
         self, connection: Connection[Any], jobs: Sequence[DeliveryJob]
     ) -> dict[UUID, EarlierMessage]:
-        if not jobs or not self._keeps_recipient_order(connection, jobs):
+        if not jobs or not self._keeps_recipient_order(jobs):
             return {}
         ids = [job.id for job in jobs]
         return recipient_order.find_earlier_messages(connection, self._outbox, ids, passed_ids=_list_passed_ids(jobs))
 
-    def _keeps_recipient_order(self, connection: Connection[Any], jobs: Sequence[DeliveryJob]) -> bool:
+    def _keeps_recipient_order(self, jobs: Sequence[DeliveryJob]) -> bool:
         """Return whether these jobs wait for earlier messages. An isolated one cannot, because nothing else runs."""
-        if self._outbox.recipient_index is None or all(job.is_isolated for job in jobs):
-            return False
-        # Two threads may both pass this check, which only repeats the query.
-        if time.monotonic() >= self._index_checked_at + _INDEX_CHECK_SECONDS:
-            self._has_recipient_index = recipient_order.has_recipient_index(connection, self._outbox)
-            self._index_checked_at = time.monotonic()
-        return self._has_recipient_index
+        return self._outbox.recipient_index is not None and not all(job.is_isolated for job in jobs)
 
     def _claim_without_batching(self, job: DeliveryJob) -> ClaimResult:
         def try_claim(connection: Connection[Any]) -> ClaimResult:
@@ -536,7 +526,7 @@ class DeliveryStateWriter:
             wait_for_lock=wait_for_lock,
             isolated=all(job.is_isolated for job in jobs),
             lease_seconds_by_provider=leases,
-            keeps_recipient_order=self._keeps_recipient_order(connection, jobs),
+            keeps_recipient_order=self._keeps_recipient_order(jobs),
             passed_ids=_list_passed_ids(jobs),
         )
         return {id_: Claim(row, claimed_at) for id_, row in rows.items()}

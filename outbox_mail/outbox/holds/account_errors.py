@@ -20,14 +20,13 @@ WHERE {IS_ACCOUNT_PROVIDER_HOLD} AND {IS_BREAKER}
 
 
 def build_error_access_sql(outbox: Outbox) -> str:
-    """Return a query for the role's kind of access, or NULL. A refused query would abort the caller's transaction."""
-    return f"""SELECT CASE WHEN has_column_privilege('{outbox.holds}', 'reason', 'SELECT') THEN 'table'
-        WHEN has_function_privilege(to_regprocedure('{_SIGNATURE}'), 'EXECUTE') THEN 'function' END AS access"""
+    """Return a query for whether the role reads the table itself, as the owner does. Others call the function."""
+    return f"SELECT has_column_privilege('{outbox.holds}', 'reason', 'SELECT') AS can_read_table"
 
 
-def build_account_errors_sql(outbox: Outbox, access: str) -> str:
+def build_account_errors_sql(outbox: Outbox, *, can_read_table: bool) -> str:
     """Return a query for the errors of the providers whose full names are in the ``names`` parameter."""
-    if access == "table":
+    if can_read_table:
         return _ERRORS_SQL.format(table=outbox.holds, names="%(names)s::text[]")
     return f"SELECT * FROM {_FUNCTION_NAME}('{outbox.name}', %(names)s::text[])"
 

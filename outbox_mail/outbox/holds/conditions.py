@@ -13,8 +13,7 @@ from outbox_mail.outbox.records import Outbox
 ON_HOLD_CONFLICT: Final = f"ON CONFLICT (scope, value, kind) WHERE kind <> '{HoldKind.MAINTENANCE}'"
 """The ON CONFLICT clause that prevents duplicate holds, such as two pauses on the same provider.
 
-An event destination may have many maintenance windows. The unique index for email is not partial, because 0.1.0
-workers use ON CONFLICT without a WHERE clause.
+An event destination may have many maintenance windows.
 """
 
 IS_REPORTED: Final = "(h.early_probe_at IS NULL OR h.noted_id IS NOT NULL)"
@@ -53,20 +52,19 @@ def build_active_hold_ids_sql(outbox: Outbox) -> str:
     return f"ARRAY(SELECT h.id FROM {outbox.holds} h WHERE {STOPS_MESSAGES} AND {build_hold_is_active_sql('h')})"
 
 
-def _build_provider_names_sql(outbox: Outbox, account: str = "m.account") -> str:
+def _build_provider_names_sql(outbox: Outbox) -> str:
     """Return two SQL expressions for the message ``m``: its shared provider, and the full name of its account's."""
     if outbox.route:
         provider = f"m.{outbox.route}"
-        return f"{provider}, {build_full_name_sql(provider, account)}"
-    return f"%(only_provider)s, {build_own_provider_sql(None, account)}"
+        return f"{provider}, {build_full_name_sql(provider, 'm.account')}"
+    return f"%(only_provider)s, {build_own_provider_sql(None)}"
 
 
-def build_hold_matches_sql(outbox: Outbox, account: str = "m.account") -> str:
+def build_hold_matches_sql(outbox: Outbox) -> str:
     """Return a SQL condition that is true if a hold, such as a pause, blocks a message.
 
     The query must alias the hold as ``h`` and the message as ``m``. If messages have no provider column, the
     ``only_provider`` parameter supplies the name. It must be NULL if several providers are configured.
-    ``account`` is the SQL for the message's account.
 
     An open circuit breaker matches only if it stops the provider, and never matches the message that was chosen
     to test the provider.
@@ -78,8 +76,8 @@ def build_hold_matches_sql(outbox: Outbox, account: str = "m.account") -> str:
         WHEN '{outbox.kind}' THEN h.value = m.{outbox.kind}{parents}
         WHEN 'tag' THEN h.value = ANY (m.tags)
         WHEN 'ordering_key' THEN h.value = m.ordering_key
-        WHEN 'account' THEN h.value = {account}
-        WHEN 'provider' THEN h.value IN ({_build_provider_names_sql(outbox, account)})
+        WHEN 'account' THEN h.value = m.account
+        WHEN 'provider' THEN h.value IN ({_build_provider_names_sql(outbox)})
         ELSE false END"""
 
 

@@ -52,11 +52,8 @@ class LimitShareCalculator:
     def _worker_uses_limit(self, details: Mapping[str, Any], key: str) -> bool:
         if self._queues.isdisjoint(details.get(CONSUMED_QUEUES, self._queues)):
             return False
-        if LIMIT_KEYS in details:
-            configured_name = parse_provider_name(key).provider
-            return not {key, configured_name}.isdisjoint(details[LIMIT_KEYS].get(self._channel, ()))
-        # A worker of an earlier release takes a share of every limit.
-        return True
+        configured_name = parse_provider_name(key).provider
+        return not {key, configured_name}.isdisjoint(details.get(LIMIT_KEYS, {}).get(self._channel, ()))
 
 
 def compute_limit_share(users: Mapping[str, int], worker: str) -> LimitShare:

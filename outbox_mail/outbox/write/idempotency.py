@@ -18,7 +18,7 @@ Conflicts = dict[int, IdempotencyKeyError]
 """The errors of the rows that were skipped because their key belongs to a different request, by row index."""
 
 
-def build_request_identity_sql(table: TableSpec, row: str, *, has_account_column: bool) -> str:
+def build_request_identity_sql(table: TableSpec, row: str) -> str:
     """Return a SQL expression for the columns that are compared when two requests have the same idempotency key.
 
     ``row`` is the alias of the query's only table. The expression yields a JSON array as text, which ends with the
@@ -27,8 +27,7 @@ def build_request_identity_sql(table: TableSpec, row: str, *, has_account_column
     if table.identity is None:
         return "NULL"
     columns = ", ".join(f'{row}."{column}"' for column in table.identity.columns)
-    account = f"{row}.account" if has_account_column else "NULL"
-    return f"json_build_array({columns}, {account})::text"
+    return f"json_build_array({columns}, {row}.account)::text"
 
 
 def require_distinct_keys(table: TableSpec, rows: Sequence[Row]) -> None:

@@ -13,9 +13,7 @@ from typing import Final
 
 from outbox_mail.constants import NOTIFY_CHANNEL, ORDERING_SEQUENCE
 from outbox_mail.outbox.db.locks import AdvisoryLock
-from outbox_mail.outbox.write.column_lookup import build_has_column_sql
 from outbox_mail.outbox.write.idempotency import build_request_identity_sql
-from outbox_mail.outbox.write.scheduled_predecessors import build_can_check_sql
 from outbox_mail.outbox.write.table_spec import Row, TableSpec
 from outbox_mail.outbox.write.text_encoding import encode_json
 
@@ -46,25 +44,21 @@ def build_insert_sql(
     keyed: bool,
     ordered: bool,
     lookup: bool = True,
-    has_account_column: bool = True,
-    omitted: frozenset[str] = frozenset(),
     related_sql: str = "",
 ) -> str:
     """Return an INSERT statement for multiple messages. Build its ``rows`` parameter with ``encode_rows()``.
 
-    Pass ``keyed=True`` if any row has an idempotency key. The statement then returns each row's index, its message
-    id (NULL after a conflict) and whether the table has the ``account`` column. Nothing is inserted if a key belongs
-    to a different request, and only this check depends on ``has_account_column``. With ``lookup=False``, the rows with
-    unused keys are inserted regardless, and no existing message is read, so that unrelated SERIALIZABLE transactions
-    do not depend on each other.
+    Pass ``keyed=True`` if any row has an idempotency key. The statement then returns each row's index and its
+    message id (NULL after a conflict). Nothing is inserted if a key belongs to a different request. With
+    ``lookup=False``, the rows with unused keys are inserted regardless, and no existing message is read, so that
+    unrelated SERIALIZABLE transactions do not depend on each other.
 
     Pass ``ordered=True`` if any row has an ordering key. The statement then locks those keys, so that sequence
-    numbers are assigned in commit order. Each result row then ends with the values of ``build_can_check_sql()``.
-    The statement does not name the ``omitted`` columns.
+    numbers are assigned in commit order.
 
     ``related_sql`` is another INSERT to run in the same statement. See ``RelatedRows``.
     """
-    types = {name: kind for name, kind in table.types.items() if name not in omitted}
+    types = table.types
     declared = ", ".join(f'"{name}" {kind}' for name, kind in types.items())
     names = ", ".join(f'"{name}"' for name in types)
     values = ", ".join(_build_value_sql(table, "r", name) for name in types)
@@ -72,27 +66,23 @@ def build_insert_sql(
     lock_cte = ""
     seq = "NULL"
     source = "requested r"
-    can_check = ""
     if ordered:
         lock_cte = _ORDERING_LOCKS_CTE
         seq = f"CASE WHEN r.ordering_key IS NOT NULL THEN nextval('{ORDERING_SEQUENCE}') END"
         # The join ensures that the advisory locks are taken before nextval is called.
         source = "(SELECT requested.* FROM ordering_locks CROSS JOIN requested ORDER BY requested.n) r"
-        can_check = f", {build_can_check_sql(table)}"
 
     notify = build_notify_sql(table.name, "EXISTS (SELECT FROM requested WHERE send_at IS NULL OR send_at <= now())")
     unless = ""
     conflict = "RETURNING id"
-    result = f"SELECT {notify}{can_check}"
+    result = f"SELECT {notify}"
     if keyed:
         if lookup:
-            unless = _build_no_reused_key_sql(
-                table, has_accounts="account" in types, has_account_column=has_account_column
-            )
+            unless = _build_no_reused_key_sql(table)
         conflict = (
             "ON CONFLICT (idempotency_key) WHERE idempotency_key IS NOT NULL DO NOTHING RETURNING id, idempotency_key"
         )
-        result = _build_keyed_result_sql(table, notify, can_check)
+        result = _build_keyed_result_sql(notify)
 
     related_cte = f", related AS ({related_sql})" if related_sql else ""
     return f"""
@@ -114,23 +104,20 @@ def _build_value_sql(table: TableSpec, row: str, column: str) -> str:
     return value
 
 
-def _build_no_reused_key_sql(table: TableSpec, *, has_accounts: bool, has_account_column: bool) -> str:
+def _build_no_reused_key_sql(table: TableSpec) -> str:
     """Return a WHERE clause that rejects all rows if one of their keys belongs to a different request."""
     if table.identity is None or not table.identity.columns:
         return ""
     differences = [f'e."{column}" <> {_build_value_sql(table, "a", column)}' for column in table.identity.columns]
-    if has_accounts:
+    if "account" in table.types:
         differences.append("e.account IS DISTINCT FROM a.account")
-    elif has_account_column:
-        differences.append("e.account IS NOT NULL")
     return f"""WHERE NOT EXISTS (SELECT FROM requested a JOIN {table.name} e
             ON e.idempotency_key = a.idempotency_key AND e.idempotency_key IS NOT NULL
             WHERE {" OR ".join(differences)})"""
 
 
-def _build_keyed_result_sql(table: TableSpec, notify: str, can_check: str) -> str:
-    return f"""SELECT requested.n, coalesce(by_id.id, by_key.id)::text, {notify},
-            {build_has_column_sql(table.name, "account")}{can_check}
+def _build_keyed_result_sql(notify: str) -> str:
+    return f"""SELECT requested.n, coalesce(by_id.id, by_key.id)::text, {notify}
         FROM requested
         LEFT JOIN inserted by_id ON by_id.id = requested.id
         LEFT JOIN inserted by_key ON by_key.idempotency_key = requested.idempotency_key"""
@@ -158,13 +145,13 @@ def build_insert_one_sql(table: TableSpec, columns: tuple[str, ...]) -> str:
     return f"INSERT INTO {table.name} ({names}) SELECT {values} WHERE {build_notify_sql(table.name)} >= 0"
 
 
-def build_find_existing_sql(table: TableSpec, *, has_account_column: bool) -> str:
+def build_find_existing_sql(table: TableSpec) -> str:
     """Return a query that finds existing messages by idempotency key. Its ``keys`` parameter is a JSON array.
 
     Each result row contains the key, the message id and the columns needed to compare the message with a new
     request.
     """
-    identity = build_request_identity_sql(table, table.name, has_account_column=has_account_column)
+    identity = build_request_identity_sql(table, table.name)
     return f"""
         SELECT idempotency_key, id::text, {identity} FROM {table.name}
         WHERE idempotency_key IN (SELECT * FROM json_array_elements_text(CAST(%(keys)s AS json)))"""

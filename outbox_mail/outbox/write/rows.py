@@ -14,7 +14,6 @@ from outbox_mail.outbox.db.locks import AdvisoryLock
 from outbox_mail.outbox.own_names import to_visible_name
 from outbox_mail.outbox.write.bulk_copy import build_copy_sql, iter_copy_chunks
 from outbox_mail.outbox.write.caller_warnings import warn_if_unflushed
-from outbox_mail.outbox.write.column_lookup import look_up_columns
 from outbox_mail.outbox.write.drivers import CopyStatement, Rows, Statement, can_copy, is_autocommit_pipeline
 from outbox_mail.outbox.write.idempotency import (
     Conflicts,
@@ -65,8 +64,8 @@ class RelatedRows(Protocol):
     def is_needed_by(self, rows: Sequence[Row]) -> bool:
         """Return whether any of the messages has a related row."""
 
-    def require_writable(self) -> Generator[Statement, Rows]:
-        """Raise an error if the related rows cannot be written."""
+    def require_within_limit(self) -> None:
+        """Raise ``InvalidRequestError`` if the related rows are too large for one statement."""
 
     def build_parameters(self, rows: Sequence[Row]) -> dict[str, str]:
         """Return the parameters of ``insert_sql`` for these messages."""
@@ -110,7 +109,7 @@ def _generate_statements(
     if not rows:
         return []
     if related is not None and related.is_needed_by(rows):
-        yield from related.require_writable()
+        related.require_within_limit()
     else:
         related = None
     is_plain = related is None and all(_LOOKUP_COLUMNS.isdisjoint(row) for row in rows)
@@ -136,8 +135,8 @@ def _insert_or_find_existing(
 ) -> Statements:
     yield from require_lock_capacity(rows)
     if not any("idempotency_key" in row for row in rows):
-        [(_notified, *can_check)] = yield _build_insert(table, rows, related, keyed=False, lookup=False)
-        yield from _check_ordering_keys(table, rows, can_check)
+        yield _build_insert(table, rows, related, keyed=False, lookup=False)
+        yield from check_predecessors(table, rows)
         return [UUID(row["id"]) for row in rows]
     if conflicts is None:
         require_distinct_keys(table, rows)
@@ -145,21 +144,11 @@ def _insert_or_find_existing(
             new_ids = yield from _try_serializable_insert(table, rows, related)
             if new_ids:
                 return new_ids
-    ids, can_check_keys = yield from _insert_keyed_rows(table, rows, related, conflicts)
+    ids = yield from _insert_keyed_rows(table, rows, related, conflicts)
     yield from _check_skipped_rows(table, rows, ids, conflicts)
-    if can_check_keys:
-        inserted = [row for row, id_ in zip(rows, ids, strict=True) if row["id"] == str(id_)]
-        yield from _check_ordering_keys(table, inserted, can_check_keys)
+    inserted = [row for row, id_ in zip(rows, ids, strict=True) if "ordering_key" in row and row["id"] == str(id_)]
+    yield from check_predecessors(table, inserted)
     return ids
-
-
-def _check_ordering_keys(
-    table: TableSpec, inserted: Sequence[Row], can_check: Sequence[bool]
-) -> Generator[Statement, Rows]:
-    """Check the rows' predecessors. ``can_check`` has the values of ``build_can_check_sql()``, if a row has a key."""
-    can_read_keys, can_read_priority = can_check or (False, False)
-    if can_read_keys:
-        yield from check_predecessors(table, inserted, can_read_priority=can_read_priority)
 
 
 def _check_skipped_rows(
@@ -180,21 +169,13 @@ def _check_skipped_rows(
 
 
 def _build_insert(
-    table: TableSpec,
-    rows: Sequence[Row],
-    related: RelatedRows | None,
-    *,
-    keyed: bool,
-    lookup: bool,
-    has_account_column: bool = True,
+    table: TableSpec, rows: Sequence[Row], related: RelatedRows | None, *, keyed: bool, lookup: bool
 ) -> Statement:
     sql = build_insert_sql(
         table,
         keyed=keyed,
         ordered=any("ordering_key" in row for row in rows),
         lookup=lookup,
-        has_account_column=has_account_column,
-        omitted=table.find_omitted_columns(rows),
         related_sql="" if related is None else related.insert_sql,
     )
     parameters = {"rows": encode_rows(table.json, rows)}
@@ -205,41 +186,23 @@ def _build_insert(
 
 def _insert_keyed_rows(
     table: TableSpec, rows: Sequence[Row], related: RelatedRows | None, conflicts: Conflicts | None
-) -> Generator[Statement, Rows, tuple[list[UUID], list[bool]]]:
-    """Repeat the INSERT until each row has been inserted, or matched to an existing message with the same key.
-
-    Return the ids, and the values of ``build_can_check_sql()`` if a row has an ordering key.
-    """
+) -> Generator[Statement, Rows, list[UUID]]:
+    """Repeat the INSERT until each row has been inserted, or matched to an existing message with the same key."""
     # The lookup makes a reused key reject all the rows of a batch. A single row needs no such protection.
     lookup = len(rows) > 1 and conflicts is None
-    has_account_column = any("account" in row for row in rows)
-    if lookup and not has_account_column:
-        [has_account_column] = yield from look_up_columns(table.name, "account")
     ids: dict[int, UUID] = {}
-    can_check_keys: list[bool] = []
     for _ in range(_MAX_ATTEMPTS):
         missing = [index for index in range(len(rows)) if index not in ids]
-        written = yield _build_insert(
-            table,
-            [rows[index] for index in missing],
-            related,
-            keyed=True,
-            lookup=lookup,
-            has_account_column=has_account_column,
-        )
-        for position, id_, _notified, has_column, *can_check in written:
-            has_account_column |= has_column
-            can_check_keys = can_check_keys or can_check
+        written = yield _build_insert(table, [rows[index] for index in missing], related, keyed=True, lookup=lookup)
+        for position, id_, _notified in written:
             if id_:
                 ids[missing[position]] = UUID(id_)
         if len(ids) < len(rows):
             # Only a new statement sees a key that another transaction committed during the INSERT.
-            existing_ids = yield from _find_existing_ids(
-                table, rows, _get_unresolved_keys(rows, ids), conflicts, has_account_column=has_account_column
-            )
+            existing_ids = yield from _find_existing_ids(table, rows, _get_unresolved_keys(rows, ids), conflicts)
             ids.update(existing_ids)
         if len(ids) == len(rows):
-            return [ids[index] for index in range(len(rows))], can_check_keys
+            return [ids[index] for index in range(len(rows))]
     key = to_visible_name(next(iter(_get_unresolved_keys(rows, ids).values())))
     raise OutboxMailError(
         f"idempotency_key: other transactions repeatedly created and deleted a message with the key {key!r}. "
@@ -255,15 +218,10 @@ def _get_unresolved_keys(rows: Sequence[Row], ids: Mapping[int, UUID]) -> dict[i
 
 
 def _find_existing_ids(
-    table: TableSpec,
-    rows: Sequence[Row],
-    keys: Mapping[int, str],
-    conflicts: Conflicts | None,
-    *,
-    has_account_column: bool,
+    table: TableSpec, rows: Sequence[Row], keys: Mapping[int, str], conflicts: Conflicts | None
 ) -> Generator[Statement, Rows, dict[int, UUID]]:
     """Return the ids of the existing messages that have the given keys, by row index."""
-    sql = build_find_existing_sql(table, has_account_column=has_account_column)
+    sql = build_find_existing_sql(table)
     found = yield Statement(sql, {"keys": encode_json(list(keys.values()))})
     by_key = {key: (UUID(id_), earlier) for key, id_, earlier in found}
     ids = {}

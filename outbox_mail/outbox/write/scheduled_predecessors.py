@@ -15,19 +15,6 @@ _MAX_READ_MESSAGES: Final = 100
 """How many unfinished messages of an ordering key are read, so that a backlog does not slow down its producer."""
 
 
-def build_can_check_sql(table: TableSpec) -> str:
-    """Return two SQL conditions, separated by a comma.
-
-    The first is true if ``check_predecessors()`` cannot abort the transaction, and the second if it may also read
-    priorities.
-    """
-    columns = ("id", "ordering_key", "status", "send_at")
-    may_read = " AND ".join(f"has_column_privilege('{table.name}', '{column}', 'SELECT')" for column in columns)
-    # At SERIALIZABLE, reading an index page would make transactions with unrelated keys fail each other.
-    return f"""(SELECT current_setting('transaction_isolation') <> 'serializable' AND {may_read}),
-        (SELECT has_column_privilege('{table.name}', 'priority', 'SELECT'))"""
-
-
 def build_unfinished_of_key_sql(table: str, ordering_key: str, columns: str) -> str:
     """Return a query for the first unfinished messages with an ordering key. The table alias is ``e``."""
     # Producers may not read ordering_seq. Unlike an equality, the range keeps ORDER BY in effect, so the planner
@@ -38,27 +25,24 @@ def build_unfinished_of_key_sql(table: str, ordering_key: str, columns: str) -> 
         ORDER BY e.ordering_key LIMIT {_MAX_READ_MESSAGES}"""
 
 
-def check_predecessors(
-    table: TableSpec, inserted: Sequence[Row], *, can_read_priority: bool
-) -> Generator[Statement, Rows]:
+def check_predecessors(table: TableSpec, inserted: Sequence[Row]) -> Generator[Statement, Rows]:
     """Warn if one of the rows that were just inserted waits for a later ``send_at``, or behind a lower priority.
 
-    The INSERT cannot do this itself. PostgreSQL would reject all of it for a role that may not read the columns, and
-    its snapshot lacks the messages that were committed while it waited for the key's lock.
+    The INSERT cannot do this itself, because its snapshot lacks the messages that were committed while it waited for
+    the key's lock.
     """
     ordered = [row for row in inserted if "ordering_key" in row]
     if not ordered:
         return
-    priority_sql = "e.priority" if can_read_priority else "NULL::smallint"
-    unfinished = build_unfinished_of_key_sql(
-        table.name, "requested.key", f"e.id, e.send_at, {priority_sql} AS priority"
-    )
+    unfinished = build_unfinished_of_key_sql(table.name, "requested.key", "e.id, e.send_at, e.priority")
     # The LIMIT removes no row. It makes the planner expect one key, which keeps the cost below the JIT threshold.
+    # At SERIALIZABLE nothing is read, or transactions with unrelated keys on one index page would fail each other.
     found = yield Statement(
         f"""SELECT e.id::text, requested.key, to_json(e.send_at AT TIME ZONE 'UTC') #>> '{{}}', e.priority
             FROM (SELECT unnest((SELECT CAST(%(keys)s AS text[]))) AS key LIMIT (SELECT NULL::bigint)) requested
             CROSS JOIN LATERAL ({unfinished}) e
-            WHERE e.send_at IS NOT NULL OR e.priority > CAST(%(most_urgent)s AS smallint)""",
+            WHERE (e.send_at IS NOT NULL OR e.priority > CAST(%(most_urgent)s AS smallint))
+                AND current_setting('transaction_isolation') <> 'serializable'""",
         {
             "keys": encode_array(list({row["ordering_key"] for row in ordered})),
             "most_urgent": min(row["priority"] for row in ordered),

@@ -7,7 +7,7 @@ from collections.abc import Generator
 from typing import Any
 from uuid import UUID
 
-from outbox_mail.errors import RUN_MIGRATE, is_missing_migration_error
+from outbox_mail.errors import find_migration_advice
 from outbox_mail.outbox.write.drivers import CopyStatement, Rows, Statement, make_statement_runner, run_statement_async
 
 Statements = Generator[Statement | CopyStatement, Rows, list[UUID]]
@@ -49,14 +49,14 @@ async def run_statements_async[Result](
 
 
 def _annotate_and_redact_error(error: Exception) -> None:
-    """Remove message data from a database error, and add a note if the database needs to be migrated.
+    """Remove message data from a database error, and add a note if a migration or a privilege is missing.
 
     The exception and its chained causes are modified in place, so that callers can still catch the original type.
     SQLAlchemy includes the parameters in its error messages by default, and PostgreSQL quotes row data after the
     first line. The exception's ``orig`` attribute, SQLSTATE and first line are preserved.
     """
-    if is_missing_migration_error(error):
-        error.add_note(f"{RUN_MIGRATE} on the database that this connection uses")
+    if advice := find_migration_advice(error):
+        error.add_note(advice)
     current: Any = error
     while current is not None:
         if hasattr(current, "hide_parameters"):

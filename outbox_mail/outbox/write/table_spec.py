@@ -1,6 +1,6 @@
 """Describes the columns that producers write to a channel's table."""
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 Row = dict[str, str]
@@ -47,22 +47,15 @@ class TableSpec:
         defaults: Mapping[str, str],
         option_columns: Mapping[str, str] = _OPTION_COLUMNS,
         identity: RequestIdentity | None = None,
-        recent_columns: Iterable[str] = (),
     ) -> None:
         """Describe the table that a channel's messages are inserted into.
 
         ``columns`` maps the channel-specific column names to SQL types, and ``defaults`` maps column names to their
         non-NULL defaults. ``identity`` defines how to compare requests with the same idempotency key. If it is None,
-        such requests always count as duplicates. An INSERT names one of the ``recent_columns`` only if a row sets it,
-        so that other rows can be written before the database has the column or the role has the privilege.
+        such requests always count as duplicates.
         """
         self.name = name
         self.types: Final = {**option_columns, **columns}
         self.defaults: Final = {"tags": "{}", **defaults}
         self.identity: Final = identity
         self.json: Final = frozenset(column for column, kind in self.types.items() if kind in ("json", "jsonb"))
-        self._recent_columns: Final = frozenset(recent_columns)
-
-    def find_omitted_columns(self, rows: Iterable[Row]) -> frozenset[str]:
-        """Return the recent columns that none of the rows sets."""
-        return self._recent_columns.difference(*rows)

@@ -12,7 +12,7 @@ import pytest
 
 from outbox_mail import cancel, enqueue
 from outbox_mail.api.openapi import MAX_WARNINGS
-from outbox_mail.mail.cancel_function import FUNCTION_NAME, read_statement
+from outbox_mail.mail.cancel_function import V3_FUNCTION_NAME, read_statement
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.migrate import migrate
 from outbox_mail.outbox.transitions import reap_expired_leases
@@ -170,7 +170,6 @@ def test_email_is_moved_under_the_same_key(api: ApiClient, key: str) -> None:
 def test_free_sent_keys_decides_about_a_sent_email(
     api: ApiClient,
     api_connection: Connection,
-    caplog: pytest.LogCaptureFixture,
     key: str,
     free_sent_keys: bool | None,
     is_kept: bool,
@@ -182,7 +181,6 @@ def test_free_sent_keys_decides_about_a_sent_email(
     assert post_cancel(api, "of billing", entity=fields["entity"], free_sent_keys=True).json == NOTHING
     assert post_cancel(api, entity=fields["entity"], free_sent_keys=free_sent_keys).json["too_late"] == [id_]
     assert (api.post_email(**fields).json["id"] == id_) is is_kept
-    assert caplog.messages.count("free_sent_keys_omitted") == (free_sent_keys is None)
 
 
 def test_repeated_cancellation_by_id_spares_the_replacement(api: ApiClient, key: str) -> None:
@@ -250,12 +248,12 @@ def test_waiting_cancellations_leave_connections_for_other_requests(
 def test_only_cancelling_needs_the_migration_and_its_grant(
     database_url: str, connection: Connection, folder: Path, api_settings: dict[str, str]
 ) -> None:
-    connection.execute("DROP FUNCTION outbox_cancel_emails")
+    connection.execute("DROP FUNCTION outbox_cancel_emails_v3")
     with run_api_in_thread(build_role_url("api", database_url), folder, **api_settings) as api:
         id_ = api.post_email(entity=["order", 1]).json["id"]
         before_migration = post_cancel(api, id=id_)
         reads = [api("GET", path) for path in ("/messages?entity=order:1", "/events?entity=order:1", "/health")]
-        connection.execute(read_statement(FUNCTION_NAME))
+        connection.execute(read_statement(V3_FUNCTION_NAME))
         before_grant = post_cancel(api, id=id_)
 
     assert [response.status for response in reads] == [200, 200, 200]

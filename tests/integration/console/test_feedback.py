@@ -171,7 +171,7 @@ def test_invalid_change_is_rejected(connection: Connection, browse, action: str,
     assert not list_suppressions(connection)
 
 
-def test_gauge_counts_recent_feedback_and_needs_no_new_privilege(connection: Connection, database_url: str) -> None:
+def test_gauge_counts_recent_feedback(connection: Connection, database_url: str) -> None:
     insert_email_with_feedback(connection)
     connection.execute("UPDATE email_feedback SET received_at = now() - interval '1 hour' WHERE kind = 'delivered'")
 
@@ -180,8 +180,6 @@ def test_gauge_counts_recent_feedback_and_needs_no_new_privilege(connection: Con
             return read_gauges(relay, stale_seconds=60, timeout_seconds=60)["outbox_mail_feedback_lately"]
 
     assert read_as_relay() == {("ses", "deferred"): 2, ("ses", "hard_bounce"): 1}
-    connection.execute("REVOKE ALL ON email_feedback FROM outbox_relay")
-    assert read_as_relay() == {}
 
 
 def test_doctor_reports_silent_webhooks_and_many_bounces(connection: Connection, database_url: str) -> None:

@@ -13,7 +13,6 @@ from outbox_mail.operations.messages import actions
 from outbox_mail.operations.messages.actions import CANCEL, DISCARD, REQUEUE, apply_action
 from outbox_mail.operations.messages.selection import apply_to_selection
 from outbox_mail.operations.migrate import migrate
-from outbox_mail.operations.schema.role_script import build_roles_sql
 from outbox_mail.outbox import transitions
 from outbox_mail.outbox.limits.rate_limits import RateLimits
 from outbox_mail.outbox.reaper import run_reaper
@@ -289,7 +288,6 @@ def test_locked_attempt_is_not_reported_as_the_last(harness, database_url, monke
 
 def test_worker_with_the_privileges_of_0_6_0_frees_the_key(harness, database_url, monkeypatch, request):
     downgrade(database_url, "0019")
-    harness.connection.execute(build_roles_sql().encode())
     harness.connection.execute("REVOKE UPDATE (idempotency_key) ON email_messages FROM outbox_worker")
     worker_url = build_role_url("worker", database_url)
     harness.delivery.database.close()

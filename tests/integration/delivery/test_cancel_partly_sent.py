@@ -93,17 +93,3 @@ def test_email_that_every_recipient_deferred_is_cancelled(harness: DeliveryHarne
 
     [status] = get_email_statuses(harness.connection, ids=[id_])
     assert (status.state, status.sent_at) == ("cancelled", None)
-
-
-@pytest.mark.parametrize("privilege", ["SELECT (outcomes) ON email_messages", "SELECT ON email_attempts"])
-def test_role_with_the_privileges_of_the_previous_release_still_reads_statuses(
-    harness: DeliveryHarness, privilege: str
-) -> None:
-    connection, id_ = harness.connection, deliver_partly(harness)
-    cancel_as_application(connection, id_)
-
-    with connection.transaction(force_rollback=True):
-        connection.execute(f"REVOKE {privilege} FROM outbox_producer; SET LOCAL ROLE outbox_producer")
-        [status] = get_email_statuses(connection, ids=[id_])
-
-    assert status.state == "cancelled"

@@ -12,9 +12,8 @@ from outbox_mail.constants import Priority
 from outbox_mail.errors import ErrorClass, FailureScope, ProviderError
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.routes import ProviderRoutes
-from outbox_mail.operations.migrate import migrate
 from outbox_mail.outbox import recipient_order, transitions
-from outbox_mail.outbox.deliver import earlier_messages, limit_groups, recorder
+from outbox_mail.outbox.deliver import earlier_messages, limit_groups
 from outbox_mail.outbox.deliver.job import DeliveryJob
 from outbox_mail.outbox.deliver.message_queue import MessageQueue, QueuedMessage
 from outbox_mail.outbox.holds import parking
@@ -23,7 +22,6 @@ from outbox_mail.outbox.recipient_order import EarlierMessage
 from outbox_mail.outbox.records import AttemptFailure
 from outbox_mail.testing.waiting import wait_until
 from tests.support.circuits import open_circuit
-from tests.support.downgrades import downgrade
 from tests.support.emails import insert_email, insert_emails
 from tests.support.thread_pools import BlockingProvider, submit_batch, wait_for_summary
 
@@ -254,21 +252,6 @@ def test_emails_stop_waiting_for_a_lock_once_a_wait_was_in_vain(harness, start, 
         monkeypatch.setattr(earlier_messages, "MAX_WAIT_SECONDS", 3600)
 
         assert wait_for_summary(submit_batch(pool, harness.delivery, second)) == {"sent": [str(second)]}
-
-
-def test_worker_keeps_the_order_once_the_migration_has_run(harness, start, database_url, monkeypatch):
-    monkeypatch.setattr(recorder, "_INDEX_CHECK_SECONDS", 0)
-    downgrade(database_url, "0021")
-    pool = start(1)
-    earlier, later = enqueue_pair(harness)
-    wait_for_summary(submit_batch(pool, harness.delivery, later))
-    assert list_sent(harness) == [later]
-
-    migrate(database_url)
-    last = harness.enqueue()
-    wait_for_summary(submit_batch(pool, harness.delivery, last))
-
-    assert list_sent(harness) == [later, earlier, last]
 
 
 @pytest.mark.parametrize(

@@ -147,7 +147,4 @@ def test_a_limit_is_shared_only_with_the_workers_that_use_it(
         for key in ("main", "main", "bulk")
     ]
     assert taken == [True, False, False]
-
-    add_worker("previous-release", {"providers": ["main"]})
-    assert LimitShareCalculator(database, "mail", QUEUES.values())("main").of == 2
     database.close()

@@ -132,18 +132,6 @@ def test_batches_store_types(harness: DeliveryHarness, count: int, options: dict
     assert split_lines(render_message(list_enqueued_messages(harness.connection)[0], harness.folder).text) == EXPECTED
 
 
-def test_rows_without_types_do_not_need_the_column(harness: DeliveryHarness) -> None:
-    plain: Any = {"to": "ada@example.com", "template": "HELLO", "parameters": {"name": "Ada", "box": {"a": 1, "b": 2}}}
-    with harness.connection.transaction(force_rollback=True):
-        harness.connection.execute("ALTER TABLE email_messages DROP COLUMN parameter_types")
-
-        harness.enqueue(**plain)
-        harness.enqueue(**plain, idempotency_key="k")
-        enqueue_many(harness.connection, [plain, plain])
-
-        assert harness.connection.execute("SELECT count(*) FROM email_messages").fetchone() == (4,)
-
-
 def test_readers_and_resend_agree_with_delivery(harness: DeliveryHarness, database_url: str) -> None:
     settings = load_settings(database_url=database_url, templates=(str(harness.folder),))
     (harness.folder / "RECEIPT/subject.txt").write_text("{{ 2 * price }}")

@@ -89,7 +89,6 @@ def test_running_roles_use_accounts_as_soon_as_the_migration_commits(connection:
     ):
         downgrade(database_url, "0020")
         register_routes(relay, ERP)
-        enqueue_many(producer, [EMAIL, EMAIL | {"idempotency_key": "a"}])
         ids = [emit(producer, **EVENT)]
         with pytest.raises(psycopg.errors.UndefinedColumn, match="run outbox-mail migrate"):
             enqueue(producer, **EMAIL, account="acme")

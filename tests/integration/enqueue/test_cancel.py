@@ -182,16 +182,7 @@ def test_parameters_are_removed(connection):
 def test_move_enqueues_the_replacement_under_the_same_key(connection, status, selector):
     insert_email(connection, status, **STORED)
 
-    cancel(connection, **selector)
-    enqueue(connection, send_at=THREE, **REMINDER)
-
-    assert list_pending_times(connection) == [THREE]
-
-
-def test_entity_alone_moves_a_scheduled_email_that_was_sent(connection):
-    insert_email(connection, "SENT", send_at=timedelta(hours=-1), **STORED)
-
-    cancel(connection, entity=APPOINTMENT)
+    cancel(connection, **selector, free_sent_keys=True)
     enqueue(connection, send_at=THREE, **REMINDER)
 
     assert list_pending_times(connection) == [THREE]
@@ -200,59 +191,11 @@ def test_entity_alone_moves_a_scheduled_email_that_was_sent(connection):
 def test_sent_reminder_moves_again_after_its_address_was_corrected(connection):
     for address in ("asye@example.com", "ayse@example.com"):
         insert_email(connection, "SENT", to=[address], **STORED)
-        cancel(connection, entity=APPOINTMENT, template="REMINDER")
+        cancel(connection, entity=APPOINTMENT, template="REMINDER", free_sent_keys=True)
 
     enqueue(connection, send_at=THREE, **REMINDER)
 
     assert list_pending_times(connection) == [THREE]
-
-
-@pytest.mark.parametrize(
-    ("selector", "kept_keys"),
-    [
-        ({"entity": APPOINTMENT}, ["ayse", "can"]),
-        ({"entity": APPOINTMENT, "template": "NEWS"}, ["ayse", "can", "reminder-7"]),
-        ({"idempotency_key": "ayse"}, ["can", "reminder-7"]),
-    ],
-)
-def test_sent_emails_of_a_mailing_keep_their_keys_unless_one_is_named(connection, selector, kept_keys):
-    insert_email(connection, "SENT", send_at=timedelta(hours=-1), **STORED)
-    for reader in ("ayse", "can"):
-        columns = STORED | {"template": "NEWS", "to": [f"{reader}@example.com"], "idempotency_key": reader}
-        insert_email(connection, "SENT", send_at=timedelta(hours=-1), **columns)
-
-    cancel(connection, **selector)
-
-    keys = connection.execute("SELECT idempotency_key FROM email_messages WHERE idempotency_key IS NOT NULL ORDER BY 1")
-    assert [key for (key,) in keys] == kept_keys
-
-
-@pytest.mark.parametrize("field", ["cc", "bcc"])
-def test_batches_with_one_visible_recipient_are_a_mailing(connection, field):
-    for reader in ("ayse", "can"):
-        insert_email(connection, "SENT", **STORED | {field: [f"{reader}@example.com"], "idempotency_key": reader})
-
-    cancel(connection, entity=APPOINTMENT, template="REMINDER")
-
-    assert connection.execute("SELECT count(idempotency_key) FROM email_messages").fetchall() == [(2,)]
-
-
-@pytest.mark.parametrize(
-    ("first", "second"),
-    [
-        ({}, {"cc": ["doctor@example.com"]}),
-        ({}, {"bcc": ["archive@example.com"]}),
-        ({"to": ["ayse@example.com"]}, {"to": ["ayse@example.com", "can@example.com"]}),
-        ({"cc": ["a@example.com", "b@example.com"]}, {"cc": ["b@example.com", "a@example.com"]}),
-    ],
-)
-def test_reminders_are_not_a_mailing_if_one_reaches_every_recipient(connection, first, second):
-    insert_email(connection, "SENT", **STORED | first | {"idempotency_key": "week-before"})
-    insert_email(connection, **STORED | second | {"idempotency_key": "day-before"})
-
-    cancel(connection, entity=APPOINTMENT, template="REMINDER")
-
-    assert connection.execute("SELECT count(idempotency_key) FROM email_messages").fetchall() == [(0,)]
 
 
 def test_entity_alone_keeps_the_key_of_a_sent_email(connection):
@@ -299,7 +242,7 @@ def test_long_loop_takes_only_its_share_of_the_lock_table(connection):
 
 
 def test_error_before_the_migration_names_the_command(connection):
-    connection.execute("DROP FUNCTION outbox_cancel_emails")
+    connection.execute("DROP FUNCTION outbox_cancel_emails_v3")
 
     with pytest.raises(psycopg.errors.UndefinedFunction, match="run outbox-mail migrate"):
         cancel(connection, entity=APPOINTMENT)

@@ -23,7 +23,6 @@ from outbox_mail.outbox.signals import Signals
 from outbox_mail.outbox.status import Status
 from outbox_mail.settings import load_settings
 from outbox_mail.testing.waiting import wait_until
-from tests.support.downgrades import downgrade
 from tests.support.emails import insert_email
 from tests.support.leases import claim_message
 from tests.support.logins import build_role_url
@@ -193,17 +192,6 @@ def test_erasure_deletes_an_email_whose_copy_is_unsent(connection: Connection, o
     assert erase_finished_messages(connection, MAIL, [original]) == {original}
 
 
-def test_copy_that_was_left_before_the_migration_is_cancelled_by_a_second_call(
-    connection: Connection, database_url: str, original: UUID, copy: UUID
-) -> None:
-    downgrade(database_url, "0021")
-    assert cancel(connection, id=original).cancelled == [original]
-
-    migrate(database_url)
-
-    assert cancel(connection, id=original).cancelled == [copy]
-
-
 def test_cancelling_a_copy_leaves_the_original(connection: Connection, original: UUID, copy: UUID) -> None:
     assert cancel(connection, id=copy).cancelled == [copy]
     assert get_state(connection, original) == "discarded"
@@ -254,21 +242,15 @@ def test_copy_that_is_committed_while_the_call_waits_is_cancelled(
         assert result.result().cancelled == [original, copy]
 
 
-def test_role_that_cannot_read_the_audit_log_cancels_the_original_with_a_warning(
-    connection: Connection, original: UUID, copy: UUID
-) -> None:
-    notices: list[str | None] = []
-    connection.add_notice_handler(lambda notice: notices.append(notice.message_primary))
-
+def test_role_that_cannot_read_the_audit_log_gets_an_error(connection: Connection, original: UUID, copy: UUID) -> None:
     with connection.transaction(force_rollback=True):
         connection.execute(
-            """ALTER FUNCTION outbox_cancel_emails SECURITY INVOKER; CREATE ROLE copies_test;
-                GRANT EXECUTE ON FUNCTION outbox_cancel_emails TO copies_test;
+            """ALTER FUNCTION outbox_cancel_emails_v3 SECURITY INVOKER; CREATE ROLE copies_test;
+                GRANT EXECUTE ON FUNCTION outbox_cancel_emails_v3 TO copies_test;
                 GRANT SELECT, UPDATE ON email_messages, email_attempts TO copies_test; SET LOCAL ROLE copies_test"""
         )
-        assert cancel(connection, id=original).cancelled == [original]
-
-    assert "SELECT on outbox_journal" in str(notices)
+        with pytest.raises(psycopg.errors.InsufficientPrivilege, match="migrate --roles"):
+            cancel(connection, id=original)
 
 
 def test_copy_is_cancelled_in_a_separate_schema(

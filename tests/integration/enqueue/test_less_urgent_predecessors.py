@@ -42,18 +42,6 @@ def test_batch_warns_once_about_its_own_emails(connection):
     assert len(warnings) == 1
 
 
-def test_role_that_cannot_read_priorities_keeps_the_other_warnings(connection):
-    later = connection.execute("SELECT now() + interval '1 day'").fetchone()[0]
-    enqueue(connection, **EMAIL, priority="bulk", send_at=later)
-
-    with connection.transaction(force_rollback=True), collect_warnings() as warnings:
-        connection.execute("REVOKE SELECT (priority) ON email_messages FROM outbox_producer")
-        connection.execute("SET LOCAL ROLE outbox_producer")
-        enqueue(connection, **EMAIL, priority="high")
-
-    assert ["send_at" in warning for warning in warnings] == [True]
-
-
 def test_scheduled_email_is_not_warned_about_a_backlog(connection):
     later = connection.execute("SELECT now() + interval '1 day'").fetchone()[0]
     enqueue(connection, **EMAIL, priority="bulk")

@@ -34,7 +34,6 @@ from outbox_mail.events.routes import register_routes
 from outbox_mail.mail.feedback.model import Feedback, FeedbackKind
 from outbox_mail.operations.feedback.recording import record_feedback
 from outbox_mail.outbox.write.rows import MIN_COPY_ROWS
-from tests.support.downgrades import downgrade
 from tests.support.event_routes import configure
 from tests.support.handles import asyncpg_connection
 
@@ -121,7 +120,7 @@ def test_finished_email_and_async_functions_accept_an_account(connection, databa
     assert cancel(connection, entity=ORDER, account=BOLT).cancelled == [other]
 
 
-def test_tag_stops_a_campaign_and_sent_emails_keep_their_keys(connection, caplog):
+def test_tag_stops_a_campaign_and_sent_emails_keep_their_keys(connection):
     def send(number, account, tag="spring"):
         return enqueue(connection, **EMAIL, tags=["news", tag], idempotency_key=f"{tag}:{number}", account=account)
 
@@ -132,7 +131,6 @@ def test_tag_stops_a_campaign_and_sent_emails_keep_their_keys(connection, caplog
 
     assert (result.cancelled, result.too_late) == ([waiting], [sent])
     assert send(1, ACME) == sent
-    assert "free_sent_keys_omitted" not in caplog.text
     assert cancel(connection, id=other, tag="autumn").cancelled == []
     assert cancel(connection, tag="spring", free_sent_keys=True).cancelled == [other]
     assert send(1, ACME) != sent
@@ -251,14 +249,6 @@ def test_bounce_is_an_event_of_the_accounts_entity(connection):
 
     assert [each.type for each in get_event_statuses(connection, entities=[ORDER], account=ACME)] == ["mail.bounced"]
     assert "u001f" not in json.dumps(connection.execute("SELECT data FROM outbox_events").fetchall())
-
-
-def test_accounts_and_pages_work_on_the_previous_releases_schema(connection, database_url):
-    downgrade(database_url, "0021")
-    id_ = enqueue(connection, **EMAIL, entity=ORDER, tags=["a"], account=ACME)
-
-    assert list_ids(get_email_statuses(connection, tag="a", account=ACME, limit=5)) == [id_]
-    assert cancel(connection, id=id_).cancelled == [id_]
 
 
 @pytest.mark.parametrize("selector", ["entity_type => 'order', entity_id => '17'", "idempotency_key => 'k'"])

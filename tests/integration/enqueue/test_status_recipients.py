@@ -25,18 +25,6 @@ def test_producer_reads_only_the_to_addresses(database_url):
     assert len(set(statuses)) == 2
 
 
-def test_role_that_may_not_read_addresses_gets_none(connection, database_url):
-    id_ = enqueue(connection, template="HELLO", to="ada@example.com")
-    url = build_role_url("producer", database_url)
-    with connection.transaction(force_rollback=True), psycopg.connect(url) as producer:
-        connection.execute('REVOKE SELECT ("to") ON email_messages FROM outbox_producer')
-        connection.execute(f'SET LOCAL ROLE "{producer.info.user}"')
-
-        [status] = get_email_statuses(connection, ids=[id_])
-
-    assert (status.state, status.to) == ("waiting", None)
-
-
 def test_erased_person_is_in_no_status(connection, database_url):
     ada = Recipient("Ada Lovelace", "ada@example.com")
     ids = [insert_sent_email(connection, to=ada), insert_sent_email(connection, to=[ada, "bob@example.com"])]

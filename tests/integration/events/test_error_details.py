@@ -5,6 +5,7 @@ import pickle
 
 import psycopg
 import pytest
+from psycopg.errors import UndefinedFunction
 
 from outbox_mail import EventWait, aget_event_statuses, emit, get_event_statuses
 from outbox_mail.api.status_lists import build_event_summary
@@ -92,10 +93,11 @@ def test_erasure_removes_the_detail(worker, connection):
     assert read_statuses(worker)[0].error_detail is None
 
 
-def test_detail_is_masked_until_the_roles_are_updated_and_then_only_producers_gain_it(worker, connection):
+def test_detail_needs_the_role_script_and_then_only_producers_gain_it(worker, connection):
     reject_product(worker, ErrorClass.PERMANENT)
     connection.execute("DROP FUNCTION outbox_event_error_details")
-    assert read_statuses(worker)[0].error_detail == MASKED
+    with pytest.raises(UndefinedFunction, match="migrate --roles"):
+        read_statuses(worker)
 
     connection.execute("ALTER DEFAULT PRIVILEGES GRANT EXECUTE ON FUNCTIONS TO outbox_support")
     connection.execute(build_roles_sql().encode())

@@ -119,14 +119,6 @@ def test_invalid_related_entities_are_rejected(connection: Connection, after: An
     assert read_related_entities(connection) == []
 
 
-def test_events_without_related_entities_can_be_emitted_before_the_migration(connection: Connection) -> None:
-    connection.execute("ALTER TABLE outbox_events DROP COLUMN related_entities")
-
-    ids = emit_many(connection, [{"type": "order.placed", "data": {}, "entity": ("order", n)} for n in range(2)])
-
-    assert {id_ for (id_,) in connection.execute("SELECT id FROM outbox_events")} == set(ids)
-
-
 def test_order_waits_for_the_earlier_events_and_gets_the_remote_id(worker: Worker) -> None:
     registered = emit_after(worker, CUSTOMER)
     moved, order = place_first_order(worker)

@@ -279,19 +279,6 @@ def test_sweep_stays_slow_if_it_meets_a_delivery_that_has_yet_to_be_checked(shop
     assert count_parked(shop.relay) == 8
 
 
-@pytest.mark.usefixtures("small_pages")
-def test_sweep_ends_the_waits_if_the_operator_may_not_mark_them(shop: Shop) -> None:
-    shop.connection.execute(f"REVOKE ALL (waits_for) ON {EVENTS.table} FROM outbox_console")
-    customer = reject_long_ago(shop)
-    place_orders(shop, range(4), after=[CUSTOMER])
-    waker = park(shop)
-
-    assert shop.operate("skip", customer).code == 0
-    waker.sweep(shop.relay)
-
-    assert count_parked(shop.relay) == 0
-
-
 def test_cancelled_email_wakes_the_next_of_its_key(connection: Connection) -> None:
     first, *_ = insert_emails(connection, 3, ordering_key=SQL("'key-' || n"), ordering_seq=1)
     insert_emails(connection, 3, ordering_key=SQL("'key-' || n"), ordering_seq=2, hold_id=0)

@@ -40,13 +40,14 @@ def test_only_emails_without_secrets_have_readable_reasons(
             assert "query" not in masked
 
 
-def test_reasons_stay_masked_until_the_roles_are_updated(connection: Connection) -> None:
+def test_missing_function_is_an_error(connection: Connection) -> None:
     id_ = insert_email(connection, "SENT")
 
     with connection.transaction(force_rollback=True):
         connection.execute("DROP FUNCTION outbox_emails_without_secrets")
         connection.execute("SET LOCAL ROLE outbox_api")
-        assert "Kryptonite" not in store_reason(connection, id_)
+        with pytest.raises(psycopg.errors.UndefinedFunction):
+            store_reason(connection, id_)
 
 
 def test_only_the_api_role_can_ask_about_secrets(connection: Connection) -> None:

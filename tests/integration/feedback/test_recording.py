@@ -288,22 +288,6 @@ def test_export_and_erasure_cover_feedback(connection: Connection, database_url:
     assert _fetch_column(connection, "SELECT address FROM email_suppressions") == [BOB]
 
 
-def test_unused_tables_need_no_privileges(connection: Connection, api: Connection, database_url: str) -> None:
-    connection.execute(
-        "REVOKE ALL ON email_feedback, email_suppressions FROM outbox_api, outbox_worker, outbox_console"
-    )
-    run = InProcessRunner(OUTBOX_MAIL_DATABASE_URL=build_role_url("console", database_url), USER="ayse")
-    id_ = _mark_sent(connection, _enqueue(connection), "one")
-
-    _run_retention(database_url)
-    assert fetch_delivery_states(api, [id_]) == {}
-    assert run("person", ADA).code == 0
-    assert run("person", ADA, "--erase", "--yes", "--owns", "all").code == 0
-
-    _record(connection, _build())
-    assert run("person", ADA, "--erase", "--yes", "--owns", "all").code != 0
-
-
 @pytest.mark.parametrize(("kind", "warnings"), [("hard_bounce", 1), ("soft_bounce", 0)])
 def test_api_warns_if_only_the_workers_suppress(
     connection: Connection, database_url: str, caplog: pytest.LogCaptureFixture, kind: str, warnings: int

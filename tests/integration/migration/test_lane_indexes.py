@@ -9,7 +9,6 @@ import pytest
 from outbox_mail import emit
 from outbox_mail.errors import MigrationError
 from outbox_mail.operations.migrate import migrate
-from outbox_mail.operations.schema.role_script import build_roles_sql
 from tests.support.downgrades import downgrade
 from tests.support.emails import insert_email, insert_emails
 from tests.support.event_worker import Connection
@@ -58,7 +57,6 @@ def test_column_alone_does_not_count_as_the_migration(connection: Connection, da
 def test_roles_get_the_column_without_the_role_script(connection: Connection, database_url: str) -> None:
     urls = [build_role_url(role, database_url) for role in ("relay", "console")]
     downgrade(database_url, "0020")
-    connection.execute(build_roles_sql().encode())
 
     migrate(database_url)
 

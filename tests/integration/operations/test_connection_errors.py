@@ -8,6 +8,7 @@ from uuid import UUID
 
 import psycopg
 import pytest
+from psycopg.errors import InsufficientPrivilege
 
 from outbox_mail import get_email_statuses, get_event_statuses
 from outbox_mail.events.outbox import EVENTS
@@ -185,14 +186,15 @@ def test_success_of_an_older_message_ends_the_error(connection, producer, outbox
 
 
 @both_channels
-def test_role_with_earlier_grants_reads_only_a_messages_own_error(connection, outbox: Outbox) -> None:
+def test_missing_privilege_is_an_error_and_hides_no_reason(connection, outbox: Outbox) -> None:
     insert(connection, outbox, **TIMED_OUT)
     waiting = insert(connection, outbox)
 
     with connection.transaction(force_rollback=True):
         connection.execute(f"REVOKE SELECT (provider) ON {outbox.table} FROM outbox_producer")
         connection.execute("SET LOCAL ROLE outbox_producer")
-        assert read_status(connection, outbox, waiting) == ("waiting", None)
+        with pytest.raises(InsufficientPrivilege, match="migrate --roles"):
+            read_status(connection, outbox, waiting)
 
 
 @both_channels

@@ -23,7 +23,6 @@ from outbox_mail.mail.templates.storage.sources import EMPTY_SOURCE
 from outbox_mail.operations.doctor import CheckResult, Severity, configuration, examine
 from outbox_mail.operations.migrate import _build_alembic_config, migrate
 from outbox_mail.operations.schema.migration_connection import open_transaction
-from outbox_mail.operations.schema.version import OPTIONAL_FEATURES
 from outbox_mail.operations.status.processes import PROCESS_KINDS
 from outbox_mail.outbox.process_registry import record_heartbeat
 from outbox_mail.outbox.records import AttemptFailure
@@ -254,27 +253,12 @@ def test_database_that_was_migrated_with_an_event_passes(
     assert run_doctor(settings)["schema"].level is Severity.OK
 
 
-@pytest.mark.parametrize("revision", OPTIONAL_FEATURES)
-def test_pending_optional_migration_is_only_a_warning(
-    settings: Settings, heartbeats: None, database_url: str, revision: str
-) -> None:
-    downgrade(database_url, f"{revision}-1")
+def test_pending_migration_is_a_problem(settings: Settings, heartbeats: None, database_url: str) -> None:
+    downgrade(database_url)
 
     problems = find_problems(settings)
 
-    assert problems == {"migrations": Severity.WARNING}
-
-
-def test_pending_migration_excuses_no_other_missing_index(
-    settings: Settings, heartbeats: None, database_url: str, connection: Connection
-) -> None:
-    downgrade(database_url, "0021")
-    connection.execute("DROP INDEX email_messages_idempotency_key")
-
-    result = run_doctor(settings)["schema"]
-
-    assert result.level is Severity.PROBLEM
-    assert result.found == "missing or invalid: email_messages_idempotency_key"
+    assert problems == {"migrations": Severity.PROBLEM}
 
 
 def test_invalid_index_is_a_problem(settings: Settings, heartbeats: None, connection: Connection) -> None:

@@ -9,7 +9,7 @@ import psycopg
 import pytest
 from psycopg.sql import SQL
 
-from outbox_mail.errors import RefusedError, UsageError
+from outbox_mail.errors import UsageError
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.feedback.model import FeedbackGroup
 from outbox_mail.mail.search.indexer import update_search_index
@@ -181,10 +181,9 @@ def test_role_without_access_to_feedback_gets_no_empty_list_or_zero(connection: 
     connection.execute("REVOKE ALL ON email_feedback FROM outbox_support")
     try:
         with psycopg.connect(url, autocommit=True) as support:
-            assert [row["state"] for row in list_messages(support).messages] == ["sent"]
-            assert count_emails_by_feedback(support) == {}
-            with pytest.raises(RefusedError, match="not allowed to read bounces"):
-                list_messages(support, MessageFilter(feedback=BOUNCED))
+            for read in (list_messages, count_emails_by_feedback):
+                with pytest.raises(psycopg.errors.InsufficientPrivilege):
+                    read(support)
     finally:
         connection.execute("GRANT SELECT ON email_feedback TO outbox_support")
 

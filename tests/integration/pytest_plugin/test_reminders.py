@@ -141,15 +141,15 @@ def test_moved_reminder_reuses_its_key(session: Session, outbox_delivers: Inline
     assert [mail.header("Subject") for mail in outbox_delivers(at=TOMORROW + DAY)] == ["Hello again"]
 
 
-@pytest.mark.parametrize(("template", "key"), [(None, "k"), ("HELLO", None)])
+@pytest.mark.parametrize("template", [None, "HELLO"])
 def test_sent_email_is_too_late(
-    session: Session, outbox: RecordedOutbox, outbox_delivers: InlineDelivery, template: str | None, key: str | None
+    session: Session, outbox: RecordedOutbox, outbox_delivers: InlineDelivery, template: str | None
 ) -> None:
     id_ = remind(session, idempotency_key="k")
     outbox_delivers()
 
     assert cancel(session, entity=ENTITY, template=template) == CancelResult(cancelled=[], too_late=[id_])
-    assert get_email_statuses(session, ids=[id_])[0].idempotency_key == key
+    assert get_email_statuses(session, ids=[id_])[0].idempotency_key == "k"
     assert outbox.mail().id == id_
 
 
@@ -170,14 +170,13 @@ def test_stopped_mailing_resumes_without_duplicates(
 
 @pytest.mark.parametrize(
     ("readers", "free_sent_keys", "delivered"),
-    [(1, True, 2), (3, True, 6), (1, False, 1), (3, False, 3), (1, None, 2), (3, None, 3)],
+    [(1, True, 2), (3, True, 6), (1, False, 1), (3, False, 3)],
 )
 def test_free_sent_keys_decides_whether_sent_emails_repeat(
     session: Session,
     outbox_delivers: InlineDelivery,
-    caplog: pytest.LogCaptureFixture,
     readers: int,
-    free_sent_keys: bool | None,
+    free_sent_keys: bool,
     delivered: int,
 ) -> None:
     for _ in range(2):
@@ -187,7 +186,6 @@ def test_free_sent_keys_decides_whether_sent_emails_repeat(
         mails = outbox_delivers()
 
     assert len(mails) == delivered
-    assert caplog.messages.count("free_sent_keys_omitted") == (free_sent_keys is None)
 
 
 def test_batches_with_one_visible_recipient_are_a_mailing(session: Session, outbox_delivers: InlineDelivery) -> None:

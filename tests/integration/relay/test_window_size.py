@@ -26,6 +26,9 @@ class Total:
         return self.count
 
 
+WORKER = {"processes": 1, CONSUMED_QUEUES: list(QUEUES.values())}
+
+
 def test_running_relay_publishes_more_when_workers_join(relays, rows, monkeypatch):
     monkeypatch.setattr("relay.heartbeat.HEARTBEAT_SECONDS", 0.1)
     rows.add(1500)
@@ -117,7 +120,7 @@ def test_tasks_of_a_fast_worker_grow_to_the_setting(monkeypatch, setting, per_se
         pytest.param([{THREADS: 32, "processes": 2}], {}, 128, 128, id="prefork worker"),
         pytest.param([{THREADS: 48}] * 2, {}, 400, 400, id="two workers"),
         pytest.param([{THREADS: 48}] * 60, {}, 12_000, 12_000, id="sixty workers"),
-        pytest.param([{}] * 20, {}, 4000, 4000, id="earlier release"),
+        pytest.param([{THREADS: 48, CONSUMED_QUEUES: []}] * 20, {}, 100, 100, id="no queues"),
         pytest.param([{THREADS: 48, CONSUMED_QUEUES: [QUEUES[Priority.HIGH]]}] * 20, {}, 4000, 100, id="urgent only"),
         pytest.param([{THREADS: 48, CONSUMED_QUEUES: ["events.normal"]}] * 20, {}, 100, 100, id="other channel"),
         pytest.param([{THREADS: 48}] * 20, {"relay_window": 500}, 500, 500, id="set lower"),
@@ -126,9 +129,9 @@ def test_tasks_of_a_fast_worker_grow_to_the_setting(monkeypatch, setting, per_se
 )
 def test_window_size(relays, make_window, workers, changed, urgent, other):
     window = make_window(relays.settings(**changed))
-    window.resize([{THREADS: 24}])
+    window.resize([WORKER | {THREADS: 24}])
 
-    window.resize(workers)
+    window.resize([WORKER | details for details in workers])
 
     assert window.measure_capacity() == {Priority.HIGH: urgent, Priority.NORMAL: other, Priority.BULK: other}
 
@@ -137,7 +140,7 @@ def test_environment_variable_limits_the_size(relays, make_window, monkeypatch):
     monkeypatch.setenv("OUTBOX_MAIL_RELAY_WINDOW", "10000")
     window = make_window(load_settings(database_url=relays.database_url))
 
-    window.resize([{THREADS: 9600}])
+    window.resize([WORKER | {THREADS: 9600}])
 
     assert window.measure_capacity()[Priority.NORMAL] == 10_000
 

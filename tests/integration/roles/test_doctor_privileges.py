@@ -24,6 +24,7 @@ def test_the_worker_role_can_run_every_check(login: Login, redis_url: str) -> No
         "ALL ON outbox_event_routes",
         "ALL ON outbox_event_remote_ids",
         "ALL ON outbox_oauth_tokens",
+        "ALL ON email_outbox_files",
         "UPDATE (blocks) ON outbox_event_deliveries",
         "UPDATE (parameter_types) ON email_messages",
     ],
@@ -37,17 +38,6 @@ def test_outdated_grants_are_a_problem(
 
     assert checks["privileges"].level is Severity.PROBLEM
     assert "migrate --roles" in checks["privileges"].advice
-
-
-def test_missing_grants_on_the_optional_table_are_a_warning(
-    login: Login, redis_url: str, connection: psycopg.Connection[Any]
-) -> None:
-    connection.execute("REVOKE ALL ON email_outbox_files FROM outbox_worker")
-
-    checks = {check.name: check for check in run_database_checks(login("worker"), redis_url)}
-
-    assert checks["privileges"].level is Severity.WARNING
-    assert "attachments without a store" in checks["privileges"].found
 
 
 def test_checks_that_a_role_cannot_run_are_warnings(login: Login, redis_url: str) -> None:

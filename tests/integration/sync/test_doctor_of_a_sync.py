@@ -50,7 +50,7 @@ def test_missing_migration_is_a_problem(shop: Shop) -> None:
     result = check_sync(shop)
 
     assert result.level is Severity.PROBLEM
-    assert result.advice == "Run outbox-mail migrate"
+    assert "run outbox-mail migrate" in result.advice
 
 
 def test_missing_function_is_a_problem(shop: Shop) -> None:

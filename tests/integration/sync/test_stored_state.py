@@ -140,7 +140,7 @@ def test_console_shows_a_support_user_no_digest(synced: Shop, browse, tmp_path) 
     assert [digest for digest in list_digests(synced) for page in pages if digest in page.text] == []
 
 
-@pytest.mark.parametrize(("is_migrated", "remedy"), [(False, "Run outbox-mail migrate"), (True, "migrate --roles")])
+@pytest.mark.parametrize(("is_migrated", "remedy"), [(False, "run outbox-mail migrate"), (True, "migrate --roles")])
 def test_events_wait_for_the_migration_and_the_roles(shop: Shop, is_migrated: bool, remedy: str) -> None:
     downgrade(shop.database_url, "0022")
     shop.connection.execute("DROP FUNCTION outbox_sync_notes")
@@ -169,20 +169,6 @@ def test_events_wait_for_the_migration_and_the_roles(shop: Shop, is_migrated: bo
 
     assert shop.deliver() == [("create", {"reference": "1", "name": "Ada", "note": "regular"})]
     assert {shop.get_status("customer", id_).state for id_ in "12"} == {"sent"}
-
-
-def test_ids_and_erasure_work_before_the_migration(shop: Shop) -> None:
-    downgrade(shop.database_url, "0022")
-    shop.connection.execute(build_roles_sql().encode())
-    shop.deploy()
-    emit(shop.connection, "customer.joined", {}, entity=("customer", ADA))
-    shop.route()
-
-    shop.run("events", "ids", "set", "erp", f"customer:{ADA}", "R1", *REASON)
-    assert "R1" in shop.run("events", "ids", "list", "erp", role="support").out
-    shop.run("person", ADA, "--erase", "--entity", f"customer:{ADA}", "--yes", *REASON)
-
-    assert shop.connection.execute("SELECT FROM outbox_event_remote_ids").rowcount == 0
 
 
 # Erasure, export and retention

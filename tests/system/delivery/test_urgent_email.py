@@ -124,6 +124,7 @@ def test_a_worker_that_may_not_claim_takes_no_tasks_until_it_may(deployment, con
     deployment.wait_until(deployment.all_sent(1))
     connection.execute(f"REVOKE UPDATE ON email_messages FROM {role}")
     deployment.wait_until(lambda: deployment.log(failing).count("database_probe_failed") >= 5)
+    assert "migrate --roles" in deployment.log(failing)
     assert "heartbeat_failed" not in deployment.log(failing)
     deployment.wait_until(lambda: count_rows(deployment, "outbox_processes", "details ? 'failing'"))
 

@@ -165,7 +165,7 @@ class Race:
         return enqueue(connection, **REQUEST, idempotency_key=key, send_at=send_at)
 
     def _cancel_or_move(self, connection: Connection, key: str, rng: random.Random) -> None:
-        result = cancel(connection, idempotency_key=key)
+        result = cancel(connection, idempotency_key=key, free_sent_keys=True)
         replacements = [self._book(connection, key, rng) for _ in range(rng.randrange(2))]
         self.stopping.wait(rng.uniform(0, 0.2))
         if rng.random() < 0.4:
