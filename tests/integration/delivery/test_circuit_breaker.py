@@ -55,7 +55,8 @@ RETRYING = EmailState("PENDING", attempts=1, is_held=False)
 
 def fail(provider: MemoryProvider, error: ProviderError, times: int = 1) -> None:
     # Use a new exception each time, because raising one attaches a traceback and a provider name.
-    provider.fail_next(*(ProviderError(error.code, str(error), error_class=error.error_class) for _ in range(times)))
+    fields = {"error_class": error.error_class, "is_connection_failure": error.is_connection_failure}
+    provider.fail_next(*(ProviderError(error.code, str(error), **fields) for _ in range(times)))
 
 
 def fetch_holds(harness: DeliveryHarness) -> list[Circuit]:
