@@ -78,6 +78,8 @@ def convert_image_error(error: ImageEmbeddingError, template: str, file: str) ->
 
 def suggest_fix(problem: str) -> str:
     """Return the remedy to suggest for a broken template file."""
+    if "not UTF-8" in problem:
+        return "Save the file as UTF-8"
     if problem.startswith(("No filter named", "No test named")):
         return "Correct the name or register it with OUTBOX_MAIL_TEMPLATE_HOOK"
     # Word processors and chat apps insert curly quotes.

@@ -182,7 +182,7 @@ def _read_file(target: Path, display_name: str) -> bytes:
         try:
             decode_template_file(content, display_name)
         except ValueError as error:
-            raise UsageError("folder", f"{display_name!r}: {error}", "Fix the file") from None
+            raise UsageError("folder", f"{display_name!r}: {error}", "Save the file as UTF-8") from None
     if is_catalog:
         try:
             parse_catalog(content, display_name)

@@ -363,7 +363,7 @@ def test_exception_chain_does_not_leak_values(write: Write) -> None:
 def test_non_utf8_or_oversized_file_is_reported(write: Write, folder: Path) -> None:
     templates = write({"T/subject.txt": "s", "L/subject.txt": "s", "L/body.txt": "x" * 300_000})
     (folder / "T/body.txt").write_bytes(b"caf\xe9")
-    assert "T/body.txt: the file is not UTF-8 (line 1) and must be saved as UTF-8" in str(
+    assert "T/body.txt: the file is not UTF-8 (line 1, byte 3). Save the file as UTF-8" in str(
         render_expecting_error(templates, "T")
     )
     assert "L/body.txt: the file is larger than 256000 bytes" in str(render_expecting_error(templates, "L"))
