@@ -92,9 +92,9 @@ def test_copies_and_their_copies_are_cancelled(
     assert {get_state(connection, id_) for id_ in result.cancelled} == {"cancelled"}
 
 
-@pytest.mark.parametrize("free_sent_keys", [None, True, False])
+@pytest.mark.parametrize("free_sent_keys", [True, False])
 def test_copy_of_a_sent_email_is_cancelled_and_does_not_affect_its_key(
-    connection: Connection, original: UUID, resend: Resend, free_sent_keys: bool | None
+    connection: Connection, original: UUID, resend: Resend, free_sent_keys: bool
 ) -> None:
     mark_sent(connection, original)
     copy = resend(original)

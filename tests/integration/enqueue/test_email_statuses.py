@@ -67,7 +67,7 @@ def list_ids(producer, **arguments):
 
 
 @pytest.mark.quick
-def test_invitations_page_shows_sent_or_bounced_with_a_catalog_lookup_and_one_query(connection, producer_url):
+def test_invitations_page_shows_sent_or_bounced_with_one_query(connection, producer_url):
     ids = [insert_email(connection, "SENT", entity_type="invitation", entity_id=str(n)) for n in range(50)]
     insert_feedback(connection, ids[7], "hard_bounce", code="5.1.1", detail="no such user")
     queries = []
@@ -79,7 +79,7 @@ def test_invitations_page_shows_sent_or_bounced_with_a_catalog_lookup_and_one_qu
     states = {status.entity: status.state for status in statuses}
     assert states == {("invitation", n): "bounced" if n == 7 else "sent" for n in range(50)}
     assert (statuses[7].error_code, statuses[7].error) == ("5.1.1", "no such user")
-    assert len(queries) == 2
+    assert len(queries) == 1
 
 
 @pytest.mark.parametrize("handle", HANDLES, ids=lambda handle: handle.__name__)

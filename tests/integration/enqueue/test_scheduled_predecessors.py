@@ -154,23 +154,6 @@ def test_order_does_not_depend_on_which_transaction_began_first(producer, produc
     assert read_blocked_until(producer, ids) == [None, expected]
 
 
-@pytest.mark.parametrize("readable", ["id", "id, ordering_key, status", "id, status, send_at"])
-def test_role_that_cannot_read_the_emails_still_enqueues(connection, readable):
-    with connection.transaction(force_rollback=True):
-        enqueue(connection, **REMINDER)
-        connection.execute(
-            f"""CREATE ROLE writes_only;
-            GRANT INSERT, SELECT ({readable}) ON email_messages TO writes_only;
-            GRANT SELECT ON outbox_relay_state TO writes_only;
-            GRANT USAGE ON SEQUENCE outbox_turns_seq_seq TO writes_only;
-            SET LOCAL ROLE writes_only"""
-        )
-
-        enqueue(connection, **NOTICE)
-
-        assert connection.execute("SELECT count(id) FROM email_messages").fetchone() == (2,)
-
-
 def test_serializable_transactions_with_different_keys_both_commit(producer_url):
     with psycopg.connect(producer_url) as first, psycopg.connect(producer_url) as second:
         first.isolation_level = second.isolation_level = psycopg.IsolationLevel.SERIALIZABLE

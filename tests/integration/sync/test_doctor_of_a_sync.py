@@ -30,7 +30,7 @@ def check_sync(shop: Shop) -> CheckResult:
         ({"sync_name": "books"}, Severity.PROBLEM, "the Sync of books"),
         ({"events": '"sync.erp.order"'}, Severity.PROBLEM, "events of customer, invoice"),
         ({"events": '"*"'}, Severity.WARNING, 'events = ["sync.erp.*"]'),
-        ({"role": "api"}, Severity.PROBLEM, "member of outbox_producer"),
+        ({"role": "api"}, Severity.PROBLEM, "migrate --roles"),
         ({"role": "unknown"}, Severity.PROBLEM, "connection failed (OperationalError)"),
     ],
 )

@@ -140,7 +140,7 @@ def test_console_shows_a_support_user_no_digest(synced: Shop, browse, tmp_path) 
     assert [digest for digest in list_digests(synced) for page in pages if digest in page.text] == []
 
 
-@pytest.mark.parametrize(("is_migrated", "remedy"), [(False, "run outbox-mail migrate"), (True, "migrate --roles")])
+@pytest.mark.parametrize(("is_migrated", "remedy"), [(False, "outbox-mail migrate"), (True, "migrate --roles")])
 def test_events_wait_for_the_migration_and_the_roles(shop: Shop, is_migrated: bool, remedy: str) -> None:
     downgrade(shop.database_url, "0022")
     shop.connection.execute("DROP FUNCTION outbox_sync_notes")
