@@ -3,10 +3,8 @@
 import math
 from collections.abc import Callable
 from enum import StrEnum
-from typing import TYPE_CHECKING, Final, cast
-
-if TYPE_CHECKING:
-    from uuid import UUID
+from typing import Final, cast
+lazy from uuid import UUID
 
 
 class OutboxMailError(Exception):

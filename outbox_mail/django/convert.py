@@ -4,6 +4,7 @@ As in Django's SMTP backend, ``from_email`` and ``recipients()`` give the envelo
 """
 
 import inspect
+from annotationlib import Format
 from copy import copy
 from email import policy
 from email.errors import MessageError
@@ -85,7 +86,7 @@ def _normalize_extra_headers(message: EmailMessage) -> EmailMessage:
 def _serialize_email(message: EmailMessage) -> SerializedEmail:
     """Serialize the email as Django's SMTP backend does."""
     # A subclass may override message() without the policy argument.
-    takes_policy = inspect.signature(message.message).parameters
+    takes_policy = inspect.signature(message.message, annotation_format=Format.FORWARDREF).parameters
     options: dict[str, Any] = {"policy": policy.SMTP} if takes_policy else {}
     return parse_serialized_email(message.message(**options).as_bytes())
 

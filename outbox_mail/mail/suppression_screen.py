@@ -26,8 +26,7 @@ from outbox_mail.outbox.deliver.classify import was_any_recipient_accepted
 from outbox_mail.outbox.deliver.redaction import restore_outcome_texts
 from outbox_mail.outbox.own_names import build_stored_name_sql
 
-# Logging configurations use this name.
-_log: Final = logging.getLogger("outbox_mail.operations.feedback.suppression_screen")
+_log: Final = logging.getLogger(__name__)
 
 # The address may have a shared entry and one of the account. A complaint is the weakest reason, so it comes last.
 _REASON_SQL: Final = f"""(SELECT s.reason FROM email_suppressions s

@@ -2,14 +2,12 @@
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+lazy import httpx2
 
 from outbox_mail.errors import EventRefusedError
-
-if TYPE_CHECKING:
-    import httpx2
-
-    from outbox_mail.events.destinations.api.event import ApiEvent
+lazy from outbox_mail.events.destinations.api.event import ApiEvent
 
 Record = dict[str, Any]
 

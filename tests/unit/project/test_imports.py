@@ -1,8 +1,10 @@
 """There are no import cycles, and the public modules load no more than they need."""
 
+import inspect
 import subprocess
 import sys
 from graphlib import TopologicalSorter
+from importlib import import_module
 
 import grimp
 import pytest
@@ -32,3 +34,17 @@ from outbox_mail import cancel, emit, enqueue
 import outbox_mail.mail.tables
 """
     assert subprocess.check_output([sys.executable, "-c", program], text=True) == ""
+
+
+@pytest.mark.parametrize("name", ["", ".sync", ".events", ".accounts", ".providers", ".destinations", ".errors"])
+def test_annotations_of_public_names_can_be_evaluated(name):
+    """``inspect.signature()`` evaluates them, and so does ``mock.create_autospec()``."""
+    module = import_module(f"outbox_mail{name}")
+    exports = [getattr(module, each) for each in getattr(module, "__all__", dir(module))]
+    functions = [each for each in exports if inspect.isfunction(each)]
+    for class_ in filter(inspect.isclass, exports):
+        functions += filter(inspect.isfunction, vars(class_).values())
+
+    assert functions
+    for function in functions:
+        inspect.signature(function)

@@ -51,8 +51,7 @@ from outbox_mail.outbox.db.application_database import release_application_conne
 from outbox_mail.outbox.deliver.provider import Deadline, SendResult
 from outbox_mail.outbox.write.options import prevent_failure_loops
 
-# Logging configurations use this name.
-_log = logging.getLogger("outbox_mail.events.destinations.api")
+_log = logging.getLogger(__name__)
 
 _REQUESTS_TO_WAIT: Final = (AccountUnavailableError, PostponeEvent, RetryLater, SessionExpiredError)
 _OVERRUN_SECONDS: Final = 0.5

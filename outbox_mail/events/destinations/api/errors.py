@@ -28,8 +28,7 @@ from outbox_mail.outbox.db.application_database import is_connection_lost
 from outbox_mail.outbox.deliver.account_providers import build_unavailable_error
 from outbox_mail.text import make_printable, redact_text
 
-# Logging configurations use this name.
-_log: Final = logging.getLogger("outbox_mail.events.destinations.api_errors")
+_log: Final = logging.getLogger(__name__)
 
 Redactor = Callable[[str], str]
 
