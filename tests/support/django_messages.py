@@ -46,7 +46,7 @@ class RewrittenMessage(EmailMessage):
 class RawMessage(EmailMessage):
     """Sends the bytes in ``body`` as the whole email, as signing libraries do."""
 
-    def message(self, **_options: Any) -> Any:
+    def message(self, **_options: Any) -> SignedMessage:  # noqa: F821 - as if imported under TYPE_CHECKING
         return self
 
     def as_bytes(self, **_options: Any) -> bytes:
