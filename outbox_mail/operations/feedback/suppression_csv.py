@@ -4,7 +4,7 @@ import csv
 import io
 import re
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
 from itertools import islice
@@ -17,6 +17,7 @@ from outbox_mail.operations.feedback.suppression_rows import (
     TypeColumn,
     classify_row,
     find_type_columns,
+    is_type_label,
     normalize_name,
 )
 from outbox_mail.operations.feedback.suppressions import Suppression, SuppressionKind, parse_suppression_address
@@ -31,6 +32,8 @@ _DELIMITERS: Final = "\t;,|"
 _MAX_TITLE_ROWS: Final = 50
 _MAX_SNIFFED_CHARS: Final = 2000
 _ADDRESS_COLUMNS: Final = ("emailaddress", "email", "recipientemail", "recipient", "contactemail", "address")
+_ADDRESS: Final = re.compile(r"[^\s@]+@\S+|[^<]*<[^\s@]+@\S+>")
+"""Matches a cell that is meant as an address, valid or not, unlike a title that mentions one."""
 _PLAIN_COLUMNS: Final = frozenset({"id", "name", "firstname", "lastname", "fullname"})
 """The headings that a plain list of addresses may have besides the address."""
 _HEADING_ADVICE: Final = (
@@ -121,6 +124,8 @@ def parse_suppressions_csv(
         _require_plain_list(text, layout)
         default_kind = SuppressionKind.MANUAL
         parsed.is_kind_assumed = True
+    elif not columns:
+        _reject_unread_types(text, layout)
     classify = lru_cache(_MAX_COUNTED_VALUES)(partial(classify_row, columns, default_kind=default_kind))
     describe = lru_cache(_MAX_COUNTED_VALUES)(partial(_format_values, layout, columns))
     skipped: Counter[SkipCause] = Counter()
@@ -166,20 +171,35 @@ def _get_cell(cells: Sequence[str], index: int) -> str:
 
 def _require_plain_list(text: str, layout: _Layout) -> None:
     """Reject a file whose other columns show that it may list customers or opt-outs instead of addresses to block."""
+    if heading := _find_other_column(text, layout, bool):
+        raise UsageError(
+            "file",
+            f"has other data ({heading}), but no column that says why an address is suppressed",
+            'Give that column the heading "kind". If there is none and every address should be suppressed, '
+            "pass --kind: complaint for opt-outs, hard_bounce or manual",
+        )
+
+
+def _reject_unread_types(text: str, layout: _Layout) -> None:
+    """Reject a file that states types under an unknown heading, because the default kind would override them."""
+    if heading := _find_other_column(text, layout, lru_cache(_MAX_COUNTED_VALUES)(is_type_label)):
+        raise UsageError(
+            "file",
+            f"has values such as BOUNCE or DELIVERED under an unknown heading ({heading})",
+            'Give that column the heading "kind". If --kind should apply to every row, delete the column',
+        )
+
+
+def _find_other_column(text: str, layout: _Layout, matches: Callable[[str], bool]) -> str | None:
+    """Return the heading of a column that has a matching value, other than the address, a name or an id."""
     others = {index for index, heading in enumerate(layout.header) if normalize_name(heading) not in _PLAIN_COLUMNS}
     others.discard(layout.address_column)
-    if not others:
-        return
-    for _, cells in _read_data_rows(text, layout):
-        for index, cell in enumerate(cells):
-            if cell and index in others:
-                raise UsageError(
-                    "file",
-                    f"has other data ({_format_heading(layout, index)}), but no column that says why an address is "
-                    "suppressed",
-                    'Give that column the heading "kind". If there is none and every address should be suppressed, '
-                    "pass --kind: complaint for opt-outs, hard_bounce or manual",
-                )
+    if others:
+        for _, cells in _read_data_rows(text, layout):
+            for index, cell in enumerate(cells):
+                if index in others and matches(cell):
+                    return _format_heading(layout, index)
+    return None
 
 
 def _format_values(layout: _Layout, columns: Sequence[TypeColumn], values: Sequence[str]) -> str:
@@ -227,7 +247,7 @@ def _read_layout(text: str, column: str | None) -> _Layout:
     for number, line in enumerate(islice(io.StringIO(text, newline=""), _MAX_TITLE_ROWS), start=1):
         delimiter = _sniff_delimiter(line)
         cells = _split_line(line, delimiter)
-        if "@" in line:
+        if any(map(_ADDRESS.fullmatch, cells)):
             if layout is None and column is None:
                 return _require_address_list(text, delimiter)
             break

@@ -144,6 +144,11 @@ def normalize_name(name: str) -> str:
     return _NOT_A_LETTER.sub("", normalize("NFKC", name[:100])).lower()
 
 
+def is_type_label(value: str) -> bool:
+    """Return whether the value names a type, as "hard bounce" and "delivered" do."""
+    return normalize_name(value) in _MEANINGS
+
+
 def find_type_columns(header: Sequence[str], address_column: int) -> list[TypeColumn]:
     """Return the columns that have a known heading, or none if they hold only details."""
     names = [normalize_name(heading) for heading in header]

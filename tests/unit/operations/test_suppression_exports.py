@@ -175,10 +175,8 @@ def test_each_row_has_the_expected_result(name: str) -> None:
         pytest.param("address,tags,created_at\na@x.com,*,", "tags", id="mailgun-unsubscribes"),
         pytest.param("Email Address,OPTIN_TIME\na@x.com,2026-03-01", "OPTIN_TIME", id="mailchimp-subscribed"),
         pytest.param("Email Address,CLEAN_TIME\na@x.com,2026-03-01", "CLEAN_TIME", id="mailchimp-cleaned"),
-        ("Email,Source\na@x.com,manual", "Source"),
+        ("Email,Source\na@x.com,checkout", "Source"),
         ("Email;Durum\na@x.com;abone", "Durum"),
-        ("Email,Newsletter\na@x.com,subscribed", "Newsletter"),
-        ("Email,Note\na@x.com,unsubscribed", "Note"),
         ("Email,\na@x.com,abone", "column 2"),
     ],
 )
@@ -188,6 +186,28 @@ def test_a_table_without_a_type_column_needs_a_kind(text: str, column: str) -> N
 
     parsed = parse_suppressions_csv(text, default_kind=SuppressionKind.COMPLAINT)
     assert parsed.entries == [("a@x.com", "complaint")]
+
+
+@pytest.mark.parametrize("kind", [None, *SuppressionKind])
+@pytest.mark.parametrize("heading", ["result", "state", "description", "Durum"])
+@pytest.mark.parametrize("value", ["delivered", "Soft bounce", "subscribed", "unsubscribed"])
+def test_types_under_an_unknown_heading_are_refused(heading, value, kind):
+    with pytest.raises(UsageError, match=rf'\({heading}\).*"kind"'):
+        parse_suppressions_csv(f"email,{heading}\na@x.com,\nb@x.com,{value}", default_kind=kind)
+
+
+def test_a_name_is_not_taken_for_a_type():
+    parsed = parse_suppressions_csv("email,name\na@x.com,Hard", default_kind=SuppressionKind.COMPLAINT)
+
+    assert parsed.entries == [("a@x.com", "complaint")]
+
+
+@pytest.mark.parametrize("column", [None, "Email"])
+def test_a_title_may_mention_an_address(column):
+    parsed = parse_suppressions_csv("Exported by ops@x.com\n\nEmail,Kind\na@x.com,complaint", column=column)
+
+    assert parsed.entries == [("a@x.com", "complaint")]
+    assert parsed.invalid == []
 
 
 @pytest.mark.parametrize("text", ["a@x.com", "id;email\n7;a@x.com", "Name,Email,Note\nHard,a@x.com,"])
