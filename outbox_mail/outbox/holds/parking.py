@@ -25,9 +25,6 @@ from outbox_mail.outbox.holds.kinds import IS_THROTTLE, STOPS_MESSAGES, HoldKind
 from outbox_mail.outbox.records import Outbox, format_uuid_array
 from outbox_mail.outbox.status import Status
 
-_UNLIMITED_RATE: Final = 100_000
-"""The ``rows_per_second`` of a throttle. Only the relay of release 0.2 reads it."""
-
 _LAGS_SECONDS: Final = (0, 0.5, 3)
 """The delays of the searches for a finished message, whose timestamp is set before its transaction commits."""
 
@@ -56,8 +53,8 @@ def get_or_create_throttle(
         if found is not None:
             return int(found[0])
         connection.execute(
-            f"""INSERT INTO {outbox.holds} (scope, value, kind, reason, held_by, rows_per_second, freed_at)
-                VALUES (%s, %s, '{HoldKind.THROTTLE}', %s, 'outbox-mail', {_UNLIMITED_RATE}, now())
+            f"""INSERT INTO {outbox.holds} (scope, value, kind, reason, held_by, freed_at)
+                VALUES (%s, %s, '{HoldKind.THROTTLE}', %s, 'outbox-mail', now())
                 {ON_HOLD_CONFLICT} DO NOTHING""",
             [*target, reason],
         )
