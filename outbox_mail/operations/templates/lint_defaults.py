@@ -27,7 +27,8 @@ def check_language(name: str, manifest: Manifest, analysis: TemplateAnalysis, lo
             "language_missing",
             "the template states no language, so plurals, month names and durations in its untranslated text follow "
             "the default locale",
-            f'State the language of that text at the top of {FILE_NAME}, as in language = "en"',
+            f'State the language of that text at the top of {FILE_NAME}, as in language = "en". If one file '
+            "has text in several languages, also pass locale=locale to its filters",
             error=False,
             file=f"{name}/{FILE_NAME}",
             advisory=True,
