@@ -1,8 +1,11 @@
 """The client takes the objects of httpx2, and names the package when it is given one of httpx."""
 
+from contextlib import suppress
+
 import httpx
 import httpx2
 import pytest
+from httpx import HTTPError
 
 from outbox_mail.errors import ErrorClass, UsageError
 from outbox_mail.testing.api_functions import run_api_function
@@ -90,3 +93,43 @@ def test_login_that_sets_an_object_of_httpx_says_so():
 def test_scripted_response_of_httpx_is_refused(response):
     with pytest.raises(UsageError, match="httpx2"):
         run_api_function(post_with({}), type="order.placed", entity=("order", 1), responses=[response])
+
+
+def catch_by_module(_event, client):
+    with suppress(httpx.HTTPStatusError):
+        client.post("orders")
+
+
+def catch_base_class_by_name(_event, client):
+    with suppress(HTTPError):
+        client.post("orders")
+
+
+def catch_in_inner_function(event, client):
+    catch_by_module(event, client)
+
+
+def use_httpx_for_other_requests(_event, client):
+    client.post("orders", content=str(httpx.URL("https://files.example/7")))
+
+
+def name_only_httpx2(_event, client):
+    with suppress(httpx2.ReadTimeout):
+        client.post("orders", content=httpx2.HTTPStatusError.__name__)
+
+
+@pytest.mark.parametrize(
+    ("function", "is_reported"),
+    [
+        (catch_by_module, True),
+        (catch_base_class_by_name, True),
+        (catch_in_inner_function, True),
+        (use_httpx_for_other_requests, False),
+        (name_only_httpx2, False),
+    ],
+)
+def test_error_says_that_a_handler_for_httpx_did_not_catch_it(function, is_reported):
+    result = run_api_function(function, type="order.placed", entity=("order", 1), responses=[httpx2.Response(422)])
+
+    assert (result.outcome, result.error.code) == ("failed", "http_422")
+    assert ("Import httpx2" in str(result.error)) is is_reported

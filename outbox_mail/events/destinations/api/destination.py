@@ -39,6 +39,7 @@ from outbox_mail.events.destinations.api.errors import (
 )
 from outbox_mail.events.destinations.api.event import ApiEvent
 from outbox_mail.events.destinations.api.functions import UserFunction, call_function, load_function
+from outbox_mail.events.destinations.api.httpx_objects import find_missed_handler
 from outbox_mail.events.destinations.api.session import ApiSession, read_login
 from outbox_mail.events.destinations.api.transport import ApiTransport, is_write_request
 from outbox_mail.events.destinations.base import DestinationCapabilities
@@ -224,6 +225,9 @@ class ApiDestination:
         if isinstance(error, AccountUnavailableError) and not self._is_of_one_account:
             # The accounts share this destination's circuit breaker, so only this event can wait.
             return ProviderError(failure.code, str(failure), error_class=ErrorClass.UNAVAILABLE, reach=FailureScope.ONE)
+        if is_raised_by_client(error) and (name := find_missed_handler(error)):
+            advice = f"httpx.{name} does not catch the client's errors. Import httpx2 instead of httpx"
+            return copy_error(failure, message=f"{advice}. The error was: {failure}")
         return failure
 
     def _attach_requests(
