@@ -8,7 +8,7 @@ import socket
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from importlib.util import find_spec
 from typing import Final
@@ -38,7 +38,7 @@ _QUIET_LOGGING: Final = {"OUTBOX_MAIL_LOG_FORMAT": "console", "OUTBOX_MAIL_LOG_L
 
 @dataclass(frozen=True, slots=True)
 class StackOptions:
-    """The options of ``outbox-mail dev``, and the choice of optional services."""
+    """The options of ``outbox-mail dev``."""
 
     command: Sequence[str]
     database: str = "auto"
@@ -47,10 +47,7 @@ class StackOptions:
     exit_with_command: bool = False
     viewer_port: int | None = None
     console_port: int | None = None
-    console: bool = True
     redis: bool = False
-    service_defaults: Mapping[str, str] = field(default_factory=_QUIET_LOGGING.copy)
-    service_overrides: Mapping[str, str] = field(default_factory=SERVICE_OVERRIDES.copy)
 
 
 def run_stack(options: StackOptions) -> int:
@@ -150,11 +147,9 @@ def _start_services(options: StackOptions, cleanup: ExitStack) -> Supervisor:
         }
         viewer_url = viewer.url
         summary = [f"Received mail: {viewer_url}"]
-    console_listener = None
-    if options.console:
-        # Hold the port from now on, because another process could take it while the database starts.
-        console_listener = listen_on_port("--console-port", options.console_port, _CONSOLE_PORT, open_listener)
-        cleanup.enter_context(console_listener)
+    # Hold the port from now on, because another process could take it while the database starts.
+    console_listener = listen_on_port("--console-port", options.console_port, _CONSOLE_PORT, open_listener)
+    cleanup.enter_context(console_listener)
     url = cleanup.enter_context(open_database(options.database, _report))
     variables |= {"OUTBOX_MAIL_DATABASE_URL": url, **environment.build_libpq_environment(url)}
     variables["OUTBOX_MAIL_DRY_RUN_REMOTE_EVENTS"] = str(not options.send_events).lower()
@@ -169,11 +164,10 @@ def _start_services(options: StackOptions, cleanup: ExitStack) -> Supervisor:
     notes = _describe_restrictions(settings)
 
     supervisor = Supervisor(cleanup, MissingExtensionReporter(_report).check_log)
-    inherited = {**options.service_defaults, **os.environ, **options.service_overrides}
+    inherited = {**_QUIET_LOGGING, **os.environ, **SERVICE_OVERRIDES}
     defaults = _build_delivery_defaults(settings, options)
     pid = supervisor.start_service("delivery", ["outbox_mail.service.relay.standalone"], defaults | inherited)
-    if console_listener is not None:
-        summary.append(f"Console: {_start_console(supervisor, settings, console_listener, inherited, viewer_url)}")
+    summary.append(f"Console: {_start_console(supervisor, settings, console_listener, inherited, viewer_url)}")
     with connect(url) as connection:
         supervisor.wait_until(
             lambda: (

@@ -1,10 +1,9 @@
-"""Running the examples with ``python -m outbox_mail.testing.dev``."""
+"""Running an interactive command with ``outbox-mail dev``."""
 
 import os
 import re
 import signal
 import subprocess
-import sys
 from pathlib import Path
 from shutil import copytree
 from urllib.request import urlopen
@@ -13,6 +12,8 @@ import psycopg
 import pytest
 
 from outbox_mail.testing.waiting import wait_until
+from tests.support.command_runner import COMMAND
+from tests.support.dev_process import FREE_PORTS
 
 
 def test_example_delivers_email_and_stops_on_ctrl_c(root: Path, tmp_path: Path) -> None:
@@ -20,7 +21,7 @@ def test_example_delivers_email_and_stops_on_ctrl_c(root: Path, tmp_path: Path) 
     log = tmp_path / "log"
     with log.open("w") as output:
         running = subprocess.Popen(
-            [sys.executable, "-m", "outbox_mail.testing.dev", "psql", "-f", "shop.sql", "-f", "-"],
+            [COMMAND, "dev", *FREE_PORTS, "--database=embedded", "--", "psql", "-f", "shop.sql", "-f", "-"],
             cwd=example,
             stdin=subprocess.PIPE,
             stdout=output,

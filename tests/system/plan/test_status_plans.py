@@ -154,7 +154,7 @@ def test_error_details_read_only_the_masked_deliveries(populated_db, plans) -> N
 
     events = get_event_statuses(populated_db, entities=PAGE)
 
-    [_, _, plan] = plans
+    [_, plan] = plans
     assert {event.error_detail for event in events} == {"no tea"}
     assert count_rows_read(plan) == len(PAGE)
     assert plan["Total Cost"] < JIT_ABOVE_COST / 2
@@ -171,9 +171,9 @@ def test_scheduled_predecessors_are_found_among_few_rows(populated_db, plans, mo
         id_ = enqueue(populated_db, to="a@example.com", template="T", ordering_key=key)
 
     row = {"id": str(id_), "ordering_key": key, "priority": "2"}
-    run_statements(populated_db, check_predecessors(EMAIL_MESSAGES, [row], can_read_priority=True))
+    run_statements(populated_db, check_predecessors(EMAIL_MESSAGES, [row]))
     get_email_statuses(populated_db, ids=[id_])
 
-    assert len(plans) == 3
+    assert len(plans) == 2
     assert max(count_rows_read(plan) for plan in plans) < 110
     assert max(plan["Total Cost"] for plan in plans) < JIT_ABOVE_COST / 2
