@@ -65,9 +65,10 @@ class PublishWindow:
         """Size each queue for the live workers, given their heartbeat details."""
         self._relays = relays
         for priority, queue in self._config.queues.items():
-            consumers = [details for details in workers if queue in details.get(CONSUMED_QUEUES, ())]
+            # A heartbeat outlives its process, so one that was stored before an upgrade may have no size.
+            consumers = [each for each in workers if THREADS in each and queue in each.get(CONSUMED_QUEUES, ())]
             self._sizes[priority].set_workers(
-                processes=sum(details["processes"] for details in consumers),
+                processes=sum(details.get("processes", 1) for details in consumers),
                 threads=sum(details[THREADS] for details in consumers),
             )
 

@@ -136,6 +136,14 @@ def test_window_size(relays, make_window, workers, changed, urgent, other):
     assert window.measure_capacity() == {Priority.HIGH: urgent, Priority.NORMAL: other, Priority.BULK: other}
 
 
+def test_stored_heartbeat_without_a_size_does_not_stop_the_relay(relays, make_window):
+    window = make_window(relays.settings())
+
+    window.resize([{CONSUMED_QUEUES: list(QUEUES.values())}, WORKER | {THREADS: 48}, WORKER | {THREADS: 48}])
+
+    assert window.measure_capacity()[Priority.NORMAL] == 400
+
+
 def test_environment_variable_limits_the_size(relays, make_window, monkeypatch):
     monkeypatch.setenv("OUTBOX_MAIL_RELAY_WINDOW", "10000")
     window = make_window(load_settings(database_url=relays.database_url))
