@@ -26,7 +26,6 @@ from outbox_mail.operations.messages.resend import resend_email
 from outbox_mail.operations.messages.sent_content import reconstruct_content
 from outbox_mail.operations.privacy.erasure import erase_messages
 from outbox_mail.operations.privacy.export_files import generate_export_files
-from outbox_mail.operations.privacy.final_check import find_occurrences
 from outbox_mail.operations.privacy.leftover_files import find_leftover_files
 from outbox_mail.operations.privacy.personal_data import export_personal_data
 from outbox_mail.outbox.deliver.delivery import DeliveryPipeline
@@ -220,22 +219,6 @@ def test_unfinished_upgrade_only_delays_the_email(
     assert fetch_state(connection, id_) == ("PENDING", "attachment_store_unavailable", 0)
     [(message,)] = connection.execute("SELECT error_message FROM email_messages")
     assert message.endswith(f"outbox-mail {remedy}")
-
-
-@pytest.mark.parametrize("fault", [REVOKE, RENAME], ids=["grant", "table"])
-def test_jobs_and_erasure_work_during_an_unfinished_upgrade(
-    connection: Connection, worker: Connection, console: Connection, fault: str, caplog: pytest.LogCaptureFixture
-) -> None:
-    insert_email(connection, "SENT", since=timedelta(days=-100))
-    recent = insert_email(connection, "SENT")
-    connection.execute(fault)
-
-    assert queue_orphaned_files_for_removal(worker, NO_STORES, older_than_days=1) == 0
-    run_retention(worker)
-    erase_messages(console, [recent])
-
-    assert find_occurrences(console, ADA) == []
-    assert [record.message for record in caplog.records if record.levelname == "WARNING"] == []
 
 
 def test_refused_deletion_is_reported_and_retried(

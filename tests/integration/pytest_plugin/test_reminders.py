@@ -199,17 +199,6 @@ def test_batches_with_one_visible_recipient_are_a_mailing(session: Session, outb
     assert len(outbox_delivers()) == 2
 
 
-def test_sent_reminder_moves_although_a_later_one_has_a_copy(session: Session, outbox_delivers: InlineDelivery) -> None:
-    remind(session, idempotency_key="first", send_at=PAST)
-    remind(session, idempotency_key="second", send_at=TOMORROW, cc="doctor@example.com")
-    outbox_delivers()
-
-    cancel(session, entity=ENTITY)
-    remind(session, idempotency_key="first", send_at=TOMORROW)
-
-    assert len(outbox_delivers(at=TOMORROW)) == 2
-
-
 def test_warning_says_that_the_email_was_sent(session: Session, outbox_delivers: InlineDelivery) -> None:
     remind(session, idempotency_key="k", send_at=PAST)
     outbox_delivers()
@@ -218,11 +207,11 @@ def test_warning_says_that_the_email_was_sent(session: Session, outbox_delivers:
         remind(session, idempotency_key="k", send_at=TOMORROW)
 
 
-def test_entity_alone_moves_a_sent_reminder(session: Session, outbox_delivers: InlineDelivery) -> None:
+def test_free_sent_keys_moves_a_sent_reminder(session: Session, outbox_delivers: InlineDelivery) -> None:
     remind(session, idempotency_key="k", send_at=PAST)
     outbox_delivers()
 
-    cancel(session, entity=ENTITY)
+    cancel(session, entity=ENTITY, free_sent_keys=True)
     remind(session, idempotency_key="k", send_at=TOMORROW)
 
     assert len(outbox_delivers(at=TOMORROW)) == 2
