@@ -120,7 +120,7 @@ def test_missing_write_privilege_is_named(
 
     check = run_checks(build_role_url("worker", database_url), redis_url)["privileges"]
 
-    assert check.level is Severity.WARNING
+    assert check.level is Severity.PROBLEM
     assert check.found.endswith(f"lacks {revoked}")
 
 
