@@ -29,11 +29,11 @@ DO $grants$
 BEGIN
 
 IF to_regclass('outbox_alembic_version') IS NOT NULL THEN
-    IF EXISTS (SELECT FROM outbox_alembic_version WHERE version_num < '0024') THEN
-        RAISE 'These privileges are for revision 0024 of the outbox. Run outbox-mail migrate first.';
+    IF EXISTS (SELECT FROM outbox_alembic_version WHERE version_num < '0025') THEN
+        RAISE 'These privileges are for revision 0025 of the outbox. Run outbox-mail migrate first.';
     END IF;
     -- After a rollback, keep the privileges on the newer schema. The statements below would revoke some.
-    IF EXISTS (SELECT FROM outbox_alembic_version WHERE version_num > '0024')
+    IF EXISTS (SELECT FROM outbox_alembic_version WHERE version_num > '0025')
         AND has_table_privilege('outbox_worker', 'email_messages', 'SELECT') THEN
         RAISE NOTICE 'A newer release has migrated the outbox, so the privileges of the roles were left as they are.';
         RETURN;
@@ -57,7 +57,7 @@ REVOKE ALL ON SEQUENCE outbox_turns_seq_seq, email_attempts_id_seq, email_templa
 -- outbox_producer cannot read parameters or event data, or change messages except by cancelling emails.
 GRANT INSERT (id, priority, send_at, expires_at, tags, entity_type, entity_id, ordering_key, idempotency_key,
     trace_context, "to", cc, bcc, template, parameters, parameter_types, schema_version, attachments, locale, sender,
-    reply_to, headers, account, due_at, ordering_seq) ON email_messages TO outbox_producer;
+    reply_to, headers, account, is_mailing, due_at, ordering_seq) ON email_messages TO outbox_producer;
 GRANT INSERT (id, content) ON email_outbox_files TO outbox_producer;
 GRANT SELECT (id, idempotency_key, template, "to", cc, bcc) ON email_messages TO outbox_producer;
 GRANT SELECT (priority) ON email_messages TO outbox_producer;
@@ -96,7 +96,7 @@ GRANT SELECT (created_at) ON outbox_event_deliveries TO outbox_producer;
 -- outbox_api cannot read parameters or event data, or change messages except by cancelling emails.
 GRANT INSERT (id, priority, send_at, expires_at, tags, entity_type, entity_id, ordering_key, idempotency_key,
     trace_context, "to", cc, bcc, template, parameters, parameter_types, schema_version, attachments, locale, sender,
-    reply_to, headers, account, due_at, ordering_seq) ON email_messages TO outbox_api;
+    reply_to, headers, account, is_mailing, due_at, ordering_seq) ON email_messages TO outbox_api;
 GRANT INSERT (id, content) ON email_outbox_files TO outbox_api;
 GRANT SELECT (id, idempotency_key, template, "to", cc, bcc) ON email_messages TO outbox_api;
 GRANT SELECT (priority) ON email_messages TO outbox_api;
@@ -127,13 +127,13 @@ GRANT SELECT (entity_type, entity_id, destination, remote_id, seq, stale) ON out
 GRANT SELECT (id, status, priority, created_at, send_at, due_at, expires_at, published_at, locked_at, sent_at,
     failed_at, claims, reap_count, attempt_count, at_most_once, error_code, hold_id, ordering_key, ordering_seq, tags,
     staging, trace_context, provider, bound_until, failure_history, refund_claim, account, template, template_version,
-    "to", cc, bcc, sender, reply_to, locale, schema_version, entity_type, entity_id, idempotency_key, error_message,
-    provider_message_id, outcomes) ON email_messages TO outbox_api;
+    is_mailing, "to", cc, bcc, sender, reply_to, locale, schema_version, entity_type, entity_id, idempotency_key,
+    error_message, provider_message_id, outcomes) ON email_messages TO outbox_api;
 GRANT SELECT (id, status, priority, created_at, send_at, due_at, expires_at, published_at, locked_at, sent_at,
     failed_at, claims, reap_count, attempt_count, at_most_once, error_code, hold_id, ordering_key, ordering_seq, tags,
     staging, trace_context, provider, bound_until, failure_history, refund_claim, account, template, template_version,
-    "to", cc, bcc, sender, reply_to, locale, schema_version, entity_type, entity_id, idempotency_key, error_message,
-    provider_message_id, outcomes, archived_at) ON email_messages_archive TO outbox_api;
+    is_mailing, "to", cc, bcc, sender, reply_to, locale, schema_version, entity_type, entity_id, idempotency_key,
+    error_message, provider_message_id, outcomes, archived_at) ON email_messages_archive TO outbox_api;
 GRANT SELECT (id, status, priority, created_at, send_at, due_at, expires_at, published_at, locked_at, sent_at,
     failed_at, claims, reap_count, attempt_count, at_most_once, error_code, hold_id, ordering_key, ordering_seq, tags,
     staging, trace_context, provider, bound_until, failure_history, refund_claim, account, event_id, destination, type,
@@ -161,8 +161,8 @@ GRANT SELECT ON email_template_versions, email_template_files, email_template_ac
 -- outbox_relay cannot read addresses, parameters or event data.
 GRANT SELECT (id, status, priority, created_at, send_at, due_at, expires_at, published_at, locked_at, sent_at,
     failed_at, claims, reap_count, attempt_count, at_most_once, error_code, hold_id, ordering_key, ordering_seq, tags,
-    staging, trace_context, provider, bound_until, failure_history, refund_claim, account, template, template_version)
-    ON email_messages TO outbox_relay;
+    staging, trace_context, provider, bound_until, failure_history, refund_claim, account, template, template_version,
+    is_mailing) ON email_messages TO outbox_relay;
 GRANT SELECT (id, status, priority, created_at, send_at, due_at, expires_at, published_at, locked_at, sent_at,
     failed_at, claims, reap_count, attempt_count, at_most_once, error_code, hold_id, ordering_key, ordering_seq, tags,
     staging, trace_context, provider, bound_until, failure_history, refund_claim, account, event_id, destination, type,
@@ -271,7 +271,7 @@ GRANT SELECT, INSERT, UPDATE, DELETE ON email_files_to_remove TO outbox_console;
 GRANT SELECT ON email_outbox_files TO outbox_console;
 GRANT INSERT (id, priority, send_at, expires_at, tags, entity_type, entity_id, ordering_key, idempotency_key,
     trace_context, "to", cc, bcc, template, parameters, parameter_types, schema_version, attachments, locale, sender,
-    reply_to, headers, account, due_at, ordering_seq) ON email_messages TO outbox_console;
+    reply_to, headers, account, is_mailing, due_at, ordering_seq) ON email_messages TO outbox_console;
 GRANT USAGE ON SEQUENCE outbox_turns_seq_seq TO outbox_console;
 GRANT UPDATE ("to", cc, bcc, sender, reply_to, headers, parameters, attachments, tags, idempotency_key, entity_type,
     entity_id, ordering_key, trace_context, parameter_types) ON email_messages, email_messages_archive TO
@@ -294,13 +294,13 @@ GRANT SELECT, INSERT, UPDATE, DELETE ON email_feedback, email_suppressions TO ou
 GRANT SELECT (id, status, priority, created_at, send_at, due_at, expires_at, published_at, locked_at, sent_at,
     failed_at, claims, reap_count, attempt_count, at_most_once, error_code, hold_id, ordering_key, ordering_seq, tags,
     staging, trace_context, provider, bound_until, failure_history, refund_claim, account, template, template_version,
-    "to", cc, bcc, sender, reply_to, locale, schema_version, entity_type, entity_id, idempotency_key, error_message,
-    provider_message_id, outcomes) ON email_messages TO outbox_support;
+    is_mailing, "to", cc, bcc, sender, reply_to, locale, schema_version, entity_type, entity_id, idempotency_key,
+    error_message, provider_message_id, outcomes) ON email_messages TO outbox_support;
 GRANT SELECT (id, status, priority, created_at, send_at, due_at, expires_at, published_at, locked_at, sent_at,
     failed_at, claims, reap_count, attempt_count, at_most_once, error_code, hold_id, ordering_key, ordering_seq, tags,
     staging, trace_context, provider, bound_until, failure_history, refund_claim, account, template, template_version,
-    "to", cc, bcc, sender, reply_to, locale, schema_version, entity_type, entity_id, idempotency_key, error_message,
-    provider_message_id, outcomes, archived_at) ON email_messages_archive TO outbox_support;
+    is_mailing, "to", cc, bcc, sender, reply_to, locale, schema_version, entity_type, entity_id, idempotency_key,
+    error_message, provider_message_id, outcomes, archived_at) ON email_messages_archive TO outbox_support;
 GRANT SELECT (id, status, priority, created_at, send_at, due_at, expires_at, published_at, locked_at, sent_at,
     failed_at, claims, reap_count, attempt_count, at_most_once, error_code, hold_id, ordering_key, ordering_seq, tags,
     staging, trace_context, provider, bound_until, failure_history, refund_claim, account, event_id, destination, type,

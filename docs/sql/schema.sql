@@ -122,6 +122,8 @@ CREATE TABLE email_messages (
   template_version UUID,
   -- The Python types and key order that the parameters lose as JSONB; NULL if they lose nothing
   parameter_types JSONB,
+  -- True if an email without a template is part of a mailing, which takes turns with single emails
+  is_mailing BOOLEAN,
   -- The provider or destination that last accepted or rejected the message
   provider TEXT,
   -- Until this time, retries use the same provider, because only it can deduplicate them
@@ -188,6 +190,8 @@ CREATE INDEX email_messages_lane ON email_messages (COALESCE(hold_id, 0::bigint)
 -- The reaper finds expired leases.
 CREATE INDEX email_messages_locked ON email_messages (locked_at)
   WHERE status = 'SENDING';
+CREATE INDEX email_messages_mailing ON email_messages (COALESCE(hold_id, 0::bigint), priority, COALESCE(account, ''::text), ((template || ' '::text) || (is_mailing IS TRUE)::text), due_at)
+  WHERE starts_with(template, 'outbox_mail/') AND status = 'PENDING' AND published_at IS NULL AND (hold_id = 0) IS NOT TRUE;
 -- The relay counts the published messages, and recovers those whose ids the broker has lost.
 CREATE INDEX email_messages_out ON email_messages (priority, published_at) INCLUDE (due_at)
   WHERE status = 'PENDING' AND published_at IS NOT NULL;
@@ -246,6 +250,7 @@ CREATE TABLE email_messages_archive (
   headers JSONB,
   template_version UUID,
   parameter_types JSONB,
+  is_mailing BOOLEAN,
   provider TEXT,
   bound_until TIMESTAMP WITH TIME ZONE,
   provider_message_id TEXT,

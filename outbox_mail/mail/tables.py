@@ -8,6 +8,7 @@ from typing import Any, Final
 from sqlalchemy import (
     DDL,
     BigInteger,
+    Boolean,
     CheckConstraint,
     Column,
     Connection,
@@ -29,6 +30,7 @@ from sqlalchemy import (
 from sqlalchemy.dialects.postgresql import ARRAY, JSONB, TSVECTOR
 
 from outbox_mail.mail.cancel_function import CANCEL_FUNCTIONS, read_statement
+from outbox_mail.mail.mailing_index import MAILING_INDEX
 from outbox_mail.mail.recipient_index import ORDERED_ID_SQL, RECIPIENT_INDEX
 from outbox_mail.outbox.columns import (
     define_account_check,
@@ -98,6 +100,11 @@ def _build_mail_columns() -> list[Column[Any]]:
             JSONB,
             comment="The Python types and key order that the parameters lose as JSONB; NULL if they lose nothing",
         ),
+        Column(
+            "is_mailing",
+            Boolean,
+            comment="True if an email without a template is part of a mailing, which takes turns with single emails",
+        ),
     ]
 
 
@@ -114,6 +121,15 @@ email_messages: Final = define_outbox_table(
     define_account_check(_TABLE),
     Index(f"{_TABLE}_tags", "tags", postgresql_using="gin", postgresql_where=text("tags <> '{}'::text[]")),
     define_lane_index(_TABLE, "template"),
+    Index(
+        MAILING_INDEX.name,
+        text("COALESCE(hold_id, 0::bigint)"),
+        "priority",
+        text("COALESCE(account, ''::text)"),
+        text(MAILING_INDEX.lane.format(row="")),
+        "due_at",
+        postgresql_where=text(MAILING_INDEX.condition.format(row="")),
+    ),
     Index(
         RECIPIENT_INDEX.name,
         text(RECIPIENT_INDEX.key.format(row="")),

@@ -73,6 +73,18 @@ class RecipientIndex(NamedTuple):
     """The predicate of the index."""
 
 
+class SplitLaneIndex(NamedTuple):
+    """An index that divides some kinds into several lanes. Its SQL has the placeholder ``{row}``."""
+
+    name: str
+    prefix: str
+    """The start of the names of those kinds, and of their lanes."""
+    lane: str
+    """An expression for the name of a message's lane."""
+    condition: str
+    """The predicate of the index."""
+
+
 @dataclass(frozen=True, slots=True)
 class Outbox:
     """The tables, columns and traits of a channel. The tables are defined in ``columns.py``.

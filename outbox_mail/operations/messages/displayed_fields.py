@@ -6,7 +6,7 @@ from typing import Any, Final
 from outbox_mail.operations.row_loading import FAR_FUTURE
 from outbox_mail.outbox.status import Status
 
-_INTERNAL: Final = frozenset({"failure_history", "refund_claim", "hold_id", "parameter_types"})
+_INTERNAL: Final = frozenset({"failure_history", "refund_claim", "hold_id", "parameter_types", "is_mailing"})
 _SHOWN_ELSEWHERE: Final = frozenset({"attempts", "hold", "deliveries"})
 _OMITTED_IF_ZERO: Final = frozenset({"claims", "reap_count", "attempt_count", "at_most_once"})
 

@@ -7,6 +7,7 @@ from typing import Any, Final
 import psycopg
 
 from outbox_mail.errors import MigrationError
+from outbox_mail.mail.mailing_index import MAILING_INDEX
 from outbox_mail.mail.recipient_index import RECIPIENT_INDEX
 from outbox_mail.operations.schema.migration_connection import (
     WaitCallback,
@@ -48,6 +49,9 @@ _PREBUILT_INDEXES: Final = {
     "outbox_event_remote_ids_records_ahead ON outbox_event_remote_ids "
     "USING gin ((ARRAY[remote_id, sync_state ->> 'record_id'])) WITH (fastupdate = off) "
     "WHERE sync_state IS NOT NULL": "0023",
+    "email_messages_mailing_ahead ON email_messages (COALESCE(hold_id, 0::bigint), priority, "
+    f"COALESCE(account, ''::text), {MAILING_INDEX.lane.format(row='')}, due_at) "
+    f"WHERE {MAILING_INDEX.condition.format(row='')}": "0025",
 }
 """The indexes that are built concurrently before migrating, so that building them does not block writes.
 
@@ -56,6 +60,7 @@ Each key is an index definition, and each value is the revision that needs the i
 _REVISIONS_WITH_COLUMNS: Final = {
     "email_messages_lane_ahead": "0021_index_lanes_and_waits",
     "outbox_event_remote_ids_links_ahead": "0023_remember_synced_fields",
+    "email_messages_mailing_ahead": "0025_give_mailings_a_lane",
 }
 """Maps the first index of each revision that indexes its own new columns to the revision's module.
 

@@ -86,7 +86,7 @@ _STATE_COLUMNS: Final = (
     "refund_claim",
     "account",
 )
-_EMAIL_COLUMNS: Final = ("template", "template_version")
+_EMAIL_COLUMNS: Final = ("template", "template_version", "is_mailing")
 _DELIVERY_COLUMNS: Final = (
     "event_id",
     "destination",

@@ -45,7 +45,9 @@ _RECIPIENT_ORDER_VERSION: Final = "0022"
 """The revision from which one person's emails keep their order, and ``cancel()`` finds copies, accounts and tags."""
 _SYNC_VERSION: Final = "0023"
 """The revision that adds the column in which a ``Sync`` remembers what it has written."""
-LATEST_VERSION: Final = "0024"
+_KEPT_KEYS_VERSION: Final = "0024"
+"""The revision from which ``cancel()`` keeps the keys of sent emails by default."""
+LATEST_VERSION: Final = "0025"
 """The last revision that this release contains, which its services and commands require."""
 LATER_TABLES: Final = {"email_outbox_files": _ATTACHMENTS_VERSION}
 """Maps each table that is newer than ``TABLES_VERSION`` to the revision that creates it."""
@@ -69,6 +71,10 @@ _HAS_RECIPIENT_INDEX_SQL: Final = """
 _HAS_SYNC_INDEX_SQL: Final = """
     SELECT true FROM pg_index JOIN pg_class c ON c.oid = indexrelid
     WHERE indrelid = to_regclass('outbox_event_remote_ids') AND c.relname = 'outbox_event_remote_ids_synced'"""
+_HAS_MAILING_INDEX_SQL: Final = """
+    SELECT true FROM pg_index JOIN pg_class c ON c.oid = indexrelid
+    WHERE indrelid = to_regclass('email_messages') AND c.relname = 'email_messages_mailing' AND EXISTS (
+        SELECT FROM pg_attribute WHERE attrelid = to_regclass('email_messages_archive') AND attname = 'is_mailing')"""
 
 
 def find_newer_revision(applied: Sequence[str]) -> str | None:
@@ -161,6 +167,8 @@ def _find_index_revision(run_query: QueryRunner) -> str:
         return _RECIPIENT_ORDER_VERSION
     if not _cancels_emails_in_flight(run_query, V3_FUNCTION_SIGNATURE):
         return _SYNC_VERSION
+    if not any(run_query(_HAS_MAILING_INDEX_SQL)):
+        return _KEPT_KEYS_VERSION
     return LATEST_VERSION
 
 

@@ -44,6 +44,30 @@ def test_migration_runs_again_after_an_interrupted_build(connection: Connection,
     assert read_validity(connection) == INDEXES
 
 
+@pytest.mark.parametrize("has_version_table", [True, False])
+def test_mailing_index_is_built_after_its_column(
+    connection: Connection, database_url: str, monkeypatch: pytest.MonkeyPatch, has_version_table: bool
+) -> None:
+    urls = {role: build_role_url(role, database_url) for role in ("producer", "relay", "support")}
+    downgrade(database_url, "0024")
+    if not has_version_table:
+        connection.execute("DROP TABLE outbox_alembic_version")
+    find_index = "SELECT indexname FROM pg_indexes WHERE indexname ~ '^email_messages_mailing'"
+    with monkeypatch.context() as interrupted:
+        interrupted.setattr("alembic.command.upgrade", lambda *_: None)
+        migrate(database_url)
+    assert connection.execute(find_index).fetchall() == [("email_messages_mailing_ahead",)]
+
+    assert migrate(database_url)[0].id == "0025"
+
+    assert connection.execute(find_index).fetchall() == [("email_messages_mailing",)]
+    with psycopg.connect(urls["producer"]) as producer:
+        producer.execute("""INSERT INTO email_messages ("to", template, is_mailing) VALUES ('{a@b.c}', 'T', true)""")
+    for role in ("relay", "support"):
+        with psycopg.connect(urls[role]) as reader:
+            assert reader.execute("SELECT is_mailing FROM email_messages").fetchall() == [(True,)]
+
+
 def test_column_alone_does_not_count_as_the_migration(connection: Connection, database_url: str) -> None:
     downgrade(database_url, "0020")
     connection.execute("DROP TABLE outbox_alembic_version")
