@@ -25,7 +25,7 @@ class InvalidRequestError(OutboxMailError, ValueError):
 
 
 class IdempotencyKeyError(InvalidRequestError):
-    """Raised when an idempotency key is reused with a different template, recipient, event, entity or account.
+    """Raised when an idempotency key is reused with a different template, recipient, time, event, entity or account.
 
     ``earlier_id`` is the id of the message or event that first used the key. It is None if both uses are in the same
     call.

@@ -16,6 +16,7 @@ from examples.shop.accounts import request_password_reset
 from examples.shop.checkout import CartLine, PaymentDeclinedError, cancel, checkout, ship
 from examples.shop.models import Base, Customer
 from examples.shop.reports import send_monthly_report
+from outbox_mail import Recipient
 
 _ORDERS_PER_SPECIAL_CASE = 6
 _CUSTOMERS = (
@@ -150,6 +151,6 @@ class Scenario:
 
     def _send_report(self, session: Session) -> None:
         month = datetime.now(UTC).date().replace(day=1)
-        id_ = send_monthly_report(session, month, ("Shop Owner", "owner@shop.example"), self.files)
+        id_ = send_monthly_report(session, month, Recipient("Shop Owner", "owner@shop.example"), self.files)
         session.commit()
         self.expectations.append(Expectation(id_, "monthly report (CSV)"))

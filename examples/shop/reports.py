@@ -12,7 +12,7 @@ from sqlalchemy.orm import Session
 
 from examples.shop.models import Order, OrderLine
 from examples.shop.money import format_money
-from outbox_mail import Attachment, Priority, enqueue
+from outbox_mail import Attachment, Priority, Recipient, enqueue
 
 
 class _Sales(NamedTuple):
@@ -52,7 +52,7 @@ def _write_csv(path: Path, sales: list[_Sales]) -> None:
     part.replace(path)
 
 
-def send_monthly_report(session: Session, month: date, to: tuple[str, str], folder: Path) -> UUID:
+def send_monthly_report(session: Session, month: date, to: Recipient, folder: Path) -> UUID:
     """Write the month's sales to ``folder`` and enqueue an email with the file attached. The caller commits.
 
     The row stores a reference, and the worker reads the file at send time. Bulk priority lets more urgent emails go

@@ -23,7 +23,7 @@ from starlette.routing import Route
 
 from outbox_mail.api.feedback_webhooks import FeedbackWebhook
 from outbox_mail.api.json_body import drain_body, parse_json, read_body, read_raw_body
-from outbox_mail.api.openapi import MAX_WARNINGS, build_openapi_document, render_reference_page
+from outbox_mail.api.openapi import build_openapi_document, render_reference_page
 from outbox_mail.api.problem_details import ApiProblem
 from outbox_mail.api.rate_limit import CallerRateLimiter
 from outbox_mail.api.response_models import CancellationResult, build_event_status_response, build_status_response
@@ -32,7 +32,6 @@ from outbox_mail.api.status_lists import parse_list_query
 from outbox_mail.net.asgi_server import is_local_request
 from outbox_mail.operations.auth.api_tokens import ApiCaller, ApiTokenRegistry
 from outbox_mail.outbox.signals import Answered, Signals
-from outbox_mail.outbox.write.caller_warnings import collect_warnings
 
 Endpoint = Callable[[Request], Awaitable[Response]]
 
@@ -327,15 +326,10 @@ def _write_body_to_outbox(
     # Continue the caller's trace, if the request carries one.
     trace = context.attach(propagate.extract(headers))
     try:
-        # The warnings concern the client's request, so they belong in the response and not in the service's log.
-        with collect_warnings() as warnings:
-            ids = [str(id_) for id_ in write(caller, payload)]
+        ids = [str(id_) for id_ in write(caller, payload)]
     finally:
         context.detach(trace)
-    accepted: dict[str, Any] = {"ids": ids} if is_batch else {"id": ids[0]}
-    if warnings:
-        accepted["warnings"] = warnings[:MAX_WARNINGS]
-    return accepted
+    return {"ids": ids} if is_batch else {"id": ids[0]}
 
 
 def _read_idempotency_key(request: Request) -> str | None:

@@ -16,25 +16,17 @@ from outbox_mail.api.request_models import Cancellation, Event, Message
 from outbox_mail.api.response_models import CancellationResult, EventStatus, Status
 from outbox_mail.api.status_lists import DEFAULT_PAGE_SIZE, MAX_ENTITIES, MAX_PAGE_SIZE, EventList, MessageList
 
-MAX_WARNINGS: Final = 10
-_WARNINGS_DESCRIPTION: Final = (
-    f"Up to {MAX_WARNINGS} probable mistakes, such as a key that was reused with another `send_at`. Omitted if there "
-    "are none. The wording may change."
-)
-
 
 class Accepted(BaseModel):
     """The response returned when a single message or event has been committed to the outbox."""
 
     id: str
-    warnings: list[str] | None = Field(None, description=_WARNINGS_DESCRIPTION)
 
 
 class AcceptedAll(BaseModel):
     """The response returned when every item in a batch has been committed to the outbox."""
 
     ids: list[str] = Field(description="The ids of the accepted items, in the same order as in the request.")
-    warnings: list[str] | None = Field(None, description=_WARNINGS_DESCRIPTION)
 
 
 class FeedbackReceipt(BaseModel):

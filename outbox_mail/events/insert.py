@@ -115,20 +115,18 @@ def _build_insert_event_sql(columns: tuple[str, ...]) -> str:
         SELECT {values}, last_seq FROM entity WHERE {_NOTIFY} >= 0 {"RETURNING 1" if keyed else ""}"""
 
 
-def write_events(rows: Sequence[Row], *, use_copy: bool = False, use_savepoint: bool = True) -> Statements:
+def write_events(
+    rows: Sequence[Row], *, use_copy: bool = False, use_savepoint: bool = True, check_shared: bool = True
+) -> Statements:
     """Yield the SQL statements that insert the event rows, and return the event id for each row.
 
     If a row's idempotency key already exists, the row is skipped and the existing event's id is returned. Pass
     ``use_copy=True`` to insert with COPY, which is faster but requires a transaction. Pass
-    ``use_savepoint=False`` if the connection cannot create a savepoint inside a transaction.
+    ``use_savepoint=False`` if the connection cannot create a savepoint inside a transaction. Pass
+    ``check_shared=False`` if the caller cannot have forgotten ``Shared``.
     """
-    ids = yield from _insert_events(rows, use_copy=use_copy, use_savepoint=use_savepoint)
-    if any("account" in row and "related_entities" in row for row in rows):
+    if check_shared and any("account" in row and "related_entities" in row for row in rows):
         yield from check_shared_entities(rows)
-    return ids
-
-
-def _insert_events(rows: Sequence[Row], *, use_copy: bool, use_savepoint: bool) -> Statements:
     keys = sorted({row["idempotency_key"] for row in rows if "idempotency_key" in row})
     if keys:
         require_distinct_keys(OUTBOX_EVENTS, rows)

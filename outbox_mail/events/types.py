@@ -10,7 +10,6 @@ from typing import Any, Final, NamedTuple
 from outbox_mail.config.extras import report_missing_extra
 from outbox_mail.config.files import decode_text
 from outbox_mail.errors import InvalidRequestError
-from outbox_mail.outbox.write.caller_warnings import warn_caller
 from outbox_mail.outbox.write.text_encoding import encode_version, validate_single_line
 
 _NAME: Final = re.compile(r"[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]+)*")
@@ -61,7 +60,7 @@ def validate_type_name(value: object, field: str = "type") -> str:
 def validate_event_against_declaration(type_: str, version: int, data: str, data_class: type = dict) -> None:
     """Check an event against its ``event_type()`` declaration, if it has one.
 
-    Raises ``InvalidRequestError`` if the version was not declared or the data does not match the schema. Warns if
+    Raises ``InvalidRequestError`` if the version was not declared, the data does not match the schema, or
     ``data_class`` is the model of another version only.
     """
     versions = _declared.get(type_)
@@ -78,11 +77,11 @@ def validate_event_against_declaration(type_: str, version: int, data: str, data
     if versions[version].schema is not data_class:
         for other, declaration in versions.items():
             if declaration.schema is data_class:
-                warn_caller(
-                    f"version: {data_class.__name__} is the model for version {other} of {type_}, but this event is "
-                    f"sent as version {version}. Pass version={other}, or pass a dict if that is intended"
+                raise InvalidRequestError(
+                    "version",
+                    f"{data_class.__name__} is the model for version {other} of {type_}, not for version {version}",
+                    f"Pass version={other}, or pass a dict to send this data as version {version}",
                 )
-                break
     check = versions[version].check
     if check is not None and (violation := check(data)) is not None:
         location, problem = violation

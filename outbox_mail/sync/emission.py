@@ -6,7 +6,7 @@ from typing import Any, Final, NamedTuple
 
 from outbox_mail.constants import Priority
 from outbox_mail.errors import InvalidRequestError
-from outbox_mail.events.emission import emit_many
+from outbox_mail.events.emission import emit_for_stored_entities
 from outbox_mail.events.request import MAX_ENTITY_LENGTHS, MAX_RELATED_ENTITIES, Entity, EventRequest
 from outbox_mail.outbox.own_names import Account, Shared
 from outbox_mail.outbox.write.current_account import NO_ACCOUNT
@@ -61,7 +61,7 @@ def emit_events(source: Source, handle: Any, events: Iterable[SyncEvent], priori
             }
         )
     if requests:
-        emit_many(handle, requests)
+        emit_for_stored_entities(handle, requests)
     return len(requests)
 
 

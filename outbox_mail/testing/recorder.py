@@ -3,7 +3,7 @@
 import inspect
 import json
 import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
@@ -34,7 +34,10 @@ from outbox_mail.outbox.write.drivers import (
     make_statement_runner,
     run_statement_async,
 )
+from outbox_mail.outbox.write.idempotency import Conflicts, require_same_request
+from outbox_mail.outbox.write.schedule import Schedule
 from outbox_mail.outbox.write.statements import Statements, run_statements, run_statements_async
+from outbox_mail.outbox.write.table_spec import Row, TableSpec
 from outbox_mail.settings import Settings
 from outbox_mail.testing.clock import is_clock_moved
 from outbox_mail.testing.connections import (
@@ -128,7 +131,7 @@ class OutboxRecorder:
         """Record the rows that are written inside the ``with`` block, and let SQLite stand in for PostgreSQL."""
         # Applications import the public functions by name, so replace the functions that those call.
         replacements = {
-            rows: self._build_recording_wrappers(MAILS),
+            rows: self._build_recording_wrappers(MAILS) | {"require_same_request": self._compare_on_test_clock},
             emission: self._build_recording_wrappers(EVENTS),
             cancellation: self._build_cancel_wrappers(),
             email_statuses: self._build_email_status_wrappers(),
@@ -243,6 +246,23 @@ class OutboxRecorder:
 
         return {"run_statements": run, "run_statements_async": run_async_}
 
+    def _compare_on_test_clock(
+        self,
+        table: TableSpec,
+        requests: Sequence[Row],
+        index: int,
+        id_: UUID | None,
+        earlier_json: str | None,
+        conflicts: Conflicts | None,
+    ) -> None:
+        """Call ``require_same_request()``, but count the first email's delay from the time on the test's clock."""
+        if earlier_json and id_ and id_ in self._written:
+            *compared, waiting = json.loads(earlier_json)
+            if waiting:
+                schedule = Schedule(*waiting)._replace(created_at=self._written[id_].written_at.timestamp())
+                earlier_json = json.dumps([*compared, schedule])
+        require_same_request(table, requests, index, id_, earlier_json, conflicts)
+
     def _build_cancel_wrappers(self) -> dict[str, Callable[..., Any]]:
         def run(handle: Any, statements: Any) -> Any:
             connection = unwrap_connection(handle)
@@ -297,6 +317,8 @@ class OutboxRecorder:
     def _write_to_memory(self, connection: Any, table: str, statements: Statements) -> list[UUID]:
         # SQLite cannot run the statements, so take the validated rows from the arguments of their generator.
         arguments = inspect.getgeneratorlocals(statements)
+        if arguments.get("check_shared"):
+            self.sqlite.check_shared_entities(arguments["rows"])
         spec = EMAIL_MESSAGES if table == MAILS else OUTBOX_EVENTS
         ids = self.sqlite.write(connection, spec, arguments["rows"], arguments.get("conflicts"))
         for id_ in ids:

@@ -10,18 +10,19 @@ from typing import Any, Final, NamedTuple
 from uuid import UUID, uuid4
 
 from outbox_mail.constants import APPLICATION_CANCEL_CODE
-from outbox_mail.events.shared_entity_check import list_own_related_entities, warn_about_shared_entities
+from outbox_mail.events.shared_entity_check import list_own_related_entities, refuse_shared_entities
 from outbox_mail.mail.cancel_function import CANCEL_REASON
 from outbox_mail.mail.cancellation import CancelResult, EmailSelector
 from outbox_mail.mail.enqueue import EMAIL_MESSAGES
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.outbox.message_state import append_original_error
+from outbox_mail.outbox.own_names import to_visible_name
 from outbox_mail.outbox.write.idempotency import Conflicts, require_distinct_keys, require_same_request
+from outbox_mail.outbox.write.schedule import Schedule
 from outbox_mail.outbox.write.scheduled_predecessors import (
     warn_about_less_urgent_predecessors,
     warn_about_scheduled_predecessors,
 )
-from outbox_mail.outbox.write.skipped_requests import warn_if_send_at_differs
 from outbox_mail.outbox.write.table_spec import Row, TableSpec
 from outbox_mail.outbox.write.text_encoding import decode_array
 from outbox_mail.testing.sqlite_transactions import TransactionTracker
@@ -73,18 +74,9 @@ class SqliteOutbox:
                     entity = row["entity_type"], row["entity_id"]
                     decoded["seq"] = sequences[entity] = sequences[entity] + 1
             elif table.identity:
-                earlier = json.dumps([first[name] for name in (*table.identity.columns, "account")])
+                compared = [first[name] for name in (*table.identity.columns, "account")]
+                earlier = json.dumps([*compared, _read_waiting_schedule(first)])
                 require_same_request(table, rows, index, None if ids[-1] in new else ids[-1], earlier, conflicts)
-                if conflicts and index in conflicts:
-                    continue
-                if "send_at" in first and ids[-1] not in new and not first.get("failed_at"):
-                    warn_if_send_at_differs(
-                        first["id"],
-                        first["send_at"],
-                        row.get("send_at"),
-                        created_at=first["created_at"],
-                        is_sent=bool(first.get("sent_at")),
-                    )
         self._add_to_transaction(connection, new)
         for id_ in new:
             self.update(id_, created_at=datetime.now(UTC))
@@ -92,8 +84,16 @@ class SqliteOutbox:
         inserted = [row for row in rows if UUID(row["id"]) in new]
         warn_about_scheduled_predecessors(list_scheduled(visible), inserted)
         warn_about_less_urgent_predecessors(_list_priorities(visible), inserted)
-        warn_about_shared_entities(list_own_related_entities(rows), set(map(_format_entity, sequences)))
         return ids
+
+    def check_shared_entities(self, rows: Sequence[Row]) -> None:
+        """Raise ``InvalidRequestError`` if an event's caller has forgotten ``Shared``, as ``write_events()`` does."""
+        is_shared = {
+            f"{row['entity_type']}:{row['entity_id']}": row["account"] is None
+            for row in self.list_rows("outbox_events")
+        }
+        missing = [entity for entity in list_own_related_entities(rows) if entity not in is_shared]
+        refuse_shared_entities(rows, {entity for entity in missing if is_shared.get(to_visible_name(entity))})
 
     def cancel(self, connection: Any, selector: EmailSelector) -> CancelResult:
         """Cancel emails in the connection's transaction, as the database function does."""
@@ -152,8 +152,11 @@ class SqliteOutbox:
         self._trackers[connection].add(ids)
 
 
-def _format_entity(entity: tuple[str, str]) -> str:
-    return f"{entity[0]}:{entity[1]}"
+def _read_waiting_schedule(row: StoredRow) -> Schedule | None:
+    if row.get("sent_at") or row.get("failed_at"):
+        return None
+    send_at = parse_time(row.get("send_at"))
+    return Schedule(row.get("created_at", datetime.now(UTC)).timestamp(), send_at.timestamp() if send_at else None)
 
 
 def _select_emails(rows: Sequence[StoredRow], selector: EmailSelector) -> list[StoredRow]:

@@ -1,8 +1,8 @@
 """Build the ``parameter_types`` column from the values that an application passed."""
 
 import json
-from collections import deque
-from collections.abc import Mapping, Sequence
+import re
+from collections.abc import Sequence
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
@@ -14,7 +14,6 @@ from outbox_mail.errors import InvalidRequestError
 from outbox_mail.mail.parameter_types.scalars import describe_display_zone, describe_zone, get_type_name
 from outbox_mail.mail.templates.data.traits import apply_traits, read_traits
 from outbox_mail.mail.templates.data.typed_values import VALUE_TYPES, unwrap_value, wrap_value
-from outbox_mail.outbox.write.caller_warnings import warn_caller
 from outbox_mail.outbox.write.containers import convert_key, unpack_value
 from outbox_mail.outbox.write.json_object import MAX_DEPTH, encode_json_object
 from outbox_mail.outbox.write.json_scalars import to_json_scalar
@@ -26,12 +25,14 @@ _Shape = dict[str, Any]
 _JSON_SCALARS: Final = frozenset({str, int, float, bool, type(None)})
 _PLAIN_KEYS: Final = frozenset({str})
 _TEXT_SCALARS: Final = frozenset({Decimal, date, datetime, time, timedelta, UUID})
+_FORMATTED_NUMBER: Final = re.compile(r"-?\d[\d\s.,'\u2019]*")
 
 
 def describe_parameters(parameters: Any) -> dict[str, Any]:
     """Return an entry for each parameter that JSONB would change.
 
-    ``parameters`` must have passed ``encode_json_object()``, which limits its size and depth.
+    ``parameters`` must have passed ``encode_json_object()``, which limits its size and depth. Raises
+    ``InvalidRequestError`` for a string that is marked as safe HTML.
     """
     if type(parameters) is not dict:
         if is_pydantic_model(parameters):
@@ -41,13 +42,15 @@ def describe_parameters(parameters: Any) -> dict[str, Any]:
     for name, value in parameters.items():
         if type(value) in _JSON_SCALARS:
             continue
-        describer = _ShapeDescriber()
-        entry = describer.build_entry(value)
-        if describer.has_safe_html:
-            warn_caller(
-                f"parameters.{name}: HTML that is marked as safe is stored as a plain string, so the template escapes "
-                'it again. Pass the unescaped text, or print it with "| safe" and pass "".join(value), a plain string'
-            )
+        try:
+            entry = _ShapeDescriber().build_entry(value)
+        except _SafeHtmlError:
+            raise InvalidRequestError(
+                f"parameters.{name}",
+                "has a string that is marked as safe HTML, such as Markup, which the template would escape again",
+                'For text, pass it unescaped. For HTML, pass the plain string "".join(value), and print it with '
+                '"| safe" in the template',
+            ) from None
         if entry:
             entries[name] = entry
     return entries
@@ -56,7 +59,7 @@ def describe_parameters(parameters: Any) -> dict[str, Any]:
 def try_describe_plain_parameters(parameters: Any) -> dict[str, Any] | None:
     """Check the size and depth of unvalidated parameters and describe them, in one walk.
 
-    The result is that of ``describe_parameters()``. It is None if the parameters are near a limit, need a warning, or
+    The result is that of ``describe_parameters()``. It is None if the parameters are near a limit, are invalid, or
     contain anything but dicts with string keys, lists, tuples and scalars.
     """
     if type(parameters) is not dict:
@@ -70,12 +73,11 @@ def try_describe_plain_parameters(parameters: Any) -> dict[str, Any] | None:
 def attach_values(converted: Any, original: Any, *, is_in_model: bool = False) -> Any:
     """Return ``converted``, a JSON form of ``original``, with the types, keys and traits that the conversion lost.
 
-    The containers of a pydantic model stay as it dumped them. Warns the caller if that has renamed a field or key.
+    The containers of a pydantic model stay as it dumped them.
     """
     if converted is original:
         return converted
     if is_pydantic_model(original):
-        _warn_if_keys_differ(converted, original)
         is_in_model = True
         try:
             original = original.model_dump(mode="python", by_alias=True)
@@ -94,6 +96,8 @@ def _attach_scalar(converted: Any, original: Any) -> Any:
         return original
     if isinstance(converted, str) and isinstance(original, VALUE_TYPES):
         return wrap_value(converted, original)
+    if hasattr(type(original), "__html__") and converted == original:
+        return original
     return converted
 
 
@@ -124,31 +128,12 @@ def _convert_enum_member(member: Enum) -> Any:
         return None
 
 
-def _warn_if_keys_differ(converted: Any, model: Any) -> None:
-    try:
-        by_field_name = model.model_dump(mode="python", by_alias=False)
-    except TypeError, ValueError:
-        return
-    if _has_renamed_key(converted, by_field_name):
-        warn_caller(
-            f"parameters: {type(model).__name__} has aliases or non-string keys, but a template sees only the aliases, "
-            "and every key as a string. Use string keys, and pass model_dump() for the field names or "
-            "model_dump(by_alias=True) for the aliases"
-        )
-
-
-def _has_renamed_key(converted: Any, original: Any) -> bool:
-    if isinstance(converted, dict) and isinstance(original, Mapping):
-        if original.keys() - converted.keys():
-            return True
-        return any(_has_renamed_key(converted[key], member) for key, member in original.items())
-    if isinstance(converted, list) and isinstance(original, (list, tuple, deque)):
-        return any(map(_has_renamed_key, converted, original, strict=False))
-    return False
-
-
 def _dump_with_values(model: Any) -> Any:
     return attach_values(model.model_dump(mode="json", by_alias=True), model)
+
+
+class _SafeHtmlError(Exception):
+    """A value is marked as safe HTML, and JSON would lose that mark."""
 
 
 class _ShapeDescriber:
@@ -156,7 +141,6 @@ class _ShapeDescriber:
 
     def __init__(self) -> None:
         self.microseconds: list[int] = []
-        self.has_safe_html = False
         self._is_reordered: Final[dict[tuple[str, ...], bool]] = {}
 
     def build_entry(self, value: Any) -> dict[str, Any]:
@@ -190,9 +174,10 @@ class _ShapeDescriber:
         unpacked = unpack_value(value)
         if unpacked is not value:
             return _add_traits(self.describe(unpacked), read_traits(value))
-        # Django also marks plain text as safe, such as a formatted number, which escaping does not harm.
-        if hasattr(type(value), "__html__") and ("<" in str(value) or "&" in str(value)):
-            self.has_safe_html = True
+        # The type decides, because a rule about "<" and "&" would pass the tests and fail for a customer named O'Neil.
+        # Django also marks its formatted numbers as safe, and those never contain HTML.
+        if hasattr(type(value), "__html__") and not _FORMATTED_NUMBER.fullmatch(str(value)):
+            raise _SafeHtmlError
         return None
 
     def _describe_enum_member(self, member: Enum) -> _Shape | None:
@@ -285,7 +270,7 @@ class _PlainDataDescriber(_ShapeDescriber):
                 self._size += len(value)
             elif type(value) not in _JSON_SCALARS and (entry := self.build_entry(value)):
                 entries[name] = entry
-        if self._size > MAX_ROW_BYTES or self.has_safe_html:
+        if self._size > MAX_ROW_BYTES:
             raise _NotPlainError
         return entries
 

@@ -1,18 +1,14 @@
 """Rejects a request that reuses another request's idempotency key, instead of silently dropping it."""
 
 import json
-import re
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import Any
 from uuid import UUID
 
 from outbox_mail.errors import IdempotencyKeyError
-from outbox_mail.outbox.own_names import to_visible_name
+from outbox_mail.outbox.write.schedule import TOLERANCE_HOURS, WAITING_SCHEDULE_SQL, Schedule, build_schedule, is_moved
 from outbox_mail.outbox.write.table_spec import RequestIdentity, Row, TableSpec
 from outbox_mail.outbox.write.text_encoding import decode_array
-
-HAS_NONE: Final = re.compile("None(?![a-z])")
-"""Matches the "None" that an f-string produces for an id that the database has not assigned yet."""
 
 Conflicts = dict[int, IdempotencyKeyError]
 """The errors of the rows that were skipped because their key belongs to a different request, by row index."""
@@ -22,12 +18,13 @@ def build_request_identity_sql(table: TableSpec, row: str) -> str:
     """Return a SQL expression for the columns that are compared when two requests have the same idempotency key.
 
     ``row`` is the alias of the query's only table. The expression yields a JSON array as text, which ends with the
-    account, or NULL if the table defines no such columns.
+    account and the schedule, or NULL if the table defines no such columns.
     """
     if table.identity is None:
         return "NULL"
     columns = ", ".join(f'{row}."{column}"' for column in table.identity.columns)
-    return f"json_build_array({columns}, {row}.account)::text"
+    schedule = WAITING_SCHEDULE_SQL if "send_at" in table.types else "NULL"
+    return f"json_build_array({columns}, {row}.account, {schedule})::text"
 
 
 def require_distinct_keys(table: TableSpec, rows: Sequence[Row]) -> None:
@@ -48,7 +45,7 @@ def encode_request_identity(table: TableSpec, row: Row) -> str | None:
     """Return what ``build_request_identity_sql()`` would yield for the row."""
     if table.identity is None:
         return None
-    return json.dumps([*_extract_compared_values(table, table.identity, row), row.get("account")])
+    return json.dumps([*_extract_compared_values(table, table.identity, row), row.get("account"), build_schedule(row)])
 
 
 def require_same_request(
@@ -66,11 +63,25 @@ def require_same_request(
     identity = table.identity
     if identity is None or earlier_json is None:
         return
-    *earlier, earlier_account = json.loads(earlier_json)
-    is_same_account = earlier_account == rows[index].get("account")
-    requested = _extract_compared_values(table, identity, rows[index])
-    difference = identity.difference(earlier, requested) if is_same_account else "account"
-    if difference is None:
+    *earlier, earlier_account, waiting = json.loads(earlier_json)
+    row = rows[index]
+    requested = _extract_compared_values(table, identity, row)
+    if earlier_account != row.get("account"):
+        difference = "account"
+        advice = "Pass account=Account(...), so that each account has its own keys, or include the account in the key"
+    elif column := identity.difference(earlier, requested):
+        difference = column
+        advice = (
+            "If this repeats that request with changed data, such as a new address, catch this error and skip it. "
+            "If it is a separate request, give it its own key"
+        )
+    elif waiting and is_moved(Schedule(*waiting), build_schedule(row)):
+        difference = "send_at"
+        advice = (
+            f"That email still waits, and the times are over {TOLERANCE_HOURS} hours apart. To move it, cancel it "
+            "with free_sent_keys=True, and enqueue it again. To send both, give each its own key"
+        )
+    else:
         return
     field = "idempotency_key"
     if len(rows) > 1:
@@ -80,15 +91,6 @@ def require_same_request(
         f"already used by {owner} with a different {difference}: {identity.describe(earlier)}. "
         f"This request is {identity.describe(requested)}"
     )
-    if HAS_NONE.search(to_visible_name(rows[index]["idempotency_key"])):
-        advice = "The key contains 'None': flush the session first, so that the database assigns the id"
-    elif not is_same_account:
-        advice = "Pass account=Account(...), so that each account has its own keys, or include the account in the key"
-    else:
-        advice = (
-            "If this repeats that request with changed data, such as a new address, catch this error and skip it. "
-            "If it is a separate request, give it its own key"
-        )
     error = IdempotencyKeyError(field, problem, advice, id_)
     if conflicts is None:
         raise error

@@ -105,12 +105,17 @@ def _build_value_sql(table: TableSpec, row: str, column: str) -> str:
 
 
 def _build_no_reused_key_sql(table: TableSpec) -> str:
-    """Return a WHERE clause that rejects all rows if one of their keys belongs to a different request."""
+    """Return a WHERE clause that rejects all rows if one of their keys may belong to a different request.
+
+    ``require_same_request()`` then decides, and the rows are inserted again if it finds no real difference.
+    """
     if table.identity is None or not table.identity.columns:
         return ""
     differences = [f'e."{column}" <> {_build_value_sql(table, "a", column)}' for column in table.identity.columns]
     if "account" in table.types:
         differences.append("e.account IS DISTINCT FROM a.account")
+    if "send_at" in table.types:
+        differences.append("e.send_at IS DISTINCT FROM a.send_at")
     return f"""WHERE NOT EXISTS (SELECT FROM requested a JOIN {table.name} e
             ON e.idempotency_key = a.idempotency_key AND e.idempotency_key IS NOT NULL
             WHERE {" OR ".join(differences)})"""

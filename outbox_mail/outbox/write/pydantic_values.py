@@ -11,7 +11,6 @@ from enum import Enum
 from typing import Any, Final, Protocol
 
 from outbox_mail.errors import InvalidRequestError
-from outbox_mail.outbox.write.caller_warnings import warn_caller
 from outbox_mail.outbox.write.decimals import format_decimal
 
 _DEFAULT_MASK: Final = "**********"
@@ -64,11 +63,11 @@ def make_secret_value_error(path: str) -> InvalidRequestError:
 def dump_model(path: str, model: Any) -> Any:
     """Convert a pydantic model to JSON-compatible values.
 
-    Raises ``InvalidRequestError`` if serialization fails or would replace a secret with asterisks. Warns if it omits
-    expired attributes.
+    Raises ``InvalidRequestError`` if serialization fails, would replace a secret with asterisks, or would omit expired
+    attributes.
     """
     if "sqlalchemy.orm" in sys.modules:
-        _warn_about_expired_models(path, model)
+        _refuse_expired_models(path, model)
     try:
         dumped = model.model_dump(mode="json", by_alias=True)
     except (TypeError, ValueError) as error:
@@ -87,8 +86,8 @@ def dump_model(path: str, model: Any) -> Any:
     return dumped
 
 
-def _warn_about_expired_models(path: str, model: object) -> None:
-    """Warn if the model is, or contains, a SQLModel object with expired fields.
+def _refuse_expired_models(path: str, model: object) -> None:
+    """Raise ``InvalidRequestError`` if the model is, or contains, a SQLModel object with expired fields.
 
     ``model_dump()`` silently omits such fields. Only fields are followed, because relationships are not dumped.
     """
@@ -110,10 +109,11 @@ def _warn_about_expired_models(path: str, model: object) -> None:
             expired = getattr(loaded.get("_sa_instance_state"), "expired_attributes", ())
             missing = [name for name in fields if name in expired and name not in loaded]
             if missing:
-                warn_caller(
-                    f"{path}: {type(value).__name__} has expired attributes ({', '.join(missing)}), which are not "
-                    "stored. Call session.refresh() on the object first. A commit expires every object, and a flush "
-                    "expires the values that the database generates"
+                raise InvalidRequestError(
+                    path,
+                    f"{type(value).__name__} has expired attributes ({', '.join(missing)}), which would be missing",
+                    "Call session.refresh() on the object first. A commit expires every object, and a flush expires "
+                    "the values that the database generates",
                 )
             pending += map(loaded.get, fields)
 

@@ -13,7 +13,6 @@ from outbox_mail.errors import InvalidRequestError, OutboxMailError
 from outbox_mail.outbox.db.locks import AdvisoryLock
 from outbox_mail.outbox.own_names import to_visible_name
 from outbox_mail.outbox.write.bulk_copy import build_copy_sql, iter_copy_chunks
-from outbox_mail.outbox.write.caller_warnings import warn_if_unflushed
 from outbox_mail.outbox.write.drivers import CopyStatement, Rows, Statement, can_copy, is_autocommit_pipeline
 from outbox_mail.outbox.write.idempotency import (
     Conflicts,
@@ -30,7 +29,6 @@ from outbox_mail.outbox.write.insert import (
 )
 from outbox_mail.outbox.write.scheduled_predecessors import check_predecessors
 from outbox_mail.outbox.write.serializable import SERIALIZABLE_TRANSACTION_SQL, try_insert_without_lookup
-from outbox_mail.outbox.write.skipped_requests import warn_about_skipped_requests
 from outbox_mail.outbox.write.statements import Statements, run_statements, run_statements_async
 from outbox_mail.outbox.write.table_spec import Row, TableSpec
 from outbox_mail.outbox.write.text_encoding import encode_json
@@ -104,8 +102,6 @@ async def write_rows_async(
 def _generate_statements(
     handle: Any, table: TableSpec, rows: Sequence[Row], related: RelatedRows | None, conflicts: Conflicts | None
 ) -> Statements:
-    if any("ordering_key" in row for row in rows):
-        warn_if_unflushed(handle, "ordering_key")
     if not rows:
         return []
     if related is not None and related.is_needed_by(rows):
@@ -145,27 +141,21 @@ def _insert_or_find_existing(
             if new_ids:
                 return new_ids
     ids = yield from _insert_keyed_rows(table, rows, related, conflicts)
-    yield from _check_skipped_rows(table, rows, ids, conflicts)
+    if conflicts is not None:
+        _add_conflicts_within_call(table, rows, ids, conflicts)
     inserted = [row for row, id_ in zip(rows, ids, strict=True) if "ordering_key" in row and row["id"] == str(id_)]
     yield from check_predecessors(table, inserted)
     return ids
 
 
-def _check_skipped_rows(
-    table: TableSpec, rows: Sequence[Row], ids: Sequence[UUID], conflicts: Conflicts | None
-) -> Generator[Statement, Rows]:
-    """Compare each row that was not inserted with the message that has its idempotency key."""
+def _add_conflicts_within_call(
+    table: TableSpec, rows: Sequence[Row], ids: Sequence[UUID], conflicts: Conflicts
+) -> None:
+    """Compare each skipped row with the earlier row of this call that took its idempotency key."""
     requested = {row["id"]: row for row in rows}
-    skipped = {}
     for index, id_ in enumerate(map(str, ids)):
-        if id_ not in requested:
-            if conflicts is None or index not in conflicts:
-                skipped[id_] = rows[index]
-        elif conflicts is not None and id_ != rows[index]["id"]:
-            # An earlier row of this call took the key.
+        if id_ in requested and id_ != rows[index]["id"]:
             require_same_request(table, rows, index, None, encode_request_identity(table, requested[id_]), conflicts)
-    if skipped:
-        yield from warn_about_skipped_requests(table, skipped)
 
 
 def _build_insert(

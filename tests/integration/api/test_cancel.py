@@ -1,6 +1,5 @@
 """Cancelling and moving emails over HTTP. The server has the ``outbox_api`` role."""
 
-import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -11,12 +10,10 @@ import psycopg
 import pytest
 
 from outbox_mail import cancel, enqueue
-from outbox_mail.api.openapi import MAX_WARNINGS
 from outbox_mail.mail.cancel_function import V3_FUNCTION_NAME, read_statement
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.migrate import migrate
 from outbox_mail.outbox.transitions import reap_expired_leases
-from outbox_mail.outbox.write.caller_warnings import collect_warnings, warn_caller
 from outbox_mail.testing.waiting import wait_until
 from tests.support.api_client import ApiClient, ApiResponse
 from tests.support.api_thread import run_api_in_thread
@@ -160,7 +157,6 @@ def test_email_is_moved_under_the_same_key(api: ApiClient, key: str) -> None:
     post_cancel(api, idempotency_key=key)
     moved = api.post_email(idempotency_key=key, send_at=AFTERNOON).json
 
-    assert "warnings" not in moved
     assert get_state(api, original) == "cancelled"
     assert api("GET", f"/messages/{moved['id']}").json["send_at"] == AFTERNOON
     assert api.post_email(idempotency_key=key, send_at=AFTERNOON).json == moved
@@ -263,42 +259,15 @@ def test_only_cancelling_needs_the_migration_and_its_grant(
     assert "migrate --roles" in before_grant.json["detail"]
 
 
-def test_reused_key_warns_the_client_and_not_the_server(
-    api: ApiClient, key: str, recwarn: pytest.WarningsRecorder
-) -> None:
+def test_key_of_a_waiting_email_is_refused_for_another_time(api: ApiClient, key: str) -> None:
     id_ = api.post_email(idempotency_key=key, send_at=MORNING).json["id"]
 
-    response = api.post_email(idempotency_key=key, send_at=AFTERNOON)
+    same_day = api.post_email(idempotency_key=key, send_at=AFTERNOON)
+    next_week = api.post_email(idempotency_key=key, send_at="2099-07-08T10:00:00Z")
 
-    assert response.status == 202
-    assert response.json["id"] == id_
-    [warning] = response.json["warnings"]
-    assert "send_at" in warning
-    assert UserWarning not in [each.category for each in recwarn]
-
-
-def test_batch_returns_a_bounded_number_of_warnings(api: ApiClient, key: str) -> None:
-    email = {"to": "ayse@example.com", "template": "HELLO", "parameters": {"name": "Ayşe"}}
-    batch = [email | {"idempotency_key": f"{key}-{number}"} for number in range(MAX_WARNINGS + 1)]
-    api("POST", "/messages", [each | {"send_at": MORNING} for each in batch])
-
-    response = api("POST", "/messages", [each | {"send_at": AFTERNOON} for each in batch])
-
-    assert len(response.json["warnings"]) == MAX_WARNINGS
-
-
-def test_warnings_of_another_thread_are_not_collected() -> None:
-    other = threading.Thread(target=warn_caller, args=["theirs"])
-
-    def warn_in_both_threads() -> None:
-        warn_caller("ours")
-        other.start()
-        other.join()
-
-    with collect_warnings() as collected, pytest.warns(UserWarning, match="theirs"):
-        warn_in_both_threads()
-
-    assert collected == ["ours"]
+    assert same_day.json == {"id": id_}
+    assert next_week.status == 422
+    assert next_week.json["field"] == "idempotency_key"
 
 
 def test_only_the_producer_routes_work_on_an_older_schema(

@@ -251,13 +251,12 @@ def test_next_email_of_the_ordering_key_follows(harness, monkeypatch):
     assert harness.fetch_row(second)["status"] == "SENT"
 
 
-def test_resuming_during_the_attempt_warns(harness):
+def test_resuming_during_the_attempt_enqueues_no_second_email(harness):
     id_ = harness.enqueue(**EMAIL)
     claim_message(harness.connection, MAIL, id_, provider="memory")
     cancel_as_application(harness.connection, id_)
 
-    with pytest.warns(UserWarning, match="after that attempt has ended"):
-        assert harness.enqueue(**EMAIL) == id_
+    assert harness.enqueue(**EMAIL) == id_
 
 
 def test_bulk_cancellation_reports_and_audits_an_attempt_that_outlasts_its_wait(harness, monkeypatch):

@@ -11,15 +11,18 @@ import psycopg
 import pytest
 from django.apps import AppConfig, apps
 from django.db import connections
+from django.template.defaultfilters import floatformat
 from django.test import override_settings
 from django.utils import timezone
+from django.utils.formats import number_format
 from django.utils.functional import lazystr
 from django.utils.html import escape, format_html
 from django.utils.safestring import mark_safe
+from django.utils.translation import gettext
 from markupsafe import Markup
 from pydantic import BaseModel
 
-from outbox_mail import enqueue
+from outbox_mail import InvalidRequestError, enqueue
 from outbox_mail.django.checks import check_settings
 from outbox_mail.mail.templates.storage.sources import EMPTY_SOURCE
 from outbox_mail.testing.deliver_inline import InlineDelivery
@@ -246,20 +249,22 @@ def test_a_declared_datetime_follows_the_time_zone_setting(
 
 @pytest.mark.parametrize(
     "value",
-    [format_html("<b>{}</b>", 1), escape("O'Neil"), mark_safe(lazystr("<br>")), [{"note": Markup("<br>")}]],
+    [format_html("<b>{}</b>", 1), escape("Ada"), mark_safe(lazystr("<br>")), [{"note": Markup("<br>")}]],
 )
-def test_safe_html_is_reported_and_not_trusted(connection: Connection, value: object) -> None:
-    with pytest.warns(UserWarning, match=r"parameters\.v: .*\| safe") as caught:
+def test_safe_html_is_refused(connection: Connection, value: object) -> None:
+    with pytest.raises(InvalidRequestError) as caught:
         send(value)
 
-    assert caught[0].filename == __file__
-    assert not list_enqueued_messages(connection)[0].parameter_types
+    assert caught.value.field == "parameters.v"
+    assert list_enqueued_messages(connection) == []
 
 
-def test_a_safe_string_that_will_print_correctly_is_not_reported(recwarn: pytest.WarningsRecorder) -> None:
-    send([mark_safe("12.50"), "".join(mark_safe("<br>")), "".join(Markup("<br>"))])
+def test_formatted_numbers_translations_and_plain_strings_are_accepted(connection: Connection) -> None:
+    numbers = [floatformat(-1234.5, "2g"), number_format(7)]
 
-    assert [each for each in recwarn if each.category is UserWarning] == []
+    send([*numbers, gettext("Q&A"), "".join(mark_safe("<br>")), "".join(Markup("<br>"))])
+
+    assert list_enqueued_messages(connection)[0].parameters == {"v": ["-1,234.50", "7", "Q&A", "<br>", "<br>"]}
 
 
 def test_render_message_uses_the_template_settings(

@@ -1,6 +1,5 @@
 """``send_at`` and ``expires_at`` as a ``timedelta``."""
 
-import warnings
 from datetime import UTC, datetime, timedelta
 from email.message import EmailMessage
 from zoneinfo import ZoneInfo
@@ -74,7 +73,7 @@ def test_invalid_duration_names_its_field(connection, field, value):
 
 
 @pytest.mark.parametrize("age", [HOUR, 2 * DAY])
-def test_repeated_call_keeps_the_first_times_and_warns_only_about_another_delay(connection, age):
+def test_repeated_call_keeps_the_first_times(connection, age):
     request = EMAIL | {"idempotency_key": "reminder", "send_at": DAY, "expires_at": HOUR}
     id_ = enqueue(connection, **request)
     connection.execute(
@@ -82,9 +81,6 @@ def test_repeated_call_keeps_the_first_times_and_warns_only_about_another_delay(
     )
     times = read_times(connection)
 
-    with warnings.catch_warnings(action="error"):
-        assert enqueue(connection, **request) == id_
-    with pytest.warns(UserWarning, match="different send_at"):
-        assert enqueue(connection, **request | {"send_at": 5 * DAY}) == id_
+    assert enqueue(connection, **request) == id_
 
     assert read_times(connection) == times

@@ -14,7 +14,7 @@ from tests.support.downgrades import downgrade
 from tests.support.emails import insert_email
 from tests.support.handles import ASYNC_HANDLES, HANDLES
 
-pytestmark = pytest.mark.filterwarnings("error::UserWarning", "ignore:.*cancelled while it was being sent")
+pytestmark = pytest.mark.filterwarnings("error::UserWarning")
 
 ENTITY = ("course", 7)
 ADDRESSES = ["ayse@example.com", "bo@example.com", "can@example.com"]
@@ -228,8 +228,7 @@ def test_advice_resumes_a_newsletter_that_an_operator_stopped(connection, select
     mark_sent(connection, [sent])
     for id_ in stopped:
         apply_action(connection, CANCEL, id_, by="ayse", reason="wrong link")
-    with pytest.warns(UserWarning, match=r"cancel\(\), then enqueue it again with the same"):
-        enqueue_many(connection, newsletter)
+    enqueue_many(connection, newsletter)
     assert list_pending_keys(connection) == []
 
     for value in {"entity": [ENTITY], "id": stopped}[selector]:

@@ -3,7 +3,6 @@
 import asyncio
 import threading
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any
 
 import psycopg
@@ -151,28 +150,6 @@ def test_row_inserted_with_sql_is_checked_for_conflict(connection: Connection) -
         enqueue(connection, to="ayse@example.com", template="T", **KEY)
 
 
-def test_key_containing_none_warns(connection: Connection, recwarn: pytest.WarningsRecorder) -> None:
-    order_id: Any = None
-    key = f"order-{order_id}-confirmed"
-
-    first = enqueue(connection, to="ayse@example.com", template="T", idempotency_key=key)
-    with pytest.raises(IdempotencyKeyError, match="contains 'None': flush the session first"):
-        enqueue(connection, to="can@example.com", template="T", idempotency_key=key)
-    with pytest.raises(InvalidRequestError, match=r"entity\[1\]: must not be None.*session\.flush"):
-        enqueue(connection, to="can@example.com", template="T", entity=("order", order_id))
-
-    warning = recwarn.pop(UserWarning)
-    assert "idempotency_key: contains 'None'" in str(warning.message)
-    assert Path(warning.filename) == Path(__file__)
-    assert connection.execute("SELECT id FROM email_messages").fetchall() == [(first,)]
-
-
-def test_word_starting_with_none_does_not_warn(connection: Connection, recwarn: pytest.WarningsRecorder) -> None:
-    enqueue(connection, to="ayse@example.com", template="T", idempotency_key="Nonesuch Ltd-7")
-
-    assert not recwarn.list
-
-
 def test_a_new_key_costs_no_further_statement(connection: Connection, monkeypatch: pytest.MonkeyPatch) -> None:
     seen: list[object] = []
     run = psycopg.Cursor.execute
@@ -187,4 +164,4 @@ def test_a_new_key_costs_no_further_statement(connection: Connection, monkeypatc
 
     seen.clear()
     enqueue(connection, to="ayse@example.com", template="T", **KEY)
-    assert len(seen) == 4, "A repeat also reads the original, and checks its privileges and whether it was cancelled"
+    assert len(seen) == 2, "A repeat also reads the original"

@@ -2,12 +2,10 @@
 
 import asyncio
 import json
-import warnings
 from datetime import UTC, datetime
 from email.message import EmailMessage
 from uuid import uuid4
 
-import psycopg
 import pytest
 
 from outbox_mail import (
@@ -196,24 +194,6 @@ def test_event_waits_for_its_accounts_entities_and_for_shared_ones(connection):
         own_order.event_id: "('order', '1')",
         product: "Shared(type='product', id='5')",
     }
-
-
-def test_name_that_exists_only_as_a_shared_entity_causes_a_warning(connection, database_url):
-    def place_order(handle, *requires):
-        emit(handle, "order.placed", {}, entity=ORDER, requires=requires, account=ACME)
-
-    emit(connection, "product.saved", {}, entity=("product", 5))
-    emit(connection, "product.saved", {}, entity=("product", 6), account=BOLT)
-    with pytest.warns(UserWarning, match=r"acme has no product 5, but a shared one exists.*Shared\('product', '5'\)"):
-        place_order(connection, ("product", 5))
-
-    with warnings.catch_warnings(action="error"):
-        place_order(connection, Shared("product", 5), ("product", 6))
-        with psycopg.connect(database_url) as serializable:
-            serializable.isolation_level = psycopg.IsolationLevel.SERIALIZABLE
-            place_order(serializable, ("product", 5))
-        emit(connection, "product.saved", {}, entity=("product", 5), account=ACME)
-        place_order(connection, ("product", 5))
 
 
 def test_errors_name_the_cause_without_the_stored_form(connection):

@@ -111,8 +111,7 @@ def test_undeclared_version_is_rejected(connection: Connection) -> None:
         emit(connection, "order.placed", {}, entity=("order", 42), version=2)
 
 
-@pytest.mark.filterwarnings("error::UserWarning")
-def test_model_of_another_version_causes_a_warning(connection: Connection) -> None:
+def test_model_of_another_version_is_refused(connection: Connection) -> None:
     class StoredLine(Line):
         warehouse: str
 
@@ -124,7 +123,7 @@ def test_model_of_another_version_causes_a_warning(connection: Connection) -> No
     event_type("stock.counted", version=3, schema=StoredLine)
     line = StoredLine(sku="A", quantity=5, warehouse="izmir")
 
-    with pytest.warns(UserWarning, match=r"^version: .*StoredLine.*version 2.*Pass version=2"):
+    with pytest.raises(InvalidRequestError, match=r"^version: .*StoredLine.*version 2.*Pass version=2"):
         emit(connection, "stock.counted", line, entity=("product", 1))
     emit(connection, "stock.counted", line, entity=("product", 1), version=2)
     emit(connection, "stock.counted", line, entity=("product", 1), version=3)
@@ -132,7 +131,7 @@ def test_model_of_another_version_causes_a_warning(connection: Connection) -> No
     emit(connection, "stock.counted", UndeclaredLine(**line.model_dump()), entity=("product", 1))
 
     versions = [version for (version,) in connection.execute("SELECT version FROM outbox_events ORDER BY seq")]
-    assert versions == [1, 2, 3, 1, 1]
+    assert versions == [2, 3, 1, 1]
 
 
 def test_pydantic_model_is_serialised_to_match_schema(connection: Connection) -> None:

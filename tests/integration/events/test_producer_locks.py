@@ -2,7 +2,6 @@
 
 import asyncio
 import re
-import warnings
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -14,8 +13,8 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, scoped_session, sessionmaker
 
-from outbox_mail import IdempotencyKeyError, aemit, aemit_many, aenqueue, emit, emit_many, enqueue, enqueue_many
-from tests.support.handles import ASYNC_HANDLES, HANDLES, async_sqlalchemy_session, driver_url
+from outbox_mail import IdempotencyKeyError, aemit, emit, emit_many, enqueue, enqueue_many
+from tests.support.handles import ASYNC_HANDLES, HANDLES, driver_url
 from tests.support.logins import build_role_url
 
 Connection = psycopg.Connection[Any]
@@ -69,50 +68,24 @@ def test_documented_pattern_does_not_deadlock_with_a_flushed_change(
         (lambda session, _: session.add(Order(id=1, status="new")), lambda s: enqueue(s, **MAIL, ordering_key="k")),
     ],
 )
-def test_locking_with_unflushed_changes_warns_and_does_not_flush(
+def test_locking_does_not_flush(
     sessions: sessionmaker[Session], change: Callable[..., None], write: Callable[..., object]
 ) -> None:
     session = scoped_session(sessions)
-    for _ in range(2):
-        change(session, session.get(Order, 42))
-        with pytest.warns(UserWarning, match="deadlock") as caught:
-            write(session)
-        assert [warning.filename for warning in caught] == [__file__]
-        assert session.connection().exec_driver_sql("SELECT * FROM orders").all() == [(42, "placed")]
-        session.rollback()
+    change(session, session.get(Order, 42))
+
+    write(session)
+
+    assert session.connection().exec_driver_sql("SELECT * FROM orders").all() == [(42, "placed")]
     session.remove()
 
 
-@pytest.mark.usefixtures("sessions")
-def test_async_session_with_unflushed_changes_warns(database_url: str) -> None:
-    async def produce() -> None:
-        async with async_sqlalchemy_session(database_url) as session:
-            for write in (
-                lambda: aemit(session, **EVENT),
-                lambda: aemit_many(session, [EVENT]),
-                lambda: aenqueue(session, **MAIL, ordering_key="k"),
-            ):
-                session.add(Order(id=1, status="new"))
-                with pytest.warns(UserWarning, match="deadlock"):
-                    await write()
-                await session.rollback()
-
-    asyncio.run(produce())
-
-
-def test_safe_calls_do_not_warn(sessions: sessionmaker[Session], connection: Connection) -> None:
-    with warnings.catch_warnings(action="error"), sessions.begin() as session:
-        order = session.get_one(Order, 42)
-        order.status = "placed"
-        emit(session, **EVENT)
-        order.status = "paid"
-        enqueue(session, **MAIL)
-        emit_many(session, [])
+def test_event_can_be_emitted_during_a_flush(sessions: sessionmaker[Session], connection: Connection) -> None:
+    with sessions.begin() as session:
+        session.get_one(Order, 42).status = "paid"
         sa.event.listen(session, "after_flush", lambda flushed, _: emit(flushed, **EVENT))
-        session.flush()
-        emit(session, **EVENT)
 
-    assert connection.execute("SELECT FROM outbox_events").rowcount == 3
+    assert connection.execute("SELECT FROM outbox_events").rowcount == 1
 
 
 def emit_keys(handle: Any, *keys: str, kind: str = "paid") -> list[UUID]:

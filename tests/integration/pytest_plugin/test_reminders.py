@@ -15,7 +15,10 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 from outbox_mail import (
+    Account,
     CancelResult,
+    IdempotencyKeyError,
+    Shared,
     acancel,
     aemit,
     aenqueue,
@@ -23,12 +26,15 @@ from outbox_mail import (
     aget_event_statuses,
     cancel,
     emit,
+    emit_many,
     enqueue,
+    enqueue_many,
     enqueue_message,
     get_email_statuses,
     get_event_statuses,
 )
 from outbox_mail.errors import InvalidRequestError, UsageError
+from outbox_mail.events.emission import emit_for_stored_entities
 from outbox_mail.testing.deliver_inline import InlineDelivery
 from outbox_mail.testing.outbox import RecordedOutbox
 from tests.support.handles import driver_url
@@ -199,12 +205,11 @@ def test_batches_with_one_visible_recipient_are_a_mailing(session: Session, outb
     assert len(outbox_delivers()) == 2
 
 
-def test_warning_says_that_the_email_was_sent(session: Session, outbox_delivers: InlineDelivery) -> None:
-    remind(session, idempotency_key="k", send_at=PAST)
+def test_sent_email_keeps_its_key(session: Session, outbox_delivers: InlineDelivery) -> None:
+    id_ = remind(session, idempotency_key="k", send_at=PAST)
     outbox_delivers()
 
-    with pytest.warns(UserWarning, match="already sent, .*should receive it again"):
-        remind(session, idempotency_key="k", send_at=TOMORROW)
+    assert remind(session, idempotency_key="k", send_at=TOMORROW) == id_
 
 
 def test_free_sent_keys_moves_a_sent_reminder(session: Session, outbox_delivers: InlineDelivery) -> None:
@@ -217,12 +222,62 @@ def test_free_sent_keys_moves_a_sent_reminder(session: Session, outbox_delivers:
     assert len(outbox_delivers(at=TOMORROW)) == 2
 
 
-def test_reused_key_warns_only_about_a_different_time(session: Session) -> None:
-    remind(session, idempotency_key="k", send_at=TOMORROW)
-    remind(session, idempotency_key="k", send_at=TOMORROW + timedelta(seconds=30))
+def test_key_of_a_waiting_email_is_refused_for_another_time(session: Session) -> None:
+    id_ = remind(session, idempotency_key="k", send_at=TOMORROW)
+    assert remind(session, idempotency_key="k", send_at=TOMORROW + DAY / 4) == id_
 
-    with pytest.warns(UserWarning, match="send_at"):
-        remind(session, idempotency_key="k", send_at=TOMORROW + DAY)
+    with pytest.raises(IdempotencyKeyError):
+        enqueue_many(session, [REMINDER, REMINDER | {"idempotency_key": "k", "send_at": TOMORROW + DAY}])
+
+    assert [each.id for each in get_email_statuses(session, entities=[ENTITY])] == [id_]
+
+
+def test_nightly_job_repeats_its_delay_on_the_tests_clock(session: Session) -> None:
+    with time_machine.travel(PAST):
+        id_ = remind(session, idempotency_key="k", send_at=3 * DAY)
+    with time_machine.travel(PAST + DAY):
+        assert remind(session, idempotency_key="k", send_at=3 * DAY) == id_
+
+
+@pytest.mark.parametrize("field", ["requires", "after"])
+def test_forgotten_shared_is_refused_before_anything_is_written(session: Session, field: str) -> None:
+    order: Any = {"type": "order.placed", "data": {}, "entity": ("order", 17), "account": Account("acme")}
+    emit(session, "product.saved", {}, entity=("product", 5))
+
+    with pytest.raises(InvalidRequestError) as caught:
+        emit(session, **order | {field: [("product", 5)]})
+
+    assert caught.value.field == field
+    assert get_event_statuses(session, entities=[("order", 17)], account=Account("acme")) == []
+
+
+def test_entities_that_are_not_only_shared_are_accepted(session: Session) -> None:
+    def place_order(*requires: Any) -> Any:
+        return {"type": "order.placed", "data": {}, "entity": ("order", 17), "requires": requires, "account": acme}
+
+    acme = Account("acme")
+    emit(session, "product.saved", {}, entity=("product", 5))
+    emit(session, "product.saved", {}, entity=("product", 6), account=Account("bolt"))
+    emit(session, "product.saved", {}, entity=("product", 7), account="acme")
+    own_product: Any = {"type": "product.saved", "data": {}, "entity": ("product", 5), "account": acme}
+
+    ids = [
+        emit(session, **place_order(Shared("product", 5), ("product", 6), ("product", 7))),
+        *emit_many(session, [own_product, place_order(("product", 5))]),
+        emit(session, **place_order(("product", 5))),
+    ]
+
+    assert len(set(ids)) == 4
+
+
+def test_stored_entities_are_never_a_mistake(session: Session, outbox: RecordedOutbox) -> None:
+    emit(session, "product.saved", {}, entity=("product", 5))
+    option: Any = {"type": "option.saved", "data": {}, "entity": ("option", "None"), "requires": [("product", 5)]}
+
+    [id_] = emit_for_stored_entities(session, [option | {"account": Account("acme")}])
+    session.commit()
+
+    assert outbox.events[-1].id == id_
 
 
 def test_email_statuses_are_selected_and_ordered(session: Session) -> None:

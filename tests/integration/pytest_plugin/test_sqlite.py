@@ -28,7 +28,7 @@ from outbox_mail.testing.outbox import RecordedOutbox
 
 pytestmark = pytest.mark.quick
 
-EMAIL: Any = {"to": ("Öz, Ada", "ada@example.com"), "template": "HELLO", "parameters": {"name": "Ada"}}
+EMAIL: Any = {"to": [("Öz, Ada", "ada@example.com")], "template": "HELLO", "parameters": {"name": "Ada"}}
 EVENT: Any = {"type": "order.placed", "data": {"order": 1}, "entity": ("order", 1)}
 
 

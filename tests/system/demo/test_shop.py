@@ -16,6 +16,7 @@ from examples.shop.checkout import CartLine, PaymentDeclinedError, cancel, check
 from examples.shop.models import Base, Customer, Order, PasswordReset
 from examples.shop.money import format_money
 from examples.shop.reports import send_monthly_report
+from outbox_mail import Recipient
 
 CART = [CartLine("Mug", 2, 1450), CartLine("Salt & pepper <mill>", 1, 5400)]
 
@@ -118,7 +119,7 @@ def test_monthly_report_attaches_sales_csv(
 ) -> None:
     checkout(session, customer, CART)
     month = datetime.now(UTC).date().replace(day=1)
-    send_monthly_report(session, month, ("Owner", "owner@shop.example"), tmp_path / "files")
+    send_monthly_report(session, month, Recipient("Owner", "owner@shop.example"), tmp_path / "files")
     session.commit()
     report = fetch_messages(connection)[-1]
     (attachment,) = report["attachments"]

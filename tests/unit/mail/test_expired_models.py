@@ -1,4 +1,4 @@
-"""A SQLModel object with expired attributes causes a warning, because it is stored without them."""
+"""A SQLModel object with expired attributes is refused, because it would be stored without them."""
 
 from collections.abc import Iterator
 from typing import Any, ClassVar
@@ -9,6 +9,7 @@ from pydantic.fields import FieldInfo
 from sqlalchemy import create_engine, inspect
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
+from outbox_mail import InvalidRequestError
 from outbox_mail.events.request import build_event_row
 from outbox_mail.mail.request import build_message_row
 
@@ -50,24 +51,23 @@ def session() -> Iterator[Session]:
     engine.dispose()
 
 
-def test_expired_object_is_reported_without_loading_it(session: Session) -> None:
+def test_expired_object_is_refused_without_loading_it(session: Session) -> None:
     account = session.get_one(Account, 1)
     session.commit()
 
-    with pytest.warns(UserWarning, match=r"^parameters.account: Account .*\(id, name\).*session.refresh"):
+    with pytest.raises(InvalidRequestError, match=r"^parameters.account: Account .*\(id, name\).*session.refresh"):
         build_message_row({"to": "ada@example.com", "template": "T", "parameters": {"account": account}})
     assert inspect(account).expired
 
 
-def test_partly_expired_object_is_reported_inside_another_model(session: Session) -> None:
+def test_partly_expired_object_is_refused_inside_another_model(session: Session) -> None:
     account = session.get_one(Account, 1)
     session.expire(account, ["name"])
 
-    with pytest.warns(UserWarning, match=r"^data: Account has expired attributes \(name\)"):
+    with pytest.raises(InvalidRequestError, match=r"^data: Account has expired attributes \(name\)"):
         build_event_row({"type": "statement.issued", "entity": ("account", 1), "data": Statement(accounts=[account])})
 
 
-@pytest.mark.filterwarnings("error::UserWarning")
 def test_expired_attributes_that_are_never_stored_are_ignored(session: Session) -> None:
     account = session.get_one(Account, 1)
     session.expire(account, ["password", "notes"])

@@ -8,8 +8,10 @@ from typing import Any
 from zoneinfo import ZoneInfo
 
 import pytest
+from markupsafe import Markup
 from pydantic import BaseModel, Field, field_serializer
 
+from outbox_mail import InvalidRequestError
 from outbox_mail.mail.parameter_types.restore import restore_parameters
 from outbox_mail.mail.request import build_message_row
 from outbox_mail.mail.templates.data.typed_values import unwrap_value
@@ -100,8 +102,7 @@ def test_model_keeps_its_aliases_keys_and_serializers() -> None:
 
     invoice = Invoice(tax_by_rate={19: Decimal(2), 7: Decimal(1)}, days={date(2026, 7, 1)}, total=Decimal(3))
 
-    with pytest.warns(UserWarning, match="Invoice has aliases"):
-        restored = round_trip(invoice)
+    restored = round_trip(invoice)
 
     assert repr(restored["taxes"]) == repr({"19": Decimal(2), "7": Decimal(1)})
     assert restored["days"] == [date(2026, 7, 1)]
@@ -168,24 +169,15 @@ def test_malformed_entries_are_ignored(junk: Any) -> None:
         assert restore_parameters(parameters, types) == parameters
 
 
-class Aliased(BaseModel):
-    po_number: str = Field(default="PO-7", alias="poNumber")
-
-
 @pytest.mark.parametrize(
-    "parameters", [Aliased(), {"invoice": Aliased()}, {"all": [Box(value=[Aliased()])]}, Box(value={19: Decimal(2)})]
+    "value", [Markup("Ada"), Markup("<b>"), [{"note": Markup("Ada")}], {Markup("Ada"): 1}, Box(value=Markup("Ada"))]
 )
-def test_caller_is_warned_if_a_template_sees_other_names_than_the_model_has(parameters: Any) -> None:
-    with pytest.warns(UserWarning, match="aliases or non-string keys") as caught:
-        build_row(parameters)
+def test_markup_is_refused_whatever_it_contains(value: Any) -> None:
+    with pytest.raises(InvalidRequestError) as caught:
+        build_row({"note": value})
 
-    assert caught[0].filename == __file__
-
-
-def test_model_that_keeps_its_names_causes_no_warning(recwarn: pytest.WarningsRecorder) -> None:
-    build_row({"box": Box(value={"a": [Box(value=Decimal(1))]}), "invoice": Aliased().model_dump(by_alias=True)})
-
-    assert recwarn.list == []
+    assert caught.value.field == "parameters.note"
+    assert "| safe" in caught.value.advice
 
 
 def test_edited_lines_keep_their_own_keys_in_the_recorded_order() -> None:

@@ -8,7 +8,6 @@ from pathlib import Path
 
 import jinja2
 import pytest
-from markupsafe import Markup
 from pydantic import BaseModel, Field
 
 from outbox_mail.errors import TemplateError
@@ -27,7 +26,6 @@ PARAMETERS = {
     "wait": timedelta(minutes=90),
     "name": None,
     "plan": Enum("Plan", {"PRO": "pro"})["PRO"],
-    "note": Markup("&"),
     "pair": (1, 2),
     "user": User(ID=1),
 }
@@ -61,7 +59,6 @@ def render_stored_email(folder: Path) -> str | None:
     return content.html or content.text
 
 
-@pytest.mark.filterwarnings("ignore:parameters.*(marked as safe|has aliases):UserWarning")
 @pytest.mark.parametrize(("source", "in_plain_jinja", "in_outbox"), read_rows())
 def test_difference_renders_as_documented(source: str, in_plain_jinja: str, in_outbox: str, tmp_path: Path) -> None:
     file = "T/body.html" if source.startswith("<p>") else "T/body.txt"
