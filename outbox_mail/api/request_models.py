@@ -20,6 +20,7 @@ from outbox_mail.config.timestamps import parse_timestamp
 from outbox_mail.constants import MAX_ATTACHMENTS, MAX_RECIPIENTS
 from outbox_mail.mail.templates.names import PLAIN
 from outbox_mail.operations.auth.api_tokens import CALLER_TAG_PREFIX
+from outbox_mail.outbox.write.missing_ids import remove_addresses
 from outbox_mail.outbox.write.options import resolve_priority_name
 from outbox_mail.text import suggest_close_match
 
@@ -27,7 +28,8 @@ _MAX_TAGS: Final = 19
 """The maximum number of tags in a request. A message can have 20 tags, but the API adds one to identify the client."""
 _MAX_KEY_LENGTH: Final = 200
 """The maximum length of an idempotency key. It leaves room for the caller's name, which is added as a prefix."""
-_MISSING_ID: Final = re.compile(r"undefined|\[object Object\]|(?<![a-zA-Z0-9])(?:null|None)(?![a-zA-Z0-9])")
+_MISSING_ID: Final = re.compile(r"undefined|\[object Object\]|(?<![a-zA-Z0-9])null(?![a-zA-Z0-9])")
+"""What other languages print for a missing value. ``enqueue()`` and ``emit()`` refuse Python's "None"."""
 
 
 def _parse_timestamp(value: object) -> datetime:
@@ -50,7 +52,7 @@ def _validate_tag(value: object) -> object:
 
 def _validate_idempotency_key(text: str) -> str:
     # A stringified missing id would give unrelated emails the same key.
-    if found := _MISSING_ID.search(text):
+    if found := _MISSING_ID.search(remove_addresses(text)):
         raise ValueError(
             f"contains {found[0]!r}, which suggests that the key was built from a missing value. Build "
             "the key from a real id"

@@ -42,7 +42,7 @@ from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.statuses import build_event_status_query, fetch_event_statuses
 from outbox_mail.mail.cancellation import CancelResult, cancel_emails
 from outbox_mail.mail.enqueue import enqueue, enqueue_many
-from outbox_mail.mail.feedback.model import Feedback, FeedbackKind
+from outbox_mail.mail.feedback.model import Feedback
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.request import MessageRequest
 from outbox_mail.mail.statuses import build_email_status_query, fetch_email_statuses
@@ -51,7 +51,7 @@ from outbox_mail.manifests import apply_manifest
 from outbox_mail.operations.auth.api_tokens import ApiCaller
 from outbox_mail.operations.events.history import fetch_event
 from outbox_mail.operations.feedback.delivery_state import fetch_delivery_states
-from outbox_mail.operations.feedback.recording import SUPPRESSION_MISMATCH, RecordedFeedback, record_feedback
+from outbox_mail.operations.feedback.recording import RecordedFeedback, record_feedback
 from outbox_mail.operations.messages.queries import fetch_message
 from outbox_mail.operations.messages.state import fetch_message_states
 from outbox_mail.operations.schema.version_check import refuse_outdated_schema
@@ -124,12 +124,8 @@ class ApiService:
     def record_feedback(self, provider: str, feedback: Sequence[Feedback]) -> RecordedFeedback:
         """Store a provider's delivery feedback and commit."""
         with _translate_errors(), self._connect_to_supported_schema() as connection:
-            would_suppress = any(each.kind in {FeedbackKind.HARD_BOUNCE, FeedbackKind.COMPLAINT} for each in feedback)
-            if would_suppress and not self._suppression and has_suppressing_worker(connection):
-                _log.warning("feedback_not_suppressed", extra={"advice": SUPPRESSION_MISMATCH})
-            return record_feedback(
-                connection, provider, feedback, suppress=self._suppression, emit_events=self._feedback_events
-            )
+            suppress = self._suppression or has_suppressing_worker(connection)
+            return record_feedback(connection, provider, feedback, suppress=suppress, emit_events=self._feedback_events)
 
     def get_message(self, caller: ApiCaller, id_: str, account: str | None = None) -> dict[str, Any]:
         """Return the message with this id. Raises ``ApiProblem`` (404) if this API client did not enqueue it."""

@@ -12,7 +12,6 @@ from outbox_mail.cli.error_reporting import INVALID_DATA, report_exception
 from outbox_mail.cli.help_groups import SectionedHelpGroup
 from outbox_mail.cli.output import print_json
 lazy from outbox_mail.mail.feedback.reports import MAX_REPORT_BYTES, InvalidReportError, parse_report
-lazy from outbox_mail.operations.feedback.recording import SUPPRESSION_MISMATCH
 lazy from outbox_mail.operations.feedback.reports import ReportResult, record_report
 lazy from outbox_mail.outbox.process_registry import has_suppressing_worker
 lazy from outbox_mail.settings import load_settings
@@ -60,6 +59,5 @@ def _record_standard_input(recipient: str) -> ReportResult:
         return ReportResult(ignored="the email is not a bounce or complaint")
     settings = load_settings()
     with connect_database() as connection:
-        if not settings.suppression and has_suppressing_worker(connection):
-            typer.echo(f"outbox-mail: {SUPPRESSION_MISMATCH}.", err=True)
-        return record_report(connection, parsed, suppress=settings.suppression, emit_events=settings.feedback_events)
+        suppress = settings.suppression or has_suppressing_worker(connection)
+        return record_report(connection, parsed, suppress=suppress, emit_events=settings.feedback_events)

@@ -270,6 +270,11 @@ def test_key_of_a_waiting_email_is_refused_for_another_time(api: ApiClient, key:
     assert next_week.json["field"] == "idempotency_key"
 
 
+@pytest.mark.parametrize("address", ["None@example.com", "jo.null@example.com"])
+def test_address_in_a_key_is_not_a_missing_id(api: ApiClient, key: str, address: str) -> None:
+    assert api.post_email(idempotency_key=f"{key}:{address}").status == 202
+
+
 def test_only_the_producer_routes_work_on_an_older_schema(
     database_url: str, folder: Path, api_settings: dict[str, str]
 ) -> None:

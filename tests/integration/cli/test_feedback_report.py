@@ -123,9 +123,11 @@ def test_repairable_settings_and_schema_keep_the_report(run, connection, databas
 
 
 @pytest.mark.parametrize(
-    ("in_workers", "here", "warns"), [(True, "false", True), (True, "true", False), (False, "false", False)]
+    ("in_workers", "here", "suppressed"), [(True, "false", 1), (False, "true", 1), (False, "false", 0)]
 )
-def test_warning_if_only_the_workers_suppress(run, connection, database_url, in_workers, here, warns):
+def test_address_is_suppressed_if_this_process_or_the_workers_suppress(
+    run, connection, database_url, in_workers, here, suppressed
+):
     record_heartbeat(connection, "worker", "idle", {SUPPRESSION: in_workers}, started=True)
     id_ = enqueue(connection, to="ada@example.com", template="HELLO")
     settings = {"OUTBOX_MAIL_DATABASE_URL": build_role_url("api", database_url), "OUTBOX_MAIL_SUPPRESSION": here}
@@ -133,4 +135,4 @@ def test_warning_if_only_the_workers_suppress(run, connection, database_url, in_
     result = run("feedback", "report", stdin=build_complaint(id_), **settings)
 
     assert result.code == 0
-    assert ("OUTBOX_MAIL_SUPPRESSION" in result.err) is warns
+    assert connection.execute("SELECT FROM email_suppressions").rowcount == suppressed

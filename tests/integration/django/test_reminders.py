@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 from django.core.mail import EmailMessage
-from django.db import connection
+from django.db import connection, transaction
 from django.test import override_settings
 
-from outbox_mail import cancel, get_email_statuses
+from outbox_mail import IdempotencyKeyError, cancel, get_email_statuses
 from tests.support.guides import read_section
 from tests.support.smtp_backends import Backends
 
@@ -52,3 +52,16 @@ def test_email_scheduled_through_the_backend_can_be_cancelled(backends: Backends
     [status] = get_email_statuses(connection, entities=[entity])
     assert status.state == "cancelled"
     assert status.send_at == message.send_at
+
+
+def test_backend_refuses_the_key_of_a_waiting_email_for_another_time(backends: Backends) -> None:
+    message: Any = EmailMessage("Your appointment", "See you soon.", to=["ada@example.com"])
+    message.outbox_options = {"idempotency_key": "reminder-7"}
+    message.send_at = tomorrow = datetime.now(UTC) + DAY
+    with override_settings(EMAIL_BACKEND="outbox_mail.django.EmailBackend"), transaction.atomic():
+        message.send()
+        message.send_at += 7 * DAY
+        with pytest.raises(IdempotencyKeyError):
+            message.send()
+
+    assert [each.send_at for each in get_email_statuses(connection, idempotency_keys=["reminder-7"])] == [tomorrow]

@@ -6,6 +6,7 @@ from datetime import UTC, datetime
 from email.message import EmailMessage
 from uuid import uuid4
 
+import psycopg
 import pytest
 
 from outbox_mail import (
@@ -34,6 +35,7 @@ from outbox_mail.operations.feedback.recording import record_feedback
 from outbox_mail.outbox.write.rows import MIN_COPY_ROWS
 from tests.support.event_routes import configure
 from tests.support.handles import asyncpg_connection
+from tests.support.logins import build_role_url
 
 ACME, BOLT = Account("acme"), Account("bolt")
 ORDER = ("order", 17)
@@ -194,6 +196,21 @@ def test_event_waits_for_its_accounts_entities_and_for_shared_ones(connection):
         own_order.event_id: "('order', '1')",
         product: "Shared(type='product', id='5')",
     }
+
+
+def test_producer_role_finds_a_forgotten_shared_unless_the_read_would_cause_conflicts(connection, database_url):
+    order = {"type": "order.placed", "data": {}, "entity": ORDER, "requires": [("product", 5)], "account": ACME}
+    emit(connection, "product.saved", {}, entity=("product", 5))
+
+    with psycopg.connect(build_role_url("producer", database_url)) as producer:
+        with pytest.raises(InvalidRequestError) as caught:
+            emit_many(producer, [order | {"requires": []}, order])
+        producer.commit()
+        producer.isolation_level = psycopg.IsolationLevel.SERIALIZABLE
+        accepted = emit(producer, **order)
+
+    assert caught.value.field == "events[1].requires"
+    assert connection.execute("SELECT id FROM outbox_events WHERE account = 'acme'").fetchall() == [(accepted,)]
 
 
 def test_errors_name_the_cause_without_the_stored_form(connection):

@@ -288,9 +288,9 @@ def test_export_and_erasure_cover_feedback(connection: Connection, database_url:
     assert _fetch_column(connection, "SELECT address FROM email_suppressions") == [BOB]
 
 
-@pytest.mark.parametrize(("kind", "warnings"), [("hard_bounce", 1), ("soft_bounce", 0)])
-def test_api_warns_if_only_the_workers_suppress(
-    connection: Connection, database_url: str, caplog: pytest.LogCaptureFixture, kind: str, warnings: int
+@pytest.mark.parametrize(("kind", "suppressed"), [("hard_bounce", 1), ("soft_bounce", 0)])
+def test_api_suppresses_if_the_workers_do(
+    connection: Connection, database_url: str, kind: str, suppressed: int
 ) -> None:
     record_heartbeat(connection, "worker", "idle", {SUPPRESSION: True}, started=True)
 
@@ -298,4 +298,4 @@ def test_api_warns_if_only_the_workers_suppress(
     with closing(Database(url, Signals(), process="api", pool_size=1, timeout_seconds=10)) as database:
         ApiService(database, None).record_feedback("ses", [_build(kind)])
 
-    assert caplog.messages.count("feedback_not_suppressed") == warnings
+    assert connection.execute("SELECT FROM email_suppressions").rowcount == suppressed
