@@ -2,7 +2,7 @@
 
 from django.core.exceptions import PermissionDenied
 
-from outbox_mail.django.options import get_block_options
+from outbox_mail.django.options import list_block_options, merge_options
 from outbox_mail.django.tenants import find_schema, is_public_schema
 from outbox_mail.errors import InvalidRequestError
 from outbox_mail.outbox.own_names import validate_account
@@ -22,7 +22,7 @@ def find_visible_account() -> str | None:
         raise PermissionDenied from error
     # A project's middleware may give the public schema an account too, but only the platform's staff work there.
     if account is None and not is_public_schema(schema):
-        account = get_block_options().get("account")
+        account = merge_options(*list_block_options()).get("account")
     if account is not None and account is not NO_ACCOUNT:
         return validate_account(account)
     if schema is not None and not is_public_schema(schema):

@@ -1,12 +1,13 @@
 """Read the message attributes that django-anymail defines, without importing it.
 
-An attribute that the outbox cannot honour is ignored with a warning, unless the email would be wrong without it.
+An attribute that the outbox cannot honour is refused. If the email is right without it, it is instead left out
+where the project has asked for that, and where a refusal could lose the email unnoticed.
 
 Source: https://github.com/anymail/django-anymail (``BasePayload`` in ``anymail/backends/base.py``, version 15.3).
 """
 
 import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from copy import copy
 from dataclasses import dataclass
@@ -18,7 +19,6 @@ from django.core.mail import EmailMessage
 from django.utils import timezone
 
 from outbox_mail.django.error_reports import is_error_report
-from outbox_mail.django.failure_log import warn_ignored
 from outbox_mail.errors import InvalidRequestError
 from outbox_mail.mail.prerendered.addresses import convert_address
 from outbox_mail.mail.sender_domains import get_producer_sender_domains
@@ -28,37 +28,19 @@ _CONTENT_ATTRIBUTES: Final = ("template_id", "merge_global_data", "merge_data", 
 _BATCH_ATTRIBUTES: Final = ("merge_data", "merge_metadata", "merge_headers")
 """Even when empty, these ask for a separate email to each address in ``to``."""
 _TRACKING_ATTRIBUTES: Final = ("track_opens", "track_clicks")
-_IGNORED_ATTRIBUTES: Final = {
+_UNSUPPORTED_ATTRIBUTES: Final = {
     **dict.fromkeys(_TRACKING_ATTRIBUTES, "Turn tracking on in your provider's account instead"),
     **dict.fromkeys(("metadata", "merge_metadata"), "Use tags or the entity option instead"),
     "esp_extra": "Set the provider's options in its URL instead",
 }
-"""The attributes that are ignored unless they are empty or false, and what to do instead."""
-_REFUSED_TEST_MODES: Final = (
+"""The attributes that are unsupported unless they are empty or false, and what to do instead."""
+_TEST_MODE_SWITCHES: Final = (
     "o:testmode",  # Mailgun
     "SandboxMode",  # Mailjet
     "mail_settings.sandbox_mode.enable",  # SendGrid
+    "headers.X-Sib-Sandbox",  # Brevo
 )
-_TEST_MODE_SWITCHES: Final = (*_REFUSED_TEST_MODES, "headers.X-Sib-Sandbox")  # Brevo
-_REFUSED_ESP_EXTRA: Final = (
-    # Stored templates
-    "template",
-    "template_id",
-    "template_name",
-    "templateId",
-    "TemplateId",
-    "TemplateID",
-    "TemplateAlias",
-    "content.template_id",
-    # Merge data
-    "message.global_merge_vars",
-    "message.merge_vars",
-    "params",
-    "recipient-variables",
-    "substitution_data",
-    *_REFUSED_TEST_MODES,
-)
-"""The providers' own parameters that change an email's content or who receives it. A dot separates nested keys."""
+"""The keys of ``esp_extra`` that tell a provider to deliver nothing. A dot separates nested keys."""
 _POSTMARK_TEST_TOKEN: Final = "POSTMARK_API_TEST"  # noqa: S105 - a published value
 _MERGE_FIELD: Final = re.compile(r"\{\{[^{}]*\}\}|\[\[[^\[\]]*\]\]|\*\|[^|]*\|\*|%recipient\.[\w.-]+%|\{\$\w+\}")
 """The placeholders that providers replace with merge data, such as ``{{ name }}`` and ``*|NAME|*``."""
@@ -73,13 +55,14 @@ class SandboxModeError(InvalidRequestError):
 class AnymailOptions:
     """What a message's Anymail attributes ask for. An attribute that is unset is None."""
 
-    tags: list[str] | None
-    send_at: datetime | None
-    envelope_sender: str | None
-    disables_tracking: bool
+    tags: list[str] | None = None
+    """The message's tags, followed by those of the ``tags`` option."""
+    send_at: datetime | None = None
+    envelope_sender: str | None = None
+    disables_tracking: bool = False
 
 
-def apply_send_defaults(message: EmailMessage) -> EmailMessage:
+def apply_send_defaults(message: EmailMessage, *, fail_silently: bool) -> EmailMessage:
     """Return a copy of the message that includes Anymail's ``SEND_DEFAULTS`` setting.
 
     As in Anymail, lists and dicts are combined, and an attribute that is None cancels its default.
@@ -90,11 +73,13 @@ def apply_send_defaults(message: EmailMessage) -> EmailMessage:
     message = copy(message)
     for name, default in defaults.items():
         value = getattr(message, name, object)
-        if value is None or default is None:
+        if value is None or default is None or not _is_default_for(message, name, default):
             continue
-        advice = _find_reason_to_skip_default(message, name, default)
-        if advice is not None:
-            warn_ignored(name, advice)
+        if name == "alternatives":
+            if default:
+                _refuse_unsupported(
+                    name, "Attach them to each message, not in SEND_DEFAULTS", fail_silently=fail_silently
+                )
         elif name == "attachments":
             _prepend_attachments(message, default)
         elif _is_unset_marker(value):
@@ -108,60 +93,35 @@ def apply_send_defaults(message: EmailMessage) -> EmailMessage:
 
 def validate_send_defaults() -> None:
     """Raise ``InvalidRequestError`` if the backend would refuse every email because of ``SEND_DEFAULTS``."""
-    message = EmailMessage()
-    defaults = _get_setting("SEND_DEFAULTS") or {}
-    for name, default in defaults.items():
-        if name in {"template_id", "merge_data", "merge_headers", "esp_extra"}:
-            setattr(message, name, default)
+    with suppress(SandboxModeError):
+        read_anymail_options(apply_send_defaults(EmailMessage(), fail_silently=False), (), fail_silently=False)
+
+
+def read_anymail_options(message: EmailMessage, option_tags: Collection[str], *, fail_silently: bool) -> AnymailOptions:
+    """Return the message's Anymail options. Raises ``InvalidRequestError`` for one that is unsupported or invalid."""
     _reject_required_attributes(message)
-
-
-def read_anymail_options(message: EmailMessage) -> AnymailOptions:
-    """Return the message's Anymail options, and warn about each one that is unsupported or invalid.
-
-    Raises ``InvalidRequestError`` if ignoring an option would change the content or who sees it.
-    """
-    _reject_required_attributes(message)
-    for name, advice in _IGNORED_ATTRIBUTES.items():
+    _reject_test_mode(message)
+    for name, advice in _UNSUPPORTED_ATTRIBUTES.items():
         if _get_attribute(message, name):
-            warn_ignored(name, advice)
+            _refuse_unsupported(name, advice, fail_silently=fail_silently)
     tracking = [_get_attribute(message, name) for name in _TRACKING_ATTRIBUTES]
+    send_at = _get_attribute(message, "send_at")
     return AnymailOptions(
-        tags=_convert_or_ignore(message, "tags", _convert_tags),
-        send_at=_convert_or_ignore(message, "send_at", _convert_send_at),
-        envelope_sender=_convert_or_ignore(message, "envelope_sender", _convert_envelope_sender),
+        tags=_read_tags(message, option_tags, fail_silently=fail_silently),
+        send_at=None if send_at is None else _convert_send_at(send_at),
+        envelope_sender=_read_envelope_sender(message, fail_silently=fail_silently),
         disables_tracking=any(value is not None and not value for value in tracking),
     )
 
 
-def drop_esp_extra(message: EmailMessage) -> EmailMessage:
-    """Return the message without ``esp_extra``, and warn if it had any.
-
-    Raises ``SandboxModeError`` if it selects a test mode.
-    """
-    _reject_test_mode(message)
-    if not _get_attribute(message, "esp_extra"):
-        return message
-    warn_ignored("esp_extra", _IGNORED_ATTRIBUTES["esp_extra"])
-    message = copy(message)
-    message.esp_extra = None
-    return message
-
-
-def combine_tags(message_tags: Iterable[str], option_tags: Iterable[str]) -> list[str]:
-    """Return a message's tags followed by those of the ``tags`` option. Only the message's are dropped to fit."""
-    option_tags = list(option_tags)
-    tags = list(dict.fromkeys([*message_tags, *option_tags]))
-    if len(tags) <= MAX_TAGS:
-        return tags
-    warn_ignored("tags", f"Only {MAX_TAGS} tags were kept. Use fewer, counting those of the tags option")
-    own_tags = [tag for tag in tags if tag not in option_tags]
-    return [*own_tags[: MAX_TAGS - len(option_tags)], *option_tags]
-
-
-def ignores_unsupported_features() -> bool:
-    """Return whether Anymail's ``IGNORE_UNSUPPORTED_FEATURES`` setting is on."""
-    return bool(_get_setting("IGNORE_UNSUPPORTED_FEATURES"))
+def _refuse_unsupported(name: str, advice: str, *, fail_silently: bool) -> None:
+    """Raise ``InvalidRequestError`` for an attribute that the email does not need, unless it is to be left out."""
+    if not (fail_silently or _get_setting("IGNORE_UNSUPPORTED_FEATURES") or is_error_report()):
+        raise InvalidRequestError(
+            name,
+            "the outbox cannot apply this Anymail option of the message or SEND_DEFAULTS",
+            f"{advice}. To send without it, set ANYMAIL_IGNORE_UNSUPPORTED_FEATURES = True",
+        )
 
 
 def _get_setting(name: str) -> Any:
@@ -169,15 +129,11 @@ def _get_setting(name: str) -> Any:
     return anymail.get(name, getattr(settings, f"ANYMAIL_{name}", None))
 
 
-def _find_reason_to_skip_default(message: EmailMessage, name: str, default: Any) -> str | None:
-    """Return advice if the email is right without a default that cannot be applied to it. Otherwise return None."""
-    if name in {*_CONTENT_ATTRIBUTES, *_BATCH_ATTRIBUTES, "esp_extra"} and is_error_report():
-        return "This entry of SEND_DEFAULTS does not apply to error reports"
-    if name == "alternatives" and default:
-        return "Attach alternatives to each message, not in SEND_DEFAULTS"
-    if name == "merge_global_data" and default and not _has_merge_field(message, default):
-        return "The email has no placeholder for the merge data in SEND_DEFAULTS"
-    return None
+def _is_default_for(message: EmailMessage, name: str, default: Any) -> bool:
+    """Return whether an entry of ``SEND_DEFAULTS`` concerns this email."""
+    if name in {*_CONTENT_ATTRIBUTES, *_BATCH_ATTRIBUTES, "esp_extra", "send_at"} and is_error_report():
+        return False
+    return name != "merge_global_data" or _has_merge_field(message, default)
 
 
 def _has_merge_field(message: EmailMessage, keys: Iterable[object]) -> bool:
@@ -216,15 +172,6 @@ def _reject_required_attributes(message: EmailMessage) -> None:
                 "the message or SEND_DEFAULTS asks for a batch send, but the recipients would see each other",
                 f"Send one email per recipient, {_USE_ANYMAIL}",
             )
-    esp_extra = _get_attribute(message, "esp_extra")
-    for path in _REFUSED_ESP_EXTRA:
-        if _is_enabled(esp_extra, path) and not ignores_unsupported_features():
-            raise InvalidRequestError(
-                "esp_extra",
-                f"the message or SEND_DEFAULTS sets {path!r}, which changes the content or who receives it",
-                f"Remove it, {_USE_ANYMAIL}",
-            )
-    _reject_test_mode(message)
 
 
 def _reject_test_mode(message: EmailMessage) -> None:
@@ -263,29 +210,22 @@ def _is_unset_marker(value: object) -> bool:
     return type(value) in {type, object}
 
 
-def _convert_or_ignore[Value](message: EmailMessage, name: str, convert: Callable[[Any], Value]) -> Value | None:
-    value = _get_attribute(message, name)
-    if value is None:
+def _read_tags(message: EmailMessage, option_tags: Collection[str], *, fail_silently: bool) -> list[str] | None:
+    """Return the valid tags that fit. They may select a provider, so leaving out one tag does not cancel the others."""
+    given = _get_attribute(message, "tags")
+    if not given:
         return None
-    try:
-        return convert(value)
-    except InvalidRequestError as error:
-        warn_ignored(name, f"Its value is invalid. {error.advice}")
-        return None
-
-
-def _convert_tags(value: Any) -> list[str]:
-    """Return the valid tags, up to the limit. They may select a provider, so an invalid tag does not cancel them."""
-    if not isinstance(value, (list, tuple, set, frozenset)):
-        return validate_tags(value)
-    tags = []
-    for tag in value:
+    is_list = isinstance(given, (list, tuple, set, frozenset))
+    valid = []
+    for tag in given if is_list else ():
         with suppress(InvalidRequestError):
-            tags += validate_tags([str(tag) if isinstance(tag, int) else tag])
-    tags = tags[:MAX_TAGS]
-    if len(tags) < len(value):
-        warn_ignored("tags", f"Only valid tags were kept. Use up to {MAX_TAGS}, each a line of 1 to 100 characters")
-    return tags
+            valid += validate_tags([str(tag) if isinstance(tag, int) else tag])
+    tags = list(dict.fromkeys([*valid, *option_tags]))
+    if not is_list or len(valid) < len(given) or len(tags) > MAX_TAGS:
+        advice = f"Use a list of lines of 1 to 100 characters, and at most {MAX_TAGS} with those of the tags option"
+        _refuse_unsupported("tags", advice, fail_silently=fail_silently)
+    excess = [tag for tag in tags if tag not in option_tags][MAX_TAGS - len(option_tags) :]
+    return [tag for tag in tags if tag not in excess]
 
 
 def _convert_send_at(value: Any) -> datetime | None:
@@ -309,15 +249,16 @@ def _convert_send_at(value: Any) -> datetime | None:
     return validate_datetime("send_at", moment)
 
 
-def _convert_envelope_sender(value: object) -> str:
-    address = convert_address(value)
+def _read_envelope_sender(message: EmailMessage, *, fail_silently: bool) -> str | None:
+    value = _get_attribute(message, "envelope_sender")
+    if value is None:
+        return None
+    address, domains = convert_address(value), get_producer_sender_domains()
     if address.error is not None:
-        raise InvalidRequestError("envelope_sender", address.error.problem, address.error.advice)
-    domains = get_producer_sender_domains()
-    if domains is not None and not domains.is_allowed(address.envelope):
-        raise InvalidRequestError(
-            "envelope_sender",
-            "the domain is not an allowed sender domain",
-            f"Use one of {', '.join(sorted(domains.allowed))}",
-        )
-    return address.envelope
+        advice = "Use one address, such as bounces@example.com"
+    elif domains is not None and not domains.is_allowed(address.envelope):
+        advice = f"Use an address at one of {', '.join(sorted(domains.allowed))}"
+    else:
+        return address.envelope
+    _refuse_unsupported("envelope_sender", advice, fail_silently=fail_silently)
+    return None

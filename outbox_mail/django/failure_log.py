@@ -1,17 +1,14 @@
-"""Report the options that the backend ignores, and the emails that it drops under ``fail_silently``."""
+"""Report the emails that the backend drops under ``fail_silently``."""
 
 import logging
 import sys
 from collections.abc import Sequence
 from contextvars import ContextVar
-from functools import cache
 from typing import Final
 
 from django.core.mail import EmailMessage
 
-from outbox_mail.django.error_reports import is_error_report
 from outbox_mail.errors import DeliveryError, InvalidRequestError, is_missing_migration_error
-from outbox_mail.outbox.write.caller_warnings import warn_caller
 
 logger = logging.getLogger(__name__)
 
@@ -43,26 +40,3 @@ def log_enqueue_failure(messages: Sequence[EmailMessage], error: Exception) -> N
         sys.stderr.write(f"{_EVENT} {details}\n")
     finally:
         _is_logging.reset(token)
-
-
-def warn_ignored(option: str, advice: str) -> None:
-    """Warn that an email is sent without an option. ``advice`` must not contain the option's value."""
-    warn_without_raising(f"{option}: the outbox backend ignored this option. {advice}")
-
-
-def warn_without_raising(text: str) -> None:
-    """Issue a ``UserWarning``, or write it to stderr where a warning would stop the email or cause another one."""
-    # With logging.captureWarnings(), the handler that is sending this report could email the warning too.
-    if is_error_report():
-        _print_warning_once(text)
-        return
-    try:
-        warn_caller(text)
-    except UserWarning:
-        # A filter has turned the warning into an error, but the email is valid.
-        _print_warning_once(text)
-
-
-@cache
-def _print_warning_once(text: str) -> None:
-    sys.stderr.write(f"UserWarning: {text}\n")

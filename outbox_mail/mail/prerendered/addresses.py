@@ -1,6 +1,7 @@
 """Convert the addresses of a finished email, which may use syntax that ``enqueue()`` does not accept."""
 
 from email import utils
+from email.headerregistry import Address
 from typing import NamedTuple
 
 from outbox_mail.mail.addresses.display_names import clean_display_name
@@ -20,6 +21,8 @@ class ConvertedAddress(NamedTuple):
 
 def convert_address(value: object) -> ConvertedAddress:
     """Parse an email address given as a string, a Django lazy string, an address object or a (name, address) pair."""
+    if isinstance(value, Address):
+        return _convert_pair(value.display_name, value.addr_spec)
     if isinstance(value, tuple):
         name, address = value
         if name is None:

@@ -2,9 +2,6 @@
 
 import re
 from collections.abc import Iterable, Mapping
-from contextlib import suppress
-from copy import copy, deepcopy
-from email import policy
 from email.errors import MessageError
 from email.generator import BytesGenerator
 from email.headerregistry import Address
@@ -13,23 +10,23 @@ from io import BytesIO
 from typing import Any, Final
 
 from outbox_mail.errors import InvalidRequestError
-from outbox_mail.mail.addresses.header_format import format_address_header
-from outbox_mail.mail.addresses.parse import parse_mailbox
 from outbox_mail.mail.addresses.recipient import Recipient
 from outbox_mail.mail.headers.decoding import decode_header_text
 from outbox_mail.mail.headers.fields import WORKER_HEADERS, is_unsendable_thread_header, tidy_thread_header
-from outbox_mail.mail.prerendered.addresses import ConvertedAddress, convert_address, parse_address_header
+from outbox_mail.mail.prerendered.addresses import ConvertedAddress, convert_address
+from outbox_mail.mail.prerendered.message_headers import (
+    copy_for_serializing,
+    copy_with_headers,
+    decode_8bit,
+    get_header,
+    has_group,
+    parse_addresses,
+)
 from outbox_mail.mail.prerendered.mime import SerializedEmail, parse_serialized_email
 from outbox_mail.mail.prerendered.request import FinishedEmail, build_request, validate_sender_domains
 from outbox_mail.mail.request import MessageRequest
-from outbox_mail.outbox.write.caller_warnings import warn_caller
 from outbox_mail.outbox.write.lazy_strings import is_string_like
-from outbox_mail.outbox.write.text_encoding import replace_unstorable_characters
 
-_ADDRESS_HEADERS: Final = frozenset(
-    {"to", "cc", "reply-to", "sender", "resent-from", "resent-sender", "resent-to", "resent-cc"}
-)
-_LINE_BREAK: Final = re.compile(r"[\r\n]+([ \t]?)")
 _FOLD: Final = re.compile(r"\r?\n(?=[ \t])")
 
 
@@ -47,19 +44,19 @@ def convert_message(
         raise InvalidRequestError("sensitive", f"expected a bool, got {type(sensitive).__name__}", "Pass True or False")
     message = _tidy_unsendable_thread_headers(message)
     _reject_header_injection(message)
-    _warn_about_repeated_recipient_headers(message)
     prefix = _select_header_prefix(message)
+    _reject_repeated_recipient_headers(message, prefix)
     sender, envelope_sender = _read_senders(message, prefix, from_addr)
-    groups = {name for name in ("to", "cc", "reply-to") if _has_group(_get_header(message, name))}
+    groups = {name for name in ("to", "cc", "reply-to") if has_group(get_header(message, name))}
     email = FinishedEmail(
         serialized=_serialize(message),
-        subject=decode_header_text(_get_header(message, "subject")),
+        subject=decode_header_text(get_header(message, "subject")),
         sender=sender,
         envelope_sender=envelope_sender,
         recipients=_read_recipients(message, prefix, to_addrs),
-        to=_parse_addresses(_get_header(message, "to")),
-        cc=_parse_addresses(_get_header(message, "cc")),
-        reply_to=_parse_addresses(_get_header(message, "reply-to")),
+        to=parse_addresses(get_header(message, "to")),
+        cc=parse_addresses(get_header(message, "cc")),
+        reply_to=parse_addresses(get_header(message, "reply-to")),
         kept_headers={"date", "message-id", *groups},
     )
     return build_request(email, store, sensitive=sensitive)
@@ -69,11 +66,11 @@ def _tidy_unsendable_thread_headers(message: Message) -> Message:
     """Return a copy whose In-Reply-To and References can be sent."""
     headers = []
     for name, value in message.raw_items():
-        if not is_unsendable_thread_header(name, _FOLD.sub("", _decode_8bit(str(value)))):
+        if not is_unsendable_thread_header(name, _FOLD.sub("", decode_8bit(str(value)))):
             headers.append((name, value))
         elif ids := tidy_thread_header(value):
             headers.append((name, ids))
-    return _copy_with_headers(message, headers)
+    return copy_with_headers(message, headers)
 
 
 def _reject_header_injection(message: Message) -> None:
@@ -86,14 +83,15 @@ def _reject_header_injection(message: Message) -> None:
             raise InvalidRequestError(f"message[{name[:80]!r}]", "the header has a line break", "Remove it")
 
 
-def _warn_about_repeated_recipient_headers(message: Message) -> None:
-    # Merging them would show customers to each other if one message is reused in a loop.
+def _reject_repeated_recipient_headers(message: Message, prefix: str) -> None:
+    # If one message is reused in a loop, the first header has the wrong customer, and all of them have too many.
     names = [name.title() for name, _ in message.raw_items()]
-    for name in ("To", "Cc", "Bcc"):
+    for name in (f"{prefix}To", f"{prefix}Cc", f"{prefix}Bcc"):
         if names.count(name) > 1:
-            warn_caller(
-                f"message: it has more than one {name} header, and only the first is used. List the addresses in one "
-                f"header, or call `del message[{name!r}]` before you set it again"
+            raise InvalidRequestError(
+                f"message[{name!r}]",
+                "the header is repeated",
+                f"List the addresses in one header, or call `del message[{name!r}]` before you set it again",
             )
 
 
@@ -126,7 +124,7 @@ def _read_senders(message: Message, prefix: str, from_addr: object) -> tuple[str
 
 
 def _read_sender_header(message: Message, name: str) -> ConvertedAddress | None:
-    value = _get_header(message, name)
+    value = get_header(message, name)
     if not value:
         return None
     return _validate_sender(f"message[{name!r}]", convert_address(value))
@@ -143,7 +141,7 @@ def _read_recipients(message: Message, prefix: str, to_addrs: object) -> list[Co
     recipients = []
     if to_addrs is None:
         for name in ("To", "Cc", "Bcc"):
-            recipients += _parse_addresses(_get_header(message, prefix + name))
+            recipients += parse_addresses(get_header(message, prefix + name))
     else:
         for index, value in enumerate(_list_addresses(to_addrs)):
             if value:
@@ -171,57 +169,13 @@ def _convert_argument(field: str, value: object) -> ConvertedAddress:
     raise InvalidRequestError(field, f"expected an email address, got {type(value).__name__}", "Pass a string")
 
 
-def _get_header(message: Message, name: str) -> str:
-    """Return the first header with this name as one line, or an empty string.
-
-    The value is the one that was set, because serializing damages internationalized addresses.
-    """
-    for key, value in message.raw_items():
-        if key.lower() == name.lower():
-            return _unfold(value)
-    return ""
-
-
-def _unfold(value: object) -> str:
-    if value is None:
-        return ""
-    text = _decode_8bit(str(value))
-    return _LINE_BREAK.sub(lambda found: found[1] or " ", replace_unstorable_characters(text)).strip()
-
-
-def _decode_8bit(text: str) -> str:
-    """Decode the bytes that the parser has kept as surrogates."""
-    with suppress(UnicodeEncodeError):
-        return text.encode("utf-8", "surrogateescape").decode("utf-8", "replace")
-    return text
-
-
-def _parse_addresses(value: str) -> list[ConvertedAddress]:
-    """Return the addresses in a header, including unusable ones."""
-    value = value.strip(", ")
-    # This also reads a name with an unquoted comma, which the standard parser takes for two addresses.
-    whole = convert_address(value)
-    if whole.error is None:
-        return [whole]
-    addresses = [address for address in parse_address_header(value) if address.text]
-    if not addresses and value and not _has_group(value):
-        # The worker reports a header that cannot be parsed, so that its recipients do not vanish unnoticed.
-        return [whole]
-    return addresses
-
-
-def _has_group(value: str) -> bool:
-    """Return whether an address header may contain a group (``Team: a@example.com;``), which no column can hold."""
-    return ";" in value.partition(":")[2]
-
-
 def _serialize(message: Message) -> SerializedEmail:
     written = BytesIO()
     output_policy: Any = message.policy
     if getattr(output_policy, "utf8", False):
         output_policy = output_policy.clone(utf8=False)
     try:
-        mail = _copy_part(message)
+        mail = copy_for_serializing(message)
         for name in WORKER_HEADERS:
             del mail[name]
         if "Content-Type" not in mail:
@@ -235,44 +189,3 @@ def _serialize(message: Message) -> SerializedEmail:
             "Check that message.as_bytes() works, and that every part with non-ASCII text has a charset",
         ) from error
     return parse_serialized_email(written.getvalue())
-
-
-def _copy_part(part: Message) -> Message:
-    """Return a copy to serialize, because serializing modifies a message. The copy shares the bodies."""
-    headers = [(name, _encode_structured_header(name, value)) for name, value in part.raw_items()]
-    duplicate = _copy_with_headers(part, headers)
-    if part.is_multipart():
-        children: Any = part.get_payload()
-        if part.get_content_type() == "multipart/signed":
-            duplicate.set_payload(deepcopy(children))
-        else:
-            duplicate.set_payload([_copy_part(child) for child in children])
-    return duplicate
-
-
-def _copy_with_headers(part: Message, headers: Iterable[tuple[str, Any]]) -> Message:
-    duplicate = copy(part)
-    # Deleting a header gives the copy its own list of headers, even if there is no such header.
-    del duplicate["Content-Type"]
-    for name, _ in part.raw_items():
-        del duplicate[name]
-    for name, value in headers:
-        duplicate.set_raw(name, value)
-    return duplicate
-
-
-def _encode_structured_header(name: str, value: Any) -> Any:
-    """Encode non-ASCII addresses and file names, which would otherwise be encoded with the syntax around them."""
-    text = _unfold(value)
-    if text.isascii():
-        return value
-    if name.lower() in _ADDRESS_HEADERS and not _has_group(text):
-        addresses = _parse_addresses(text)
-        if not addresses or any(address.error for address in addresses):
-            return value
-        header = format_address_header(name, [parse_mailbox(address.text) for address in addresses], downgrade=True)
-    elif name.lower().startswith("content-"):
-        header = policy.default.header_factory(name, text).fold(policy=policy.default)
-    else:
-        return value
-    return header.partition(":")[2].strip()

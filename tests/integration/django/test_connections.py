@@ -224,7 +224,7 @@ def test_async_code_and_error_reports_commit_without_autocommit(databases: Datab
 
 @pytest.mark.usefixtures("databases")
 def test_transaction_on_another_database_leaves_the_outbox_connection_closed() -> None:
-    with transaction.atomic(), pytest.warns(UserWarning, match="rolls back"):
+    with transaction.atomic():
         send(using="mail")
 
     assert connections["mail"].connection is None

@@ -15,7 +15,6 @@ from django.core.mail import EmailMessage, EmailMultiAlternatives
 from django.db import connections
 
 from outbox_mail.django import EmailBackend
-from outbox_mail.errors import InvalidRequestError
 from outbox_mail.mail.attachments.stores import AttachmentStores
 from outbox_mail.mail.channel import MailChannel
 from outbox_mail.mail.providers.base import ComposedEmail
@@ -154,35 +153,13 @@ def test_legacy_charsets_work_with_every_provider(send: Callable[..., ComposedEm
     assert str(split_email(mail).text).rstrip() == "Günaydın"
 
 
-@pytest.mark.parametrize(
-    ("changes", "error", "words"),
-    [
-        ({"subject": "a\nBcc: x@example.com"}, ValueError, "newline|linefeed"),
-        ({"to": ["a@example.com, b@example.com"]}, InvalidRequestError, "several"),
-        ({"bcc": ["a@example.com\nRCPT TO:<b@example.com>"]}, InvalidRequestError, "line break"),
-    ],
-)
-def test_unsupported_email_is_rejected_immediately(
-    send: Callable[..., ComposedEmail],
-    connection: psycopg.Connection[Any],
-    changes: dict[str, Any],
-    error: type[Exception],
-    words: str,
+def test_line_break_in_the_subject_is_rejected_immediately(
+    send: Callable[..., ComposedEmail], connection: psycopg.Connection[Any]
 ) -> None:
-    with pytest.raises(error, match=words):
-        send(EmailMessage(**({"subject": "S", "body": "t", "to": ["ayse@example.com"]} | changes)))
+    with pytest.raises(ValueError, match=r"newline|linefeed"):
+        send(EmailMessage("a\nBcc: x@example.com", "t", to=["ayse@example.com"]))
 
     assert list_enqueued_messages(connection) == []
-
-
-@pytest.mark.parametrize("field", ["to", "cc", "bcc"])
-def test_error_names_the_field_of_a_malformed_address(send: Callable[..., ComposedEmail], field: str) -> None:
-    addresses = {"to": ["ayse@example.com"], field: ["ada@example.com", "a@example.com, b@example.com"]}
-
-    with pytest.raises(InvalidRequestError) as raised:
-        send(EmailMessage("S", "t", **addresses))
-
-    assert raised.value.field == f"{field}[1]"
 
 
 def test_image_with_only_a_content_id_stays_inline_for_json_apis(send: Callable[..., ComposedEmail]) -> None:

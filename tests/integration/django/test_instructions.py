@@ -1,7 +1,6 @@
-"""The backend honours each connection argument and Anymail attribute, warns that it did not, or refuses the email."""
+"""The backend honours each connection argument and Anymail attribute, or refuses it."""
 
 import logging
-import warnings
 from collections.abc import Iterator
 from dataclasses import replace
 from datetime import UTC, date, datetime
@@ -18,7 +17,7 @@ from django.test import override_settings
 from django.utils import timezone
 from django.utils.functional import lazystr
 
-from outbox_mail.django import EmailBackend, failure_log
+from outbox_mail.django import EmailBackend
 from outbox_mail.errors import InvalidRequestError
 from outbox_mail.mail.attachments.stores import AttachmentStores
 from outbox_mail.mail.channel import MailChannel
@@ -29,10 +28,13 @@ from outbox_mail.testing.enqueued_messages import list_enqueued_messages
 from tests.support.django_messages import build_inline_image, build_message
 from tests.support.handles import django_connection
 
+pytestmark = pytest.mark.filterwarnings("error::UserWarning")
+
 Connection = psycopg.Connection[Any]
 
 BACKEND = "outbox_mail.django.EmailBackend"
 AUDIENCE = [f"u{number}@example.com" for number in range(500)]
+IGNORE_UNSUPPORTED = {"IGNORE_UNSUPPORTED_FEATURES": True}
 UNSET = type("UNSET", (), {})
 TWO_PEOPLE = ["ada@example.com", "ayse@example.com"]
 REFUSED = [
@@ -40,12 +42,12 @@ REFUSED = [
     ("merge_data", {"ada@example.com": {"name": "Ada"}}),
     ("merge_headers", {"ada@example.com": {"List-Unsubscribe": "<https://example.com/ada>"}}),
     ("esp_extra", {"template": "welcome"}),
-    ("esp_extra", {"o:testmode": "yes"}),
     ("esp_extra", {"params": {"name": "Ada"}}),
     ("esp_extra", {"message": {"global_merge_vars": [{"name": "company", "content": "Acme"}]}}),
-    ("esp_extra", {"mail_settings": {"sandbox_mode": {"enable": True}}}),
+    ("send_at", "tomorrow"),
+    ("send_at", date.min),
 ]
-IGNORED = [
+UNSUPPORTED = [
     ("metadata", {"order": 42}),
     ("merge_metadata", {"ada@example.com": {"order": 42}}),
     ("esp_extra", {"MessageStream": "broadcast"}),
@@ -56,8 +58,6 @@ IGNORED = [
     ("track_clicks", True),
     ("tags", "orders"),
     ("tags", ["x" * 101, "", None]),
-    ("send_at", "tomorrow"),
-    ("send_at", date.min),
     ("envelope_sender", "root"),
 ]
 
@@ -71,11 +71,6 @@ def django_database(database_url: str, connection: Connection) -> Iterator[None]
         del connections["default"]
 
 
-@pytest.fixture(autouse=True)
-def forget_printed_warnings() -> None:
-    failure_log._print_warning_once.cache_clear()
-
-
 def send(**attributes: Any) -> int:
     return EmailBackend().send_messages([build_message(**attributes)])
 
@@ -86,46 +81,35 @@ def compose(connection: Connection, templates: Path) -> ComposedEmail:
     return channel.prepare(replace(message, id=UUID(str(message.id))))
 
 
-def list_ignored(recorder: pytest.WarningsRecorder) -> list[str]:
-    return [str(each.message).partition(":")[0] for each in recorder if each.category is UserWarning]
+@pytest.mark.parametrize("fail_silently", [False, True])
+@pytest.mark.parametrize("name", ["host", "username", "password", "api_key", "send_at"])
+def test_connection_argument_is_refused(name: str, fail_silently: bool) -> None:
+    with pytest.raises(InvalidRequestError) as raised:
+        get_connection(BACKEND, fail_silently=fail_silently, **{name: "s3cret"})
+
+    assert raised.value.field == name
+    assert "s3cret" not in str(raised.value)
 
 
-def test_connection_argument_is_refused(connection: Connection) -> None:
-    backend = get_connection(BACKEND, username="tenant", host="smtp.tenant.example")
+def test_transport_arguments_are_accepted() -> None:
+    with get_connection(BACKEND, port=587, use_tls=True, timeout=5) as backend:
+        assert backend.send_messages([build_message(), build_message()]) == 2
 
-    with pytest.raises(InvalidRequestError, match="named provider") as raised:
-        backend.send_messages([build_message()])
-    with pytest.raises(InvalidRequestError):
-        backend.open()
 
-    assert raised.value.field == "host"
-    assert "smtp.tenant.example" not in str(raised.value)
+def test_another_login_is_refused_even_with_fail_silently(connection: Connection) -> None:
+    with override_settings(EMAIL_BACKEND=BACKEND), pytest.raises(InvalidRequestError) as raised:
+        send_mail("S", "t", None, TWO_PEOPLE, auth_user="shop", auth_password="secret", fail_silently=True)
+
+    assert raised.value.field == "username"
     assert list_enqueued_messages(connection) == []
 
 
-@pytest.mark.parametrize("fail_silently", [False, True])
-def test_other_connection_arguments_are_ignored(recwarn: pytest.WarningsRecorder, fail_silently: bool) -> None:
-    names = ["port", "username", "password", "use_tls", "use_ssl", "ssl_keyfile", "ssl_certfile", "timeout", "api_key"]
-
-    with get_connection(BACKEND, fail_silently=fail_silently, **dict.fromkeys(names, "s3cret")) as backend:
-        assert backend.send_messages([build_message(), build_message()]) == 2
-
-    assert list_ignored(recwarn) == names
-    assert not any("s3cret" in str(each.message) for each in recwarn)
-
-
-def test_login_for_the_usual_server_is_ignored(recwarn: pytest.WarningsRecorder) -> None:
-    with override_settings(EMAIL_BACKEND=BACKEND):
-        sent = send_mail("S", "t", None, TWO_PEOPLE, auth_user="shop", auth_password="secret", fail_silently=True)
-
-    assert sent == 1
-    assert list_ignored(recwarn) == ["username", "password"]
-
-
-def test_host_of_the_provider_is_accepted(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_host_and_login_of_the_provider_are_accepted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("OUTBOX_MAIL_PROVIDER_URL", "smtp://shop:secret@smtp.example.com:587")
 
-    assert EmailBackend(host="SMTP.example.com.").send_messages([build_message()]) == 1
+    assert (
+        EmailBackend(host="SMTP.example.com.", username="shop", password="secret").send_messages([build_message()]) == 1
+    )
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "::1"])
@@ -134,28 +118,17 @@ def test_loopback_address_is_the_same_host_as_localhost(host: str) -> None:
         assert EmailBackend(host=host).send_messages([build_message()]) == 1
 
 
-def test_silent_refusal_is_logged_and_sends_nothing(connection: Connection, caplog: pytest.LogCaptureFixture) -> None:
-    with get_connection(BACKEND, host="smtp.tenant.example", fail_silently=True) as backend:
-        assert backend.send_messages([build_message()]) == 0
-
-    assert caplog.messages == ["email_not_enqueued emails=1 error=InvalidRequestError field=host"]
-    assert list_enqueued_messages(connection) == []
-
-
-def test_connection_arguments_that_ask_for_nothing_are_accepted(recwarn: pytest.WarningsRecorder) -> None:
+def test_connection_arguments_that_ask_for_nothing_are_accepted() -> None:
     backend = get_connection(BACKEND, host="", username=None, password=None, use_ssl=False)
 
     assert backend.send_messages([build_message()]) == 1
-    assert list_ignored(recwarn) == []
 
 
-def test_connection_arguments_that_repeat_the_settings_are_accepted(recwarn: pytest.WarningsRecorder) -> None:
+def test_connection_arguments_that_repeat_the_settings_are_accepted() -> None:
     with override_settings(EMAIL_HOST="smtp.example.com", EMAIL_HOST_USER="shop", EMAIL_USE_TLS=True):
         backend = EmailBackend(host="smtp.example.com", username="shop", use_tls=True)
 
         assert backend.send_messages([build_message()]) == 1
-
-    assert list_ignored(recwarn) == []
 
 
 @pytest.mark.parametrize(("name", "value"), REFUSED)
@@ -170,40 +143,42 @@ def test_attribute_that_changes_the_email_is_refused(connection: Connection, nam
     assert list_enqueued_messages(connection) == []
 
 
-@pytest.mark.parametrize(("name", "value"), IGNORED)
-def test_harmless_attribute_is_ignored(recwarn: pytest.WarningsRecorder, name: str, value: object) -> None:
-    warnings.simplefilter("always")
+@pytest.mark.parametrize(("name", "value"), [*UNSUPPORTED, ("esp_extra", {"params": {"name": "Ada"}})])
+def test_unsupported_attribute_is_refused_unless_it_may_be_left_out(name: str, value: object) -> None:
+    with pytest.raises(InvalidRequestError) as on_message:
+        send(**{name: value})
+    with override_settings(ANYMAIL={"SEND_DEFAULTS": {name: value}}), pytest.raises(InvalidRequestError) as as_default:
+        send()
 
-    assert send(**{name: value}) == 1
-    assert list_ignored(recwarn) == [name]
+    assert on_message.value.field == name
+    assert as_default.value.field == name
+    assert EmailBackend(fail_silently=True).send_messages([build_message(**{name: value})]) == 1
+    with override_settings(ANYMAIL=IGNORE_UNSUPPORTED):
+        assert send(**{name: value}) == 1
 
-    with override_settings(ANYMAIL={"SEND_DEFAULTS": {name: value}}):
-        assert send() == 1
-    assert list_ignored(recwarn) == [name, name]
 
+def test_ignored_attribute_leaves_the_others_in_force(connection: Connection, tmp_path: Path) -> None:
+    with override_settings(ANYMAIL=IGNORE_UNSUPPORTED):
+        send(track_opens=True, track_clicks=False, tags=["orders", "two\nlines"])
 
-def test_ignored_attribute_leaves_the_others_in_force(
-    connection: Connection, tmp_path: Path, recwarn: pytest.WarningsRecorder
-) -> None:
-    send(track_opens=True, track_clicks=False, tags=["orders", "two\nlines"], send_at="tomorrow")
-
-    assert list_ignored(recwarn) == ["track_opens", "tags", "send_at"]
     assert compose(connection, tmp_path).tracking is False
     assert connection.execute("SELECT tags FROM email_messages").fetchall() == [(["orders"],)]
 
 
 def test_request_for_tracking_does_not_turn_it_off(connection: Connection, tmp_path: Path) -> None:
-    with pytest.warns(UserWarning, match="^track_opens: "):
+    with override_settings(ANYMAIL=IGNORE_UNSUPPORTED):
         send(track_opens=True)
 
     assert compose(connection, tmp_path).tracking is None
 
 
 @pytest.mark.parametrize("option", [[], ["newsletter"]])
-def test_tags_beyond_the_limit_are_ignored(connection: Connection, option: list[str]) -> None:
+def test_tags_beyond_the_limit_are_refused_or_left_out(connection: Connection, option: list[str]) -> None:
     tags = [f"tag{number}" for number in range(21 - len(option))]
 
-    with pytest.warns(UserWarning, match="^tags: "):
+    with pytest.raises(InvalidRequestError, match=r"^tags"):
+        EmailBackend(tags=option).send_messages([build_message(tags=tags)])
+    with override_settings(ANYMAIL=IGNORE_UNSUPPORTED):
         EmailBackend(tags=option).send_messages([build_message(tags=tags)])
 
     assert connection.execute("SELECT tags FROM email_messages").fetchall() == [([*tags[:-1], *option],)]
@@ -221,11 +196,9 @@ def test_merge_global_data_of_a_message_is_refused() -> None:
         send(merge_global_data={"company": "Acme"})
 
 
-def test_default_merge_data_that_the_email_does_not_use_is_ignored(recwarn: pytest.WarningsRecorder) -> None:
+def test_default_merge_data_that_the_email_does_not_use_is_ignored() -> None:
     with override_settings(ANYMAIL={"SEND_DEFAULTS": {"merge_global_data": {"company": "Acme"}}}):
         assert send(body="Our company thanks you. {{ braces }}") == 1
-
-    assert list_ignored(recwarn) == ["merge_global_data"]
 
 
 @pytest.mark.parametrize(
@@ -256,16 +229,13 @@ def test_default_attachment_is_added(connection: Connection, tmp_path: Path) -> 
     assert len(message.attachments) == 1
 
 
-def test_default_alternative_is_ignored(recwarn: pytest.WarningsRecorder) -> None:
-    with override_settings(ANYMAIL={"SEND_DEFAULTS": {"alternatives": [("<p>Hello</p>", "text/html")]}}):
-        assert send() == 1
+def test_default_alternative_is_refused() -> None:
+    defaults = {"alternatives": [("<p>Hello</p>", "text/html")]}
 
-    assert list_ignored(recwarn) == ["alternatives"]
+    with override_settings(ANYMAIL={"SEND_DEFAULTS": defaults}), pytest.raises(InvalidRequestError) as raised:
+        send()
 
-
-def test_ignore_unsupported_features_covers_merge_data_in_esp_extra() -> None:
-    with override_settings(ANYMAIL={"IGNORE_UNSUPPORTED_FEATURES": True}), pytest.warns(UserWarning, match="esp_extra"):
-        assert send(esp_extra={"params": {"name": "Ada"}}) == 1
+    assert raised.value.field == "alternatives"
 
 
 @pytest.mark.parametrize(
@@ -294,17 +264,10 @@ def test_email_in_test_mode_is_never_sent(
     assert caplog.messages == ["email_not_enqueued emails=1 error=SandboxModeError field=esp_extra"] * 3
 
 
-@pytest.mark.parametrize("esp_extra", [{"headers": {"X-Sib-Sandbox": "drop"}}, {"server_token": "POSTMARK_API_TEST"}])
-def test_brevo_and_postmark_test_modes_skip_only_their_email(connection: Connection, esp_extra: dict[str, Any]) -> None:
+@pytest.mark.parametrize("esp_extra", [{"o:testmode": "yes"}, {"server_token": "POSTMARK_API_TEST"}])
+def test_a_test_mode_skips_only_its_email(connection: Connection, esp_extra: dict[str, Any]) -> None:
     assert EmailBackend().send_messages([build_message(esp_extra=esp_extra), build_message()]) == 1
     assert len(list_enqueued_messages(connection)) == 1
-
-
-def test_fail_silently_covers_merge_data_in_esp_extra() -> None:
-    message = build_message(esp_extra={"substitution_data": {"name": "Ada"}})
-
-    with pytest.warns(UserWarning, match="esp_extra"):
-        assert EmailBackend(fail_silently=True).send_messages([message]) == 1
 
 
 def test_ignore_unsupported_features_does_not_cover_templates() -> None:
@@ -312,44 +275,15 @@ def test_ignore_unsupported_features_does_not_cover_templates() -> None:
         send(template_id=7)
 
 
-def test_warning_that_is_an_error_does_not_stop_the_email(capsys: pytest.CaptureFixture[str]) -> None:
-    with warnings.catch_warnings():
-        warnings.simplefilter("error", UserWarning)
-        for _ in range(2):
-            assert EmailBackend(use_tls=True).send_messages([build_message(metadata={"order": 42})]) == 1
-
-    output = capsys.readouterr().err
-    assert output.count("use_tls: ") == 1
-    assert output.count("metadata: ") == 1
-
-
-def test_handler_that_emails_warnings_does_not_loop(connection: Connection) -> None:
+def test_default_template_does_not_stop_an_error_report(connection: Connection) -> None:
     handler = logging.Handler()
     with (
-        override_settings(ANYMAIL={"SEND_DEFAULTS": {"track_clicks": True}}),
-        patch.object(handler, "emit", lambda _record: send()),
-        warnings.catch_warnings(),
-    ):
-        warnings.simplefilter("always", UserWarning)
-        # As logging.captureWarnings() does.
-        warnings.showwarning = lambda *_: handler.handle(logging.makeLogRecord({}))
-        send()
-
-    assert len(list_enqueued_messages(connection)) == 2
-
-
-def test_default_template_does_not_stop_an_error_report(
-    connection: Connection, capsys: pytest.CaptureFixture[str]
-) -> None:
-    handler = logging.Handler()
-    with (
-        override_settings(ANYMAIL={"SEND_DEFAULTS": {"template_id": 7, "merge_data": {}}}),
+        override_settings(ANYMAIL={"SEND_DEFAULTS": {"template_id": 7, "merge_data": {}, "track_opens": True}}),
         patch.object(handler, "emit", lambda _record: send(to=TWO_PEOPLE)),
     ):
         handler.handle(logging.makeLogRecord({}))
 
     assert len(list_enqueued_messages(connection)) == 1
-    assert "template_id: " in capsys.readouterr().err
 
 
 def test_integer_tags_become_strings(connection: Connection) -> None:
@@ -376,8 +310,8 @@ def test_error_report_does_not_need_a_pooled_connection(connection: Connection) 
     assert len(list_enqueued_messages(connection)) == 1
 
 
-def test_unset_attributes_are_accepted(recwarn: pytest.WarningsRecorder) -> None:
-    defaults = dict([*IGNORED, *REFUSED], merge_global_data={"a": 1})
+def test_unset_attributes_are_accepted() -> None:
+    defaults = dict([*UNSUPPORTED, *REFUSED], merge_global_data={"a": 1})
 
     assert send(**dict.fromkeys(defaults, UNSET)) == 1
     assert send(metadata={}, esp_extra={}, merge_global_data={}, tags=[]) == 1
@@ -385,8 +319,6 @@ def test_unset_attributes_are_accepted(recwarn: pytest.WarningsRecorder) -> None
         assert send(**dict.fromkeys(defaults)) == 1
     with override_settings(ANYMAIL=None):
         assert send() == 1
-
-    assert list_ignored(recwarn) == []
 
 
 @pytest.mark.parametrize(
@@ -444,7 +376,7 @@ def test_envelope_sender_outside_the_sender_domains_is_ignored(
 ) -> None:
     monkeypatch.setenv("OUTBOX_MAIL_SENDER_DOMAINS", "example.com")
 
-    with pytest.warns(UserWarning, match=r"^envelope_sender"):
+    with override_settings(ANYMAIL=IGNORE_UNSUPPORTED):
         send(envelope_sender="bounces@other.example")
 
     assert compose(connection, tmp_path).envelope_sender == "shop@example.com"

@@ -138,22 +138,22 @@ def test_the_decorator_applies_to_every_kind_of_view() -> None:
     assert asyncio.run(call_concurrently()) == [{"sensitive": True}, {"sensitive": True}, {"sensitive": False}]
 
 
-def test_transaction_on_another_database_is_reported(database_url: str, recwarn: pytest.WarningsRecorder) -> None:
+@pytest.mark.parametrize("commits", [True, False])
+def test_email_follows_a_transaction_on_the_default_database(
+    database_url: str, connection: Connection, commits: bool
+) -> None:
     with django_connection(database_url) as default, django_connection(database_url) as mail:
         for alias, own in (("default", default), ("mail", mail)):
             own.set_autocommit(True)
             connections[alias] = own
-        backend = EmailBackend(using="mail")
         try:
-            backend.send_messages([build_message()])
-            with transaction.atomic(), transaction.atomic("mail"):
-                backend.send_messages([build_message()])
-            assert [each for each in recwarn if each.category is UserWarning] == []
-
-            with transaction.atomic(), pytest.warns(UserWarning, match=r"atomic\(using='mail'\)"):
-                backend.send_messages([build_message()])
+            with transaction.atomic():
+                assert EmailBackend(using="mail").send_messages([build_message()]) == 1
+                transaction.set_rollback(not commits)
         finally:
             del connections["default"], connections["mail"]
+
+    assert connection.execute("SELECT count(*) FROM email_messages").fetchone() == (int(commits),)
 
 
 @pytest.mark.usefixtures("ids")
@@ -254,10 +254,10 @@ def test_a_block_does_not_suggest_an_idempotency_key() -> None:
 def test_a_key_cannot_be_a_default_for_all_email(connection: Connection) -> None:
     with override_settings(OUTBOX_MAIL_OPTIONS={"idempotency_key": "shop"}), pytest.raises(InvalidRequestError):
         send("Order 42")
-    with pytest.warns(UserWarning, match=r"idempotency_key.*Pass it in a message's outbox_options"):
+    with pytest.raises(InvalidRequestError, match=r"idempotency_key.*Pass it in a message's outbox_options"):
         EmailBackend(idempotency_key="shop").send_messages([build_message()])
 
-    assert connection.execute("SELECT idempotency_key FROM email_messages").fetchall() == [(None,)]
+    assert connection.execute("SELECT idempotency_key FROM email_messages").fetchall() == []
 
 
 @pytest.mark.usefixtures("backends")

@@ -120,13 +120,19 @@ def test_from_at_the_start_of_a_line_is_not_escaped(server: Backends) -> None:
     assert parse_email(received).get_content() == "From Monday, we are open.\r\n"
 
 
-def test_only_the_first_to_header_gives_recipients(server: Backends) -> None:
-    message = samples.build_with_two_to_headers()
+def test_repeated_to_header_is_refused(connection: Connection) -> None:
+    with pytest.raises(InvalidRequestError) as raised:
+        enqueue_message(connection, samples.build_with_two_to_headers())
 
-    with pytest.warns(UserWarning, match="more than one To header"):
-        received = send_with_outbox(server, message)
+    assert raised.value.field == "message['To']"
 
-    assert received.rcpt_tos == send_with_smtplib(server, message).rcpt_tos
+
+@pytest.mark.parametrize("header", ["Team: josé@example.com, ada@example.com;", "josé, ada@example.com"])
+def test_non_ascii_address_does_not_stop_the_others(server: Backends, header: str) -> None:
+    id_ = enqueue_message(server.connection, build_message(To=header, **{"Reply-To": header}))
+    server.delivery.deliver(id_)
+
+    assert "ada@example.com" in server.received[0].rcpt_tos
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from outbox_mail import EventRequest, InvalidRequestError, MessageRequest, aemit, aenqueue, emit, enqueue
-from outbox_mail.django.options import EmailOptions, email_options, get_block_options
+from outbox_mail.django.options import EmailOptions, email_options, list_block_options, merge_options
 from outbox_mail.events.request import build_event_row
 from outbox_mail.mail.request import build_message_row
 
@@ -50,7 +50,7 @@ def test_declared_defaults_of_emit_give_the_same_row_as_omitting_them() -> None:
 
 def test_declared_defaults_of_email_options_change_no_option() -> None:
     with email_options(essential=True, sensitive=False), email_options(**get_defaults(email_options)):
-        assert get_block_options() == {"essential": True, "sensitive": False}
+        assert merge_options(*list_block_options()) == {"essential": True, "sensitive": False}
 
 
 @pytest.mark.parametrize(("function", "arguments"), [(enqueue, EMAIL), (emit, EVENT)])

@@ -3,7 +3,6 @@
 import asyncio
 import logging
 import os
-import warnings
 from contextlib import redirect_stderr, suppress
 from io import StringIO
 from logging.handlers import QueueHandler
@@ -63,23 +62,21 @@ class AtomicBackendTests(TestCase):
         [record] = logs.records
         assert record.getMessage() == "email_not_enqueued emails=1 error=InvalidRequestError field=template_id"
 
-    def test_credentials_for_the_usual_server_are_ignored(self) -> None:
-        with self.assertWarnsRegex(UserWarning, "^username: "):
+    def test_another_login_is_refused(self) -> None:
+        with self.assertRaises(InvalidRequestError):  # noqa: PT027 - runs without pytest
             mail.send_mail("S", "t", None, ["ayse@example.com"], auth_user="shop", auth_password="secret")
 
-        assert fetch_subjects() == ["S"]
+        assert fetch_subjects() == []
 
     @override_settings(ANYMAIL={"SEND_DEFAULTS": {"template_id": 7}})
     def test_send_defaults_that_stop_all_email_are_reported_at_startup(self) -> None:
         assert [each.id for each in run_checks()] == ["outbox_mail.W005"]
 
     def test_other_send_defaults_pass_the_checks(self) -> None:
-        defaults = {"track_opens": True, "merge_global_data": {"a": 1}, "attachments": [("a.txt", "a")], "tags": "a"}
+        defaults = {"track_opens": False, "merge_global_data": {"a": 1}, "attachments": [("a.txt", "a")], "tags": ["a"]}
 
-        with override_settings(ANYMAIL={"SEND_DEFAULTS": defaults}), warnings.catch_warnings(record=True) as caught:
+        with override_settings(ANYMAIL={"SEND_DEFAULTS": defaults}):
             assert run_checks() == []
-
-        assert caught == []
 
     def test_error_report_is_rolled_back_with_the_test(self) -> None:
         with transaction.atomic():
