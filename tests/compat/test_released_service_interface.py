@@ -9,7 +9,7 @@ import pytest
 
 from outbox_mail.embedded import PostgresServer, RedisServer
 from tests.support.releases import run_script
-from tests.support.upgrade_steps import REMOVED_OPTIONS
+from tests.support.upgrade_steps import REMOVED_JSON_KEYS, REMOVED_OPTIONS
 
 Describe = Callable[[Path], dict[str, set[str]]]
 
@@ -32,8 +32,10 @@ def describe(postgres: PostgresServer, tmp_path_factory: pytest.TempPathFactory)
 def test_released_interface_is_still_available(
     describe: Describe, root: Path, previous_release: Path, kind: str
 ) -> None:
+    removed = {"options": REMOVED_OPTIONS, "json": REMOVED_JSON_KEYS}
+
     assert describe(previous_release)[kind]
-    assert describe(previous_release)[kind] - describe(root)[kind] == (REMOVED_OPTIONS if kind == "options" else set())
+    assert describe(previous_release)[kind] - describe(root)[kind] == removed.get(kind, set())
 
 
 def test_no_option_became_required(describe: Describe, root: Path, previous_release: Path) -> None:

@@ -19,6 +19,8 @@ REMOVED_OPTIONS = {
     f"{name}: --rate" for name in ("cancel", "discard", "events cancel", "events discard", "events skip")
 }
 """These were ignored."""
+REMOVED_JSON_KEYS = {"OpenAPI: Accepted.warnings", "OpenAPI: AcceptedAll.warnings"}
+"""A mistake is now refused. The field was already omitted when it was empty."""
 
 
 def apply_upgrade_steps(code: str) -> str:
