@@ -269,7 +269,7 @@ class Settings(BaseSettings):
         gt=0,
         le=36_500,
         description="how long a FAILED message keeps its sensitive parameters, unless the message expires first. "
-        "Afterwards the message cannot be requeued. Applies only if parameter_keys is set",
+        "Afterwards the message cannot be sent",
     )
     retention_event_sent_days: float = Field(
         30, gt=0, le=36_500, description="how long events are kept after delivery to all destinations"

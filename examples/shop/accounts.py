@@ -30,6 +30,7 @@ def request_password_reset(session: Session, customer: Customer) -> UUID:
         to=Recipient(name=customer.name, address=customer.email),
         template="PASSWORD_RESET_CODE",
         parameters={"customer": {"name": customer.name}, "code": code, "minutes": CODE_LIFETIME.seconds // 60},
+        sensitive=["code"],
         locale=customer.locale,
         priority=Priority.HIGH,
         expires_at=expires_at,

@@ -30,7 +30,7 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.parameter_types.restore import restore_parameters
 from outbox_mail.mail.providers.base import ComposedEmail
 from outbox_mail.mail.routes import parse_address_domain
-from outbox_mail.mail.secrets.bulk_update import remove_secrets_from_sent_messages
+from outbox_mail.mail.secrets.bulk_update import plan_encryption, remove_secrets_from_sent_messages
 from outbox_mail.mail.secrets.keys import KeyRing
 from outbox_mail.mail.secrets.stored_parameters import (
     decrypt_parameter_types,
@@ -191,6 +191,16 @@ class MailChannel:
     def remove_secrets(self, connection: Connection[Any], ids: Sequence[UUID]) -> None:
         """Remove the sensitive template parameters from the SENT messages with the given ids."""
         remove_secrets_from_sent_messages(connection, self.templates, ids)
+
+    def plan_encryption(self, message: Message) -> Callable[[Connection[Any]], None] | None:
+        """Return a write that encrypts the email's plaintext secrets, or None if it has none or there is no key."""
+        if self.keys is None:
+            return None
+        try:
+            manifest = self.get_manifest(message)
+        except DeliveryError:
+            manifest = Manifest()
+        return plan_encryption(message, manifest, self.keys)
 
     def _warn_about_priority(self, message: Message) -> None:
         """Log, once for each template, that an email lacks the priority that its manifest declares."""

@@ -12,6 +12,7 @@ _SCRIPT: Final = '''\
 """Enqueue a welcome email. Run with: outbox-mail dev -- python send_welcome.py [ADDRESS]"""
 
 import os
+import secrets
 import sys
 
 from sqlalchemy import create_engine, make_url
@@ -27,13 +28,22 @@ if __name__ == "__main__":
     recipient = Recipient(name="Ada", address=address)
     with Session(engine) as session:
         # Save your own data in this session. The email is sent only if the transaction commits.
-        message_id = enqueue(session, to=recipient, template="WELCOME", parameters={"name": "Ada"})
+        message_id = enqueue(
+            session,
+            to=recipient,
+            template="WELCOME",
+            parameters={"name": "Ada", "code": secrets.token_hex(4)},
+            sensitive=["code"],  # Hidden from operators, and removed after sending.
+        )
         session.commit()
     print(f"Enqueued {message_id}")
 '''
 _TEMPLATE: Final = {
     "subject.txt": "Welcome, {{ name }}\n",
-    "body.html": "<h1>Welcome, {{ name }}</h1>\n<p>Your account is ready.</p>\n",
+    "body.html": (
+        "<h1>Welcome, {{ name }}</h1>\n<p>Your account is ready.</p>\n"
+        "{% if code is defined %}<p>Your sign-in code is {{ code }}.</p>{% endif %}\n"
+    ),
     "template.toml": (
         '# The language of the text, for plurals and month names.\nlanguage = "en"\n\n'
         '# Sample parameters for preview and templates check.\n[samples.default]\nname = "Ada"\n'

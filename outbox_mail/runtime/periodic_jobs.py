@@ -167,8 +167,7 @@ class PeriodicJobs:
     def apply_email_retention(self, connection: Connection[Any]) -> JobCounts:
         """Delete or archive the emails whose retention period has ended, and delete old feedback and statistics."""
         templates, removed = self._load_templates(connection), 0
-        if templates:
-            self._remove_old_secrets(connection, templates)
+        self._remove_old_secrets(connection, templates)
         if templates and (days := collect_retention_days(templates)):
             removed += apply_template_retention(
                 connection,
@@ -219,30 +218,16 @@ class PeriodicJobs:
             return None
         return templates
 
-    def _remove_old_secrets(self, connection: Connection[Any], templates: Templates) -> None:
-        """Remove sensitive template parameters from emails that are about to be archived.
-
-        If parameter encryption is enabled, also remove them from old FAILED emails. A partly sent email that has kept
-        them loses them no later than a FAILED one.
-        """
-        settings, encrypts = self.settings, bool(self.settings.parameter_keys.get_secret_value())
+    def _remove_old_secrets(self, connection: Connection[Any], templates: Templates | None) -> None:
+        """Remove the secrets of old or expired emails that failed or were partly sent, and of any to be archived."""
+        settings = self.settings
         archives = settings.retention_mode == "archive"
-        outlives_failed = settings.retention_sent_days > settings.retention_failed_days
-        if not (encrypts or archives or outlives_failed):
-            return
         remove = partial(
             remove_old_secrets, connection, load_sensitive_manifests(connection, templates), wait=self.wait
         )
-        if encrypts:
-            days = min(settings.retention_secret_days, settings.retention_failed_days)
-            remove(status=Status.FAILED, older_than_days=days, include_expired=True)
-            remove(status=Status.SENT, only_partly_sent=True, older_than_days=days, include_expired=True)
-        else:
-            days = settings.retention_failed_days - _MARGIN_DAYS
-            if archives:
-                remove(status=Status.FAILED, older_than_days=days)
-            if outlives_failed:
-                remove(status=Status.SENT, only_partly_sent=True, older_than_days=days)
+        days = min(settings.retention_secret_days, settings.retention_failed_days - (_MARGIN_DAYS if archives else 0))
+        remove(status=Status.FAILED, older_than_days=days, include_expired=True)
+        remove(status=Status.SENT, only_partly_sent=True, older_than_days=days, include_expired=True)
         if archives:
             # 0.1.0 workers leave secrets in SENT rows.
             remove(status=Status.SENT, older_than_days=settings.retention_sent_days - _MARGIN_DAYS)

@@ -3,25 +3,28 @@
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, partial
 from typing import Any, Final
 from uuid import UUID
 
-from psycopg import Connection
+from psycopg import Connection, DataError
 from psycopg.rows import class_row
 from psycopg.types.json import Jsonb, set_json_loads
 
 from outbox_mail.constants import APPLICATION_CANCEL_CODE, PARTLY_SENT_CODE
 from outbox_mail.errors import DeliveryError, TemplateError
+from outbox_mail.mail.message import Message
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.mail.secrets.keys import KeyRing
+from outbox_mail.mail.secrets.keys import CLEAR_PREFIX, KeyRing
 from outbox_mail.mail.secrets.stored_parameters import (
+    HAS_CLEAR_SECRET_SQL,
     SECRETS,
     decrypt_parameter_types,
     decrypt_parameters,
     encrypt_parameter_types,
     encrypt_parameters,
     get_secret_names,
+    has_clear_secrets,
     strip_secrets,
 )
 from outbox_mail.mail.templates import Templates
@@ -32,6 +35,7 @@ from outbox_mail.mail.templates.storage.snapshots import load_last_used_manifest
 from outbox_mail.outbox.db.json import from_json
 from outbox_mail.outbox.retention import DAY_SECONDS, PAUSE_SECONDS, sleep
 from outbox_mail.outbox.status import STATUS_TIMESTAMPS, Status
+from outbox_mail.outbox.transitions import NEVER_EXPIRES
 
 _BATCH: Final = 500
 _BATCH_BYTES: Final = 10_000_000
@@ -69,17 +73,17 @@ _Change = Callable[[_MessageRow], _NewParameters | None]
 """A function that returns the new parameters for a message, or None to leave them unchanged."""
 
 
-def load_sensitive_manifests(connection: Connection[Any], templates: Templates) -> dict[str, Manifest]:
+def load_sensitive_manifests(connection: Connection[Any], templates: Templates | None) -> dict[str, Manifest]:
     """Return the ``template.toml`` settings of each template that has sensitive parameters, keyed by template name.
 
-    If a template is missing or invalid, its settings are read from its most recently used snapshot.
+    If a template is missing or invalid, or ``templates`` is None, its most recently used snapshot is read instead.
     """
     found = {PRERENDERED: PRERENDERED_MANIFEST}
-    for name in templates.list_names():
-        try:
-            found[name] = templates.get_manifest(name)
-        except TemplateError:
-            continue  # The doctor command reports broken templates.
+    if templates is not None:
+        for name in templates.list_names():
+            # The doctor command reports broken templates.
+            with suppress(TemplateError):
+                found[name] = templates.get_manifest(name)
     found |= load_last_used_manifests(connection, exclude=found)
     return {name: manifest for name, manifest in found.items() if manifest.sensitive}
 
@@ -91,12 +95,10 @@ def remove_secrets_from_sent_messages(
 
     If the templates cannot be read, their stored snapshots determine which parameters are sensitive.
     """
-    manifests = None
-    if templates is not None:
-        with suppress(TemplateError):
-            manifests = load_sensitive_manifests(connection, templates)
-    if manifests is None:
-        manifests = load_last_used_manifests(connection, exclude=()) | {PRERENDERED: PRERENDERED_MANIFEST}
+    try:
+        manifests = load_sensitive_manifests(connection, templates)
+    except TemplateError:
+        manifests = load_sensitive_manifests(connection, None)
     _update_parameters(connection, MAIL.table, ids, Status.SENT, _build_secret_remover(manifests))
 
 
@@ -142,7 +144,9 @@ def _build_removable_secrets_sql(status: Status, *, include_expired: bool, only_
     """
     stamp = f"m.{STATUS_TIMESTAMPS[status]}"
     old = f"{stamp} <= now() - make_interval(secs => %(older_than_seconds)s)"
-    expired = "m.expires_at <= now() OR greatest(m.created_at, m.send_at) + make_interval(secs => w.seconds) <= now()"
+    # An email's own expiry replaces its template's.
+    expired = f"""coalesce(nullif(m.expires_at, '{NEVER_EXPIRES}'),
+        greatest(m.created_at, m.send_at) + make_interval(secs => w.seconds)) <= now()"""
     removable = f"({old} OR {expired})" if include_expired else old
     partly_sent = f"AND m.error_code = '{PARTLY_SENT_CODE}'" if only_partly_sent else ""
     return f"""
@@ -178,12 +182,29 @@ def encrypt_or_remove_stored_secrets(
     )
 
 
+def plan_encryption(message: Message, manifest: Manifest, keys: KeyRing) -> Callable[[Connection[Any]], None] | None:
+    """Return a write that encrypts the secrets of a claimed email, or None if it has none in plaintext."""
+    parameters: object = message.parameters
+    if not isinstance(parameters, dict):
+        return None
+    declared = build_sensitive_name_map(manifest, message.schema_version)
+    if declared.keys().isdisjoint(parameters) and not has_clear_secrets(parameters):
+        return None
+    return partial(_encrypt_email, id_=message.id, change=_build_encryptor({message.template: manifest}, keys))
+
+
+def _encrypt_email(connection: Connection[Any], *, id_: UUID, change: _Change) -> None:
+    # A number that Python cannot write back must not keep the failure from being recorded.
+    with suppress(DataError):
+        _update_batch(connection, MAIL.table, [id_], None, change)
+
+
 def count_emails_with_other_keys(connection: Connection[Any], key_id: str) -> int:
     """Return the number of unsent emails that have a parameter encrypted with a key other than ``key_id``."""
     [(count,)] = connection.execute(
         f"""SELECT count(*) FROM {MAIL.table} m WHERE m.status <> '{Status.SENT}' AND jsonb_path_exists(
-            m.parameters, '$."{SECRETS}".* ? (@ != null && !(@ starts with $prefix))', %s)""",
-        [Jsonb({"prefix": f"{key_id}:"})],
+            m.parameters, '$."{SECRETS}".* ? (@ != null && !(@ starts with $newest || @ starts with $clear))', %s)""",
+        [Jsonb({"newest": f"{key_id}:", "clear": CLEAR_PREFIX})],
     )
     return int(count)
 
@@ -193,16 +214,17 @@ def count_unencrypted_emails(connection: Connection[Any], manifests: Manifests) 
     groups = connection.execute(
         f"""SELECT m.template, m.schema_version, ARRAY(
                     SELECT name FROM jsonb_object_keys(m.parameters) name
-                    WHERE NOT coalesce(m.parameters -> '{SECRETS}' ? name, false)), count(*)
+                    WHERE NOT coalesce(m.parameters -> '{SECRETS}' ? name, false)),
+                {HAS_CLEAR_SECRET_SQL}, count(*)
             FROM {MAIL.table} m
-            WHERE m.status <> '{Status.SENT}' AND m.template = ANY (%s) AND jsonb_typeof(m.parameters) = 'object'
-            GROUP BY 1, 2, 3""",
-        [list(manifests)],
+            WHERE m.status <> '{Status.SENT}' AND {_MAY_HAVE} AND jsonb_typeof(m.parameters) = 'object'
+            GROUP BY 1, 2, 3, 4""",
+        {"templates": list(manifests)},
     )
     total = 0
-    for template, schema_version, plaintext_names, count in groups:
-        sensitive = build_sensitive_name_map(manifests[template], schema_version)
-        if any(name in sensitive for name in plaintext_names):
+    for template, schema_version, plaintext_names, has_clear_secret, count in groups:
+        sensitive = build_sensitive_name_map(manifests.get(template, Manifest()), schema_version)
+        if has_clear_secret or any(name in sensitive for name in plaintext_names):
             total += count
     return total
 

@@ -20,6 +20,9 @@ from outbox_mail.config.secret_files import SUFFIX, read_secret
 from outbox_mail.errors import ConfigurationError
 
 SETTING: Final = "OUTBOX_MAIL_PARAMETER_KEYS"
+CLEAR_PREFIX: Final = "$clear:"
+"""Marks a secret that was stored without a key. No key can have this id, so a worker that does not know the mark
+leaves the email waiting, as it does for any key that it lacks."""
 
 _KEY_BYTES: Final = 32
 _NONCE_BYTES: Final = 12
@@ -40,7 +43,12 @@ class KeyRing:
         self.ids: Final = tuple(keys)
 
     def encrypt(self, row_id: UUID | str, name: str, text: str) -> str:
-        """Encrypt the value of one parameter of one message, and return it as ``<key id>:<base64 ciphertext>``."""
+        """Encrypt the value of one parameter of one message, and return it as ``<key id>:<base64 ciphertext>``.
+
+        A ring without keys returns the text after ``CLEAR_PREFIX``.
+        """
+        if not self.ids:
+            return CLEAR_PREFIX + text
         id_ = self.ids[0]
         nonce = secrets.token_bytes(_NONCE_BYTES)
         ciphertext = nonce + self._ciphers[id_].encrypt(nonce, text.encode(), _build_associated_data(row_id, name))
@@ -51,6 +59,8 @@ class KeyRing:
 
         Raises ``UnknownKeyError``, or ``ValueError`` if the value was modified or belongs to another row or parameter.
         """
+        if ciphertext.startswith(CLEAR_PREFIX):
+            return ciphertext.removeprefix(CLEAR_PREFIX)
         id_, colon, encoded = ciphertext.partition(":")
         if not colon:
             raise ValueError("the parameter cannot be decrypted because the value was never encrypted")

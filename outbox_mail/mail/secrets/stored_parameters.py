@@ -1,8 +1,8 @@
 """The storage format of sensitive parameters.
 
-While a message can still be sent, ``parameters["$secrets"]`` maps their names to ciphertexts. After removal, each
-parameter holds a placeholder and its entry in ``$secrets`` is null. Its entry in the ``parameter_types`` column is
-encrypted and removed at the same times.
+While a message can still be sent, ``parameters["$secrets"]`` maps their names to ciphertexts or, without a key, to
+marked JSON text. After removal, each parameter holds a placeholder and its entry in ``$secrets`` is null. Its entry in
+the ``parameter_types`` column is encrypted and removed at the same times.
 """
 
 import json
@@ -12,11 +12,15 @@ from typing import Any, Final
 from uuid import UUID
 
 from outbox_mail.errors import DeliveryError, ErrorClass
-from outbox_mail.mail.secrets.keys import NO_KEYS, SETTING, KeyRing, UnknownKeyError
+from outbox_mail.mail.secrets.keys import CLEAR_PREFIX, NO_KEYS, SETTING, KeyRing, UnknownKeyError
 from outbox_mail.outbox.write.text_encoding import encode_json
 
 SECRETS: Final = "$secrets"
-"""The reserved key that holds the encrypted parameters. It cannot clash with a template variable."""
+"""The reserved key that holds the sensitive parameters. It cannot clash with a template variable."""
+HAS_CLEAR_SECRET_SQL: Final = (
+    f"""jsonb_path_exists(m.parameters, '$."{SECRETS}".* ? (@ starts with "{CLEAR_PREFIX}")')"""
+)
+"""The condition that the producer of the email ``m`` named a secret, but had no key."""
 _TYPES_PREFIX: Final = "$types/"
 """Keeps the ciphertext of a parameter's types from being accepted as its value."""
 _NONE: Final[frozenset[str]] = frozenset()
@@ -100,6 +104,11 @@ def reencrypt_for_copy(
     }
     types = decrypt_parameter_types(row_id, parameter_types, ring) or {}
     return ciphertexts, encrypt_parameter_types(copy_id, types, ciphertexts, ring)
+
+
+def has_clear_secrets(parameters: Any) -> bool:
+    """Return whether the producer named a secret, but had no key."""
+    return any(str(parameters[SECRETS][name]).startswith(CLEAR_PREFIX) for name in get_secret_names(parameters))
 
 
 def has_removed_secrets(parameters: Any) -> bool:

@@ -1,20 +1,16 @@
 """Check that erasures of personal data are recorded, and that sensitive parameters are encrypted."""
 
 import os
-from contextlib import nullcontext
 from pathlib import Path
 from typing import Any, Final
 
 from psycopg import Connection
 
-from outbox_mail.errors import ConfigurationError, TemplateError
+from outbox_mail.errors import ConfigurationError
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.mail.secrets.bulk_update import load_sensitive_manifests
 from outbox_mail.mail.secrets.keys import SETTING, parse_encryption_keys
-from outbox_mail.mail.secrets.stored_parameters import SECRETS
-from outbox_mail.mail.templates import Templates
-from outbox_mail.mail.templates.storage.database_source import DatabaseSource
-from outbox_mail.mail.templates.storage.sources import open_template_sources
+from outbox_mail.mail.secrets.stored_parameters import HAS_CLEAR_SECRET_SQL, SECRETS
+from outbox_mail.mail.templates.names import PRERENDERED
 from outbox_mail.operations.doctor.configuration import describe_missing_keys
 from outbox_mail.operations.doctor.finding import CheckResult, report_ok, report_problem, report_warning
 from outbox_mail.operations.privacy.erasure_log import ERASE, FORGET
@@ -44,7 +40,7 @@ def check_erasures(connection: Connection[Any], settings: Settings) -> CheckResu
 
 
 def check_secrets(connection: Connection[Any], settings: Settings) -> CheckResult | list[CheckResult]:
-    """Report whether sensitive parameters are encrypted, and warn if an application enqueues them unencrypted."""
+    """Report whether sensitive parameters are encrypted, and warn if the workers have a key that a producer lacks."""
     if settings.only_events:
         return []
     try:
@@ -54,24 +50,18 @@ def check_secrets(connection: Connection[Any], settings: Settings) -> CheckResul
             "secrets", str(error), f"Set {SETTING} to valid keys. Workers cannot start until this is fixed"
         )
     if keys is None:
-        consequence = f"{SETTING} is not set: sensitive parameters are stored in clear text until sent"
+        consequence = f"{SETTING} is not set: sensitive parameters are stored in clear text until they are removed"
         return report_ok("secrets", describe_missing_keys(settings, consequence))
-    try:
-        sources = open_template_sources(settings.template_sources, DatabaseSource(lambda: nullcontext(connection)))
-        names = list(load_sensitive_manifests(connection, Templates(sources)))
-    except ConfigurationError, TemplateError:
-        return []  # Reported by the template check.
     unencrypted = connection.execute(
         f"""SELECT DISTINCT m.template
             FROM (SELECT status, template, parameters FROM {MAIL.table} ORDER BY id DESC LIMIT {_RECENT_MESSAGES}) m
-            WHERE m.status = '{Status.PENDING}' AND m.template = ANY (%s) AND NOT m.parameters ? '{SECRETS}'""",
-        [names],
+            WHERE m.status = '{Status.PENDING}'
+                AND ({HAS_CLEAR_SECRET_SQL} OR m.template = '{PRERENDERED}' AND NOT m.parameters ? '{SECRETS}')"""
     ).fetchall()
     if unencrypted:
         return report_warning(
             "secrets",
-            f"a producer does not encrypt the parameters of {', '.join(sorted(name for (name,) in unencrypted))}",
-            f"Set {SETTING} for that producer, and pass the manifests or sensitive argument to enqueue(). "
-            "Then run outbox-mail encrypt to encrypt the emails that are already queued",
+            f"the producer of {', '.join(sorted(name for (name,) in unencrypted))} has no encryption key",
+            f"Set {SETTING} for that producer. Then run outbox-mail encrypt for the emails that are already queued",
         )
     return report_ok("secrets", f"encrypted with the key {keys.ids[0]} until the email is SENT")

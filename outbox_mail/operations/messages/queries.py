@@ -174,7 +174,10 @@ def _hide_parameters(row: dict[str, Any], names: Collection[str] | None) -> None
         hidden_names = {*names, *get_secret_names(values)}
         row["parameter_types"] = {name: entry for name, entry in types.items() if name not in hidden_names}
     if isinstance(values, dict):
-        redacted = {name: HIDDEN for name in values if names is None or name in names}
+        redacted: dict[str, Any] = {name: HIDDEN for name in values if names is None or name in names}
+        if (secrets := get_secret_names(values)) and SECRETS not in redacted:
+            # Without a key, these are readable. A null stays, because it shows that the secret was removed.
+            redacted[SECRETS] = {name: None if values[SECRETS][name] is None else HIDDEN for name in secrets}
         row["parameters"] = values | redacted
     elif values is not None and (names is None or names):
         row["parameters"] = HIDDEN

@@ -1,6 +1,6 @@
 """The interface that a channel (email or events) implements to have its messages delivered."""
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol, runtime_checkable
 from uuid import UUID
@@ -51,6 +51,9 @@ class SecretStore(Protocol):
 
     def remove_secrets(self, connection: Connection[Any], ids: Sequence[UUID]) -> None:
         """Remove the stored secrets from messages that were marked SENT after reaching only some recipients."""
+
+    def plan_encryption(self, message: Any) -> Callable[[Connection[Any]], None] | None:
+        """Return a write that encrypts a claimed message's secrets, or None if none is needed. This must not raise."""
 
 
 class Channel(Protocol):

@@ -106,7 +106,7 @@ class DeliveryPipeline:
             staging=self.staging,
             countdowns=self.countdowns,
             add_jitter=self.retry_policy.add_jitter,
-            remove_secrets=self.channel.remove_secrets if isinstance(self.channel, SecretStore) else None,
+            secrets=self.channel if isinstance(self.channel, SecretStore) else None,
             lease_seconds_by_provider={name: each.lease_seconds for name, each in self.timeouts_by_provider.items()},
         )
         object.__setattr__(self, "_recorder", recorder)

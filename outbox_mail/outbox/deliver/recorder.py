@@ -23,6 +23,7 @@ from outbox_mail.outbox.accounts import parse_provider_name
 from outbox_mail.outbox.call_history import record_late_call
 from outbox_mail.outbox.cancellation_marks import find_mark
 from outbox_mail.outbox.db.pool import WRITE_TIMEOUT_SECONDS, Database
+from outbox_mail.outbox.deliver.channel import SecretStore
 from outbox_mail.outbox.deliver.claimed_row import ClaimedMessage
 from outbox_mail.outbox.deliver.group_commit import GroupCommit
 from outbox_mail.outbox.deliver.job import Claim, ClaimResult, DeliveryJob, NotClaimed
@@ -30,7 +31,6 @@ from outbox_mail.outbox.deliver.remote_id_locks import mark_batch_sent, mark_one
 from outbox_mail.outbox.deliver.row_locks import LockAwareWriter, RowLockedError
 from outbox_mail.outbox.holds.parking import reserve_next_in_order
 from outbox_mail.outbox.partial_delivery import (
-    SecretRemover,
     begin_transaction_with_idle_timeout,
     finalize_expired_messages,
     finalize_partial_deliveries,
@@ -156,7 +156,7 @@ class DeliveryStateWriter:
         staging: str | None,
         countdowns: RetryScheduler | None,
         add_jitter: Callable[[float], float],
-        remove_secrets: SecretRemover | None = None,
+        secrets: SecretStore | None = None,
         lease_seconds_by_provider: Mapping[str, float] | None = None,
     ) -> None:
         self._database = database
@@ -166,7 +166,8 @@ class DeliveryStateWriter:
         self._only_provider = only_provider
         self._staging = staging
         self._countdowns = countdowns
-        self._remove_secrets = remove_secrets
+        self._secrets = secrets
+        self._remove_secrets = secrets.remove_secrets if secrets else None
         self._lease_seconds_by_provider = lease_seconds_by_provider or {}
         self._add_jitter = add_jitter
         self._group_commit: GroupCommit[_WriteRequest, _WriteResult] = GroupCommit(self._write_batch)
@@ -379,6 +380,8 @@ class DeliveryStateWriter:
     ) -> None:
         failure = replace(failure, call=job.call, unsent=not job.provider_called)
         is_cancelled = False
+        # Planning may read a template from the database, so it must not happen while this thread has a connection.
+        encrypt_secrets = self._secrets.plan_encryption(message) if self._secrets else None
 
         def write(connection: Connection[Any]) -> bool:
             nonlocal is_cancelled
@@ -387,6 +390,8 @@ class DeliveryStateWriter:
             moved = transition(connection, self._outbox, message.id, message.claims, failure)
             if moved and mark:
                 is_cancelled = transitions.complete_cancellation(connection, self._outbox, message.id, mark)
+            if moved and encrypt_secrets:
+                encrypt_secrets(connection)
             return moved
 
         def report(moved: bool, tries: int) -> None:

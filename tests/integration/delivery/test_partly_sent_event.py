@@ -207,14 +207,13 @@ def test_the_content_is_removed_if_a_to_recipient_got_it(harness: DeliveryHarnes
 def test_kept_content_is_removed_when_that_of_a_failed_email_would_be(harness: DeliveryHarness, keys: str) -> None:
     id_ = enqueue_finished_email(harness)
     miss_recipient(harness, id_, CUSTOMER)
-    settings = build_settings(harness, parameter_keys=keys, retention_failed_days=30)
+    settings = build_settings(harness, parameter_keys=keys)
     jobs = PeriodicJobs(settings, harness.delivery.database, AttachmentStores(()), Signals(), lambda _: False)
-    last_day = 7 if keys else 30
 
     def is_removed_after(days: int) -> bool:
         harness.connection.execute("UPDATE email_messages SET sent_at = now() - make_interval(days => %s)", [days])
         jobs.apply_email_retention()
         return harness.fetch_row(id_)["parameters"].get("$secrets") == {"subject": None, "content": None}
 
-    assert not is_removed_after(last_day - 1)
-    assert is_removed_after(last_day)
+    assert not is_removed_after(6)
+    assert is_removed_after(7)

@@ -4,23 +4,27 @@ import shutil
 from base64 import b64encode
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
+from decimal import Decimal
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 from uuid import UUID
 
 import pytest
 
-from outbox_mail import InvalidRequestError
-from outbox_mail.errors import ConfigurationError
+from outbox_mail.constants import PARTLY_SENT_CODE
+from outbox_mail.errors import ConfigurationError, DeliveryError, ErrorClass
 from outbox_mail.mail.attachments.stores import AttachmentStores
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.secrets.bulk_update import (
+    count_emails_with_other_keys,
+    count_unencrypted_emails,
     encrypt_or_remove_stored_secrets,
     load_sensitive_manifests,
     remove_old_secrets,
 )
 from outbox_mail.mail.secrets.keys import SETTING, KeyRing, parse_encryption_keys
-from outbox_mail.mail.secrets.stored_parameters import SECRETS
+from outbox_mail.mail.secrets.stored_parameters import SECRETS, decrypt_parameters
 from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.names import PRERENDERED
 from outbox_mail.mail.templates.storage import snapshots
@@ -29,9 +33,10 @@ from outbox_mail.operations.messages.queries import fetch_message
 from outbox_mail.outbox.records import ProviderAcceptance
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.outbox.status import Status
-from outbox_mail.outbox.transitions import mark_messages_sent, requeue
+from outbox_mail.outbox.transitions import cancel, mark_messages_sent, requeue
 from outbox_mail.runtime.periodic_jobs import PeriodicJobs
 from outbox_mail.settings import load_settings
+from tests.support.emails import insert_email
 
 pytestmark = pytest.mark.quick
 
@@ -155,10 +160,87 @@ def test_ciphertext_from_another_row_is_rejected(harness: DeliveryHarness, keys:
         assert harness.fetch_row(id_)["error_code"] == "parameter_invalid"
 
 
-def test_producer_without_key_fails_immediately(harness: DeliveryHarness, monkeypatch: pytest.MonkeyPatch) -> None:
-    with pytest.raises(InvalidRequestError, match=SETTING) as caught:
-        harness.enqueue(parameters={"name": CODE}, sensitive=["name"])
-    assert caught.value.field == "sensitive"
+def test_sensitive_needs_no_key(harness: DeliveryHarness) -> None:
+    templated = harness.enqueue(parameters={"name": {CODE: Decimal("1.50")}}, sensitive=["name"])
+    plain = harness.enqueue(template=None, parameters=None, subject=CODE, text=CODE, sensitive=["subject", "text"])
+    for id_ in (templated, plain):
+        assert CODE not in str(fetch_message(harness.connection, id_, parameters=True))
+
+    harness.deliver(templated, plain)
+
+    assert [CODE.encode() in mail.data for mail in harness.provider.sent] == [True, True]
+    assert CODE not in str([harness.fetch_row(id_) for id_ in (templated, plain)])
+
+
+@pytest.mark.parametrize("error_class", [ErrorClass.PERMANENT, ErrorClass.TRANSIENT, ErrorClass.UNAVAILABLE])
+@pytest.mark.parametrize("sensitive", [[], ["code"]], ids=["template", "call"])
+def test_worker_encrypts_secrets_at_the_first_failure(harness, keys, monkeypatch, sensitive, error_class) -> None:
+    id_ = harness.enqueue(template="CODE", parameters={"name": "Ada", "code": Decimal(CODE)}, sensitive=sensitive)
+    harness.configure_channel(keys=keys("a"))
+    with monkeypatch.context() as patch:
+        patch.setattr(harness.provider, "send", Mock(side_effect=DeliveryError("no", "no", error_class=error_class)))
+        harness.deliver(id_)
+
+    row = harness.fetch_row(id_)
+    assert row["error_code"] == "no"
+    assert CODE not in str(row["parameters"])
+    assert decrypt_parameters(id_, row["parameters"], keys("a")) == {"name": "Ada", "code": CODE}
+
+
+def test_encrypt_covers_secrets_that_were_stored_without_a_key(harness: DeliveryHarness, keys: Any) -> None:
+    id_ = harness.enqueue(parameters={"name": CODE}, sensitive=["name"])
+    assert count_unencrypted_emails(harness.connection, {}) == 1
+    assert count_emails_with_other_keys(harness.connection, "a") == 0
+
+    assert encrypt_or_remove_stored_secrets(harness.connection, {}, keys("a")) == (1, 0)
+
+    assert CODE not in str(harness.fetch_row(id_))
+    assert count_unencrypted_emails(harness.connection, {}) == 0
+
+
+def test_retention_removes_secrets_without_a_key(harness: DeliveryHarness, retain: Any) -> None:
+    (harness.folder / "CODE/template.toml").write_text('sensitive = ["code"]\nexpires_after_seconds = 2592000')
+    connection, old, recent = harness.connection, timedelta(days=-8), timedelta(days=-6)
+    declared = {"template": "CODE", "parameters": {"name": "Ada", "code": CODE}}
+    named = harness.enqueue(parameters={"name": CODE}, sensitive=["name"])
+    cancel(connection, MAIL, named, reason="test")
+    connection.execute("UPDATE email_messages SET failed_at = now() + %s", [old])
+    failed = [
+        named,
+        insert_email(connection, "FAILED", since=old, **declared),
+        insert_email(connection, "FAILED", expires_at=timedelta(0), **declared),
+        insert_email(connection, "FAILED", created_at=timedelta(days=-31), **declared),
+        insert_email(connection, "FAILED", since=old, template=PRERENDERED, parameters={"content": CODE}),
+    ]
+    insert_email(connection, "SENT", since=old, error_code=PARTLY_SENT_CODE, **declared)
+    kept = {
+        insert_email(connection, "FAILED", since=recent, **declared),
+        insert_email(connection, "FAILED", created_at=timedelta(days=-31), expires_at=timedelta(days=1), **declared),
+        insert_email(connection, created_at=timedelta(days=-31), send_at=timedelta(days=1), **declared),
+    }
+
+    retain(retention_mode="delete")
+
+    holding = connection.execute("SELECT id FROM email_messages WHERE strpos(parameters::text, %s) > 0", [CODE])
+    assert {id_ for (id_,) in holding} == kept
+    for id_ in failed:
+        requeue(connection, MAIL, id_, reason="a mistake")
+    harness.deliver(*failed)
+    assert {harness.fetch_row(id_)["error_code"] for id_ in failed} == {"parameter_gone"}
+
+
+def test_secrets_are_removed_while_the_templates_are_unreadable(harness, retain, tmp_path) -> None:
+    id_ = harness.enqueue(template="CODE", parameters={"code": CODE}, sensitive=["code"])
+    harness.deliver(id_)  # the name parameter is missing
+    harness.connection.execute("UPDATE email_messages SET failed_at = now() - interval '8 days'")
+    harness.folder.rename(tmp_path / "away")
+
+    retain()
+
+    assert CODE not in str(harness.fetch_row(id_))
+
+
+def test_producer_with_an_invalid_key_fails(harness: DeliveryHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(SETTING, f"a:{CODE}")
     with pytest.raises(ConfigurationError, match=f"{SETTING}: the key a must be 32 bytes") as refused:
         harness.enqueue(parameters={"name": CODE}, sensitive=["name"])
@@ -219,12 +301,12 @@ def test_failed_login_code_can_be_requeued_until_expiry(harness: DeliveryHarness
 def retain(harness: DeliveryHarness, database_url: str) -> Callable[..., dict[UUID, Any]]:
     """A function that runs retention with archiving and returns the archived parameters."""
 
-    def run(wait: Callable[[float], bool] = lambda _seconds: False) -> dict[UUID, Any]:
+    def run(wait: Callable[[float], bool] = lambda _seconds: False, retention_mode: str = "archive") -> dict[UUID, Any]:
         settings = load_settings(
             database_url=database_url,
             provider_url="memory:",
             templates=(str(harness.folder),),
-            retention_mode="archive",
+            retention_mode=retention_mode,
         )
         PeriodicJobs(settings, harness.delivery.database, AttachmentStores(()), Signals(), wait).apply_retention()
         return dict(harness.connection.execute("SELECT id, parameters FROM email_messages_archive").fetchall())

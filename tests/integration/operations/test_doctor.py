@@ -468,6 +468,9 @@ def test_a_producer_that_does_not_encrypt_is_found(
     assert run_doctor(settings, parameter_keys=keys)["secrets"].level is Severity.OK
 
     enqueue(connection, to="ayse@example.com", template="ORDER", parameters={"number": "42"})
+    assert run_doctor(settings, parameter_keys=keys)["secrets"].level is Severity.OK
+
+    enqueue(connection, to="ayse@example.com", template="ORDER", parameters={"number": "42"}, sensitive=["number"])
 
     check = run_doctor(settings, parameter_keys=keys)["secrets"]
     assert check.level == Severity.WARNING

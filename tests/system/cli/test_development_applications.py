@@ -31,7 +31,6 @@ def read_snippets(page: str, heading: str, language: str) -> list[str]:
 def test_sensitive_parameters_need_no_configuration(tmp_path: Path, database_url: str) -> None:
     cli("init")
     script = Path("send_welcome.py")
-    script.write_text(script.read_text().replace('"Ada"}', '"Ada"}, sensitive=["name"]'))
 
     with start_dev(tmp_path, "--", "python", script.name, OUTBOX_MAIL_DATABASE_URL=database_url) as dev:
         dev.wait_for_output("Press Ctrl-C")

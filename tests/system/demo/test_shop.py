@@ -17,6 +17,7 @@ from examples.shop.models import Base, Customer, Order, PasswordReset
 from examples.shop.money import format_money
 from examples.shop.reports import send_monthly_report
 from outbox_mail import Recipient
+from outbox_mail.mail.secrets.stored_parameters import decrypt_parameters
 
 CART = [CartLine("Mug", 2, 1450), CartLine("Salt & pepper <mill>", 1, 5400)]
 
@@ -111,7 +112,8 @@ def test_password_reset_email_has_high_priority_and_expires_with_its_code(
     reset = session.scalars(select(PasswordReset)).one()
     assert message["priority"] == 1
     assert abs(message["expires_at"] - reset.expires_at) < timedelta(seconds=1)
-    assert message["parameters"]["code"] not in reset.code_digest
+    assert "code" not in message["parameters"]
+    assert decrypt_parameters(message["id"], message["parameters"], None)["code"] not in reset.code_digest
 
 
 def test_monthly_report_attaches_sales_csv(
