@@ -85,6 +85,8 @@ class ErasureResult:
     """The number of events whose data this call erased."""
     undecided: Sequence[str] = ()
     """The names of the linked records that may be the person's, such as ``order:42``."""
+    accounts: Sequence[str] = ()
+    """The accounts whose data stopped a call to ``erase_person()`` that named no account."""
     notes: Sequence[str] = ()
     """Sentences for your operators about what remains, such as attachment files that your application stored."""
 
@@ -206,8 +208,8 @@ async def aconfirm_remote_ids(
 
 
 def erase_person(
-    account: Account | str,
-    address: str,
+    account: Account | str | None = None,
+    address: str | None = None,
     *,
     entity: tuple[str, str | int | UUID] | None = None,
     owns: Sequence[str] = (),
@@ -215,13 +217,15 @@ def erase_person(
     by: str = _APPLICATION,
     database_url: str | None = None,
 ) -> ErasureResult:
-    """Erase a person from one account's emails and events, as ``outbox-mail person --erase`` does.
+    """Erase a person from emails and events, as ``outbox-mail person --erase`` does.
 
-    This commits on its own connection, and can take minutes. Nothing is erased while a linked record is undecided, or
-    while one of the person's messages awaits delivery.
+    Call it as ``erase_person(address, ...)`` or ``erase_person(account, address, ...)``. It commits on its own
+    connection, and can take minutes. Email that is scheduled for the person alone is cancelled. Nothing is erased while
+    a linked record is undecided, or while one of the person's events or due emails awaits delivery.
 
     Args:
-        account: The account or its id. Other accounts' records keep the address.
+        account: The account or its id. Other accounts' records keep the address. Without it, nothing changes while any
+            account has data about the person, and the result lists those ``accounts``.
         address: The person's email address.
         entity: The person's entity, such as ``("customer", 7)``. Its emails and events are erased too.
         owns: The linked records that are the person's: ``["all"]``, ``["none"]``, or names from ``undecided``.
@@ -233,7 +237,11 @@ def erase_person(
         UsageError: The address or ``owns`` is invalid, or the address belongs to another entity of that type.
         ConfigurationError: The role lacks the privileges of ``outbox_console``.
     """
-    name, audit = validate_account(account), _validate_audit_fields(by, reason)
+    if address is None and isinstance(account, str):
+        account, address = None, account
+    if not isinstance(address, str):
+        raise InvalidRequestError("address", "is required", "Pass the person's email address as a string")
+    name, audit = None if account is None else validate_account(account), _validate_audit_fields(by, reason)
     own_entity = None if entity is None else validate_entity(entity, 100, 255, field="entity", owner=None)
     if isinstance(owns, str):
         raise InvalidRequestError("owns", "expected a list, got str", 'Pass a list, such as ["all"]')
@@ -248,6 +256,9 @@ def erase_person(
             on_mismatch=lambda error: mismatches.append(error.problem),
             account=name,
         )
+        if accounts := tuple(plan.preview.accounts):
+            note = f"These accounts have the person's data: {', '.join(accounts)}. Erase the person in each one first"
+            return ErasureResult(is_complete=False, emails=0, events=0, accounts=accounts, notes=(note,))
         receipt = apply_erasure(connection, plan, **audit, erasure_log_path=log_path, owned_stores=stores)
     return ErasureResult(
         is_complete=receipt.is_complete,

@@ -7,8 +7,10 @@ from concurrent.futures import ThreadPoolExecutor
 from email import message_from_bytes, policy
 from pathlib import Path
 
+import psycopg
 import pytest
 
+from outbox_mail import enqueue
 from outbox_mail.testing.sink import AcceptedEmail, Fault, FaultAction, Sink, SmtpStep
 from tests.support.deployment import Deployment
 from tests.support.logins import build_role_url
@@ -159,3 +161,25 @@ def test_both_versions_share_the_backlog_and_rate_limit(
     assert max(ahead) <= 0.05 * RATE + 8
     assert deployment.query("SELECT max(attempt_count) FROM email_messages") == [(0,)]
     assert deployment.query("SELECT count(error_code) FROM email_messages") == [(0,)]
+
+
+def test_a_secret_without_a_key_waits_for_a_current_worker(deployment: Deployment, older: Deployment) -> None:
+    email = {"to": "ada@example.com", "template": "HELLO"}
+    with psycopg.connect(deployment.database_url) as connection:
+        enqueue(connection, **email, parameters={"name": "424242"}, sensitive=["name"])
+        enqueue(connection, **email, parameters={"name": "Ada"})
+    older.start_relay()
+    older.start_worker()
+    states = "SELECT status, error_code, attempt_count FROM email_messages ORDER BY status"
+    deployment.wait_until(
+        lambda: deployment.query(states) == [("PENDING", "parameter_key_missing", 0), ("SENT", None, 0)]
+    )
+    older.end()
+
+    deployment.query("UPDATE email_messages SET due_at = now() RETURNING id")
+    deployment.start_relay()
+    deployment.start_worker()
+    deployment.wait_until(lambda: deployment.count_by_status() == {"SENT": 2})
+
+    assert [b"424242" in mail.data for mail in deployment.sink.accepted] == [False, True]
+    assert "424242" not in str(deployment.query("SELECT parameters FROM email_messages"))

@@ -37,16 +37,21 @@ def build_belongs_to_account_sql(table: str, account: str | None, row: str = "t"
         EVENTS.attempts: f"""EXISTS (SELECT FROM {EVENTS.table} attempted
             WHERE attempted.id = {row}.message_id AND {_build_delivery_sql("attempted", name)})""",
         **dict.fromkeys(("outbox_event_entities", "outbox_event_remote_ids"), _build_entity_sql(row, name)),
-        **dict.fromkeys((MAIL.holds, EVENTS.holds), _build_hold_sql(row, name)),
+        **dict.fromkeys((MAIL.holds, EVENTS.holds), f"{build_hold_account_sql(row)} = {name}"),
     }
     return f"({conditions.get(table, 'false')})"
 
 
-def _build_event_sql(row: str, name: str) -> str:
+def build_event_account_sql(row: str) -> str:
+    """Return the SQL for the account of the event with the alias ``row``. It may be NULL."""
     # The outbox's reports about a message name its account in their data. CASE keeps PostgreSQL from looking into an
     # application's data, where an escaped NUL would cause an error.
-    return f"""CASE WHEN {row}.account IS NOT NULL THEN {row}.account = {name}
-        WHEN {row}.type IN {_REPORT_TYPES} THEN {row}.data ->> 'account' = {name} END"""
+    return f"""CASE WHEN {row}.account IS NOT NULL THEN {row}.account
+        WHEN {row}.type IN {_REPORT_TYPES} THEN {row}.data ->> 'account' END"""
+
+
+def _build_event_sql(row: str, name: str) -> str:
+    return f"{build_event_account_sql(row)} = {name}"
 
 
 def _build_delivery_sql(row: str, name: str) -> str:
@@ -64,9 +69,10 @@ def _build_entity_sql(row: str, name: str) -> str:
             AND report.entity_type = {row}.entity_type AND report.entity_id = {row}.entity_id))"""
 
 
-def _build_hold_sql(row: str, name: str) -> str:
+def build_hold_account_sql(row: str) -> str:
+    """Return the SQL for the account of the hold with the alias ``row``. It may be NULL."""
     # The key of a delivery has its destination and entity type before the own name.
     own_key = f"regexp_replace({build_owner_sql(f'{row}.value')}, '^.*:', '')"
     return f"""CASE {row}.scope WHEN 'account' THEN {row}.value
         WHEN 'provider' THEN {build_account_part_sql(f"{row}.value")}
-        WHEN 'ordering_key' THEN {own_key} END = {name}"""
+        WHEN 'ordering_key' THEN {own_key} END"""

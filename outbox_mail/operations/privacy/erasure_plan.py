@@ -22,6 +22,7 @@ from outbox_mail.operations.name_owners import EMAIL_TABLES, EVENT_TABLES, NameO
 from outbox_mail.operations.privacy import erasure
 from outbox_mail.operations.privacy.account_rows import build_belongs_to_account_sql
 from outbox_mail.operations.privacy.address_matcher import AddressMatcher
+from outbox_mail.operations.privacy.affected_accounts import find_affected_accounts
 from outbox_mail.operations.privacy.erase_events import (
     count_erasable_events,
     count_unrouted_events,
@@ -49,6 +50,8 @@ from outbox_mail.operations.privacy.redaction import (
     redact_address,
     redact_columns,
 )
+from outbox_mail.operations.privacy.scheduled_emails import ScheduledEmails, find_scheduled_emails
+from outbox_mail.operations.privacy.stop_delivery import cancel_messages
 from outbox_mail.outbox import audit_log
 from outbox_mail.outbox.audit_log import REDACTED_VALUE
 from outbox_mail.outbox.own_names import to_stored_name
@@ -84,6 +87,7 @@ class ErasurePlan:
     """The entries of the search index that have outlived their emails."""
     emails_to_redact: Sequence[UUID]
     events_to_redact: Sequence[UUID]
+    scheduled: ScheduledEmails
     preview: ErasurePreview
     """The summary for the operator. Its ``ids`` are the emails to delete."""
     account: str | None = None
@@ -93,7 +97,7 @@ class ErasurePlan:
     def fingerprint(self) -> str:
         """A value that changes if the plan covers other records."""
         records = (self.preview.ids, self.event_ids, self.emails_to_redact, self.events_to_redact)
-        summary = repr((records, self.preview.suppression, self.preview.events_unrouted))
+        summary = repr((records, self.scheduled, self.preview.suppression, self.preview.events_unrouted))
         return hashlib.sha256(summary.encode()).hexdigest()
 
 
@@ -142,12 +146,23 @@ def plan_erasure(
         ids = list(ownership.emails)
     else:
         ids = sorted(set(ids) - set(ownership.received).difference(ownership.addressed))
+    scheduled = find_scheduled_emails(connection, {*ids, *ownership.received}, address)
+    postponed = set(ids).intersection(scheduled.shared)
+    ids = sorted({*ids, *scheduled.alone} - postponed)
     event_ids = sorted({*ownership.events, *find_failure_events(connection, ids)})
     other_emails = _select_ids(mentions, _EMAIL_TABLES).union(ownership.received) - set(ids)
     other_events = _select_ids(mentions, _EVENT_TABLES) - set(event_ids)
     emails_to_redact = _find_emails_to_redact(connection, other_emails, mentions)
     events_to_redact = find_redactable_ids(connection, EVENTS, other_events)
-    unfinished = _find_unfinished_emails(connection, address, ownership, ids, account)
+    due = _find_unfinished_emails(connection, address, ownership, ids, account).keys() - {
+        *scheduled.alone,
+        *scheduled.shared,
+    }
+    remote_id_rows = sorted(_select_ids(mentions, ["outbox_event_remote_ids"]).union(ownership.remote_id_rows))
+    accounts: list[str] = []
+    if account is None:
+        reached = [*ids, *postponed, *other_emails, *event_ids, *other_events, *remote_id_rows]
+        accounts = find_affected_accounts(connection, address, reached)
     events, events_left = count_erasable_events(connection, event_ids)
     with begin_unlimited_transaction(connection):
         linked = [id_ for (id_,) in connection.execute(_LINKED_SQL, {"ids": ids})]
@@ -158,14 +173,18 @@ def plan_erasure(
         entity,
         ownership,
         event_ids,
-        remote_id_rows=sorted(_select_ids(mentions, ["outbox_event_remote_ids"]).union(ownership.remote_id_rows)),
+        remote_id_rows=remote_id_rows,
         search_entries=sorted(_select_ids(mentions, ["email_search"])),
         emails_to_redact=emails_to_redact,
         events_to_redact=events_to_redact,
+        scheduled=scheduled,
         preview=ErasurePreview(
             ids,
-            messages=len(set(ids) - set(unfinished)),
-            messages_left=len(unfinished),
+            messages=len(set(ids) - due),
+            messages_left=len(due),
+            messages_cancelled=len(scheduled.alone),
+            messages_postponed=len(postponed),
+            accounts=accounts,
             events=events,
             events_left=events_left,
             mentions=dict(Counter(mention.table for mention in mentions)),
@@ -194,8 +213,8 @@ def apply_erasure(
 ) -> ErasureReceipt:
     """Apply a plan, and then search the database for the address again.
 
-    The erasure is refused, and nothing changes, if the plan has undecided records or if any of the person's emails or
-    events is awaiting delivery.
+    Nothing changes if the plan has undecided records. Otherwise, the emails that are scheduled for the person alone are
+    cancelled. The rest is refused while one of the person's events or due emails is awaiting delivery.
     ``owned_stores`` lists the folders from which the outbox may delete the application's attachment files.
     """
     number = secrets.token_hex(8)
@@ -203,6 +222,8 @@ def apply_erasure(
     reason = f"{validate_reason(reason)} (receipt {number})".strip()
     if plan.preview.undecided:
         return _build_refusal(connection, plan, number, {}, 0)
+    # This commits first, so that no reminder goes out while the erasure waits for a due email.
+    cancelled = len(cancel_messages(connection, MAIL, list(plan.scheduled.alone), by=by, reason=reason))
     files = find_leftover_files(connection, plan.preview.ids, owned_stores)
     queued_files = find_queued_files(connection, plan.preview.ids) - files
     try:
@@ -210,11 +231,15 @@ def apply_erasure(
             _require_delivered(connection, plan)
             receipt = _erase_records(connection, plan, number, by, reason, erasure_log_path)
     except _UndeliveredError as error:
-        return _build_refusal(connection, plan, number, error.messages, error.events)
+        return replace(
+            _build_refusal(connection, plan, number, error.messages, error.events), messages_cancelled=cancelled
+        )
     occurrences = find_occurrences(connection, plan.address, plan.account)
     remaining_rows = sorted({(each.table, str(each.id)) for each in occurrences})
     return replace(
         receipt,
+        messages_cancelled=cancelled,
+        messages_postponed=plan.preview.messages_postponed,
         files_left=count_leftover_files(files, plan.preview.ids),
         files_queued=count_leftover_files(queued_files, plan.preview.ids),
         remaining=dict(Counter(table for table, _ in remaining_rows)),
@@ -297,7 +322,8 @@ def _require_delivered(
 
     After the records have been ``erased``, those that were skipped count too, even if they have been delivered since.
     """
-    messages = _find_unfinished_emails(connection, plan.address, plan.ownership, plan.preview.ids, plan.account)
+    unfinished = _find_unfinished_emails(connection, plan.address, plan.ownership, plan.preview.ids, plan.account)
+    messages = {id_: unfinished[id_] for id_ in sorted(unfinished.keys() - plan.scheduled.shared)}
     event_ids = [*plan.event_ids, *find_entity_events(connection, plan.ownership.entities, plan.account)]
     erasable, events = count_erasable_events(connection, event_ids)
     if erased is not None:
@@ -317,11 +343,8 @@ def _find_emails_to_redact(connection: Connection[Any], ids: set[UUID], mentions
 def _find_unfinished_emails(
     connection: Connection[Any], address: str, ownership: Ownership, ids: Sequence[UUID], account: str | None
 ) -> dict[UUID, str]:
-    """Return the person's own emails that are awaiting delivery, with advice for each."""
-    unfinished = erasure.find_unfinished_messages(connection, ids, _build_filters(address, ownership.entities, account))
-    for id_ in set(ownership.received) - set(ids):
-        unfinished.pop(id_, None)
-    return unfinished
+    """Return the unfinished emails that are the person's or that they will receive, with advice for each."""
+    return erasure.find_unfinished_messages(connection, ids, _build_filters(address, ownership.entities, account))
 
 
 def _build_filters(address: str, entities: Sequence[tuple[str, str]], account: str | None) -> list[MessageFilter]:

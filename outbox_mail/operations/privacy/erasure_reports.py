@@ -53,7 +53,7 @@ class ErasureReceipt:
     events_redacted: int = 0
     """The number of other entities' events in which the address was replaced."""
     refused: bool = False
-    """Whether nothing was changed, because records are undecided or awaiting delivery."""
+    """Whether nothing was erased, because records are undecided or awaiting delivery."""
     suppression: str | None = None
     """The reason for which the address was suppressed. The suppression was removed, unless the erasure was refused."""
     linked: Sequence[UUID] = ()
@@ -68,11 +68,15 @@ class ErasureReceipt:
     """See ``ErasurePreview.kept``."""
     files_queued: int = 0
     """The number of attachment files that retention deletes after its grace period."""
+    messages_cancelled: int = 0
+    """The number of scheduled emails that were cancelled, even if the erasure was then refused."""
+    messages_postponed: int = 0
+    """See ``ErasurePreview.messages_postponed``."""
 
     @property
     def is_complete(self) -> bool:
-        """Whether the address is gone from the database."""
-        return not self.refused and not self.remaining
+        """Whether the address and the person's records are gone from the database."""
+        return not (self.refused or self.remaining or self.messages_postponed)
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,9 +86,9 @@ class ErasurePreview:
     ids: Sequence[UUID]
     """The person's own emails."""
     messages: int
-    """The number of those emails that are SENT or FAILED."""
+    """The number of those emails that are finished, or scheduled for the person alone."""
     messages_left: int
-    """The number of those emails that are PENDING or SENDING."""
+    """The number of due emails, shared ones included, that must finish first."""
     events: int
     events_left: int
     mentions: Mapping[str, int]
@@ -110,6 +114,12 @@ class ErasurePreview:
     """The entities and single records for which the operator must say whether they are the person's."""
     kept: int = 0
     """The number of linked entities and single records that the operator's choice leaves in place."""
+    messages_cancelled: int = 0
+    """The number of emails that are scheduled for the person alone."""
+    messages_postponed: int = 0
+    """The number of the person's records that are scheduled emails to other addresses. They stay until finished."""
+    accounts: Sequence[str] = ()
+    """The accounts whose data would change, if the erasure is not limited to one."""
 
     @property
     def refused(self) -> bool:
@@ -121,6 +131,11 @@ def describe_preview(preview: ErasurePreview) -> Iterator[str]:
     """Yield the sentences that an operator must read before confirming an erasure."""
     if preview.messages_left or preview.events_left:
         yield _describe_refusal(preview.messages_left, preview.events_left)
+    if preview.accounts:
+        yield f"Erasure covers every account that has this person's data: {', '.join(preview.accounts)}"
+    if preview.messages_cancelled:
+        yield f"Erasure cancels {format_quantity(preview.messages_cancelled, 'scheduled email')}"
+    yield from _describe_postponed_emails(preview)
     if preview.suppression:
         yield f"Erasure removes the {_name_suppression(preview.suppression)}, so the address can receive email again"
     if preview.messages_shared:
@@ -153,6 +168,9 @@ def describe_receipt(receipt: ErasureReceipt) -> Iterator[str]:
     if receipt.undecided:
         yield describe_undecided(len(receipt.undecided))
         return
+    if receipt.messages_cancelled:
+        yield f"Erasure cancelled {format_quantity(receipt.messages_cancelled, 'scheduled email')}"
+    yield from _describe_postponed_emails(receipt)
     if receipt.refused:
         yield _describe_refusal(len(receipt.left), receipt.events_left)
         if receipt.suppression:
@@ -181,6 +199,14 @@ def describe_remaining_rows(remaining: Mapping[str, int]) -> list[str]:
 def describe_undecided(count: int) -> str:
     """Return the sentence that introduces the records that need the operator's choice."""
     return f"{format_quantity(count, 'linked record')} may belong to this person or to someone else"
+
+
+def _describe_postponed_emails(report: ErasurePreview | ErasureReceipt) -> Iterator[str]:
+    if report.messages_postponed:
+        yield (
+            f"The person's records include {format_quantity(report.messages_postponed, 'scheduled email')} to other "
+            "addresses, which erasure keeps. Repeat the erasure after delivery or cancellation"
+        )
 
 
 def _describe_kept_records(report: ErasurePreview | ErasureReceipt) -> Iterator[str]:

@@ -35,6 +35,6 @@ def cancel_events(connection: Connection[Any], ids: list[UUID], *, by: str | Non
 
 def cancel_messages(
     connection: Connection[Any], outbox: Outbox, ids: list[UUID], *, by: str | None, reason: str
-) -> None:
-    """Cancel those of the messages that are PENDING."""
-    apply_bulk_action(connection, CANCEL, ids, by=validate_actor(by), reason=reason, outbox=outbox)
+) -> list[UUID]:
+    """Cancel those of the messages that are PENDING, and return their ids."""
+    return apply_bulk_action(connection, CANCEL, ids, by=validate_actor(by), reason=reason, outbox=outbox)

@@ -200,13 +200,14 @@ def test_colleague_is_removed_from_customers_email(
 
 @pytest.mark.parametrize("status", ["PENDING", "SENDING"])
 def test_email_is_not_changed_between_attempts(connection: Connection, run: InProcessRunner, status: str) -> None:
-    id_ = insert_email(connection, status, to=[BOB], bcc=["dora@shop.example"], claims=1)
+    id_ = insert_email(connection, status, to=[BOB], bcc=["dora@shop.example"], claims=1, send_at=timedelta(days=1))
 
     done = run("person", "dora@shop.example", "--erase", "--yes")
 
     assert done.code == 1
-    assert f"email_messages.bcc {id_}" in done.err
-    assert read_statuses(connection)[id_] == status
+    assert str(id_) in done.err
+    stored = connection.execute("SELECT status, bcc FROM email_messages WHERE id = %s", [id_]).fetchone()
+    assert stored == (status, ["dora@shop.example"])
 
 
 def test_erasures_are_repeated_after_a_restore(connection: Connection, run: InProcessRunner, tmp_path: Path) -> None:

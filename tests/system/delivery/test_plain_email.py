@@ -107,14 +107,18 @@ def test_invalid_content_names_the_field(changes: dict[str, Any], field: str) ->
     assert caught.value.field == field
 
 
-def test_commands_show_content_unless_it_is_sensitive(
-    connection: Connection, database_url: str, outbox_delivers: InlineDelivery, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("OUTBOX_MAIL_PARAMETER_KEYS", f"one:{b64encode(b'k' * 32).decode()}")
+@pytest.mark.parametrize("keys", ["", f"one:{b64encode(b'k' * 32).decode()}"], ids=["no key", "key"])
+def test_commands_show_content_unless_it_is_sensitive(connection, database_url, outbox_delivers, monkeypatch, keys):
+    monkeypatch.setenv("OUTBOX_MAIL_PARAMETER_KEYS", keys)
     run = InProcessRunner(OUTBOX_MAIL_DATABASE_URL=database_url)
     public = enqueue(connection, to=TO, subject="Hi", text="Welcome")
     secret = enqueue(connection, to=TO, subject="Code", html="<p>swordfish</p>", sensitive=["html"])
-    assert "swordfish" not in str([each.parameters for each in list_enqueued_messages(connection)])
+    if keys:
+        assert "swordfish" not in str([each.parameters for each in list_enqueued_messages(connection)])
+    for command in (["show", str(secret), "--parameters"], ["read", str(secret)], ["person", TO]):
+        shown = run(*command, "--json")
+        assert shown.code == 0
+        assert "swordfish" not in shown.out
     assert "(hidden)" in run("preview", str(secret), "--text").out
 
     assert "swordfish" in outbox_delivers()[1].text
