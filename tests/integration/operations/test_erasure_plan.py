@@ -3,6 +3,7 @@
 import re
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 from uuid import UUID
@@ -173,7 +174,7 @@ def test_console_applies_only_the_plan_that_it_showed(
     page = console.submit("/person", "/person", to=ADA)
     path = f"/person/erase?{page.url.query.decode()}"
     assert "suppression (complaint)" in page.text
-    insert_email(connection, "SENT")
+    insert_email(connection, send_at=timedelta(days=3))
 
     page = console.submit("/person", path, reason="asked", plan=re.findall(r'"plan" value="(\w+)"', page.text)[0])
     assert page.status_code == 400
