@@ -12,6 +12,7 @@ from pydantic import Field, SecretStr, ValidationError, field_validator, model_v
 from pydantic_settings import BaseSettings, NoDecode, SettingsConfigDict
 
 from outbox_mail.config.connection_urls import normalize_broker_url, normalize_database_url
+from outbox_mail.config.django_settings import check_django_setting_names, read_django_variables
 from outbox_mail.config.environment import (
     PREFIX,
     check_setting_names,
@@ -481,23 +482,29 @@ def check_environment_variable_names(**overrides: Any) -> None:
 
     Called by ``load_settings`` and by commands that read individual variables.
     """
-    check_setting_names(os.environ, Settings.model_fields, overrides, others=[name + SUFFIX for name in SECRETS])
+    file_settings = [name + SUFFIX for name in SECRETS]
+    check_django_setting_names([*Settings.model_fields, *file_settings])
+    check_setting_names(os.environ, Settings.model_fields, overrides, others=file_settings)
 
 
 def load_settings(**overrides: Any) -> Settings:
-    """Load settings from the environment and secret files. ``overrides`` take precedence over both.
+    """Load settings from the environment, Django's settings and secret files. ``overrides`` take precedence.
 
     Raises ``ConfigurationError`` naming each invalid or misspelled variable, without showing its value.
     """
     check_environment_variable_names(**overrides)
-    environment = {name.upper(): value for name, value in os.environ.items()}
+    from_django = read_django_variables()
+    environment = {name.upper(): value for name, value in os.environ.items()} | from_django
+    in_django = {
+        name: from_django[key] for name in Settings.model_fields if (key := PREFIX + name.upper()) in from_django
+    }
     in_files: dict[str, Any] = {
         name: SecretStr(read_secret(environment, ENV_PREFIX + name.upper()))
         for name in SECRETS - overrides.keys()
         if environment.get(ENV_PREFIX + name.upper() + SUFFIX)
     }
     try:
-        return Settings(**in_files, **overrides)
+        return Settings(**in_django | in_files | overrides)
     except ValidationError as error:
         problems = "; ".join(
             f"{ENV_PREFIX + str(problem['loc'][0]).upper() if problem['loc'] else 'settings'}: "

@@ -10,6 +10,7 @@ lazy from psycopg import Connection
 
 from outbox_mail.errors import ConfigurationError
 lazy from outbox_mail.config.connection_urls import normalize_database_url
+lazy from outbox_mail.config.django_settings import read_django_variables
 lazy from outbox_mail.config.environment import clean_environment_value
 lazy from outbox_mail.config.secret_files import read_secret
 lazy from outbox_mail.mail.templates.storage import sources
@@ -32,7 +33,7 @@ def read_setting(variable: str) -> str | None:
     Raises ``ConfigurationError`` if any ``OUTBOX_MAIL_*`` variable name is misspelled.
     """
     check_environment_variable_names()
-    environment = {name.upper(): value for name, value in os.environ.items()}
+    environment = {name.upper(): value for name, value in os.environ.items()} | read_django_variables()
     if variable.removeprefix(ENV_PREFIX).lower() in SECRETS:
         return read_secret(environment, variable) or None
     if variable not in environment:

@@ -5,6 +5,7 @@ import re
 from functools import cache
 from typing import Final
 
+from outbox_mail.config.django_settings import read_variable
 from outbox_mail.config.environment import clean_environment_value
 from outbox_mail.errors import UsageError
 
@@ -14,7 +15,7 @@ SCHEMA_VARIABLE: Final = "OUTBOX_MAIL_SCHEMA"
 def read_schema() -> str:
     """Return the name of the outbox's PostgreSQL schema, or an empty string if the ``search_path`` decides."""
     for name in _list_variable_spellings():
-        if value := os.environ.get(name):
+        if value := read_variable(name):
             return clean_environment_value(value)
     return ""
 

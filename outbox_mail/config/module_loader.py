@@ -12,11 +12,7 @@ from outbox_mail.errors import ConfigurationError
 
 def load_module(name: str) -> ModuleType:
     """Import a module, also searching the working directory. Raises ``ConfigurationError`` on failure."""
-    # Celery searches the working directory, and the other commands must find the same modules.
-    if not {"", here := os.getcwd()} & set(sys.path):  # noqa: PTH109 - sys.path contains strings
-        # A checkout on the path has top-level ``tasks`` and ``relay``; the application's own modules take precedence.
-        checkout = str(service.FOLDER)
-        sys.path.insert(sys.path.index(checkout) if checkout in sys.path else len(sys.path), here)
+    add_working_directory_to_path()
     try:
         return _import_with_django_models(name)
     except ConfigurationError:
@@ -26,6 +22,15 @@ def load_module(name: str) -> ModuleType:
             f"{name} can't be loaded because importing it raised {type(error).__name__}: {error}. "
             "Check that the module and its dependencies are installed and can be imported"
         ) from error
+
+
+def add_working_directory_to_path() -> None:
+    """Let imports find the application's modules in the working directory."""
+    # Celery searches the working directory, and the other commands must find the same modules.
+    if not {"", here := os.getcwd()} & set(sys.path):  # noqa: PTH109 - sys.path contains strings
+        # A checkout on the path has top-level ``tasks`` and ``relay``; the application's own modules take precedence.
+        checkout = str(service.FOLDER)
+        sys.path.insert(sys.path.index(checkout) if checkout in sys.path else len(sys.path), here)
 
 
 def _import_with_django_models(name: str) -> ModuleType:

@@ -1,6 +1,5 @@
 """Validate the arguments that code written for Django's SMTP backend passes to the outbox backend."""
 
-import os
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Final
@@ -8,6 +7,7 @@ from urllib.parse import unquote, urlsplit
 
 from django.conf import settings
 
+from outbox_mail.config.django_settings import read_variable
 from outbox_mail.config.environment import clean_environment_value
 from outbox_mail.django.options import KEYS_AND_TIMES
 from outbox_mail.errors import InvalidRequestError
@@ -41,7 +41,7 @@ def validate_connection_arguments(arguments: Mapping[str, object]) -> None:
 
 def _read_provider_login() -> dict[str, str]:
     with suppress(ValueError):
-        url = urlsplit(clean_environment_value(os.environ.get("OUTBOX_MAIL_PROVIDER_URL", "")))
+        url = urlsplit(clean_environment_value(read_variable("OUTBOX_MAIL_PROVIDER_URL")))
         parts = {"host": url.hostname, "username": url.username, "password": url.password}
         return {name: unquote(part) for name, part in parts.items() if part}
     return {}

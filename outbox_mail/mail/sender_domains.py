@@ -1,10 +1,10 @@
 """The optional allowlist of From domains, enforced by both workers and producers."""
 
-import os
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import Final
 
+from outbox_mail.config.django_settings import read_variable
 from outbox_mail.config.environment import clean_environment_value
 from outbox_mail.errors import ComposeError
 
@@ -33,7 +33,7 @@ class SenderDomains:
 
 def get_producer_sender_domains() -> SenderDomains | None:
     """Return the allowed From domains from ``OUTBOX_MAIL_SENDER_DOMAINS``, or None if the variable is not set."""
-    value = os.environ.get(SETTING)
+    value = read_variable(SETTING)
     if not value:
         return None
     return _parse_domains(value)

@@ -66,11 +66,14 @@ def django_connection(url: str) -> Iterator[Any]:
     from django.conf import settings
     from django.db.backends.postgresql.base import DatabaseWrapper
     from django.db.utils import load_backend
+    from django.utils import translation
 
     if not settings.configured:
         settings.configure(USE_TZ=True, TIME_ZONE="UTC")
     # Django warns about queries until its apps are loaded. django.setup() would also reconfigure logging.
     apps.populate(settings.INSTALLED_APPS)
+    # Django stays set up, and its language would become the locale of later tests' email.
+    translation.deactivate_all()
     parts = psycopg.conninfo.conninfo_to_dict(url)
     backend = load_backend("django.db.backends.postgresql")
     assert backend.DatabaseWrapper is DatabaseWrapper

@@ -4,7 +4,6 @@ An encrypted value can be decrypted only for the message and parameter name that
 workers read the same setting. Key material never appears in errors, logs or a ``repr``.
 """
 
-import os
 import re
 import secrets
 from base64 import b64decode, b64encode
@@ -15,6 +14,7 @@ from uuid import UUID
 lazy from cryptography.exceptions import InvalidTag
 lazy from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
+from outbox_mail.config.django_settings import read_variable
 from outbox_mail.config.extras import require_extras
 from outbox_mail.config.secret_files import SUFFIX, read_secret
 from outbox_mail.errors import ConfigurationError
@@ -110,8 +110,8 @@ def parse_encryption_keys(text: str) -> KeyRing | None:
 
 
 def load_producer_keys() -> KeyRing | None:
-    """Load the encryption keys from the environment. Raises ``ConfigurationError`` if an entry is invalid."""
-    return _load_cached_keys(os.environ.get(SETTING, ""), os.environ.get(SETTING + SUFFIX, ""))
+    """Load the encryption keys from the settings. Raises ``ConfigurationError`` if an entry is invalid."""
+    return _load_cached_keys(read_variable(SETTING), read_variable(SETTING + SUFFIX))
 
 
 @lru_cache(maxsize=8)

@@ -8,6 +8,7 @@ from typing import Final
 
 from jinja2 import Environment, Template
 
+from outbox_mail.config.django_settings import read_variable
 from outbox_mail.config.environment import clean_environment_value
 from outbox_mail.errors import ConfigurationError, ErrorClass, TemplateError
 from outbox_mail.mail.attachments.content import LoadedAttachment
@@ -176,7 +177,7 @@ class TemplateLoader:
         hook = self._hook
         if hook is None:
             values = (value for name, value in os.environ.items() if name.upper() == HOOK_VARIABLE)
-            hook = clean_environment_value(next(values, ""))
+            hook = clean_environment_value(next(values, read_variable(HOOK_VARIABLE)))
         try:
             options = load_template_hook(hook)
         except ConfigurationError as error:

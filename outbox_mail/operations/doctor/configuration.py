@@ -5,7 +5,6 @@ import sys
 from pathlib import Path
 from typing import Final
 
-from outbox_mail.config.django_project import UNREAD_SETTINGS_ADVICE, describe_unread_settings
 from outbox_mail.errors import ConfigurationError
 from outbox_mail.mail.compose.dkim_keys import RECOMMENDED_RSA_BITS
 from outbox_mail.mail.from_address import load_dkim_key_ring, load_sender_domains, parse_default_sender
@@ -28,12 +27,6 @@ NO_LOCAL_KEYS_NOTICE: Final = (
 )
 _NON_DELIVERING_PROVIDERS: Final = {"console", "memory"}
 _URL_SETTING: Final = "OUTBOX_MAIL_PROVIDER_URL"
-
-
-def check_django_settings(_settings: Settings) -> CheckResult | list[CheckResult]:
-    """Warn about ``OUTBOX_MAIL_*`` settings that have no effect, if this process has loaded a Django project."""
-    found = describe_unread_settings()
-    return report_warning("django settings", found, UNREAD_SETTINGS_ADVICE) if found else []
 
 
 def check_provider(settings: Settings) -> list[CheckResult]:
@@ -230,7 +223,6 @@ def check_console(settings: Settings) -> CheckResult | list[CheckResult]:
 
 
 CHECKS: Final = (
-    check_django_settings,
     check_provider,
     check_staging,
     check_templates,
@@ -243,7 +235,6 @@ CHECKS: Final = (
     check_remote_control,
 )
 CHECKS_WITHOUT_MAIL: Final = (
-    check_django_settings,
     check_provider,
     check_staging,
     check_api,

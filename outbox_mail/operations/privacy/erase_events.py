@@ -9,6 +9,7 @@ from uuid import UUID, uuid4
 
 from psycopg import Connection
 
+from outbox_mail.config.django_settings import read_variable
 from outbox_mail.config.environment import clean_environment_value
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.routes import HEARTBEAT_KEY, IS_RUNNING_SQL
@@ -155,7 +156,7 @@ def build_erasable_sql() -> str:
     """Return the condition under which erasure may drop or change the event ``e``."""
     # This process may know of destinations that are not registered yet. Reading the environment covers every caller.
     paths = (value for name, value in os.environ.items() if name.upper() == "OUTBOX_MAIL_DESTINATIONS")
-    if any(clean_environment_value(path) for path in paths):
+    if any(clean_environment_value(path) for path in (*paths, read_variable("OUTBOX_MAIL_DESTINATIONS"))):
         return f"e.routed_at IS NOT NULL AND {IS_ERASABLE}"
     return IS_ERASABLE
 

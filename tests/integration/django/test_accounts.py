@@ -163,7 +163,7 @@ def test_check_reports_an_unusable_function(setting: str, value: Any, is_valid: 
     with override_settings(**{f"OUTBOX_MAIL_{setting}": value}):
         ids = [each.id for each in check_settings() if setting in each.msg]
 
-    assert ids == ([] if is_valid else ["outbox_mail.W009"])
+    assert ids == ([] if is_valid else ["outbox_mail.E009"])
 
 
 def test_check_accepts_a_function_whose_annotation_is_not_imported(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,8 +1,7 @@
 """Outbox templates and the test helpers follow a Django project's time zone and configuration."""
 
-import sys
 from collections.abc import Iterator
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, date, datetime, timedelta
 from pathlib import Path
 from typing import Any
 from zoneinfo import ZoneInfo
@@ -13,7 +12,7 @@ from django.apps import AppConfig, apps
 from django.db import connections
 from django.template.defaultfilters import floatformat
 from django.test import override_settings
-from django.utils import timezone
+from django.utils import timezone, translation
 from django.utils.formats import number_format
 from django.utils.functional import lazystr
 from django.utils.html import escape, format_html
@@ -23,8 +22,6 @@ from markupsafe import Markup
 from pydantic import BaseModel
 
 from outbox_mail import InvalidRequestError, enqueue
-from outbox_mail.django.checks import check_settings
-from outbox_mail.mail.templates.storage.sources import EMPTY_SOURCE
 from outbox_mail.testing.deliver_inline import InlineDelivery
 from outbox_mail.testing.enqueued_messages import list_enqueued_messages, render_message
 from outbox_mail.testing.recorder import OutboxRecorder
@@ -32,6 +29,7 @@ from tests.support.handles import django_connection
 
 Connection = psycopg.Connection[Any]
 
+MARCH_4 = date(2027, 3, 4)
 NEW_YEAR = datetime(2026, 12, 31, 23, 30, tzinfo=UTC)
 
 
@@ -119,118 +117,50 @@ def test_the_filters_follow_a_zone_that_is_at_utc_in_winter_or_has_no_name(
 
 
 @pytest.mark.parametrize(
-    ("language", "source", "variables", "is_reported"),
+    ("language", "locale", "stored", "expected"),
     [
-        ("en-gb", "{{ v | date }}", {}, True),
-        ("en-gb", "{% load i18n %}", {"OUTBOX_MAIL_TEMPLATES": "database:"}, True),
-        ("en-gb", "{% load i18n %}", {}, False),
-        ("en-gb", "{{ v | date }}", {"OUTBOX_MAIL_TEMPLATES": EMPTY_SOURCE}, False),
-        ("en-gb", "{{ v | date }}", {"OUTBOX_MAIL_DEFAULT_LOCALE": "en"}, False),
-        ("en-us", "{{ v | date }}", {}, False),
+        pytest.param("en-gb", None, "en-GB", "04/03/2027", marks=pytest.mark.quick),
+        ("en-gb", "en-US", "en-US", "3/4/27"),
+        ("en-gb", "", None, "3/4/27"),
+        ("xx", None, "xx", "3/4/27"),
+        ("not a language", None, None, "3/4/27"),
+        (None, None, None, "3/4/27"),
     ],
 )
-def test_check_reports_a_language_that_outbox_templates_do_not_use(
+def test_locale_defaults_to_the_active_language(
+    connection: Connection,
     tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
     *,
-    language: str,
-    source: str,
-    variables: dict[str, str],
-    is_reported: bool,
+    language: str | None,
+    locale: str | None,
+    stored: str | None,
+    expected: str,
 ) -> None:
-    (tmp_path / "templates/ticket").mkdir(parents=True)
-    (tmp_path / "templates/ticket/body.txt").write_text(source)
-    monkeypatch.chdir(tmp_path)
-    for name, value in variables.items():
-        monkeypatch.setenv(name, value)
+    write_template(tmp_path, "{{ v | date('short') }}")
+    with translation.override(language):
+        enqueue(connections["default"], to="a@example.com", template="T", parameters={"v": MARCH_4}, locale=locale)
 
-    with override_settings(LANGUAGE_CODE=language):
-        hints = [str(each.hint) for each in check_settings() if each.id == "outbox_mail.W007"]
-
-    assert bool(hints) is is_reported
-    assert all("OUTBOX_MAIL_DEFAULT_LOCALE=en-gb" in hint for hint in hints)
+    [message] = list_enqueued_messages(connection)
+    assert message.locale == stored
+    assert render_message(message, tmp_path).text == expected
 
 
-@pytest.mark.parametrize(("manifest", "is_reported"), [('language = "de"', False), ("", True), ("language =", True)])
-def test_check_reports_the_default_locale_only_if_a_template_has_no_language(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, manifest: str, is_reported: bool
-) -> None:
-    for name, text in {"ticket": 'language = "de"', "invoice": manifest}.items():
-        (tmp_path / name / "fr").mkdir(parents=True)
-        (tmp_path / name / "template.toml").write_text(text)
-        (tmp_path / name / "subject.txt").write_text("Hallo")
-        (tmp_path / name / "fr/subject.txt").write_text("Bonjour")
-    monkeypatch.setenv("OUTBOX_MAIL_TEMPLATES", str(tmp_path))
+def test_locale_is_the_language_code_outside_a_request(connection: Connection, tmp_path: Path) -> None:
+    write_template(tmp_path, "{{ v | date('short') }}")
+    with override_settings(LANGUAGE_CODE="en-gb"):
+        send(MARCH_4)
+    translation.deactivate_all()
 
-    with override_settings(LANGUAGE_CODE="de"):
-        assert any(each.id == "outbox_mail.W007" for each in check_settings()) is is_reported
+    assert render_message(list_enqueued_messages(connection)[0], tmp_path).text == "04/03/2027"
 
 
-@pytest.mark.parametrize(
-    ("language_code", "language", "has_babel", "is_reported"),
-    [
-        ("en-gb", "en", True, True),
-        ("en-au", "en-GB", True, True),
-        ("de-ch", "de", True, True),
-        ("pt-pt", "pt", True, True),
-        ("de", "en", True, True),
-        ("en-us", "en-GB", True, True),
-        ("xx", "en", True, True),
-        ("en-us", "en", True, False),
-        ("en", "en-US", True, False),
-        ("en-gb", "en_GB", True, False),
-        ("de-de", "de", True, False),
-        ("pt-br", "pt", True, False),
-        ("zh-hans", "zh", True, False),
-        ("en-gb", "en", False, True),
-        ("en-gb", "en-GB", False, False),
-        ("en-us", "en", False, False),
-    ],
-)
-def test_check_reports_a_template_language_with_other_formats(
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
-    *,
-    language_code: str,
-    language: str,
-    has_babel: bool,
-    is_reported: bool,
-) -> None:
-    (folder := tmp_path / "templates/ticket").mkdir(parents=True)
-    (folder / "template.toml").write_text(f'language = "{language}"')
-    (folder / "subject.txt").write_text("{{ v | date }}")
-    monkeypatch.chdir(tmp_path)
-    if not has_babel:
-        monkeypatch.setitem(sys.modules, "babel", None)
+def test_template_in_another_language_keeps_its_formats(connection: Connection, tmp_path: Path) -> None:
+    write_template(tmp_path, "{{ v | date('long') }}")
+    (tmp_path / "T/template.toml").write_text('language = "de"')
+    with translation.override("en-us"):
+        send(MARCH_4)
 
-    with override_settings(LANGUAGE_CODE=language_code):
-        messages = [each.msg for each in check_settings() if each.id == "outbox_mail.W007"]
-
-    assert [repr(language) in message for message in messages] == [True] * is_reported
-
-
-@pytest.mark.parametrize(
-    ("language_code", "expected"),
-    [("en-us", "reminder, shop/invoice (language 'de')."), ("de", "ticket (no language, so American English).")],
-)
-def test_check_names_the_templates_with_other_formats(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, language_code: str, expected: str
-) -> None:
-    for name in ("reminder", "shop/invoice", "ticket"):
-        (tmp_path / name / "fr").mkdir(parents=True)
-        (tmp_path / name / "subject.txt").write_text("Hallo")
-        (tmp_path / name / "fr/subject.txt").write_text("Bonjour")
-    for name in ("reminder", "shop/invoice"):
-        (tmp_path / name / "template.toml").write_text('language = "de"')
-    monkeypatch.setenv("OUTBOX_MAIL_TEMPLATES", str(tmp_path))
-
-    with override_settings(LANGUAGE_CODE=language_code):
-        [warning] = [each for each in check_settings() if each.id == "outbox_mail.W007"]
-
-    hint = str(warning.hint)
-    assert warning.msg.endswith(f": {expected}")
-    assert hint.index("SILENCED_SYSTEM_CHECKS") < hint.index("OUTBOX_MAIL_DEFAULT_LOCALE")
-    assert "every template" in hint
+    assert render_message(list_enqueued_messages(connection)[0], tmp_path).text == "4. März 2027"
 
 
 @pytest.mark.parametrize(("use_tz", "expected"), [(True, "Jan 1, 2027"), (False, "Dec 31, 2026")])
@@ -259,6 +189,7 @@ def test_safe_html_is_refused(connection: Connection, value: object) -> None:
     assert list_enqueued_messages(connection) == []
 
 
+@translation.override("en-us")
 def test_formatted_numbers_translations_and_plain_strings_are_accepted(connection: Connection) -> None:
     numbers = [floatformat(-1234.5, "2g"), number_format(7)]
 

@@ -29,7 +29,6 @@ def test_skipped_checks_keep_their_released_names(database_url: str, monkeypatch
             "account provider",
             "account provider",
             "account setting",
-            "django settings",
             "held accounts",
             "feedback",
             "files table",

@@ -1,6 +1,5 @@
 """A Django project that was set up as the how-to page says."""
 
-import json
 import os
 import re
 import shutil
@@ -149,13 +148,15 @@ def test_project_test_suite_passes(manage: ManageCommand) -> None:
     manage("test")
 
 
-def test_new_project_warns_on_sqlite_and_works_with_a_second_database(manage: ManageCommand, tmp_path: Path) -> None:
+def test_new_project_is_refused_on_sqlite_and_works_with_a_second_database(
+    manage: ManageCommand, tmp_path: Path
+) -> None:
     subprocess.run([sys.executable, "-m", "django", "startproject", "shop"], cwd=tmp_path, check=True)
     # PGHOST keeps a URL that is wrongly built from the SQLite settings away from the system's server.
     new = ManageCommand(tmp_path / "shop", manage.environ | {"PGHOST": str(tmp_path)})
     new.add_settings(read_snippets("Configure the backend")[MAILERS])
-    assert "outbox_mail.W002" in new("check")
-    assert "outbox_mail.W002" in new("outbox_mail", "status", exit_code=2)
+    assert "outbox_mail.E002" in new("check", exit_code=1)
+    assert "outbox_mail.E002" in new("outbox_mail", "status", exit_code=2)
 
     shutil.copy(PROJECT / "shop/settings.py", new.project / "sample.py")
     new.add_settings("""
@@ -178,58 +179,61 @@ call_command("loaddata", "dump.json")
 call_command("flush", interactive=False)""")
 
 
-def test_unread_settings_are_reported_without_their_values(manage: ManageCommand) -> None:
-    def run_doctor() -> tuple[int, list[dict[str, str]]]:
-        exit_code = manage.start("outbox_mail", "doctor", "--json").wait()
-        printed = (manage.project / "printed").read_text()
-        assert "hunter2" not in printed
-        checks = json.loads(printed[printed.index("{") :])["checks"]
-        return exit_code, [check for check in checks if check["name"] == "django settings"]
+def run_python(manage: ManageCommand, code: str, module: str = "shop.settings") -> subprocess.CompletedProcess[str]:
+    environ = manage.environ | {"DJANGO_SETTINGS_MODULE": module}
+    # Like an installed command, the program does not have the working directory on its path.
+    command = [sys.executable, "-P", "-c", code]
+    return subprocess.run(command, cwd=manage.project, env=environ, check=False, capture_output=True, text=True)
 
-    manage.add_settings("""
-OUTBOX_MAIL_DATABASE, OUTBOX_MAIL_OPTIONS, OUTBOX_MAIL_ATTACHMENT_STORE = "default", {}, None
+
+RUN_STATUS = "import sys; from outbox_mail.cli.main import run; sys.argv[1:] = ['status']; run()"
+
+
+def test_every_way_to_start_a_service_reads_the_settings(manage: ManageCommand) -> None:
+    manage.add_settings(f"""
+OUTBOX_MAIL_DATABASE_URL = {manage.environ["SHOP_DATABASE_URL"]!r}
+OUTBOX_MAIL_SCHEMA, OUTBOX_MAIL_REDIRECT_TO = "mail", "qa@example.com"
 """)
-    assert "OUTBOX_MAIL" not in manage("check", "--fail-level=WARNING")
-    manage("migrate")
-    exit_code, findings = run_doctor()
-    assert findings == []
+    manage.run_code("call_command('migrate'); call_command('outbox_mail', 'status')")
+    with psycopg.connect(manage.environ["SHOP_DATABASE_URL"]) as connection:
+        assert connection.execute("SELECT count(*) FROM mail.email_messages").fetchone() == (0,)
+    dedicated = "from outbox_mail.settings import load_settings as load"
+    hosted = (
+        "import django.conf, sys; sys.path.append('.');"
+        "from outbox_mail.django.service_settings import load_application_settings as load"
+    )
 
-    names = "OUTBOX_MAIL, OUTBOX_MAIL_OPTION, OUTBOX_MAIL_REDIRECT_TO, OUTBOX_MAIL_SCHEMA"
-    manage.add_settings(f"{names} = ['hunter2'] * 4")
-
-    printed = manage("check")
-    assert re.search(rf"outbox_mail\.W008.*{names}.*\n.*environment variable", printed)
-    assert "hunter2" not in printed
-
-    new_exit_code, [finding] = run_doctor()
-    assert new_exit_code == exit_code
-    assert finding["level"] == "warning"
-    assert names in finding["found"]
-    assert "environment variable" in finding["advice"]
-
-    # Neither a web server nor a worker has to run Django's checks. A worker may run without the app.
-    web_server = "from django.core.wsgi import get_wsgi_application as start; start()"
-    worker = "from outbox_mail.django.service_settings import load_application_settings as start; start()"
-    without_app = "from django.conf import settings; settings.INSTALLED_APPS.remove('outbox_mail.django'); "
-    for code in (web_server, "import django.conf; " + worker, without_app + worker):
-        result = subprocess.run(
-            [sys.executable, "-c", code],
-            cwd=manage.project,
-            env=manage.environ | {"DJANGO_SETTINGS_MODULE": "shop.settings"},
-            check=False,
-            capture_output=True,
-            text=True,
-        )
-        assert result.returncode == 0, result.stderr
-        assert result.stdout == ""
-        assert result.stderr.count(names) == 1
-        assert "hunter2" not in result.stderr
+    assert run_python(manage, RUN_STATUS).returncode == 0
+    for code in (dedicated, hosted):
+        assert run_python(manage, f"{code}; print(load().redirect_to)").stdout == "qa@example.com\n"
 
 
-def test_silencing_unread_settings_also_silences_the_startup_line(manage: ManageCommand) -> None:
-    manage.add_settings("OUTBOX_MAIL_BANNER, SILENCED_SYSTEM_CHECKS = 'Staging', ['outbox_mail.W008']")
+def test_services_do_not_start_with_settings_that_they_cannot_read(manage: ManageCommand) -> None:
+    manage.add_settings("OUTBOX_MAIL_REDIRECT = 'qa@example.com'")
 
-    assert "OUTBOX_MAIL_BANNER" not in manage("check", "--fail-level=WARNING")
+    assert "outbox_mail.E008" in manage("check", exit_code=1)
+    assert "OUTBOX_MAIL_REDIRECT_TO" in manage("outbox_mail", "run", exit_code=2)
+    for module, cause in (("shop.settings", "OUTBOX_MAIL_REDIRECT_TO"), ("shop.missing", "DJANGO_SETTINGS_MODULE")):
+        result = run_python(manage, RUN_STATUS, module)
+        assert result.returncode == 2
+        assert cause in result.stderr
+
+
+def test_redirect_in_the_settings_keeps_email_from_the_customer(manage: ManageCommand) -> None:
+    with Sink() as sink:
+        manage.add_settings(f"""
+DEFAULT_FROM_EMAIL = "shop@example.com"
+OUTBOX_MAIL_PROVIDER_URL, OUTBOX_MAIL_REDIRECT_TO = {sink.url!r}, "qa@example.com"
+""")
+        manage.run_code("call_command('migrate'); call_command('sendtestemail', 'customer@example.com')")
+        running = manage.start("outbox_mail", "run")
+        try:
+            wait_until(lambda: sink.accepted or running.poll() is not None, 60)
+        finally:
+            running.terminate()
+            running.wait()
+
+        assert [list(mail.recipients) for mail in sink.accepted] == [["qa@example.com"]]
 
 
 def test_run_delivers_email_with_the_project_settings(manage: ManageCommand, tmp_path: Path) -> None:

@@ -9,10 +9,13 @@ from typing import IO, Any, Final
 
 from django.core.management.base import BaseCommand, CommandError, CommandParser, OutputWrapper
 
+from outbox_mail.cli.error_reporting import report_exception
 from outbox_mail.cli.main import run
-from outbox_mail.django.checks import check_database
+from outbox_mail.config.django_settings import read_django_variables
+from outbox_mail.django.checks import check_database, check_setting_names
 from outbox_mail.django.database import get_outbox_alias
 from outbox_mail.django.service_settings import build_service_variables, has_database_variable
+from outbox_mail.errors import ConfigurationError
 
 # Template hooks and Python destinations may import the project's models.
 _PROGRAM: Final = """
@@ -37,8 +40,11 @@ class Command(BaseCommand):
 
     def run_from_argv(self, argv: list[str]) -> None:
         """Run the CLI with the arguments that follow ``manage.py outbox_mail``."""
-        self._warn_about_database()
-        os.environ.update(build_service_variables())
+        try:
+            self._explain_missing_database()
+            os.environ.update(build_service_variables())
+        except ConfigurationError as error:
+            sys.exit(report_exception(error))
         sys.argv = ["outbox-mail", *_remove_django_options(argv[2:])]
         run()
 
@@ -47,8 +53,11 @@ class Command(BaseCommand):
 
         It runs in a child process, because it changes the environment, logging and signal handlers, and then exits.
         """
-        self._warn_about_database()
-        environ = os.environ | build_service_variables()
+        self._explain_missing_database()
+        # The child would take a misspelt setting for a variable, of which it is more tolerant.
+        if errors := check_setting_names():
+            raise CommandError(errors[0].msg, returncode=2)
+        environ = os.environ | read_django_variables() | build_service_variables()
         environ |= {"PYTHONPATH": os.pathsep.join(map(str, sys.path)), "PYTHONIOENCODING": "utf-8"}
         with (
             subprocess.Popen(  # noqa: S603 - the caller's own arguments, without a shell
@@ -71,10 +80,10 @@ class Command(BaseCommand):
         if exit_code:
             raise CommandError(f"outbox-mail exited with code {exit_code}; see its output", returncode=exit_code)
 
-    def _warn_about_database(self) -> None:
-        if not has_database_variable() and (warnings := check_database(get_outbox_alias())):
-            # This is not an error, because some commands need no database.
-            self.stderr.write(str(warnings[0]))
+    def _explain_missing_database(self) -> None:
+        if not has_database_variable() and (errors := check_database(get_outbox_alias())):
+            # Some commands need no database. The others fail, and this says why.
+            self.stderr.write(str(errors[0]))
 
 
 def _copy_lines(source: IO[str] | None, target: OutputWrapper) -> None:

@@ -48,16 +48,16 @@ class SystemCheckTests(TestCase):
 
     def test_unknown_database_alias(self) -> None:
         with override_settings(OUTBOX_MAIL_DATABASE="outbux"):
-            assert [each.id for each in run_checks()] == ["outbox_mail.W001"]
+            assert [each.id for each in run_checks()] == ["outbox_mail.E001"]
 
     def test_unsupported_database_backend(self) -> None:
         with patch.object(connections["default"], "vendor", "sqlite"):
             assert run_checks() == []  # tests replace the backend
             with use_outbox_backend():
-                assert [each.id for each in run_checks()] == ["outbox_mail.W002"]
+                assert [each.id for each in run_checks()] == ["outbox_mail.E002"]
 
     def test_router_that_skips_the_migrations(self) -> None:
-        for allowed, ids in ((False, ["outbox_mail.W006"]), (None, [])):
+        for allowed, ids in ((False, ["outbox_mail.E006"]), (None, [])):
             router = Mock(**{"allow_migrate.return_value": allowed})
             with use_outbox_backend(), override_settings(DATABASE_ROUTERS=[router]):
                 assert [each.id for each in run_checks()] == ids
@@ -70,22 +70,22 @@ class SystemCheckTests(TestCase):
             ({"SHARED_APPS": ["outbox_mail.django.apps.OutboxMailConfig"]}, False),
         ):
             with use_outbox_backend(), override_settings(DATABASE_ROUTERS=[router], **tenancy):
-                [warning] = run_checks()
-                assert ("SHARED_APPS" in warning.hint) is is_named
+                [error] = run_checks()
+                assert ("SHARED_APPS" in error.hint) is is_named
 
     def test_invalid_attachment_store(self) -> None:
         for store in ("/srv/mail-files", Path("/srv/mail-files")):
             with override_settings(OUTBOX_MAIL_ATTACHMENT_STORE=store):
-                assert [each.id for each in run_checks()] == ["outbox_mail.W003"]
+                assert [each.id for each in run_checks()] == ["outbox_mail.E003"]
 
     def test_invalid_mailer_options(self) -> None:
-        for option, code in {"using": "W001", "attachment_store": "W003", "priority": "W005", "host": "W005"}.items():
+        for option, code in {"using": "E001", "attachment_store": "E003", "priority": "E005", "host": "E005"}.items():
             with use_outbox_backend(**{option: "wrong"}):
                 assert [each.id for each in run_checks()] == [f"outbox_mail.{code}"]
 
     def test_invalid_encryption_key(self) -> None:
         with patch.dict("os.environ", OUTBOX_MAIL_PARAMETER_KEYS="a:short"):
-            assert [each.id for each in run_checks()] == ["outbox_mail.W004"]
+            assert [each.id for each in run_checks()] == ["outbox_mail.E004"]
 
 
 class TableFlushTests(TransactionTestCase):

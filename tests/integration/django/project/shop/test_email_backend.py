@@ -70,7 +70,7 @@ class AtomicBackendTests(TestCase):
 
     @override_settings(ANYMAIL={"SEND_DEFAULTS": {"template_id": 7}})
     def test_send_defaults_that_stop_all_email_are_reported_at_startup(self) -> None:
-        assert [each.id for each in run_checks()] == ["outbox_mail.W005"]
+        assert [each.id for each in run_checks()] == ["outbox_mail.E005"]
 
     def test_other_send_defaults_pass_the_checks(self) -> None:
         defaults = {"track_opens": False, "merge_global_data": {"a": 1}, "attachments": [("a.txt", "a")], "tags": ["a"]}
@@ -121,7 +121,7 @@ class AtomicBackendTests(TestCase):
             with self.assertRaises(InvalidRequestError):  # noqa: PT027 - runs without pytest
                 message.send()
             with override_settings(OUTBOX_MAIL_OPTIONS=options):
-                assert [each.id for each in run_checks()] == ["outbox_mail.W005"]
+                assert [each.id for each in run_checks()] == ["outbox_mail.E005"]
 
         assert fetch_subjects() == []
 

@@ -1,0 +1,23 @@
+"""Supplies Django's active language to an email that names no locale."""
+
+import sys
+from functools import lru_cache
+
+lazy from django.utils.translation import get_language
+
+from outbox_mail.mail.templates.names import build_locale_chain
+
+
+def find_active_locale() -> str | None:
+    """Return the active language if this process has set Django up, and the language is a valid tag."""
+    # A service such as the HTTP API may read a project's settings, but does not load its apps.
+    registry = sys.modules.get("django.apps")
+    if registry is None or not registry.apps.ready:
+        return None
+    return _normalize_language(get_language())
+
+
+@lru_cache(maxsize=256)
+def _normalize_language(language: str | None) -> str | None:
+    # The language may come from a customer's profile, so an invalid one is left out instead of refused.
+    return next(iter(build_locale_chain(language)), None)
