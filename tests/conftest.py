@@ -25,6 +25,7 @@ from tests.support.databases import ReusableDatabase
 from tests.support.deployment import Deployment, build_service_environment
 from tests.support.logins import make_logins
 from tests.support.polling import LeastPrivilegeDeployment, PersistentConnection
+from tests.support.search_path import TEST_SEARCH_PATH, register_server
 
 pytest_plugins = ["tests.support.bounds", "tests.support.skips", "tests.support.tiers"]
 pytest.register_assert_rewrite("outbox_mail.testing.conformance", "tests.support.fixtures")
@@ -148,7 +149,11 @@ def _make_data_folder(elsewhere: pytest.TempPathFactory) -> Iterator[Path]:
 @pytest.fixture(scope="session")
 def postgres(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PostgresServer]:
     """A PostgreSQL server with a migrated template database."""
-    with _make_data_folder(tmp_path_factory) as folder, PostgresServer(folder, settings=_UNSAFE) as server:
+    with (
+        _make_data_folder(tmp_path_factory) as folder,
+        PostgresServer(folder, settings=_UNSAFE | TEST_SEARCH_PATH) as server,
+    ):
+        register_server(server.url)
         server.create_database(_TEMPLATE)
         migrate(server.get_database_url(_TEMPLATE))
         make_logins(server.get_database_url(_TEMPLATE))

@@ -10,10 +10,12 @@ from outbox_mail.config.environment import clean_environment_value
 from outbox_mail.errors import UsageError
 
 SCHEMA_VARIABLE: Final = "OUTBOX_MAIL_SCHEMA"
+DEFAULT_SCHEMA: Final = "outbox_mail"
+"""The schema of a new outbox. It is not ``outbox``, because ``"$user"`` would put that on a role's search path."""
 
 
 def read_schema() -> str:
-    """Return the name of the outbox's PostgreSQL schema, or an empty string if the ``search_path`` decides."""
+    """Return the schema that the variable names, or an empty string if it is not set."""
     for name in _list_variable_spellings():
         if value := read_variable(name):
             return clean_environment_value(value)
@@ -27,12 +29,14 @@ def _list_variable_spellings() -> tuple[str, ...]:
     return (SCHEMA_VARIABLE, *others)
 
 
-def quote_schema(name: str) -> str:
-    """Return the schema name quoted for use in SQL.
+def is_valid_schema_name(name: str) -> bool:
+    """Return whether the name is an identifier made of lowercase letters, digits and underscores."""
+    return re.fullmatch(r"[a-z_][a-z0-9_]{0,62}", name) is not None
 
-    Raises ``UsageError`` unless the name is an identifier made of lowercase letters, digits and underscores.
-    """
-    if not re.fullmatch(r"[a-z_][a-z0-9_]{0,62}", name):
+
+def quote_schema(name: str) -> str:
+    """Return the schema name quoted for use in SQL. Raises ``UsageError`` if it is not valid."""
+    if not is_valid_schema_name(name):
         raise UsageError(
             "schema", f"{name[:70]!r} is not a valid schema name", "Use lowercase letters, digits and underscores"
         )

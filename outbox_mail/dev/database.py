@@ -15,7 +15,7 @@ from outbox_mail.embedded import PostgresServer
 from outbox_mail.embedded.binaries import POSTGRES_OVERRIDE
 from outbox_mail.errors import ConfigurationError
 from outbox_mail.net.tcp import is_loopback
-from outbox_mail.operations.migrate import ALEMBIC_WARNING, list_upgrade_notices, needs_alembic_warning, upgrade_schema
+from outbox_mail.operations.migrate import list_upgrade_notices, upgrade_schema
 from outbox_mail.outbox.db.connections import open_session
 from outbox_mail.outbox.process_registry import read_worker_details
 from outbox_mail.settings import load_settings
@@ -139,5 +139,3 @@ def _migrate(url: str, report: Callable[[str], None]) -> None:
     before = upgrade_schema(url, on_wait=report)
     for notice in list_upgrade_notices(before):
         report(notice)
-    if needs_alembic_warning(url, Path.cwd(), ran=bool(before.pending)):
-        report(ALEMBIC_WARNING)

@@ -13,7 +13,7 @@ lazy from psycopg2.extras import RealDictCursor
 
 from outbox_mail.django.database import get_outbox_alias
 from outbox_mail.django.models import Message
-from outbox_mail.django.separate_schema import fetch_column, locate_outbox
+from outbox_mail.django.separate_schema import fetch_column
 from outbox_mail.errors import OutboxMailError
 from outbox_mail.mail.feedback.model import FeedbackGroup
 from outbox_mail.mail.outbox import MAIL
@@ -28,11 +28,12 @@ from outbox_mail.operations.name_owners import read_accounts
 from outbox_mail.operations.schema.version import LATEST_VERSION, read_table_revision
 from outbox_mail.operations.search_terms import find_entities, may_be_subject
 from outbox_mail.outbox.accounts import is_host_name, parse_provider_name
-from outbox_mail.outbox.db.qualified_names import qualify_sql
+from outbox_mail.outbox.db.qualified_names import add_schema
 from outbox_mail.outbox.db.schema_location import describe_outbox_elsewhere
 from outbox_mail.outbox.message_state import MessageState, derive_state
 from outbox_mail.outbox.own_names import to_visible_name
 from outbox_mail.outbox.status import Status
+from outbox_mail.outbox.write.drivers import locate_schema_on
 from outbox_mail.text import redact_text
 lazy from outbox_mail.operations.row_loading import open_dict_cursor
 lazy from outbox_mail.outbox.db.qualifying_cursor import qualify_statements
@@ -211,7 +212,7 @@ def _open_cursor() -> Iterator[Any]:
 
 
 def _qualify_sql(sql: str, database: Any) -> str:
-    return qualify_sql(sql) if locate_outbox(database) else sql
+    return add_schema(sql, locate_schema_on(database))
 
 
 def _build_dict_cursor(database: Any) -> Any:

@@ -1,26 +1,27 @@
-"""Points the Django models at ``OUTBOX_MAIL_SCHEMA``."""
+"""Points the Django models at the outbox's schema."""
 
 from collections.abc import Callable, Sequence
-from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from django.db import connections, router
 from django.db.backends.signals import connection_created
 
-from outbox_mail.config.database_schema import quote_schema, read_schema
+from outbox_mail.config.database_schema import DEFAULT_SCHEMA, quote_schema, read_schema
 from outbox_mail.django.database import get_outbox_alias
 from outbox_mail.outbox.db.qualified_names import OBJECT_NAMES
-from outbox_mail.outbox.db.schema_location import locate_schema
+from outbox_mail.outbox.write.drivers import locate_schema_on
+
+_DEFAULT_PREFIX: Final = f"{quote_schema(DEFAULT_SCHEMA)}."
 
 
 def move_models_to_schema(models: Sequence[Any]) -> None:
-    """Add the schema to the models' table names, if a schema is set.
+    """Add the schema to the models' table names.
 
     ``makemigrations`` reads the options that a model declares, so it does not notice these changes.
     """
-    schema = read_schema()
+    schema = read_schema() or DEFAULT_SCHEMA
     alias = get_outbox_alias()
-    if not schema or alias not in connections or connections[alias].vendor != "postgresql":
+    if alias not in connections or connections[alias].vendor != "postgresql":
         return
     for model in models:
         options = model._meta  # noqa: SLF001 - Django's public API
@@ -33,11 +34,6 @@ def move_models_to_schema(models: Sequence[Any]) -> None:
         _install_wrapper(connection)
 
 
-def locate_outbox(connection: Any) -> str:
-    """Return the schema to name on a Django connection, or an empty string if the search path decides."""
-    return locate_schema(connection.settings_dict["NAME"], partial(fetch_column, connection))
-
-
 def fetch_column(connection: Any, query: str) -> list[Any]:
     """Run a query on a Django connection, and return the first column of every row."""
     with connection.cursor() as cursor:
@@ -46,23 +42,27 @@ def fetch_column(connection: Any, query: str) -> list[Any]:
 
 
 def _install_wrapper(connection: Any, **_arguments: Any) -> None:
-    if connection.vendor == "postgresql" and _remove_unused_schema not in connection.execute_wrappers:
+    if connection.vendor == "postgresql" and _execute_in_schema not in connection.execute_wrappers:
         # A project's execute_wrapper() block removes the last item when it ends.
-        connection.execute_wrappers.insert(0, _remove_unused_schema)
+        connection.execute_wrappers.insert(0, _execute_in_schema)
 
 
-def _remove_unused_schema(execute: Callable[..., Any], sql: Any, parameters: Any, many: bool, context: Any) -> Any:
-    """Remove the schema from the models' table names if only the search path has an outbox.
+def _execute_in_schema(execute: Callable[..., Any], sql: Any, parameters: Any, many: bool, context: Any) -> Any:
+    if isinstance(sql, str) and _DEFAULT_PREFIX in sql:
+        sql = _correct_schema(sql, context["connection"])
+    return execute(sql, parameters, many, context)
+
+
+def _correct_schema(sql: str, connection: Any) -> str:
+    """Replace the default schema in the models' table names if this database's outbox is elsewhere.
 
     The models get their table names at startup, when the database must not be queried.
     """
-    prefix = f'"{read_schema()}".'
-    if isinstance(sql, str) and prefix in sql:
-        names = [f'"{name}"' for name in OBJECT_NAMES if f'{prefix}"{name}"' in sql]
-        if names and not locate_outbox(context["connection"]):
-            for name in names:
-                sql = sql.replace(prefix + name, name)
-    return execute(sql, parameters, many, context)
+    for name in OBJECT_NAMES:
+        if (table := f'{_DEFAULT_PREFIX}"{name}"') in sql:
+            schema = locate_schema_on(connection)
+            sql = sql.replace(table, f'{quote_schema(schema)}."{name}"' if schema else f'"{name}"')
+    return sql
 
 
 def _include_in_flush(introspection_class: Any, models: Sequence[Any]) -> None:
@@ -78,12 +78,10 @@ def _include_in_flush(introspection_class: Any, models: Sequence[Any]) -> None:
         if not only_existing or connection.alias != get_outbox_alias():
             return tables
         names = [
-            model._meta.db_table  # noqa: SLF001 - Django's public API
+            _correct_schema(model._meta.db_table, connection)  # noqa: SLF001 - Django's public API
             for model in models
             if router.allow_migrate_model(connection.alias, model)
         ]
-        if not locate_outbox(connection):
-            names = [name.rpartition(".")[2].strip('"') for name in names]
         with connection.cursor() as cursor:
             cursor.execute("SELECT name FROM unnest(%s::text[]) name WHERE to_regclass(name) IS NOT NULL", [names])
             return tables + [name for (name,) in cursor.fetchall()]

@@ -3,7 +3,7 @@
 import re
 import sys
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import contextmanager
 from functools import partial
 from io import StringIO
 from typing import Any, Final, TextIO
@@ -14,7 +14,6 @@ from django.db import ProgrammingError, connections, transaction
 from django.db.migrations import RunPython
 from django.db.migrations.exceptions import IrreversibleError
 
-from outbox_mail.config.database_schema import quote_schema
 from outbox_mail.constants import VERSION_TABLE
 from outbox_mail.django.database import get_outbox_alias
 from outbox_mail.django.separate_schema import fetch_column
@@ -22,13 +21,11 @@ from outbox_mail.mail.cancel_function import FUNCTION_NAME
 from outbox_mail.operations.schema.missing_tables import (
     build_recreate_statements,
     describe_recreated_tables,
-    describe_unseen_schema,
-    find_unseen_schema,
     list_missing_tables,
 )
-from outbox_mail.operations.schema.name_clashes import find_name_clashes, format_name_clash_notice, report_name_clashes
+from outbox_mail.operations.schema.name_clashes import report_name_clashes
 from outbox_mail.operations.schema.revisions import LOCK_TIMEOUT_SECONDS, find_migrations_folder
-from outbox_mail.operations.schema.search_path import SET_FUNCTION_PATHS_SQL, choose_schema, resolve_schema
+from outbox_mail.operations.schema.search_path import SET_FUNCTION_PATHS_SQL, enter_outbox_schema
 from outbox_mail.operations.schema.version import (
     LATEST_VERSION,
     TABLES_VERSION,
@@ -36,10 +33,8 @@ from outbox_mail.operations.schema.version import (
     find_newer_revision,
     read_current_revisions,
 )
-from outbox_mail.outbox.db.schema_location import QueryRunner, describe_outbox_elsewhere
 
 _OWN_TRANSACTION: Final = re.compile(r"^(?:BEGIN|COMMIT);$", re.MULTILINE)
-_HISTORY_TABLE: Final = "django_migrations"
 _CONFIGURE_SQL: Final = "SELECT set_config('search_path', %s, true), set_config('lock_timeout', %s, true)"
 
 
@@ -54,9 +49,8 @@ def build_upgrade_operation(version: str, *, since: str = "") -> RunPython:
         connection = schema_editor.connection
         if connection.alias != get_outbox_alias() or connection.vendor != "postgresql":
             return
-        with _use_separate_schema(connection):
+        with _use_outbox_schema(connection, create=True):
             if _read_schema_version(connection) < version:
-                schema_editor.execute(f"SET LOCAL lock_timeout = '{LOCK_TIMEOUT_SECONDS}s'", None)
                 _upgrade(connection, version, since=since)
 
     return RunPython(run, _refuse_to_reverse)
@@ -72,10 +66,9 @@ def build_optional_operation(version: str, *, since: str) -> RunPython:
         connection = schema_editor.connection
         if connection.alias != get_outbox_alias() or connection.vendor != "postgresql":
             return
-        with _use_separate_schema(connection):
+        with _use_outbox_schema(connection):
             if _read_schema_version(connection) == since:
-                with _use_outbox_schema(connection):
-                    _upgrade(connection, version, since=since)
+                _upgrade(connection, version, since=since)
 
     return RunPython(run, RunPython.noop)
 
@@ -98,10 +91,8 @@ def build_recreate_operation() -> RunPython:
 def create_missing_tables(alias: str) -> None:
     """Create the tables at the newest version, unless the database has an outbox. For use without migrations."""
     connection = connections[alias]
-    with _use_separate_schema(connection):
-        if _read_schema_version(connection) or "email_messages" in connection.introspection.table_names():
-            return
-        with transaction.atomic(alias):
+    with _use_outbox_schema(connection, create=True):
+        if not read_current_revisions(partial(fetch_column, connection)):
             _upgrade(connection, LATEST_VERSION, since="")
 
 
@@ -111,29 +102,22 @@ def recreate_dropped_tables(alias: str, output: TextIO) -> None:
     Django's record of applied migrations is no evidence of an outbox: they may have been faked, or the tables moved.
     Raises ``MigrationError`` if tables are missing from the schema of a newer release.
     """
-    with _use_separate_schema(connections[alias]):
-        _recreate_dropped_tables(connections[alias], output)
+    with _use_outbox_schema(connections[alias]) as cursor:
+        _recreate_dropped_tables(connections[alias], cursor, output)
 
 
-def _recreate_dropped_tables(connection: Any, output: TextIO) -> None:
+def _recreate_dropped_tables(connection: Any, cursor: Any, output: TextIO) -> None:
     run_query = partial(fetch_column, connection)
     applied = read_current_revisions(run_query)
     if max(applied, default="") < TABLES_VERSION:
         return
-    with _use_outbox_schema(connection) as cursor:
-        if choose_schema(run_query):
-            cursor.execute(SET_FUNCTION_PATHS_SQL)
-    missing_tables = list_missing_tables(run_query)
-    if find_unseen_schema(run_query, missing_tables, _HISTORY_TABLE):
-        return
-    if missing_tables:
-        with _use_outbox_schema(connection) as cursor:
-            for statement in build_recreate_statements(missing_tables, applied):
-                cursor.execute(statement)
+    cursor.execute(SET_FUNCTION_PATHS_SQL)
+    if missing_tables := list_missing_tables(run_query):
+        for statement in build_recreate_statements(run_query, missing_tables, applied):
+            cursor.execute(statement)
         output.write(f"outbox_mail: {describe_recreated_tables(missing_tables)}\n")
     if applied == [TABLES_VERSION] and (recorded := _read_schema_version(connection)) > TABLES_VERSION:
-        with _use_outbox_schema(connection):
-            _upgrade(connection, recorded, since=TABLES_VERSION)
+        _upgrade(connection, recorded, since=TABLES_VERSION)
         output.write(
             f"outbox_mail: The function {FUNCTION_NAME} was missing, and has been recreated. If you use separate "
             "database roles, apply the SQL printed by outbox-mail migrate --roles.\n"
@@ -141,57 +125,35 @@ def _recreate_dropped_tables(connection: Any, output: TextIO) -> None:
 
 
 def describe_unexpected_schema(alias: str) -> str | None:
-    """Return a notice if the tables are out of sight, do not exist, are from a newer release, or clash by name."""
-    with _use_separate_schema(connections[alias]):
-        return _describe_unexpected_schema(partial(fetch_column, connections[alias]))
-
-
-def _describe_unexpected_schema(run_query: QueryRunner) -> str | None:
-    applied = read_current_revisions(run_query)
-    missing_tables = list_missing_tables(run_query)
-    if unseen_schema := find_unseen_schema(run_query, missing_tables, _HISTORY_TABLE):
-        if elsewhere := describe_outbox_elsewhere(run_query):
-            return f"The outbox was not found: {elsewhere}."
-        return describe_unseen_schema(unseen_schema)
-    if not applied and "email_messages" in missing_tables:
+    """Return a notice if the tables do not exist, or are from a newer release."""
+    with _use_outbox_schema(connections[alias]):
+        applied = read_current_revisions(partial(fetch_column, connections[alias]))
+    if not applied:
         return (
             "The outbox's migrations are recorded as applied, but its tables were not found. Restore them from a "
             "backup, or run outbox-mail migrate to create them."
         )
     if newer_revision := find_newer_revision(applied):
         return describe_newer_revision(newer_revision)
-    if clashes := find_name_clashes(run_query):
-        return format_name_clash_notice(clashes)
     return None
 
 
 def _upgrade(connection: Any, version: str, *, since: str) -> None:
     """Run the revisions after ``since``, which is empty for a new database, in the current schema."""
     run_query = partial(fetch_column, connection)
-    schema = choose_schema(run_query)
-    if schema and not any(run_query("SELECT current_schema()")):
-        with connection.cursor() as cursor:
-            cursor.execute(f"CREATE SCHEMA {quote_schema(schema)}")
     with report_name_clashes(run_query, ProgrammingError, since=since, version=version), connection.cursor() as cursor:
         cursor.execute(_build_upgrade_sql(f"{since or 'base'}:{version}"))
-        if schema:
-            cursor.execute(SET_FUNCTION_PATHS_SQL)
-
-
-def _use_separate_schema(connection: Any) -> AbstractContextManager[Any]:
-    """Run a ``with`` block in ``OUTBOX_MAIL_SCHEMA``. If that does not apply, leave the search path as it is."""
-    return _use_outbox_schema(connection) if choose_schema(partial(fetch_column, connection)) else nullcontext()
+        cursor.execute(SET_FUNCTION_PATHS_SQL)
 
 
 @contextmanager
-def _use_outbox_schema(connection: Any) -> Iterator[Any]:
+def _use_outbox_schema(connection: Any, *, create: bool = False) -> Iterator[Any]:
     """Yield a cursor, and run the ``with`` block in one transaction, in the schema that contains the outbox tables."""
     with transaction.atomic(connection.alias), connection.cursor() as cursor:
         cursor.execute("SELECT current_setting('search_path'), current_setting('lock_timeout')")
         search_path, lock_timeout = cursor.fetchone()
-        run_query = partial(fetch_column, connection)
-        schema = resolve_schema(run_query, choose_schema(run_query))
-        cursor.execute(_CONFIGURE_SQL, [schema or search_path, f"{LOCK_TIMEOUT_SECONDS}s"])
+        cursor.execute(_CONFIGURE_SQL, [search_path, f"{LOCK_TIMEOUT_SECONDS}s"])
+        enter_outbox_schema(cursor.execute, create=create)
         yield cursor
         # The settings would otherwise last until the end of an enclosing transaction.
         cursor.execute(_CONFIGURE_SQL, [search_path, lock_timeout])

@@ -7,7 +7,6 @@ from typing import Any, Final
 lazy from sqlalchemy.dialects import postgresql
 lazy from sqlalchemy.schema import CreateIndex, CreateTable
 
-from outbox_mail.config.database_schema import read_schema
 from outbox_mail.errors import InvalidRequestError, UsageError, is_missing_migration_error
 from outbox_mail.outbox.write.drivers import (
     Rows,
@@ -47,23 +46,19 @@ _IDLE: Final = 0
 
 
 def run_inbox_statement(handle: Any, statement: Statement) -> Rows:
-    """Run a statement on the inbox on the connection's search path, or else on the one in ``OUTBOX_MAIL_SCHEMA``.
+    """Run a statement on the inbox on the connection's search path, or else on the one in the outbox's schema.
 
     A consumer may use another database than the outbox's, where it has created an inbox among its own tables.
     """
     run = make_statement_runner(handle)
-    if read_schema():
-        [(is_found,)] = run(_FIND_ON_SEARCH_PATH)
-        statement = statement._replace(uses_search_path=is_found)
-    return run(statement)
+    [(is_found,)] = run(_FIND_ON_SEARCH_PATH)
+    return run(statement._replace(uses_search_path=is_found))
 
 
 async def run_inbox_statement_async(handle: Any, statement: Statement) -> Rows:
     """Run a statement on the inbox of an async connection or session. See ``run_inbox_statement()``."""
-    if read_schema():
-        [(is_found,)] = await run_statement_async(handle, _FIND_ON_SEARCH_PATH)
-        statement = statement._replace(uses_search_path=is_found)
-    return await run_statement_async(handle, statement)
+    [(is_found,)] = await run_statement_async(handle, _FIND_ON_SEARCH_PATH)
+    return await run_statement_async(handle, statement._replace(uses_search_path=is_found))
 
 
 def record_event(handle: Any, consumer: str, source: str, event_id: str) -> bool:

@@ -1,23 +1,19 @@
 """Upgrade the database schema. Safe to run concurrently, and to rerun after any failure."""
 
-import configparser
 import io
 import logging
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
-from pathlib import Path
+from contextlib import contextmanager
+from dataclasses import dataclass
 from typing import Any, Final
 
 import psycopg
 from alembic import command
 from alembic.config import Config
-from alembic.util import CommandError
 from sqlalchemy import Connection
-from sqlalchemy.exc import DBAPIError, ProgrammingError
+from sqlalchemy.exc import DBAPIError
 
-from outbox_mail.config.database_schema import SCHEMA_VARIABLE, quote_schema, read_schema
 from outbox_mail.errors import MigrationError
 from outbox_mail.operations.schema.concurrent_indexes import list_indexes_to_prebuild, prebuild_indexes
 from outbox_mail.operations.schema.migration_connection import (
@@ -29,15 +25,11 @@ from outbox_mail.operations.schema.migration_connection import (
 from outbox_mail.operations.schema.missing_tables import (
     build_recreate_statements,
     describe_recreated_tables,
-    describe_unseen_schema,
-    find_unseen_schema,
     list_missing_tables,
 )
 from outbox_mail.operations.schema.name_clashes import (
-    NameClash,
     find_name_clashes,
     format_name_clash_notice,
-    report_name_clashes,
 )
 from outbox_mail.operations.schema.revisions import (
     LOCK_TIMEOUT_SECONDS,
@@ -45,33 +37,24 @@ from outbox_mail.operations.schema.revisions import (
     find_migrations_folder,
     list_revisions_after,
     make_sqlalchemy_query_runner,
-    set_schema_and_read_revision,
 )
-from outbox_mail.operations.schema.search_path import SET_FUNCTION_PATHS_SQL, choose_schema
+from outbox_mail.operations.schema.search_path import (
+    CREATE_SCHEMA_SQL,
+    SET_FUNCTION_PATHS_SQL,
+    build_enter_schema_sql,
+    enter_outbox_schema,
+)
 from outbox_mail.operations.schema.version import (
-    LATEST_VERSION,
     describe_newer_revision,
     find_newer_revision,
     read_current_revisions,
 )
 from outbox_mail.outbox.db.connections import WAIT_CALLBACK_SECONDS
 from outbox_mail.outbox.db.locks import AdvisoryLock
-from outbox_mail.outbox.db.schema_location import QueryRunner, list_outbox_schemas
+from outbox_mail.outbox.db.schema_location import QueryRunner
 
 WAIT_SECONDS: Final = 120.0
 _POLL_SECONDS: Final = 0.1
-
-
-ALEMBIC_WARNING: Final = """\
-Your Alembic autogenerate would drop the outbox tables, including pending email. Exclude them in env.py:
-    from outbox_mail.alembic import include_name
-    context.configure(..., include_name=include_name)"""
-"""The warning to print if ``needs_alembic_warning`` returns True."""
-
-
-_TABLE_SCHEMA_SQL: Final = (
-    "SELECT relnamespace::regnamespace::text FROM pg_class WHERE oid = 'email_messages'::regclass"
-)
 
 _log = logging.getLogger(__name__)
 
@@ -85,11 +68,6 @@ class SchemaState:
     pending: list[Revision]
     missing_tables: list[str]
     """The tables that do not exist although the migrations that create them have been applied."""
-    unseen_schema: str | None = None
-    """The schema outside the search path that contains tables which would otherwise count as missing."""
-    name_clashes: list[NameClash] = field(default_factory=list)
-    other_outboxes: list[str] = field(default_factory=list)
-    """The schemas that already had an outbox, if the migration has created another."""
 
     @property
     def newer_revision(self) -> str | None:
@@ -107,7 +85,7 @@ def migrate(
 ) -> list[Revision]:
     """Apply all pending migrations in one transaction, and return the applied revisions, oldest first.
 
-    Tables are created in ``schema``, which defaults to ``OUTBOX_MAIL_SCHEMA`` and then to the ``search_path``.
+    A new outbox is created in ``schema``, which defaults to ``OUTBOX_MAIL_SCHEMA`` and then to ``outbox_mail``.
     ``lock_timeout_seconds`` limits the wait for a table lock. ``wait_seconds`` limits the wait for another migration
     or for a transaction that blocks an index build. While waiting, ``on_wait`` receives a progress message every ten
     seconds.
@@ -129,12 +107,6 @@ def migrate(
         _log.warning("schema_newer", extra={"revision": before.newer_revision})
     if before.missing_tables:
         _log.warning("tables_recreated", extra={"tables": before.missing_tables})
-    if before.unseen_schema:
-        _log.warning("tables_not_on_search_path", extra={"schema": before.unseen_schema})
-    if before.name_clashes:
-        _log.warning("table_names_clash", extra={"tables": [str(clash) for clash in before.name_clashes]})
-    if before.other_outboxes:
-        _log.warning("another_outbox_created", extra={"schemas": before.other_outboxes})
     return before.pending
 
 
@@ -151,26 +123,18 @@ def upgrade_schema(
         set_lock_timeout(connection, wait_seconds)
         _acquire_migration_lock(connection, wait_seconds, on_wait)
         run_query = make_sqlalchemy_query_runner(connection)
-        schema = schema or choose_schema(run_query)
-        # Look before the search path is narrowed, so that a table in another of its schemas is not hidden by a new one.
-        not_visible = list_missing_tables(run_query)
-        clashes = find_name_clashes(run_query, schema)
-        applied = set_schema_and_read_revision(connection, schema)
-        other_outboxes = [] if applied else list_outbox_schemas(run_query)
+        enter_outbox_schema(connection.exec_driver_sql, schema, create=True)
+        _refuse_name_clashes(run_query)
+        applied = read_current_revisions(run_query)
         pending = list_revisions_after(applied)
         set_lock_timeout(connection, lock_timeout_seconds)
-        with (
-            _translate_errors(lock_timeout_seconds),
-            report_name_clashes(run_query, ProgrammingError, since=max(applied, default=""), version=LATEST_VERSION),
-        ):
+        with _translate_errors(lock_timeout_seconds):
             if pending:
-                if schema and not connection.exec_driver_sql("SELECT current_schema()").scalar():
-                    connection.exec_driver_sql(f"CREATE SCHEMA {quote_schema(schema)}")
                 indexes = list_indexes_to_prebuild(run_query, pending)
                 if indexes:
                     # A parameterised statement holds its snapshot until the next statement, which would block the index
                     # build.
-                    quoted_schema = connection.exec_driver_sql(_TABLE_SCHEMA_SQL).scalar_one()
+                    quoted_schema = connection.exec_driver_sql("SELECT quote_ident(current_schema())").scalar_one()
                     prebuild_indexes(
                         database_url,
                         indexes,
@@ -183,15 +147,16 @@ def upgrade_schema(
                     # No revision is recorded if the application's Alembic created the tables from their metadata.
                     command.stamp(_build_alembic_config(connection), applied)
                 command.upgrade(_build_alembic_config(connection), "head")
-            if schema:
-                connection.exec_driver_sql(SET_FUNCTION_PATHS_SQL)
-            missing_tables = list_missing_tables(run_query, not_visible)
-            unseen_schema = find_unseen_schema(run_query, missing_tables)
-            if unseen_schema:
-                return SchemaState(applied, pending, [], unseen_schema, clashes)
-            for statement in build_recreate_statements(missing_tables, applied):
+            connection.exec_driver_sql(SET_FUNCTION_PATHS_SQL)
+            missing_tables = list_missing_tables(run_query)
+            for statement in build_recreate_statements(run_query, missing_tables, applied):
                 connection.exec_driver_sql(statement, execution_options={"no_parameters": True})
-        return SchemaState(applied, pending, missing_tables, name_clashes=clashes, other_outboxes=other_outboxes)
+        return SchemaState(applied, pending, missing_tables)
+
+
+def _refuse_name_clashes(run_query: QueryRunner) -> None:
+    if clashes := find_name_clashes(run_query):
+        raise MigrationError(f"database: cannot migrate. {format_name_clash_notice(clashes)}")
 
 
 def list_upgrade_notices(before: SchemaState) -> list[str]:
@@ -201,16 +166,6 @@ def list_upgrade_notices(before: SchemaState) -> list[str]:
         notices.append(describe_newer_revision(before.newer_revision))
     if before.missing_tables:
         notices.append(describe_recreated_tables(before.missing_tables))
-    if before.unseen_schema:
-        notices.append(describe_unseen_schema(before.unseen_schema))
-    if before.name_clashes:
-        notices.append(format_name_clash_notice(before.name_clashes))
-    if before.other_outboxes:
-        notices.append(
-            "Warning: a new outbox was created, but the database already has one in the schema "
-            f"{' and '.join(before.other_outboxes)}. Its workers will not deliver the new outbox's messages. Unless "
-            f"you want both, set {SCHEMA_VARIABLE}={before.other_outboxes[0]} everywhere, and drop the new tables."
-        )
     return notices
 
 
@@ -222,13 +177,11 @@ def read_schema_state(database_url: str, *, schema: str = "") -> SchemaState:
     """
     with open_transaction(database_url) as connection:
         run_query = make_sqlalchemy_query_runner(connection)
-        schema = schema or choose_schema(run_query)
-        not_visible = list_missing_tables(run_query)
-        clashes = find_name_clashes(run_query, schema)
-        applied = set_schema_and_read_revision(connection, schema)
+        enter_outbox_schema(connection.exec_driver_sql, schema, create=False)
+        _refuse_name_clashes(run_query)
+        applied = read_current_revisions(run_query)
         pending = list_revisions_after(applied)
-        missing_tables = [] if pending else list_missing_tables(run_query, not_visible)
-        return SchemaState(applied, pending, missing_tables, name_clashes=clashes)
+        return SchemaState(applied, pending, [] if pending else list_missing_tables(run_query))
 
 
 def list_pending_migrations(database_url: str, *, schema: str = "") -> list[Revision]:
@@ -252,43 +205,12 @@ def make_query_runner(connection: psycopg.Connection[Any]) -> QueryRunner:
     return lambda query: [row[0] for row in connection.execute(query.encode()).fetchall()]
 
 
-def needs_alembic_warning(database_url: str, folder: Path, *, ran: bool) -> bool:
-    """Return whether the application's Alembic autogenerate might drop the outbox tables.
-
-    If ``folder`` contains an Alembic project, return True unless its ``env.py`` mentions ``outbox_mail``. Otherwise,
-    return True if migrations were just applied (``ran`` is true) and the database has an ``alembic_version`` table.
-    Autogenerate does not see a separate schema that is not on the search path.
-    """
-    if read_schema():
-        with open_transaction(database_url) as connection:
-            if connection.exec_driver_sql("SELECT to_regclass('outbox_turns')").scalar() is None:
-                return False
-    # Flask-Migrate keeps alembic.ini next to env.py.
-    for ini_path in (folder / "alembic.ini", folder / "migrations/alembic.ini"):
-        if ini_path.is_file():
-            return not _alembic_env_mentions_outbox_mail(ini_path, folder / "pyproject.toml")
-    if not ran:
-        return False
-    with open_transaction(database_url) as connection:
-        return connection.exec_driver_sql("SELECT to_regclass('alembic_version')").scalar() is not None
-
-
-def _alembic_env_mentions_outbox_mail(settings: Path, pyproject: Path) -> bool:
-    with suppress(OSError, ValueError, configparser.Error, CommandError):
-        scripts = Config(settings, toml_file=pyproject).get_alembic_option("script_location") or settings.parent
-        return b"outbox_mail" in (Path(scripts) / "env.py").read_bytes()
-    return False
-
-
 def build_migration_sql(schema: str = "") -> str:
     """Return the SQL that migrates an empty database, to be run manually. Does not connect to a database."""
     output = io.StringIO()
     command.upgrade(_build_alembic_config(output=output), "head", sql=True)
-    if not schema:
-        return output.getvalue()
-    name = quote_schema(schema)
-    # Outside the transaction, the setting would reach other clients of a transaction pooler.
-    begin = f"BEGIN;\n\nCREATE SCHEMA IF NOT EXISTS {name};\n\nSET LOCAL search_path = {name};"
+    # Outside the transaction, the search path would reach other clients of a transaction pooler.
+    begin = f"BEGIN;\n\n{build_enter_schema_sql(schema)};\n\n{CREATE_SCHEMA_SQL};"
     migrations, commit, rest = output.getvalue().replace("BEGIN;", begin, 1).rpartition("COMMIT;")
     return f"{migrations}{SET_FUNCTION_PATHS_SQL};\n\n{commit}{rest}"
 

@@ -11,7 +11,8 @@ from psycopg.rows import tuple_row
 from psycopg.sql import Literal
 from psycopg.types.json import JsonbLoader
 
-from outbox_mail.outbox.db.qualified_names import qualify_sql
+from outbox_mail.outbox.db.qualified_names import add_schema
+from outbox_mail.outbox.write.drivers import locate_schema_on
 
 Parameters = Sequence[Any] | Mapping[str, Any] | None
 
@@ -19,14 +20,13 @@ Parameters = Sequence[Any] | Mapping[str, Any] | None
 class BorrowedConnection:
     """Gives a SQLAlchemy or Django connection, with any driver, the methods of psycopg 3 that the core calls.
 
-    The connection must be in a transaction, and the outbox's schema must have been located on it.
+    The connection must be in a transaction.
     """
 
     def __init__(self, handle: Any) -> None:
-        if hasattr(handle, "settings_dict"):
-            self._connection, self._database = handle.connection, handle.settings_dict["NAME"]
-        else:
-            self._connection, self._database = handle.connection.driver_connection, handle.engine.url.database
+        self._schema = locate_schema_on(handle)
+        is_django = hasattr(handle, "settings_dict")
+        self._connection = handle.connection if is_django else handle.connection.driver_connection
 
     def execute(self, sql: str, parameters: Parameters = None) -> _Cursor:
         """Run a statement, and return a cursor with its rows as tuples."""
@@ -43,7 +43,7 @@ class BorrowedConnection:
 
     def _run(self, sql: str, parameters: Parameters) -> tuple[list[str], list[Any], int]:
         """Return the statement's column names, rows and row count."""
-        sql = qualify_sql(sql, self._database)
+        sql = add_schema(sql, self._schema)
         # Other drivers cannot bind psycopg's types, such as Jsonb.
         if isinstance(parameters, Mapping):
             sql %= {name: Literal(value).as_string(None) for name, value in parameters.items()}

@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from outbox_mail.settings import ENV_PREFIX
 from tests.support.fork_server import start_python
+from tests.support.search_path import hide_schema_from_process
 
 COMMAND: Final = Path(sys.executable).parent / "outbox-mail"
 _TIMEOUT_SECONDS: Final = 60
@@ -64,4 +65,5 @@ class CommandRunner:
     def build_environment(self, **settings: str | None) -> Mapping[str, str]:
         """Return a copy of ``os.environ`` with the ``OUTBOX_MAIL_*`` variables removed and the given settings added."""
         kept = {name: value for name, value in os.environ.items() if not name.startswith(ENV_PREFIX)}
-        return kept | {name: value for name, value in (self._settings | settings).items() if value is not None}
+        given = {name: value for name, value in (self._settings | settings).items() if value is not None}
+        return hide_schema_from_process(kept | given)

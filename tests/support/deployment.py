@@ -13,11 +13,13 @@ from typing import Any
 
 import psycopg
 
+from outbox_mail.config.database_schema import read_schema
 from outbox_mail.embedded.process import spawn_child_process
 from outbox_mail.outbox.db.connections import merge_url_options
-from outbox_mail.outbox.db.qualified_names import qualify_sql
+from outbox_mail.outbox.db.qualified_names import add_schema
 from outbox_mail.testing.sink import Sink
 from tests.support.fork_server import can_use_fork_server, start_python
+from tests.support.search_path import hide_schema_from_process
 
 _SHUTDOWN_TIMEOUT_SECONDS = 60
 _LOG_CHARS = 3000
@@ -58,7 +60,7 @@ class Deployment:
 
         The child process exits when this process does. Call this method from the main thread.
         """
-        environ = self.environment | environment
+        environ = hide_schema_from_process(self.environment | environment)
         with (self.folder / f"{len(self.children)}.log").open("wb") as log:
             if self.within or self.python != sys.executable or not can_use_fork_server(environ):
                 command = [*self.within, self.python, "-m", *arguments]
@@ -95,7 +97,7 @@ class Deployment:
 
     def count_by_status(self) -> dict[str, int]:
         """Count messages by status."""
-        return dict(self.query(qualify_sql("SELECT status, count(*) FROM email_messages GROUP BY 1")))
+        return dict(self.query(add_schema("SELECT status, count(*) FROM email_messages GROUP BY 1", read_schema())))
 
     def wait_until(self, condition: Callable[[], object], seconds: float = 90) -> float:
         """Wait until ``condition()`` is true and return the elapsed time in seconds.

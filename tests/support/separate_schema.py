@@ -17,6 +17,7 @@ from outbox_mail.operations.migrate import migrate
 from outbox_mail.operations.schema.version import LATEST_VERSION
 from tests.support.databases import copy_database
 from tests.support.handles import driver_url
+from tests.support.search_path import set_default_search_path
 
 # A reserved word, which works only if it is quoted.
 SCHEMA = "order"
@@ -37,6 +38,7 @@ def database_url(postgres, server_owner, monkeypatch: pytest.MonkeyPatch) -> Ite
                 connection.execute(f"CREATE TABLE {table} (note text)")
         migrate(postgres.get_database_url(_TEMPLATE))
     name = copy_database(server_owner, _TEMPLATE)
+    set_default_search_path(postgres.get_database_url(name))
     yield postgres.get_database_url(name)
     server_owner.connected().execute(f"DROP DATABASE {name} WITH (FORCE)")
 

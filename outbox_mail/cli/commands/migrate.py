@@ -1,7 +1,6 @@
 """The ``migrate`` command."""
 
 import sys
-from pathlib import Path
 from typing import Annotated
 
 import typer
@@ -11,9 +10,7 @@ from outbox_mail.cli.environment import connect_database, read_database_url, rea
 from outbox_mail.cli.output import escape_control_characters, print_json
 from outbox_mail.config.database_schema import SCHEMA_VARIABLE
 from outbox_mail.errors import UsageError
-from outbox_mail.outbox.db.schema_location import describe_outbox_elsewhere, format_schema_advice
 lazy from outbox_mail.operations import migrate as migrations
-lazy from outbox_mail.operations.schema.name_clashes import format_name_clash_notice
 lazy from outbox_mail.operations.schema.public_access import find_public_access
 lazy from outbox_mail.operations.schema.revisions import (
     Revision,
@@ -51,9 +48,9 @@ def migrate(
     """Create or upgrade the database tables.
 
     Concurrent runs are safe. If a table stays locked for 5 seconds, the command aborts without making changes. Building
-    an index waits up to 2 minutes for older transactions, such as pg_dump. If OUTBOX_MAIL_SCHEMA is set, the tables are
-    created in that schema. Tables that have been dropped are recreated, empty. If a newer release has migrated the
-    database, the command prints a notice and changes nothing.
+    an index waits up to 2 minutes for older transactions, such as pg_dump. A new outbox is created in the schema
+    outbox_mail, or in the one that OUTBOX_MAIL_SCHEMA names. Tables that have been dropped are recreated, empty. If a
+    newer release has migrated the database, the command prints a notice and changes nothing.
     """
     schema = read_setting(SCHEMA_VARIABLE) or ""
     if prefix is not None and not roles:
@@ -76,8 +73,6 @@ def _check_migrations(schema: str, *, json: bool) -> None:
     state = migrations.read_schema_state(read_database_url(), schema=schema)
     if state.newer_revision:
         _print_notice(describe_newer_revision(state.newer_revision))
-    if state.name_clashes:
-        _print_notice(format_name_clash_notice(state.name_clashes))
     if state.missing_tables:
         _print_notice(
             f"These tables are missing: {', '.join(state.missing_tables)}. Restore them from a backup, or run "
@@ -90,7 +85,7 @@ def _check_migrations(schema: str, *, json: bool) -> None:
         if state.pending:
             with connect_database(allow_outdated=True) as connection:
                 run_query = migrations.make_query_runner(connection)
-                advice = describe_outbox_elsewhere(run_query) or format_upgrade_advice(run_query, state.pending)
+                advice = format_upgrade_advice(run_query, state.pending)
                 typer.echo(escape_control_characters(f"→ {advice}"))
     raise typer.Exit(1 if state.pending or state.missing_tables else 0)
 
@@ -115,8 +110,6 @@ def _apply_migrations(schema: str, *, json: bool) -> None:
                 "→ To upgrade your other databases, add an Alembic revision with "
                 f"{format_upgrade_call(run_query, applied)}"
             )
-        if schema and not before.applied:
-            typer.echo(f"→ {format_schema_advice(schema)}")
         granted = run_query("SELECT 1 FROM pg_class WHERE oid = to_regclass('outbox_processes') AND relacl IS NOT NULL")
         if granted and (applied or before.missing_tables):
             typer.echo(
@@ -125,8 +118,6 @@ def _apply_migrations(schema: str, *, json: bool) -> None:
         access = find_public_access(connection)
         if access:
             typer.echo(escape_control_characters(f"→ {access.description}. As their owner, run: {access.revoke_sql}"))
-    if migrations.needs_alembic_warning(read_database_url(), Path.cwd(), ran=bool(applied)):
-        typer.echo(f"\n{migrations.ALEMBIC_WARNING}")
 
 
 def _print_notice(notice: str) -> None:

@@ -6,7 +6,6 @@ from typing import Any, Final
 from psycopg import Connection
 from sqlalchemy import CheckConstraint
 
-from outbox_mail.config.database_schema import SCHEMA_VARIABLE, read_schema
 from outbox_mail.constants import NOTIFY_CHANNEL
 from outbox_mail.errors import MigrationError
 from outbox_mail.events.tables import metadata as events
@@ -38,11 +37,8 @@ from outbox_mail.outbox.columns import STORAGE_PARAMETERS
 from outbox_mail.outbox.db.connections import has_session_options
 from outbox_mail.outbox.db.schema_location import (
     QueryRunner,
-    build_probe_sql,
     describe_unseen_schemas,
     format_schema_advice,
-    format_second_outbox_advice,
-    get_schema,
     list_unseen_schemas,
     locate_schema,
 )
@@ -89,29 +85,13 @@ def check_server(connection: Connection[Any]) -> CheckResult:
     return report_ok("database", summary)
 
 
-def check_schema_setting(connection: Connection[Any]) -> CheckResult | list[CheckResult]:
-    """Warn if ``OUTBOX_MAIL_SCHEMA`` is set, and the search path has an outbox in another schema."""
-    if read_schema() and set(make_query_runner(connection)(build_probe_sql())) == {True, False}:
-        return report_warning(
-            "schema setting",
-            f"the outbox in the schema {read_schema()} is used, and a second one on the search path is ignored",
-            format_second_outbox_advice(),
-        )
-    if locate_schema(connection.info.dbname, make_query_runner(connection)) == read_schema():
-        return []
-    return report_warning(
-        "schema setting",
-        f"the schema {read_schema()} has no outbox, so the one on the search path is used",
-        f"Unset {SCHEMA_VARIABLE} for your application, and for every service and command",
-    )
-
-
 def check_table_names(connection: Connection[Any]) -> CheckResult | list[CheckResult]:
-    """Warn about an application's tables that have the outbox's names. Features that use other tables still work."""
-    clashes = find_name_clashes(make_query_runner(connection), get_schema(connection.info.dbname))
+    """Report an application's tables that take the place of the outbox's."""
+    run_query = make_query_runner(connection)
+    clashes = find_name_clashes(run_query, locate_schema(run_query))
     if not clashes:
         return []
-    return report_warning("table names", describe_name_clashes(clashes), format_name_clash_advice(clashes))
+    return report_problem("table names", describe_name_clashes(clashes), format_name_clash_advice(clashes))
 
 
 def check_migrations(connection: Connection[Any]) -> CheckResult:
@@ -126,7 +106,7 @@ def check_migrations(connection: Connection[Any]) -> CheckResult:
         )
     run_query = make_query_runner(connection)
     if schemas := list_unseen_schemas(run_query):
-        return report_problem("migrations", describe_unseen_schemas(schemas), format_schema_advice(schemas[0]))
+        return report_problem("migrations", describe_unseen_schemas(schemas), format_schema_advice(schemas))
     return _check_revision(run_query, pending)
 
 
@@ -302,7 +282,7 @@ def _describe_abandoned_slots(connection: Connection[Any]) -> list[str]:
 
 
 def has_outbox_tables(connection: Connection[Any]) -> bool:
-    """Return whether the messages table is in ``OUTBOX_MAIL_SCHEMA``, or else on the search path."""
+    """Return whether the messages table exists."""
     return connection.execute("SELECT to_regclass(%s)", [MAIL.table]).fetchone() != (None,)
 
 
@@ -324,7 +304,7 @@ def check_listen_notify(connection: Connection[Any], settings: Settings) -> Chec
     )
 
 
-CHECKS: Final = (check_server, check_long_transactions, check_schema_setting, check_table_names, check_migrations)
+CHECKS: Final = (check_server, check_long_transactions, check_table_names, check_migrations)
 TABLE_CHECKS: Final = (
     check_privileges,
     check_row_security,

@@ -57,7 +57,7 @@ def open_transaction(database_url: str, on_wait: WaitCallback = ignore_wait_mess
             first_line = str(error.orig).strip().partition("\n")[0]
             raise MigrationError(
                 f"database: {first_line}. Run this as the owner of the tables. If they do not exist yet, "
-                "ask the database owner to run: GRANT CREATE ON SCHEMA public TO …"
+                "ask the database owner to run: GRANT CREATE ON SCHEMA … TO …"
             ) from error
         raise error.orig or error from None
     finally:

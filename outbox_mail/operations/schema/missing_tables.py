@@ -5,12 +5,12 @@ from typing import Any, Final
 
 from sqlalchemy import DDL, Table, create_mock_engine
 
-from outbox_mail.constants import VERSION_TABLE
 from outbox_mail.errors import MigrationError
 from outbox_mail.events.tables import inbox_metadata
 from outbox_mail.events.tables import metadata as events
 from outbox_mail.mail.cancel_function import CANCEL_FUNCTIONS, read_statement
 from outbox_mail.mail.tables import metadata as mail
+from outbox_mail.operations.schema.name_clashes import list_stray_tables
 from outbox_mail.operations.schema.version import LATER_TABLES, find_newer_revision, read_current_revisions
 from outbox_mail.outbox.db.schema_location import QueryRunner
 
@@ -18,13 +18,13 @@ _METADATA: Final = (mail, events, inbox_metadata)
 _TABLES: Final = {**mail.tables, **events.tables, **inbox_metadata.tables}
 
 
-def list_missing_tables(run_query: QueryRunner, names: Collection[str] = _TABLES.keys()) -> list[str]:
-    """Return those of the named tables that are not on the search path. By default, check all tables of this release.
+def list_missing_tables(run_query: QueryRunner) -> list[str]:
+    """Return the tables of this release that the outbox lacks.
 
     The inbox is not reported on its own, because a database that was created from the metadata need not have one.
     A table is reported only once its migration has been applied.
     """
-    array = ",".join(sorted(names))
+    array = ",".join(sorted(_TABLES))
     missing = list(run_query(f"SELECT name FROM unnest('{{{array}}}'::text[]) name WHERE to_regclass(name) IS NULL"))
     if LATER_TABLES.keys() & missing:
         version = max(read_current_revisions(run_query), default="")
@@ -34,31 +34,18 @@ def list_missing_tables(run_query: QueryRunner, names: Collection[str] = _TABLES
     return missing
 
 
-def find_unseen_schema(run_query: QueryRunner, missing: Collection[str], history: str = VERSION_TABLE) -> str | None:
-    """Return a schema that contains some of the missing tables, in which case they must not be recreated.
-
-    ``history`` is the table that records migrations. A schema with its own belongs to another tenant, and is ignored.
-    """
-    schemas = run_query(
-        f"""SELECT relnamespace::regnamespace::text FROM pg_class
-            WHERE relname = ANY ('{{{",".join(missing)}}}') AND relkind IN ('r', 'p') AND relpersistence <> 't'
-                AND relnamespace NOT IN (SELECT relnamespace FROM pg_class WHERE relname = '{history}')"""
-    )
-    return min(schemas, default=None)
-
-
-def describe_unseen_schema(schema: str) -> str:
-    """Return the notice that an operator sees when the missing tables exist in another schema."""
-    return f"Outbox tables are in the schema {schema}, where this process does not look for them."
-
-
-def build_recreate_statements(names: Collection[str], applied: Sequence[str]) -> list[str]:
+def build_recreate_statements(run_query: QueryRunner, names: Collection[str], applied: Sequence[str]) -> list[str]:
     """Return the SQL that creates the named tables, empty and at the latest revision. It deletes no data.
 
-    Raises ``MigrationError`` if ``applied`` is the revision of a newer release, whose tables this one cannot know.
+    Raises ``MigrationError`` if one of them was moved to another schema, where an empty table would hide its data, or
+    if ``applied`` is the revision of a newer release, whose tables this one cannot know.
     """
     if not names:
         return []
+    if strays := list_stray_tables(run_query, names):
+        [schema] = run_query("SELECT quote_ident(current_schema())")
+        moves = " ".join(f"ALTER TABLE {table} SET SCHEMA {schema};" for table in strays)
+        raise MigrationError(f"database: some of the outbox's tables are outside its schema. Run: {moves}")
     newer_revision = find_newer_revision(applied)
     if newer_revision:
         raise MigrationError(

@@ -1,6 +1,6 @@
 """Find an application's tables and views that have the name of an outbox table, but not its columns."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Final
@@ -11,7 +11,7 @@ from outbox_mail.events.tables import inbox_metadata
 from outbox_mail.events.tables import metadata as events
 from outbox_mail.mail.tables import metadata as mail
 from outbox_mail.operations.schema.version import LATER_TABLES
-from outbox_mail.outbox.db.schema_location import QueryRunner
+from outbox_mail.outbox.db.schema_location import OUTBOX_SCHEMAS_SQL, QueryRunner
 
 _TABLES: Final = {**mail.tables, **events.tables, **inbox_metadata.tables}
 _ADDED_COLUMNS: Final = {"outbox_holds": {"kind"}, "outbox_event_remote_ids": {"assigned_at", "stale", "revision"}}
@@ -31,22 +31,30 @@ class NameClash:
 
 
 def find_name_clashes(run_query: QueryRunner, schema: str = "") -> list[NameClash]:
-    """Return the clashes in ``schema``. By default, search the whole path, where either table can hide the other."""
-    is_searched = "nspname = ANY (current_schemas(false))"
-    if schema:
-        is_searched = f"n.oid = to_regnamespace('{quote_schema(schema)}')"
+    """Return the clashes in ``schema``, by default the current one. Elsewhere, an application may use our names."""
+    place = f"to_regnamespace('{quote_schema(schema)}')" if schema else "to_regnamespace(quote_ident(current_schema()))"
+    relations = _list_namesakes(run_query, _TABLES, f"n.oid = {place}")
+    return [NameClash(quoted_schema, name) for quoted_schema, name, is_ours in relations if not is_ours]
+
+
+def list_stray_tables(run_query: QueryRunner, names: Collection[str]) -> list[str]:
+    """Return the qualified names of those of the named outbox tables that are in a schema without an outbox."""
+    # A consumer may have an inbox anywhere.
+    names = set(names).difference(inbox_metadata.tables)
+    condition = f"relkind = 'r' AND relpersistence <> 't' AND nspname <> ALL ({OUTBOX_SCHEMAS_SQL})"
+    return [f"{schema}.{name}" for schema, name, is_ours in _list_namesakes(run_query, names, condition) if is_ours]
+
+
+def _list_namesakes(run_query: QueryRunner, names: Collection[str], condition: str) -> list[tuple[str, str, bool]]:
+    """Return the quoted schema and the name of each relation, and whether it has the outbox table's columns."""
     relations = run_query(
         f"""SELECT ARRAY[quote_ident(nspname), relname::text]
                 || ARRAY(SELECT attname::text FROM pg_attribute WHERE attrelid = c.oid)
             FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
-            WHERE relname = ANY ('{{{",".join(_TABLES)}}}') AND {is_searched}
+            WHERE relname = ANY ('{{{",".join(names)}}}') AND {condition}
             ORDER BY nspname, relname"""
     )
-    clashes = []
-    for quoted_schema, name, *columns in relations:
-        if not _list_identifying_columns(name).issubset(columns):
-            clashes.append(NameClash(quoted_schema, name))
-    return clashes
+    return [(schema, name, _list_identifying_columns(name).issubset(columns)) for schema, name, *columns in relations]
 
 
 def _list_identifying_columns(name: str) -> set[str]:
@@ -67,8 +75,7 @@ def report_name_clashes(
     The block upgrades the current schema from ``since``, which is empty for a new database, to ``version``.
     ``error_type`` is the ``ProgrammingError`` of the library that runs its statements.
     """
-    [target] = run_query("SELECT quote_ident(current_schema())")
-    clashes = [clash for clash in find_name_clashes(run_query) if clash.quoted_schema == target]
+    clashes = find_name_clashes(run_query)
     message = f"database: cannot migrate. {format_name_clash_notice(clashes)}"
     # A later table is created only if it does not exist, so its migration would take over the application's.
     if any(since < LATER_TABLES.get(clash.name, "") <= version for clash in clashes):
@@ -96,5 +103,5 @@ def format_name_clash_advice(clashes: Sequence[NameClash]) -> str:
     renames = " ".join(f"ALTER TABLE {clash} RENAME TO app_{clash.name};" for clash in clashes)
     return (
         f"Rename them in your application's code and in the database: {renames} then run outbox-mail migrate. "
-        "Or give the outbox a schema of its own, with OUTBOX_MAIL_SCHEMA"
+        "Or give the outbox a schema of its own: see docs/reference/postgresql.md#the-schema"
     )

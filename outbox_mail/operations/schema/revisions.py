@@ -15,18 +15,22 @@ from sqlalchemy import Connection
 from sqlalchemy.exc import ProgrammingError
 
 import outbox_mail
-from outbox_mail.config.database_schema import quote_schema, read_schema
+from outbox_mail.config.database_schema import DEFAULT_SCHEMA, read_schema
 from outbox_mail.constants import VERSION_TABLE
 from outbox_mail.errors import MigrationError
 from outbox_mail.operations.schema.missing_tables import (
     build_recreate_statements,
-    find_unseen_schema,
     list_missing_tables,
 )
-from outbox_mail.operations.schema.name_clashes import find_name_clashes, report_name_clashes
-from outbox_mail.operations.schema.search_path import SET_FUNCTION_PATHS_SQL, choose_schema, resolve_schema
+from outbox_mail.operations.schema.name_clashes import report_name_clashes
+from outbox_mail.operations.schema.search_path import (
+    CREATE_SCHEMA_SQL,
+    SET_FUNCTION_PATHS_SQL,
+    build_enter_schema_sql,
+    enter_outbox_schema,
+)
 from outbox_mail.operations.schema.version import TABLES_VERSION, find_newer_revision, read_current_revisions
-from outbox_mail.outbox.db.schema_location import QueryRunner
+from outbox_mail.outbox.db.schema_location import QueryRunner, list_outbox_schemas
 
 LOCK_TIMEOUT_SECONDS: Final = 5.0
 _APPLICATION_MANAGED_COMMENT: Final = "kept by the revisions of the application"
@@ -86,10 +90,10 @@ def format_upgrade_call(run_query: QueryRunner, revisions: Sequence[Revision]) -
     before = [revision.id for revision in list_revisions_after([]) if revision.id < revisions[0].id]
     if before:
         arguments.append(f'since="{before[-1]}"')
-    schema = resolve_schema(run_query, "")
-    if [schema] != list(run_query("SELECT quote_ident(current_schema())")):
-        name = schema.strip('"')
-        arguments.append(f'schema="{name}"')
+    # An earlier revision has chosen the schema, unless this is the first.
+    schemas = [] if before else list_outbox_schemas(run_query)
+    if len(schemas) == 1 and schemas != [DEFAULT_SCHEMA]:
+        arguments.append(f'schema="{schemas[0]}"')
     return f"outbox_mail.alembic.upgrade({', '.join(arguments)})"
 
 
@@ -116,10 +120,9 @@ def upgrade_from_application_migration(version: str, *, since: str | None, schem
         "WHERE current_setting('lock_timeout') = '0'"
     )
     if context.as_sql:
-        schema = schema or read_schema()
-        if schema:
-            op.execute(f"SET LOCAL search_path = {quote_schema(schema)}")
-        _run_scripts([since] if since else [], version, schema)
+        op.execute(build_enter_schema_sql(schema or read_schema()))
+        op.execute(CREATE_SCHEMA_SQL)
+        _run_scripts([since] if since else [], version)
     else:
         _upgrade_online(op.get_bind(), version, schema)
     op.execute("SELECT set_config('search_path', current_setting('outbox_mail.search_path'), true)")
@@ -129,21 +132,15 @@ def upgrade_from_application_migration(version: str, *, since: str | None, schem
 def _upgrade_online(connection: Connection, version: str, schema: str) -> None:
     """Apply the migrations that the database lacks, up to ``version``, and recreate dropped tables."""
     run_query = make_sqlalchemy_query_runner(connection)
-    schema = schema or choose_schema(run_query)
-    # Look before the search path is narrowed, so that a table in another of its schemas is not hidden by a new one.
-    not_visible = list_missing_tables(run_query)
-    clashes = find_name_clashes(run_query, schema)
-    applied = set_schema_and_read_revision(connection, schema)
+    enter_outbox_schema(connection.exec_driver_sql, schema, create=True)
+    applied = read_current_revisions(run_query)
     newer_revision = find_newer_revision(applied)
     if newer_revision:
         _log.warning("schema_newer", extra={"revision": newer_revision})
     else:
         with report_name_clashes(run_query, ProgrammingError, since=max(applied, default=""), version=version):
-            _run_scripts(applied, version, schema)
-    if not_visible:
-        _recreate_dropped_tables(connection, not_visible)
-    if clashes:
-        _log.warning("table_names_clash", extra={"tables": [str(clash) for clash in clashes]})
+            _run_scripts(applied, version)
+    _recreate_dropped_tables(connection)
 
 
 def _require_known_revision(version: str) -> None:
@@ -154,11 +151,9 @@ def _require_known_revision(version: str) -> None:
         )
 
 
-def _run_scripts(applied: Sequence[str], version: str, schema: str) -> None:
+def _run_scripts(applied: Sequence[str], version: str) -> None:
     """Run the migrations after ``applied`` up to ``version`` in the current Alembic context, and record the result."""
     context = op.get_context()
-    if schema:
-        op.execute(f"CREATE SCHEMA IF NOT EXISTS {quote_schema(schema)}")
     # The application's naming convention would change the constraint names that later migrations and doctor expect.
     application_metadata = context.opts.get("target_metadata")
     context.opts["target_metadata"] = None
@@ -173,25 +168,20 @@ def _run_scripts(applied: Sequence[str], version: str, schema: str) -> None:
         f"""CREATE TABLE IF NOT EXISTS {VERSION_TABLE} (
                 version_num VARCHAR(32) NOT NULL CONSTRAINT {VERSION_TABLE}_pkc PRIMARY KEY)"""
     )
-    if schema:
-        op.execute(SET_FUNCTION_PATHS_SQL)
+    op.execute(SET_FUNCTION_PATHS_SQL)
     op.execute(f"DELETE FROM {VERSION_TABLE}")
     op.execute(f"INSERT INTO {VERSION_TABLE} VALUES ('{applied[0]}')")
     op.execute(f"COMMENT ON TABLE {VERSION_TABLE} IS '{_APPLICATION_MANAGED_COMMENT}'")
 
 
-def _recreate_dropped_tables(connection: Connection, names: Sequence[str]) -> None:
-    """Recreate those of the named tables that are still missing, unless a pending migration changes a table."""
+def _recreate_dropped_tables(connection: Connection) -> None:
+    """Recreate the tables that are missing, unless a pending migration changes a table."""
     run_query = make_sqlalchemy_query_runner(connection)
     applied = read_current_revisions(run_query)
-    missing_tables = list_missing_tables(run_query, names)
+    missing_tables = list_missing_tables(run_query)
     if not missing_tables or max(applied) < TABLES_VERSION:
         return
-    unseen_schema = find_unseen_schema(run_query, missing_tables)
-    if unseen_schema:
-        _log.warning("tables_not_on_search_path", extra={"schema": unseen_schema})
-        return
-    for statement in build_recreate_statements(missing_tables, applied):
+    for statement in build_recreate_statements(run_query, missing_tables, applied):
         connection.exec_driver_sql(statement, execution_options={"no_parameters": True})
     _log.warning("tables_recreated", extra={"tables": missing_tables})
 
@@ -199,19 +189,6 @@ def _recreate_dropped_tables(connection: Connection, names: Sequence[str]) -> No
 def make_sqlalchemy_query_runner(connection: Connection) -> QueryRunner:
     """Return a function that runs a query on this connection and returns the first column of the result."""
     return lambda query: connection.exec_driver_sql(query).scalars().all()
-
-
-def set_schema_and_read_revision(connection: Connection, schema: str = "") -> list[str]:
-    """Set the transaction's ``search_path`` to the given schema, and return that schema's current revision.
-
-    The default is the schema that contains the outbox tables. The revision id is returned in a list, which is empty
-    if no migration has run.
-    """
-    run_query = make_sqlalchemy_query_runner(connection)
-    quoted_schema = resolve_schema(run_query, schema)
-    if quoted_schema:
-        connection.exec_driver_sql(f"SET LOCAL search_path = {quoted_schema}")
-    return read_current_revisions(run_query)
 
 
 def _list_pending_scripts(applied: Sequence[str]) -> list[Script]:

@@ -5,7 +5,6 @@ import textwrap
 from collections.abc import Iterator
 from typing import Final
 
-from outbox_mail.config.database_schema import quote_schema
 from outbox_mail.constants import VERSION_TABLE
 from outbox_mail.errors import UsageError
 from outbox_mail.events.error_details import build_error_details_function_sql
@@ -16,6 +15,7 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.accounts.remote_ids import build_change_function_sql
 from outbox_mail.operations.schema.audit_log_guard import AUDIT_LOG_GUARD_SQL
 from outbox_mail.operations.schema.grants import ALL_SEQUENCES, DATABASE_ROLES, PREFIX, Grant, list_granted_tables
+from outbox_mail.operations.schema.search_path import build_enter_schema_sql
 from outbox_mail.operations.schema.version import LATEST_VERSION
 from outbox_mail.outbox.db.locks import AdvisoryLock
 from outbox_mail.outbox.holds.account_errors import build_account_errors_function_sql
@@ -105,8 +105,7 @@ def _generate_role_statements(schema: str, prefix: str) -> Iterator[str]:
     all_roles = ", ".join(roles)
     yield _HEADER_SQL.format(prefix=prefix)
     yield "BEGIN;"
-    if schema:
-        yield f"SET LOCAL search_path = {quote_schema(schema)};"
+    yield f"{build_enter_schema_sql(schema)};"
     yield _CREATE_ROLES_SQL.format(lock=AdvisoryLock.ROLES, roles=", ".join(f"'{role}'" for role in roles))
     yield _BEGIN_GRANTS_SQL.format(version_table=VERSION_TABLE, version=LATEST_VERSION, prefix=prefix)
     tables = ", ".join(list_granted_tables())

@@ -1,25 +1,68 @@
-"""Find the PostgreSQL schema that contains the outbox tables.
+"""Put the outbox's schema on the ``search_path`` of a migration's transaction, and create it for a new outbox.
 
-Migrations put it on their transaction's ``search_path``. All other code names it: see ``db/qualified_names.py``.
-
-The SQL of a migration must not use schema-qualified names, because each installation chooses its own schema.
+The choice is made in SQL, so that printed scripts make it as well. All other code names the schema: see
+``db/qualified_names.py``. The SQL of a migration must not, because each installation chooses its own.
 """
 
+from collections.abc import Callable
 from typing import Final
 
-from outbox_mail.config.database_schema import quote_schema, read_schema
-from outbox_mail.constants import VERSION_TABLE
+from outbox_mail.config.database_schema import DEFAULT_SCHEMA, SCHEMA_VARIABLE, quote_schema, read_schema
 from outbox_mail.errors import MigrationError
 from outbox_mail.mail.cancel_function import CANCEL_FUNCTIONS
-from outbox_mail.outbox.db.schema_location import (
-    QueryRunner,
-    build_probe_sql,
-    get_schema,
-    list_outbox_schemas,
-    record_probe,
-)
+from outbox_mail.outbox.db.application_database import find_sqlstate
+from outbox_mail.outbox.db.schema_location import OUTBOX_SCHEMAS_SQL, VISIBLE_SCHEMA_SQL, probed_schemas
 
-_TABLE: Final = "outbox_turns"
+_REFUSED: Final = "OM001"
+"""The SQLSTATE of the errors that these statements raise."""
+
+_ENTER_SCHEMA_SQL: Final = f"""\
+-- Work in the outbox's schema until the transaction ends.
+DO $$
+DECLARE
+    named text := '{{named}}';
+    outboxes text[] := ARRAY({OUTBOX_SCHEMAS_SQL});
+    visible text := ({VISIBLE_SCHEMA_SQL});
+    target text := coalesce(nullif(named, ''), visible, outboxes[1], '{DEFAULT_SCHEMA}');
+BEGIN
+    IF cardinality(outboxes) > 0 AND target <> ALL (outboxes) THEN
+        RAISE SQLSTATE '{_REFUSED}' USING MESSAGE = concat(
+            'the outbox is in the schema ', array_to_string(outboxes, ' and '), ', not in ', target, '. Correct or ',
+            'unset {SCHEMA_VARIABLE}, or follow docs/reference/postgresql.md#move-an-existing-outbox');
+    ELSIF cardinality(outboxes) > 1 AND named = '' AND visible IS NULL THEN
+        RAISE SQLSTATE '{_REFUSED}' USING MESSAGE = concat(
+            'the schemas ', array_to_string(outboxes, ' and '), ' each have an outbox. Set {SCHEMA_VARIABLE} to ',
+            'one of them for your application, and for every service and command');
+    ELSIF cardinality(outboxes) > 0 AND NOT has_schema_privilege(target, 'USAGE') THEN
+        RAISE SQLSTATE '{_REFUSED}' USING MESSAGE = concat(
+            'permission denied for schema ', target, '. Run this as the owner of the tables');
+    END IF;
+    PERFORM set_config('search_path', quote_ident(target), true);
+END $$"""
+
+CREATE_SCHEMA_SQL: Final = f"""\
+-- Create that schema, unless it exists.
+DO $$
+DECLARE
+    target text := current_setting('search_path');
+    holder text;
+BEGIN
+    IF to_regnamespace(target) IS NULL AND has_database_privilege(current_database(), 'CREATE') THEN
+        EXECUTE 'CREATE SCHEMA ' || target;
+        -- Default privileges for the whole database also apply to a new schema, and to its tables.
+        FOR holder IN SELECT DISTINCT CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END
+            FROM pg_namespace, aclexplode(nspacl) WHERE oid = to_regnamespace(target) AND grantee <> nspowner
+        LOOP
+            EXECUTE concat('REVOKE ALL ON SCHEMA ', target, ' FROM ', holder);
+        END LOOP;
+    ELSIF current_schema() IS NULL THEN
+        RAISE SQLSTATE '{_REFUSED}' USING MESSAGE = concat(
+            'the role ', current_user, ' may not create or use the schema ', target, '. Ask the database owner to ',
+            'run: CREATE SCHEMA IF NOT EXISTS ', target, '; ALTER SCHEMA ', target, ' OWNER TO ',
+            quote_ident(current_user), '; or set {SCHEMA_VARIABLE} to a schema in which the role may create tables');
+    END IF;
+END $$"""
+"""The statement that follows the one from ``build_enter_schema_sql()`` if tables may have to be created."""
 
 # The role script sets the same path. A migration that replaces a function may lose it, so every run checks it.
 SET_FUNCTION_PATHS_SQL: Final = f"""\
@@ -36,43 +79,31 @@ BEGIN
         EXECUTE 'ALTER FUNCTION ' || target || ' SET search_path = ' || path;
     END LOOP;
 END $$"""
-"""The statement that ends a migration of a separate schema, which must be the current schema."""
+"""The statement that ends a migration."""
 
 
-def choose_schema(run_query: QueryRunner) -> str:
-    """Return ``OUTBOX_MAIL_SCHEMA``, or an empty string if only the search path has an outbox.
+def build_enter_schema_sql(schema: str = "") -> str:
+    """Return the statement that makes the outbox's schema the transaction's whole search path.
 
-    It always probes, because a test suite may have dropped the outbox that the process saw earlier.
+    The statement fails if the database has several outboxes to choose from, or has one and ``schema`` names another
+    place. Raises ``UsageError`` if ``schema`` is not a valid name.
     """
-    if not read_schema():
-        return ""
-    [database] = run_query("SELECT current_database()")
-    record_probe(database, run_query(build_probe_sql()))
-    return get_schema(database)
+    return _ENTER_SCHEMA_SQL.format(named=schema and quote_schema(schema).strip('"'))
 
 
-def resolve_schema(run_query: QueryRunner, requested: str) -> str:
-    """Return the quoted name of the schema to migrate, or an empty string to use the default schema.
+def enter_outbox_schema(execute: Callable[[str], object], schema: str = "", *, create: bool) -> None:
+    """Make the outbox's schema the transaction's whole search path. ``schema`` overrides ``OUTBOX_MAIL_SCHEMA``.
 
-    If no schema is requested, the schema that already contains the outbox tables is used. Raises ``MigrationError``
-    if the requested schema has no outbox, but the search path has one.
+    Raises ``MigrationError`` if the rule selects no schema, or if the role may not use or create it.
     """
-    current = _find_schema_of(run_query, _TABLE)
-    if not requested:
-        return current or _find_schema_of(run_query, VERSION_TABLE)
-    if current and requested not in list_outbox_schemas(run_query):
-        raise MigrationError(
-            f"database: the tables are already in the schema {current}, not in {requested}. Unset OUTBOX_MAIL_SCHEMA, "
-            f"or move each table and function first: ALTER TABLE … SET SCHEMA {requested}, "
-            + ", ".join(f"ALTER FUNCTION {name} SET SCHEMA {requested}" for name in CANCEL_FUNCTIONS)
-        )
-    return quote_schema(requested)
-
-
-def _find_schema_of(run_query: QueryRunner, table: str) -> str:
-    return "".join(
-        run_query(
-            f"""SELECT quote_ident(nspname) FROM pg_namespace
-                WHERE oid = (SELECT relnamespace FROM pg_class WHERE oid = to_regclass('{table}'))"""
-        )
-    )
+    # A test suite may have dropped a database that this process has probed, and be creating it again.
+    probed_schemas.clear()
+    try:
+        execute(build_enter_schema_sql(schema or read_schema()))
+        if create:
+            execute(CREATE_SCHEMA_SQL)
+    except Exception as error:
+        if find_sqlstate(error) != _REFUSED:
+            raise
+        first_line = str(getattr(error, "orig", error)).partition("\n")[0]
+        raise MigrationError(f"database: {first_line}") from None

@@ -1,6 +1,6 @@
-"""Adds ``OUTBOX_MAIL_SCHEMA`` to the names in our SQL, so that no connection needs it on its ``search_path``.
+"""Adds the outbox's schema to the names in our SQL, so that no connection needs it on its ``search_path``.
 
-Statements are written without a schema. They pass through ``qualify_sql()`` on their way to the driver, whether the
+Statements are written without a schema. They pass through ``add_schema()`` on their way to the driver, whether the
 connection is the application's (``write/drivers.py``) or our own (``qualifying_cursor.py``). Setting the search path
 instead would change the application's session, and would not survive a transaction pooler.
 
@@ -20,7 +20,6 @@ from functools import lru_cache
 from typing import Final
 
 from outbox_mail.config.database_schema import quote_schema
-from outbox_mail.outbox.db.schema_location import get_schema
 
 OBJECT_NAMES: Final = frozenset(
     {
@@ -94,15 +93,6 @@ _TOKEN: Final = rf"""(?x)
     | '[^']*' | --.* | {_PLACEHOLDER} | \b(?:AS|OF)\s+\w+
     | (?<![\w."]) (?P<identifier>"\w+"|\w++) (?![."])
 """
-
-
-def qualify_sql(sql: str, database: str | None = None) -> str:
-    """Return the statement with the schema before each of our names, or unchanged if no schema is set.
-
-    ``database`` is the name under which ``locate_schema()`` has probed the database. Raises ``UsageError`` if
-    ``OUTBOX_MAIL_SCHEMA`` is not a valid name.
-    """
-    return add_schema(sql, get_schema(database))
 
 
 def add_schema(sql: str, schema: str) -> str:

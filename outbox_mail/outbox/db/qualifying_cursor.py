@@ -1,25 +1,27 @@
-"""psycopg cursors that add ``OUTBOX_MAIL_SCHEMA`` to their statements. Only our own SQL may run on them."""
+"""psycopg cursors that add the outbox's schema to their statements. Only our own SQL may run on them."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
+from weakref import WeakKeyDictionary
 
 from psycopg import Connection, Cursor, ServerCursor
 from psycopg.abc import Params, Query
 from psycopg.rows import tuple_row
 from psycopg.sql import Composable
 
-from outbox_mail.config.database_schema import read_schema
-from outbox_mail.outbox.db.qualified_names import qualify_sql
+from outbox_mail.outbox.db.qualified_names import add_schema
 from outbox_mail.outbox.db.schema_location import locate_schema
 
 if TYPE_CHECKING:
     from psycopg._queries import PostgresQuery
 
+_schemas: Final[WeakKeyDictionary[Connection[Any], str]] = WeakKeyDictionary()
+
 
 class QualifyingCursor(Cursor[Any]):
-    """A cursor that passes each statement through ``qualify_sql()``."""
+    """A cursor that passes each statement through ``add_schema()``."""
 
     __slots__ = ()
 
@@ -36,10 +38,10 @@ class _QualifyingServerCursor(ServerCursor[Any]):
 
 
 def use_qualifying_cursors(connection: Connection[Any]) -> None:
-    """Make one of our own connections name the schema in its statements, if a schema is set."""
-    if read_schema() and locate_schema(connection.info.dbname, partial(_run_probe, connection)):
-        connection.cursor_factory = QualifyingCursor
-        connection.server_cursor_factory = _QualifyingServerCursor
+    """Locate the outbox on one of our own connections, and make the connection name its schema in statements."""
+    _schemas[connection] = locate_schema(partial(_run_probe, connection))
+    connection.cursor_factory = QualifyingCursor
+    connection.server_cursor_factory = _QualifyingServerCursor
 
 
 @contextmanager
@@ -60,10 +62,8 @@ def _run_probe(connection: Connection[Any], query: str) -> list[Any]:
 
 
 def _qualify_query(query: Any, cursor: Cursor[Any]) -> Any:
-    if not read_schema():
-        return query
     if isinstance(query, Composable):
         query = query.as_string(cursor)
     elif isinstance(query, bytes):
         query = query.decode(cursor.connection.info.encoding)
-    return qualify_sql(query, cursor.connection.info.dbname)
+    return add_schema(query, _schemas.get(cursor.connection, ""))

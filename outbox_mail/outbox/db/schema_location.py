@@ -1,101 +1,70 @@
-"""Finds out which schema has the outbox.
+"""Finds the schema that has the outbox.
 
-``OUTBOX_MAIL_SCHEMA`` applies, unless that schema has no outbox and the search path has one. A process probes each
-database until it has seen an outbox there, and remembers the answer by the database's name, because a test suite uses
-several. Without the variable, nothing is probed.
+It is the one that ``OUTBOX_MAIL_SCHEMA`` names. Without the variable, it is the database's only outbox, or of several
+the one on the search path. Migrations apply the same rule in SQL: see ``operations/schema/search_path.py``.
 """
 
-import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from typing import Any, Final
 
-from outbox_mail.config.database_schema import SCHEMA_VARIABLE, quote_schema, read_schema
+from outbox_mail.config.database_schema import DEFAULT_SCHEMA, SCHEMA_VARIABLE, is_valid_schema_name, read_schema
+from outbox_mail.constants import VERSION_TABLE
 
 QueryRunner = Callable[[str], Sequence[Any]]
 """A function that runs a SQL query and returns the first column of every row."""
 
-# No application has a table of this name. Every role may read the catalog, so these queries abort no transaction.
-_FROM_OUTBOXES: Final = """FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
-    WHERE c.relname = 'outbox_turns' AND c.relkind = 'r'"""
-_SCHEMAS_SQL: Final = f"SELECT n.nspname::text {_FROM_OUTBOXES} ORDER BY 1"
+# No application has a table of these names. The version table stands in for an outbox whose tables were dropped.
+# Every role may read the catalog, so these queries abort no transaction.
+_FROM_OUTBOXES: Final = f"""\
+FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
+        WHERE c.relkind = 'r' AND c.relname = (
+            SELECT relname FROM pg_catalog.pg_class
+            WHERE relkind = 'r' AND relname IN ('outbox_turns', '{VERSION_TABLE}') ORDER BY relname DESC LIMIT 1)"""
+OUTBOX_SCHEMAS_SQL: Final = f"SELECT n.nspname::text {_FROM_OUTBOXES} ORDER BY 1"
+VISIBLE_SCHEMA_SQL: Final = f"SELECT n.nspname::text {_FROM_OUTBOXES}\n            AND pg_table_is_visible(c.oid)"
 
-_log = logging.getLogger(__name__)
-_located_schemas: dict[tuple[str | None, str], str] = {}
-"""Maps a database's name and the variable's value to the schema to use."""
-
-
-def get_schema(database: str | None) -> str:
-    """Return the schema to name in statements on this database, or an empty string if the search path decides."""
-    named = read_schema()
-    return _located_schemas.get((database, named), named)
+probed_schemas: Final[dict[Hashable, str]] = {}
+"""The schema to name in each of the application's databases in which this process has seen an outbox."""
 
 
-def get_located_schema(database: str | None, named: str) -> str | None:
-    """Return the schema to name if the variable has the value ``named``, or None if the database needs a probe."""
-    return _located_schemas.get((database, named))
+def locate_schema(run_query: QueryRunner) -> str:
+    """Return the schema to name in statements, or an empty string if the search path decides."""
+    return read_schema() or _choose_schema(list_outbox_schemas(run_query))
 
 
-def locate_schema(database: str | None, run_query: QueryRunner) -> str:
-    """Return the same as ``get_schema()``, after probing the database if its outbox has not been seen yet."""
-    if needs_probe(database):
-        record_probe(database, run_query(build_probe_sql()))
-    return get_schema(database)
+def record_probe(database: Hashable, schemas: Sequence[str]) -> str:
+    """Return the schema to name, given the result of ``OUTBOX_SCHEMAS_SQL``, and remember it if there is an outbox."""
+    schema = _choose_schema(schemas)
+    if schemas:
+        probed_schemas[database] = schema
+    return schema
 
 
-def needs_probe(database: str | None) -> bool:
-    """Return whether a schema is set, and this process has not seen the database's outbox yet."""
-    named = read_schema()
-    return bool(named) and (database, named) not in _located_schemas
-
-
-def build_probe_sql() -> str:
-    """Return a query that yields true for an outbox in the named schema, and false for one on the search path.
-
-    Raises ``UsageError`` if ``OUTBOX_MAIL_SCHEMA`` is not a valid name.
-    """
-    is_named = f"n.oid IS NOT DISTINCT FROM to_regnamespace('{quote_schema(read_schema())}')"
-    return f"SELECT {is_named} {_FROM_OUTBOXES} AND ({is_named} OR pg_table_is_visible(c.oid))"
-
-
-def record_probe(database: str | None, outboxes: Sequence[bool]) -> None:
-    """Remember the result of the query from ``build_probe_sql()``."""
-    named = read_schema()
-    if not outboxes:
-        _located_schemas.pop((database, named), None)
-    elif any(outboxes):
-        if not all(outboxes) and needs_probe(database):
-            _log.warning("second_outbox_ignored", extra={"schema": named, "advice": format_second_outbox_advice()})
-        _located_schemas[database, named] = named
-    elif get_schema(database):
-        _located_schemas[database, named] = ""
-        advice = f"Unset {SCHEMA_VARIABLE}: that schema has no outbox, so the one on the search path is used"
-        _log.warning("schema_setting_ignored", extra={"schema": named, "advice": advice})
-
-
-def format_second_outbox_advice() -> str:
-    """Return the instruction for a database in which both the named schema and the search path have an outbox."""
-    return f"If your messages are in the outbox on the search path, unset {SCHEMA_VARIABLE}. Otherwise remove it"
-
-
-def describe_outbox_elsewhere(run_query: QueryRunner) -> str | None:
-    """Say where the outbox is and how to use it, if this process sees none but another schema has one."""
-    schemas = list_unseen_schemas(run_query)
+def _choose_schema(schemas: Sequence[str]) -> str:
+    # The result does not depend on the search path, which an application may change between two statements.
     if not schemas:
-        return None
-    return f"{describe_unseen_schemas(schemas)}. {format_schema_advice(schemas[0])}"
+        return DEFAULT_SCHEMA
+    return schemas[0] if len(schemas) == 1 and is_valid_schema_name(schemas[0]) else ""
 
 
 def list_outbox_schemas(run_query: QueryRunner) -> list[str]:
     """Return the names of all schemas that have an outbox."""
-    return list(run_query(_SCHEMAS_SQL))
+    return list(run_query(OUTBOX_SCHEMAS_SQL))
+
+
+def describe_outbox_elsewhere(run_query: QueryRunner) -> str | None:
+    """Say where the outbox is and how to use it, if the database has one that the rule does not select."""
+    schemas = list_unseen_schemas(run_query)
+    if not schemas:
+        return None
+    return f"{describe_unseen_schemas(schemas)}. {format_schema_advice(schemas)}"
 
 
 def list_unseen_schemas(run_query: QueryRunner) -> list[str]:
-    """Return the schemas that have an outbox, or nothing if the named schema or the search path has one."""
+    """Return the schemas that have an outbox, or nothing if the rule selects one of them."""
     schemas = list_outbox_schemas(run_query)
-    if read_schema() in schemas or run_query(f"SELECT true {_FROM_OUTBOXES} AND pg_table_is_visible(c.oid)"):
-        return []
-    return schemas
+    chosen = read_schema() or _choose_schema(schemas) or "".join(run_query(VISIBLE_SCHEMA_SQL))
+    return [] if chosen in schemas else schemas
 
 
 def describe_unseen_schemas(schemas: Sequence[str]) -> str:
@@ -103,6 +72,7 @@ def describe_unseen_schemas(schemas: Sequence[str]) -> str:
     return f"the tables are in the schema {' and '.join(schemas)}, where this process does not look for them"
 
 
-def format_schema_advice(schema: str) -> str:
-    """Return the instruction that makes every process use the outbox in ``schema``."""
-    return f"Set {SCHEMA_VARIABLE}={schema} for your application, and for every service and command"
+def format_schema_advice(schemas: Sequence[str]) -> str:
+    """Return the instruction that makes every process use the outbox in one of the schemas."""
+    settings = " or ".join(f"{SCHEMA_VARIABLE}={schema}" for schema in schemas)
+    return f"Set {settings} for your application, and for every service and command"

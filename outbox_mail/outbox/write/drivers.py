@@ -5,20 +5,15 @@ This module never opens, commits, flushes or closes a connection or session.
 
 import re
 import sys
-from collections.abc import Callable, Iterable, Sequence
+import weakref
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from outbox_mail.config.database_schema import read_schema
-from outbox_mail.errors import InvalidRequestError
+from outbox_mail.errors import InvalidRequestError, is_missing_migration_error
 from outbox_mail.outbox.db.qualified_names import add_schema
-from outbox_mail.outbox.db.schema_location import (
-    build_probe_sql,
-    get_located_schema,
-    get_schema,
-    locate_schema,
-    record_probe,
-)
+from outbox_mail.outbox.db.schema_location import OUTBOX_SCHEMAS_SQL, probed_schemas, record_probe
 from outbox_mail.outbox.write.sessions import get_async_session_connection, get_session_connection
 
 if TYPE_CHECKING:
@@ -35,7 +30,7 @@ class Statement(NamedTuple):
     parameters: dict[str, str]
     returns_rows: bool = True
     uses_search_path: bool = False
-    """Whether its tables are looked up on the connection's search path even if ``OUTBOX_MAIL_SCHEMA`` is set."""
+    """Whether its tables are looked up on the connection's search path instead of in the outbox's schema."""
 
 
 class CopyStatement(NamedTuple):
@@ -47,6 +42,7 @@ class CopyStatement(NamedTuple):
 
 StatementRunner = Callable[[Statement | CopyStatement], Rows]
 
+_PROBE: Final = Statement(OUTBOX_SCHEMAS_SQL, {})
 _PARAMETER: Final = re.compile(r"%\((\w+)\)s")
 
 
@@ -58,39 +54,78 @@ def make_statement_runner(handle: Any) -> StatementRunner:
     if _isinstance_if_imported(handle, "sqlalchemy.orm", "Session", "scoped_session"):
         handle = get_session_connection(handle)
     run = _make_driver_runner(handle)
-    # Every enqueue() passes here, and reading the environment is slow, so it is read only once.
-    named = read_schema()
-    if not named:
-        return run
-    database = _get_database_name(handle)
 
     def run_in_schema(statement: Statement | CopyStatement) -> Rows:
         if _uses_search_path(statement):
             return run(statement)
-        schema = get_located_schema(database, named)
-        if schema is None:
-            schema = locate_schema(database, lambda query: [row[0] for row in run(Statement(query, {}))])
-        return run(statement._replace(sql=add_schema(statement.sql, schema)))
+        schema = locate_schema_on(handle)
+        try:
+            return run(_add_schema(statement, schema))
+        except Exception as error:
+            _forget_schemas_if_missing(error)
+            raise
 
     return run_in_schema
 
 
+def locate_schema_on(connection: Any) -> str:
+    """Return the schema to name on an application's synchronous connection, or "" if the search path decides.
+
+    Without ``OUTBOX_MAIL_SCHEMA``, a process probes each database until it has seen an outbox there.
+    """
+    if named := read_schema():
+        return named
+    database = _identify_database(connection)
+    schema = probed_schemas.get(database)
+    if schema is not None:
+        return schema
+    if hasattr(connection, "settings_dict"):
+        # On Django's own cursor, assertNumQueries() would count the probe in whichever test runs first.
+        with connection.cursor() as cursor, connection.wrap_database_errors:
+            rows = _execute(cursor.cursor, _PROBE)
+    else:
+        rows = _make_driver_runner(connection)(_PROBE)
+    return record_probe(database, [row[0] for row in rows])
+
+
+async def _locate_schema_async(connection: Any) -> str:
+    if named := read_schema():
+        return named
+    database = _identify_database(connection)
+    schema = probed_schemas.get(database)
+    if schema is not None:
+        return schema
+    return record_probe(database, [row[0] for row in await _run_on_async_driver(connection, _PROBE)])
+
+
+def _identify_database(connection: Any) -> Hashable:
+    """Return a value that differs between databases, even those of the same name, without a query."""
+    if (pgconn := getattr(connection, "pgconn", None)) is not None:  # psycopg
+        return pgconn.host, pgconn.port, pgconn.db
+    if (dialect := getattr(connection, "dialect", None)) is not None:
+        # Each SQLAlchemy engine has its own. The URL may be empty, as it is with ``creator``.
+        return weakref.ref(dialect)
+    if (settings := getattr(connection, "settings_dict", None)) is not None:  # Django
+        return connection.alias, settings["HOST"], settings["PORT"], settings["NAME"]
+    if _isinstance_if_imported(connection, "psycopg2.extensions", "connection"):
+        return connection.info.host, connection.info.port, connection.info.dbname
+    # asyncpg has no public attributes for this.
+    return str(getattr(connection, "_addr", None)), getattr(getattr(connection, "_params", None), "database", None)
+
+
+def _forget_schemas_if_missing(error: Exception) -> None:
+    """Make the next call probe again if the outbox may have been moved, or its database replaced."""
+    if is_missing_migration_error(error):
+        probed_schemas.clear()
+
+
+def _add_schema(statement: Statement | CopyStatement, schema: str) -> Statement | CopyStatement:
+    # Every enqueue() passes here, and _replace() takes twice as long.
+    return tuple.__new__(type(statement), (add_schema(statement.sql, schema), *statement[1:]))
+
+
 def _uses_search_path(statement: Statement | CopyStatement) -> bool:
     return isinstance(statement, Statement) and statement.uses_search_path
-
-
-def _get_database_name(connection: Any) -> str | None:
-    """Return the name of a connection's database without querying it, or None if the connection does not tell."""
-    name: str | None
-    if hasattr(connection, "settings_dict"):  # Django
-        name = connection.settings_dict["NAME"]
-    elif _isinstance_if_imported(connection, "sqlalchemy", "Connection") or hasattr(connection, "sync_connection"):
-        name = connection.engine.url.database
-    elif is_asyncpg_connection(connection):  # It has no public attribute for this.
-        name = getattr(getattr(connection, "_params", None), "database", None)
-    else:
-        name = getattr(getattr(connection, "info", None), "dbname", None)
-    return name
 
 
 def _make_driver_runner(handle: Any) -> StatementRunner:
@@ -128,16 +163,13 @@ async def run_statement_async(handle: Any, statement: Statement | CopyStatement)
         connection = await get_async_session_connection(handle)
         _require_postgresql(handle, connection.dialect.name)
         handle = connection
-    named = read_schema()
-    if named and not _uses_search_path(statement):
-        database = _get_database_name(handle)
-        schema = get_located_schema(database, named)
-        if schema is None:
-            rows = await _run_on_async_driver(handle, Statement(build_probe_sql(), {}))
-            record_probe(database, [row[0] for row in rows])
-            schema = get_schema(database)
-        statement = statement._replace(sql=add_schema(statement.sql, schema))
-    return await _run_on_async_driver(handle, statement)
+    if not _uses_search_path(statement):
+        statement = _add_schema(statement, await _locate_schema_async(handle))
+    try:
+        return await _run_on_async_driver(handle, statement)
+    except Exception as error:
+        _forget_schemas_if_missing(error)
+        raise
 
 
 async def _run_on_async_driver(handle: Any, statement: Statement | CopyStatement) -> Rows:

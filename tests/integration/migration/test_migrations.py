@@ -16,7 +16,8 @@ from outbox_mail.embedded import PostgresServer
 from outbox_mail.events.tables import inbox_metadata
 from outbox_mail.events.tables import metadata as events
 from outbox_mail.mail.tables import metadata as mail
-from outbox_mail.operations.schema.revisions import set_schema_and_read_revision
+from outbox_mail.operations.schema.revisions import make_sqlalchemy_query_runner
+from outbox_mail.operations.schema.version import read_current_revisions
 from tests.support.head_revision import read_head_revision
 
 NAME = "migration_test"
@@ -102,10 +103,10 @@ def test_tables_from_older_metadata_get_their_comments_without_an_inbox(engine: 
         mail.create_all(connection)
         events.create_all(connection)
         wanted = describe_schema(connection)
-        assert set_schema_and_read_revision(connection) == [read_head_revision()]
+        assert read_current_revisions(make_sqlalchemy_query_runner(connection)) == [read_head_revision()]
 
         connection.exec_driver_sql("COMMENT ON TABLE outbox_events IS NULL")
-        assert set_schema_and_read_revision(connection) == ["0014"]
+        assert read_current_revisions(make_sqlalchemy_query_runner(connection)) == ["0014"]
 
         with Operations.context(MigrationContext.configure(connection)):
             upgrade(read_head_revision())

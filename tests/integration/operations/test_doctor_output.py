@@ -43,7 +43,6 @@ def test_skipped_checks_keep_their_released_names(database_url: str, monkeypatch
             "relays",
             "renamed destinations",
             "routes",
-            "schema setting",
             "sequences",
             "shared broker",
             "table names",

@@ -25,6 +25,7 @@ from outbox_mail.testing.waiting import wait_until
 from tests.support.crash import KILL_PARENT_VARIABLE
 from tests.support.deployment import Deployment, build_service_environment
 from tests.support.proxy import Proxy
+from tests.support.search_path import TEST_SEARCH_PATH
 from tests.support.soak import consumer, poison
 from tests.support.soak.account_producer import AccountProducer
 from tests.support.soak.accounts import Accounts
@@ -90,7 +91,9 @@ class Cluster:
         single_provider: bool = False,
         application: bool = False,
     ) -> None:
-        self.postgres = PostgresServer(folder / "postgres", settings={"max_connections": str(MAX_CONNECTIONS)})
+        self.postgres = PostgresServer(
+            folder / "postgres", settings={"max_connections": str(MAX_CONNECTIONS)} | TEST_SEARCH_PATH
+        )
         self.redis = RedisServer(folder / "redis")
         behaviour = RejectingBehaviour(
             latency_seconds=SMTP_LATENCY_SECONDS, greylist_times=1, greylist_hint_seconds=0, credentials=_CREDENTIALS

@@ -26,6 +26,7 @@ from tests.support.command_runner import CommandRunner
 from tests.support.deployment import Deployment, build_service_environment
 from tests.support.event_receiver import Receiver
 from tests.support.incidents import runbooks
+from tests.support.search_path import TEST_SEARCH_PATH
 
 pytestmark = [pytest.mark.release, pytest.mark.timeout(400)]
 PAGE = (Path(__file__).parents[3] / "docs/operations/database.md").read_text()
@@ -50,7 +51,7 @@ def create_standby(primary, primary_folder, folder):
     program = find_postgres().postgres.with_name("pg_basebackup")
     options = ["--write-recovery-conf", "--checkpoint=fast", "--no-sync"]
     subprocess.run([program, "--dbname", primary.url, "--pgdata", folder / "data", *options], check=True, timeout=120)
-    return PostgresServer(folder, settings=SETTINGS)
+    return PostgresServer(folder, settings=SETTINGS | TEST_SEARCH_PATH)
 
 
 def freeze(server):
@@ -65,7 +66,7 @@ class Cluster:
     """A primary and its standby, the services at their default timeouts, and an application that never stops."""
 
     def __init__(self, stack, root, folder, redis_url, templates):
-        self.primary = stack.enter_context(PostgresServer(folder / "primary", settings=SETTINGS))
+        self.primary = stack.enter_context(PostgresServer(folder / "primary", settings=SETTINGS | TEST_SEARCH_PATH))
         migrate(self.primary.url)
         self.standby = stack.enter_context(create_standby(self.primary, folder / "primary", folder / "standby"))
         wait_until(lambda: execute(self.primary, "SELECT FROM pg_stat_replication WHERE state = 'streaming'"))

@@ -22,6 +22,7 @@ from tests.support.command_runner import CommandRunner
 from tests.support.deployment import Deployment
 from tests.support.logins import make_logins
 from tests.support.read_only import make_database_read_only, make_server_read_only
+from tests.support.search_path import TEST_SEARCH_PATH
 from tests.support.sink_gate import SinkGate
 
 _EMAILS = 30
@@ -30,7 +31,7 @@ _EMAILS = 30
 @pytest.fixture
 def database_url(tmp_path: Path) -> Iterator[str]:
     """A database on a server of its own, because ALTER SYSTEM affects the whole server."""
-    with PostgresServer(tmp_path / "postgres", settings={"fsync": "off"}) as server:
+    with PostgresServer(tmp_path / "postgres", settings={"fsync": "off"} | TEST_SEARCH_PATH) as server:
         migrate(server.url)
         make_logins(server.url)
         yield server.url

@@ -20,6 +20,7 @@ from tests.support.databases import ReusableDatabase
 from tests.support.deployment import Deployment
 from tests.support.emails import insert_email, insert_emails
 from tests.support.logins import make_logins
+from tests.support.search_path import TEST_SEARCH_PATH
 
 HELLO: dict[str, Any] = {"to": "a@example.com", "template": "HELLO", "parameters": {"name": "x"}}
 
@@ -28,7 +29,7 @@ HELLO: dict[str, Any] = {"to": "a@example.com", "template": "HELLO", "parameters
 def postgres(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PostgresServer]:
     """A server that records JIT statistics."""
     settings = {"shared_preload_libraries": "pg_stat_statements", "pg_stat_statements.track": "all", "fsync": "off"}
-    with PostgresServer(tmp_path_factory.mktemp("postgres"), settings=settings) as server:
+    with PostgresServer(tmp_path_factory.mktemp("postgres"), settings=settings | TEST_SEARCH_PATH) as server:
         with psycopg.connect(server.url, autocommit=True) as connection:
             [(able, version)] = connection.execute(
                 "SELECT pg_jit_available(), current_setting('server_version_num')::int"

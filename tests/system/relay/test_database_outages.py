@@ -16,10 +16,11 @@ from outbox_mail.testing.waiting import wait_until
 from relay.database import build_session_factory
 from tests.support.emails import insert_email
 from tests.support.relays import outages
+from tests.support.search_path import TEST_SEARCH_PATH
 
 
 def test_relay_resumes_after_the_database_was_restarted(tmp_path: Path, relays: Any, broker: Any) -> None:
-    with PostgresServer(tmp_path / "postgres") as server:
+    with PostgresServer(tmp_path / "postgres", settings=TEST_SEARCH_PATH) as server:
         server.create_database("own")
         relays.database_url = server.get_database_url("own")
         migrate(relays.database_url)

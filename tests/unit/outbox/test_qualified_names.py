@@ -1,4 +1,4 @@
-"""``qualify_sql()`` adds the schema to our names, in every form that the source uses, and to nothing else."""
+"""``add_schema()`` adds the schema to our names, in every form that the source uses, and to nothing else."""
 
 import ast
 import re
@@ -9,8 +9,9 @@ from pathlib import Path
 
 import pytest
 
+from outbox_mail.config.database_schema import read_schema
 from outbox_mail.errors import UsageError
-from outbox_mail.outbox.db.qualified_names import qualify_sql
+from outbox_mail.outbox.db.qualified_names import add_schema
 
 # Their SQL runs in migrations and the role script, which set the search path, or is printed with qualified names.
 EXEMPT_FILES = {
@@ -30,9 +31,8 @@ UNQUALIFIED_LOOKUP = re.compile(
 )
 
 
-@pytest.fixture(autouse=True)
-def _set_schema(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("OUTBOX_MAIL_SCHEMA", "mail")
+def qualify_sql(sql: str) -> str:
+    return add_schema(sql, "mail")
 
 
 @pytest.mark.parametrize(
@@ -62,27 +62,18 @@ def test_computed_names_get_the_schema_once() -> None:
     assert qualify_sql(expected) == expected
 
 
-def test_sql_is_unchanged_without_the_variable(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delenv("OUTBOX_MAIL_SCHEMA")
-    sql = "SELECT to_regclass(%s) FROM email_messages"
-
-    assert qualify_sql(sql) is sql
-
-
-def test_invalid_name_never_reaches_the_sql(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("OUTBOX_MAIL_SCHEMA", "it's")
-
+def test_invalid_name_never_reaches_the_sql() -> None:
     with pytest.raises(UsageError):
-        qualify_sql("SELECT FROM email_messages")
+        add_schema("SELECT FROM email_messages", "it's")
 
 
 def test_producer_reads_the_variable_like_other_settings() -> None:
     """The name is case-insensitive, and the value may have the quotes and newline that deployment tools leave."""
-    code = f"from {qualify_sql.__module__} import qualify_sql; print(qualify_sql('outbox_events'))"
+    code = f"from {read_schema.__module__} import read_schema; print(read_schema())"
 
     printed = subprocess.check_output([sys.executable, "-c", code], env={"Outbox_Mail_Schema": '"shop"\n'}, text=True)
 
-    assert printed == '"shop".outbox_events\n'
+    assert printed == "shop\n"
 
 
 def list_strings(node: ast.AST) -> Iterator[str]:

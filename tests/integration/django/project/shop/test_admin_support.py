@@ -14,7 +14,8 @@ from django.test import TestCase
 from outbox_mail import enqueue
 from outbox_mail.mail.search.subject_terms import build_subject_terms
 from outbox_mail.mail.search.terms import INDEXED_TERMS_SQL
-from outbox_mail.outbox.db.qualified_names import qualify_sql
+from outbox_mail.outbox.db.qualified_names import add_schema
+from outbox_mail.outbox.write.drivers import locate_schema_on
 
 from .mailers import use_outbox_backend
 
@@ -23,7 +24,7 @@ MESSAGES = "/admin/outbox_mail/message/"
 
 def execute(sql: str, *parameters: Any) -> None:
     with connection.cursor() as cursor:
-        cursor.execute(qualify_sql(sql), parameters or None)
+        cursor.execute(add_schema(sql, locate_schema_on(connection)), parameters or None)
 
 
 class SupportTests(TestCase):
