@@ -9,7 +9,7 @@ RUN python -m venv /opt/build \
     && /opt/build/bin/pip install --require-hashes --only-binary :all: -r requirements/build.txt \
     && python -m venv /opt/outbox-mail \
     && /opt/outbox-mail/bin/pip install --require-hashes --only-binary :all: -r requirements/image.txt
-COPY pyproject.toml README.md LICENSE celeryconfig.py pytest_outbox_mail.py ./
+COPY pyproject.toml README.md LICENSE celeryconfig.py alembic_outbox_mail.py pytest_outbox_mail.py ./
 COPY outbox_mail outbox_mail
 COPY migrations migrations
 COPY relay relay

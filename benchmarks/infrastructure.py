@@ -22,7 +22,11 @@ _EXIT_TIMEOUT_SECONDS = 15
 _LOG_CHARS = 3000
 # A contender may be suspended for minutes in the middle of connecting, and this timeout keeps running. 600 s is the
 # largest value. django-post_office reconnects after each batch, which is just when it is first suspended.
-_POSTGRES_SETTINGS = {"authentication_timeout": "600s"}
+_POSTGRES_SETTINGS = {
+    "authentication_timeout": "600s",
+    # The benchmarks' own SQL also runs against releases whose tables are in public.
+    "search_path": "public,outbox_mail",
+}
 
 
 @dataclass(frozen=True, slots=True)

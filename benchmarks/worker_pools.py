@@ -170,7 +170,10 @@ def main() -> int:
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         folder.chmod(0o755)
-        with PostgresServer(folder / "postgres") as postgres, RedisServer(folder / "redis") as broker:
+        with (
+            PostgresServer(folder / "postgres", settings={"search_path": "public,outbox_mail"}) as postgres,
+            RedisServer(folder / "redis") as broker,
+        ):
             migrate(postgres.url)
             for latency_ms in (0, 50):
                 for variant in VARIANTS:

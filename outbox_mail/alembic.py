@@ -1,18 +1,15 @@
 """Support for applications that use Alembic themselves.
 
-An application can hide the outbox tables from autogenerate, or create them in its own revisions. Without a filter,
-autogenerate finds no models for the outbox tables and emits ``drop_table``.
+Alembic 1.18 and later load ``alembic_outbox_mail``, which hides the outbox tables from autogenerate. The filters do the
+same for older versions. An application can also create the tables in its own revisions.
 """
 
-import inspect
 import sys
-import traceback
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from sqlalchemy import Connection, text
 
-from outbox_mail.config.database_schema import read_schema
 from outbox_mail.constants import VERSION_TABLE
 from outbox_mail.events.tables import inbox_metadata
 from outbox_mail.events.tables import metadata as events
@@ -30,6 +27,24 @@ _VISIBLE_SCHEMA_SQL: Final = text(
 )
 
 
+def protect_outbox(context: Any) -> None:
+    """Make the comparison of an ``AutogenContext`` skip the outbox tables, as if ``env.py`` had a filter."""
+    run_filters = context.run_object_filters
+
+    def include(object_: Any, name: str | None, type_: str, reflected: bool, compare_to: object) -> bool:
+        if type_ == "table" and name in inbox_metadata.tables:
+            # A consumer may manage its inbox through ``target_metadata``. Any other must not be dropped.
+            is_ours = reflected and compare_to is None
+        else:
+            is_ours = (
+                type_ == "table" and name in TABLES and _is_beside_outbox(context.connection, name, object_.schema)
+            )
+        return not is_ours and run_filters(object_, name, type_, reflected, compare_to)
+
+    # A plug-in cannot register a filter. If it removed the operations afterwards, Alembic would still log them.
+    context.run_object_filters = include
+
+
 def include_name(name: str | None, type_: str, parent_names: Mapping[str, str | None]) -> bool:
     """Exclude the outbox tables from autogenerate. Pass this to ``context.configure`` in your ``env.py``."""
     return type_ != "table" or not _is_outbox_table(name, parent_names.get("schema_name"))
@@ -45,33 +60,22 @@ def include_object(object_: object, name: str | None, type_: str, reflected: boo
 
 
 def _is_outbox_table(name: str | None, schema: str | None) -> bool:
-    """Return whether a table is ours. With a separate schema, the application may use our names in its own."""
     if name not in TABLES:
         return False
     # Consumers create an inbox among their own tables.
-    if not read_schema() or schema == read_schema() or name in {VERSION_TABLE, *inbox_metadata.tables}:
+    if name in inbox_metadata.tables:
         return True
-    connection = _find_autogenerate_connection()
-    if connection is None:
-        return True  # A hidden table is safer than a dropped one.
-    if schema is None:
-        schema = connection.scalar(_VISIBLE_SCHEMA_SQL, {"name": name})
+    try:
+        connection = sys.modules["alembic"].context.get_bind()
+    except KeyError, NameError:
+        return True  # The comparison does not run from env.py. A hidden table is safer than a dropped one.
+    return connection.dialect.name != "postgresql" or _is_beside_outbox(connection, name, schema)
+
+
+def _is_beside_outbox(connection: Connection, name: str | None, schema: str | None) -> bool:
+    """Return whether a table is in an outbox's schema. In any other, the application may use our names."""
+    schema = schema or connection.scalar(_VISIBLE_SCHEMA_SQL, {"name": name})
     return schema in list_outbox_schemas(lambda query: connection.exec_driver_sql(query).scalars().all())
-
-
-def _find_autogenerate_connection() -> Connection | None:
-    """Return the PostgreSQL connection of the comparison that has called a filter.
-
-    Alembic does not pass it to filters, and ``alembic.context`` is not set when ``compare_metadata()`` is called
-    outside ``env.py``.
-    """
-    context_class = getattr(sys.modules.get("alembic.autogenerate.api"), "AutogenContext", ())
-    for frame, _line in traceback.walk_stack(inspect.currentframe()):
-        caller: Any = frame.f_locals.get("self")
-        if isinstance(caller, context_class):
-            connection: Connection | None = caller.connection
-            return connection if caller.dialect.name == "postgresql" else None
-    return None
 
 
 def combine_filters[**Arguments](*filters: Callable[Arguments, bool]) -> Callable[Arguments, bool]:
@@ -90,8 +94,8 @@ def upgrade(version: str, *, since: str | None = None, schema: str = "") -> None
     """Upgrade the outbox tables to ``version``, such as ``"0025"``, from one of your own revisions.
 
     Migrations that are already applied are skipped. ``since`` is the version that your previous revision upgraded to.
-    It is only needed for ``alembic upgrade --sql``, which cannot query the database. ``schema`` is the schema for the
-    tables, by default ``OUTBOX_MAIL_SCHEMA``. On SQLite, this function only logs ``outbox_tables_skipped_on_sqlite``.
+    It is only needed for ``alembic upgrade --sql``, which cannot query the database. ``schema`` overrides
+    ``OUTBOX_MAIL_SCHEMA``. On SQLite, this function only logs ``outbox_tables_skipped_on_sqlite``.
 
     At the latest revision, tables that have been dropped are recreated, empty, and ``tables_recreated`` is logged. If a
     newer release has migrated the database, this function logs ``schema_newer`` and changes nothing. Raises

@@ -15,10 +15,11 @@ EVENT_TYPE_PREFIXES: Final = {"erp": "order.", "invoicing": "order.", "marketpla
 
 _EVENTS: Final = """
     SELECT e.type, e.entity_type || '/' || e.entity_id, e.seq, d.status, d.error_code
-    FROM outbox_events e LEFT JOIN outbox_event_deliveries d ON d.event_id = e.id AND d.destination = %s
+    FROM outbox_mail.outbox_events e
+    LEFT JOIN outbox_mail.outbox_event_deliveries d ON d.event_id = e.id AND d.destination = %s
     WHERE e.position > %s AND starts_with(e.type, %s) ORDER BY e.position"""
 _UNFINISHED: Final = """
-    SELECT e.id FROM outbox_events e LEFT JOIN outbox_event_deliveries d ON d.event_id = e.id
+    SELECT e.id FROM outbox_mail.outbox_events e LEFT JOIN outbox_mail.outbox_event_deliveries d ON d.event_id = e.id
     WHERE e.position > %s AND (e.routed_at IS NULL OR d.status IN ('PENDING', 'SENDING'))"""
 
 
@@ -60,7 +61,7 @@ class EventTracker:
     def __init__(self, shop: Connection[Any], receivers: Connection[Any]) -> None:
         self._shop, self._receivers = shop, receivers
         self._left_over = {row[0] for row in shop.execute(_UNFINISHED, [0]).fetchall()}
-        last = shop.execute("SELECT coalesce(max(position), 0) FROM outbox_events").fetchone()
+        last = shop.execute("SELECT coalesce(max(position), 0) FROM outbox_mail.outbox_events").fetchone()
         self._position = last[0] if last else 0
         self._effect_position = effect_log.fetch_last_position(receivers)
         self._copies = effect_log.count_duplicates(receivers)

@@ -13,7 +13,7 @@ _STATS_SQL = """
     SELECT status, count(*), count(*) FILTER (WHERE published_at IS NOT NULL AND due_at <= now()),
         count(*) FILTER (WHERE attempt_count > 0 AND due_at > now()),
         extract(epoch FROM now() - min(due_at) FILTER (WHERE due_at <= now()))::float8
-    FROM email_messages GROUP BY status"""
+    FROM outbox_mail.email_messages GROUP BY status"""
 
 
 @dataclass(frozen=True)
@@ -41,7 +41,8 @@ def fetch_queue_stats(connection: Connection[Any]) -> QueueStats:
 def fetch_rows(connection: Connection[Any], ids: Sequence[UUID]) -> dict[UUID, Row]:
     """Fetch the given messages, keyed by id."""
     found = connection.execute(
-        "SELECT id, status, attempt_count, error_code, error_message FROM email_messages WHERE id = ANY (%s)",
+        "SELECT id, status, attempt_count, error_code, error_message"
+        " FROM outbox_mail.email_messages WHERE id = ANY (%s)",
         [list(ids)],
     ).fetchall()
     return {row[0]: Row(*row[1:]) for row in found}
@@ -49,11 +50,15 @@ def fetch_rows(connection: Connection[Any], ids: Sequence[UUID]) -> dict[UUID, R
 
 def fetch_unfinished_ids(connection: Connection[Any]) -> set[UUID]:
     """Return the ids of all PENDING and SENDING rows."""
-    found = connection.execute("SELECT id FROM email_messages WHERE status IN ('PENDING', 'SENDING')").fetchall()
+    found = connection.execute(
+        "SELECT id FROM outbox_mail.email_messages WHERE status IN ('PENDING', 'SENDING')"
+    ).fetchall()
     return {row[0] for row in found}
 
 
 def fetch_audited_ids(connection: Connection[Any]) -> set[UUID]:
     """Return the ids of the emails that an operator acted on, including resent copies."""
-    found = connection.execute("SELECT unnest(message_ids) FROM outbox_journal WHERE channel = 'mail'").fetchall()
+    found = connection.execute(
+        "SELECT unnest(message_ids) FROM outbox_mail.outbox_journal WHERE channel = 'mail'"
+    ).fetchall()
     return {row[0] for row in found}

@@ -273,7 +273,7 @@ class DemoServices:
         path.write_text("".join(f"{name}={shlex.quote(value)}\n" for name, value in self._build_environment().items()))
 
     def _has_heartbeat(self, kind: str, pid: int) -> bool:
-        query = "SELECT 1 FROM outbox_processes WHERE kind = %s AND pid = %s"
+        query = "SELECT 1 FROM outbox_mail.outbox_processes WHERE kind = %s AND pid = %s"
         return self.connection.execute(query, [kind, pid]).fetchone() is not None
 
 

@@ -10,7 +10,7 @@ CREATE OR REPLACE FUNCTION place_order(name text, email text, total numeric) RET
     WITH placed AS (
         INSERT INTO orders (email, total) VALUES (place_order.email, place_order.total) RETURNING id
     )
-    INSERT INTO email_messages ("to", template, parameters, idempotency_key, entity_type, entity_id)
+    INSERT INTO outbox_mail.email_messages ("to", template, parameters, idempotency_key, entity_type, entity_id)
     SELECT
         ARRAY[place_order.email],
         'ORDER_CONFIRMED',

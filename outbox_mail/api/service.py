@@ -260,8 +260,8 @@ def _translate_errors() -> Iterator[None]:
     except psycopg.Error as error:
         if is_missing_migration_error(error):
             raise build_service_unavailable_error(
-                "The database tables are missing or do not match this version. Run outbox-mail migrate, or set "
-                "OUTBOX_MAIL_SCHEMA if they are in a separate schema"
+                "The database tables are missing or do not match this version. Run outbox-mail migrate, and check "
+                "OUTBOX_MAIL_SCHEMA"
             ) from None
         if isinstance(error, psycopg.errors.InsufficientPrivilege):
             raise build_service_unavailable_error(

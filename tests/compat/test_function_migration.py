@@ -92,7 +92,7 @@ def test_migration_and_role_script_restore_a_wrapper(connection: Connection, dat
     connection.execute(build_roles_sql().encode())
 
     connection.execute("SET ROLE outbox_producer; SET search_path = ''")
-    query = "SELECT * FROM public.outbox_cancel_emails_v2(%s, free_sent_keys => true)"
+    query = "SELECT * FROM outbox_mail.outbox_cancel_emails_v2(%s, free_sent_keys => true)"
     assert connection.execute(query, [id_]).fetchall() == [(id_, True)]
 
 

@@ -45,7 +45,7 @@ FREE_OF_PERSONAL_DATA = {
 
 
 def list_tables(connection: Connection) -> set[str]:
-    return {name for (name,) in connection.execute("SELECT tablename FROM pg_tables WHERE schemaname = 'public'")}
+    return {name for (name,) in connection.execute("SELECT tablename FROM pg_tables WHERE schemaname = 'outbox_mail'")}
 
 
 def find_tables_with_address(connection: Connection) -> set[str]:

@@ -23,7 +23,7 @@ def run(database_url: str) -> InProcessRunner:
 
 def list_text_columns(connection: Connection) -> dict[tuple[str, str], str]:
     rows = connection.execute(
-        """SELECT table_name, column_name, udt_name FROM information_schema.columns WHERE table_schema = 'public'
+        """SELECT table_name, column_name, udt_name FROM information_schema.columns WHERE table_schema = 'outbox_mail'
             AND udt_name !~ '^_?(uuid|int[248]|float8|bool|timestamptz)$'"""
     )
     return {(table, column): type_ for table, column, type_ in rows}

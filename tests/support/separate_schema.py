@@ -43,6 +43,23 @@ def database_url(postgres, server_owner, monkeypatch: pytest.MonkeyPatch) -> Ite
     server_owner.connected().execute(f"DROP DATABASE {name} WITH (FORCE)")
 
 
+def add_second_outbox(url: str, schema: str) -> None:
+    """Create another outbox, as earlier releases could, by hiding the first from ``migrate``."""
+    with psycopg.connect(url, autocommit=True) as connection:
+        connection.execute("ALTER TABLE outbox_mail.outbox_turns RENAME TO hidden_turns")
+        connection.execute("ALTER TABLE outbox_mail.outbox_alembic_version RENAME TO hidden_version")
+        migrate(url, schema=schema)
+        connection.execute("ALTER TABLE outbox_mail.hidden_turns RENAME TO outbox_turns")
+        connection.execute("ALTER TABLE outbox_mail.hidden_version RENAME TO outbox_alembic_version")
+
+
+def reinstall_in_public(url: str) -> None:
+    """Replace the outbox with one in the place that 0.9.0 used."""
+    with psycopg.connect(url) as connection:
+        connection.execute("DROP SCHEMA outbox_mail CASCADE")
+    migrate(url, schema="public")
+
+
 @consumer("separate_schema", database="FINANCE_DATABASE_URL")
 def record_in_own_table(event, connection) -> None:
     """Write to the application's table, which fails if outbox-mail adds its schema to a consumer's SQL."""

@@ -224,7 +224,7 @@ class Shop:
         return closing(build_database(settings, Signals(), process=role))
 
     def _open_owner(self) -> psycopg.Connection[Any]:
-        options = f"-c search_path={quote_schema(read_schema() or 'public')}"
+        options = f"-c search_path={quote_schema(read_schema() or 'outbox_mail')}"
         return psycopg.connect(self.database_url, options=options)
 
 

@@ -6,7 +6,7 @@ import psycopg
 
 # The planner may check the privilege before the schema, so the table's name must be qualified.
 _COLUMNS = """SELECT table_name, string_agg(quote_ident(column_name), ', ') FROM information_schema.columns
-    WHERE table_schema = 'public'
+    WHERE table_schema = 'outbox_mail'
         AND has_column_privilege(quote_ident(table_schema) || '.' || quote_ident(table_name), column_name, 'SELECT')
     GROUP BY table_name"""
 

@@ -27,6 +27,7 @@ from outbox_mail.operations.schema.name_clashes import (
     find_name_clashes,
     format_name_clash_advice,
 )
+from outbox_mail.operations.schema.public_access import list_default_readers
 from outbox_mail.operations.schema.revisions import Revision, format_upgrade_advice
 from outbox_mail.operations.schema.version import (
     LATEST_VERSION,
@@ -92,6 +93,18 @@ def check_table_names(connection: Connection[Any]) -> CheckResult | list[CheckRe
     if not clashes:
         return []
     return report_problem("table names", describe_name_clashes(clashes), format_name_clash_advice(clashes))
+
+
+def check_default_grants(connection: Connection[Any]) -> list[CheckResult]:
+    """Report the roles that can read the outbox although nobody granted them its tables by name."""
+    roles = list_default_readers(connection)
+    if not roles:
+        return []
+    advice = (
+        "Unless these roles may read addresses and reset links, move the outbox to its own schema: "
+        "see docs/reference/postgresql.md#move-an-existing-outbox"
+    )
+    return [report_warning("default grants", f"default privileges let {' and '.join(roles)} read the outbox", advice)]
 
 
 def check_migrations(connection: Connection[Any]) -> CheckResult:
@@ -309,6 +322,7 @@ TABLE_CHECKS: Final = (
     check_privileges,
     check_row_security,
     check_public_access,
+    check_default_grants,
     check_constraints_and_indexes,
     check_vacuum,
 )

@@ -58,6 +58,19 @@ _CANCELLING_ROLES_SQL: Final = """
         AND (grantee = 0 OR grantee::regrole::text = ANY(%(api_roles)s))
     ORDER BY 1"""
 
+# PostgreSQL does not record where a grant came from, so this looks for one that the owner's default privileges repeat.
+_DEFAULT_READERS_SQL: Final = """
+    SELECT DISTINCT CASE held.grantee WHEN 0 THEN 'PUBLIC' ELSE held.grantee::regrole::text END
+    FROM pg_class messages JOIN pg_namespace n ON n.oid = messages.relnamespace
+        JOIN pg_class c ON c.relnamespace = n.oid AND c.relname = ANY(%(relations)s)
+        JOIN pg_default_acl ON defaclobjtype = 'r' AND defaclrole = c.relowner AND defaclnamespace IN (0, n.oid),
+        aclexplode(defaclacl) given, aclexplode(c.relacl) held
+    WHERE messages.oid = to_regclass(%(table)s) AND (n.nspname = 'public' OR pg_table_is_visible(messages.oid))
+        AND held.grantee = given.grantee AND held.grantee <> c.relowner
+        AND held.privilege_type = 'SELECT' AND given.privilege_type = 'SELECT'
+        AND has_schema_privilege(held.grantee, n.oid, 'USAGE')
+    ORDER BY 1"""
+
 
 class PublicAccess(NamedTuple):
     """A description of the public privileges on the outbox tables, and the SQL that revokes them."""
@@ -92,6 +105,12 @@ def find_public_access(connection: Connection[Any]) -> PublicAccess | None:
     names = " and ".join(sorted({role for role, _, _ in rows}))
     count = len({relation for _, _, relation in rows})
     return PublicAccess(f"{names} can read or write {count} of the outbox tables and sequences", " ".join(statements))
+
+
+def list_default_readers(connection: Connection[Any]) -> list[str]:
+    """Return the roles that can read an outbox on the search path through default privileges."""
+    parameters = {"table": MAIL.table, "relations": list(list_granted_tables())}
+    return [role for (role,) in connection.execute(_DEFAULT_READERS_SQL, parameters)]
 
 
 def _find_function_access(connection: Connection[Any]) -> PublicAccess | None:

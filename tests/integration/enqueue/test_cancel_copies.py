@@ -15,7 +15,6 @@ from outbox_mail.errors import RefusedError
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.messages.actions import CANCEL, REQUEUE, apply_action
 from outbox_mail.operations.messages.resend import resend_email
-from outbox_mail.operations.migrate import migrate
 from outbox_mail.operations.schema.role_script import build_roles_sql
 from outbox_mail.outbox import audit_log
 from outbox_mail.outbox.retention import apply_retention, erase_finished_messages
@@ -27,6 +26,7 @@ from tests.support.emails import insert_email
 from tests.support.leases import claim_message
 from tests.support.logins import build_role_url
 from tests.support.sample_emails import SHIPPED
+from tests.support.separate_schema import add_second_outbox
 
 Connection = psycopg.Connection[Any]
 Resend = Callable[..., UUID]
@@ -256,7 +256,7 @@ def test_role_that_cannot_read_the_audit_log_gets_an_error(connection: Connectio
 def test_copy_is_cancelled_in_a_separate_schema(
     connection: Connection, database_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    migrate(f"{database_url}?options=-csearch_path%3Dmail", schema="mail")
+    add_second_outbox(database_url, "mail")
     connection.execute(build_roles_sql("mail"))
     connection.execute("SET search_path = mail")
     original, copy = (enqueue(connection, to="ada@example.com", template="HELLO") for _ in range(2))

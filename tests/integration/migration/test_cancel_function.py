@@ -22,6 +22,7 @@ from outbox_mail.operations.schema.version_check import find_schema_problem
 from tests.support.commands import InProcessRunner
 from tests.support.downgrades import downgrade
 from tests.support.handles import driver_url
+from tests.support.separate_schema import add_second_outbox
 
 Connection = psycopg.Connection[Any]
 
@@ -123,11 +124,11 @@ def test_repair_at_an_earlier_revision_adds_nothing_of_a_later_one(connection: C
 
 
 def test_each_outbox_in_a_database_has_its_own_function(connection: Connection, database_url: str) -> None:
-    migrate(f"{database_url}?options=-csearch_path%3Dmail", schema="mail")
+    add_second_outbox(database_url, "mail")
     connection.execute(build_roles_sql("mail").encode())
     connection.execute("SET ROLE outbox_producer")
     ids = {}
-    for path in ("public, mail", "mail, public"):
+    for path in ("outbox_mail, mail", "mail, outbox_mail"):
         connection.execute(f"SET search_path = {path}".encode())
         ids[path] = enqueue(connection, to="ada@example.com", template="HELLO", entity=("order", 1))
 
@@ -137,14 +138,14 @@ def test_each_outbox_in_a_database_has_its_own_function(connection: Connection, 
 
 
 def test_function_of_another_outbox_is_ignored(connection: Connection, database_url: str) -> None:
-    migrate(f"{database_url}?options=-csearch_path%3Dmail", schema="mail")
-    connection.execute("DROP FUNCTION mail.outbox_cancel_emails; SET search_path = mail, public")
+    add_second_outbox(database_url, "mail")
+    connection.execute("DROP FUNCTION mail.outbox_cancel_emails; SET search_path = mail, outbox_mail")
     query = "SELECT proconfig FROM pg_proc WHERE proname = 'outbox_cancel_emails'"
     before = connection.execute(query).fetchall()
 
     with pytest.raises(psycopg.errors.UndefinedFunction):
         connection.execute(build_roles_sql().encode())
-    connection.execute("ROLLBACK; SET search_path = mail, public")
+    connection.execute("ROLLBACK; SET search_path = mail, outbox_mail")
 
     assert connection.execute(query).fetchall() == before
     assert "0016" in check_migrations(connection).found

@@ -141,7 +141,7 @@ def test_application_revisions_create_the_same_tables(engine: sa.Engine, root: P
         connection.exec_driver_sql("DROP TABLE outbox_alembic_version")
         options = {"target_metadata": named, "as_sql": as_sql, "output_buffer": output}
         with Operations.context(MigrationContext.configure(connection, opts=options)) as operations:
-            upgrade("0003")
+            upgrade("0003", schema="public")
             upgrade(read_head_revision(), since="0003")
             theirs = operations.create_table("orders", sa.Column("id", sa.Integer, primary_key=True))
         connection.exec_driver_sql(output.getvalue() or "SELECT")

@@ -22,7 +22,7 @@ from tests.support.downgrades import downgrade
 Connection = psycopg.Connection[Any]
 
 DESCRIBE_SCHEMA = """
-    WITH relations AS (SELECT * FROM pg_class WHERE relnamespace = 'public'::regnamespace)
+    WITH relations AS (SELECT * FROM pg_class WHERE relnamespace = 'outbox_mail'::regnamespace)
     SELECT concat_ws(' ', relname, ARRAY(SELECT unnest(reloptions) ORDER BY 1), obj_description(oid),
         pg_get_indexdef(oid)) FROM relations
     UNION ALL SELECT concat_ws(' ', relname, attname, format_type(atttypid, atttypmod), attnotnull, attidentity,
@@ -91,40 +91,31 @@ def test_renamed_table_is_not_replaced(connection: Connection, database_url: str
         migrate(database_url)
 
 
-def test_table_elsewhere_on_the_search_path_is_not_hidden(connection: Connection, database_url: str) -> None:
+def test_table_in_another_schema_is_not_replaced(connection: Connection, database_url: str) -> None:
     connection.execute("CREATE SCHEMA shop; ALTER TABLE email_feedback SET SCHEMA shop")
 
-    migrate(f"{database_url}?options=-csearch_path%3Dpublic,shop")
+    with pytest.raises(MigrationError):
+        upgrade_in_application_revision(database_url)
+    with pytest.raises(MigrationError) as refused:
+        migrate(database_url)
 
-    assert connection.execute("SELECT to_regclass('public.email_feedback')").fetchone() == (None,)
-
-
-def test_table_in_an_unseen_schema_is_not_replaced(connection: Connection, database_url: str) -> None:
-    connection.execute("CREATE SCHEMA shop; ALTER TABLE email_feedback SET SCHEMA shop")
-
-    migrated = InProcessRunner(OUTBOX_MAIL_DATABASE_URL=database_url)("migrate")
-    upgrade_in_application_revision(database_url)
-
-    assert "schema shop" in migrated.err
-    assert connection.execute("SELECT to_regclass('public.email_feedback')").fetchone() == (None,)
+    connection.execute(str(refused.value).partition("Run: ")[2].encode())
+    assert check_migrations(connection).level is Severity.OK
 
 
-def test_command_succeeds_with_a_schema_that_is_not_on_the_search_path(
-    connection: Connection, database_url: str
-) -> None:
-    connection.execute(f"DROP TABLE {', '.join(TABLES)}".encode())
+def test_applications_table_of_the_same_name_is_not_ours(connection: Connection, database_url: str) -> None:
+    connection.execute("DROP TABLE email_feedback; CREATE TABLE public.email_feedback (note text)")
 
-    migrated = InProcessRunner(OUTBOX_MAIL_DATABASE_URL=database_url, OUTBOX_MAIL_SCHEMA="mail")("migrate")
+    migrate(database_url)
 
-    assert migrated.code == 0
-    assert "search_path" not in migrated.out
+    connection.execute("SELECT FROM outbox_mail.email_feedback")
 
 
 def test_tables_are_recreated_next_to_the_version_table(connection: Connection, database_url: str) -> None:
     connection.execute(f"DROP TABLE {', '.join(TABLES - {VERSION_TABLE})}".encode())
     connection.execute(f"CREATE SCHEMA mail; ALTER TABLE {VERSION_TABLE} SET SCHEMA mail".encode())
 
-    migrate(f"{database_url}?options=-csearch_path%3Dpublic,mail")
+    migrate(database_url)
 
     assert connection.execute("SELECT DISTINCT schemaname FROM pg_stat_user_tables").fetchall() == [("mail",)]
 

@@ -1,7 +1,6 @@
 """With ``OUTBOX_MAIL_SCHEMA``, applications use an outbox that is on nobody's search path."""
 
 import asyncio
-import re
 from pathlib import Path
 
 import psycopg
@@ -132,7 +131,6 @@ def test_migrate_reports_no_clash_and_needs_no_search_path(database_url, connect
     migrated, checked = run("migrate"), run("migrate", "--check")
 
     assert (migrated.code, migrated.err) == (0, "")
-    assert migrated.out.splitlines()[-1].startswith("→ Set OUTBOX_MAIL_SCHEMA=order ")
     assert (checked.code, checked.err) == (0, "")
 
 
@@ -169,19 +167,6 @@ def test_installation_with_the_schema_on_its_search_path(schema, database_url, c
     connection.execute("RESET search_path")
 
     assert connection.execute(CANCEL_WITH_SQL, [enqueue(connection, **HELLO)]).fetchall() == [(True,)]
-
-
-def test_manual_removes_the_schema_from_the_search_path(database_url, connection, root) -> None:
-    section = (root / "docs/reference/postgresql.md").read_text().partition("## Using a separate schema")[2]
-    cancel_sql, reset_sql = re.findall(r"```sql\n(.*?)```", section, re.DOTALL)[:2]
-    connection.execute(f'ALTER DATABASE {connection.info.dbname} SET search_path = "order", public')
-    id_ = enqueue(connection, **HELLO, entity=("order", 42))
-
-    connection.execute(reset_sql.replace("shop", connection.info.dbname))
-
-    with psycopg.connect(database_url) as restarted:
-        assert restarted.execute("SELECT to_regclass('outbox_turns')").fetchone() == (None,)
-        assert restarted.execute(cancel_sql.replace("mail.", '"order".')).fetchall() == [(id_, True)]
 
 
 def test_consumer_keeps_an_inbox_among_its_own_tables(connection) -> None:

@@ -40,6 +40,7 @@ def test_skipped_checks_keep_their_released_names(database_url: str, monkeypatch
             "privileges",
             "row security",
             "public access",
+            "default grants",
             "relays",
             "renamed destinations",
             "routes",

@@ -21,9 +21,10 @@ Connection = psycopg.Connection[Any]
 def tenant_url(database_url: str, connection: Connection) -> Iterator[str]:
     """The URL of a role that owns the tables, but cannot create roles or see the sessions of others."""
     connection.execute("CREATE ROLE tenant LOGIN PASSWORD 'x'")
-    for (table,) in connection.execute("SELECT tablename FROM pg_tables WHERE schemaname = 'public'").fetchall():
+    for (table,) in connection.execute("SELECT tablename FROM pg_tables WHERE schemaname = 'outbox_mail'").fetchall():
         connection.execute(f"ALTER TABLE {table} OWNER TO tenant".encode())
-    connection.execute("GRANT ALL ON ALL SEQUENCES IN SCHEMA public TO tenant")
+    connection.execute("GRANT ALL ON ALL SEQUENCES IN SCHEMA outbox_mail TO tenant")
+    connection.execute("GRANT USAGE ON SCHEMA outbox_mail TO tenant")
     url = urlsplit(database_url)
     yield url._replace(netloc=f"tenant:x@{url.hostname}:{url.port}").geturl()
     connection.execute("REASSIGN OWNED BY tenant TO CURRENT_USER; DROP OWNED BY tenant; DROP ROLE tenant")

@@ -63,10 +63,11 @@ def test_non_utf8_database_is_reported(encoded_database: tuple[str, str]) -> Non
     assert ("client_encoding=utf8" in check.advice) is (encoding == "SQL_ASCII")
 
 
-def test_tables_outside_search_path_are_reported(
+def test_variable_that_names_the_wrong_schema_is_reported(
     connection: psycopg.Connection[Any], database_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    connection.execute("ALTER SCHEMA public RENAME TO shop")
+    connection.execute("ALTER SCHEMA outbox_mail RENAME TO shop")
+    monkeypatch.setenv("OUTBOX_MAIL_SCHEMA", "mail")
 
     check = run_session_checks(database_url)["migrations"]
 

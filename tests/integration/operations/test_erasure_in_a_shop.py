@@ -85,7 +85,7 @@ def shop(connection: Connection) -> None:
 
 
 def dump(connection: Connection) -> set[str]:
-    tables = connection.execute("SELECT tablename FROM pg_tables WHERE schemaname = 'public'").fetchall()
+    tables = connection.execute("SELECT tablename FROM pg_tables WHERE schemaname = 'outbox_mail'").fetchall()
     return {f"{table} {row}" for (table,) in tables for (row,) in connection.execute(f"SELECT t::text FROM {table} t")}
 
 

@@ -45,7 +45,7 @@ def sent(connection: Connection) -> UUID:
 
 
 def dump(connection: Connection) -> dict[str, list[Any]]:
-    tables = connection.execute("SELECT tablename FROM pg_tables WHERE schemaname = 'public'").fetchall()
+    tables = connection.execute("SELECT tablename FROM pg_tables WHERE schemaname = 'outbox_mail'").fetchall()
     return {table: connection.execute(f"SELECT t::text FROM {table} t ORDER BY 1").fetchall() for (table,) in tables}
 
 

@@ -96,7 +96,7 @@ def _insert_person(connection: Connection, address: str, stored: str) -> None:
 
 
 def _dump_rows(connection: Connection) -> set[str]:
-    tables = connection.execute("SELECT tablename FROM pg_tables WHERE schemaname = 'public'").fetchall()
+    tables = connection.execute("SELECT tablename FROM pg_tables WHERE schemaname = 'outbox_mail'").fetchall()
     return {
         f"{table} {row}"
         for (table,) in tables

@@ -52,7 +52,7 @@ def test_tables_created_from_metadata_are_adopted(empty_url: str) -> None:
         connection.exec_driver_sql("DROP TABLE outbox_alembic_version")
     assert list_pending_migrations(empty_url) == []
 
-    with open_transaction(empty_url) as connection:
+    with open_transaction(f"{empty_url}?options=-csearch_path%3Doutbox_mail") as connection:
         command.stamp(_build_alembic_config(connection), "head")
         command.downgrade(_build_alembic_config(connection), "0003")
         connection.exec_driver_sql("DROP TABLE outbox_alembic_version")
@@ -74,7 +74,7 @@ def test_new_tables_use_existing_schema(empty_url: str) -> None:
 
     with psycopg.connect(empty_url) as asked:
         assert asked.execute("SELECT DISTINCT schemaname FROM pg_stat_user_tables").fetchall() == [("mail",)]
-    with pytest.raises(MigrationError, match="already in the schema mail"):
+    with pytest.raises(MigrationError, match="in the schema mail, not in outbox"):
         migrate(url, schema="outbox")
 
 
@@ -116,16 +116,20 @@ def test_large_index_is_built_before_table_lock(empty_url: str) -> None:
 
 
 def test_missing_create_privilege_gives_remedy(postgres: PostgresServer, empty_url: str) -> None:
-    """Since PostgreSQL 15, only the database owner can create tables in the public schema by default."""
-    with psycopg.connect(empty_url, autocommit=True) as connection:
-        connection.execute("REVOKE CREATE ON SCHEMA public FROM PUBLIC")
-        connection.execute("CREATE ROLE shop LOGIN PASSWORD 'shop'")
+    """By default, only the database's owner can create a schema."""
+    url = f"postgresql://shop:shop@127.0.0.1:{postgres.port}/{NAME}"
     try:
-        with pytest.raises(MigrationError, match=r"for schema public\. Run this .*GRANT CREATE ON SCHEMA"):
-            migrate(f"postgresql://shop:shop@127.0.0.1:{postgres.port}/{NAME}")
+        with psycopg.connect(empty_url, autocommit=True) as owner:
+            owner.execute("CREATE ROLE shop LOGIN PASSWORD 'shop'")
+            with pytest.raises(MigrationError, match="OUTBOX_MAIL_SCHEMA") as refused:
+                migrate(url)
+
+            owner.execute(str(refused.value).partition("run: ")[2].rpartition(";")[0].encode())
+
+            assert migrate(url)
     finally:
-        with psycopg.connect(postgres.url, autocommit=True) as connection:
-            connection.execute("DROP ROLE shop")
+        with psycopg.connect(empty_url, autocommit=True) as connection:
+            connection.execute("DROP OWNED BY shop; DROP ROLE shop")
 
 
 def test_wait_for_other_migration_times_out(empty_url: str) -> None:
@@ -138,8 +142,9 @@ def test_wait_for_other_migration_times_out(empty_url: str) -> None:
 def test_lock_timeout_changes_nothing(empty_url: str) -> None:
     pending = list_pending_migrations(empty_url)
     with psycopg.connect(empty_url) as other:
+        other.execute("CREATE SCHEMA outbox_mail; COMMIT; BEGIN")
         # The name is taken by a transaction that does not end: CREATE TABLE waits for it.
-        other.execute("CREATE TABLE email_files_to_remove (x int)")
+        other.execute("CREATE TABLE outbox_mail.email_files_to_remove (x int)")
         with pytest.raises(MigrationError, match="nothing was changed"):
             migrate(empty_url, lock_timeout_seconds=0.2)
         other.rollback()
@@ -161,6 +166,4 @@ def test_unbounded_timeout_is_rejected(database_url: str, seconds: float) -> Non
 def test_offline_sql_creates_same_schema(empty_url: str) -> None:
     with psycopg.connect(empty_url, autocommit=True) as connection:
         connection.execute(build_migration_sql().encode())
-        connection.execute(build_migration_sql("mail").encode())
     assert list_pending_migrations(empty_url) == []
-    assert list_pending_migrations(f"{empty_url}?options=-csearch_path%3Dmail", schema="mail") == []

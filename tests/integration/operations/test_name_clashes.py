@@ -24,6 +24,11 @@ from tests.support.empty_database import empty_url
 __all__ = ["empty_url"]
 
 
+@pytest.fixture(autouse=True)
+def _share_the_applications_schema(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("OUTBOX_MAIL_SCHEMA", "public")
+
+
 def execute(url: str, statement: str) -> None:
     with psycopg.connect(url) as connection:
         connection.execute(statement.encode())
@@ -39,7 +44,7 @@ def follow_advice(url: str, advice: str) -> None:
     execute(url, " ".join(statements))
 
 
-def find_warnings(url: str) -> list[CheckResult]:
+def find_problems(url: str) -> list[CheckResult]:
     with psycopg.connect(url) as connection:
         results: list[Any] = [check(connection) for check in database.CHECKS]
     return [result for result in results if result and result.name == "table names"]
@@ -51,7 +56,7 @@ def upgrade_to(url: str, revision: str) -> None:
 
 
 def assert_outbox_works(url: str) -> None:
-    assert find_warnings(url) == []
+    assert find_problems(url) == []
     with psycopg.connect(url) as connection:
         enqueue(connection, to="ayse@example.com", template="HELLO")
         emit(connection, "order.placed", {}, entity=("order", "42"))
@@ -72,50 +77,29 @@ def test_clash_in_the_same_schema(empty_url: str, revision: str | None, names: s
     if revision:
         upgrade_to(empty_url, revision)
     create_application_tables(empty_url, names)
-    run = InProcessRunner(OUTBOX_MAIL_DATABASE_URL=empty_url)
+    run = InProcessRunner(OUTBOX_MAIL_DATABASE_URL=empty_url, OUTBOX_MAIL_SCHEMA="public")
 
     refused = run("migrate")
     with pytest.raises(MigrationError) as from_alembic:
         upgrade_to(empty_url, LATEST_VERSION)
-    [warning] = find_warnings(empty_url)
+    [problem] = find_problems(empty_url)
 
     assert refused.code == 1
     assert str(from_alembic.value) in refused.err
     assert set(re.findall(r"TABLE public\.(\w+)", refused.err)) == names
-    assert warning.advice in refused.err
+    assert problem.advice in refused.err
     follow_advice(empty_url, refused.err)
     migrated = run("migrate")
     assert (migrated.code, migrated.err) == (0, "")
     assert_outbox_works(empty_url)
 
 
-@pytest.mark.parametrize("name", ["outbox_events", "email_messages"])
-def test_clash_on_the_search_path_is_a_warning(empty_url: str, name: str) -> None:
-    create_application_tables(empty_url, [name])
-    url = f"{empty_url}?options=-csearch_path%3Dpublic,mail"
-    run = InProcessRunner(OUTBOX_MAIL_DATABASE_URL=url)
-    run("migrate", OUTBOX_MAIL_SCHEMA="mail")
-
-    migrated, checked = run("migrate"), run("migrate", "--check")
-
-    assert (migrated.code, checked.code) == (0, 0)
-    assert f"public.{name}" in migrated.err
-    assert f"public.{name}" in checked.err
-    [warning] = find_warnings(url)
-    assert warning.level is Severity.WARNING
-    assert "OUTBOX_MAIL_SCHEMA" in warning.advice
-    follow_advice(url, warning.advice)
-    assert_outbox_works(url)
-
-
-def test_alembic_only_warns_before_the_revision_that_needs_the_name(
-    empty_url: str, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_alembic_runs_the_revisions_before_the_one_that_needs_the_name(empty_url: str) -> None:
     create_application_tables(empty_url, ["email_outbox_files"])
 
     upgrade_to(empty_url, "0017")
 
-    assert "table_names_clash" in caplog.messages
+    assert [problem.level for problem in find_problems(empty_url)] == [Severity.PROBLEM]
 
 
 def test_own_tables_are_recognised_at_every_revision(empty_url: str) -> None:
@@ -123,4 +107,4 @@ def test_own_tables_are_recognised_at_every_revision(empty_url: str) -> None:
         upgrade_to(empty_url, revision.id)
         execute(empty_url, "ALTER TABLE email_messages ADD COLUMN IF NOT EXISTS added_by_application text")
 
-        assert find_warnings(empty_url) == [], revision.id
+        assert find_problems(empty_url) == [], revision.id

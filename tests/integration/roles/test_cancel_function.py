@@ -68,7 +68,7 @@ def test_other_roles_cannot_call_the_function(owner: Connection, free_sent_keys:
 @pytest.mark.parametrize("privilege", ["SELECT", "INSERT"])
 def test_without_the_script_a_role_that_cannot_update_is_told_what_to_run(owner: Connection, privilege: str) -> None:
     recreate_function(owner)
-    owner.execute(f"GRANT {privilege} ON ALL TABLES IN SCHEMA public TO cancel_test".encode())
+    owner.execute(f"GRANT {privilege} ON ALL TABLES IN SCHEMA outbox_mail TO cancel_test".encode())
 
     with pytest.raises(InsufficientPrivilege, match="migrate --roles, and grant outbox_producer"):
         count_cancelled_as(owner, "cancel_test")
@@ -76,7 +76,7 @@ def test_without_the_script_a_role_that_cannot_update_is_told_what_to_run(owner:
 
 def test_without_the_script_a_role_that_can_update_can_cancel(owner: Connection) -> None:
     recreate_function(owner)
-    owner.execute("GRANT SELECT, UPDATE ON ALL TABLES IN SCHEMA public TO cancel_test")
+    owner.execute("GRANT SELECT, UPDATE ON ALL TABLES IN SCHEMA outbox_mail TO cancel_test")
 
     assert count_cancelled_as(owner, "cancel_test") == 1
 

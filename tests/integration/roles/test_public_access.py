@@ -20,7 +20,7 @@ def owner(connection: Connection) -> Iterator[Connection]:
         connection.execute(
             """CREATE ROLE anon; CREATE ROLE visitor; CREATE ROLE service_role BYPASSRLS; CREATE ROLE backend LOGIN;
             CREATE ROLE authenticator LOGIN NOINHERIT; GRANT anon, visitor, service_role TO authenticator;
-            GRANT USAGE ON SCHEMA public TO PUBLIC"""
+            GRANT USAGE ON SCHEMA outbox_mail TO PUBLIC"""
         )
         yield connection
 
@@ -28,7 +28,8 @@ def owner(connection: Connection) -> Iterator[Connection]:
 @pytest.mark.parametrize(
     "sql",
     [
-        "GRANT ALL ON ALL TABLES IN SCHEMA public TO anon; GRANT ALL ON ALL SEQUENCES IN SCHEMA public TO anon",
+        "GRANT ALL ON ALL TABLES IN SCHEMA outbox_mail TO anon;"
+        "GRANT ALL ON ALL SEQUENCES IN SCHEMA outbox_mail TO anon",
         "GRANT SELECT ON email_messages TO PUBLIC",
         "GRANT SELECT (parameters) ON email_messages TO visitor",
         "GRANT outbox_producer TO anon",
@@ -47,7 +48,7 @@ def test_public_access_is_reported_with_sql_that_removes_it(owner: Connection, s
     assert check_public_access(owner) == []
     accessible = owner.execute(
         """SELECT relname FROM pg_class, unnest('{anon,visitor}'::name[]) AS role
-            WHERE relnamespace = 'public'::regnamespace AND relkind IN ('r', 'p', 'v', 'S')
+            WHERE relnamespace = 'outbox_mail'::regnamespace AND relkind IN ('r', 'p', 'v', 'S')
                 AND has_any_column_privilege(role, oid, 'SELECT, INSERT, UPDATE')"""
     )
     assert accessible.fetchall() == []
@@ -56,9 +57,9 @@ def test_public_access_is_reported_with_sql_that_removes_it(owner: Connection, s
 @pytest.mark.parametrize(
     "sql",
     [
-        "GRANT ALL ON ALL TABLES IN SCHEMA public TO backend, service_role; GRANT outbox_producer TO backend",
+        "GRANT ALL ON ALL TABLES IN SCHEMA outbox_mail TO backend, service_role; GRANT outbox_producer TO backend",
         "CREATE TABLE email_newsletters (id int); GRANT ALL ON email_newsletters TO anon, PUBLIC",
-        "GRANT ALL ON email_messages TO anon; REVOKE USAGE ON SCHEMA public FROM PUBLIC",
+        "GRANT ALL ON email_messages TO anon; REVOKE USAGE ON SCHEMA outbox_mail FROM PUBLIC",
         "GRANT ALL ON email_messages TO anon; ALTER TABLE email_messages ENABLE ROW LEVEL SECURITY",
     ],
 )
@@ -68,13 +69,10 @@ def test_private_access_is_not_reported(owner: Connection, sql: str) -> None:
     assert check_public_access(owner) == []
 
 
-def test_migrate_warns_about_default_privileges(
+def test_migrate_reports_public_access(
     connection: Connection, database_url: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    connection.execute(
-        """DROP SCHEMA public CASCADE; CREATE SCHEMA public; GRANT USAGE ON SCHEMA public TO PUBLIC;
-        ALTER DEFAULT PRIVILEGES IN SCHEMA public GRANT SELECT ON TABLES TO PUBLIC"""
-    )
+    connection.execute("GRANT USAGE ON SCHEMA outbox_mail TO PUBLIC; GRANT SELECT ON email_messages TO PUBLIC")
     monkeypatch.setenv("OUTBOX_MAIL_DATABASE_URL", database_url)
 
     migrate()

@@ -22,7 +22,7 @@ def test_newer_and_unversioned_schemas_are_accepted(connection: Connection, data
         connection.execute("DROP TABLE outbox_alembic_version")
         assert find_schema_problem(restricted) is None
 
-        connection.execute("DROP SCHEMA public CASCADE")
+        connection.execute("DROP SCHEMA outbox_mail CASCADE")
         assert find_schema_problem(restricted) is not None
 
 

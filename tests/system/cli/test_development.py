@@ -84,7 +84,7 @@ def test_production_settings_reach_nothing_real(tmp_path: Path, redis_url: str) 
                 )
                 with connection.transaction():
                     emit(connection, "order.placed", {}, entity=("order", 1))
-                query = "SELECT destination, error_code FROM outbox_event_deliveries WHERE status = 'SENT'"
+                query = "SELECT destination, error_code FROM outbox_mail.outbox_event_deliveries WHERE status = 'SENT'"
                 wait_until(lambda: connection.execute(query).rowcount == 2, 60, every_seconds=0.2)
                 assert dict(connection.execute(query).fetchall()) == {"local": None, "remote": "dry_run"}
         assert real.connections == 0
@@ -98,7 +98,7 @@ def test_database_in_use_needs_consent(tmp_path: Path, database_url: str, connec
     cli("init")
     record_heartbeat(connection, "worker", "idle")
     with_worker = cli("dev", *FREE_PORTS, OUTBOX_MAIL_DATABASE_URL=database_url)
-    connection.execute("DELETE FROM outbox_processes")
+    connection.execute("DELETE FROM outbox_mail.outbox_processes")
     enqueue_welcome(connection)
     with_messages = cli("dev", *FREE_PORTS, OUTBOX_MAIL_DATABASE_URL=database_url)
 
@@ -106,7 +106,7 @@ def test_database_in_use_needs_consent(tmp_path: Path, database_url: str, connec
         assert result.code == 2
         assert "--database configured" in result.err
         assert "real recipients" in result.err
-    assert connection.execute("SELECT status FROM email_messages").fetchall() == [("PENDING",)]
+    assert connection.execute("SELECT status FROM outbox_mail.email_messages").fetchall() == [("PENDING",)]
 
     arguments = ["--database=configured", "--send-email", "--", "sh", "-c", "echo pid=$$; exec sleep 300"]
     with (
@@ -119,7 +119,7 @@ def test_database_in_use_needs_consent(tmp_path: Path, database_url: str, connec
         wait_until(lambda: real.accepted)
     with pytest.raises(ProcessLookupError):
         os.getpgid(pid)
-    assert connection.execute("SELECT name FROM outbox_processes").fetchall() == []
+    assert connection.execute("SELECT name FROM outbox_mail.outbox_processes").fetchall() == []
 
 
 def test_send_events_with_redis_and_without_retention(
@@ -151,12 +151,13 @@ def test_send_events_with_redis_and_without_retention(
                 enqueue_welcome(connection)
                 enqueue_welcome(connection)
             wait_until(lambda: proxy.connections, 60)
-            sent = "SELECT id FROM email_messages WHERE status = 'SENT' ORDER BY id"
+            sent = "SELECT id FROM outbox_mail.email_messages WHERE status = 'SENT' ORDER BY id"
             wait_until(lambda: connection.execute(sent).rowcount == 2, 60)
             ancient, recent = connection.execute(sent).fetchall()
             # Older than the longest possible period, so its deletion shows that the job has run.
             connection.execute(
-                "UPDATE email_messages SET created_at = '1900-01-01', sent_at = '1900-01-01' WHERE id = %s", ancient
+                "UPDATE outbox_mail.email_messages SET created_at = '1900-01-01', sent_at = '1900-01-01' WHERE id = %s",
+                ancient,
             )
             wait_until(lambda: connection.execute(sent).rowcount < 2, 60)
     assert connection.execute(sent).fetchall() == [recent]

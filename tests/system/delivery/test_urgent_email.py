@@ -116,8 +116,9 @@ def test_an_idle_worker_notices_the_loss_of_its_database_without_taking_a_task(d
 def test_a_worker_that_may_not_claim_takes_no_tasks_until_it_may(deployment, connection):
     role = f"worker_{uuid4().hex}"
     connection.execute(f"CREATE ROLE {role} LOGIN PASSWORD 'password'")
-    connection.execute(f"GRANT ALL ON ALL TABLES IN SCHEMA public TO {role}")
-    connection.execute(f"GRANT ALL ON ALL SEQUENCES IN SCHEMA public TO {role}")
+    connection.execute(f"GRANT ALL ON ALL TABLES IN SCHEMA outbox_mail TO {role}")
+    connection.execute(f"GRANT ALL ON ALL SEQUENCES IN SCHEMA outbox_mail TO {role}")
+    connection.execute(f"GRANT USAGE ON SCHEMA outbox_mail TO {role}")
     deployment.start_relay(OUTBOX_MAIL_REPUBLISH_SECONDS="3600")
     failing = deployment.start_worker(OUTBOX_MAIL_DATABASE_URL=replace_user(deployment.database_url, role))
     enqueue(connection, **HELLO)

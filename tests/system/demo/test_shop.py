@@ -40,11 +40,13 @@ def customer(session: Session) -> Customer:
 
 def fetch_messages(connection: psycopg.Connection[Any]) -> list[dict[str, Any]]:
     with connection.cursor(row_factory=dict_row) as cursor:
-        return cursor.execute("SELECT * FROM email_messages ORDER BY id").fetchall()
+        return cursor.execute("SELECT * FROM outbox_mail.email_messages ORDER BY id").fetchall()
 
 
 def fetch_events(connection: psycopg.Connection[Any]) -> list[Any]:
-    return connection.execute("SELECT type, entity_id, seq, data FROM outbox_events ORDER BY position").fetchall()
+    return connection.execute(
+        "SELECT type, entity_id, seq, data FROM outbox_mail.outbox_events ORDER BY position"
+    ).fetchall()
 
 
 def test_order_and_confirmation_commit_together(

@@ -410,7 +410,7 @@ assert not Message.objects.exists()
 
 @pytest.mark.parametrize("has_migrations", [True, False])
 def test_separate_schema_is_migrated_shown_and_flushed(manage: ManageCommand, has_migrations: bool) -> None:
-    manage.environ["OUTBOX_MAIL_SCHEMA"] = "order"
+    manage.environ["PGOPTIONS"] = "-csearch_path=public"
     if not has_migrations:
         manage.add_settings('\nMIGRATION_MODULES = {"outbox_mail": None}\n')
 
@@ -438,26 +438,16 @@ execute_from_command_line(["manage.py", "test", "shop.test_admin_support"])"""
     assert result.returncode == 0, result.stderr
 
 
-def test_outbox_on_the_search_path_is_used_if_the_named_schema_has_none(manage: ManageCommand) -> None:
+@pytest.mark.parametrize("schema", ["public", "order"])
+def test_existing_outbox_is_found_without_the_variable(manage: ManageCommand, schema: str) -> None:
+    manage.environ["OUTBOX_MAIL_SCHEMA"] = schema
     manage("migrate", "outbox_mail", "0021")
-    manage.environ["OUTBOX_MAIL_SCHEMA"] = "order"
-
-    printed = manage.run_code(USE_SEPARATE_SCHEMA.replace("assert not [name", "assert [name"))
-
-    assert printed.count("schema_setting_ignored") == 1
-
-
-def test_project_without_the_variable_is_told_the_schema(manage: ManageCommand) -> None:
-    manage.environ["OUTBOX_MAIL_SCHEMA"] = "order"
-    manage("migrate")
     del manage.environ["OUTBOX_MAIL_SCHEMA"]
+    code = (
+        USE_SEPARATE_SCHEMA.replace("assert not [name", "assert [name") if schema == "public" else USE_SEPARATE_SCHEMA
+    )
 
-    printed = manage.run_code("""
-from outbox_mail.django.admin_queries import find_database_problem
-call_command("migrate")
-print(find_database_problem())""")
-
-    assert printed.count("Set OUTBOX_MAIL_SCHEMA=order ") == 2
+    assert "outbox_mail: " not in manage.run_code(code)
 
 
 def test_backend_works_and_admin_asks_for_the_migration_on_an_older_schema(manage: ManageCommand) -> None:

@@ -27,6 +27,7 @@ from tests.support.command_runner import COMMAND
 from tests.support.compose_project import ROOT, SERVICES, ComposeProject, build_host_environment
 from tests.support.fork_server import start_python
 from tests.support.http_destinations import Receiver
+from tests.support.search_path import set_default_search_path
 
 
 @contextmanager
@@ -85,7 +86,7 @@ def test_each_command_exists_with_its_options(project: ComposeProject, name: str
 def test_services_deliver_from_an_existing_database_and_become_healthy(
     project: ComposeProject, connection: psycopg.Connection[Any], database_url: str, redis_url: str, hello: Path
 ) -> None:
-    connection.execute("DROP SCHEMA public CASCADE; CREATE SCHEMA public; CREATE TABLE orders (id int)")
+    connection.execute("DROP SCHEMA outbox_mail CASCADE; CREATE TABLE orders (id int)")
     (project.folder / "secrets/database").write_text(database_url)
     services = project.resolve(
         OUTBOX_MAIL_DATABASE_URL_FILE="/secrets/database",
@@ -158,8 +159,9 @@ def test_worker_calls_the_api_function_from_the_guide(
 def test_each_service_gets_its_own_database_role(
     project: ComposeProject, connection: psycopg.Connection[Any], database_url: str, schema: str
 ) -> None:
+    set_default_search_path(database_url)
     if schema:
-        connection.execute("ALTER SCHEMA public RENAME TO mail")
+        connection.execute("ALTER SCHEMA outbox_mail RENAME TO mail")
     services = project.resolve(OUTBOX_MAIL_SCHEMA=schema, BEAT_DATABASE_PASSWORD="")
     server = conninfo_to_dict(database_url)
     environment = services["logins"]["environment"] | {"PGDATABASE": server["dbname"]}
@@ -173,10 +175,10 @@ def test_each_service_gets_its_own_database_role(
         with psycopg.connect(services[name]["environment"]["OUTBOX_MAIL_DATABASE_URL"], **address) as session:
             assert session.info.user == f"outbox_{name}"
             assert session.execute("SHOW search_path").fetchone() == ('"$user", public',)
-            session.execute(f"SELECT id FROM {schema or 'public'}.email_messages")
+            session.execute(f"SELECT id FROM {schema or 'outbox_mail'}.email_messages")
             if name == "relay":
                 with pytest.raises(psycopg.errors.InsufficientPrivilege):
-                    session.execute(f"SELECT parameters FROM {schema or 'public'}.email_messages")
+                    session.execute(f"SELECT parameters FROM {schema or 'outbox_mail'}.email_messages")
 
 
 def test_postgres_is_healthy_only_when_it_accepts_tcp(project: ComposeProject, database_url: str) -> None:

@@ -56,7 +56,7 @@ def test_wheel_contains_none_of_the_projects_test_tools(dist_folder: Path) -> No
         paths = [PurePosixPath(name) for name in archive.namelist()]
 
     top_level = {path.parts[0] for path in paths if not path.parts[0].endswith(".dist-info")}
-    assert top_level == {"outbox_mail", "pytest_outbox_mail.py"}
+    assert top_level == {"outbox_mail", "alembic_outbox_mail.py", "pytest_outbox_mail.py"}
     testing = {path.parts[2].removesuffix(".py") for path in paths if path.is_relative_to("outbox_mail/testing")}
     assert "sink" in testing
     assert testing.isdisjoint({"command", "deployment", "fork_server", "rabbitmq"})

@@ -11,7 +11,7 @@ from typing import Any
 import psycopg
 import pytest
 
-from outbox_mail import enqueue
+from outbox_mail import enqueue, get_email_statuses
 from outbox_mail.alembic import TABLES
 from outbox_mail.embedded import PostgresServer
 from tests.support.command_runner import CommandRunner
@@ -19,7 +19,10 @@ from tests.support.fork_server import start_python
 from tests.support.guides import read_section
 from tests.support.handles import driver_url
 from tests.support.head_revision import read_head_revision
+from tests.support.search_path import set_default_search_path
+from tests.support.separate_schema import reinstall_in_public
 
+WITHOUT_PLUGIN = 'autogenerate_plugins=["alembic.autogenerate.*", "~alembic.autogenerate.outbox_mail"]'
 MODELS = """
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
@@ -95,28 +98,43 @@ def project(request: pytest.FixtureRequest, database_url: str, tmp_path: Path, m
     return made
 
 
-def test_migrate_advice_stops_autogenerate_from_dropping_outbox(
-    project: Project, database_url: str, connection: psycopg.Connection[Any]
+@pytest.mark.parametrize(
+    ("schema", "include_schemas", "has_plugin"),
+    [("outbox_mail", False, False), ("outbox_mail", True, True), ("public", False, True)],
+)
+def test_autogenerate_leaves_the_outbox_alone(
+    project: Project, database_url: str, schema: str, include_schemas: bool, has_plugin: bool
 ) -> None:
-    enqueue(connection, to="ayse@example.com", template="HELLO")
-    migrate = CommandRunner(OUTBOX_MAIL_DATABASE_URL=database_url)
-    page = read_section("use-your-own-alembic", "Exclude the outbox from autogenerate")
+    set_default_search_path(database_url)
+    if schema == "public":
+        reinstall_in_public(database_url)
+    options = f"include_schemas={include_schemas}" + ("" if has_plugin else f", {WITHOUT_PLUGIN}")
 
-    imported, configured = migrate("migrate").out.splitlines()[-2:]
-    (argument,) = re.findall(r"context.configure\(\.\.\., (.*)\)", configured)
-    env = project.env.read_text().replace("connection=connection,", f"connection=connection, {argument},")
-    # Python reads the file in its declared encoding.
-    latin = "iso-8859-9"
-    project.env.write_text(f"# coding: {latin}\n# Sipariş\n{imported.strip()}\n{env}", encoding=latin)
-    assert f"{imported.strip()}\n" in page
-    assert f" {argument},\n" in page
-    revision = project.autogenerate()
-    project("upgrade", "head")
+    assert_autogenerate_keeps_the_outbox(project, database_url, options)
 
-    assert "op.create_table('orders'" in revision
-    assert [table for table in TABLES if table in revision] == []
-    assert connection.execute("SELECT status FROM email_messages").fetchall() == [("PENDING",)]
-    assert migrate("migrate").out == "No migrations to apply.\n"
+
+@pytest.mark.parametrize("project", [with_alembic], indirect=True)
+def test_filter_replaces_the_plugin(project: Project, database_url: str) -> None:
+    page = read_section("use-your-own-alembic", "Autogenerate")
+    [imported], [argument] = re.findall(r"(?m)^from .*", page), re.findall(r"include_name=\w+", page)
+    project.env.write_text(f"{imported}\n{project.env.read_text()}")
+
+    assert_autogenerate_keeps_the_outbox(project, database_url, f"{argument}, include_schemas=True, {WITHOUT_PLUGIN}")
+
+
+def assert_autogenerate_keeps_the_outbox(project: Project, database_url: str, options: str) -> None:
+    project.env.write_text(
+        project.env.read_text().replace("connection=connection,", f"connection=connection, {options},")
+    )
+    with psycopg.connect(database_url, autocommit=True) as connection:
+        id_ = enqueue(connection, to="ayse@example.com", template="HELLO")
+
+        revision = project.autogenerate()
+        project("upgrade", "head")
+
+        assert "op.create_table('orders'" in revision
+        assert [table for table in TABLES if table in revision] == []
+        assert [status.id for status in get_email_statuses(connection, ids=[id_])] == [id_]
 
 
 def test_application_revisions_create_and_upgrade_outbox(

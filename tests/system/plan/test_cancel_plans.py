@@ -12,7 +12,7 @@ Connection = psycopg.Connection[Any]
 
 # EXPLAIN does not show the plans inside a function, so this counts the rows and index entries that scans returned.
 READ_ROWS = """
-    SELECT sum(pg_stat_get_xact_tuples_returned(oid)) FROM pg_class WHERE relnamespace = 'public'::regnamespace"""
+    SELECT sum(pg_stat_get_xact_tuples_returned(oid)) FROM pg_class WHERE relnamespace = 'outbox_mail'::regnamespace"""
 SELECTORS = [
     {"idempotency_key": "reminder-7"},
     {"entity": ("appointment", 7)},

@@ -39,7 +39,7 @@ _ACCEPT = """
     WHERE ordering_key = 'erp:customer:0' AND status = 'FAILED'"""
 # The rows of sequential scans and the entries of indexes.
 _ROWS_READ = """
-    SELECT sum(pg_stat_get_xact_tuples_returned(oid)) FROM pg_class WHERE relnamespace = 'public'::regnamespace"""
+    SELECT sum(pg_stat_get_xact_tuples_returned(oid)) FROM pg_class WHERE relnamespace = 'outbox_mail'::regnamespace"""
 
 
 def count_rows_read(connection: Connection, *jobs: Any) -> int:

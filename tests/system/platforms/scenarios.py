@@ -52,7 +52,7 @@ def test_enqueue_deliver_and_inspect(outbox_database_url: str, outbox: Any, outb
     attachment = Attachment.from_bytes(b"a\r\n\x1ab\n", filename="a.bin", store=Path.cwd().as_uri())
     with psycopg.connect(outbox_database_url) as connection:
         enqueue(connection, to="ada@example.com", template="HELLO", attachments=[attachment])
-        (message_id,) = connection.execute("SELECT id FROM email_messages").fetchone()
+        (message_id,) = connection.execute("SELECT id FROM outbox_mail.email_messages").fetchone()
 
     assert outbox.mail("HELLO").subject == "Merhaba Ayşe"
     assert b"YQ0KGmIK" in outbox_delivers()[0].data

@@ -63,8 +63,7 @@ def restricted_url(database_url: str) -> Iterator[str]:
 def service(request: pytest.FixtureRequest, deployment: Deployment) -> Deployment:
     """A deployment with unusual session defaults and its tables in a separate schema on the search path."""
     with psycopg.connect(deployment.database_url, autocommit=True) as connection:
-        connection.execute("DROP SCHEMA public CASCADE")
-        connection.execute("CREATE SCHEMA public")
+        connection.execute("DROP SCHEMA outbox_mail CASCADE")
     CommandRunner(OUTBOX_MAIL_DATABASE_URL=deployment.database_url, OUTBOX_MAIL_SCHEMA="mail")("migrate")
     with psycopg.connect(deployment.database_url, autocommit=True) as connection:
         connection.execute(f"ALTER DATABASE {connection.info.dbname} SET search_path = public, mail".encode())
@@ -131,15 +130,16 @@ def empty_url(postgres: PostgresServer) -> Iterator[str]:
 
 
 def test_url_options_apply_to_every_component(empty_url: str) -> None:
-    """The URL may set the schema that contains the tables, for example."""
+    """The URL may set the search path, for example."""
     url = f"{empty_url}?options=-csearch_path%3Dshop"
     with psycopg.connect(empty_url, autocommit=True) as connection:
         connection.execute("CREATE SCHEMA shop")
-    migrate(url)
+    migrate(url, schema="shop")
 
     database = Database(url, Signals(), process="test", pool_size=1, timeout_seconds=5)
     with database.connection() as worker, build_session_factory(load_settings(database_url=url)).open() as relay:
         for session in (worker, relay):
             assert session.execute("SELECT count(*) FROM email_messages").fetchall() == [(0,)]
+            assert session.execute("SHOW search_path").fetchall() == [("shop",)]
             assert session.execute("SHOW jit").fetchall() == [("off",)]
     database.close()

@@ -42,7 +42,7 @@ def read_session_state(pooler: Pgbouncer) -> list[str]:
 def create_first_format(url: str) -> None:
     """Leave only the tables of format 1, in a schema that is not on the search path."""
     with open_transaction(url) as tables:
-        tables.exec_driver_sql("DROP SCHEMA public CASCADE; CREATE SCHEMA public")
+        tables.exec_driver_sql("DROP SCHEMA outbox_mail CASCADE")
     migrate(url, schema="mail")
     with open_transaction(f"{url}?options=-csearch_path%3Dmail") as tables:
         command.downgrade(_build_alembic_config(tables), "0001")
@@ -55,7 +55,7 @@ def list_indexes(connection: psycopg.Connection[Any], schema: str) -> list[tuple
 
 
 def test_upgrade_from_first_format(pooler: Pgbouncer, database_url: str, connection: psycopg.Connection[Any]) -> None:
-    expected_indexes = list_indexes(connection, "public")
+    expected_indexes = list_indexes(connection, "outbox_mail")
     create_first_format(database_url)
 
     migrate(pooler.url, schema="mail")
@@ -84,7 +84,7 @@ def test_blocked_index_build_gives_up(
 
 def test_printed_migration_sql(pooler: Pgbouncer, database_url: str) -> None:
     with psycopg.connect(pooler.url, autocommit=True) as client:
-        client.execute("DROP SCHEMA public CASCADE")
+        client.execute("DROP SCHEMA outbox_mail CASCADE")
         client.execute(build_migration_sql("mail").encode())
 
     assert read_session_state(pooler) == []

@@ -12,6 +12,7 @@ from tempfile import TemporaryDirectory
 
 from outbox_mail.embedded import PostgresServer
 from outbox_mail.operations.migrate import migrate
+from tests.support.search_path import TEST_SEARCH_PATH
 from tests.system.simulation.invariants import find_violations, measure_urgent_delays
 from tests.system.simulation.scenarios import generate_scenario
 from tests.system.simulation.shrinking import explain_failure
@@ -29,7 +30,7 @@ def main():
     with (
         TemporaryDirectory() as data,
         TemporaryDirectory() as folder,
-        PostgresServer(Path(data), settings={"fsync": "off"}) as server,
+        PostgresServer(Path(data), settings={"fsync": "off"} | TEST_SEARCH_PATH) as server,
     ):
         migrate(server.url)
         simulator = Simulator(server.url, Path(folder))

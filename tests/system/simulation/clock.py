@@ -14,7 +14,7 @@ from outbox_mail.outbox.limits import rate_limiter
 
 START_AT = 1_800_000_000.0
 MONOTONIC_START_AT = 1000
-SEARCH_PATH = "simulation,public,pg_catalog"
+SEARCH_PATH = "simulation,public,outbox_mail,pg_catalog"
 """Listing ``pg_catalog`` last makes the service's SQL call the functions below instead of the built-in ones."""
 _TIMED_MODULES = (
     "relay.",
@@ -43,7 +43,7 @@ def install_database_clock(connection):
         )
     for table, column in connection.execute(
         """SELECT table_name, column_name FROM information_schema.columns
-            WHERE table_schema = 'public' AND column_default = 'now()'"""
+            WHERE table_schema = 'outbox_mail' AND column_default = 'now()'"""
     ).fetchall():
         connection.execute(f'ALTER TABLE {table} ALTER "{column}" SET DEFAULT simulation.now()')
 

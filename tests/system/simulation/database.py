@@ -16,7 +16,7 @@ def remove_database_randomness(connection):
             CREATE FUNCTION simulation.gen_random_uuid() RETURNS uuid LANGUAGE sql
                 AS $$SELECT lpad(to_hex(nextval('simulation.ids')), 32, '0')::uuid$$"""
     )
-    for (table,) in connection.execute("SELECT tablename FROM pg_tables WHERE schemaname = 'public'").fetchall():
+    for (table,) in connection.execute("SELECT tablename FROM pg_tables WHERE schemaname = 'outbox_mail'").fetchall():
         connection.execute(f"ALTER TABLE {table} SET (autovacuum_enabled = false)")
 
 

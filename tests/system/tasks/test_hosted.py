@@ -243,7 +243,7 @@ def test_broken_outbox_does_not_stop_the_applications_tasks(
     deployment: Deployment, connection: Connection, redis_url: str, environment: dict[str, str], status: str
 ) -> None:
     configure_app(deployment)
-    connection.execute("DROP SCHEMA public CASCADE")
+    connection.execute("DROP SCHEMA outbox_mail CASCADE")
     with Celery(broker=redis_url, set_as_current=False) as app:
         app.send_task("outbox_mail.reap")
         app.send_task("shop.greet", ["Ada"])

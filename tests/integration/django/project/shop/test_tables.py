@@ -1,6 +1,5 @@
 """The effect of Django's commands, and of tools that are built on them, on the outbox tables."""
 
-from collections.abc import Iterable
 from contextlib import redirect_stdout
 from io import StringIO
 from unittest.mock import patch
@@ -18,6 +17,7 @@ from outbox_mail import cancel, emit, enqueue
 from outbox_mail.alembic import TABLES
 from outbox_mail.errors import MigrationError
 from outbox_mail.operations.schema.version import LATEST_VERSION
+from outbox_mail.outbox.db.schema_location import probed_schemas
 
 KEPT_BY_FLUSH = {
     "outbox_alembic_version",
@@ -41,13 +41,9 @@ def execute(sql: str) -> list[tuple[object, ...]]:
 
 
 def list_missing_tables() -> set[str]:
-    return set(TABLES) - set(connection.introspection.table_names())
-
-
-def move_to_unseen_schema(tables: Iterable[str]) -> None:
-    execute("CREATE SCHEMA mail")
-    for table in tables:
-        execute(f"ALTER TABLE {table} SET SCHEMA mail")
+    return set(TABLES) - {
+        name for (name,) in execute("SELECT tablename FROM pg_tables WHERE schemaname = 'outbox_mail'")
+    }
 
 
 def migrate(*arguments: str, **options: object) -> str:
@@ -80,7 +76,9 @@ class ContentTypeTests(TestCase):
 
 class FlushTests(TransactionTestCase):
     def test_every_table_is_flushed_or_deliberately_kept(self) -> None:
-        assert TABLES - set(connection.introspection.django_table_names()) == KEPT_BY_FLUSH
+        flushed = connection.introspection.django_table_names(only_existing=True)
+
+        assert {name for name in TABLES if f'"outbox_mail"."{name}"' not in flushed} == KEPT_BY_FLUSH
 
     def test_flush_removes_addresses(self) -> None:
         execute("INSERT INTO email_search VALUES (gen_random_uuid(), now(), '{ayse@example.com}')")
@@ -133,23 +131,15 @@ class MissingTableTests(TestCase):
 
         assert "email_suppressions" in migrate(verbosity=0)
 
-    def test_name_clash_stops_the_installation(self) -> None:
-        execute("CREATE SCHEMA tenant; SET LOCAL search_path = tenant; CREATE TABLE outbox_events (id int)")
-
-        with self.assertRaisesMessage(MigrationError, "ALTER TABLE tenant.outbox_events RENAME"):
-            migrate("outbox_mail")
-
     def test_name_clash_stops_only_the_migration_that_needs_the_name(self) -> None:
         return_to_revision_0015()
-        execute("CREATE TABLE email_outbox_files (id int, content bytea)")
+        execute("CREATE TABLE outbox_mail.email_outbox_files (id int, content bytea)")
         execute("CREATE SCHEMA shop; SET LOCAL search_path = shop, public")
-        advice = "ALTER TABLE public.email_outbox_files RENAME"
+        advice = "ALTER TABLE outbox_mail.email_outbox_files RENAME"
 
-        output = migrate("outbox_mail", "0019")
+        migrate("outbox_mail", "0019")
         with self.assertRaisesMessage(MigrationError, advice):
             migrate()
-
-        assert advice in output
 
     def test_faked_migrations_create_no_table(self) -> None:
         execute(f"DROP TABLE {', '.join(TABLES)}")
@@ -161,33 +151,30 @@ class MissingTableTests(TestCase):
         assert list_missing_tables() == TABLES
         assert "outbox-mail migrate" in output
 
-    def test_outbox_in_an_unseen_schema_gets_no_second_set(self) -> None:
+    def test_outbox_in_another_schema_gets_no_second_set(self) -> None:
         migrate("outbox_mail", "0016")
-        move_to_unseen_schema(TABLES)
+        execute("ALTER SCHEMA outbox_mail RENAME TO mail")
+        self.addCleanup(probed_schemas.clear)
 
-        output = migrate()
+        migrate()
 
         assert list_missing_tables() == TABLES
-        assert "schema mail" in output
+        id_ = enqueue(connection, to="ayse@example.com", template="ORDER")
+        assert apps.get_model("outbox_mail", "Message").objects.get().id == id_
 
-    def test_version_table_that_was_left_behind_gets_no_second_set(self) -> None:
-        move_to_unseen_schema(TABLES)
-        execute("CREATE TABLE outbox_alembic_version AS TABLE mail.outbox_alembic_version")
+    def test_applications_table_may_have_one_of_our_names(self) -> None:
+        execute("CREATE TABLE public.outbox_events (note text)")
 
-        migrate()
+        assert "outbox_mail: " not in migrate()
+        emit(connection, "order.placed", {}, entity=("order", 1))
 
-        assert list_missing_tables() == TABLES - {"outbox_alembic_version"}
+        assert execute("SELECT count(*) FROM outbox_mail.outbox_events") == [(1,)]
 
-    def test_each_tenant_has_its_own_tables(self) -> None:
-        execute("CREATE SCHEMA tenant; SET LOCAL search_path = tenant")
-        self.addCleanup(ContentType.objects.clear_cache)
-        migrate()
-        assert list_missing_tables() == set()
-        execute("DROP TABLE email_suppressions")
+    def test_probe_is_not_counted_as_a_query(self) -> None:
+        probed_schemas.clear()
 
-        migrate()
-
-        assert list_missing_tables() == set()
+        with self.assertNumQueries(1):
+            enqueue(connection, to="ayse@example.com", template="ORDER")
 
     def test_unapplying_the_migrations_creates_no_table(self) -> None:
         execute("DROP TABLE email_suppressions")
@@ -201,7 +188,7 @@ class MissingTableTests(TestCase):
 
         migrate()
 
-        assert execute("SELECT schemaname FROM pg_tables WHERE tablename = 'email_search'") == [("public",)]
+        assert execute("SELECT schemaname FROM pg_tables WHERE tablename = 'email_search'") == [("outbox_mail",)]
         assert execute("SHOW search_path") == [("shop, public",)]
 
     def test_migrate_accepts_a_newer_schema(self) -> None:
@@ -235,7 +222,7 @@ class MissingTableTests(TestCase):
         migrate()
 
         schemas = execute("SELECT pronamespace::regnamespace::text FROM pg_proc WHERE proname = 'outbox_cancel_emails'")
-        assert schemas == [("public",)]
+        assert schemas == [("outbox_mail",)]
         assert execute("SELECT version_num FROM outbox_alembic_version") == [(LATEST_VERSION,)]
 
     def test_event_can_require_and_replace_after_the_upgrade_from_0_4_0(self) -> None:
