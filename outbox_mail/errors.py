@@ -87,8 +87,8 @@ WAITING_FOR_TEMPLATE: Final = "waiting_for_template"
 """The error code of an email that waits for a worker that has its template and schema version."""
 
 RUN_MIGRATE: Final = (
-    "The outbox tables are missing or do not match this version. Run outbox-mail migrate. If the database has several "
-    "outboxes, OUTBOX_MAIL_SCHEMA must name the schema of one"
+    "The outbox tables are missing or do not match this version. If OUTBOX_MAIL_SCHEMA is set, or the database has "
+    "several outboxes, it must name the schema of one. Otherwise, run outbox-mail migrate"
 )
 """The advice where the catalog cannot be searched for the tables, as in a transaction that the error has aborted."""
 

@@ -7,6 +7,36 @@
 
 BEGIN;
 
+-- Work in the outbox's schema until the transaction ends.
+DO $$
+DECLARE
+    named text := '';
+    outboxes text[] := ARRAY(SELECT n.nspname::text FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
+        WHERE c.relkind = 'r' AND c.relname = (
+            SELECT relname FROM pg_catalog.pg_class
+            WHERE relkind = 'r' AND relname IN ('outbox_turns', 'outbox_alembic_version') ORDER BY relname DESC LIMIT 1) ORDER BY 1);
+    visible text := (SELECT n.nspname::text FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
+        WHERE c.relkind = 'r' AND c.relname = (
+            SELECT relname FROM pg_catalog.pg_class
+            WHERE relkind = 'r' AND relname IN ('outbox_turns', 'outbox_alembic_version') ORDER BY relname DESC LIMIT 1)
+            AND pg_table_is_visible(c.oid));
+    target text := coalesce(nullif(named, ''), visible, outboxes[1], 'outbox_mail');
+BEGIN
+    IF cardinality(outboxes) > 0 AND target <> ALL (outboxes) THEN
+        RAISE SQLSTATE 'OM001' USING MESSAGE = concat(
+            'the outbox is in the schema ', array_to_string(outboxes, ' and '), ', not in ', target, '. Correct or ',
+            'unset OUTBOX_MAIL_SCHEMA, or follow docs/reference/postgresql.md#move-an-existing-outbox');
+    ELSIF cardinality(outboxes) > 1 AND named = '' AND visible IS NULL THEN
+        RAISE SQLSTATE 'OM001' USING MESSAGE = concat(
+            'the schemas ', array_to_string(outboxes, ' and '), ' each have an outbox. Set OUTBOX_MAIL_SCHEMA to ',
+            'one of them for your application, and for every service and command');
+    ELSIF cardinality(outboxes) > 0 AND NOT has_schema_privilege(target, 'USAGE') THEN
+        RAISE SQLSTATE 'OM001' USING MESSAGE = concat(
+            'permission denied for schema ', target, '. Run this as the owner of the tables');
+    END IF;
+    PERFORM set_config('search_path', quote_ident(target), true);
+END $$;
+
 DO $$
 DECLARE
     part text;

@@ -18,13 +18,13 @@ _METADATA: Final = (mail, events, inbox_metadata)
 _TABLES: Final = {**mail.tables, **events.tables, **inbox_metadata.tables}
 
 
-def list_missing_tables(run_query: QueryRunner) -> list[str]:
-    """Return the tables of this release that the outbox lacks.
+def list_missing_tables(run_query: QueryRunner, names: Collection[str] = _TABLES.keys()) -> list[str]:
+    """Return those of the named tables that the outbox lacks. By default, check all tables of this release.
 
     The inbox is not reported on its own, because a database that was created from the metadata need not have one.
     A table is reported only once its migration has been applied.
     """
-    array = ",".join(sorted(_TABLES))
+    array = ",".join(sorted(names))
     missing = list(run_query(f"SELECT name FROM unnest('{{{array}}}'::text[]) name WHERE to_regclass(name) IS NULL"))
     if LATER_TABLES.keys() & missing:
         version = max(read_current_revisions(run_query), default="")

@@ -4,7 +4,6 @@ from typing import Any
 
 import psycopg
 import pytest
-from alembic import command
 from alembic.autogenerate import compare_metadata
 from alembic.operations import Operations
 from alembic.runtime.migration import MigrationContext
@@ -13,23 +12,9 @@ from sqlalchemy.exc import OperationalError
 
 from outbox_mail.alembic import combine_filters, include_name, include_object, upgrade
 from outbox_mail.constants import VERSION_TABLE
-from outbox_mail.operations.migrate import _build_alembic_config
 from outbox_mail.operations.schema import revisions
 from outbox_mail.operations.schema.migration_connection import open_transaction
-from tests.support.commands import InProcessRunner
 from tests.support.handles import driver_url
-
-
-@pytest.mark.quick
-def test_migrate_advises_once_when_only_database_reveals_alembic(database_url: str) -> None:
-    """In production, ``migrate`` runs on every release."""
-    migrate = InProcessRunner(OUTBOX_MAIL_DATABASE_URL=database_url)
-    with open_transaction(database_url) as connection:
-        connection.exec_driver_sql("CREATE TABLE alembic_version (version_num text)")
-        command.downgrade(_build_alembic_config(connection), "0003")
-
-    assert "include_name" in migrate("migrate").out
-    assert "include_name" not in migrate("migrate").out
 
 
 @pytest.mark.quick

@@ -163,7 +163,7 @@ def test_announced_event_after_a_pause_does_not_wait_for_a_refresh(events_broker
         wait_until(lambda: events_broker.ids)
 
     routed_at = next(index for index, each in enumerate(statements) if "SET routed_at" in each)
-    assert not any("INSERT INTO outbox_event_holds" in each for each in statements[:routed_at])
+    assert not any('INSERT INTO "outbox_mail".outbox_event_holds' in each for each in statements[:routed_at])
 
 
 def test_unannounced_event_that_commits_late_is_published(events_broker, connection, database_url, monkeypatch):
