@@ -67,7 +67,7 @@ def _is_outbox_table(name: str | None, schema: str | None) -> bool:
         return True
     try:
         connection = sys.modules["alembic"].context.get_bind()
-    except KeyError, NameError:
+    except KeyError, NameError, AttributeError:
         return True  # The comparison does not run from env.py. A hidden table is safer than a dropped one.
     return connection.dialect.name != "postgresql" or _is_beside_outbox(connection, name, schema)
 

@@ -25,6 +25,7 @@ from outbox_mail import (
     enqueue_many,
 )
 from outbox_mail.events.inbox_store import record_event
+from outbox_mail.outbox.write.drivers import locate_schema_on
 from tests.support.handles import HANDLES, Handle, driver_url
 
 pytestmark = pytest.mark.quick
@@ -180,6 +181,8 @@ def test_many_messages_take_one_statement_and_keep_their_order(database_url: str
         for n in range(500)
     ]
     with engine.begin() as mine:
+        locate_schema_on(mine)
+        statements.clear()
         ids = enqueue_many(mine, asked)
 
     assert len([sql for sql in statements if 'INSERT INTO "outbox_mail".email_messages' in sql]) == 1

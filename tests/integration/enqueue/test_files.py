@@ -14,6 +14,7 @@ import sqlalchemy as sa
 from outbox_mail import Attachment, IdempotencyKeyError, InvalidRequestError, aenqueue_many, enqueue, enqueue_many
 from outbox_mail.constants import MAX_ATTACHMENT_BYTES
 from outbox_mail.mail.attachments import pending_files
+from outbox_mail.outbox.write.drivers import locate_schema_on
 from outbox_mail.outbox.write.rows import MIN_COPY_ROWS
 from tests.support.handles import sqlalchemy_connection
 
@@ -89,6 +90,7 @@ def test_other_emails_take_one_statement_that_does_not_need_the_table(database_u
     stored = Attachment.ref(filename="a.pdf", storage_ref="file:///files/a.pdf")
     statements: list[str] = []
     with sqlalchemy_connection(database_url) as mine:
+        locate_schema_on(mine)
         sa.event.listen(mine, "before_cursor_execute", lambda _connection, _cursor, sql, *_: statements.append(sql))
         enqueue(mine, **build_email())
         enqueue(mine, **build_email(attachments=[stored], idempotency_key="k"))

@@ -11,6 +11,7 @@ import sqlalchemy as sa
 
 from outbox_mail import aenqueue, aenqueue_many, cancel, enqueue, enqueue_many, enqueue_message, get_email_statuses
 from outbox_mail.outbox.write.caller_warnings import collect_warnings
+from outbox_mail.outbox.write.drivers import locate_schema_on
 from outbox_mail.testing.waiting import wait_until
 from tests.support.emails import insert_email
 from tests.support.handles import ASYNC_HANDLES, HANDLES, sqlalchemy_session
@@ -169,6 +170,7 @@ def test_only_an_ordering_key_adds_a_query(producer_url, key, count):
     queries = []
 
     with sqlalchemy_session(producer_url) as session:
+        locate_schema_on(session.connection())
         sa.event.listen(session.connection(), "before_cursor_execute", lambda *arguments: queries.append(arguments))
         enqueue(session, **{**REMINDER, "ordering_key": key})
 

@@ -17,6 +17,7 @@ from outbox_mail.operations.doctor.database import check_migrations
 from outbox_mail.operations.doctor.finding import Severity
 from outbox_mail.operations.migrate import migrate
 from outbox_mail.operations.schema.role_script import build_roles_sql
+from outbox_mail.operations.schema.search_path import SET_FUNCTION_PATHS_SQL
 from outbox_mail.operations.schema.version import LATEST_VERSION
 from outbox_mail.operations.schema.version_check import find_schema_problem
 from tests.support.commands import InProcessRunner
@@ -32,7 +33,7 @@ def assert_function_is_current(connection: Connection) -> None:
         definition = read_statement(name)
         query = f"SELECT pg_get_functiondef('{name}'::regproc)".encode()
         migrated = connection.execute(query).fetchall()
-        connection.execute(definition.encode())
+        connection.execute(f"SET LOCAL search_path = outbox_mail; {definition}; {SET_FUNCTION_PATHS_SQL}".encode())
         assert migrated == connection.execute(query).fetchall(), "A change to a function needs a migration"
 
 

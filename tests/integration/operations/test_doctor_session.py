@@ -36,7 +36,7 @@ def test_full_disk_is_reported_first(database_url: str, connection: psycopg.Conn
     )
     assert run_session_checks(database_url, search_path="public,pg_catalog")["disk"].level is Severity.PROBLEM
 
-    connection.execute("SET search_path = public, pg_catalog")
+    connection.execute("SET search_path = public, outbox_mail, pg_catalog")
     told = assess_health(connection, load_settings(database_url=database_url))
 
     assert "disk is full" in told.sentence

@@ -26,7 +26,8 @@ def owner(connection: Connection) -> Iterator[Connection]:
     """A connection with one pending email. It is rolled back, because roles are shared by all databases."""
     with connection.transaction(force_rollback=True):
         enqueue(connection, to="ada@example.com", template="HELLO", entity=ORDER)
-        connection.execute("CREATE ROLE cancel_test")
+        connection.execute("CREATE ROLE cancel_test; GRANT USAGE ON SCHEMA outbox_mail TO cancel_test")
+        connection.execute("SET LOCAL search_path = outbox_mail")
         yield connection
 
 
@@ -131,6 +132,7 @@ def test_overloads_in_the_outbox_schema_are_not_called(owner: Connection) -> Non
 
 
 def test_public_access_to_the_function_is_reported_until_it_is_revoked(owner: Connection) -> None:
+    owner.execute("GRANT USAGE ON SCHEMA outbox_mail TO PUBLIC")
     recreate_function(owner)
     assert find_public_access(owner) is None
     owner.execute("ALTER FUNCTION outbox_cancel_emails_v3 SECURITY DEFINER")

@@ -28,8 +28,8 @@ def owner(connection: Connection) -> Iterator[Connection]:
 @pytest.mark.parametrize(
     "sql",
     [
-        "GRANT ALL ON ALL TABLES IN SCHEMA outbox_mail TO anon;"
-        "GRANT ALL ON ALL SEQUENCES IN SCHEMA outbox_mail TO anon",
+        """GRANT ALL ON ALL TABLES IN SCHEMA outbox_mail TO anon;
+        GRANT ALL ON ALL SEQUENCES IN SCHEMA outbox_mail TO anon""",
         "GRANT SELECT ON email_messages TO PUBLIC",
         "GRANT SELECT (parameters) ON email_messages TO visitor",
         "GRANT outbox_producer TO anon",
