@@ -1,5 +1,7 @@
 """Lets the accounts of a priority take turns, and the lanes of an account. A lane is a template or a destination.
 
+Email without a template has one lane for mailings and one for single emails.
+
 While every due message fits into a poll, the order does not matter, so the poll reads them oldest first. Once a poll
 leaves messages behind in a range, the relay looks up that range's lanes. The following polls share their places among
 those lanes, until none has a due message. New messages form one range, and so does each backlog of parked messages.

@@ -190,6 +190,7 @@ CREATE INDEX email_messages_lane ON email_messages (COALESCE(hold_id, 0::bigint)
 -- The reaper finds expired leases.
 CREATE INDEX email_messages_locked ON email_messages (locked_at)
   WHERE status = 'SENDING';
+-- Does the same for the two lanes of email without a template: mailings and single emails.
 CREATE INDEX email_messages_mailing ON email_messages (COALESCE(hold_id, 0::bigint), priority, COALESCE(account, ''::text), ((template || ' '::text) || (is_mailing IS TRUE)::text), due_at)
   WHERE starts_with(template, 'outbox_mail/') AND status = 'PENDING' AND published_at IS NULL AND (hold_id = 0) IS NOT TRUE;
 -- The relay counts the published messages, and recovers those whose ids the broker has lost.

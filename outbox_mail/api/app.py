@@ -8,6 +8,7 @@ import traceback
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
+from contextvars import Context
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -268,7 +269,8 @@ class _ApiEndpoints:
 
     async def _run_in_thread[T](self, work: Callable[..., T], *arguments: Any) -> T:
         async with _occupy_slot(self._free):
-            return await asyncio.get_running_loop().run_in_executor(self._threads, work, *arguments)
+            # In the thread's own context, the emails of separate requests would count as one mailing.
+            return await asyncio.get_running_loop().run_in_executor(self._threads, Context().run, work, *arguments)
 
 
 @asynccontextmanager

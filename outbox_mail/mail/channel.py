@@ -59,7 +59,7 @@ _NO_POLICY: Final = TemplatePolicy()
 _MAX_CACHED_SNAPSHOTS: Final = 20
 # Loads messages without their potentially large columns.
 _SUMMARY_SQL: Final = f"""SELECT id, claims, attempt_count, created_at, priority, tags, "to", cc, bcc, template,
-        sender, schema_version, NULL AS parameters, NULL AS attachments, account,
+        sender, schema_version, NULL AS parameters, NULL AS attachments, account, is_mailing,
         CASE WHEN bound_until > now() THEN provider END AS bound_to
     FROM {MAIL.table} WHERE id = ANY (%s::uuid[])"""
 # A late acceptance ends the claim and replaces the content with a placeholder, which must never be sent.
@@ -346,7 +346,7 @@ class MailChannel:
                 # Suppression and the staging rules change the recipients, on which a route may depend.
                 may_change = (self.staging is not None or len(set(domains)) > 1) and routes.depends_on_recipients
                 providers = routes.select_providers(message, domains)
-            yield MessageRoute(message.id, providers, domains, may_change, message.template, message.account)
+            yield MessageRoute(message.id, providers, domains, may_change, message.lane, message.account)
 
 
 def _adapt_to_account(

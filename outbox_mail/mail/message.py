@@ -59,12 +59,19 @@ class Message(ClaimedMessage):
     """The row's raw JSON, applied to the parameters by ``restore_parameters``."""
     template_version: UUID | None = None
     """The id of a snapshot in ``email_sent_templates``, if the row names one."""
+    is_mailing: bool | None = None
+    """Whether an email without a template is part of a mailing. It is read only before the claim."""
     deferred_bytes: int | None = None
     """The size of the parameters if they were too large to load with the claim, which leaves ``parameters`` empty."""
     default_sender: str | None = None
     """The default sender of the account's own provider. It is not a column."""
     own_provider: AccountProvider | None = None
     """The account's own provider, if the email is being sent through it. It is not a column."""
+
+    @property
+    def lane(self) -> str:
+        """The name under which the email takes turns with others in a worker."""
+        return f"{self.template} mailing" if self.is_mailing else self.template
 
     @property
     def kind(self) -> str:
@@ -92,7 +99,9 @@ class Message(ClaimedMessage):
         return max(self.created_at, self.send_at) if self.send_at else self.created_at
 
 
-_COLUMNS: Final = tuple(field.name for field in fields(Message) if field.name not in {"default_sender", "own_provider"})
+_COLUMNS: Final = tuple(
+    field.name for field in fields(Message) if field.name not in {"default_sender", "own_provider", "is_mailing"}
+)
 
 
 def is_erased_mailbox(mailbox: object) -> bool:

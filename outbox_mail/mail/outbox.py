@@ -6,6 +6,7 @@ from typing import Final
 from outbox_mail.constants import APPLICATION_CANCELLING_CODE, PARTLY_SENT_CODE, PRERENDERED_NAMES
 from outbox_mail.mail.cancel_function import read_statement
 from outbox_mail.mail.copies import build_has_unsent_copy_sql
+from outbox_mail.mail.mailing_index import MAILING_INDEX
 from outbox_mail.mail.missed_recipients import describe_partial_delivery
 from outbox_mail.mail.recipient_index import RECIPIENT_INDEX
 from outbox_mail.outbox.limits.byte_budget import SMALL_MESSAGE_BYTES
@@ -66,6 +67,7 @@ MAIL: Final = Outbox(
     parent_kinds=((PRERENDERED_NAMES[1], PRERENDERED_NAMES[0]),),
     noun="email",
     receives_feedback=True,
+    split_lane_index=MAILING_INDEX,
     recipient_index=RECIPIENT_INDEX,
     # Only the original has the application's key, through which cancel() finds the copy.
     is_still_needed_sql=build_has_unsent_copy_sql("m.id"),

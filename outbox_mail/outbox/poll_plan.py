@@ -14,7 +14,7 @@ class IndexRange(NamedTuple):
     """The throttle or ended hold under which the messages are parked, or None for messages that are not parked."""
     priority: Priority
     lane: str | None = None
-    """The template or destination, or None for the messages of all lanes."""
+    """The name of the lane, or None for the messages of all lanes."""
     account: str = ""
     """The account of the lane, which is empty for messages without one."""
 

@@ -141,6 +141,8 @@ class Outbox:
     """Returns the statement that completes the application's cancellation of the message ``id``."""
     related: RelatedSql | None = None
     """The SQL for messages that wait for those of other ordering keys, if the channel has any."""
+    split_lane_index: SplitLaneIndex | None = None
+    """The index of the kinds that have several lanes, if the channel has any."""
     recipient_index: RecipientIndex | None = None
     """The index with which one recipient's messages are kept in order, if the channel does that."""
     failure_event: FailureEventSql | None = None

@@ -33,7 +33,7 @@ from outbox_mail.outbox.claim_conditions import (
 from outbox_mail.outbox.holds.conditions import build_active_hold_ids_sql, build_blocking_hold_sql
 from outbox_mail.outbox.holds.kinds import IS_BREAKER, IS_THROTTLE
 from outbox_mail.outbox.holds.parking import get_or_create_throttle, put_messages_on_hold
-from outbox_mail.outbox.lane_queries import IS_IN_LANE_INDEX, LANE_ACCOUNT
+from outbox_mail.outbox.lane_queries import LANE_ACCOUNT, list_lane_indexes
 from outbox_mail.outbox.poll_plan import AccountRoom, IndexRange, Lanes, PollPlan, RangeProgress
 from outbox_mail.outbox.process_registry import FRESH_SECONDS
 from outbox_mail.outbox.records import Outbox, format_uuid_array
@@ -66,7 +66,7 @@ class DueRow(NamedTuple):
     hold_id: int | None = None
     """The throttle or ended hold under which the row was parked, if any."""
     lane: str | None = None
-    """The row's template or destination, if the poll let the lanes take turns."""
+    """The row's lane, if the poll let the lanes take turns."""
     account: str | None = None
 
 
@@ -155,14 +155,15 @@ def _build_read_range_sql(outbox: Outbox, is_in_whole_range: str, *, with_lanes:
     # Even a branch that does not run costs time to start, which light traffic would pay for each message.
     if not with_lanes:
         return all_lanes
-    return f"""
-        SELECT * FROM ({all_lanes}) all_lanes
-        UNION ALL
-        SELECT * FROM (
+    one_lane = [
+        f"""SELECT * FROM (
             SELECT {columns} FROM {outbox.table} m
-            WHERE q.lane IS NOT NULL AND {IS_IN_LANE_INDEX} AND m.{outbox.lane_column} = q.lane
+            WHERE {index.has_lane} AND {index.is_in_range} AND {index.lane} = q.lane
                 AND {LANE_ACCOUNT} = q.account AND m.due_at BETWEEN {floor} AND now()
             ORDER BY m.due_at LIMIT q.share FOR UPDATE OF m SKIP LOCKED) one_lane"""
+        for index in list_lane_indexes(outbox)
+    ]
+    return " UNION ALL ".join([f"SELECT * FROM ({all_lanes}) all_lanes", *one_lane])
 
 
 def _build_record_wait_sql(outbox: Outbox) -> str:

@@ -208,14 +208,51 @@ WITH
                     m.account
                   FROM email_messages m
                   WHERE
-                    -- Read one lane. Only the lane index can answer the conditions in this form.
-                    q.lane IS NOT NULL
+                    -- Read one template's lane. Only the lane index can answer the conditions in this form.
+                    NOT starts_with(q.lane, 'outbox_mail/')
                     AND m.status = 'PENDING'
                     AND m.published_at IS NULL
                     AND m.hold_id IS DISTINCT FROM 0
                     AND coalesce(m.hold_id, 0::bigint) = coalesce(q.hold_id, 0)
                     AND m.priority = q.priority
                     AND m.template = q.lane
+                    AND coalesce(m.account, '') = q.account
+                    AND m.due_at BETWEEN coalesce(
+                      now() - make_interval(secs => q.max_age), '-infinity'
+                    ) AND now()
+                  ORDER BY m.due_at
+                  LIMIT q.share
+                  FOR UPDATE OF m SKIP LOCKED
+                ) one_lane
+              UNION ALL
+              SELECT *
+              FROM
+                (
+                  SELECT
+                    m.id,
+                    m.priority,
+                    m.trace_context,
+                    m.hold_id,
+                    m.due_at,
+                    m.expires_at,
+                    m.error_code,
+                    m.tags,
+                    m.ordering_key,
+                    m.ordering_seq,
+                    m.template,
+                    m.provider,
+                    m.account
+                  FROM email_messages m
+                  -- Read one of the two lanes of email without a template, from the mailing index.
+                  WHERE
+                    starts_with(q.lane, 'outbox_mail/')
+                    AND starts_with(m.template, 'outbox_mail/')
+                    AND m.status = 'PENDING'
+                    AND m.published_at IS NULL
+                    AND (m.hold_id = 0) IS NOT TRUE
+                    AND coalesce(m.hold_id, 0::bigint) = coalesce(q.hold_id, 0)
+                    AND m.priority = q.priority
+                    AND ((m.template || ' '::text) || (m.is_mailing IS TRUE)::text) = q.lane
                     AND coalesce(m.account, '') = q.account
                     AND m.due_at BETWEEN coalesce(
                       now() - make_interval(secs => q.max_age), '-infinity'
@@ -300,14 +337,51 @@ WITH
                   m.account
                 FROM email_messages m
                 WHERE
-                  -- Read one lane. Only the lane index can answer the conditions in this form.
-                  q.lane IS NOT NULL
+                  -- Read one template's lane. Only the lane index can answer the conditions in this form.
+                  NOT starts_with(q.lane, 'outbox_mail/')
                   AND m.status = 'PENDING'
                   AND m.published_at IS NULL
                   AND m.hold_id IS DISTINCT FROM 0
                   AND coalesce(m.hold_id, 0::bigint) = coalesce(q.hold_id, 0)
                   AND m.priority = q.priority
                   AND m.template = q.lane
+                  AND coalesce(m.account, '') = q.account
+                  AND m.due_at
+                  BETWEEN coalesce(now() - make_interval(secs => q.max_age), '-infinity') AND now(
+                  )
+                ORDER BY m.due_at
+                LIMIT q.share
+                FOR UPDATE OF m SKIP LOCKED
+              ) one_lane
+            UNION ALL
+            SELECT *
+            FROM
+              (
+                SELECT
+                  m.id,
+                  m.priority,
+                  m.trace_context,
+                  m.hold_id,
+                  m.due_at,
+                  m.expires_at,
+                  m.error_code,
+                  m.tags,
+                  m.ordering_key,
+                  m.ordering_seq,
+                  m.template,
+                  m.provider,
+                  m.account
+                FROM email_messages m
+                -- Read one of the two lanes of email without a template, from the mailing index.
+                WHERE
+                  starts_with(q.lane, 'outbox_mail/')
+                  AND starts_with(m.template, 'outbox_mail/')
+                  AND m.status = 'PENDING'
+                  AND m.published_at IS NULL
+                  AND (m.hold_id = 0) IS NOT TRUE
+                  AND coalesce(m.hold_id, 0::bigint) = coalesce(q.hold_id, 0)
+                  AND m.priority = q.priority
+                  AND ((m.template || ' '::text) || (m.is_mailing IS TRUE)::text) = q.lane
                   AND coalesce(m.account, '') = q.account
                   AND m.due_at
                   BETWEEN coalesce(now() - make_interval(secs => q.max_age), '-infinity') AND now(

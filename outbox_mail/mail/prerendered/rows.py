@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 from typing import Any
 
+from outbox_mail.mail.mailings import assign_lane
 from outbox_mail.mail.prerendered.addresses import convert_address
 from outbox_mail.mail.request import build_email_option_columns
 from outbox_mail.mail.secrets.keys import load_producer_keys
@@ -40,6 +41,7 @@ def _build_row(request: Mapping[str, Any]) -> Row:
     if "sensitive" in request and (keys := load_producer_keys()) is not None:
         parameters = encrypt_parameters(row["id"], parameters, request["sensitive"], keys)
     row["template"] = request["template"]
+    assign_lane(row)
     row["schema_version"] = "1"
     row["parameters"] = encode_json(parameters)
     if request["sender"] is not None:

@@ -129,7 +129,7 @@ def resend_email(
         raise RefusedError(template.problem)
     _require_attachments(connection, row, settings)
     suppressed = find_suppressed_recipients(connection, {**row, **recipients}, settings, templates)
-    changes: dict[str, Any] = {"id": str(new_id), "idempotency_key": key, **recipients}
+    changes: dict[str, Any] = {"id": str(new_id), "idempotency_key": key, "is_mailing": None, **recipients}
     if row["sender"] is None or is_erased_mailbox(row["sender"]):
         # Routing rules would otherwise match the From address of the current template.
         changes["sender"] = template.sender

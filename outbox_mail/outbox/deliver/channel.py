@@ -40,8 +40,8 @@ class MessageRoute(NamedTuple):
     domains: Sequence[str] = ()
     may_change: bool = False
     """Whether the message may have other providers once it has been prepared, or after some time."""
-    kind: str | None = None
-    """The template, by which the emails that wait for the same limit take turns."""
+    lane: str | None = None
+    """The name by which the emails that wait for the same limit take turns."""
     account: str | None = None
 
 

@@ -59,7 +59,7 @@ _RETURN_WAIT_SECONDS: Final = 2.0
 
 def _choose_first_group(channel: ChannelQueue, priority: Priority, count: int) -> LimitGroup | None:
     """Return the limit group in which ``count`` submitted messages start. The caller must hold the pool's lock."""
-    # Even messages that share one limit group are looked up, because accounts and templates take turns.
+    # Even messages that share one limit group are looked up, because accounts and lanes take turns.
     if channel.queue.needs_turns(priority, count):
         return UNKNOWN_GROUP
     return limit_groups.get_common_group(channel.pipeline)
@@ -226,7 +226,7 @@ class DeliveryQueues:
         found = limit_groups.find_groups(message.pipeline, [each.id for each in messages])
         waiting = []
         for each in messages:
-            each.group, each.job.providers, each.kind, each.account, is_parked = (
+            each.group, each.job.providers, each.lane, each.account, is_parked = (
                 found.get(each.id) or limit_groups.Placement()
             )
             if is_parked:

@@ -111,7 +111,7 @@ def _reserve_message(
         group=placement.group,
         queued_at=time.monotonic(),
         arrival=later.arrival,
-        kind=placement.kind,
+        lane=placement.lane,
         account=placement.account,
         shared_group=later.shared_group if placement.group == later.group else None,
     )

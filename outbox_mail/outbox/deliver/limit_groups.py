@@ -35,7 +35,7 @@ class Placement(NamedTuple):
     group: LimitGroup | None = None
     providers: Sequence[str] = ()
     """All providers of the message. Its limit group leaves out those that are on hold."""
-    kind: str | None = None
+    lane: str | None = None
     account: str | None = None
     is_parked: bool = False
     """Whether the message was parked in the database, so that the worker has nothing more to do with it."""
@@ -86,7 +86,7 @@ def find_groups(pipeline: DeliveryPipeline, ids: Sequence[UUID]) -> Mapping[UUID
             available = [name for name in route.providers if name not in held]
             # If all are on hold, the message may still be sent as a probe, or if its provider is only slowed.
             group = dispatch.limiter.make_group(available or route.providers, route.domains)
-            found[route.id] = Placement(group, route.providers, route.kind, route.account, route.id in parked)
+            found[route.id] = Placement(group, route.providers, route.lane, route.account, route.id in parked)
         return found
 
     try:

@@ -3,7 +3,7 @@
 ``peek()`` sets the final order in which messages start. It passes over a subqueue that has reached a limit until it is
 worth asking again, so that subqueue delays no other. The caller supplies the current time and handles locking.
 
-Such a subqueue fills up with a backlog, and parks its overflow. Accounts and templates therefore take turns within a
+Such a subqueue fills up with a backlog, and parks its overflow. Accounts and lanes therefore take turns within a
 subqueue, as they do in the relay. Otherwise a receipt would queue behind a newsletter, and be parked every time that it
 arrived.
 
@@ -72,8 +72,8 @@ class QueuedMessage:
     group: LimitGroup | None
     queued_at: float
     arrival: int = field(default_factory=_ARRIVALS.__next__)
-    kind: str | None = None
-    """The template of an email whose limit group has been looked up."""
+    lane: str | None = None
+    """The lane of an email whose limit group has been looked up."""
     account: str | None = None
     shared_group: LimitGroup | None = None
     """The group in whose subqueue the message waits instead, if it needs one of the threads that accounts share."""
@@ -152,11 +152,11 @@ def _interleave(groups: Iterable[Iterable[QueuedMessage]]) -> list[QueuedMessage
 
 
 def _arrange_turns(messages: Iterable[QueuedMessage]) -> deque[QueuedMessage]:
-    """Return the messages in an order in which accounts take turns, and kinds take turns within an account."""
+    """Return the messages in an order in which accounts take turns, and lanes take turns within an account."""
     accounts: defaultdict[str | None, dict[str | None, list[QueuedMessage]]] = defaultdict(dict)
     for message in messages:
-        accounts[message.account].setdefault(message.kind, []).append(message)
-    return deque(_interleave(_interleave(kinds.values()) for kinds in accounts.values()))
+        accounts[message.account].setdefault(message.lane, []).append(message)
+    return deque(_interleave(_interleave(lanes.values()) for lanes in accounts.values()))
 
 
 class MessageQueue:
@@ -178,12 +178,12 @@ class MessageQueue:
             yield from subqueue.messages
 
     def add(self, messages: Iterable[QueuedMessage]) -> None:
-        """Put each message in its subqueue, behind the others of its kind."""
+        """Put each message in its subqueue, behind the others of its lane."""
         mixed = set()
         for message in messages:
             key = _get_key(message)
             waiting = self._subqueues[key].messages
-            if waiting and (waiting[-1].account, waiting[-1].kind) != (message.account, message.kind):
+            if waiting and (waiting[-1].account, waiting[-1].lane) != (message.account, message.lane):
                 mixed.add(key)
             waiting.append(message)
         for key in mixed:

@@ -406,6 +406,19 @@ def test_templates_take_turns_before_any_slot_has_been_denied(harness: DeliveryH
     assert gate.asked == [newsletter[0], receipt, *newsletter[1:]]
 
 
+@pytest.mark.parametrize("limits", [RateLimits(), RateLimits({"memory": ONE_AT_A_TIME})], ids=["no limit", "limit"])
+def test_single_email_without_a_template_passes_a_mailing(harness: DeliveryHarness, start: Any, limits: Any) -> None:
+    harness.use_limits(limits)
+    gate, pool = BlockingProvider(harness.delivery.dispatch.providers["memory"]), start(1)
+    *mailing, reset = enqueue_published(harness, 8, template=None, subject="Hello", text="Hello")
+    harness.connection.execute("UPDATE email_messages SET is_mailing = id <> %s", [reset])
+    gate.places.release(8)
+
+    wait_for_summary(submit_batch(pool, harness.delivery, *mailing, reset))
+
+    assert gate.asked == [mailing[0], reset, *mailing[1:]]
+
+
 def test_urgent_email_needs_no_lookup_because_of_less_urgent_ones(
     harness: DeliveryHarness, start: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -10,6 +10,7 @@ from psycopg.types.json import Jsonb
 from outbox_mail.constants import DELIVER_TASK, QUEUES, Priority
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
+from outbox_mail.mail.templates.names import RESERVED_NAMES
 from outbox_mail.operations.holds import pause_resume
 from outbox_mail.outbox import process_registry, transitions
 from outbox_mail.outbox.holds.parking import get_or_create_throttle, put_messages_on_hold
@@ -75,6 +76,23 @@ def test_receipt_is_in_the_next_poll_behind_a_newsletter(make_relay, rows, conne
     (receipt,) = rows.add(template="RECEIPT")
 
     assert receipt in relay.poll()
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("template", RESERVED_NAMES)
+@pytest.mark.parametrize("is_parked", [False, True], ids=["new", "parked at a limit"])
+def test_single_email_without_a_template_passes_a_mailing(make_relay, rows, connection, template, is_parked):
+    hold_id = get_or_create_throttle(connection, MAIL, "ses") if is_parked else None
+    mailing = rows.add(200, template=template, is_mailing=True, due_in=-60, hold_id=hold_id)
+    relay = make_relay()
+    published = relay.poll(2)
+
+    (reset,) = rows.add(template=template, hold_id=hold_id)
+
+    published += relay.poll(2)
+    assert reset in published
+    published.remove(reset)
+    assert published == mailing[: len(published)]
 
 
 @pytest.mark.parametrize("hold", ["throttle", "ended"])

@@ -13,6 +13,7 @@ from outbox_mail.constants import Priority
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.router import ROUTING_STATE_SQL
 from outbox_mail.mail.outbox import MAIL
+from outbox_mail.mail.templates.names import PRERENDERED
 from outbox_mail.outbox import lane_queries, relay_queries, relay_survey
 from outbox_mail.outbox.db.connections import SessionFactory
 from outbox_mail.outbox.deliver.batch_filler import renew_waiting_messages
@@ -98,13 +99,35 @@ def test_turn_reads_only_the_rows_of_its_lanes(session: Connection) -> None:
     assert 3 <= rows_read(plan, "email_messages_lane") <= 4
 
 
+def test_single_emails_are_found_without_reading_a_mailing(session: Connection) -> None:
+    insert_emails(session, 2000, template=PRERENDERED, is_mailing=True, due_at=SQL("now() - interval '1 day'"))
+    insert_emails(session, 3, template=PRERENDERED)
+    range_ = IndexRange(None, Priority.NORMAL)
+    lanes = sorted(lane_queries.find_due_lanes(session, MAIL, [range_]).names[range_][""])
+    single, _ = (lane for lane in lanes if lane.startswith(PRERENDERED))
+
+    search = explain(
+        session, lane_queries._build_find_due_lanes_sql(MAIL), {"ranges": Jsonb([{"priority": Priority.NORMAL}])}
+    )
+    poll = explain(
+        session,
+        relay_queries._build_take_due_rows_sql(MAIL, with_lanes=True),
+        take({range_: {"": [single]}}, [Priority.NORMAL]),
+    )
+
+    assert 0 < rows_read(search, "email_messages_mailing") <= 4
+    assert rows_read(poll, "email_messages_mailing") == 3
+    assert rows_read(poll, "email_messages_due") + rows_read(poll, "email_messages_lane") == 0
+
+
 def test_lane_search_reads_at_most_two_rows_of_each_lane(session: Connection) -> None:
     ranges = [{"position": 0, "hold_id": hold_id, "priority": Priority.NORMAL} for hold_id in (None, 1, 2)]
     [(templates,)] = session.execute("SELECT count(DISTINCT template) FROM email_messages").fetchall()
 
     plan = explain(session, lane_queries._build_find_due_lanes_sql(MAIL), {"ranges": Jsonb(ranges)})
 
-    assert indexes(plan) == {"email_messages_lane"}
+    assert indexes(plan) == {"email_messages_lane", "email_messages_mailing"}
+    assert rows_read(plan, "email_messages_mailing") == 0
     assert 0 < rows_read(plan, "email_messages_lane") <= 2 * len(ranges) * templates
 
 

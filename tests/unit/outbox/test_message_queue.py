@@ -13,10 +13,10 @@ PIPELINE: Any = object()
 BUSY = BusyError("slow", None, retry_after_seconds=0.25)
 
 
-def add(queue: MessageQueue, count: int, provider: str = "slow", kind: str | None = None) -> list[QueuedMessage]:
+def add(queue: MessageQueue, count: int, provider: str = "slow", lane: str | None = None) -> list[QueuedMessage]:
     group = LimitGroup((provider,))
     messages = [
-        QueuedMessage(PIPELINE, DeliveryJob(uuid4()), Priority.NORMAL, None, group, 0.0, kind=kind)
+        QueuedMessage(PIPELINE, DeliveryJob(uuid4()), Priority.NORMAL, None, group, 0.0, lane=lane)
         for _ in range(count)
     ]
     queue.add(messages)
@@ -64,10 +64,10 @@ def test_whole_subqueue_is_parked_after_the_longest_wait() -> None:
 
 def test_receipt_is_not_parked_with_the_newsletters_that_have_waited_too_long() -> None:
     queue = MessageQueue(8, 5)
-    newsletter = add(queue, 3, kind="NEWS")
+    newsletter = add(queue, 3, lane="NEWS")
     for now in range(6):
         deny(queue, now)
-    [receipt] = add(queue, 1, kind="RECEIPT")
+    [receipt] = add(queue, 1, lane="RECEIPT")
     receipt.queued_at = 5.9
 
     assert deny(queue, 6) == newsletter
@@ -105,17 +105,17 @@ def test_denied_requests_do_not_count_as_throughput() -> None:
 
 def test_templates_take_turns_in_a_subqueue_and_the_longest_overflows() -> None:
     queue = MessageQueue(5, 5)
-    newsletter, receipts = add(queue, 6, kind="NEWS"), add(queue, 2, kind="RECEIPT")
+    newsletter, receipts = add(queue, 6, lane="NEWS"), add(queue, 2, lane="RECEIPT")
 
     assert deny(queue, 0) == newsletter[3:][::-1]
     assert list(queue) == [newsletter[0], receipts[0], newsletter[1], receipts[1], newsletter[2]]
 
 
-def add_for_account(queue: MessageQueue, account: str, provider: str, kinds: str) -> None:
+def add_for_account(queue: MessageQueue, account: str, provider: str, lanes: str) -> None:
     group = LimitGroup((provider,))
     queue.add(
-        QueuedMessage(PIPELINE, DeliveryJob(uuid4()), Priority.NORMAL, None, group, 0.0, kind=kind, account=account)
-        for kind in kinds
+        QueuedMessage(PIPELINE, DeliveryJob(uuid4()), Priority.NORMAL, None, group, 0.0, lane=lane, account=account)
+        for lane in lanes
     )
 
 
@@ -126,7 +126,7 @@ def test_accounts_take_turns_and_templates_take_turns_within_an_account() -> Non
 
     order = [take(queue, 0) for _ in range(6)]
 
-    assert [f"{each.account} {each.kind}" for each in order] == [
+    assert [f"{each.account} {each.lane}" for each in order] == [
         "acme A",
         "bolt A",
         "acme B",
