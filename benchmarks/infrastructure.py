@@ -44,6 +44,7 @@ class Testbed:
             "OUTBOX_MAIL_DATABASE_URL": self.postgres.url,
             "OUTBOX_MAIL_BROKER_URL": self.broker.url,
             "OUTBOX_MAIL_PROVIDER_URL": "console://",
+            "OUTBOX_MAIL_DEFAULT_SENDER": "Shop <shop@example.com>",
             "OUTBOX_MAIL_TEMPLATES": str(self.folder),
             **more,
         }

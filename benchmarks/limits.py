@@ -44,6 +44,7 @@ def environment(testbed: Testbed, ports: Mapping[str, int], rate: float) -> dict
         lines += [f"rate_per_second = {rate:g}"] if name == "limited" else []
     for name in ports:
         lines += ["[[routes]]", f'tags = ["{name}"]', f'providers = ["{name}"]']
+    lines += ["[[routes]]", f"providers = {list(ports)}"]
     path = testbed.folder / "providers.toml"
     path.write_text("\n".join(lines))
     template = testbed.folder / "templates" / "TICK"

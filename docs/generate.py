@@ -45,7 +45,6 @@ _COMMON_SETTINGS: Final = {
     "provider_url": "smtp://user:PASSWORD@smtp.example.com:587",
     "default_sender": "'Example Shop <no-reply@example.com>'",
     "templates": "/srv/shop/templates",
-    "template_grace_seconds": "600",
     "destinations": "/srv/shop/destinations.toml",
     "broker_url": "redis://:PASSWORD@redis.example.com:6379/0",
     "attachment_stores": "s3://shop-files/mail",

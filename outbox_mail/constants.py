@@ -4,6 +4,9 @@ from datetime import time
 from enum import IntEnum
 from typing import Final
 
+PLACEHOLDER_SENDER: Final = "no-reply@localhost.localdomain"
+"""The From address that previews, tests and development show if no sender is configured."""
+
 
 class Priority(IntEnum):
     """The priority of a message. Lower numbers are delivered first, and each priority has its own Celery queue."""

@@ -22,7 +22,7 @@ from outbox_mail.config.environment import (
 from outbox_mail.config.feedback_secrets import parse_feedback_secrets
 from outbox_mail.config.secret_files import SUFFIX, read_secret
 from outbox_mail.config.validation import describe_validation_error
-from outbox_mail.constants import MAX_ATTACHMENT_BYTES, MAX_MAIL_BYTES, OPTIONAL_FOLDER_PREFIX
+from outbox_mail.constants import MAX_ATTACHMENT_BYTES, MAX_MAIL_BYTES, OPTIONAL_FOLDER_PREFIX, PLACEHOLDER_SENDER
 from outbox_mail.errors import ConfigurationError
 
 ENV_PREFIX: Final = PREFIX
@@ -79,7 +79,7 @@ class Settings(BaseSettings):
         "", description="function that adds Jinja filters, tests and globals, such as `shop.mail:configure_templates`"
     )
     template_grace_seconds: float = Field(
-        0, ge=0, description="how long a new email waits for a template or schema version that no running worker has"
+        600, ge=0, description="how long a new email waits for a template or schema version that no running worker has"
     )
     default_locale: str = Field(
         "",
@@ -87,7 +87,9 @@ class Settings(BaseSettings):
         "If empty, it is the template's language, or else en",
     )
     default_sender: str = Field(
-        "Outbox <no-reply@localhost.localdomain>", description="From address when neither message nor template sets one"
+        f"Outbox <{PLACEHOLDER_SENDER}>",
+        description="From address when neither message nor template sets one. Until you set it, such email waits. The "
+        "default appears only in previews, tests and development",
     )
     sender_domains: CommaSeparated = Field(
         (), description="domains allowed in the From address. Email from other domains fails. If empty, all are allowed"

@@ -25,7 +25,6 @@ from outbox_mail.events.routes import register_worker_routes
 from outbox_mail.mail.providers.startup_check import (
     require_configured_provider,
     warn_if_email_disabled,
-    warn_if_sender_missing,
 )
 from outbox_mail.operations.schema.version_check import wait_for_schema
 from outbox_mail.operations.status.providers import build_limit_details
@@ -140,7 +139,6 @@ def main() -> int:
             ),
         )
         warn_if_email_disabled(settings)
-        warn_if_sender_missing(settings)
         optimize_python_for_threads()
     except OutboxMailError as error:
         print(f"run: {error}", file=sys.stderr)  # noqa: T201 - the command's output

@@ -11,7 +11,7 @@ from typing import Any
 
 from celery import signals as celery_signals
 
-from outbox_mail.mail.providers.startup_check import warn_if_email_disabled, warn_if_sender_missing
+from outbox_mail.mail.providers.startup_check import warn_if_email_disabled
 from outbox_mail.operations.schema.version_check import wait_for_schema
 from outbox_mail.outbox.deliver.thread_pool import optimize_python_for_threads
 from outbox_mail.outbox.signals import Signals
@@ -113,7 +113,6 @@ def _install_shutdown_signal_handlers(**_: Any) -> None:
 def _finish_startup(**_: Any) -> None:
     if process.worker_number == 1:
         warn_if_email_disabled(process.get_settings())
-        warn_if_sender_missing(process.get_settings())
 
 
 celery_signals.worker_shutting_down.connect(process.request_shutdown)

@@ -18,7 +18,7 @@ from outbox_mail.django.service_settings import load_application_settings
 from outbox_mail.errors import ConfigurationError, MigrationError, OutboxMailError
 from outbox_mail.mail.providers.config import load_provider_config
 from outbox_mail.mail.providers.registry import list_builtin_schemes
-from outbox_mail.mail.providers.startup_check import warn_if_email_disabled, warn_if_sender_missing
+from outbox_mail.mail.providers.startup_check import warn_if_email_disabled
 from outbox_mail.mail.providers.url import parse_scheme
 from outbox_mail.operations.schema.version_check import require_migrated_schema, wait_for_schema
 from outbox_mail.outbox.heartbeat import Heartbeat, HeartbeatThread
@@ -104,7 +104,6 @@ def start_delivery(worker: Any, queues: list[str]) -> None:
     process.start_shutdown_thread()
     celery_signals.worker_shutting_down.connect(process.request_shutdown)
     warn_if_email_disabled(settings)
-    warn_if_sender_missing(settings)
     start_heartbeat = partial(
         worker.consumer.outbox_heartbeat.start_heartbeat_thread,
         children=size if pool == "prefork" else 0,

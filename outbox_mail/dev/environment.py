@@ -31,13 +31,15 @@ SERVICE_OVERRIDES: Final = {
         f"{ENV_PREFIX}RETENTION_{kind}_DAYS": "36500"
         for kind in ("SENT", "FAILED", "SECRET", "EVENT_SENT", "EVENT_FAILED")
     },
+    # There is no deploy to wait for, so a misspelled template fails at once.
+    "OUTBOX_MAIL_TEMPLATE_GRACE_SECONDS": "0",
     "OUTBOX_MAIL_RELAY_METRICS_PORT": "0",
     "OUTBOX_MAIL_WORKER_METRICS_PORT": "0",
     "OUTBOX_MAIL_SENTRY_DSN": "",
     "OUTBOX_MAIL_SENTRY_DSN_FILE": "",
     "OTEL_SDK_DISABLED": "true",
 }
-"""Variables that disable retention and telemetry in the delivery process and the console."""
+"""Variables that disable retention, telemetry and the wait for templates in the delivery process and the console."""
 
 
 def normalize_setting_names() -> None:

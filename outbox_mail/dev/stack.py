@@ -118,7 +118,7 @@ def _lock_state_folder() -> int:
 
 
 def _build_delivery_defaults(settings: Settings, options: StackOptions) -> dict[str, str]:
-    """Return variables that spell out default values, so that delivery does not warn about them at startup."""
+    """Return variables that spell out default values, so that delivery accepts them as the user's choice."""
     defaults = {}
     if settings.lacks_templates:
         # The startup notes mention the missing folder where it matters.

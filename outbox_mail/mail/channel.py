@@ -1,6 +1,5 @@
 """The email channel, which builds a ready-to-send email from a row of the outbox table."""
 
-import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -11,8 +10,8 @@ from uuid import UUID
 from psycopg import Connection
 from psycopg.rows import class_row
 
-from outbox_mail.constants import PRERENDERED_NAMES, Priority
-from outbox_mail.errors import DatabaseUnavailableError, DeliveryError, ErrorClass, TemplateError
+from outbox_mail.constants import PLACEHOLDER_SENDER, PRERENDERED_NAMES, Priority
+from outbox_mail.errors import ComposeError, DatabaseUnavailableError, DeliveryError, ErrorClass, TemplateError
 from outbox_mail.mail.attachments.content import LoadedAttachment
 from outbox_mail.mail.attachments.deserialize import parse_attachment_refs
 from outbox_mail.mail.attachments.stores import AttachmentStores
@@ -42,8 +41,9 @@ from outbox_mail.mail.sender_domains import SenderDomains
 from outbox_mail.mail.staging_safeguards import StagingRestrictions
 from outbox_mail.mail.template_rollout import TemplateRollout
 from outbox_mail.mail.templates import TemplatePolicy, Templates
-from outbox_mail.mail.templates.html.missing_images import find_missing_images
+from outbox_mail.mail.templates.html.missing_images import describe_missing_image, find_missing_images, list_content_ids
 from outbox_mail.mail.templates.manifest import Manifest
+from outbox_mail.mail.templates.names import RESERVED_NAMES
 from outbox_mail.mail.templates.placeholders import build_placeholder, build_placeholders
 from outbox_mail.mail.templates.sent_templates import SentTemplate, load_sent_template
 from outbox_mail.outbox.db.pool import Database
@@ -52,8 +52,6 @@ from outbox_mail.outbox.deliver.channel import MessageRoute
 from outbox_mail.outbox.limits.byte_budget import SMALL_MESSAGE_BYTES, BudgetRequest, ByteBudget
 from outbox_mail.outbox.records import Outbox, format_uuid_array
 from outbox_mail.outbox.status import Status
-
-_log = logging.getLogger(__name__)
 
 _NO_POLICY: Final = TemplatePolicy()
 _MAX_CACHED_SNAPSHOTS: Final = 20
@@ -97,9 +95,9 @@ class MailChannel:
     """The hook for rendering template snapshots. The default is ``OUTBOX_MAIL_TEMPLATE_HOOK``."""
     template_grace_seconds: float = 0.0
     """The time for which a new email waits for a template or schema version that no running worker has."""
+    requires_sender: bool = False
+    """Whether an email waits for the operator instead of being sent from the placeholder address."""
     _get_sent_template: Callable[[UUID], SentTemplate] = field(init=False, repr=False, compare=False)
-    _warned_templates: set[str] = field(default_factory=set, init=False, repr=False, compare=False)
-    _templates_missing_images: set[str] = field(default_factory=set, init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "_get_sent_template", lru_cache(_MAX_CACHED_SNAPSHOTS)(self._load_sent_template))
@@ -153,7 +151,7 @@ class MailChannel:
             body_bytes = len(content.text or "") + len(content.html or "")
             body_bytes += sum(len(image.data) for image in content.images)
             attachments = self._load_attachments(message, body_bytes)
-            self._warn_about_missing_images(message, content, attachments)
+            self._require_images(message, content, attachments)
             placeholders = content.placeholders
         own = message.own_provider
         mail = compose(
@@ -165,14 +163,19 @@ class MailChannel:
             dkim=self.dkim,
             staging=self.staging,
         )
+        if self.requires_sender and mail.envelope_sender == PLACEHOLDER_SENDER:
+            raise ComposeError(
+                "default_sender_missing",
+                "sender: the email has no From address. Set OUTBOX_MAIL_DEFAULT_SENDER, or DEFAULT_FROM_EMAIL in "
+                "Django, and restart the workers. The email is then sent",
+                error_class=ErrorClass.OPERATOR,
+            )
         if self.sender_domains is not None:
             self.sender_domains.check_sender_allowed(mail.envelope_sender)
         if content.envelope_sender is not None:
             # Replace it only now, so that the check above applies to the From address.
             mail = replace(mail, envelope_sender=content.envelope_sender)
         manifest = self.get_manifest(message)
-        if manifest.priority not in (None, message.priority):
-            self._warn_about_priority(message)
         mail = self._add_tags_and_tracking(mail, message, parameters, tracking=manifest.tracking)
         if own:
             mail = _adapt_to_account(mail, message, content, own)
@@ -202,47 +205,25 @@ class MailChannel:
             manifest = Manifest()
         return plan_encryption(message, manifest, self.keys)
 
-    def _warn_about_priority(self, message: Message) -> None:
-        """Log, once for each template, that an email lacks the priority that its manifest declares."""
-        # Only the default can be an oversight. The caller chose any other priority.
-        if message.priority != Priority.NORMAL or message.template in self._warned_templates:
-            return
-        self._warned_templates.add(message.template)
-        _log.warning(
-            "template_priority_not_applied",
-            extra={
-                "template": message.template,
-                "message_id": str(message.id),
-                "advice": "This email has normal priority, but its template.toml declares another. "
-                "Pass manifests= to enqueue(), or ignore this warning if you chose normal priority",
-            },
-        )
-
-    def _warn_about_missing_images(
+    def _require_images(
         self, message: Message, content: RenderedContent, attachments: Sequence[LoadedAttachment]
     ) -> None:
-        """Log, once for each template, that an email displays a ``cid:`` image that it does not contain."""
-        if message.template in self._templates_missing_images:
+        """Raise ``TemplateError`` if the email lacks a ``cid:`` image that its template's own files name."""
+        missing = find_missing_images(content, [attachment.content_id for attachment in attachments])
+        # The copy of a sent email is to look as the original did.
+        if not missing or message.template in RESERVED_NAMES or message.template_version is not None:
             return
-        if find_missing_images(content, [attachment.content_id for attachment in attachments]):
-            self._templates_missing_images.add(message.template)
-            _log.warning(
-                "inline_image_missing",
-                extra={
-                    "template": message.template,
-                    "message_id": str(message.id),
-                    "advice": "This email is sent with a broken image, because no attachment has the content_id of "
-                    "a cid: URL in its HTML. To see which, run outbox-mail preview with the message id",
-                },
-            )
+        for source in self.templates.analyze(message.template, message.locale).files.values():
+            for content_id in list_content_ids(source):
+                if content_id in missing:
+                    problem, advice = describe_missing_image(content_id)
+                    raise TemplateError("template_error", f"template {message.template!r}: {problem}. {advice}")
 
     def _add_tags_and_tracking(
         self, mail: ComposedEmail, message: Message, parameters: Mapping[str, Any], *, tracking: bool | None
     ) -> ComposedEmail:
         if message.template in PRERENDERED_NAMES and parameters.get("tracking") == "off":
             tracking = False
-            # The provider was unknown when the application sent this email, so it is too late to refuse it.
-            mail = replace(mail, tracking_is_optional=True)
         if message.tags or tracking is not None:
             mail = replace(mail, tags=[tag for tag in message.tags if tag != ESSENTIAL_TAG], tracking=tracking)
         return mail
@@ -354,7 +335,7 @@ def _adapt_to_account(
 ) -> ComposedEmail:
     """Return the email for an account's own provider, with the headers that cannot be derived from its row."""
     sender = own.sender
-    if message.sender is None and content.sender is None:
+    if message.chosen_sender is None and content.sender is None:
         sender = own.default_sender
     sent_headers = {SENT_FROM_KEY: sender, SENT_MESSAGE_ID_KEY: mail.message_id} if sender else None
     # The author of the template cannot know which provider a tenant will choose.

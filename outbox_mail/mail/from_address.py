@@ -1,5 +1,6 @@
 """Load the default From address, the allowed From domains, the Message-ID domain and the DKIM keys."""
 
+from typing import Final
 lazy from collections.abc import Iterable
 
 from outbox_mail.errors import ConfigurationError, TemplateError
@@ -12,6 +13,8 @@ lazy from outbox_mail.mail.providers.base import ProviderCapabilities
 lazy from outbox_mail.mail.templates import Templates
 lazy from outbox_mail.outbox.limits.rate_limits import is_domain
 lazy from outbox_mail.settings import Settings
+
+_LOCAL_PROVIDERS: Final = frozenset({"console", "folder", "memory"})
 
 
 def load_sender_domains(settings: Settings) -> SenderDomains | None:
@@ -55,6 +58,13 @@ def parse_default_sender(settings: Settings) -> Mailbox:
         raise ConfigurationError(
             f"OUTBOX_MAIL_DEFAULT_SENDER: {error}. Use the form 'Name <local@example.com>'."
         ) from None
+
+
+def is_sender_missing(settings: Settings, providers: Iterable[str]) -> bool:
+    """Return whether real email could be sent without a configured sender. ``providers`` are names such as ``smtp``."""
+    if "default_sender" in settings.model_fields_set or settings.dry_run:
+        return False
+    return bool(settings.account_provider) or not _LOCAL_PROVIDERS.issuperset(providers)
 
 
 def choose_message_id_domain(settings: Settings, providers: Iterable[ProviderCapabilities]) -> str:

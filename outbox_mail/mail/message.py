@@ -78,6 +78,11 @@ class Message(ClaimedMessage):
         """The name of the message's template."""
         return self.template
 
+    @property
+    def chosen_sender(self) -> str | None:
+        """The From address that the application chose. Django's defaults show that it chose none."""
+        return None if self.sender in ("webmaster@localhost", "root@localhost") else self.sender
+
     def with_default_sender(self, sender: str | None) -> Self:
         """Return the email with its account's default sender."""
         return replace(self, default_sender=sender) if sender else self

@@ -1,5 +1,6 @@
 """Routing rules that decide which providers may send an email, and in what order they are tried."""
 
+import json
 import re
 import zlib
 from bisect import bisect_right
@@ -22,10 +23,6 @@ from outbox_mail.errors import ConfigurationError
 from outbox_mail.mail.addresses import MailboxError, parse_mailbox
 from outbox_mail.mail.message import Message
 from outbox_mail.mail.outbox import MAIL
-
-CATCH_ALL_ADVICE: Final = (
-    "End the providers file with a [[routes]] table that has no conditions, and lists the providers for all other email"
-)
 
 _UniqueStrings = Annotated[
     tuple[str, ...],
@@ -121,18 +118,13 @@ class Route:
 class ProviderRoutes:
     """An ordered list of routing rules. The first rule that matches an email selects its providers.
 
-    If no rule matches, all providers are tried in their configured order.
+    Without rules, all providers are tried in their configured order.
     """
 
     providers: tuple[str, ...]
     rules: tuple[Route, ...] = ()
     find_default_sender: Callable[[str], str] | None = field(default=None, repr=False, compare=False)
     """A function that takes a template name and returns the From address for messages that have none."""
-
-    @property
-    def lacks_catch_all(self) -> bool:
-        """Whether an email can miss every rule, and so reach a provider that a rule selects for other email."""
-        return len(self.providers) > 1 and bool(self.rules) and not any(rule.is_catch_all for rule in self.rules)
 
     @property
     def depends_on_recipients(self) -> bool:
@@ -147,7 +139,7 @@ class ProviderRoutes:
 
     def select_providers(self, message: Message, recipients: Iterable[str]) -> tuple[str, ...]:
         """Return the names of the providers to try for the message, starting with the primary provider."""
-        if message.sender is None and self.find_default_sender is not None:
+        if message.chosen_sender is None and self.find_default_sender is not None:
             message = replace(message, sender=self.find_default_sender(message.template))
         for rule in self.rules:
             if rule.matches(message, recipients):
@@ -185,6 +177,11 @@ def parse_provider_routes(value: object, providers: Sequence[str]) -> ProviderRo
                     "The first match wins, so move this route above that one or remove it"
                 )
         rules.append(rule)
+    if len(providers) > 1 and rules and not any(rule.is_catch_all for rule in rules):
+        raise ConfigurationError(
+            "routes: no route matches all other email. End the file with a [[routes]] table that has no conditions, "
+            f"and lists the providers for that email, such as providers = {json.dumps(list(providers))}"
+        )
     return ProviderRoutes(tuple(providers), tuple(rules))
 
 

@@ -6,6 +6,7 @@ There are two layers. ``StagingRestrictions.redirect_recipients`` rewrites an em
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from email.utils import getaddresses
 from typing import Final
 
 from outbox_mail.errors import ConfigurationError
@@ -23,6 +24,13 @@ lazy from outbox_mail.outbox.limits.rate_limits import is_domain
 lazy from outbox_mail.settings import Settings
 
 _MAX_LISTED: Final = 50
+_RECIPIENT_HEADERS: Final = frozenset(
+    {"to", "cc", "resent-to", "resent-cc"}
+    | {"reply-to", "mail-reply-to", "mail-followup-to", "resent-reply-to"}
+    | {"disposition-notification-to", "return-receipt-to", "read-receipt-to", "x-confirm-reading-to"}
+    | {"return-path", "errors-to"}
+)
+"""The headers whose addresses may receive the email, a reply, a read receipt or a bounce."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,6 +67,10 @@ class StagingRestrictions:
             return True
         return address.rpartition("@")[2].lower() in self.allowed_domains
 
+    def allows_header(self, name: str, value: str) -> bool:
+        """Return whether a header directs email only to addresses that may receive it."""
+        return name.lower() not in _RECIPIENT_HEADERS or all(map(self.allows_recipient, list_header_addresses(value)))
+
     def prefix_subject(self, subject: str) -> str:
         """Return the subject with the configured staging prefix added."""
         return f"{self.subject_prefix} {subject}" if self.subject_prefix else subject
@@ -83,6 +95,26 @@ class StagingRestrictions:
                 kept, replacement = kept + replacement, []
             recipients.append(kept)
         return recipients, headers
+
+    def redirect_replies(self, reply_to: list[Mailbox], sender: Mailbox) -> tuple[list[Mailbox], dict[str, str]]:
+        """Return a Reply-To list that leads only to allowed addresses, and a header that records the original one.
+
+        Without Reply-To, a reply goes to the From address, which may also be a customer's.
+        """
+        if all(self.allows_recipient(mailbox.envelope) for mailbox in reply_to or [sender]):
+            return reply_to, {}
+        kept = [mailbox for mailbox in reply_to if self.allows_recipient(mailbox.envelope)]
+        if self.redirect_to is not None and not kept:
+            kept = [self.redirect_to]
+        return kept, {"X-Outbox-Reply-To": _format_addresses(reply_to)} if reply_to else {}
+
+
+def list_header_addresses(value: str) -> list[str]:
+    """Return the addresses in a header's value. One that cannot be parsed is an empty string."""
+    value = value.replace("\r\n", "").strip()
+    if value in {"", "<>"}:
+        return []
+    return [address for _, address in getaddresses([value])]
 
 
 def _format_addresses(mailboxes: Sequence[Mailbox]) -> str:

@@ -23,10 +23,7 @@ from outbox_mail.outbox.process_registry import CONSUMED_QUEUES, FRESH_SECONDS, 
 from outbox_mail.outbox.relay_queries import HEARTBEAT_TIMEOUT_SECONDS
 
 _MISSING_CODES: Final = frozenset({"template_not_found", "schema_version_unknown"})
-_DEPLOY_ADVICE: Final = (
-    "No running worker for this email's queue has it. Deploy workers before the application, or set "
-    "OUTBOX_MAIL_TEMPLATE_GRACE_SECONDS to make new emails wait"
-)
+_DEPLOY_ADVICE: Final = "No running worker for this email's queue has it"
 
 # With one upgraded worker among ten, an email needs about ten tries, so the delay starts short and grows slowly.
 _FIRST_DELAY_SECONDS: Final = 0.2

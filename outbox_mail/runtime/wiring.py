@@ -22,6 +22,7 @@ from outbox_mail.mail.channel import MailChannel
 from outbox_mail.mail.from_address import (
     choose_message_id_domain,
     find_template_sender,
+    is_sender_missing,
     load_dkim_key_ring,
     load_sender_domains,
     parse_default_sender,
@@ -30,7 +31,7 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.providers.base import ProviderCapabilities
 from outbox_mail.mail.providers.capability_check import EmailSender
 from outbox_mail.mail.providers.config import load_provider_config
-from outbox_mail.mail.routes import CATCH_ALL_ADVICE, ProviderRoutes
+from outbox_mail.mail.routes import ProviderRoutes
 from outbox_mail.mail.secrets.keys import parse_encryption_keys
 from outbox_mail.mail.staging_safeguards import GuardedProvider, load_staging_restrictions
 from outbox_mail.mail.suppression_screen import SCREENED_MAIL, SuppressionScreen
@@ -117,8 +118,6 @@ def build_email_delivery(
     routes = cast("ProviderRoutes", dispatch.routes).with_default_senders(
         partial(find_template_sender, templates, settings.default_sender)
     )
-    if routes.lacks_catch_all:
-        _log.warning("catch_all_route_missing", extra={"providers": list(routes.providers), "advice": CATCH_ALL_ADVICE})
     capabilities = [cast("ProviderCapabilities", provider.capabilities) for provider in dispatch.providers.values()]
     # Email without attachments needs connections while reads are slow or the table is locked.
     files = DatabaseStore.from_pool(
@@ -141,6 +140,7 @@ def build_email_delivery(
         database=database,
         template_hook=settings.template_hook,
         template_grace_seconds=settings.template_grace_seconds,
+        requires_sender=is_sender_missing(settings, (provider.name for provider in dispatch.providers.values())),
         outbox=SCREENED_MAIL if settings.suppression else MAIL,
     )
     record_bounces = partial(record_feedback, suppress=settings.suppression, emit_events=settings.feedback_events)

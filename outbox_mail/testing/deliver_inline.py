@@ -16,11 +16,13 @@ from outbox_mail.mail.channel import MailChannel
 from outbox_mail.mail.message import Message
 from outbox_mail.mail.providers.memory import MemoryProvider
 from outbox_mail.outbox.db.pool import Database
+from outbox_mail.outbox.deliver.delivery import DeliveryPipeline
 from outbox_mail.outbox.deliver.provider import Deadline
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.outbox.status import Status
 from outbox_mail.outbox.write.options import validate_datetime
 from outbox_mail.runtime.wiring import build_attachment_stores, build_email_delivery
+from outbox_mail.settings import Settings
 from outbox_mail.testing.clock import is_clock_moved
 from outbox_mail.testing.project_settings import open_project_templates
 from outbox_mail.testing.recorded_attachments import RecordedFiles
@@ -98,7 +100,7 @@ class InlineDelivery:
         ]
 
     def _deliver_from_postgresql(self, written: list[RecordedRow], change: _TimeChange) -> list[_Failure]:
-        delivery = build_email_delivery(written[0].build_settings(self._settings), Signals(), process="test")
+        delivery = _build_delivery(written[0].build_settings(self._settings))
         providers = dict.fromkeys(delivery.dispatch.providers, self._provider)
         # A test must not reach an account's real server either.
         dispatch = replace(delivery.dispatch, providers=providers, accounts=None)
@@ -123,7 +125,7 @@ class InlineDelivery:
         """Render and compose the due emails as a worker does, but without the parts that need its database."""
         settings = written[0].build_settings(self._settings)
         channel = replace(
-            cast("MailChannel", build_email_delivery(settings, Signals(), process="test").channel),
+            cast("MailChannel", _build_delivery(settings).channel),
             templates=open_project_templates(settings, ""),
             stores=build_attachment_stores(settings, RecordedFiles(self._record.files)),
             queue_snapshot=lambda _snapshot: None,
@@ -162,6 +164,13 @@ class InlineDelivery:
         elif expiry_seconds is not None and (now - message.dated_at).total_seconds() > expiry_seconds:
             raise DeliveryError("expired", f"not sent within the template's expiry time of {expiry_seconds:g} s")
         self._provider.send(channel.prepare(message), Deadline(math.inf))
+
+
+def _build_delivery(settings: Settings) -> DeliveryPipeline:
+    """Build a worker's pipeline that waits for neither a deploy nor an operator."""
+    delivery = build_email_delivery(settings, Signals(), process="test")
+    channel = replace(cast("MailChannel", delivery.channel), template_grace_seconds=0, requires_sender=False)
+    return replace(delivery, channel=channel)
 
 
 def _build_time_change(at: datetime | None, until: datetime | None) -> _TimeChange:

@@ -44,20 +44,6 @@ def test_example_settings_are_valid(root: Path, monkeypatch: pytest.MonkeyPatch)
     assert parse_default_sender(settings)
 
 
-@pytest.mark.parametrize(
-    "file",
-    [
-        "README.md",
-        ".env.example",
-        "docs/tutorial/first-outbox.md",
-        "docs/how-to/deploy.md",
-        "docs/reference/settings.md",
-    ],
-)
-def test_production_settings_wait_for_new_templates(root: Path, file: str) -> None:
-    assert "OUTBOX_MAIL_TEMPLATE_GRACE_SECONDS=600" in (root / file).read_text().splitlines()
-
-
 def test_staging_command_cancels_every_pending_email(
     database_url: str, connection: psycopg.Connection[Any], tmp_path: Path
 ) -> None:

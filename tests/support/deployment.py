@@ -150,6 +150,7 @@ def build_service_environment(database_url: str, broker_url: str, provider_url: 
         "OUTBOX_MAIL_DATABASE_URL": database_url,
         "OUTBOX_MAIL_BROKER_URL": broker_url,
         "OUTBOX_MAIL_PROVIDER_URL": provider_url,
+        "OUTBOX_MAIL_DEFAULT_SENDER": "Shop <shop@example.com>",
         "OUTBOX_MAIL_TEMPLATES": str(templates),
         "OUTBOX_MAIL_RETRY_SCHEDULE_SECONDS": "0.5,1,2",
         "OUTBOX_MAIL_PROBE_FIRST_SECONDS": "0.5",

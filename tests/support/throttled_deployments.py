@@ -97,6 +97,7 @@ class ThrottledDeployment:
         for name, newsletter in self.newsletters.items():
             providers.append(f'[providers.{name}]\nurl = "{stack.enter_context(newsletter.server.serve())}"\n')
             routes.append(f'[[routes]]\ntags = ["{name}"]\nproviders = ["{name}"]\n')
+        routes.append(f"[[routes]]\nproviders = {list(self.newsletters)}\n")
         Path(deployment.environment["OUTBOX_MAIL_PROVIDERS"]).write_text("".join(providers + routes))
         deployment.environment["SINK_URL"] = stack.enter_context(self.receiver.serve())
         stack.callback(deployment.end)

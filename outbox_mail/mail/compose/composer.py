@@ -72,7 +72,7 @@ def compose(
     support.
 
     With ``dkim``, the email is signed with the From domain's keys. The ``staging`` restrictions may redirect the email
-    to other recipients.
+    and its replies to other recipients.
 
     The message's database row is treated as untrusted input. Raises a permanent ``ComposeError`` naming the field:
     ``invalid_recipient``, ``no_recipient``, ``too_many_recipients``, ``invalid_sender``, ``invalid_reply_to``,
@@ -89,10 +89,13 @@ def compose(
     bcc = _parse_addresses("bcc", message.bcc, "invalid_recipient")
     subject = content.subject
     headers = _validate_headers(message.headers)
+    reply_to = _resolve_reply_to(message, content)
     if staging is not None:
         (to, cc, bcc), redirect_headers = staging.redirect_recipients(to, cc, bcc)
         subject = staging.prefix_subject(subject)
-        headers = headers | redirect_headers
+        reply_to, reply_headers = staging.redirect_replies(reply_to, sender)
+        headers = {name: value for name, value in headers.items() if staging.allows_header(name, value)}
+        headers |= redirect_headers | reply_headers
     recipients = _find_pending_recipients((*to, *cc, *bcc), message.outcomes)
     _validate_content(message, content, attachments)
     own_message_id = _pop_message_id(headers) if headers else None
@@ -106,7 +109,7 @@ def compose(
         to=to,
         cc=cc,
         downgrade=any(not mailbox.needs_smtputf8 for mailbox in (*to, *cc, *bcc)),
-        reply_to=_resolve_reply_to(message, content),
+        reply_to=reply_to,
         subject=subject,
         dated_at=message.dated_at,
         message_id=message_id,
@@ -166,7 +169,7 @@ def _write_signed_email(mail: BytesIO, head: bytes, entity: MimePart, signer: Me
 
 
 def _resolve_sender(message: Message, content: RenderedContent, default_sender: str) -> Mailbox:
-    if message.sender is not None:
+    if message.chosen_sender is not None:
         return _parse_address("sender", message.sender, "invalid_sender")
     if content.sender is not None:
         location = f"{_describe_template(message)}, {MANIFEST}: sender"

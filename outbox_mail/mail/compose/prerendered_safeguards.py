@@ -1,17 +1,14 @@
 """Apply the sender rules and the staging safeguards to the extra addresses of a prerendered email."""
 
 from dataclasses import replace
-from email.utils import getaddresses
 from typing import Final
 
 from outbox_mail.mail.addresses import parse_mailbox
 from outbox_mail.mail.compose.content import RenderedContent
 from outbox_mail.mail.sender_domains import SenderDomains
-from outbox_mail.mail.staging_safeguards import StagingRestrictions
+from outbox_mail.mail.staging_safeguards import StagingRestrictions, list_header_addresses
 
 _SENDER_HEADERS: Final = frozenset({"sender", "return-path", "resent-from", "resent-sender"})
-# Some providers send bounces to the address in Return-Path.
-_RECIPIENT_HEADERS: Final = frozenset({"to", "cc", "return-path", "resent-to", "resent-cc"})
 
 
 def remove_other_senders(content: RenderedContent) -> RenderedContent:
@@ -29,7 +26,7 @@ def restrict_to_sender_domains(content: RenderedContent, domains: SenderDomains)
         content = replace(content, envelope_sender=None)
     for name, value in content.raw_headers:
         if name.lower() in _SENDER_HEADERS:
-            for address in _list_addresses(value):
+            for address in list_header_addresses(value):
                 domains.check_sender_allowed(address.lower())
     return content
 
@@ -43,16 +40,4 @@ def apply_staging_restrictions(
     """
     if content.envelope_sender and not staging.allows_recipient(content.envelope_sender):
         content = replace(content, envelope_sender=parse_mailbox(default_sender).envelope)
-    kept = [
-        (name, value)
-        for name, value in content.raw_headers
-        if name.lower() not in _RECIPIENT_HEADERS or all(map(staging.allows_recipient, _list_addresses(value)))
-    ]
-    return replace(content, raw_headers=kept)
-
-
-def _list_addresses(value: str) -> list[str]:
-    value = value.replace("\r\n", "").strip()
-    if value in {"", "<>"}:
-        return []
-    return [address for _, address in getaddresses([value])]
+    return replace(content, raw_headers=[header for header in content.raw_headers if staging.allows_header(*header)])

@@ -56,7 +56,7 @@ class ComposedEmail:
     has_secret_body: bool = field(default=False, compare=False)
     """Whether every MIME part is as sensitive as ``secrets``."""
     tracking_is_optional: bool = False
-    """Whether a provider that cannot apply ``tracking`` sends the email anyway."""
+    """Whether a provider that cannot apply ``tracking`` sends the email anyway, as an account's own does."""
     is_urgent: bool = field(default=False, compare=False)
     """Whether the email has high priority."""
     outcome_details: Mapping[str, str] | None = field(default=None, repr=False, compare=False)

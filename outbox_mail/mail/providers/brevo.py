@@ -47,6 +47,7 @@ class BrevoProvider(HttpProvider):
     rate_headers = "x-sib-ratelimit"
     supports_forwarding = True
     controls_tracking = False
+    tracks_by_default = True
     rules = (
         ErrorRule(
             error_class=ErrorClass.OPERATOR,
@@ -79,7 +80,6 @@ class BrevoProvider(HttpProvider):
             # first.
             if not value.isascii() or "\\u" in value:
                 raise build_unsupported_error(self.name, f"headers[{name!r}]", "non-ASCII characters in headers")
-        self.forwarding.reject_tracking(self.name, mail)
         payload = _build_payload(parts)
         payload["headers"]["idempotencyKey"] = str(derive_idempotency_token(mail, encode_json(payload)))
         # Brevo does not compare bodies, so the changes below need not affect the token.

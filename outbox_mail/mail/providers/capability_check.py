@@ -1,6 +1,5 @@
 """Checks an email against the provider's capabilities before sending. Errors name the field and the limit."""
 
-import logging
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 
@@ -17,8 +16,6 @@ from outbox_mail.mail.providers.base import (
 from outbox_mail.mail.providers.email_parts import EmailParts, split_email
 from outbox_mail.mail.providers.quoted_secrets import build_email_redactor
 from outbox_mail.outbox.deliver.provider import Sender
-
-_log = logging.getLogger(__name__)
 
 
 class CapabilityError(ProviderError):
@@ -134,7 +131,8 @@ def _check_size_and_recipient_limits(provider: Provider, mail: ComposedEmail) ->
 def require_supported_content(name: str, can: ProviderCapabilities, parts: EmailParts) -> None:
     """Raise a permanent ``ProviderError`` if the email uses a feature that the provider does not support.
 
-    The features are attachments, inline images, Reply-To addresses, custom headers and Bcc-only recipient lists.
+    The features are attachments, inline images, Reply-To addresses, custom headers, Bcc-only recipient lists and
+    signed content.
     """
     if not can.attachments and parts.files:
         raise build_unsupported_error(name, "attachments", "attachments")
@@ -156,13 +154,10 @@ def require_supported_content(name: str, can: ProviderCapabilities, parts: Email
         if not can.headers or field.lower() in can.refused_headers:
             raise build_unsupported_error(name, f"headers[{field!r}]", "this header")
     if parts.is_signed and not can.raw:
-        _log.warning(
-            "email_signature_lost",
-            extra={
-                "provider": name,
-                "advice": "This provider rebuilds each email, which invalidates its S/MIME or PGP signature. "
-                "Route signed email to a provider that accepts raw MIME",
-            },
+        raise CapabilityError(
+            "not_supported",
+            f"content: {name} rebuilds each email, which would invalidate its S/MIME or PGP signature. "
+            "Route signed email to a provider that accepts raw MIME",
         )
 
 

@@ -94,7 +94,6 @@ class ResendProvider(HttpProvider):
         """Build the ``POST /emails`` request."""
         parts = split_email(mail)
         require_supported_content(self.name, self.capabilities, parts)
-        self.forwarding.reject_tracking(self.name, mail)
         payload = _build_payload(parts)
         body = encode_json(payload)
         headers = {

@@ -1,4 +1,4 @@
-"""Checks at startup that an email provider and a sender have been configured."""
+"""Checks at startup that an email provider has been configured."""
 
 import logging
 import os
@@ -32,12 +32,6 @@ def warn_if_email_disabled(settings: Settings) -> None:
     """Log a warning if this process does not send email. Call once at startup."""
     if settings.only_events:
         _log.warning("email_delivery_disabled", extra={"reason": "OUTBOX_MAIL_PROVIDER_URL is not set"})
-
-
-def warn_if_sender_missing(settings: Settings) -> None:
-    """Log a warning if this process sends email and has no default From address. Call once at startup."""
-    if not settings.only_events and "default_sender" not in settings.model_fields_set:
-        _log.warning("default_sender_missing", extra={"reason": "OUTBOX_MAIL_DEFAULT_SENDER is not set"})
 
 
 def _ask_to_use_console_provider() -> bool:

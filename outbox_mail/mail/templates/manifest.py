@@ -7,7 +7,6 @@ from datetime import date, time
 from typing import Any, Final
 
 from outbox_mail.config.files import parse_toml
-from outbox_mail.constants import Priority
 from outbox_mail.mail.templates.data.parameters import (
     ParameterSpec,
     ParameterUpgrade,
@@ -18,6 +17,8 @@ from outbox_mail.mail.templates.data.typed_values import convert_scalar
 from outbox_mail.mail.templates.names import PRERENDERED, RESERVED_NAMES, build_locale_chain
 
 FILE_NAME: Final = "template.toml"
+PRIORITY_PROBLEM: Final = "a template cannot set the priority, because workers read it after the email is queued"
+PRIORITY_ADVICE: Final = f"Remove priority from {FILE_NAME}, and pass it wherever you enqueue this template"
 
 _LINE_BREAK: Final = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029]")
 
@@ -39,7 +40,8 @@ class Manifest:
     inline_css: bool = True
     """Whether the CSS rules in body.html are moved into ``style`` attributes."""
     description: str = ""
-    priority: Priority | None = None
+    has_priority: bool = False
+    """Whether the file sets ``priority``. Producers and checks refuse it, but stored templates must still render."""
     expires_after_seconds: float | None = None
     """A message expires this long after it was enqueued, or after ``send_at`` if that is later."""
     keep_days: float | None = None
@@ -85,7 +87,7 @@ def parse_manifest(text: str) -> Manifest:
         table = parse_toml(text)
     except ValueError as error:
         raise ValueError(f"invalid TOML: {error}") from None
-    values: dict[str, Any] = {}
+    values: dict[str, Any] = {"has_priority": table.pop("priority", None) is not None}
     for key, value in table.items():
         if key not in _KEYS:
             raise ValueError(f"unknown key {key!r}. Use {', '.join(sorted(_KEYS))}")
@@ -113,12 +115,6 @@ def _parse_language(value: object) -> str:
     if not isinstance(value, str) or not build_locale_chain(value):
         raise ValueError("must be a language tag such as 'en' or 'pt-BR'")
     return build_locale_chain(value)[0]
-
-
-def _parse_priority(value: object) -> Priority:
-    if not isinstance(value, str) or value.upper() not in Priority.__members__:
-        raise ValueError("must be 'high', 'normal' or 'bulk'")
-    return Priority[value.upper()]
 
 
 def _parse_seconds(value: object) -> float:
@@ -192,7 +188,6 @@ _KEYS: Final[Mapping[str, tuple[str, Callable[[object], Any]]]] = {
     "language": ("language", _parse_language),
     "max_attempts": ("max_attempts", _build_int_parser(100)),
     "parameters": ("parameters", lambda value: parse_parameter_specs(value, "parameters")),
-    "priority": ("priority", _parse_priority),
     "sender": ("sender", _parse_address),
     "reply_to": ("reply_to", _parse_addresses),
     "samples": ("samples", _parse_samples),

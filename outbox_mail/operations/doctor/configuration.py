@@ -10,7 +10,6 @@ from outbox_mail.mail.compose.dkim_keys import RECOMMENDED_RSA_BITS
 from outbox_mail.mail.from_address import load_dkim_key_ring, load_sender_domains, parse_default_sender
 from outbox_mail.mail.providers.config import ProviderConfig, load_provider_config
 from outbox_mail.mail.providers.registry import redact_url
-from outbox_mail.mail.routes import CATCH_ALL_ADVICE, ProviderRoutes
 from outbox_mail.mail.staging_safeguards import load_staging_restrictions
 from outbox_mail.operations.auth.api_tokens import load_api_callers
 from outbox_mail.operations.auth.console_users import read_users_file
@@ -63,14 +62,7 @@ def check_provider(settings: Settings) -> list[CheckResult]:
     tokens = check_access_tokens(created, settings)
     for instance in created.values():
         instance.close()
-    return [result, *tokens, *_check_catch_all(configured.routes)]
-
-
-def _check_catch_all(routes: ProviderRoutes) -> list[CheckResult]:
-    if not routes.lacks_catch_all:
-        return []
-    found = f"no catch-all route: email that matches no route goes through {', then '.join(routes.providers)}"
-    return [report_warning("provider routes", found, CATCH_ALL_ADVICE)]
+    return [result, *tokens]
 
 
 def _describe_providers(config: ProviderConfig, settings: Settings) -> str:
@@ -113,6 +105,12 @@ def check_sender(settings: Settings) -> CheckResult:
         return report_problem(
             "sender", str(error), "Correct the sender settings. Workers cannot start until this is fixed"
         )
+    if "default_sender" not in settings.model_fields_set:
+        return report_warning(
+            "sender",
+            "OUTBOX_MAIL_DEFAULT_SENDER is not set, so email without a From address of its own waits",
+            "Set it to an address of your domain, and restart the workers",
+        )
     values = {
         "OUTBOX_MAIL_DEFAULT_SENDER": settings.default_sender,
         "OUTBOX_MAIL_MESSAGE_ID_DOMAIN": settings.message_id_domain,
@@ -121,7 +119,7 @@ def check_sender(settings: Settings) -> CheckResult:
     if unset:
         return report_warning(
             "sender",
-            f"not set: {', '.join(unset)}",
+            f"not a public domain: {', '.join(unset)}",
             "Use your own domain, or receiving servers may distrust your email",
         )
     allowed = "any domain, as OUTBOX_MAIL_SENDER_DOMAINS is not set"

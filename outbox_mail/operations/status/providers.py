@@ -81,7 +81,7 @@ def describe_providers(
             )
         )
     routes = [RouteDescription(*rule.describe()) for rule in configured.routes.rules]
-    if not configured.routes.rules or configured.routes.rules[-1].conditions:
+    if not any(rule.is_catch_all for rule in configured.routes.rules):
         mail = "all other email" if routes else "all email"
         routes.append(RouteDescription(mail, ", then ".join(configured.routes.providers)))
     return statuses, routes

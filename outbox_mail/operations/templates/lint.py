@@ -10,7 +10,7 @@ from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.data.parameters import ParameterSpec
 from outbox_mail.mail.templates.inspection.analysis import ParameterUse, TemplateAnalysis
 from outbox_mail.mail.templates.inspection.expressions import ITEM
-from outbox_mail.mail.templates.manifest import FILE_NAME, Manifest
+from outbox_mail.mail.templates.manifest import FILE_NAME, PRIORITY_ADVICE, PRIORITY_PROBLEM, Manifest
 from outbox_mail.mail.templates.storage.layout import is_common_locale
 from outbox_mail.mail.templates.storage.locale_folders import parse_folder_locale
 from outbox_mail.operations.templates.lint_defaults import check_language, check_time_zones
@@ -70,6 +70,10 @@ class _TemplateLinter:
         except TemplateError as error:
             yield convert_error_to_finding(self.name, error, file=FILE_NAME)
             return
+        if manifest.has_priority:
+            yield make_manifest_finding(
+                self.name, "priority_unsupported", PRIORITY_PROBLEM, PRIORITY_ADVICE, error=True
+            )
         yield from self._check_locale_folders()
         used: dict[tuple[str, ...], ParameterUse] = {}
         broken = False
@@ -112,7 +116,7 @@ class _TemplateLinter:
             else:
                 problem = f"the folder {folder!r} matches no locale and is never used"
                 advice = "Rename the folder to a language tag, such as tr or tr-TR"
-            yield LintFinding(self.name, "locale_unread", problem, advice, error=False, file=f"{self.name}/{folder}")
+            yield LintFinding(self.name, "locale_unread", problem, advice, file=f"{self.name}/{folder}")
 
     def _check_missing_files(self, analysis: TemplateAnalysis, locale: str) -> Iterator[LintFinding]:
         for absent in analysis.absent:
@@ -177,7 +181,6 @@ class _TemplateLinter:
                         "brace_missing",
                         f"{match[0]!r} has single braces and will appear literally",
                         f"Write {{{{ {match[1]} }}}}",
-                        error=False,
                         locale=locale,
                         file=file,
                         line=text.count("\n", 0, match.start()) + 1,

@@ -77,7 +77,7 @@ def _require_support(provider: Provider, mail: ComposedEmail) -> None:
     require_supported_email(provider, mail)
     # Importing HttpProvider for isinstance() would require the http extra.
     if not getattr(provider, "controls_tracking", True):
-        cast("HttpProvider", provider).forwarding.reject_tracking(provider.name, mail)
+        cast("HttpProvider", provider).reject_unsupported_instructions(mail)
 
 
 def _compose_sample(templates: Templates, name: str, content: RenderedContent, default_sender: str) -> ComposedEmail:

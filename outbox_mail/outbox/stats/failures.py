@@ -26,7 +26,12 @@ MIN_OUTAGE_ACCOUNTS: Final = 5
 """The number of accounts from which the same trouble counts as the platform's, and pages an operator."""
 ACCOUNT_LOOKUP_CODE: Final = "account_lookup_failed"
 
-WORKER_SETUP_CODES: Final = (ACCOUNT_LOOKUP_CODE, "invalid_default_sender", "parameter_key_missing")
+WORKER_SETUP_CODES: Final = (
+    ACCOUNT_LOOKUP_CODE,
+    "default_sender_missing",
+    "invalid_default_sender",
+    "parameter_key_missing",
+)
 """The operator errors that occur before a provider is called, and so leave no failure history."""
 _SAMPLE_ROWS: Final = 100
 

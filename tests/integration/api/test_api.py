@@ -64,7 +64,7 @@ def test_accepted_email_is_committed(api: ApiClient, api_connection: Connection)
     assert row["ordering_key"] == "order-42"
     assert row["tags"] == ["spring", "api:shop"]
     assert row["entity_id"] == "42"
-    assert row["priority"] == 1  # from the template manifest
+    assert row["expires_at"] is not None  # from the template manifest
     assert row["status"] == "PENDING"
     assert answer.headers["Location"] == f"/messages/{answer.json['id']}"
 

@@ -426,6 +426,8 @@ def test_providers_shows_routes_and_state_without_secrets(
         [[routes]]
         priorities = ["bulk"]
         weights = { ses = 3, spare = 1 }
+        [[routes]]
+        providers = ["ses", "spare"]
         """
     )
     failure = AttemptFailure("transient", "smtp_421", "busy", "ses")
@@ -442,7 +444,7 @@ def test_providers_shows_routes_and_state_without_secrets(
     assert told["routes"] == [
         {"mail": "templates PASSWORD_*", "providers": "spare, then ses"},
         {"mail": "priorities bulk", "providers": "75% ses, 25% spare"},
-        {"mail": "all other email", "providers": "ses, then spare"},
+        {"mail": "all mail", "providers": "ses, then spare"},
     ]
     record_heartbeat(connection, "worker", "idle", {"providers": ["spare", "ses"]})
     untold = run("providers", "--json", OUTBOX_MAIL_PROVIDERS=None).json["providers"]

@@ -121,10 +121,10 @@ def test_valid_template_passes(write: Any, check: Check) -> None:
             ("parameter_invalid", True, "", "X/template.toml", None),
         ),
         ({"tr/subject.txt": "Merhaba {{ name }}"}, ("two_languages", True, "tr", "X/body.html", None)),
-        ({"body.html": "<p>{{ name }}</p>\n{ name }"}, ("brace_missing", False, "", "X/body.html", 2)),
+        ({"body.html": "<p>{{ name }}</p>\n{ name }"}, ("brace_missing", True, "", "X/body.html", 2)),
         ({"tr_TR/subject.txt": "Merhaba {{ name }}"}, ("two_languages", True, "tr-TR", "X/body.html", None)),
-        ({"tr_TR/subject.txt": "x", "tr-TR/subject.txt": "x"}, ("locale_unread", False, "", "X/tr_TR", None)),
-        ({"turkish/subject.txt": "Merhaba {{ name }}"}, ("locale_unread", False, "", "X/turkish", None)),
+        ({"tr_TR/subject.txt": "x", "tr-TR/subject.txt": "x"}, ("locale_unread", True, "", "X/tr_TR", None)),
+        ({"turkish/subject.txt": "Merhaba {{ name }}"}, ("locale_unread", True, "", "X/turkish", None)),
         (
             {"tr/body.html": "<p>{{ name }}</p><a>x</a>", "tr/subject.txt": "x"},
             ("link_empty", True, "tr", "X/tr/body.html", None),

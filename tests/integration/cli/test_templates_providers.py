@@ -104,7 +104,7 @@ def test_severity_follows_the_routes(
 ) -> None:
     write("WELCOME", GOOD | LOGO)
     file = tmp_path / "providers.toml"
-    file.write_text(f"{PROVIDERS}[[routes]]\n{route}\n")
+    file.write_text(f'{PROVIDERS}[[routes]]\n{route}\n[[routes]]\nproviders = ["main", "spare"]\n')
 
     assert run_doctor(tmp_path, providers=str(file)).level is level
     assert [finding["error"] for finding in run_check(tmp_path, providers=str(file)).json["findings"]] == errors

@@ -1,25 +1,38 @@
-"""A worker reports a template whose priority the application did not apply."""
+"""A manifest cannot set the priority. Producers and checks refuse the key, and workers ignore it."""
+
+from pathlib import Path
 
 import pytest
 
-from outbox_mail.manifests import Manifests
+from outbox_mail.errors import ConfigurationError, InvalidRequestError
+from outbox_mail.mail.request import MessageRequest
+from outbox_mail.mail.templates.manifest import parse_manifest
+from outbox_mail.manifests import Manifests, apply_manifest
+from tests.support.commands import InProcessRunner
 from tests.support.fixtures.delivery import DeliveryHarness
 
+MANIFEST = 'priority = "high"'
 
-def test_unapplied_priority_is_logged_once(harness: DeliveryHarness, caplog: pytest.LogCaptureFixture) -> None:
-    folder = harness.folder / "URGENT"
-    folder.mkdir()
-    (folder / "subject.txt").write_text("Your code")
-    (folder / "body.txt").write_text("123456")
-    (folder / "template.toml").write_text('priority = "high"')
 
-    harness.deliver(
-        harness.enqueue(),
-        harness.enqueue(template="URGENT", manifests=Manifests(harness.folder)),
-        harness.enqueue(template="URGENT", priority="bulk"),
-    )
-    assert "template_priority_not_applied" not in caplog.messages
+def test_only_workers_accept_the_key(harness: DeliveryHarness) -> None:
+    harness.write_template("URGENT", body="Your code", manifest=MANIFEST)
+    folder: Path = harness.folder
 
-    harness.deliver(harness.enqueue(template="URGENT"), harness.enqueue(template="URGENT"))
-    (record,) = (record for record in caplog.records if record.message == "template_priority_not_applied")
-    assert vars(record)["template"] == "URGENT"
+    with pytest.raises(ConfigurationError, match="Remove priority"):
+        harness.enqueue(template="URGENT", manifests=Manifests(folder))
+    checked = InProcessRunner(OUTBOX_MAIL_TEMPLATES=str(folder))("templates", "check", "URGENT", "--json")
+    harness.deliver(id_ := harness.enqueue(template="URGENT"))
+
+    assert checked.code == 1
+    assert "priority_unsupported" in {finding["code"] for finding in checked.json["findings"]}
+    assert harness.fetch_row(id_)["status"] == "SENT"
+
+
+def test_api_request_that_relies_on_the_key_is_refused() -> None:
+    request: MessageRequest = {"to": "ada@example.com", "template": "URGENT"}
+
+    with pytest.raises(InvalidRequestError) as caught:
+        apply_manifest(request, parse_manifest(MANIFEST))
+
+    assert caught.value.field == "priority"
+    assert apply_manifest({**request, "priority": "bulk"}, parse_manifest(MANIFEST))["priority"] == "bulk"

@@ -53,7 +53,12 @@ def start_worker(database_url: str, hello: Path, sink: Sink) -> Iterator[WorkerF
 
         def start(**changes: Any) -> DeliveryPipeline:
             url = build_role_url("worker", database_url)
-            settings = {"database_url": url, "provider_url": sink.url, "templates": (str(hello),)} | changes
+            settings = {
+                "database_url": url,
+                "provider_url": sink.url,
+                "default_sender": "shop@example.com",
+                "templates": (str(hello),),
+            } | changes
             delivery = build_email_delivery(load_settings(**settings), Signals(), process="worker")
             stack.callback(delivery.database.close)
             stack.callback(delivery.dispatch.close)

@@ -70,6 +70,7 @@ def test_email_that_is_not_due_returns_to_the_relay_instead_of_being_parked(
 
 def test_limit_does_not_affect_other_providers(harness: DeliveryHarness, deliver: Deliver) -> None:
     rules = [{"tags": ["bulk"], "providers": ["slow"]}, {"recipient_domains": ["corp.example"], "providers": ["slow"]}]
+    rules.append({"providers": ["quick", "slow"]})
     harness.use_limits(
         RateLimits(providers={"slow": SendLimit(RARELY)}), parse_provider_routes(rules, ("quick", "slow"))
     )

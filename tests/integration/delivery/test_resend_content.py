@@ -311,7 +311,7 @@ def test_copy_is_routed_by_its_original_sender(shop: Shop, tmp_path: Path, monke
     file = tmp_path / "providers.toml"
     file.write_text(
         '[providers.other]\nurl = "memory://"\n[providers.billing]\nurl_variable = "BILLING_URL"\n'
-        '[[routes]]\nsender_domains = ["shop.example"]\nproviders = ["billing"]\n'
+        '[[routes]]\nsender_domains = ["shop.example"]\nproviders = ["billing"]\n[[routes]]\nproviders = ["other"]\n'
     )
     monkeypatch.setenv("BILLING_URL", shop.sink.url)
     del shop.options["provider_url"]

@@ -180,7 +180,6 @@ def test_version_that_no_worker_declares_fails_at_once(
 
     assert row["status"] == "FAILED"
     assert row["error_code"] == "schema_version_unknown"
-    assert "OUTBOX_MAIL_TEMPLATE_GRACE_SECONDS" in row["error_message"]
 
 
 def test_email_fails_after_a_rollback(harness: DeliveryHarness, other: OtherWorker) -> None:
@@ -195,8 +194,6 @@ def test_email_fails_after_a_rollback(harness: DeliveryHarness, other: OtherWork
     assert row["error_code"] == "template_not_found"
     assert row["attempt_count"] == 1
     assert "there is no template 'NEW'" in row["error_message"]
-    assert "Deploy workers before the application" in row["error_message"]
-    assert "OUTBOX_MAIL_TEMPLATE_GRACE_SECONDS" in row["error_message"]
 
 
 def test_worker_counts_from_its_first_heartbeat(harness: DeliveryHarness, other: OtherWorker) -> None:

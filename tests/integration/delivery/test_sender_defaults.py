@@ -1,4 +1,4 @@
-"""The Message-ID domain and the startup warning, when only some of the sender settings are given."""
+"""The Message-ID domain and the wait for a sender, when only some of the sender settings are given."""
 
 from contextlib import closing
 from pathlib import Path
@@ -9,13 +9,14 @@ import pytest
 
 from outbox_mail import enqueue
 from outbox_mail.mail.feedback.matching import find_emails_by_header
-from outbox_mail.mail.providers.startup_check import warn_if_sender_missing
 from outbox_mail.operations.doctor import Severity
 from outbox_mail.operations.doctor.configuration import check_sender
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.runtime.wiring import build_email_delivery
 from outbox_mail.settings import Settings
 from outbox_mail.testing.sample_rows import build_claimed_message
+from outbox_mail.testing.sink import Sink
+from tests.support.commands import InProcessRunner
 
 SHOP = {"default_sender": "Shop <shop@shop.example>"}
 WEBHOOK = f"webhook://{'k' * 32}@127.0.0.1/mails"
@@ -61,21 +62,32 @@ def test_feedback_finds_an_email_whatever_the_domain_of_its_id(
     assert find_emails_by_header(connection, [header]) == {header: id_}
 
 
-def test_missing_sender_is_reported(caplog: pytest.LogCaptureFixture) -> None:
-    settings = Settings(database_url="postgresql:///unused", provider_url="memory://")
+def test_email_without_a_sender_waits_for_the_operator(
+    connection: psycopg.Connection[Any], database_url: str, hello: Path
+) -> None:
+    email: dict[str, Any] = {"to": "ada@example.com", "template": "HELLO", "parameters": {"name": "Ada"}}
+    senders = (None, "webmaster@localhost", "root@localhost", "own@brand.example")
+    ids = [enqueue(connection, **email, sender=sender) for sender in senders]
 
-    warn_if_sender_missing(settings)
+    def deliver(**settings: Any) -> list[Any]:
+        values: dict[str, Any] = {"database_url": database_url, "provider_url": sink.url, "templates": str(hello)}
+        delivery = build_email_delivery(Settings(**values, **settings), Signals(), process="test")
+        with closing(delivery.database), closing(delivery.dispatch):
+            for id_ in ids:
+                delivery.deliver(id_)
+        return connection.execute("SELECT status, error_code, attempt_count FROM email_messages ORDER BY id").fetchall()
 
-    assert caplog.messages == ["default_sender_missing"]
-    assert check_sender(settings).level is Severity.WARNING
+    with Sink() as sink:
+        assert deliver() == [*[("PENDING", "default_sender_missing", 0)] * 3, ("SENT", None, 0)]
+        run = InProcessRunner(OUTBOX_MAIL_DATABASE_URL=database_url)
+        assert "default_sender_missing" in run("status").out
+        assert "default_sender_missing" in run("doctor").out
+
+        connection.execute("UPDATE email_messages SET due_at = now() WHERE status = 'PENDING'")
+        assert {status for status, *_ in deliver(**SHOP)} == {"SENT"}
+        assert [mail.sender for mail in sink.accepted] == ["own@brand.example", *["shop@shop.example"] * 3]
 
 
-def test_sender_is_the_only_setting_needed(caplog: pytest.LogCaptureFixture) -> None:
-    settings = Settings(
-        database_url="postgresql:///unused", provider_url="memory://", default_sender="shop@shop.example"
-    )
-
-    warn_if_sender_missing(settings)
-
-    assert caplog.messages == []
-    assert check_sender(settings).level is Severity.OK
+@pytest.mark.parametrize(("settings", "level"), [({}, Severity.WARNING), (SHOP, Severity.OK)])
+def test_doctor_reports_a_missing_sender(settings: dict[str, Any], level: Severity) -> None:
+    assert check_sender(Settings(database_url="postgresql:///unused", **settings)).level is level

@@ -30,6 +30,8 @@ def test_template_settings_reach_the_routed_provider(harness: Any, database_url:
             [[routes]]
             sender_domains = ["brand.example"]
             providers = ["brand"]
+            [[routes]]
+            providers = ["main"]
         """)
         values = {"providers": str(file), "templates": str(harness.folder), "default_sender": "shop@example.com"}
         settings = Settings(database_url=SecretStr(database_url), **cast("Any", values))

@@ -85,7 +85,9 @@ def test_two_workers_claim_each_limited_email_once(
 def test_subqueue_at_a_limit_takes_neither_threads_nor_room_from_other_subqueues(
     harness: DeliveryHarness, start: Any
 ) -> None:
-    routes = parse_provider_routes([{"tags": ["bulk"], "providers": ["slow"]}], ("quick", "slow"))
+    routes = parse_provider_routes(
+        [{"tags": ["bulk"], "providers": ["slow"]}, {"providers": ["quick", "slow"]}], ("quick", "slow")
+    )
     harness.use_limits(RateLimits({"slow": ONE_AT_A_TIME}), routes)
     gate, pool = BlockingProvider(harness.delivery.dispatch.providers["slow"]), start(2)
     slow = [harness.enqueue_unrelated(tags=["bulk"]) for _ in range(4 * QUEUED_PER_THREAD)]
@@ -253,7 +255,9 @@ def test_freed_slot_wakes_its_subqueue_without_polling(harness: DeliveryHarness,
 def test_subqueue_is_not_forgotten_while_the_thread_that_watched_it_is_busy(
     harness: DeliveryHarness, start: Any, connect_store: Any
 ) -> None:
-    routes = parse_provider_routes([{"tags": ["bulk"], "providers": ["limited"]}], ("hung", "limited"))
+    routes = parse_provider_routes(
+        [{"tags": ["bulk"], "providers": ["limited"]}, {"providers": ["hung", "limited"]}], ("hung", "limited")
+    )
     limits = RateLimits({"limited": ONE_AT_A_TIME})
     harness.use_limits(limits, routes, connect_store())
     gate, pool = BlockingProvider(harness.delivery.dispatch.providers["hung"]), start(3)

@@ -55,6 +55,7 @@ def start_worker(database_url: str, hello: Path, sink: Sink) -> Iterator[WorkerF
             defaults = {
                 "database_url": build_role_url("worker", database_url=database_url),
                 "provider_url": sink.url,
+                "default_sender": "shop@example.com",
                 "templates": (str(hello),),
                 "suppression": True,
             }

@@ -368,7 +368,7 @@ def test_envelope_sender_and_tracking_reach_the_provider(connection: Connection,
     assert mail.envelope_sender == "bounces@example.com"
     assert b"From: shop@example.com" in mail.data
     assert mail.tracking is False
-    assert mail.tracking_is_optional
+    assert not mail.tracking_is_optional
 
 
 def test_envelope_sender_outside_the_sender_domains_is_ignored(

@@ -69,7 +69,7 @@ def test_a_rule_for_django_email_covers_readable_email(
     if rule == "pause":
         pause(connection, "template", template, by="ayse", reason="test")
     else:
-        text += f'[[routes]]\ntemplates = ["{template}"]\nproviders = ["own"]\n'
+        text += f'[[routes]]\ntemplates = ["{template}"]\nproviders = ["own"]\n[[routes]]\nproviders = ["main"]\n'
     (file := tmp_path / "providers.toml").write_text(text)
     settings = load_settings(database_url=database_url, providers=str(file), default_sender="a@example.com")
     delivery = build_email_delivery(settings, Signals(), process="test")

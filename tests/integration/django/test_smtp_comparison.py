@@ -92,6 +92,12 @@ def test_from_header_replaces_an_unusable_envelope_sender(backends: Backends, mo
     assert send_from("b@other.example") == "a@example.com"
 
 
+def test_djangos_default_sender_is_replaced_with_the_configured_one(backends: Backends) -> None:
+    received = backends.send(build_message(from_email="webmaster@localhost"))
+
+    assert received.mail_from == parse_email(received)["From"] == "ops@example.com"
+
+
 def test_sender_domains_apply_to_every_sender(backends: Backends, monkeypatch: pytest.MonkeyPatch) -> None:
     backends.configure_worker(sender_domains="example.com")
     own = {"From": "desk@example.com", "Sender": "Office <office@Example.com>", "Return-Path": "<>"}

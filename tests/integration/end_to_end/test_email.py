@@ -31,7 +31,7 @@ def test_committed_row_is_sent_exactly_once(deployment: Deployment, connection: 
     deployment.end()
 
     assert sorted(mail.message_id for mail in deployment.sink.accepted) == sorted(
-        f"<{id_.hex}@outbox.localdomain>" for id_ in ids
+        f"<{id_.hex}@example.com>" for id_ in ids
     )
 
 

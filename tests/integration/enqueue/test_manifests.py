@@ -18,7 +18,6 @@ from outbox_mail.manifests import Manifests
 
 Connection = psycopg.Connection[Any]
 TOML = """
-priority = "high"
 expires_after_seconds = 600
 schema_version = 2
 [parameters]
@@ -64,7 +63,7 @@ def test_manifest_supplies_defaults(connection: Connection, folder: Path) -> Non
     enqueue(connection, to="a@x.com", template="FREE", parameters={"any": [1]}, manifests=manifests)
 
     first, given, later, free = fetch_rows(connection)
-    assert first["priority"] == Priority.HIGH
+    assert first["priority"] == Priority.NORMAL
     assert first["schema_version"] == 2
     assert before <= first["expires_at"] - timedelta(seconds=600) <= after
     assert given["priority"] == Priority.BULK
@@ -160,7 +159,7 @@ def test_batch_error_identifies_invalid_message(connection: Connection, folder: 
 
     assert fetch_rows(connection) == []
     enqueue_many(connection, [good] * 300, manifests=Manifests(folder))  # type: ignore[list-item]
-    assert {row["priority"] for row in fetch_rows(connection)} == {Priority.HIGH}
+    assert {row["expires_at"] is None for row in fetch_rows(connection)} == {False}
 
 
 def test_async_enqueue_validates_manifest(database_url: str, folder: Path) -> None:
@@ -174,11 +173,11 @@ def test_async_enqueue_validates_manifest(database_url: str, folder: Path) -> No
 
 def test_changed_manifest_is_reloaded_and_validated(folder: Path) -> None:
     manifests = Manifests(folder)
-    assert manifests.get_manifest("CODE").priority is Priority.HIGH
-    (folder / "CODE/template.toml").write_text('priority = "bulk"')
-    assert manifests.get_manifest("CODE").priority is Priority.BULK
-    (folder / "CODE/template.toml").write_text('priority = "urgent!"')
-    with pytest.raises(ConfigurationError, match=r"CODE/template\.toml: priority"):
+    assert manifests.get_manifest("CODE").max_attempts is None
+    (folder / "CODE/template.toml").write_text("max_attempts = 2")
+    assert manifests.get_manifest("CODE").max_attempts == 2
+    (folder / "CODE/template.toml").write_text("max_attempts = -1")
+    with pytest.raises(ConfigurationError, match=r"CODE/template\.toml: max_attempts"):
         manifests.get_manifest("CODE")
 
 

@@ -190,7 +190,9 @@ def test_colleague_is_removed_from_customers_email(
         enqueue(connection, to=[BOB, EVE], bcc=COLLEAGUE, template="HELLO", idempotency_key="invoice:80")
     connection.execute("UPDATE email_messages SET send_at = now(), due_at = now() WHERE id = %s", [invoice])
     with Sink() as sink:
-        settings = load_settings(database_url=database_url, provider_url=sink.url, templates=(str(hello),))
+        settings = load_settings(
+            database_url=database_url, provider_url=sink.url, default_sender="shop@example.com", templates=(str(hello),)
+        )
         delivery = build_email_delivery(settings, Signals(), process="worker")
         delivery.deliver(invoice)
         delivery.database.close()

@@ -76,10 +76,10 @@ def test_tracking_is_turned_on_or_off(name, tracking, connect):
     assert line.api.violations == []
 
 
-@pytest.mark.parametrize("name", ["resend", "brevo"])
-def test_tracking_that_cannot_be_applied_is_ignored_only_on_request(name, connect):
+@pytest.mark.parametrize(("name", "tracking"), [("resend", True), ("brevo", False), ("brevo", True)])
+def test_tracking_that_cannot_be_applied_is_ignored_only_on_request(name, tracking, connect):
     strict, lenient = connect(name), connect(name, url=URLS[name] + "&ignore_tracking=true")
-    mail = replace(build_email(), tracking=False)
+    mail = replace(build_email(), tracking=tracking)
 
     assert strict.send_expecting_error(mail).code == "not_supported"
     lenient.send(mail)
@@ -88,16 +88,13 @@ def test_tracking_that_cannot_be_applied_is_ignored_only_on_request(name, connec
     assert len(lenient.api.taken) == 1
 
 
-@pytest.mark.parametrize("name", ["resend", "brevo"])
-def test_optional_tracking_that_cannot_be_applied_is_logged(name, connect, caplog):
-    default, ignoring = connect(name), connect(name, url=URLS[name] + "&ignore_tracking=true")
-    mail = replace(build_email(), tracking=False, tracking_is_optional=True)
+@pytest.mark.parametrize(("name", "is_optional"), [("resend", False), ("brevo", True)])
+def test_tracking_that_is_off_by_default_or_optional_needs_no_switch(name, is_optional, connect):
+    line = connect(name)
 
-    default.send(mail)
-    ignoring.send(mail)
+    line.send(replace(build_email(), tracking=False, tracking_is_optional=is_optional))
 
-    assert len(default.api.taken) == 1
-    assert caplog.messages.count("tracking_not_applied") == 1
+    assert len(line.api.taken) == 1
 
 
 @pytest.mark.parametrize("turned_on", [True, False])

@@ -269,18 +269,6 @@ def test_missing_number_is_reported_as_a_missing_parameter(render: Render, expre
         render(expression)
 
 
-@pytest.mark.parametrize(
-    ("amount", "currency", "warnings"),
-    [("0.0035", "EUR", 1), ("-0.4", "JPY", 1), ("0.0035", "KWD", 0), ("0.00", "EUR", 0), (0.1 + 0.2 - 0.3, "EUR", 0)],
-)
-def test_amount_that_prints_as_zero_is_logged_once(
-    render: Render, caplog: pytest.LogCaptureFixture, amount: object, currency: str, warnings: int
-) -> None:
-    render("[amount, amount] | map('money', currency) | join", amount=amount, currency=currency)
-
-    assert caplog.messages.count("template_amount_rounded_to_zero") == warnings
-
-
 @pytest.mark.parametrize("name", ["date", "datetime"])
 @pytest.mark.parametrize(
     ("pattern", "expected"),

@@ -83,7 +83,10 @@ def test_production_settings_reach_nothing_real(tmp_path: Path, redis_url: str) 
                     lambda: enqueue_welcome(connection) or "Edited" in dev.read_page("Received mail"), every_seconds=0.5
                 )
                 with connection.transaction():
+                    enqueue(connection, to="ada@example.com", template="WELCOM")
                     emit(connection, "order.placed", {}, entity=("order", 1))
+                failed = "SELECT FROM outbox_mail.email_messages WHERE error_code = 'template_not_found'"
+                wait_until(lambda: connection.execute(failed).rowcount, 60, every_seconds=0.2)
                 query = "SELECT destination, error_code FROM outbox_mail.outbox_event_deliveries WHERE status = 'SENT'"
                 wait_until(lambda: connection.execute(query).rowcount == 2, 60, every_seconds=0.2)
                 assert dict(connection.execute(query).fetchall()) == {"local": None, "remote": "dry_run"}
@@ -112,7 +115,11 @@ def test_database_in_use_needs_consent(tmp_path: Path, database_url: str, connec
     with (
         Sink() as real,
         start_dev(
-            tmp_path, *arguments, OUTBOX_MAIL_DATABASE_URL=database_url, OUTBOX_MAIL_PROVIDER_URL=real.url
+            tmp_path,
+            *arguments,
+            OUTBOX_MAIL_DATABASE_URL=database_url,
+            OUTBOX_MAIL_PROVIDER_URL=real.url,
+            OUTBOX_MAIL_DEFAULT_SENDER="shop@example.com",
         ) as dev,
     ):
         pid = int(dev.wait_for_output(r"pid=(\d+)\n"))

@@ -53,6 +53,7 @@ def test_sensitive_data_appears_only_in_documented_locations(
     settings = load_settings(
         database_url=deployment.database_url,
         provider_url=provider_url,
+        default_sender="shop@example.com",
         templates=(str(hello),),
         parameter_keys=f"a:{KEY}",
     )

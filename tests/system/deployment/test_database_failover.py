@@ -80,7 +80,7 @@ class Cluster:
             'secrets = []\nevents = ["*"]'
         )
         environment = build_service_environment(self.url, redis_url, self.sink.url, templates)
-        required = ("DATABASE_URL", "BROKER_URL", "PROVIDER_URL", "TEMPLATES")
+        required = ("DATABASE_URL", "BROKER_URL", "PROVIDER_URL", "DEFAULT_SENDER", "TEMPLATES")
         settings = {f"OUTBOX_MAIL_{name}": environment[f"OUTBOX_MAIL_{name}"] for name in required}
         settings["OUTBOX_MAIL_DESTINATIONS"] = str(folder / "destinations.toml")
         self.deployment = Deployment(root, folder, os.environ | settings, self.standby.url, self.sink)

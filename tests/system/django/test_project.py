@@ -501,7 +501,9 @@ def test_password_reset_goes_through_the_tenants_server_with_its_sender(manage: 
     (app.parent / "__init__.py").touch()
     (app.parent / "models.py").write_text(TENANT_MODELS)
     (app.parent / "mail.py").write_text(code.replace("SmtpAccount(", 'SmtpAccount(tls="none", allow=["127.0.0.1"],'))
-    manage.add_settings('\nINSTALLED_APPS += ["tenants"]\nALLOWED_HOSTS = ["*"]\n')
+    manage.add_settings(
+        '\nINSTALLED_APPS += ["tenants"]\nALLOWED_HOSTS = ["*"]\nDEFAULT_FROM_EMAIL = "hub@example.com"\n'
+    )
     manage("migrate", "--run-syncdb")
 
     with Sink() as own, Sink() as shared:

@@ -50,6 +50,7 @@ def is_finished(deployment: Deployment) -> bool:
 def test_upgraded_worker_sends_the_new_template(
     deployment: Deployment, connection: Connection, upgraded: Path, kind: str, old_workers: int
 ) -> None:
+    deployment.environment["OUTBOX_MAIL_TEMPLATE_GRACE_SECONDS"] = "0"
     for _ in range(old_workers):
         start_worker(deployment, kind)
     start_worker(deployment, kind, OUTBOX_MAIL_TEMPLATES=str(upgraded))
@@ -71,15 +72,32 @@ def test_upgraded_worker_sends_the_new_template(
     assert deployment.query("SELECT max(claims) FROM email_messages WHERE template = 'HELLO'") == [(1,)]
 
 
-def test_grace_period_covers_an_application_that_is_deployed_first(
-    deployment: Deployment, connection: Connection, upgraded: Path
+@pytest.mark.parametrize("kind", ["run", "dedicated"])
+def test_new_template_is_deployed_in_either_order(
+    deployment: Deployment, connection: Connection, upgraded: Path, kind: str
 ) -> None:
-    deployment.environment["OUTBOX_MAIL_TEMPLATE_GRACE_SECONDS"] = "3600"
-    start_worker(deployment, "run")
-    enqueue(connection, **HEALTHY | {"template": "NEW", "priority": "high"})
-    deployment.wait_until(lambda: deployment.query("SELECT FROM email_messages WHERE error_code IS NOT NULL"))
+    for name in ("RETRY_SCHEDULE", "PROBE_FIRST", "PROBE_LONGEST", "REPUBLISH", "RELAY_POLL"):
+        del deployment.environment[f"OUTBOX_MAIL_{name}_SECONDS"]
+    del deployment.environment["OUTBOX_MAIL_WORKER_CONCURRENCY"]
+    for name in ("HELLO", "NEW"):
+        (upgraded / name / "template.toml").write_text('schema_version = 2\n[upgrade.1]\nset = { plan = "free" }')
+    new_release = [HEALTHY | {"template": "NEW"}, HEALTHY | {"schema_version": 2}]
+    old_worker = start_worker(deployment, kind)
+    if kind != "run":
+        deployment.start_relay()
 
-    start_worker(deployment, "run", OUTBOX_MAIL_TEMPLATES=str(upgraded))
-    deployment.wait_until(lambda: is_finished(deployment))
+    # The application first. Its new emails wait, and hold up nothing.
+    enqueue_many(connection, [*new_release, HEALTHY])
+    waiting = "SELECT attempt_count FROM email_messages WHERE error_code = 'waiting_for_template'"
+    deployment.wait_until(lambda: deployment.query(waiting) == [(0,), (0,)] and deployment.sink.accepted)
+    old_worker.terminate()
+    old_worker.wait()
+    start_worker(deployment, kind, OUTBOX_MAIL_TEMPLATES=str(upgraded))
+    deployment.wait_until(deployment.all_sent(3))
 
-    assert deployment.count_by_status() == {"SENT": 1}
+    # The workers first. They serve the old application, and then the new one.
+    enqueue_many(connection, [HEALTHY, *new_release])
+    deployment.wait_until(deployment.all_sent(6))
+
+    assert len(deployment.sink.accepted) == 6
+    assert deployment.query("SELECT DISTINCT attempt_count FROM email_messages") == [(0,)]

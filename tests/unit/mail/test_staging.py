@@ -2,16 +2,21 @@
 
 import email
 import email.policy
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from outbox_mail.errors import ConfigurationError
+from outbox_mail.mail.attachments.stores import AttachmentStores
+from outbox_mail.mail.channel import MailChannel
 from outbox_mail.mail.compose import RenderedContent, compose
 from outbox_mail.mail.providers.base import ComposedEmail, Deadline, RecipientState
 from outbox_mail.mail.providers.capability_check import check_and_send
 from outbox_mail.mail.providers.memory import MemoryProvider
 from outbox_mail.mail.staging_safeguards import GuardedProvider, StagingRestrictions, load_staging_restrictions
+from outbox_mail.mail.templates import Templates
+from outbox_mail.mail.templates.names import PRERENDERED
 from outbox_mail.settings import load_settings
 from outbox_mail.testing.sample_rows import build_claimed_message
 
@@ -54,6 +59,45 @@ def test_redirect_records_original_recipients() -> None:
     assert shown["X-Outbox-Cc"] == "can@gmail.com"
     assert shown["X-Outbox-Bcc"] == "boss@example.com"
     assert rules.rule == "redirected to qa@example.org"
+
+
+@pytest.mark.parametrize(
+    ("settings", "fields", "reply_to", "recorded"),
+    [
+        ({"redirect_to": "qa@example.org"}, {"reply_to": ["ayse@mail.example"]}, "qa@example.org", "ayse@mail.example"),
+        ({"redirect_to": "qa@example.org"}, {"sender": "ayse@mail.example"}, "qa@example.org", None),
+        ({"allowed_domains": "example.com"}, {"reply_to": ["ayse@mail.example"]}, None, "ayse@mail.example"),
+        ({"allowed_domains": "example.com"}, {"reply_to": ["help@example.com"]}, "help@example.com", None),
+        ({"subject_prefix": "[staging]"}, {"reply_to": ["ayse@mail.example"]}, "ayse@mail.example", None),
+    ],
+)
+def test_reply_reaches_only_allowed_addresses(
+    settings: dict[str, str], fields: dict[str, Any], reply_to: str | None, recorded: str | None
+) -> None:
+    shown = parse_headers(mail(staging(**settings), **fields))
+
+    assert shown["Reply-To"] == reply_to
+    assert shown["X-Outbox-Reply-To"] == recorded
+
+
+@pytest.mark.parametrize("name", ["Disposition-Notification-To", "Return-Receipt-To", "Errors-To", "Mail-Followup-To"])
+def test_header_that_leads_to_a_customer_is_removed(name: str) -> None:
+    rules = staging(redirect_to="qa@example.org")
+
+    assert parse_headers(mail(rules, headers={name: "Ayse <ayse@mail.example>"}))[name] is None
+    assert parse_headers(mail(rules, headers={name: "qa@example.org"}))[name] == "qa@example.org"
+
+
+def test_email_without_a_template_leads_to_no_customer(tmp_path: Path) -> None:
+    rules = staging(redirect_to="qa@example.org")
+    channel = MailChannel(Templates([tmp_path]), AttachmentStores([]), "shop@example.com", "", 3600, staging=rules)
+    head = "Reply-To: A: ayse@mail.example;\nDisposition-Notification-To: ayse@mail.example\nContent-Type: text/plain"
+    parameters = {"subject": "Hi", "content": f"{head}\n\nHello"}
+
+    composed = channel.prepare(build_claimed_message(template=PRERENDERED, parameters=parameters))
+
+    assert parse_headers(composed)["Reply-To"] == "qa@example.org"
+    assert b"ayse@mail.example" not in composed.data
 
 
 def test_allowed_recipients_are_kept_and_others_redirected_once() -> None:

@@ -223,19 +223,17 @@ def test_exactly_one_sender_is_required() -> None:
     assert caught.value.code == "mail_unreadable"
 
 
-@pytest.mark.parametrize(
-    ("content_type", "expected"), [("signed", ["email_signature_lost"]), ("mixed", [])], ids=["signed", "unsigned"]
-)
-def test_rebuilding_a_signed_email_is_logged(
-    content_type: str, expected: list[str], caplog: pytest.LogCaptureFixture
-) -> None:
+def test_signed_email_is_not_rebuilt() -> None:
     data = (
-        f'From: shop@x.test\r\nContent-Type: multipart/{content_type}; boundary="b"\r\n\r\n'
-        "--b\r\nContent-Type: text/plain\r\n\r\nPay 10\r\n"
-        "--b\r\nContent-Type: application/pgp-signature\r\n\r\nsignature\r\n--b--\r\n"
+        b'From: shop@x.test\r\nContent-Type: multipart/%b; boundary="b"\r\n\r\n'
+        b"--b\r\nContent-Type: text/plain\r\n\r\nPay 10\r\n"
+        b"--b\r\nContent-Type: application/pgp-signature\r\n\r\nsignature\r\n--b--\r\n"
     )
-    parts = split_email(replace(build_composed_email(), data=data.encode()))
+    signed, mixed = (split_email(replace(build_composed_email(), data=data % kind)) for kind in (b"signed", b"mixed"))
 
-    require_supported_content("pigeon", ProviderCapabilities(raw=False), parts)
+    require_supported_content("pigeon", ProviderCapabilities(raw=True), signed)
+    require_supported_content("pigeon", ProviderCapabilities(raw=False), mixed)
+    with pytest.raises(ProviderError) as caught:
+        require_supported_content("pigeon", ProviderCapabilities(raw=False), signed)
 
-    assert caplog.messages == expected
+    assert caught.value.code == "not_supported"

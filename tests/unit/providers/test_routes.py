@@ -20,6 +20,7 @@ from outbox_mail.settings import Settings, load_settings
 from outbox_mail.testing.sample_rows import build_claimed_message
 
 PROVIDERS = ("ses", "postmark", "relay")
+CATCH_ALL = f"\n[[routes]]\nproviders = {list(PROVIDERS)}"
 
 
 def routes(toml: str) -> ProviderRoutes:
@@ -51,14 +52,14 @@ def test_default_failover_follows_file_order() -> None:
 def test_route_requires_all_conditions_to_match(
     condition: str, meant: dict[str, object], other: dict[str, object]
 ) -> None:
-    toml = f'[[routes]]\n{condition}\nproviders = ["postmark"]'
+    toml = f'[[routes]]\n{condition}\nproviders = ["postmark"]{CATCH_ALL}'
 
     assert order(toml, **meant) == ("postmark",)
     assert order(toml, **other) == PROVIDERS
 
 
 def test_domain_route_requires_all_recipients_to_match() -> None:
-    toml = '[[routes]]\nrecipient_domains = ["corp.example", "*.corp.example"]\nproviders = ["relay"]'
+    toml = '[[routes]]\nrecipient_domains = ["corp.example", "*.corp.example"]\nproviders = ["relay"]' + CATCH_ALL
 
     assert order(toml, "a@corp.example", "b@eu.CORP.example") == ("relay",)
     assert order(toml, "a@corp.example", "b@example.com") == PROVIDERS
@@ -77,6 +78,8 @@ def test_sender_route_matches_the_effective_from_address(tmp_path: Path) -> None
         [[routes]]
         sender_domains = ["*.shop.example"]
         providers = ["relay"]
+        [[routes]]
+        providers = ["ses", "postmark", "relay"]
     """).with_default_senders(partial(find_template_sender, Templates([tmp_path]), "Shop <shop@mail.shop.example>"))
 
     def select(template: str, sender: str | None = None) -> tuple[str, ...]:
@@ -85,6 +88,16 @@ def test_sender_route_matches_the_effective_from_address(tmp_path: Path) -> None
     assert select("BRAND") == select("PLAIN", "a@BÜCHER.example") == ("postmark",)
     assert select("PLAIN") == select("MISSING") == select("BRAND", "a@eu.shop.example") == ("relay",)
     assert select("BRAND", '"a@eu.shop.example" <a@example.com>') == select("BRAND", "invalid") == PROVIDERS
+
+
+@pytest.mark.parametrize("condition", ['tags = ["tenant"]', 'tags = ["*"]'])
+def test_routes_without_a_catch_all_are_refused_with_the_route_to_add(condition: str) -> None:
+    toml = f'[[routes]]\n{condition}\nproviders = ["relay"]'
+
+    with pytest.raises(ConfigurationError, match=r'providers = \["ses", "postmark", "relay"\]'):
+        routes(toml)
+    assert order(f'{toml}\n[[routes]]\ntemplates = ["*"]\nproviders = ["ses"]') == ("ses",)
+    assert parse_provider_routes(tomllib.loads(toml)["routes"], ["relay"]).providers == ("relay",)
 
 
 def test_first_route_that_matches_wins() -> None:
@@ -151,7 +164,7 @@ def test_invalid_route_is_reported(toml: str, words: str) -> None:
 def test_unreachable_route_fails_startup(first: str, second: str, covered: bool) -> None:
     toml = f'[[routes]]\n{first}\nproviders = ["ses"]\n[[routes]]\n{second}\nproviders = ["relay"]'
     if not covered:
-        assert len(routes(toml).rules) == 2
+        assert len(routes(toml + CATCH_ALL).rules) == 3
         return
     with pytest.raises(ConfigurationError, match=r"routes\[2\]: the route is unreachable because routes\[1\]"):
         routes(toml)

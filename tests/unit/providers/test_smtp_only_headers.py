@@ -1,41 +1,38 @@
-"""An API that ignores a header of its provider's SMTP server still sends the email, and the worker says so once."""
+"""An API refuses an email with a header that only its provider's SMTP server obeys."""
 
 from contextlib import closing
 from uuid import uuid4
 
 import pytest
 
+from outbox_mail.errors import ProviderError
 from outbox_mail.mail.providers.base import ComposedEmail, Deadline, SendResult
 from outbox_mail.mail.providers.registry import provider_from_url
 
 
-class PostedError(Exception):
-    """Stops a send at the point where the request would leave the process."""
-
-
 def post_request(*_: object) -> SendResult:
-    raise PostedError
+    """Stop a send at the point where the request would leave the process."""
+    raise ProviderError("posted", "the request was built")
 
 
 @pytest.mark.parametrize(
-    ("name", "header", "expected"),
+    ("name", "header", "code"),
     [
-        ("postmark", "X-PM-Message-Stream", ["X-PM-Message-Stream"]),
-        ("postmark", "x-pm-metadata-order", ["X-PM-Metadata-"]),
-        ("postmark", "X-SMTPAPI", []),
-        ("sendgrid", "X-SMTPAPI", ["X-SMTPAPI"]),
-        ("sparkpost", "X-MSYS-API", ["X-MSYS-API"]),
-        ("resend", "Resend-Idempotency-Key", ["Resend-Idempotency-Key"]),
+        ("postmark", "X-PM-Message-Stream", "not_supported"),
+        ("postmark", "x-pm-metadata-order", "not_supported"),
+        ("postmark", "X-SMTPAPI", "posted"),
+        ("sendgrid", "X-SMTPAPI", "not_supported"),
+        ("sparkpost", "X-MSYS-API", "not_supported"),
+        ("resend", "Resend-Idempotency-Key", "not_supported"),
     ],
 )
-def test_header_is_logged_once(name, header, expected, caplog, monkeypatch):
+def test_header_is_refused(name, header, code, monkeypatch):
     data = f"From: a@example.com\r\nTo: b@example.com\r\nSubject: Hi\r\n{header}: x\r\n\r\nHi\r\nX-PM-Tag: body\r\n"
     mail = ComposedEmail(uuid4(), "<1@example.com>", "a@example.com", ["b@example.com"], data.encode())
 
     with closing(provider_from_url(f"{name}://key@?api=http://127.0.0.1:9")) as provider:
         monkeypatch.setattr(provider, "post_request", post_request)
-        for _ in range(2):
-            with pytest.raises(PostedError):
-                provider.send(mail, Deadline.after(3600))
+        with pytest.raises(ProviderError) as caught:
+            provider.send(mail, Deadline.after(3600))
 
-    assert [record.header for record in caplog.records if record.message == "email_header_ignored"] == expected
+    assert caught.value.code == code

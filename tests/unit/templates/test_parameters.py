@@ -7,7 +7,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from outbox_mail.constants import Priority
 from outbox_mail.mail.templates.data.parameters import TYPES, upgrade_and_validate_parameters
 from outbox_mail.mail.templates.manifest import parse_manifest
 
@@ -147,7 +146,6 @@ def test_other_manifest_keys_are_parsed() -> None:
     manifest = parse_manifest(
         """
         description = "Sent when an order is paid"
-        priority = "high"
         expires_after_seconds = 3600
         sensitive = ["code"]
         [samples.default]
@@ -158,7 +156,6 @@ def test_other_manifest_keys_are_parsed() -> None:
     )
 
     assert manifest.description == "Sent when an order is paid"
-    assert manifest.priority == Priority.HIGH
     assert manifest.expires_after_seconds == 3600
     assert manifest.sensitive == {"code"}
     assert manifest.samples == {
@@ -191,8 +188,6 @@ def test_other_manifest_keys_are_parsed() -> None:
         ("[upgrade.1]\nrename = { a = 1 }", "1.rename"),
         ("[upgrade.1]\ndrop = 'a'", "1.drop"),
         ("upgrade = 1", "upgrade"),
-        ("priority = 'urgent'", "priority"),
-        ("priority = 1", "priority"),
         ("expires_after_seconds = 0", "expires_after_seconds"),
         ("expires_after_seconds = true", "expires_after_seconds"),
         ("sensitive = 'code'", "sensitive"),

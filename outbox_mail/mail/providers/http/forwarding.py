@@ -1,6 +1,5 @@
 """The optional data that is sent to a provider along with an email: its id, its tags and its tracking setting."""
 
-import logging
 import re
 from dataclasses import dataclass
 from typing import Final
@@ -8,8 +7,6 @@ from typing import Final
 from outbox_mail.errors import ProviderError
 from outbox_mail.mail.providers.base import ComposedEmail
 from outbox_mail.mail.providers.url import UrlOptions
-
-_log = logging.getLogger(__name__)
 
 ID_FIELD: Final = "outbox_mail_id"
 """The name of the metadata field that holds the message id. Providers return it in their delivery feedback."""
@@ -44,12 +41,11 @@ class ForwardingOptions:
         """Return the metadata and the tags as one mapping, for APIs in which every tag has a name and a value."""
         return self.build_metadata(mail) | dict.fromkeys(self.select_tags(mail), "true")
 
-    def reject_tracking(self, provider_name: str, mail: ComposedEmail) -> None:
-        """Raise a permanent ``ProviderError`` if the email has a tracking setting that must not be ignored."""
-        if mail.tracking is None or self.ignore_tracking:
+    def reject_tracking(self, provider_name: str, mail: ComposedEmail, *, tracks_by_default: bool) -> None:
+        """Raise a permanent ``ProviderError`` if the email's tracking setting contradicts the provider's default."""
+        if mail.tracking is None or self.ignore_tracking or mail.tracking_is_optional:
             return
-        if mail.tracking_is_optional:
-            _log.warning("tracking_not_applied", extra={"provider": provider_name, "message_id": str(mail.id)})
+        if not mail.tracking and not tracks_by_default:
             return
         raise ProviderError(
             "not_supported",

@@ -1,7 +1,6 @@
 """The base class for HTTP providers. Subclasses build the request and interpret the response."""
 
 import json
-import logging
 import re
 from abc import ABC, abstractmethod
 from binascii import b2a_base64
@@ -15,7 +14,7 @@ from uuid import UUID, uuid5
 from outbox_mail.config.toml_table import prefix_errors
 from outbox_mail.errors import ErrorClass, FailureScope, Overload, ProviderError
 from outbox_mail.mail.providers.base import ComposedEmail, Deadline, ProviderCapabilities, RecipientOutcome, SendResult
-from outbox_mail.mail.providers.capability_check import send_to_remaining_recipients
+from outbox_mail.mail.providers.capability_check import CapabilityError, send_to_remaining_recipients
 from outbox_mail.mail.providers.http.error_rules import STATUSES, ErrorRule, find_matching_rule
 from outbox_mail.mail.providers.http.forwarding import ForwardingOptions, parse_forwarding_options
 from outbox_mail.mail.providers.http.options import parse_api_key, parse_http_options, reject_host_and_path
@@ -32,8 +31,6 @@ from outbox_mail.net.http.refusals import (
 from outbox_mail.net.http.response import HttpResponse
 from outbox_mail.outbox.deliver.pre_send_errors import translate_pre_send_errors
 from outbox_mail.text import make_printable
-
-_log = logging.getLogger(__name__)
 
 _MAX_ID_LENGTH: Final = 200
 _JSON_ENCODER: Final = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"))
@@ -95,6 +92,8 @@ class HttpProvider(ABC):
     """Whether the provider URL takes the ``forward_id`` and ``forward_tags`` options."""
     controls_tracking = True
     """Whether the API can turn open and click tracking on or off for one email."""
+    tracks_by_default = False
+    """Whether a new account tracks opens or clicks. It matters only if the API does not control tracking."""
     smtp_only_headers: Mapping[str, str] = frozendict()
     """Maps each header that only the provider's SMTP server obeys to advice. A key matches the start of a name."""
     forwarding = ForwardingOptions()
@@ -103,7 +102,6 @@ class HttpProvider(ABC):
     def __init__(self, options: HttpOptions) -> None:
         """Create the client without connecting. Raises ``ConfigurationError`` if ``ca_file`` is unreadable."""
         self.options = options
-        self._warned_headers: set[str] = set()
         with prefix_errors("provider URL: "):
             self._client = HttpClient(options)
 
@@ -132,8 +130,8 @@ class HttpProvider(ABC):
         If the API rejects specific addresses, the email is resent without those addresses. Raises ``ProviderError``
         if the request fails, the email is rejected or the response cannot be parsed.
         """
-        self._warn_about_smtp_only_headers(mail)
         with translate_pre_send_errors():
+            self.reject_unsupported_instructions(mail)
             request = self.request(mail)
         answer = self.post_request(request, deadline)
         illegal = {} if answer.accepted else self.illegal(mail, answer)
@@ -228,16 +226,18 @@ class HttpProvider(ABC):
             error_class=ErrorClass.UNKNOWN,
         )
 
-    def _warn_about_smtp_only_headers(self, mail: ComposedEmail) -> None:
-        """Log each such header once. Obeying it could make the API reject an email, as for an unknown stream."""
+    def reject_unsupported_instructions(self, mail: ComposedEmail) -> None:
+        """Raise a permanent ``ProviderError`` if the API would disregard the email's tracking setting or a header."""
+        if not self.controls_tracking:
+            self.forwarding.reject_tracking(self.name, mail, tracks_by_default=self.tracks_by_default)
         if not self.smtp_only_headers:
             return
         head = b"\r\n" + mail.data[: mail.data.find(b"\r\n\r\n")].lower()
         for header, advice in self.smtp_only_headers.items():
-            if header not in self._warned_headers and f"\r\n{header.lower()}".encode() in head:
-                self._warned_headers.add(header)
-                extra = {"provider": self.name, "message_id": str(mail.id), "header": header, "advice": advice}
-                _log.warning("email_header_ignored", extra=extra)
+            if f"\r\n{header.lower()}".encode() in head:
+                raise CapabilityError(
+                    "not_supported", f"headers: {self.name} obeys {header} only over SMTP. Remove the header. {advice}"
+                )
 
     def _build_error(self, answer: HttpResponse, refusal: ApiRejection) -> ProviderError:
         code = _NON_ALPHANUMERIC.sub("_", str(refusal.code).lower())[:60].strip("_") or str(answer.status)

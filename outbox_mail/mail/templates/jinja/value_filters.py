@@ -19,6 +19,7 @@ from outbox_mail.mail.templates.jinja.internals import count_context_arguments
 
 _JINJA_FILTERS: Final[Mapping[str, Any]] = FILTERS
 _WORD: Final = re.compile(r"\S+")
+_LINE_BREAK: Final = re.compile(r"\r\n?|\n")
 # urlize and wordwrap take quadratic time in the length of a word.
 _MAX_URLIZED_TEXT_CHARS: Final = 10_000
 _MAX_URLIZED_WORD_CHARS: Final = 1000
@@ -31,6 +32,7 @@ _TEXT_FILTERS: Final = (
     "forceescape",
     "indent",
     "lower",
+    "nl2br",
     "replace",
     "safe",
     "string",
@@ -46,7 +48,7 @@ _TEXT_FILTERS: Final = (
 
 
 def build_value_filters() -> dict[str, Callable[..., Any]]:
-    """Return the filters that replace Jinja2's own, keyed by name. Their parameters keep Jinja2's names."""
+    """Return the filters that replace or extend Jinja2's own, keyed by name. Their parameters keep Jinja2's names."""
     filters: dict[str, Callable[..., Any]] = {
         **_JINJA_FILTERS,
         "d": _apply_default,
@@ -54,6 +56,7 @@ def build_value_filters() -> dict[str, Callable[..., Any]]:
         "float": _convert_to_float,
         "format": _format,
         "join": _join,
+        "nl2br": _convert_line_breaks,
         "replace": _replace,
         "sum": _sum,
         "tojson": _convert_to_json,
@@ -108,6 +111,14 @@ def _format(value: Any, *args: Any, **kwargs: Any) -> str:
 def _join(eval_ctx: EvalContext, value: Any, d: Any = "", attribute: str | int | None = None) -> Any:
     items = _get_attributes(eval_ctx.environment, replace_none(value), attribute)
     return _JINJA_FILTERS["join"](eval_ctx, map(replace_none, items), replace_none(d))
+
+
+@pass_eval_context
+def _convert_line_breaks(eval_ctx: EvalContext, value: Any) -> str:
+    """Escape the text, and end each of its lines with ``<br>``. Outside HTML, return it unchanged."""
+    if not eval_ctx.autoescape:
+        return soft_str(value)
+    return Markup(_LINE_BREAK.sub("<br>\n", escape(value)))  # noqa: S704 - already escaped
 
 
 @pass_eval_context

@@ -4,7 +4,6 @@ Formats come from the CLDR data in Babel (https://babel.pocoo.org), and may chan
 A retry after such an upgrade can therefore send different bytes from the first attempt.
 """
 
-import logging
 import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -27,8 +26,6 @@ from outbox_mail.mail.templates.names import build_locale_chain
 from outbox_mail.mail.templates.placeholders import HIDDEN
 from outbox_mail.mail.templates.translation.patterns import normalize_date_pattern, validate_number_pattern
 
-logger = logging.getLogger(__name__)
-
 DEFAULT_LOCALE: Final = "en"
 """The locale that is used if the message, the settings and the template's manifest specify none."""
 
@@ -43,8 +40,6 @@ _MAX_DIGITS: Final = 25
 _MAX_WHOLE_DIGITS: Final = 20
 """Below this many digits before the point, rounding to ``_MAX_DIGITS`` cannot change an amount of money."""
 _MAX_CHARS: Final = 200
-_MIN_INTENDED_AMOUNT: Final = Decimal("1E-8")
-"""A smaller amount is assumed to be the residue of a calculation, such as ``0.1 + 0.2 - 0.3``."""
 # Implements CLDR's currencySpacing, which Babel omits: an alphabetic currency ("TRY") is spaced from the digits.
 _LETTER_DIGIT_BOUNDARY: Final = re.compile(r"(?<=[^\W\d_])(?=\d)|(?<=\d)(?=[^\W\d_])")
 _TIME_OF_DAY: Final = re.compile(r"\d\d:\d\d(:\d\d(\.\d{1,6})?)?(Z|[+-]\d\d:\d\d)?", re.ASCII)
@@ -98,7 +93,6 @@ class LocaleFilters:
         """The locale of plural forms."""
         self.form_locales: dict[str, Locale] = {}
         """The locale of each plural form that is not in ``plural_locale``."""
-        self._has_warned_about_zero = False
 
     def get_filters(self) -> dict[str, Callable[..., str]]:
         """Return the filters, keyed by the names that templates use. Each also accepts None and a hidden value."""
@@ -134,20 +128,9 @@ class LocaleFilters:
         if options.get("format_type") == "name":
             return format_money(locale=self._select_text_locale(locale))
         formatted = format_money(locale=self._select_locale(locale))
-        if not options:
-            self._warn_if_rounded_to_zero(number, currency.upper())
         if options.get("format"):
             return formatted
         return _LETTER_DIGIT_BOUNDARY.sub("\N{NO-BREAK SPACE}", formatted)
-
-    def _warn_if_rounded_to_zero(self, amount: Decimal, currency: str) -> None:
-        # Printing more digits would suit a unit price but not a total, and the filter cannot tell them apart.
-        if self._has_warned_about_zero or not _MIN_INTENDED_AMOUNT <= abs(amount) < 1:
-            return
-        if round(amount, numbers.get_currency_precision(currency)) == 0:
-            self._has_warned_about_zero = True
-            advice = "The money filter printed a non-zero amount as zero. For a unit price, use decimal(4)"
-            logger.warning("template_amount_rounded_to_zero", extra={"advice": advice})
 
     def decimal(self, value: object, digits: object = None, locale: object = None, **options: Any) -> str:
         """Format a number for the locale. ``digits`` is the most decimal places to print, or a number pattern.
