@@ -163,7 +163,7 @@ class Waker:
         return NEXT_PAGE_SECONDS if self._queue else WAKE_SECONDS
 
     def sweep(self, connection: Connection[Any]) -> float:
-        """Check the first parked message of each ordering key in the next page."""
+        """Release the parked messages that need wait no longer, in the next page of ordering keys."""
         if self._records_waits:
             interventions = waits.list_interventions(connection)
             if interventions - self._interventions:

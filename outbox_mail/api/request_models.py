@@ -171,7 +171,9 @@ class Message(_StrictModel):
     send_at: Timestamp | None = Field(None, description="The earliest time to send the email.")
     expires_at: Timestamp | None = Field(None, description="The time after which the email is no longer sent.")
     ordering_key: str | None = Field(
-        None, description="A key that groups messages which must be sent in the order in which they were submitted."
+        None,
+        description="Emails with the same key are sent in the order in which they were submitted. An email does not "
+        "wait for one that is scheduled later than itself, and only bulk email waits for bulk email.",
     )
     essential: bool | None = Field(
         None, description="Whether to send the email even to an address that is suppressed after a complaint."

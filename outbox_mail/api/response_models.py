@@ -16,9 +16,6 @@ from outbox_mail.text import redact_text
 
 RedactedText = Annotated[str, AfterValidator(redact_text)]
 """Free text in which email addresses are redacted before it is returned to the client."""
-BLOCKED_UNTIL_DESCRIPTION: Final = (
-    "The later `send_at` for which the email waits because an earlier email has the same ordering key."
-)
 STATE_DESCRIPTION: Final = (
     f"The status in more detail, as the console shows it: {', '.join(f'`{state}`' for state in MessageState)}. "
     "Later releases may add values."
@@ -77,7 +74,6 @@ class Status(BaseModel):
     created_at: datetime
     send_at: datetime | None = None
     due_at: datetime | None = Field(None, description="The earliest time of the next attempt.")
-    blocked_until: datetime | None = Field(None, description=BLOCKED_UNTIL_DESCRIPTION)
     expires_at: datetime | None = None
     sent_at: datetime | None = None
     failed_at: datetime | None = None

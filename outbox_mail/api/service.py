@@ -290,8 +290,6 @@ def _fetch_status_fields(
         attributes.update(error_code="error_code", error_message="error")
     if state is MessageState.PARTLY_SENT and row["sent_at"] is None:
         attributes.update(sent_at="sent_at")
-    if row["ordering_key"] is not None:
-        attributes.update(blocked_until="blocked_until")
     if not attributes:
         return {}
     statuses = fetch_email_statuses(connection, build_email_status_query(ids=[row["id"]]))

@@ -12,7 +12,7 @@ from pydantic import BaseModel, Field
 from starlette.datastructures import QueryParams
 
 from outbox_mail.api.problem_details import ApiProblem
-from outbox_mail.api.response_models import BLOCKED_UNTIL_DESCRIPTION, STATE_DESCRIPTION, RedactedText
+from outbox_mail.api.response_models import STATE_DESCRIPTION, RedactedText
 from outbox_mail.errors import InvalidRequestError, UsageError
 from outbox_mail.events.statuses import EventStatus
 from outbox_mail.mail.statuses import EmailStatus
@@ -62,7 +62,6 @@ class MessageSummary(BaseModel):
     state: str = Field(description=STATE_DESCRIPTION)
     created_at: datetime
     send_at: datetime | None = None
-    blocked_until: datetime | None = Field(None, description=BLOCKED_UNTIL_DESCRIPTION)
     sent_at: datetime | None = None
     failed_at: datetime | None = None
     error_code: str | None = Field(None, description="The code of the error or bounce that explains the state.")

@@ -58,6 +58,7 @@ MAIL: Final = Outbox(
         f"CASE WHEN {_IS_LARGE} THEN '{{}}' ELSE m.parameters END AS parameters",
         f"CASE WHEN {_IS_LARGE} THEN {_PARAMETER_BYTES} END AS deferred_bytes",
     ),
+    allows_overtaking=True,
     template_snapshot_column="template_version",
     content="parameters",
     redaction_assignment=_REDACT_TYPES,

@@ -27,7 +27,6 @@ from outbox_mail.outbox.status_queries import (
     select_json_rows,
 )
 from outbox_mail.outbox.write.drivers import CopyStatement, Rows, Statement
-from outbox_mail.outbox.write.scheduled_predecessors import build_unfinished_of_key_sql
 from outbox_mail.outbox.write.text_encoding import encode_array
 
 # created_at is the start of a transaction, so a replacement can be older than the email that its transaction cancelled.
@@ -56,14 +55,6 @@ _FEEDBACK: Final = f"""
             occurred_at AT TIME ZONE 'UTC' AS occurred_at, received_at AT TIME ZONE 'UTC' AS received_at
         FROM ({build_email_feedback_sql(f"{_FEEDBACK_COLUMNS}, occurred_at, received_at")}) stored
         WHERE NOT {IS_AUTOMATIC_REPLY_SQL}) f"""
-
-# Producers may not read ordering_seq. Ids are time-ordered, so they give the order of the calls, whereas created_at is
-# the start of a transaction. Calls that race for the key's lock, and ids that a producer chose, may be out of order.
-_BLOCKED_UNTIL: Final = f"""
-    SELECT max(e.send_at) AT TIME ZONE 'UTC'
-    FROM ({build_unfinished_of_key_sql(MAIL.table, "m.ordering_key", "e.id, e.send_at")}) e
-    WHERE m.status = '{Status.PENDING}' AND m.ordering_key IS NOT NULL
-        AND e.id < m.id AND e.send_at > greatest(m.send_at, statement_timestamp())"""
 
 # An outcome has no time. As in the timeline, the first attempt that deferred recipients stands for the acceptance.
 _PARTIAL_ACCEPTANCES: Final = f"""
@@ -118,7 +109,6 @@ def build_email_statuses_sql(parameter_names: Collection[str], *, latest: bool) 
                 m.created_at AT TIME ZONE 'UTC' AS created_at, m.send_at AT TIME ZONE 'UTC' AS send_at,
                 m.sent_at AT TIME ZONE 'UTC' AS sent_at, m.failed_at AT TIME ZONE 'UTC' AS failed_at,
                 {build_outcome_columns_sql(MAIL)},
-                ({_BLOCKED_UNTIL}) AS blocked_until,
                 CASE WHEN m.status = '{Status.SENT}' THEN ({_FEEDBACK}) END AS feedback
             FROM {MAIL.table} m WHERE m.id = chosen.id OFFSET 0) m
         ORDER BY m.age, m.id"""

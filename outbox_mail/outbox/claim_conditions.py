@@ -2,6 +2,7 @@
 
 from typing import Final
 
+from outbox_mail.constants import Priority
 from outbox_mail.outbox.accounts import build_provider_part_sql
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import EXPIRE, Status
@@ -65,17 +66,35 @@ def build_is_unfinished_sql(outbox: Outbox, row: str) -> str:
 def build_predecessors_finished_sql(outbox: Outbox) -> str:
     """Return a SQL condition that is true if all messages that must precede the message ``m`` have finished.
 
-    These are the earlier messages with the same ordering key, and those of an event's related entities.
+    These are the earlier messages with its ordering key that it may not pass, and those of an event's related entities.
     """
     return f"({build_is_first_of_key_sql(outbox)} {build_related_filter_sql(outbox)})"
 
 
+def _build_may_pass_sql(row: str, earlier: str) -> str:
+    """Return a SQL condition that is true if the email ``row`` need not wait for an earlier one with its ordering key.
+
+    An email does not wait for one that is scheduled later than itself, and only bulk email waits for bulk email.
+    """
+    # Neither due_at nor the clock is read, so a retry's backoff is no schedule, and a delay changes no order.
+    return f"""({earlier}.send_at > greatest({earlier}.created_at, {row}.created_at, {row}.send_at)
+        OR {earlier}.priority = {Priority.BULK.value} AND {row}.priority <> {Priority.BULK.value})"""
+
+
+def _build_is_awaited_sql(outbox: Outbox, row: str) -> str:
+    """Return a SQL condition that the message ``e`` is unfinished, and is not one that ``row`` may pass."""
+    is_unfinished = f"e.ordering_key IS NOT NULL AND {build_is_unfinished_sql(outbox, 'e')}"
+    if outbox.allows_overtaking:
+        return f"{is_unfinished} AND {_build_may_pass_sql(row, 'e')} IS NOT TRUE"
+    return is_unfinished
+
+
 def build_is_first_of_key_sql(outbox: Outbox, row: str = "m") -> str:
-    """Return a SQL condition that is true if no unfinished message precedes the message ``row`` in its ordering key."""
+    """Return a SQL condition that is true if the message ``row`` waits for no earlier one with its ordering key."""
     return f"""({row}.ordering_key IS NULL OR NOT EXISTS (
         SELECT FROM {outbox.table} e
         WHERE e.ordering_key = {row}.ordering_key AND e.ordering_seq < {row}.ordering_seq
-          AND e.ordering_key IS NOT NULL AND {build_is_unfinished_sql(outbox, "e")}))"""
+          AND {_build_is_awaited_sql(outbox, row)}))"""
 
 
 def build_related_filter_sql(outbox: Outbox) -> str:
@@ -88,6 +107,38 @@ def build_first_unfinished_sql(outbox: Outbox, ordering_key: str, columns: str =
     return f"""SELECT {columns} FROM {outbox.table} e
         WHERE e.ordering_key = {ordering_key} AND e.ordering_key IS NOT NULL
           AND {build_is_unfinished_sql(outbox, "e")} ORDER BY e.ordering_seq LIMIT 1"""
+
+
+def build_first_awaited_sql(outbox: Outbox, row: str, columns: str = "e.id") -> str:
+    """Return a query for the first message that ``row`` waits for in its ordering key, or else for ``row`` itself.
+
+    The table alias is ``e``.
+    """
+    return f"""SELECT {columns} FROM {outbox.table} e
+        WHERE e.ordering_key = {row}.ordering_key AND {_build_is_awaited_sql(outbox, row)}
+        ORDER BY e.ordering_seq LIMIT 1"""
+
+
+def build_unblocked_of_key_sql(outbox: Outbox, ordering_key: str) -> str:
+    """Return a query for the unfinished messages with an ordering key that wait for no other, in order."""
+    columns = "e.id, e.status, e.hold_id, e.due_at, e.ordering_key, e.ordering_seq, e.priority, e.created_at, e.send_at"
+    first = build_first_unfinished_sql(outbox, ordering_key, columns)
+    if not outbox.allows_overtaking:
+        return first
+    # Each step finds the next message that passes the previous one. Only a bulk or scheduled message can be passed, so
+    # the backlog behind any other is not read.
+    return f"""
+        WITH RECURSIVE leader AS (
+            ({first})
+            UNION ALL
+            SELECT e.* FROM leader CROSS JOIN LATERAL (
+                SELECT {columns} FROM {outbox.table} e
+                WHERE (leader.priority = {Priority.BULK.value} OR leader.send_at > leader.created_at)
+                    AND e.ordering_key = leader.ordering_key AND e.ordering_seq > leader.ordering_seq
+                    AND e.ordering_key IS NOT NULL AND {build_is_unfinished_sql(outbox, "e")}
+                    AND {_build_may_pass_sql("e", "leader")}
+                ORDER BY e.ordering_seq LIMIT 1) e)
+        SELECT * FROM leader WHERE {build_is_first_of_key_sql(outbox, "leader")}"""
 
 
 def build_last_acceptance_time_sql(outbox: Outbox, *, only_confirmed: bool = False) -> str:

@@ -110,6 +110,8 @@ class Outbox:
     """The column in ``claimed`` that names each row's provider, or None if routing rules choose the provider."""
     blocks: bool = False
     """Whether the table has a ``blocks`` column, which lets a FAILED row block later rows with its ordering key."""
+    allows_overtaking: bool = False
+    """Whether a message may pass a bulk or later scheduled one with its ordering key. See ``claim_conditions.py``."""
     template_snapshot_column: str | None = None
     """The column that stores the template snapshot of a SENT row, if any."""
     content: str | None = None

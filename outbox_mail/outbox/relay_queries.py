@@ -25,6 +25,7 @@ from outbox_mail.outbox.accounts import (
     format_full_name,
 )
 from outbox_mail.outbox.claim_conditions import (
+    build_first_awaited_sql,
     build_first_unfinished_sql,
     build_match_ids_sql,
     build_predecessors_finished_sql,
@@ -145,6 +146,8 @@ def _build_read_range_sql(outbox: Outbox, is_in_whole_range: str, *, with_lanes:
     # The relay's role may read only some columns. These are the ones that decide a row's fate.
     columns = f"""m.id, m.priority, m.trace_context, m.hold_id, m.due_at, m.expires_at, m.error_code, m.tags,
         m.ordering_key, m.ordering_seq, m.{outbox.kind}, m.{outbox.provider_column}, m.account"""
+    if outbox.allows_overtaking:
+        columns += ", m.created_at, m.send_at"
     if outbox.related:
         columns += ", m.event_id, m.has_related_entities"
     floor = "coalesce(now() - make_interval(secs => q.max_age), '-infinity')"
@@ -324,10 +327,10 @@ def take_due_rows(
 def take_settings_checks(connection: Connection[Any], outbox: Outbox, ids: Collection[str]) -> DueBatch:
     """Mark those of the messages as published that are parked under their account's circuit breaker.
 
-    Only the first message of an ordering key can be claimed, so it is taken in place of a later one.
+    A message that waits for its ordering key cannot be claimed, so the first that it waits for is taken in its place.
     """
     route = f"m.{outbox.route}" if outbox.route else "NULL::text"
-    first = build_first_unfinished_sql(outbox, "n.ordering_key")
+    first = build_first_awaited_sql(outbox, "n")
     found = connection.execute(
         f"""UPDATE {outbox.table} m SET hold_id = NULL, published_at = now() WHERE {_PENDING} AND m.id = ANY (ARRAY(
                 SELECT c.id FROM {outbox.table} n CROSS JOIN LATERAL (

@@ -111,7 +111,10 @@ class InlineDelivery:
                     delivery.deliver(each.id)
             else:
                 for email, due_at in _list_due_emails(_fetch_pending_emails(delivery.database, written), change):
-                    with _simulate_time(delivery.database, email, due_at):
+                    with (
+                        _simulate_time(delivery.database, email, due_at),
+                        _simulate_schedules(delivery.database, email),
+                    ):
                         delivery.deliver(email.id)
             with delivery.database.connection() as connection:
                 failed = connection.execute(
@@ -197,16 +200,16 @@ def _list_due_emails(emails: list[_PendingEmail], change: _TimeChange) -> list[t
     ``emails`` must be in the order in which they were enqueued.
     """
     now = change.at or datetime.now(UTC)
-    due_at_by_key: dict[str, datetime] = {}
+    written_at_by_key: dict[str, datetime] = {}
     due = []
     for email in emails:
         # An email that exists is never too new, even if the test has moved time backwards.
         due_at = min(email.written_at, now)
+        if email.ordering_key is not None:
+            due_at = max(due_at, written_at_by_key.get(email.ordering_key, due_at))
+            written_at_by_key[email.ordering_key] = due_at
         if email.send_at is not None:
             due_at = max(due_at, email.send_at)
-        if email.ordering_key is not None:
-            due_at = max(due_at, due_at_by_key.get(email.ordering_key, due_at))
-            due_at_by_key[email.ordering_key] = due_at
         if due_at <= now:
             deliver_at = due_at if change.is_gradual else now
             due.append((email, deliver_at.astimezone(UTC)))
@@ -243,6 +246,27 @@ def _simulate_time(database: Database, email: _PendingEmail, now: datetime) -> I
                     WHERE id = %s""",
                 [*times, now, now, email.id],
             )
+
+
+@contextmanager
+def _simulate_schedules(database: Database, email: _PendingEmail) -> Iterator[None]:
+    """Show the claim which emails of the ordering key are scheduled later by the test's clock, until the block ends."""
+    if email.ordering_key is None:
+        yield
+        return
+    with database.connection() as connection:
+        schedules = connection.execute(
+            """UPDATE email_messages m SET send_at = CASE WHEN m.send_at > %s THEN now() + interval '1 day' END
+                FROM email_messages original
+                WHERE original.id = m.id AND m.ordering_key = %s AND m.status = 'PENDING' AND m.send_at IS NOT NULL
+                RETURNING original.send_at, m.id""",
+            [max(email.written_at, email.send_at or email.written_at), email.ordering_key],
+        ).fetchall()
+    try:
+        yield
+    finally:
+        with database.connection() as connection, connection.cursor() as cursor:
+            cursor.executemany("UPDATE email_messages SET send_at = %s WHERE id = %s", schedules)
 
 
 def _describe_email(written: RecordedRow) -> str:

@@ -352,10 +352,7 @@ def _apply_test_clock(
         created_at = status.created_at
         if status.id in written:
             created_at = written[status.id].written_at
-        blocked_until = status.blocked_until
-        if blocked_until is not None and blocked_until <= datetime.now(UTC):
-            blocked_until = None
-        adjusted.append(replace(status, state=state, created_at=created_at, blocked_until=blocked_until))
+        adjusted.append(replace(status, state=state, created_at=created_at))
     return adjusted
 
 

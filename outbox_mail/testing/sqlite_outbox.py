@@ -19,10 +19,6 @@ from outbox_mail.outbox.message_state import append_original_error
 from outbox_mail.outbox.own_names import to_visible_name
 from outbox_mail.outbox.write.idempotency import Conflicts, require_distinct_keys, require_same_request
 from outbox_mail.outbox.write.schedule import Schedule
-from outbox_mail.outbox.write.scheduled_predecessors import (
-    warn_about_less_urgent_predecessors,
-    warn_about_scheduled_predecessors,
-)
 from outbox_mail.outbox.write.table_spec import Row, TableSpec
 from outbox_mail.outbox.write.text_encoding import decode_array
 from outbox_mail.testing.sqlite_transactions import TransactionTracker
@@ -81,9 +77,6 @@ class SqliteOutbox:
         for id_ in new:
             self.update(id_, created_at=datetime.now(UTC))
         stored.update(new)
-        inserted = [row for row in rows if UUID(row["id"]) in new]
-        warn_about_scheduled_predecessors(list_scheduled(visible), inserted)
-        warn_about_less_urgent_predecessors(_list_priorities(visible), inserted)
         return ids
 
     def check_shared_entities(self, rows: Sequence[Row]) -> None:
@@ -189,21 +182,3 @@ def _decode(text: str | None, kind: str) -> Any:
     if kind == "timestamptz" and text == "now":
         return datetime.now(UTC).isoformat()
     return json.loads(text) if kind in {"json", "jsonb", "smallint"} else text
-
-
-def _list_priorities(rows: Iterable[StoredRow]) -> list[tuple[str, int]]:
-    """Return the ordering key and priority of each unfinished message that has a key."""
-    return [
-        (row["ordering_key"], int(row["priority"]))
-        for row in rows
-        if row.get("ordering_key") and not row.get("sent_at") and not row.get("failed_at")
-    ]
-
-
-def list_scheduled(rows: Iterable[StoredRow]) -> list[tuple[str, datetime]]:
-    """Return the ordering key and ``send_at`` of each unfinished message that has both."""
-    return [
-        (row["ordering_key"], datetime.fromisoformat(row["send_at"]))
-        for row in rows
-        if row.get("ordering_key") and row["send_at"] and not row.get("sent_at") and not row.get("failed_at")
-    ]

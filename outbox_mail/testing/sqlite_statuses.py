@@ -13,7 +13,7 @@ from outbox_mail.outbox.message_state import MessageState, find_error_before_can
 from outbox_mail.outbox.own_names import to_visible_name
 from outbox_mail.outbox.status_pages import Page, build_unknown_position_error
 from outbox_mail.outbox.status_queries import RequestedEntities, restore_entity
-from outbox_mail.testing.sqlite_outbox import StoredRow, list_scheduled, parse_time
+from outbox_mail.testing.sqlite_outbox import StoredRow, parse_time
 
 
 def list_email_statuses(emails: Sequence[StoredRow], query: EmailStatusQuery) -> list[EmailStatus]:
@@ -31,12 +31,10 @@ def list_email_statuses(emails: Sequence[StoredRow], query: EmailStatusQuery) ->
         rows = _keep_latest(rows)
     if query.page:
         rows = rows[: query.page.size]
-    return [_build_email_status(row, query.entities, emails) for row in rows]
+    return [_build_email_status(row, query.entities) for row in rows]
 
 
-def _build_email_status(
-    row: StoredRow, requested: RequestedEntities | None, emails: Sequence[StoredRow]
-) -> EmailStatus:
+def _build_email_status(row: StoredRow, requested: RequestedEntities | None) -> EmailStatus:
     state = _compute_email_state(row)
     entity = error_code = error = None
     if row["entity_type"]:
@@ -58,18 +56,8 @@ def _build_email_status(
         error_code=error_code,
         error=error,
         account=row.get("account"),
-        blocked_until=_find_blocked_until(row, emails),
         to=tuple(row["to"]),
     )
-
-
-def _find_blocked_until(row: StoredRow, emails: Sequence[StoredRow]) -> datetime | None:
-    if not row["ordering_key"] or row.get("sent_at") or row.get("failed_at"):
-        return None
-    now = datetime.now(UTC)
-    due_at = max(now, parse_time(row["send_at"]) or now)
-    earlier = list_scheduled(email for email in emails if email["id"] < row["id"])
-    return max((at for key, at in earlier if key == row["ordering_key"] and at > due_at), default=None)
 
 
 def list_event_statuses(events: Sequence[StoredRow], query: EventStatusQuery) -> list[EventStatus]:

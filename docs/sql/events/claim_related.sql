@@ -60,7 +60,8 @@ WHERE
   AND (m.expires_at IS NULL OR m.expires_at > now())
   AND (
     (
-      -- Messages with the same ordering key are sent one at a time, so no earlier one (e) may be unfinished.
+      -- Messages with the same ordering key are sent in order, so none that this one must follow (e) may be
+      -- unfinished.
       m.ordering_key IS NULL
       OR NOT EXISTS (
         SELECT

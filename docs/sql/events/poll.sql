@@ -86,7 +86,7 @@ WITH
         WHEN
           NOT (
             (
-              -- Messages with the same ordering key are sent one at a time, so no earlier one (e) may be
+              -- Messages with the same ordering key are sent in order, so none that this one must follow (e) may be
               -- unfinished.
               m.ordering_key IS NULL
               OR NOT EXISTS (

@@ -66,7 +66,8 @@ WHERE
   AND (m.expires_at IS NULL OR m.expires_at > now())
   AND (
     (
-      -- Messages with the same ordering key are sent one at a time, so no earlier one (e) may be unfinished.
+      -- Messages with the same ordering key are sent in order, so none that this one must follow (e) may be
+      -- unfinished.
       m.ordering_key IS NULL
       OR NOT EXISTS (
         SELECT
@@ -77,6 +78,14 @@ WHERE
           -- This and the status repeat the predicate of the partial index on the ordering key.
           AND e.ordering_key IS NOT NULL
           AND e.status IN ('PENDING', 'SENDING')
+          AND (
+            -- An email does not wait for one that is scheduled later than itself.
+            e.send_at > greatest(e.created_at, m.created_at, m.send_at)
+            -- Only bulk email waits for bulk email.
+            OR e.priority = 3
+            AND m.priority <> 3
+          )
+          IS NOT TRUE
       )
     )
   )

@@ -60,6 +60,12 @@ WHERE
           AND e.ordering_seq < m.ordering_seq
           AND e.ordering_key IS NOT NULL
           AND e.status IN ('PENDING', 'SENDING')
+          AND (
+            e.send_at > greatest(e.created_at, m.created_at, m.send_at)
+            OR e.priority = 3
+            AND m.priority <> 3
+          )
+          IS NOT TRUE
       )
     )
   )
@@ -157,6 +163,12 @@ WHERE
                     AND e.ordering_seq < earlier.ordering_seq
                     AND e.ordering_key IS NOT NULL
                     AND e.status IN ('PENDING', 'SENDING')
+                    AND (
+                      e.send_at > greatest(e.created_at, earlier.created_at, earlier.send_at)
+                      OR e.priority = 3
+                      AND earlier.priority <> 3
+                    )
+                    IS NOT TRUE
                 )
               )
               AND NOT (

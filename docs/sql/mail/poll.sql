@@ -131,7 +131,7 @@ WITH
         WHEN
           NOT (
             (
-              -- Messages with the same ordering key are sent one at a time, so no earlier one (e) may be
+              -- Messages with the same ordering key are sent in order, so none that this one must follow (e) may be
               -- unfinished.
               m.ordering_key IS NULL
               OR NOT EXISTS (
@@ -143,6 +143,14 @@ WITH
                   -- This and the status repeat the predicate of the partial index on the ordering key.
                   AND e.ordering_key IS NOT NULL
                   AND e.status IN ('PENDING', 'SENDING')
+                  AND (
+                    -- An email does not wait for one that is scheduled later than itself.
+                    e.send_at > greatest(e.created_at, m.created_at, m.send_at)
+                    -- Only bulk email waits for bulk email.
+                    OR e.priority = 3
+                    AND m.priority <> 3
+                  )
+                  IS NOT TRUE
               )
             )
           )
@@ -173,7 +181,9 @@ WITH
                     m.ordering_seq,
                     m.template,
                     m.provider,
-                    m.account
+                    m.account,
+                    m.created_at,
+                    m.send_at
                   FROM email_messages m
                   WHERE
                     -- Read all lanes together, oldest first. max_age skips the part of the index that earlier polls
@@ -205,7 +215,9 @@ WITH
                     m.ordering_seq,
                     m.template,
                     m.provider,
-                    m.account
+                    m.account,
+                    m.created_at,
+                    m.send_at
                   FROM email_messages m
                   WHERE
                     -- Read one template's lane. Only the lane index can answer the conditions in this form.
@@ -241,7 +253,9 @@ WITH
                     m.ordering_seq,
                     m.template,
                     m.provider,
-                    m.account
+                    m.account,
+                    m.created_at,
+                    m.send_at
                   FROM email_messages m
                   -- Read one of the two lanes of email without a template, from the mailing index.
                   WHERE
@@ -300,7 +314,9 @@ WITH
                   m.ordering_seq,
                   m.template,
                   m.provider,
-                  m.account
+                  m.account,
+                  m.created_at,
+                  m.send_at
                 FROM email_messages m
                 WHERE
                   -- Read all lanes together, oldest first. max_age skips the part of the index that earlier polls
@@ -334,7 +350,9 @@ WITH
                   m.ordering_seq,
                   m.template,
                   m.provider,
-                  m.account
+                  m.account,
+                  m.created_at,
+                  m.send_at
                 FROM email_messages m
                 WHERE
                   -- Read one template's lane. Only the lane index can answer the conditions in this form.
@@ -370,7 +388,9 @@ WITH
                   m.ordering_seq,
                   m.template,
                   m.provider,
-                  m.account
+                  m.account,
+                  m.created_at,
+                  m.send_at
                 FROM email_messages m
                 -- Read one of the two lanes of email without a template, from the mailing index.
                 WHERE

@@ -186,7 +186,7 @@ def check_ordering_keys(connection: Connection[Any], _settings: Settings) -> Che
     waiting = find_longest_blocked_message(connection, MAIL)
     first = None
     if waiting and waiting.seconds > _MAX_BLOCKED_SECONDS:
-        first = find_blocking_message(connection, MAIL, waiting.id, waiting.ordering_key)
+        first = find_blocking_message(connection, MAIL, waiting.id)
     if waiting is None or first is None:
         return report_ok("ordering keys", "no email has been blocked for long")
     waited = format_duration(waiting.seconds)

@@ -9,7 +9,7 @@ from psycopg.rows import args_row
 
 from outbox_mail.operations.formatting import format_time_with_zone
 from outbox_mail.operations.row_loading import open_tolerant_cursor
-from outbox_mail.outbox.claim_conditions import build_first_unfinished_sql
+from outbox_mail.outbox.claim_conditions import build_first_awaited_sql
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status
 
@@ -30,14 +30,12 @@ class BlockingMessage(NamedTuple):
         return f"{self.status} since {format_time_with_zone(self.at)}"
 
 
-def find_blocking_message(
-    connection: Connection[Any], outbox: Outbox, id_: UUID, ordering_key: str
-) -> BlockingMessage | None:
+def find_blocking_message(connection: Connection[Any], outbox: Outbox, id_: UUID) -> BlockingMessage | None:
     """Return the earlier message with the same ordering key that the given message is waiting for, or None."""
+    awaited = build_first_awaited_sql(outbox, "m", "e.id, e.status, coalesce(e.locked_at, e.failed_at, e.due_at)")
     with open_tolerant_cursor(connection, args_row(BlockingMessage)) as cursor:
         first = cursor.execute(
-            build_first_unfinished_sql(outbox, "%s", "e.id, e.status, coalesce(e.locked_at, e.failed_at, e.due_at)"),
-            [ordering_key],
+            f"SELECT e.* FROM {outbox.table} m CROSS JOIN LATERAL ({awaited}) e WHERE m.id = %s", [id_]
         ).fetchone()
     if first is None or first.id == id_:
         return None

@@ -202,7 +202,7 @@ def _describe_past_holds(
 
 def _describe_ordering_wait(connection: Connection[Any], row: Mapping[str, Any], outbox: Outbox) -> SortableEntry:
     to = describe_destination(row, outbox)
-    first = find_blocking_message(connection, outbox, row["id"], row["ordering_key"])
+    first = find_blocking_message(connection, outbox, row["id"])
     cause = "no longer blocked by an earlier message"
     blocker_id = None
     if first is not None:

@@ -256,7 +256,7 @@ _PRODUCER: Final = (
     Grant("INSERT", _ATTACHMENTS, ("id", "content")),
     # Needed to recognise a repeated request by its idempotency key, and for the addresses in an email's status.
     Grant(_READ, (MAIL.table,), ("id", "idempotency_key", "template", "to", "cc", "bcc")),
-    # Needed only to warn that an email waits behind a less urgent one with its ordering key.
+    # The producers of 0.9.0 read this, and must keep running between the migration and the deploy.
     Grant(_READ, (MAIL.table,), ("priority",)),
     Grant("INSERT", ("outbox_events",), (*_EMIT_COLUMNS, "data")),
     Grant(_READ, ("outbox_events",), ("id", "idempotency_key", "type", "entity_type", "entity_id", "account")),

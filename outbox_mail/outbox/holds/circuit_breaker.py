@@ -12,7 +12,7 @@ from outbox_mail.errors import ErrorClass
 from outbox_mail.outbox import audit_log
 from outbox_mail.outbox.accounts import IS_ACCOUNT_PROVIDER_HOLD, build_is_host_name_sql
 from outbox_mail.outbox.claim_conditions import (
-    build_first_unfinished_sql,
+    build_first_awaited_sql,
     build_match_ids_sql,
     build_related_filter_sql,
 )
@@ -261,14 +261,15 @@ def _find_probe_candidates(
 
 
 def _build_probe_candidates_sql(outbox: Outbox, condition: str) -> str:
-    parked = f"""SELECT * FROM (SELECT m.id, m.ordering_key FROM {outbox.table} m
+    parked = f"""SELECT * FROM (SELECT m.id, m.ordering_key, m.priority, m.created_at, m.send_at
+        FROM {outbox.table} m
         WHERE m.hold_id = %(hold_id)s AND m.priority = each.priority AND {condition}
         ORDER BY m.due_at {{}} LIMIT {_CANDIDATES_PER_PRIORITY} FOR UPDATE SKIP LOCKED) unlocked"""
     failed_at = "f.failure_history -> %(provider)s::text -> 1"
     first_failed_at = "f.failure_history -> %(provider)s::text -> 2"
     # In the order of jsonb, only numbers lie between two numbers, so a malformed history cannot fail the cast.
     # A connection failure leaves no history, but parking the message sets its due time to the time of the failure.
-    # Only the first message of an ordering key can be claimed, and only after those of its related entities.
+    # A message can be claimed only after those that it awaits in its ordering key and its related entities.
     return f"""
         SELECT DISTINCT f.id::text, f.priority, extract(epoch FROM f.created_at)::float8,
             CASE WHEN {failed_at} BETWEEN '1' AND '1e12' THEN ({failed_at})::float8
@@ -283,5 +284,5 @@ def _build_probe_candidates_sql(outbox: Outbox, condition: str) -> str:
             SELECT m.id, m.priority, m.created_at, m.due_at, m.provider, m.error_code, m.failure_history
             FROM {outbox.table} m
             WHERE m.hold_id IS NOT DISTINCT FROM %(hold_id)s AND m.id = CASE WHEN p.ordering_key IS NULL THEN p.id
-                ELSE ({build_first_unfinished_sql(outbox, "p.ordering_key")}) END
+                ELSE ({build_first_awaited_sql(outbox, "p")}) END
                 {build_related_filter_sql(outbox)} LIMIT 1 FOR UPDATE OF m SKIP LOCKED) f"""

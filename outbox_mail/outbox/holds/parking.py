@@ -16,9 +16,9 @@ from outbox_mail.constants import ORDERING_HOLD_ID, Priority
 from outbox_mail.outbox.accounts import IS_ACCOUNT_HOLD, is_host_name
 from outbox_mail.outbox.claim_conditions import (
     build_first_unfinished_sql,
-    build_is_first_of_key_sql,
     build_match_ids_sql,
     build_related_filter_sql,
+    build_unblocked_of_key_sql,
 )
 from outbox_mail.outbox.holds.conditions import ON_HOLD_CONFLICT, build_active_hold_ids_sql, build_hold_is_active_sql
 from outbox_mail.outbox.holds.kinds import IS_THROTTLE, STOPS_MESSAGES, HoldKind
@@ -116,15 +116,16 @@ def has_urgent_messages(connection: Connection[Any], outbox: Outbox, hold_id: in
 
 @cache
 def _build_release_sql(outbox: Outbox) -> str:
-    """Return an UPDATE that releases the messages of the query ``waiting`` that are now in the first position."""
+    """Return an UPDATE that releases the messages that need wait no longer, in the keys of the query ``waiting``."""
     # With "=", the planner might scan all parked rows instead of using the primary key.
     is_still_parked = f"m.hold_id IS NOT DISTINCT FROM {ORDERING_HOLD_ID}"
     # Most rows still wait for their own ordering key, which can be checked without reading them again.
-    is_first_of_key = build_is_first_of_key_sql(outbox)
+    unblocked = f"""SELECT m.id FROM waiting w
+        CROSS JOIN LATERAL ({build_unblocked_of_key_sql(outbox, "w.ordering_key")}) m WHERE {is_still_parked}"""
     return f"""
         UPDATE {outbox.table} m SET hold_id = NULL
         WHERE {is_still_parked} AND m.status = '{Status.PENDING}' AND m.id = ANY (ARRAY(
-            SELECT c.id FROM (SELECT m.id FROM waiting m WHERE {is_first_of_key}) w CROSS JOIN LATERAL (
+            SELECT c.id FROM ({unblocked}) w CROSS JOIN LATERAL (
                 SELECT m.id FROM {outbox.table} m WHERE m.id = w.id AND {is_still_parked}
                     {build_related_filter_sql(outbox)}
                 FOR UPDATE OF m SKIP LOCKED) c))"""
@@ -182,7 +183,10 @@ class FinishedKeys(NamedTuple):
 
     keys: list[str]
     next_ids: list[UUID]
-    """The next message of each key, if it is still parked. Usually the worker has already taken it."""
+    """The first message of each key, if it is still parked. Usually the worker has already taken it.
+
+    An email that may pass the first is left to the worker and the sweep, because finding it can read the whole key.
+    """
     until: datetime
     is_complete: bool
     """False if too many messages have finished to read them all."""
@@ -222,14 +226,16 @@ def find_finished_keys(
 # Asynchronous commit is safe: if a crash undoes the update, the relay releases the row.
 @cache
 def _build_reserve_next_in_order_sql(outbox: Outbox) -> str:
+    is_ready = f"""m.status = '{Status.PENDING}' AND m.due_at <= now()
+        AND coalesce(m.hold_id, {ORDERING_HOLD_ID}) = ANY (
+            ARRAY(SELECT h.id FROM {outbox.holds} h WHERE {IS_THROTTLE}) || {ORDERING_HOLD_ID}::bigint)"""
+    next_message = build_first_unfinished_sql(outbox, "k.key")
+    if outbox.allows_overtaking:
+        next_message = f"SELECT m.id FROM ({build_unblocked_of_key_sql(outbox, 'k.key')}) m WHERE {is_ready} LIMIT 1"
     return f"""
         UPDATE {outbox.table} m SET hold_id = NULL, published_at = now()
-        WHERE m.status = '{Status.PENDING}' AND m.due_at <= now()
-            AND coalesce(m.hold_id, {ORDERING_HOLD_ID}) = ANY (
-                ARRAY(SELECT h.id FROM {outbox.holds} h WHERE {IS_THROTTLE}) || {ORDERING_HOLD_ID}::bigint)
-          AND m.id = ANY (ARRAY(
-            SELECT n.id FROM unnest(%(keys)s::text[]) k(key)
-            CROSS JOIN LATERAL ({build_first_unfinished_sql(outbox, "k.key")}) f
+        WHERE {is_ready} AND m.id = ANY (ARRAY(
+            SELECT n.id FROM unnest(%(keys)s::text[]) k(key) CROSS JOIN LATERAL ({next_message}) f
             CROSS JOIN LATERAL (SELECT n.id FROM {outbox.table} n WHERE n.id = f.id FOR UPDATE OF n SKIP LOCKED) n))
         RETURNING m.ordering_key, m.priority, m.id, set_config('synchronous_commit', 'off', true)"""
 

@@ -61,7 +61,7 @@ def build_insert_sql(
     types = table.types
     declared = ", ".join(f'"{name}" {kind}' for name, kind in types.items())
     names = ", ".join(f'"{name}"' for name in types)
-    values = ", ".join(_build_value_sql(table, "r", name) for name in types)
+    values = {name: _build_value_sql(table, "r", name) for name in types}
 
     lock_cte = ""
     seq = "NULL"
@@ -71,6 +71,10 @@ def build_insert_sql(
         seq = f"CASE WHEN r.ordering_key IS NOT NULL THEN nextval('{ORDERING_SEQUENCE}') END"
         # The join ensures that the advisory locks are taken before nextval is called.
         source = "(SELECT requested.* FROM ordering_locks CROSS JOIN requested ORDER BY requested.n) r"
+        # created_at is the start of the transaction. A time that has passed since then must not count as a schedule,
+        # or the transaction's next email would pass this one.
+        values["send_at"] = """CASE WHEN r.ordering_key IS NOT NULL AND r.send_at BETWEEN now() AND clock_timestamp()
+            THEN now() ELSE r.send_at END"""
 
     notify = build_notify_sql(table.name, "EXISTS (SELECT FROM requested WHERE send_at IS NULL OR send_at <= now())")
     unless = ""
@@ -91,7 +95,7 @@ def build_insert_sql(
         {lock_cte}
         inserted AS (
             INSERT INTO {table.name} ({names}, due_at, ordering_seq)
-            SELECT {values}, greatest(r.send_at, now()), {seq} FROM {source}
+            SELECT {", ".join(values.values())}, greatest(r.send_at, now()), {seq} FROM {source}
             {unless} {conflict}){related_cte}
         {result}"""
 

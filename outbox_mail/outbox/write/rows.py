@@ -27,7 +27,6 @@ from outbox_mail.outbox.write.insert import (
     build_insert_sql,
     encode_rows,
 )
-from outbox_mail.outbox.write.scheduled_predecessors import check_predecessors
 from outbox_mail.outbox.write.serializable import SERIALIZABLE_TRANSACTION_SQL, try_insert_without_lookup
 from outbox_mail.outbox.write.statements import Statements, run_statements, run_statements_async
 from outbox_mail.outbox.write.table_spec import Row, TableSpec
@@ -132,7 +131,6 @@ def _insert_or_find_existing(
     yield from require_lock_capacity(rows)
     if not any("idempotency_key" in row for row in rows):
         yield _build_insert(table, rows, related, keyed=False, lookup=False)
-        yield from check_predecessors(table, rows)
         return [UUID(row["id"]) for row in rows]
     if conflicts is None:
         require_distinct_keys(table, rows)
@@ -143,8 +141,6 @@ def _insert_or_find_existing(
     ids = yield from _insert_keyed_rows(table, rows, related, conflicts)
     if conflicts is not None:
         _add_conflicts_within_call(table, rows, ids, conflicts)
-    inserted = [row for row, id_ in zip(rows, ids, strict=True) if "ordering_key" in row and row["id"] == str(id_)]
-    yield from check_predecessors(table, inserted)
     return ids
 
 

@@ -8,7 +8,7 @@ PLAIN = {"to": ["ada@example.com"], "subject": "News", "text": "Hello"}
 def test_request_after_a_mailing_is_not_part_of_it(api, connection, monkeypatch):
     StoppedClock(monkeypatch, "outbox_mail.mail.mailings")
 
-    api("POST", "/messages", {"messages": [PLAIN] * 21})
+    api("POST", "/messages", [PLAIN] * 21)
     api("POST", "/messages", PLAIN)
 
     marks = connection.execute("SELECT is_mailing FROM email_messages ORDER BY id").fetchall()

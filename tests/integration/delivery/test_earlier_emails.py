@@ -1,13 +1,12 @@
 """An email does not start before an earlier due email to the same person."""
 
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 from unittest.mock import Mock
 from uuid import uuid4
 
 import psycopg
 import pytest
 
-from outbox_mail import enqueue
 from outbox_mail.constants import Priority
 from outbox_mail.errors import ErrorClass, FailureScope, ProviderError
 from outbox_mail.mail.outbox import MAIL
@@ -294,11 +293,9 @@ def test_scheduled_email_takes_its_place_when_it_becomes_due(connection):
     assert not can_claim(connection, reminder)
 
 
-def test_email_behind_a_scheduled_one_with_its_ordering_key_is_not_ahead(connection):
-    common = {"to": "ada@example.com", "ordering_key": "appointment-7"}
-    enqueue(connection, template="REMINDER", send_at=datetime.now(UTC) + HOUR, **common)
-    with pytest.warns(UserWarning, match="ordering_key"):
-        enqueue(connection, template="MOVED", **common)
+def test_email_that_waits_for_its_ordering_key_is_not_ahead(connection):
+    insert_email(connection, template="INVITED", ordering_key="appointment-7", due_at=HOUR)
+    insert_email(connection, template="MOVED", ordering_key="appointment-7")
 
     assert can_claim(connection, insert_email(connection))
 

@@ -198,8 +198,7 @@ def test_emails_with_an_ordering_key_are_sent_in_order(backends: Backends, conne
         )
     message = build_message(subject="Cancelled")
     message.outbox_options = {"ordering_key": "appointment-7", "priority": "high"}
-    with pytest.warns(UserWarning, match="ordering_key"):
-        EmailBackend().send_messages([message])
+    EmailBackend().send_messages([message])
 
     for _ in range(4):
         for (id_,) in connection.execute("SELECT id FROM email_messages ORDER BY id DESC").fetchall():

@@ -174,8 +174,7 @@ def test_a_mail_that_django_composed_can_be_read(connection: psycopg.Connection[
 
 def test_inline_delivery_needs_no_service(connection: psycopg.Connection[Any], outbox_delivers: InlineDelivery) -> None:
     enqueue_hello(connection, "Ada", ordering_key="shop")
-    with pytest.warns(UserWarning, match="normal priority"):
-        enqueue_hello(connection, "Bob", ordering_key="shop", priority=Priority.HIGH)
+    enqueue_hello(connection, "Bob", ordering_key="shop", priority=Priority.HIGH)
 
     ada, bob = outbox_delivers()
 

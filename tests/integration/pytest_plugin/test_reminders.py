@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Iterator
+from contextlib import nullcontext
 from datetime import UTC, datetime, timedelta
 from email import message_from_string
 from pathlib import Path
@@ -417,32 +418,20 @@ def test_each_email_is_delivered_when_it_became_due(session: Session, outbox_del
     assert sent_at == {first: TOMORROW, second: TOMORROW + DAY}
 
 
-def test_template_expiry_counts_the_wait_for_an_ordering_key(
-    session: Session, outbox_delivers: InlineDelivery, hello: Path
+@pytest.mark.parametrize("clock_moves_by", [None, -1000 * DAY, 1000 * DAY], ids=["real time", "past", "future"])
+def test_email_passes_a_later_scheduled_one_with_its_ordering_key(
+    session: Session, outbox_delivers: InlineDelivery, clock_moves_by: timedelta | None
 ) -> None:
-    (hello / "HELLO/template.toml").write_text("expires_after_seconds = 3600")
-    remind(session, ordering_key="ada", send_at=TOMORROW)
-    with pytest.warns(UserWarning, match="ordering_key"):
-        remind(session, ordering_key="ada")
+    with time_machine.travel(datetime.now(UTC) + clock_moves_by) if clock_moves_by else nullcontext():
+        tomorrow = datetime.now(UTC) + DAY
+        remind(session, ordering_key="ada", send_at=tomorrow)
+        remind(session, ordering_key="ada", parameters={"name": "now"})
+        remind(session, ordering_key="ada", parameters={"name": "again"}, send_at=tomorrow)
 
-    with pytest.raises(AssertionError, match="is FAILED, expired: "):
-        outbox_delivers(until=TOMORROW + 7 * DAY)
-    assert read_states(session) == ["sent", "failed"]
-
-
-def test_email_waits_for_a_scheduled_one_with_its_ordering_key(
-    session: Session, outbox_delivers: InlineDelivery
-) -> None:
-    remind(session, ordering_key="ada", send_at=TOMORROW)
-    with pytest.warns(UserWarning, match="ordering_key"):
-        id_ = remind(session, ordering_key="ada", parameters={"name": "again"})
-
-    assert [status.blocked_until for status in get_email_statuses(session, entities=[ENTITY])] == [None, TOMORROW]
-    with time_machine.travel(TOMORROW + DAY):
-        assert get_email_statuses(session, ids=[id_])[0].blocked_until is None
-    assert outbox_delivers() == []
-    assert read_states(session) == ["scheduled", "waiting"]
-    assert [mail.header("Subject") for mail in outbox_delivers(at=TOMORROW)] == ["Hello Ada", "Hello again"]
+        assert [mail.header("Subject") for mail in outbox_delivers()] == ["Hello now"]
+        assert read_states(session) == ["scheduled", "sent", "scheduled"]
+        subjects = [mail.header("Subject") for mail in outbox_delivers(at=tomorrow)]
+        assert subjects[-2:] == ["Hello Ada", "Hello again"]
 
 
 def test_unrenderable_email_fails_until_it_is_cancelled(session: Session, outbox_delivers: InlineDelivery) -> None:

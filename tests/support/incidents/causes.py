@@ -3,7 +3,6 @@
 import time
 from collections.abc import Callable, Sequence
 from contextlib import closing
-from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Any, Final
 from unittest import mock
@@ -459,8 +458,10 @@ def defer_email(site: Installation) -> None:
 
 
 def block_ordering_key(site: Installation) -> None:
-    tomorrow = datetime.now(UTC) + timedelta(days=1)
-    [site.values["BLOCKER"]] = site.enqueue(ordering_key="customer:7", send_at=tomorrow, template=OTHER_TEMPLATE)
+    [site.values["BLOCKER"]] = site.enqueue(ordering_key="customer:7", template=OTHER_TEMPLATE)
+    site.connection.execute(
+        "UPDATE email_messages SET due_at = now() + interval '1 day' WHERE id = %s", [site.values["BLOCKER"]]
+    )
     [site.values["ID"]] = site.enqueue(ordering_key="customer:7")
     site.deliver()
     site.age(70)

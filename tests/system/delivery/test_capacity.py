@@ -7,7 +7,6 @@ import subprocess
 import threading
 import time
 from collections.abc import Iterable, Iterator
-from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import psycopg
@@ -171,7 +170,8 @@ def test_waiting_email_does_not_hold_up_other_email(system: System, obstacle: st
         pause_resume.pause(system.connection, "provider", "marketing", reason="a wrong campaign", by="test")
         system.enqueue(WAITING, tags=["news"])
     else:
-        system.enqueue(1, ordering_key="course", send_at=datetime.now(UTC) + timedelta(hours=1))
+        system.enqueue(1, ordering_key="course")
+        system.connection.execute("UPDATE email_messages SET due_at = now() + interval '1 hour'")
         system.enqueue(WAITING, ordering_key="course")
     system.enqueue(1, to="buyer@example.com")
 

@@ -752,7 +752,7 @@ INCIDENTS: Final = (
         release=BOTH,
     ),
     Incident(
-        "a reminder blocks an ordering key",
+        "a postponed email blocks an ordering key",
         "An ordering key is stuck",
         causes.block_ordering_key,
         alerts=[],

@@ -188,10 +188,11 @@ def test_blocking_message_lookup_reads_one_index_entry(populated_db: Connection,
     waiting = find_longest_blocked_message(populated_db, MAIL)
     assert waiting is not None
     assert waiting.ordering_key == "k0"
-    assert find_blocking_message(populated_db, MAIL, waiting.id, waiting.ordering_key)
+    assert find_blocking_message(populated_db, MAIL, waiting.id)
 
     assert [(scan, index) for scan, table, index in plan_recorder.scans if table == MAIL.table] == [
         ("Index Scan", f"{MAIL.table}_held"),
+        ("Index Scan", f"{MAIL.table}_pkey"),
         ("Index Scan", f"{MAIL.table}_turn"),
     ]
 

@@ -150,6 +150,15 @@ def test_published_count_uses_index_and_stops_at_limit(session: Connection) -> N
     assert rows_read(plan, "email_messages_out") <= 100
 
 
+def test_next_email_of_a_key_is_found_without_reading_its_backlog(session: Connection) -> None:
+    insert_emails(session, 2000, ordering_key="long", ordering_seq=SQL("n"), hold_id=0, priority=Priority.BULK.value)
+
+    plan = explain(session, parking._build_reserve_next_in_order_sql(MAIL), {"keys": ["long"]})
+
+    assert indexes(plan) == {"email_messages_turn", "email_messages_pkey"}
+    assert rows_read(plan, "email_messages_turn") == 1
+
+
 def test_releasing_ordered_rows_reads_each_key_once(session: Connection) -> None:
     plan = explain(session, parking._build_release_unblocked_sql(MAIL), {"keys": 10, "after": ""})
 

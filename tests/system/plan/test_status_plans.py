@@ -7,18 +7,15 @@ from typing import Any
 import psycopg
 import pytest
 
-from outbox_mail import Account, enqueue, get_email_statuses, get_event_statuses
+from outbox_mail import Account, get_email_statuses, get_event_statuses
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.routes import register_routes
 from outbox_mail.events.statuses import build_event_status_query, fetch_event_statuses
-from outbox_mail.mail.enqueue import EMAIL_MESSAGES
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.statuses import build_email_status_query, fetch_email_statuses
 from outbox_mail.outbox.connection_errors import MAX_RECENT_MESSAGES, read_connection_errors
 from outbox_mail.outbox.write import drivers
-from outbox_mail.outbox.write.scheduled_predecessors import check_predecessors
 from outbox_mail.outbox.write.statements import run_statements
-from tests.support.emails import insert_emails
 from tests.support.event_routes import configure
 
 EXECUTE = drivers._execute
@@ -158,22 +155,3 @@ def test_error_details_read_only_the_masked_deliveries(populated_db, plans) -> N
     assert {event.error_detail for event in events} == {"no tea"}
     assert count_rows_read(plan) == len(PAGE)
     assert plan["Total Cost"] < JIT_ABOVE_COST / 2
-
-
-@pytest.mark.parametrize("key", ["long", "new"])
-def test_scheduled_predecessors_are_found_among_few_rows(populated_db, plans, monkeypatch, request, key) -> None:
-    insert_emails(populated_db, 20_000, ordering_key="long")
-    if "fresh" in request.node.name:
-        populated_db.execute("ANALYZE")
-    with monkeypatch.context() as unrecorded:
-        # EXPLAIN ANALYZE would run the INSERT a second time.
-        unrecorded.setattr(drivers, "_execute", EXECUTE)
-        id_ = enqueue(populated_db, to="a@example.com", template="T", ordering_key=key)
-
-    row = {"id": str(id_), "ordering_key": key, "priority": "2"}
-    run_statements(populated_db, check_predecessors(EMAIL_MESSAGES, [row]))
-    get_email_statuses(populated_db, ids=[id_])
-
-    assert len(plans) == 2
-    assert max(count_rows_read(plan) for plan in plans) < 110
-    assert max(plan["Total Cost"] for plan in plans) < JIT_ABOVE_COST / 2

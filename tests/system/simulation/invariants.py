@@ -341,7 +341,7 @@ def _list_calls(run, position):
 
 
 def _list_earlier(run, position):
-    """Return the earlier messages with the same ordering key. All email shares its keys, and no destination does."""
+    """Return the earlier messages that this one waits for. All email shares its keys, and no destination does."""
     scenario = run.scenario
 
     def get_key(message):
@@ -349,7 +349,12 @@ def _list_earlier(run, position):
 
     message = scenario.messages[position]
     earlier = scenario.messages[:position] if message.key else ()
-    return [number for number, each in enumerate(earlier) if get_key(each) == get_key(message)]
+    passes_bulk = not message.is_event and message.priority != BULK
+    return [
+        number
+        for number, each in enumerate(earlier)
+        if get_key(each) == get_key(message) and not (passes_bulk and each.priority == BULK)
+    ]
 
 
 def _is_blocked(run, position):
