@@ -8,7 +8,6 @@ from urllib.parse import parse_qsl, urlencode
 
 CLUSTER_PROBLEM: Final = "Redis Cluster is not supported"
 CLUSTER_ADVICE: Final = "Set OUTBOX_MAIL_BROKER_URL to a Redis server with cluster mode disabled, or to Redis Sentinel"
-OPTION_ADVICE: Final = "Correct or remove the option in OUTBOX_MAIL_BROKER_URL"
 
 _CONNECTION_ADVICE: Final = {
     "certificate is not valid for": (
@@ -40,7 +39,6 @@ _CONNECTION_ADVICE: Final = {
 """Maps patterns in the errors of Redis, redis-py and OpenSSL to a remedy. The first match applies."""
 
 _MAX_SECONDS: Final = 86_400
-_FALSE_VALUES: Final = frozenset({"false", "no", "off", "0"})
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,8 +51,6 @@ class BrokerUrl:
     """Arguments for redis-py, which are also valid in Celery's ``broker_transport_options``."""
     tls_options: dict[str, Any] = field(repr=False)
     """The ``ssl_*`` arguments for redis-py. Empty if TLS is not used."""
-    warnings: tuple[str, ...] = ()
-    """The reason for each option that was ignored."""
 
 
 def _parse_seconds(text: str) -> float:
@@ -66,7 +62,7 @@ def _parse_seconds(text: str) -> float:
 def _parse_boolean(text: str) -> bool:
     if text.lower() in {"true", "yes", "on", "1"}:
         return True
-    if text.lower() in _FALSE_VALUES:
+    if text.lower() in {"false", "no", "off", "0"}:
         return False
     raise ValueError("true or false")
 
@@ -91,6 +87,7 @@ _PARSERS: Final[dict[str, Callable[[str], Any]]] = {
     "socket_keepalive": _parse_boolean,
     "health_check_interval": _parse_seconds,
     "client_name": _parse_client_name,
+    "ssl": _parse_boolean,
     "ssl_cert_reqs": _parse_verification_mode,
     "ssl_check_hostname": _parse_boolean,
     **dict.fromkeys(
@@ -107,33 +104,23 @@ def parse_broker_url(url: str) -> BrokerUrl:
 
     If there are several Sentinel addresses, an option on one address applies to all of them.
 
-    An unsupported or invalid option is ignored, with a warning that does not quote its value.
+    Raises ``ValueError`` for an unsupported or invalid option, without quoting its value.
     """
     addresses: list[str] = []
     options: dict[str, Any] = {}
-    warnings: list[str] = []
-    uses_tls = url.lower().startswith("rediss://")
     for part in url.split(";"):
         address, pairs = _split_options(part)
         addresses.append(address)
-        for name, text in pairs:
-            # A mistyped TLS option must not cause the password to be sent unencrypted.
-            if text and (name.startswith("ssl_") or (name == "ssl" and text.lower() not in _FALSE_VALUES)):
-                uses_tls = True
-            try:
-                options[name] = _parse_option(name, text)
-            except ValueError as error:
-                warnings.append(str(error))
+        options |= {name: _parse_option(name, text) for name, text in pairs}
     if "connect_timeout" in options:
         options.setdefault("socket_connect_timeout", options.pop("connect_timeout"))
     tls = {name: options.pop(name) for name in list(options) if name.startswith("ssl_")}
-    if uses_tls and url.lower().startswith("redis+socket://"):
-        warnings.append("ignored the TLS options, which do not apply to a Unix socket")
-        tls = {}
-    elif uses_tls:
+    if options.pop("ssl", False) or tls or url.lower().startswith("rediss://"):
+        if url.lower().startswith("redis+socket://"):
+            raise ValueError("has TLS options, which do not apply to a Unix socket. Remove them")
         verifies = tls.setdefault("ssl_cert_reqs", "required") != "none"
         tls["ssl_check_hostname"] = verifies and tls.get("ssl_check_hostname", True)
-    return BrokerUrl(";".join(addresses), options, tls, tuple(warnings))
+    return BrokerUrl(";".join(addresses), options, tls)
 
 
 def _split_options(url: str) -> tuple[str, list[tuple[str, str]]]:
@@ -162,9 +149,9 @@ def find_connection_advice(error: BaseException) -> str:
 def _parse_option(name: str, text: str) -> Any:
     if name not in _PARSERS:
         # After an unencoded "?" in a password, the name would be a part of that password.
-        shown = f" ({name})" if re.fullmatch(r"[A-Za-z_]{1,40}", name) and "@" not in text else ""
-        raise ValueError(f"ignored an unsupported option{shown}. The supported options are {', '.join(_PARSERS)}")
+        shown = f" {name}" if re.fullmatch(r"[A-Za-z_]{1,40}", name) and "@" not in text else ""
+        raise ValueError(f"has the unsupported option{shown}. Remove it, or use one of {', '.join(_PARSERS)}")
     try:
         return _PARSERS[name](text)
     except ValueError as error:
-        raise ValueError(f"ignored the option {name}, which must be {error}") from None
+        raise ValueError(f"has the option {name}, which must be {error}") from None

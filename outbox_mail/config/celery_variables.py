@@ -42,8 +42,8 @@ def resolve_broker_url(settings: _BrokerSettings) -> str:
             raise ConfigurationError(f"{name} is set, but outbox-mail does not use it. {_ADVICE}")
     try:
         return normalize_broker_url(url) if url else own_url
-    except ValueError:
-        raise ConfigurationError(f"{_BROKER_VARIABLE} is not a valid Redis URL. {_ADVICE}") from None
+    except ValueError as error:
+        raise ConfigurationError(f"{_BROKER_VARIABLE}: {error}. {_ADVICE}") from None
 
 
 def list_ignored_variables() -> list[str]:

@@ -8,6 +8,7 @@ lazy import psycopg
 lazy from psycopg.conninfo import conninfo_to_dict
 lazy from psycopg.pq import Conninfo
 
+from outbox_mail.config.broker_url import parse_broker_url
 from outbox_mail.config.secret_files import FileSecret
 
 _INTEGER_OPTIONS: Final = re.compile(r"connect_timeout|tcp_user_timeout|keepalives\w*")
@@ -88,6 +89,7 @@ def normalize_broker_url(url: str) -> str:
         raise ValueError("multiple URLs are supported only for Redis Sentinel, so each must start with sentinel://")
     for part in parts if scheme != "redis+socket" else ():
         _validate_redis_url(part)
+    parse_broker_url(url)
     return _enable_tls_verification(url)
 
 

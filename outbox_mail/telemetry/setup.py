@@ -1,6 +1,5 @@
 """Sets up logging, metrics, health probes, tracing and error reporting for a process."""
 
-import logging
 import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -8,7 +7,6 @@ from typing import Any, Final
 
 from psycopg import Connection
 
-from outbox_mail.config.broker_url import OPTION_ADVICE, parse_broker_url
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.outbox.db.connections import open_session
@@ -28,8 +26,6 @@ from outbox_mail.telemetry.traces import record_span_outcome
 _CONNECT_SECONDS: Final = 2
 _RESPONSE_TIMEOUT_SECONDS: Final = 5
 
-_log = logging.getLogger(__name__)
-
 
 def configure_telemetry(
     settings: Settings,
@@ -47,8 +43,6 @@ def configure_telemetry(
     """
     configure_logging(settings.log_level, settings.log_format)
     prevent_error_reports()
-    for warning in parse_broker_url(settings.broker_url.get_secret_value()).warnings:
-        _log.warning("broker_option_ignored", extra={"error": warning, "advice": OPTION_ADVICE})
     start_exporters(settings)
     signals.subscribe(SignalLogger())
     return start_instrumentation(settings, signals, port=port, table=table, channels=channels, health=health)

@@ -4,7 +4,7 @@ from typing import Any, Final
 
 from psycopg import Connection
 
-from outbox_mail.config.broker_url import CLUSTER_ADVICE, OPTION_ADVICE, find_connection_advice, parse_broker_url
+from outbox_mail.config.broker_url import CLUSTER_ADVICE, find_connection_advice
 from outbox_mail.config.celery_variables import resolve_broker_url
 from outbox_mail.config.extras import find_missing_extras
 from outbox_mail.constants import DEDICATED_WORKER, WAITS_FOR_BROKER
@@ -92,9 +92,6 @@ def _check_broker_at(url: str, settings: Settings) -> CheckResult:
         summary += " (from CELERY_BROKER_URL)"
     peak = estimate_peak_connections(read_processes(settings), settings, usage)
     results = [report_connection_usage(usage, peak, summary), _report_eviction_policy(policy)]
-    warnings = parse_broker_url(url).warnings
-    if warnings:
-        results.append(report_warning("broker", "; ".join(warnings), OPTION_ADVICE))
     details = "; ".join(result.found for result in results)
     advice = ". ".join(result.advice for result in results if result.advice)
     if advice:

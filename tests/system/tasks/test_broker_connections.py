@@ -90,7 +90,7 @@ def tls_url(redis_url: str, tmp_path: Path) -> Iterator[str]:
 
 def test_services_use_tls_and_url_options_on_kubernetes(tls_url: str, deployment: Deployment, redis_url: str) -> None:
     port = pick_free_port()
-    url = f"{tls_url}&insist=1&socket_timeout=20&connect_timeout=20&health_check_interval=5&client_name="
+    url = f"{tls_url}&socket_timeout=20&connect_timeout=20&health_check_interval=5&client_name="
     for service in ("FLOWER", "CELERY", "CELERY_WORKER", "CELERY_BROKER", "OUTBOX_MAIL", "OUTBOX_MAIL_RELAY_METRICS"):
         deployment.environment |= {
             f"{service}_PORT": f"tcp://{LOOPBACK}:{port}",
@@ -111,9 +111,8 @@ def test_services_use_tls_and_url_options_on_kubernetes(tls_url: str, deployment
         return False
 
     deployment.wait_until(shows_queued_task)
-    worker = deployment.start_worker(OUTBOX_MAIL_BROKER_URL=f"{url}worker")
+    deployment.start_worker(OUTBOX_MAIL_BROKER_URL=f"{url}worker")
     deployment.wait_until(deployment.all_sent(1))
-    assert "broker_option_ignored" in deployment.log(worker)
 
     assert probe_broker(f"{url}doctor", 5) == "noeviction"
     names = {"relay", "worker", "flower"}

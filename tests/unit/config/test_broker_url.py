@@ -3,6 +3,7 @@
 import pytest
 
 from outbox_mail.config.broker_url import BrokerUrl, parse_broker_url
+from outbox_mail.errors import ConfigurationError
 from outbox_mail.settings import load_settings
 
 
@@ -32,35 +33,40 @@ def test_unix_socket_keeps_its_database() -> None:
         "client_name=a+b",
         "retry_on_timeout=true",
         "token=hunter2",
+        "db=3",
+        "ssl=hunter2",
         "login_method=PLAIN",
         "ssl_check_hostname=hunter2",
     ],
 )
-def test_invalid_option_is_ignored_and_named_without_its_value(option: str) -> None:
-    settings = load_settings(database_url="postgresql://u@127.0.0.1/x", broker_url=f"redis://127.0.0.1/0?{option}")
-    broker = parse_broker_url(settings.broker_url.get_secret_value())
+def test_invalid_option_is_refused_and_named_without_its_value(option: str) -> None:
+    with pytest.raises(
+        ConfigurationError, match=rf"OUTBOX_MAIL_BROKER_URL.*option {option.partition('=')[0]}\b"
+    ) as error:
+        load_settings(database_url="postgresql://u@127.0.0.1/x", broker_url=f"redis://127.0.0.1/0?{option}")
 
-    (warning,) = broker.warnings
-    assert option.partition("=")[0] in warning.partition(". ")[0]
-    assert "hunter2" not in warning
-    assert broker.address == "redis://127.0.0.1/0"
+    assert "hunter2" not in str(error.value)
+
+
+@pytest.mark.parametrize("option", ["ssl=true", "ssl_cert_reqs=CERT_REQUIRED", "ssl_check_hostname=1"])
+def test_any_tls_option_enables_verified_tls(option: str) -> None:
+    broker = parse_broker_url(f"redis://127.0.0.1/0?{option}")
+    assert broker.tls_options == {"ssl_cert_reqs": "required", "ssl_check_hostname": True}
     assert broker.connection_options == {}
 
 
-@pytest.mark.parametrize("option", ["ssl=true", "ssl_cert_reqs=require", "ssl_ca_cert=/ca.pem", "ssl_check_hostname=x"])
-def test_ignored_tls_option_still_enables_verified_tls(option: str) -> None:
-    broker = parse_broker_url(f"redis://127.0.0.1/0?{option}")
-    assert broker.tls_options == {"ssl_cert_reqs": "required", "ssl_check_hostname": True}
+def test_tls_can_be_declined() -> None:
+    assert parse_broker_url("redis://127.0.0.1/0?ssl=False") == BrokerUrl("redis://127.0.0.1/0", {}, {})
 
 
-@pytest.mark.parametrize("url", ["redis://127.0.0.1/0?ssl=False", "redis+socket:///s?ssl_cert_reqs=none"])
-def test_ignored_option_does_not_enable_unwanted_tls(url: str) -> None:
-    broker = parse_broker_url(url)
-    assert broker.tls_options == {}
-    assert len(broker.warnings) == 1
+def test_unix_socket_refuses_tls_options() -> None:
+    with pytest.raises(ValueError, match="Unix socket"):
+        parse_broker_url("redis+socket:///s?ssl_cert_reqs=none")
 
 
 @pytest.mark.parametrize("password", ["1?hunter=x", "1?hunter"])
 def test_unencoded_password_is_not_shown(password: str) -> None:
-    (warning,) = parse_broker_url(f"redis://:{password}@127.0.0.1/0?socket_timeout=1").warnings
-    assert "hunter" not in warning
+    with pytest.raises(ValueError, match="unsupported option") as error:
+        parse_broker_url(f"redis://:{password}@127.0.0.1/0?socket_timeout=1")
+
+    assert "hunter" not in str(error.value)
