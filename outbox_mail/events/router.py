@@ -16,7 +16,7 @@ from outbox_mail.events.routes import (
     HAS_BACKFILLS_SQL,
     ROUTES_CHECKSUM_SQL,
     RoutingTable,
-    describe_ignored_backfills,
+    describe_late_backfills,
     retire_superseded_routes,
 )
 from outbox_mail.outbox.status import Status
@@ -118,8 +118,8 @@ class EventRouter:
         if not self._has_checked_backfills:
             # Set first, so that a failure of this check cannot keep events from being routed.
             self._has_checked_backfills = True
-            for advice in describe_ignored_backfills(connection, self._destinations):
-                _log.warning("backfill_ignored", extra={"advice": advice})
+            for advice in describe_late_backfills(connection, self._destinations).values():
+                _log.error("backfill_refused", extra={"advice": advice})
         pause_unconfigured_destinations(connection)
         [(self._backfilling, has_dead_letters)] = connection.execute(
             f"SELECT {HAS_BACKFILLS_SQL}, {_HAS_DEAD_LETTERS_TO_UNBLOCK}"

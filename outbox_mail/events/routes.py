@@ -185,20 +185,25 @@ def register_routes(connection: Connection[Any], destinations: Mapping[str, Dest
         connection.execute(_REGISTER, [Jsonb(missing)])
 
 
-def describe_ignored_backfills(connection: Connection[Any], destinations: Mapping[str, DestinationConfig]) -> list[str]:
-    """Return a warning for each destination that missed stored events because ``backfill`` was set too late."""
-    warnings = []
+def describe_late_backfills(
+    connection: Connection[Any], destinations: Mapping[str, DestinationConfig]
+) -> dict[str, str]:
+    """Return the error of each destination that has missed stored events because ``backfill`` was set too late.
+
+    A late backfill cannot be honoured, because it would send an entity's old events after its newer ones.
+    """
+    errors = {}
     for name, destination in destinations.items():
         if not destination.backfill:
             continue
         parameters = {"destination": name, "patterns": [to_like_pattern(each) for each in destination.events]}
         for (registered_at,) in connection.execute(_MISSED_EARLIER_EVENTS, parameters):
-            warnings.append(
+            errors[name] = (
                 f"{name}: backfill = true has no effect on a destination that already exists. "
-                f"To send the events that it missed, run outbox-mail events replay {name} "
+                f"Remove it, or send the events that it missed: run outbox-mail events replay {name} "
                 f"--until {registered_at.isoformat()} --keep-ids --reason backfill"
             )
-    return warnings
+    return errors
 
 
 def lock_routing(connection: Connection[Any]) -> None:

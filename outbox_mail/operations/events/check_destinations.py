@@ -1,7 +1,7 @@
 """Validate the destinations file as a worker would, and report the event types that each destination receives."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final
@@ -14,7 +14,7 @@ from outbox_mail.events.destinations.config import DestinationConfig, read_desti
 from outbox_mail.events.destinations.patterns import is_subscribed, matches_any_pattern
 from outbox_mail.events.destinations.python import PythonDestination
 from outbox_mail.events.outbox import EVENTS
-from outbox_mail.events.routes import describe_ignored_backfills
+from outbox_mail.events.routes import describe_late_backfills
 from outbox_mail.operations.events.rename_checks import find_possible_renames
 from outbox_mail.operations.holds.listing import list_holds
 from outbox_mail.outbox.holds.kinds import HoldKind
@@ -62,7 +62,7 @@ class DestinationsFileReport:
     unwanted: Sequence[str]
     """The recently emitted event types that no destination receives."""
     warnings: Sequence[str] = ()
-    """Warnings about ignored backfills, missed failure events, and renames that may have lost remote ids."""
+    """Warnings about missed failure events, and about renames that may have lost remote ids."""
 
 
 def check_destinations_file(
@@ -83,14 +83,14 @@ def check_destinations_file(
     subscribed = {type_ for item in checked for type_ in item.types}
     warnings = []
     if connection:
+        late = describe_late_backfills(connection, file.configs)
+        checked = [replace(item, error=item.error or late.get(item.name)) for item in checked]
         renames = find_possible_renames(connection, {item.name: item.events for item in checked})
         warnings += [f"{rename.description}. {rename.advice}" for rename in renames]
     for item in checked:
         if item.missed_failure_types:
             missed = " or ".join(item.missed_failure_types)
             warnings.append(f"{item.name} does not receive {missed}. No wildcard matches it, so add it to events")
-    if connection:
-        warnings += describe_ignored_backfills(connection, file.configs)
     return DestinationsFileReport(
         file.source,
         checked,

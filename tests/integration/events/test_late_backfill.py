@@ -1,4 +1,4 @@
-"""``backfill = true`` has no effect on an existing destination, and the relay and ``events check`` say so."""
+"""``backfill = true`` is an error for an existing destination that has missed events."""
 
 import psycopg
 import pytest
@@ -27,18 +27,20 @@ def start_relay(worker: Worker, *, backfill: bool) -> None:
 def test_late_backfill_is_reported_until_a_replay(worker: Worker, caplog: pytest.LogCaptureFixture, role: str) -> None:
     accept_order(worker, 1)
     start_relay(worker, backfill=False)
-    assert worker.run("check", "--json", role=role).json["warnings"] == []
+    assert worker.run("check", role=role).code == 0
 
     caplog.set_level("WARNING", logger="outbox_mail")
     start_relay(worker, backfill=True)
 
-    [record] = [each for each in caplog.records if each.message == "backfill_ignored"]
+    [record] = [each for each in caplog.records if each.message == "backfill_refused"]
     assert "outbox-mail events replay crm" in record.advice
-    assert worker.run("check", "--json", role=role).json["warnings"] == [record.advice]
+    check = worker.run("check", "--json", role=role)
+    assert check.code == 1
+    assert [each["error"] for each in check.json["destinations"] if each["error"]] == [record.advice]
     command = record.advice.partition("outbox-mail events ")[2].split()
     assert "--until" in command
     assert worker.run(*command, "--yes").code == 0
-    assert worker.run("check", "--json", role=role).json["warnings"] == []
+    assert worker.run("check", role=role).code == 0
 
 
 @pytest.mark.parametrize("history", ["kept", "erased", "archived"])
@@ -53,4 +55,4 @@ def test_completed_backfill_is_not_reported(worker: Worker, history: str) -> Non
         )
         worker.apply_retention(archive=True)
 
-    assert worker.run("check", "--json").json["warnings"] == []
+    assert worker.run("check").code == 0
