@@ -1,6 +1,6 @@
 -- Drops every table and function of outbox-mail. Follow "Uninstall" in docs/how-to/install.md first.
 BEGIN;
-SET LOCAL search_path = public;
+SET LOCAL search_path = outbox_mail;
 SET LOCAL lock_timeout = '5s';
 LOCK TABLE email_messages, outbox_events, outbox_event_deliveries;
 DO $$
@@ -23,4 +23,5 @@ DROP TABLE IF EXISTS email_outbox_files;
 DROP FUNCTION IF EXISTS outbox_cancel_emails, outbox_cancel_emails_v2, outbox_cancel_emails_v3, outbox_journal_guard(),
     outbox_emails_without_secrets(uuid[]), outbox_event_error_details(uuid[]), outbox_account_errors,
     outbox_change_remote_ids, outbox_sync_notes;
+DROP SCHEMA IF EXISTS outbox_mail;
 COMMIT;

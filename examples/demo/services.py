@@ -96,6 +96,7 @@ class DemoServices:
             stack.enter_context(self._postgres)
             migrate(self.database_url)
             self.connection = stack.enter_context(psycopg.connect(self.database_url, autocommit=True))
+            self.connection.execute("SET search_path = outbox_mail, public")
             self._create_roles()
             # Read these before starting the relay and workers, which begin sending within milliseconds.
             self.left_over = fetch_unfinished_ids(self.connection)

@@ -114,13 +114,13 @@ def test_sync_example_creates_the_customer_before_its_order(root: Path, database
 
 
 @pytest.mark.timeout(600)
-def test_production_setup_creates_the_stated_tables_and_waits_for_a_new_template(
+def test_production_setup_creates_its_own_schema_and_waits_for_a_new_template(
     root: Path, database_url: str, connection: psycopg.Connection[Any], tmp_path: Path
 ) -> None:
     section = (root / "README.md").read_text().partition("## Run in production")[2]
     settings, commands = re.findall(r"```\w+\n(.*?)```", section, re.DOTALL)
     _install, migrate, run = (line.partition("#")[0].strip() for line in commands.splitlines())
-    connection.execute("DROP SCHEMA public CASCADE; CREATE SCHEMA public")
+    connection.execute("DROP SCHEMA outbox_mail CASCADE")
     runner = TutorialRunner(tmp_path)
     runner.write("templates/WELCOME/subject.txt", "Welcome")
     runner.write("templates/WELCOME/body.txt", "Hello.")
@@ -147,6 +147,6 @@ def test_production_setup_creates_the_stated_tables_and_waits_for_a_new_template
         finally:
             runner.stop()
 
-    tables = connection.execute("SELECT tablename FROM pg_tables WHERE schemaname = 'public'").fetchall()
-    assert f"creates {len(tables)} tables" in section
+    schemas = "SELECT DISTINCT schemaname FROM pg_stat_user_tables"
+    assert connection.execute(schemas).fetchall() == [("outbox_mail",)]
     assert b"From: Example Shop <shop@example.com>" in email.data

@@ -18,9 +18,11 @@ __all__ = ["empty_url"]
 Connection = psycopg.Connection[Any]
 
 OBJECTS_SQL = """
-    SELECT relname FROM pg_class WHERE relnamespace = 'public'::regnamespace
-    UNION SELECT proname FROM pg_proc WHERE pronamespace = 'public'::regnamespace
-    UNION SELECT typname FROM pg_type WHERE typnamespace = 'public'::regnamespace"""
+    SELECT n.nspname || '.' || coalesce(o.name, '') FROM pg_namespace n LEFT JOIN (
+        SELECT relname, relnamespace FROM pg_class
+        UNION SELECT proname, pronamespace FROM pg_proc
+        UNION SELECT typname, typnamespace FROM pg_type) o (name, schema) ON o.schema = n.oid
+    WHERE n.nspname !~ '^pg_'"""
 
 
 def read_django_script() -> str:
@@ -32,9 +34,9 @@ def list_objects(database: Connection) -> set[str]:
     return {name for (name,) in database.execute(OBJECTS_SQL)}
 
 
-def uninstall(database: Connection, schema: str = "public") -> None:
+def uninstall(database: Connection, schema: str = "outbox_mail") -> None:
     script = (GUIDES.parent / "operations/uninstall.sql").read_text()
-    database.execute(script.replace("search_path = public", f"search_path = {schema}").encode())
+    database.execute(script.replace("search_path = outbox_mail", f"search_path = {schema}").encode())
 
 
 @pytest.fixture
@@ -46,19 +48,20 @@ def database(empty_url: str) -> Iterator[Connection]:
 def test_page_gives_the_number_of_tables(database: Connection, empty_url: str) -> None:
     migrate(empty_url)
 
-    tables = [name for (name,) in database.execute("SELECT tablename FROM pg_tables WHERE schemaname = 'public'")]
+    tables = [name for (name,) in database.execute("SELECT tablename FROM pg_tables WHERE schemaname = 'outbox_mail'")]
     assert f"creates {len(tables)} tables" in read_section("install", "Create the tables")
     assert {name.partition("_")[0] for name in tables} == {"email", "outbox"}
 
 
-def test_only_the_applications_objects_remain(database: Connection, empty_url: str) -> None:
+@pytest.mark.parametrize("schema", ["outbox_mail", "public"])
+def test_only_the_applications_objects_remain(database: Connection, empty_url: str, schema: str) -> None:
     database.execute("CREATE TABLE email_campaigns (id serial PRIMARY KEY)")
     database.execute("CREATE TABLE django_migrations AS SELECT unnest(ARRAY['shop', 'outbox_mail']) AS app")
     before = list_objects(database)
-    migrate(empty_url)
+    migrate(empty_url, schema=schema)
     database.execute(build_roles_sql().encode())
 
-    uninstall(database)
+    uninstall(database, schema)
     database.execute(read_django_script().encode())
 
     assert list_objects(database) == before
@@ -74,7 +77,7 @@ def test_table_of_the_same_name_in_another_schema_is_kept(database: Connection, 
     database.rollback()
     uninstall(database, "mail")
 
-    assert "email_suppressions" in list_objects(database)
+    assert "public.email_suppressions" in list_objects(database)
     database.execute("DROP SCHEMA mail")
 
 
@@ -86,9 +89,9 @@ def test_nothing_is_dropped_while_it_is_needed(database: Connection, empty_url: 
     elif obstacle == "event":
         emit(database, "order.placed", {}, entity=("order", 1))
     elif obstacle == "foreign key":
-        database.execute("CREATE TABLE orders (email_id uuid REFERENCES email_messages)")
+        database.execute("CREATE TABLE orders (email_id uuid REFERENCES outbox_mail.email_messages)")
     else:
-        database.execute("CREATE VIEW blocked AS SELECT * FROM email_suppressions")
+        database.execute("CREATE VIEW blocked AS SELECT * FROM outbox_mail.email_suppressions")
     before = list_objects(database)
 
     with pytest.raises((psycopg.errors.RaiseException, psycopg.errors.DependentObjectsStillExist)):
