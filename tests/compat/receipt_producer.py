@@ -30,7 +30,7 @@ def main(database: str, folder: str, templates: list[str]) -> None:
             for manifests in (None, Manifests(folder)):
                 outbox_mail.enqueue(
                     connection,
-                    to=[("Yılmaz, Ayşe", "ayse@example.com")],
+                    to=("Yılmaz, Ayşe", "ayse@example.com"),
                     cc=[("Ben", "ben@example.com"), "cem@example.com"],
                     template=template,
                     parameters=PARAMETERS,

@@ -35,7 +35,7 @@ assert Path(outbox_mail.__file__).is_relative_to(source), outbox_mail.__file__
 with psycopg.connect(url) as connection:
     print(enqueue(
         connection,
-        to=[("Ayşe Yılmaz", "ayse@example.com")],
+        to=("Ayşe Yılmaz", "ayse@example.com"),
         cc="cc@example.com",
         bcc=["bcc@example.com"],
         template="HELLO",

@@ -24,8 +24,6 @@ def checkout(previous_release: Path, root: Path, tmp_path_factory: pytest.TempPa
     """Return a folder with the released examples beside the current code."""
     folder = tmp_path_factory.mktemp("examples")
     shutil.copytree(previous_release / "examples", folder / "examples")
-    scenario = folder / "examples/demo/scenario.py"
-    scenario.write_text(apply_upgrade_steps(scenario.read_text()))
     for name in ("outbox_mail", "relay", "tasks", "migrations", "celeryconfig.py", "redis-users.acl"):
         (folder / name).symlink_to(root / name)
     return folder

@@ -27,8 +27,4 @@ REMOVED_JSON_KEYS = {"OpenAPI: Accepted.warnings", "OpenAPI: AcceptedAll.warning
 
 def apply_upgrade_steps(code: str) -> str:
     """Return a program's source as its owner has to change it."""
-    # The demo passes a (name, address) pair as ``to``.
-    code = code.replace(
-        '("Shop Owner", "owner@shop.example")', 'Recipient("Shop Owner", "owner@shop.example")'
-    ).replace("import send_monthly_report\n", "import send_monthly_report\nfrom outbox_mail import Recipient\n")
     return re.sub(r"\bhttpx\b", "httpx2", code)

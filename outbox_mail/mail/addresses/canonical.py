@@ -15,10 +15,7 @@ from outbox_mail.outbox.write.lazy_strings import convert_to_string, is_string_l
 from outbox_mail.outbox.write.pydantic_values import is_pydantic_name_email
 
 Address = str | Recipient | headerregistry.Address | tuple[str | None, str]
-"""A string (``ayse@example.com``, ``Ayşe <ayse@example.com>``), or an object with a name and an address.
-
-A ``(name, address)`` pair is accepted only where it cannot be a sequence of addresses: in a list, or as the sender.
-"""
+"""A string (``ayse@example.com``, ``Ayşe <ayse@example.com>``), or an object or pair with a name and an address."""
 
 _SEPARATORS: Final = f",;{INVISIBLE_PADDING}"
 
@@ -80,8 +77,12 @@ def _build_named_mailbox(value: object) -> Mailbox:
             f"expected an email address, got {type(value).__name__}",
             "Pass a string, or a Recipient whose name and address are strings",
         )
-    if isinstance(value, tuple) and _is_reversed(parts):
+    if isinstance(value, (tuple, list)) and _is_reversed(parts):
         raise MailboxError("the address comes before the name", 'Write the name first: ("Ada", "ada@example.com")')
+    if isinstance(value, list) and _is_nested_address_list(parts):
+        raise MailboxError(
+            "expected one address, got a list of two", "Pass a flat list, or Recipient(name=…, address=…)"
+        )
     # Repairing ("a@example.com", "b@example.com;") would silently turn the first recipient into a name.
     may_be_two_addresses = "@" in parts.name and not _is_address_object(value)
     address = parts.address if may_be_two_addresses else _strip_separators(parts.address)
@@ -95,13 +96,8 @@ def _list_addresses(field: str, value: Any) -> list[Any]:
             f"expected an email address or a list of addresses, got {type(value).__name__}",
             "Pass a string, a Recipient or a list of these",
         )
-    # Whether a tuple is a pair or a sequence would depend on customers' names, and on how many addresses they have.
-    if isinstance(value, tuple) and any(map(is_string_like, value)):
-        raise InvalidRequestError(
-            field,
-            "a tuple of strings could be a name and an address, or several addresses",
-            "Pass Recipient(name=..., address=...) for one person, or a list for several addresses",
-        )
+    if isinstance(value, tuple) and _is_pair(field, value):
+        return [value]
     items = list(value)
     # Count first, because validating thousands of addresses takes seconds.
     if len(items) > MAX_RECIPIENTS:
@@ -111,6 +107,27 @@ def _list_addresses(field: str, value: Any) -> list[Any]:
             f"Use at most {MAX_RECIPIENTS} addresses, or enqueue one message per recipient",
         )
     return items
+
+
+def _is_pair(field: str, value: tuple[Any, ...]) -> bool:
+    """Return whether a tuple is a (name, address) pair, not a sequence of addresses. Raise if it could be either."""
+    parts = _split_name_and_address(value)
+    if parts is None:
+        return False
+    first = _find_envelope(parts.name)
+    if first is None:
+        return True
+    second = _find_envelope(parts.address)
+    if second is None:
+        return True
+    if first == second:
+        # If the second item has a name of its own, it cannot be the address of a pair.
+        return "<" not in parts.address
+    raise InvalidRequestError(
+        field,
+        "a tuple of two different addresses could be one person's name and address, or two people",
+        "Pass Recipient(name=..., address=...) for one person, or a list for two",
+    )
 
 
 def _is_address_object(value: object) -> bool:
@@ -123,7 +140,7 @@ def _split_name_and_address(value: Any) -> _NameAndAddress | None:
     address: object
     if isinstance(value, Recipient):
         name, address = value.name, value.address
-    elif isinstance(value, tuple) and len(value) == 2:
+    elif isinstance(value, (tuple, list)) and len(value) == 2:
         name, address = value
     elif isinstance(value, headerregistry.Address):
         name, address = value.display_name, value.addr_spec
@@ -154,3 +171,21 @@ def _is_blank(value: object) -> bool:
 
 def _is_reversed(parts: _NameAndAddress) -> bool:
     return "@" in parts.name and "@" not in parts.address
+
+
+def _is_nested_address_list(parts: _NameAndAddress) -> bool:
+    first = _find_envelope(parts.name)
+    # Without a dot it is probably a display name, such as "Coffee@Home".
+    if first is None or "." not in first.rpartition("@")[2]:
+        return False
+    return first != _find_envelope(parts.address)
+
+
+def _find_envelope(text: str) -> str | None:
+    """Return the lowercase address in the text, or None if the text is not one valid address."""
+    if "@" not in text:
+        return None
+    try:
+        return parse_mailbox(text).envelope.lower()
+    except MailboxError:
+        return None

@@ -52,7 +52,7 @@ def test_erasure_deletes_only_messages_to_address(connection: Connection, make_m
     hers = archived | {
         make_message("SENT"),
         make_message("FAILED"),
-        make_message("SENT", to="b@example.com", bcc=["ayse@example.com"]),
+        make_message("SENT", to="b@example.com", bcc=("ayse@example.com",)),
     }
     other = make_message("FAILED", to="mehmet@example.com")
 

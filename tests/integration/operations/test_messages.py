@@ -45,7 +45,7 @@ def fetch_all_pages(connection: Connection, wanted: MessageFilter | None, limit:
 def test_each_filter_selects_only_matching_messages(connection: Connection, make_message: Make) -> None:
     ayse = make_message(template="ORDER", tags=("vip",), entity=("order", "42"), ordering_key="k")
     fatma = make_message("FAILED", template="CODE", to="Fatma <FATMA@Example.com>", code="smtp_550")
-    copied = make_message(to="x@example.com", bcc=["Fatma <fatma@example.com>"])
+    copied = make_message(to="x@example.com", bcc=("Fatma <fatma@example.com>",))
 
     assert fetch_ids(connection, MessageFilter(kind="CODE")) == [fatma]
     assert fetch_ids(connection, MessageFilter(tag="vip")) == [ayse]
@@ -74,7 +74,7 @@ def test_search_matches_partial_address_name_and_domain(
     connection: Connection, make_message: Make, indexed: bool
 ) -> None:
     ada = make_message(to="Ada Lovelace <ada.king@Example.com>")
-    ozge = make_message(to="x@example.org", bcc=["Özge Kaya <o_kaya@münchen.example>"])
+    ozge = make_message(to="x@example.org", bcc=("Özge Kaya <o_kaya@münchen.example>",))
     if indexed:
         update_search_index(connection)
 

@@ -19,14 +19,11 @@ EMAIL = {"to": "to@example.com", "template": "T"}
         ("Ada <a@example.com>; ", "Ada <a@example.com>"),
         (", Ada <a@example.com>", '", Ada" <a@example.com>'),
         (Recipient(name="Ada@Home;", address="a@example.com;"), '"Ada@Home;" <a@example.com>'),
+        (("Ada", "a@example.com,"), "Ada <a@example.com>"),
     ],
 )
 def test_separators_around_an_address_are_ignored(field: str, given: Any, meant: str) -> None:
     assert build_message_row(EMAIL | {field: given})[field] == build_message_row(EMAIL | {field: meant})[field]
-
-
-def test_separators_after_the_address_of_a_pair_are_ignored() -> None:
-    assert build_message_row(EMAIL | {"to": [("Ada", "a@example.com,")]})["to"] == '{"Ada <a@example.com>"}'
 
 
 @pytest.mark.parametrize("given", [";", [" , "], Recipient(name="Ada", address=";")])
@@ -42,9 +39,9 @@ def test_separators_alone_are_a_blank_address(given: Any) -> None:
         "a@example.com; b@example.com;",
         "Team: a@example.com;",
         "a@example.com\n;",
-        [("a@example.com", "b@example.com;")],
-        [("a@example.com;", "b@example.com;")],
-        [("a@example.com", ";")],
+        ("a@example.com", "b@example.com;"),
+        ("a@example.com;", "b@example.com;"),
+        ("a@example.com", ";"),
     ],
 )
 def test_no_recipient_is_added_or_dropped(given: Any) -> None:

@@ -230,6 +230,7 @@ def test_confusable_domain_is_rejected_with_the_character(domain: str, problem: 
         (("ayse@x.test via Shop", "a@example.com"), '"ayse@x.test via Shop" <a@example.com>'),
         (("Coffee@Home", "a@example.com"), '"Coffee@Home" <a@example.com>'),
         ('"a@x.test" <a@example.com>', '"a@x.test" <a@example.com>'),
+        (["Ayşe", "a@example.com"], "Ayşe <a@example.com>"),
     ],
 )
 def test_enqueue_stores_canonical_address(value: Any, stored: str) -> None:
@@ -249,7 +250,8 @@ def test_enqueue_stores_canonical_address(value: Any, stored: str) -> None:
         ("Ayşe", "a@example.com, b@example.com"),
         ("Ayşe", ""),
         ["a@x.test", "b@x.test"],
-        ["Ayşe", "a@example.com"],
+        ["a@örnek.example", "b@x.test"],
+        ["A <a@x.test>", "b@x.test"],
         {"a@example.com": 1},
     ],
 )

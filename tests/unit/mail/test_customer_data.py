@@ -71,11 +71,11 @@ def test_address_objects_are_accepted_in_every_field(field: str, value: object) 
     assert build_row(**{field: value})[field] == expected[field]
 
 
+@pytest.mark.parametrize("first", [BOB, f"Bob <{BOB}>", "root@localhost"])
 @pytest.mark.parametrize("field", ["to", "cc", "bcc", "reply_to"])
-@pytest.mark.parametrize("value", [(BOB, ADA), ("Ada", ADA), (None, ADA), (lazystr("Ada"), None), (ADA,)], ids=repr)
-def test_tuple_of_strings_is_refused_whatever_it_contains(field: str, value: object) -> None:
+def test_pair_whose_name_is_another_address_is_refused(field: str, first: str) -> None:
     with pytest.raises(InvalidRequestError) as caught:
-        build_row(**{field: value})
+        build_row(**{field: (first, ADA)})
 
     assert caught.value.field == field
     assert "Recipient" in caught.value.advice
@@ -84,13 +84,17 @@ def test_tuple_of_strings_is_refused_whatever_it_contains(field: str, value: obj
 @pytest.mark.parametrize(
     ("value", "stored"),
     [
-        ([(BOB, ADA)], [f'"{BOB}" <{ADA}>']),
-        ([(f"{BOB}, c@example.com", ADA)], [f'"{BOB}, c@example.com" <{ADA}>']),
-        ([(lazystr("Ada"), ADA)], [f"Ada <{ADA}>"]),
-        ([(None, ADA)], [ADA]),
+        (("Ada @ Acme", ADA), [f'"Ada @ Acme" <{ADA}>']),
+        ((f"{BOB}, c@example.com", ADA), [f'"{BOB}, c@example.com" <{ADA}>']),
+        ((lazystr("Ada"), ADA), [f"Ada <{ADA}>"]),
+        ((None, ADA), [ADA]),
+        ((ADA, ADA), [f'"{ADA}" <{ADA}>']),
+        (("Ada@Example.com", ADA), [f'"Ada@Example.com" <{ADA}>']),
+        ((ADA, f"Ada <{ADA}>"), [ADA, f"Ada <{ADA}>"]),
         ((("Ada", ADA), ("Bob", BOB)), [f"Ada <{ADA}>", f"Bob <{BOB}>"]),
-        ([ADA, ("Bob", BOB)], [ADA, f"Bob <{BOB}>"]),
+        ((ADA, ("Bob", BOB)), [ADA, f"Bob <{BOB}>"]),
         ((Recipient("Ada", ADA), Address("Bob", addr_spec=BOB)), [f"Ada <{ADA}>", f"Bob <{BOB}>"]),
+        ((ADA, BOB, "c@example.com"), [ADA, BOB, "c@example.com"]),
         ([ADA, BOB], [ADA, BOB]),
     ],
 )
@@ -99,9 +103,7 @@ def test_unambiguous_sequence_is_accepted(value: object, stored: list[str]) -> N
 
 
 @pytest.mark.parametrize("field", ["cc", "bcc", "reply_to"])
-@pytest.mark.parametrize(
-    "blank", [None, "", " ", [None, ""], [("Bob", None)], Recipient(name=BOB, address="")], ids=repr
-)
+@pytest.mark.parametrize("blank", [None, "", " ", [None, ""], ("Bob", None), Recipient(name=BOB, address="")], ids=repr)
 def test_blank_optional_address_is_skipped(field: str, blank: object) -> None:
     assert field not in build_row(**{field: blank})
 
@@ -116,8 +118,8 @@ def test_blank_address_does_not_hide_the_others() -> None:
         ({"to": None, "bcc": BOB}, "to"),
         ({"to": Recipient(name="Ada", address=""), "bcc": BOB}, "to"),
         ({"to": Recipient(name="Ada", address=f"{ADA}, {BOB}")}, "to"),
-        ({"to": [(print, ADA)]}, "to[0]"),
-        ({"cc": [(BOB, None)]}, "cc[0]"),
+        ({"to": (print, ADA)}, "to[0]"),
+        ({"cc": (BOB, None)}, "cc[0]"),
         ({"cc": ["", "bob"]}, "cc[1]"),
     ],
 )

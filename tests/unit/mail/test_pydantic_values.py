@@ -99,7 +99,7 @@ def test_invalid_model_is_rejected(field: str, value: Any) -> None:
 
 def test_name_email_is_an_address() -> None:
     pair = ("Öz, Ada", "a@example.com")
-    row = build_message_row({"to": NameEmail(*pair), "cc": [NameEmail(*pair)], "bcc": [pair], "template": "T"})
+    row = build_message_row({"to": NameEmail(*pair), "cc": [NameEmail(*pair)], "bcc": pair, "template": "T"})
 
     assert row["to"] == row["cc"] == row["bcc"]
 

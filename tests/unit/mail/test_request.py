@@ -312,16 +312,16 @@ def test_system_locale_spellings_are_accepted(typed: str, kept: str) -> None:
 
 def test_recipient_without_name_is_accepted() -> None:
     customer = (None, "ayse@example.com")
-    assert build_message_row(GOOD | {"to": [customer]})["to"] == '{"ayse@example.com"}'
+    assert build_message_row(GOOD | {"to": customer, "cc": [customer]})["to"] == '{"ayse@example.com"}'
 
 
-@pytest.mark.parametrize("to", [[("Ayşe", None)], [(None, None)]])
+@pytest.mark.parametrize("to", [("Ayşe", None), [("Ayşe", None)], (None, None)])
 def test_recipient_without_address_is_rejected(to: Any) -> None:
     with pytest.raises(InvalidRequestError, match=r"to\[0\]: the address is empty"):
         build_message_row(GOOD | {"to": to})
 
 
-@pytest.mark.parametrize("to", [[("ada@example.com", "Ada")], [("ada@example.com", None)]])
+@pytest.mark.parametrize("to", [("ada@example.com", "Ada"), [("ada@example.com", "Ada")], ("ada@example.com", None)])
 def test_swapped_name_and_address_are_reported(to: Any) -> None:
     with pytest.raises(InvalidRequestError, match=r"to\[0\]: .* Write the name first"):
         build_message_row(GOOD | {"to": to})

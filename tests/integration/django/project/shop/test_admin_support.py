@@ -31,7 +31,7 @@ class SupportTests(TestCase):
     def setUp(self) -> None:
         self.invoice = enqueue(
             connection,
-            to=[("Ayşe <b>", "Ayse@Example.com")],
+            to=("Ayşe <b>", "Ayse@Example.com"),
             cc="ali@example.org",
             bcc=["audit@example.net", "zoe@example.net"],
             subject="Invoice <i>42</i>",
