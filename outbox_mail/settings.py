@@ -497,7 +497,7 @@ def load_settings(**overrides: Any) -> Settings:
     check_environment_variable_names(**overrides)
     from_django = read_django_variables()
     environment = {name.upper(): value for name, value in os.environ.items()} | from_django
-    in_django = {
+    in_django: dict[str, Any] = {
         name: from_django[key] for name in Settings.model_fields if (key := PREFIX + name.upper()) in from_django
     }
     in_files: dict[str, Any] = {

@@ -28,7 +28,7 @@ from outbox_mail.mail.from_address import (
     parse_default_sender,
 )
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.mail.providers.base import ProviderCapabilities
+from outbox_mail.mail.providers.base import Provider
 from outbox_mail.mail.providers.capability_check import EmailSender
 from outbox_mail.mail.providers.config import load_provider_config
 from outbox_mail.mail.routes import ProviderRoutes
@@ -118,7 +118,7 @@ def build_email_delivery(
     routes = cast("ProviderRoutes", dispatch.routes).with_default_senders(
         partial(find_template_sender, templates, settings.default_sender)
     )
-    capabilities = [cast("ProviderCapabilities", provider.capabilities) for provider in dispatch.providers.values()]
+    providers = [cast("Provider", provider) for provider in dispatch.providers.values()]
     # Email without attachments needs connections while reads are slow or the table is locked.
     files = DatabaseStore.from_pool(
         database,
@@ -129,7 +129,7 @@ def build_email_delivery(
         templates=templates,
         stores=build_attachment_stores(settings, files),
         default_sender=settings.default_sender,
-        message_id_domain=choose_message_id_domain(settings, capabilities),
+        message_id_domain=choose_message_id_domain(settings, (provider.capabilities for provider in providers)),
         load_seconds=settings.send_deadline_seconds,
         dkim=dkim,
         sender_domains=load_sender_domains(settings),
@@ -140,7 +140,7 @@ def build_email_delivery(
         database=database,
         template_hook=settings.template_hook,
         template_grace_seconds=settings.template_grace_seconds,
-        requires_sender=is_sender_missing(settings, (provider.name for provider in dispatch.providers.values())),
+        requires_sender=is_sender_missing(settings, (provider.name for provider in providers)),
         outbox=SCREENED_MAIL if settings.suppression else MAIL,
     )
     record_bounces = partial(record_feedback, suppress=settings.suppression, emit_events=settings.feedback_events)

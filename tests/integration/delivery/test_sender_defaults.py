@@ -66,7 +66,8 @@ def test_email_without_a_sender_waits_for_the_operator(
     connection: psycopg.Connection[Any], database_url: str, hello: Path
 ) -> None:
     email: dict[str, Any] = {"to": "ada@example.com", "template": "HELLO", "parameters": {"name": "Ada"}}
-    senders = (None, "webmaster@localhost", "root@localhost", "own@brand.example")
+    # More emails wait than it takes to open a circuit breaker.
+    senders = (*[None] * 4, "webmaster@localhost", "root@localhost", "own@brand.example")
     ids = [enqueue(connection, **email, sender=sender) for sender in senders]
 
     def deliver(**settings: Any) -> list[Any]:
@@ -78,14 +79,14 @@ def test_email_without_a_sender_waits_for_the_operator(
         return connection.execute("SELECT status, error_code, attempt_count FROM email_messages ORDER BY id").fetchall()
 
     with Sink() as sink:
-        assert deliver() == [*[("PENDING", "default_sender_missing", 0)] * 3, ("SENT", None, 0)]
+        assert deliver() == [*[("PENDING", "default_sender_missing", 0)] * 6, ("SENT", None, 0)]
         run = InProcessRunner(OUTBOX_MAIL_DATABASE_URL=database_url)
         assert "default_sender_missing" in run("status").out
         assert "default_sender_missing" in run("doctor").out
 
         connection.execute("UPDATE email_messages SET due_at = now() WHERE status = 'PENDING'")
         assert {status for status, *_ in deliver(**SHOP)} == {"SENT"}
-        assert [mail.sender for mail in sink.accepted] == ["own@brand.example", *["shop@shop.example"] * 3]
+        assert [mail.sender for mail in sink.accepted] == ["own@brand.example", *["shop@shop.example"] * 6]
 
 
 @pytest.mark.parametrize(("settings", "level"), [({}, Severity.WARNING), (SHOP, Severity.OK)])
