@@ -81,6 +81,8 @@ def test_default_ids_increase_within_one_transaction(connection: Connection) -> 
 
 def test_producer_commits_while_the_migration_waits_for_a_reader(connection: Connection, database_url: str) -> None:
     downgrade(database_url, "0021")
+    # Revision 0025 would otherwise queue for this column first.
+    connection.execute("ALTER TABLE email_messages ADD is_mailing boolean")
     waiting = """SELECT FROM pg_locks WHERE relation = 'email_messages'::regclass AND mode = 'AccessExclusiveLock'
         AND NOT granted AND database = (SELECT oid FROM pg_database WHERE datname = current_database())"""
     # The producer watches from within the server, so that a slow client cannot miss the migration's attempts.

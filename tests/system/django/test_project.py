@@ -438,6 +438,32 @@ execute_from_command_line(["manage.py", "test", "shop.test_admin_support"])"""
     assert result.returncode == 0, result.stderr
 
 
+ISOLATED_TESTS = """
+from django.core.mail import send_mail
+from django.test import TransactionTestCase, override_settings
+from outbox_mail.django.models import Message
+
+@override_settings(MAILERS={"default": {"BACKEND": "outbox_mail.django.EmailBackend"}})
+class First(TransactionTestCase):
+    def test_one(self):
+        send_mail("Hello", "Text", "shop@example.com", ["ada@example.com"])
+        assert Message.objects.count() == 1
+
+    test_two = test_one
+
+class Second(First):
+    pass
+"""
+
+
+def test_parallel_and_kept_test_databases_are_flushed(manage: ManageCommand) -> None:
+    manage.environ["PGOPTIONS"] = "-csearch_path=public"
+    (manage.project / "shop/test_isolated.py").write_text(ISOLATED_TESTS)
+
+    for options in (["--keepdb"], ["--keepdb", "--parallel=2"], ["--noinput", "--parallel=2"]):
+        manage("test", "shop.test_isolated", *options)
+
+
 @pytest.mark.parametrize("schema", ["public", "order"])
 def test_existing_outbox_is_found_without_the_variable(manage: ManageCommand, schema: str) -> None:
     manage.environ["OUTBOX_MAIL_SCHEMA"] = schema

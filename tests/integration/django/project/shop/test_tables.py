@@ -223,7 +223,7 @@ class MissingTableTests(TestCase):
 
         schemas = execute("SELECT pronamespace::regnamespace::text FROM pg_proc WHERE proname = 'outbox_cancel_emails'")
         assert schemas == [("outbox_mail",)]
-        assert execute("SELECT version_num FROM outbox_alembic_version") == [(LATEST_VERSION,)]
+        assert execute("SELECT version_num FROM outbox_mail.outbox_alembic_version") == [(LATEST_VERSION,)]
 
     def test_event_can_require_and_replace_after_the_upgrade_from_0_4_0(self) -> None:
         return_to_revision_0015()
