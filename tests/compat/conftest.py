@@ -5,11 +5,14 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 
+import psycopg
 import pytest
 
+from outbox_mail.operations.schema.role_script import build_roles_sql
 from tests.support.deployment import Deployment
 from tests.support.release_environment import prepare_environment
 from tests.support.releases import PREVIOUS_VERSION, RELEASES, check_out, deploy_release
+from tests.support.separate_schema import reinstall_in_public
 
 
 @pytest.fixture(scope="session")
@@ -20,6 +23,15 @@ def checkout_of(tmp_path_factory: pytest.TempPathFactory, download_environ: dict
     if "PYTEST_XDIST_WORKER" in os.environ:
         shared = shared.parent
     return partial(check_out, parent=shared, environment=prepare_environment(download_environ))
+
+
+@pytest.fixture(autouse=True)
+def _install_where_releases_did(request: pytest.FixtureRequest) -> None:
+    """Put the outbox in ``public`` if a release's code uses it, as in a database that the release has created."""
+    if {"checkout_of", "database_url"} <= set(request.fixturenames) and "empty_url" not in request.fixturenames:
+        reinstall_in_public(url := request.getfixturevalue("database_url"))
+        with psycopg.connect(url, autocommit=True) as owner:
+            owner.execute(build_roles_sql().encode())
 
 
 @pytest.fixture(params=list(RELEASES))

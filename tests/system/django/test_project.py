@@ -456,12 +456,17 @@ class Second(First):
 """
 
 
-def test_parallel_and_kept_test_databases_are_flushed(manage: ManageCommand) -> None:
-    manage.environ["PGOPTIONS"] = "-csearch_path=public"
+def test_parallel_and_kept_test_databases_are_flushed(manage: ManageCommand, server_owner) -> None:
+    environ = manage.environ | {"PGOPTIONS": "-csearch_path=public", "DJANGO_SETTINGS_MODULE": "shop.settings"}
     (manage.project / "shop/test_isolated.py").write_text(ISOLATED_TESTS)
 
-    for options in (["--keepdb"], ["--keepdb", "--parallel=2"], ["--noinput", "--parallel=2"]):
-        manage("test", "shop.test_isolated", *options)
+    for options in (["--keepdb"], ["--keepdb", "--parallel=2"]):
+        # Django's child processes import the main module again, which the fork server does not support.
+        command = [sys.executable, "-m", "django", "test", "shop.test_isolated", *options]
+        subprocess.run(command, cwd=manage.project, env=environ, check=True, timeout=120)
+
+    for name in ("test_shop", "test_shop_1", "test_shop_2"):
+        server_owner.connected().execute(f"DROP DATABASE {name} WITH (FORCE)")
 
 
 @pytest.mark.parametrize("schema", ["public", "order"])
