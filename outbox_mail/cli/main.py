@@ -19,7 +19,7 @@ from outbox_mail.cli.error_reporting import (
     report_exception,
 )
 from outbox_mail.cli.safe_output import escape_command_output
-from outbox_mail.config.django_settings import list_django_settings, read_django_variables
+from outbox_mail.config.django_settings import export_django_settings, list_django_settings
 from outbox_mail.config.environment import PREFIX
 from outbox_mail.config.extras import require_extras
 from outbox_mail.errors import OutboxMailError, UsageError
@@ -86,7 +86,10 @@ def _run_and_report_errors() -> None:
         from outbox_mail.cli.commands.services import SERVICE_COMMANDS  # noqa: PLC0415
 
         sys.argv[1:] = apply_env_files(sys.argv[1:])
-        _export_django_settings()
+        # Once exported, a misspelt setting would pass for a variable, which may belong to the application.
+        if list_django_settings():
+            check_environment_variable_names()
+        export_django_settings()
     except (OutboxMailError, ModuleNotFoundError) as error:
         sys.exit(report_exception(error))
     is_service = len(sys.argv) > 1 and sys.argv[1] in SERVICE_COMMANDS
@@ -108,13 +111,6 @@ def _run_and_report_errors() -> None:
         if os.environ.get(TRACEBACK_VARIABLE):
             raise
         sys.exit(report_exception(error))
-
-
-def _export_django_settings() -> None:
-    """Add a Django project's settings to the environment, which the programs that a command starts inherit."""
-    if list_django_settings():
-        check_environment_variable_names()
-        os.environ.update(read_django_variables())
 
 
 def _reduce_garbage_collection() -> None:

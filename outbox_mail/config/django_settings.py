@@ -7,13 +7,17 @@ import os
 import sys
 from collections.abc import Collection
 from importlib import import_module
-from typing import Any
+from typing import Any, Final
 lazy import difflib
 lazy from email.headerregistry import Address
 
 from outbox_mail.config.environment import DJANGO_SETTINGS, PREFIX
 from outbox_mail.errors import ConfigurationError
 lazy from outbox_mail.config.module_loader import add_working_directory_to_path
+
+_MODULE_VARIABLE: Final = "DJANGO_SETTINGS_MODULE"
+_EXPORTED_VARIABLE: Final = "_OUTBOX_MAIL_EXPORTED_MODULE"
+"""Names the module whose settings a parent process has added to the environment."""
 
 
 def read_variable(name: str) -> str:
@@ -48,6 +52,16 @@ def read_django_variables() -> dict[str, str]:
     }
 
 
+def export_django_settings() -> None:
+    """Add the Django settings to the environment, so that the services that this process starts need not load them.
+
+    They may be unable to, because only ``manage.py`` knows how to import some projects.
+    """
+    os.environ.update(read_django_variables())
+    if module := os.environ.get(_MODULE_VARIABLE):
+        os.environ[_EXPORTED_VARIABLE] = module
+
+
 def check_django_setting_names(settings: Collection[str]) -> None:
     """Raise ``ConfigurationError`` if a Django setting has our prefix, but is neither in ``settings`` nor Django's."""
     known = {*map(str.upper, settings), *DJANGO_SETTINGS, "SCHEMA"}
@@ -68,8 +82,8 @@ def _get_loaded_settings() -> Any:
 
 
 def _load_settings() -> Any:
-    module = os.environ.get("DJANGO_SETTINGS_MODULE")
-    if module and _get_loaded_settings() is None:
+    module = os.environ.get(_MODULE_VARIABLE)
+    if module and module != os.environ.get(_EXPORTED_VARIABLE) and _get_loaded_settings() is None:
         add_working_directory_to_path()
         try:
             # Django imports the module when a setting is first read.
