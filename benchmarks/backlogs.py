@@ -1,6 +1,6 @@
 """Measure what a backlog, or a large configuration, costs the messages that have nothing to do with it.
 
-Each scenario starts its own deployment at default settings, inserts its backlog with SQL and never drains it. Probes
+Each scenario starts its own deployment at default settings, commits its backlog and never drains it. Probes
 start as soon as the backlog is committed, or routed if it consists of events, and the slowest one is reported. A probe
 that times out is reported as infinity, and a scenario that could not be measured as NaN. Both miss their target.
 """
@@ -26,6 +26,7 @@ from benchmarks.backlogs_deployment import (
     Deployment,
     start_deployment,
 )
+from benchmarks.django_application import start_django_application
 from benchmarks.harness import AtMost, Target, build_parser, report
 from benchmarks.http_sink import REJECTED_DATA
 from benchmarks.peers.sample_event import EVENT
@@ -58,6 +59,9 @@ _SCENARIO_TARGETS: Final[Mapping[str, Mapping[str, Target]]] = {
 _DOMAIN: Final = "example.com"
 _PROBE_INTERVAL_SECONDS: Final = 0.5
 _ORDERS_PER_ROW: Final = 0.3
+_DJANGO_EMAILS_PER_ROW: Final = 0.1
+_DJANGO_PROVIDER_LATENCY_MS: Final = 100
+"""A provider that answered at once would take most of so small a newsletter before the last probe."""
 _FEW: Final = 10
 """The number of providers or destinations with which a large configuration is compared."""
 _MAX_THREADS: Final = 7000
@@ -123,6 +127,20 @@ def measure_email_backlog(
         delays = list(_send_probes(deployment, deployment.send_email, size).values())
         waiting = deployment.read_number(_NEWSLETTERS_SQL)
     return {"probe_seconds": find_slowest(delays, waiting=waiting, rows=size.rows)}
+
+
+def measure_django_newsletter(start: Start, size: Size, **configuration: int) -> Figures:
+    """Time password resets behind a newsletter. Django's backend enqueues both, so neither has a template."""
+    readers = round(size.rows * _DJANGO_EMAILS_PER_ROW)
+    addresses = (f"reset{number}@{_DOMAIN}" for number in itertools.count())
+    with (
+        start(providers=1, provider_latency_ms=_DJANGO_PROVIDER_LATENCY_MS, **configuration) as deployment,
+        start_django_application(deployment.environment["DATABASE_URL"]) as application,
+    ):
+        application.send_newsletter(readers)
+        resets = _send_probes(deployment, lambda: application.send_password_reset(next(addresses)), size)
+        waiting = deployment.read_number(f"SELECT count(*) FROM email_messages WHERE {_UNFINISHED_SQL}")
+    return {"probe_seconds": find_slowest(list(resets.values()), waiting=waiting, rows=readers)}
 
 
 def measure_listed_recipient(start: Start, size: Size, **configuration: int) -> Figures:
@@ -256,6 +274,8 @@ SCENARIOS: Final[Mapping[str, Callable[[Start, Size], Figures]]] = {
     "newsletter": partial(measure_email_backlog, providers=1),
     "two_providers": measure_email_backlog,
     "limited_provider": partial(measure_email_backlog, providers=1, limited_provider=True),
+    "django_newsletter": measure_django_newsletter,
+    "django_newsletter_limited": partial(measure_django_newsletter, limited_provider=True),
     "listed_recipient": partial(measure_listed_recipient, providers=1),
     "listed_recipient_limited": partial(measure_listed_recipient, providers=1, limited_provider=True),
     "paused_template": partial(measure_email_backlog, pause=("template", NEWSLETTER)),
@@ -306,7 +326,7 @@ def main(arguments: list[str] | None = None) -> int:
     options = build_parser("backlogs", "Measure how backlogs and large configurations affect unrelated messages.")
     options.add_argument("--scenario", nargs="+", action="extend", choices=SCENARIOS, help="default: all")
     options.add_argument("--deployment", nargs="+", action="extend", choices=DEPLOYMENTS, help="default: both")
-    options.add_argument("--rows", type=int, default=full.rows, help="size of a backlog; orders are 0.3 times as many")
+    options.add_argument("--rows", type=int, default=full.rows, help="size of a backlog, which some scenarios scale")
     options.add_argument("--configured", type=int, default=full.configured, help="number of providers or destinations")
     options.add_argument("--probes", type=int, default=full.probes, help="probes for each backlog, two a second")
     options.add_argument("--timeout", type=float, default=full.timeout_seconds, help="seconds to wait for a probe")

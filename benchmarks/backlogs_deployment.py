@@ -197,11 +197,12 @@ def start_deployment(
     broken_provider: bool = False,
     limited_domain: bool = False,
     limited_provider: bool = False,
+    provider_latency_ms: int = 0,
 ) -> Iterator[Deployment]:
     """Start one of ``DEPLOYMENTS`` on its own servers, and deliver one email and one event."""
     with (
         start_testbed(migrated=False) as testbed,
-        service.sink(testbed) as emails,
+        service.sink(testbed, latency_ms=provider_latency_ms) as emails,
         service.sink(testbed, HTTP_SINK) as events,
         psycopg.connect(testbed.postgres.url, autocommit=True) as connection,
         socket.socket() as offline,
