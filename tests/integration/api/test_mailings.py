@@ -12,4 +12,4 @@ def test_request_after_a_mailing_is_not_part_of_it(api, connection, monkeypatch)
     api("POST", "/messages", PLAIN)
 
     marks = connection.execute("SELECT is_mailing FROM email_messages ORDER BY id").fetchall()
-    assert marks == [(None,)] * 20 + [(True,), (None,)]
+    assert marks == [(True,)] * 21 + [(None,)]

@@ -25,8 +25,8 @@ def send_one_by_one():
         send_mail(*each, connection=EmailBackend())
 
 
-@pytest.mark.parametrize("send_newsletter", [send_together, send_one_by_one])
-def test_reset_is_not_part_of_a_newsletter(database_url, connection, monkeypatch, send_newsletter):
+@pytest.mark.parametrize(("send_newsletter", "singles"), [(send_together, 0), (send_one_by_one, 20)])
+def test_reset_is_not_part_of_a_newsletter(database_url, connection, monkeypatch, send_newsletter, singles):
     StoppedClock(monkeypatch, "outbox_mail.mail.mailings")
     with django_connection(database_url) as own:
         own.set_autocommit(True)
@@ -36,6 +36,6 @@ def test_reset_is_not_part_of_a_newsletter(database_url, connection, monkeypatch
         del connections["default"]
 
     ids, marks = zip(*connection.execute("SELECT id, is_mailing FROM email_messages ORDER BY id"), strict=True)
-    assert marks == (*[None] * 20, True, True, None)
+    assert marks == (*[None] * singles, *[True] * (22 - singles), None)
     pause(connection, "template", PRERENDERED, by="test", reason="test")
     assert [each.state for each in get_email_statuses(connection, ids=ids, template=PRERENDERED)] == ["paused"] * 23

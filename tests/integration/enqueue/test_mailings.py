@@ -3,6 +3,7 @@
 import asyncio
 from contextvars import Context
 from email.message import EmailMessage
+from functools import partial
 
 import psycopg
 import pytest
@@ -25,28 +26,30 @@ def producer_url(database_url, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("send", "count"),
-    [
-        pytest.param(lambda handle, count: [enqueue(handle, **PLAIN) for _ in range(count)], 21, id="enqueue"),
-        pytest.param(lambda handle, count: [enqueue_message(handle, MESSAGE) for _ in range(count)], 21, id="message"),
-        pytest.param(lambda handle, count: enqueue_many(handle, [PLAIN] * count), 21, id="many"),
-        pytest.param(lambda handle, count: enqueue_many(handle, [PLAIN] * count), 21 + MIN_COPY_ROWS, id="copy"),
-    ],
+    "send", [partial(enqueue, **PLAIN), partial(enqueue_message, message=MESSAGE)], ids=["enqueue", "message"]
 )
-def test_emails_after_the_twentieth_are_a_mailing(connection, producer_url, send, count):
+def test_emails_after_the_twentieth_are_a_mailing(connection, producer_url, send):
     with psycopg.connect(producer_url) as producer:
-        Context().run(send, producer, count)
+        Context().run(lambda: [send(producer) for _ in range(21)])
 
-    assert connection.execute(MARKS_SQL).fetchall() == [(False,)] * 20 + [(True,)] * (count - 20)
+    assert connection.execute(MARKS_SQL).fetchall() == [(False,)] * 20 + [(True,)]
+
+
+@pytest.mark.parametrize("count", [20, 21, 21 + MIN_COPY_ROWS])
+def test_bulk_call_of_over_twenty_is_a_mailing_from_its_first_email(connection, producer_url, count):
+    with psycopg.connect(producer_url) as producer:
+        Context().run(enqueue_many, producer, [PLAIN] * count + [{"to": "ada@example.com", "template": "T"}])
+
+    assert connection.execute(MARKS_SQL).fetchall() == [(count > 20,)] * count + [(False,)]
 
 
 def test_async_calls_of_one_task_count_together(connection, producer_url):
     async def send():
         async with await psycopg.AsyncConnection.connect(producer_url) as producer:
-            await aenqueue_many(producer, [PLAIN] * 21)
+            await aenqueue_many(producer, [PLAIN] * 20)
             await aenqueue(producer, **PLAIN)
             await aenqueue_message(producer, MESSAGE)
 
     Context().run(asyncio.run, send())
 
-    assert connection.execute(MARKS_SQL).fetchall() == [(False,)] * 20 + [(True,)] * 3
+    assert connection.execute(MARKS_SQL).fetchall() == [(False,)] * 20 + [(True,)] * 2
