@@ -1,7 +1,7 @@
 """Tells a mailing from single emails, so that email without a template has two lanes that take turns.
 
-After 20 emails, the further emails of a thread or an async task are a mailing, until it pauses for a second. A bulk call
-that reaches that number is a mailing from its first email.
+After 20 emails, the further emails of a thread or an async task are a mailing, until it pauses for a second. A bulk
+call that passes that number is a mailing from its first email.
 """
 
 import math
