@@ -1,6 +1,5 @@
 """The ``person`` command, which exports or erases personal data."""
 
-import sys
 import textwrap
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict
@@ -37,12 +36,7 @@ lazy from outbox_mail.operations.privacy.erasure_reports import (
 )
 lazy from outbox_mail.operations.privacy.export_files import generate_export_files
 lazy from outbox_mail.operations.privacy.final_check import find_occurrences
-lazy from outbox_mail.operations.privacy.ownership import (
-    Candidate,
-    EntityMismatchError,
-    MismatchHandler,
-    refuse_mismatch,
-)
+lazy from outbox_mail.operations.privacy.ownership import Candidate, refuse_mismatch
 lazy from outbox_mail.settings import Settings, load_settings
 
 
@@ -100,9 +94,6 @@ def person(
     related_entity = parse_entity(entity_)
     name = get_operator_name(by)
     settings = _load_settings_or_defaults()
-    # A script cannot confirm an entity that has only the person's old address.
-    is_attended = not yes and sys.stdin is not None and sys.stdin.isatty()
-    on_mismatch = refuse_mismatch if is_attended else _warn_about_mismatch
     validate_account_name(account)
     if related_entity and account is None:
         with connect_database() as connection:
@@ -114,14 +105,13 @@ def person(
             settings,
             account=account,
             owns=owns or (),
-            on_mismatch=on_mismatch,
             export=export,
             json=json,
         )
         return
     with connect_database() as connection:
         plan = erasure_plan.plan_erasure(
-            connection, address, related_entity, owns=owns or (), on_mismatch=on_mismatch, account=account
+            connection, address, related_entity, owns=owns or (), on_mismatch=refuse_mismatch, account=account
         )
         preview = plan.preview
         # Text that only resembles the address is not in the plan, but the receipt must report it.
@@ -132,10 +122,6 @@ def person(
             _print_preview(preview, json=json)
         else:
             _confirm_and_erase(connection, plan, by=name, reason=reason, yes=yes, json=json)
-
-
-def _warn_about_mismatch(error: EntityMismatchError) -> None:
-    _print_notices([f"Warning: {error.problem}"])
 
 
 def _confirm_and_erase(
@@ -165,7 +151,6 @@ def _show_or_export(
     *,
     account: str | None,
     owns: Sequence[str],
-    on_mismatch: MismatchHandler,
     export: Path | None,
     json: bool,
 ) -> None:
@@ -173,7 +158,7 @@ def _show_or_export(
     with connect_database() as connection:
         ids = personal_data.find_messages_for_person(connection, address, entity, account)
         data = personal_data.export_personal_data(
-            connection, address, ids, settings, entity=entity, owns=owns, on_mismatch=on_mismatch, account=account
+            connection, address, ids, settings, entity=entity, owns=owns, on_mismatch=refuse_mismatch, account=account
         )
         _require_data(ids or data["mentions"] or entity or _report_doubtful_text(connection, address, account))
         if export and data["undecided"]:

@@ -97,7 +97,7 @@ def test_erasure_is_complete_and_receipt_is_anonymous(run: InProcessRunner, conn
     connection.execute(archive.encode(), [archived])
     connection.execute("DELETE FROM email_messages WHERE id = %s", [archived])
     update_search_index(connection)
-    erase = ("person", ADA, "--entity", "customer:7", "--erase")
+    erase = ("person", ADA, "--entity", "customer:7", "--owns", "customer:7", "--erase")
 
     assert run(*erase, "--dry-run").out == "This would erase 3 messages.\n"
     assert run(*erase).code == 2

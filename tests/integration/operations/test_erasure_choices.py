@@ -2,10 +2,9 @@
 
 import html
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
-from unittest import mock
 from uuid import UUID
 
 import psycopg
@@ -68,13 +67,6 @@ def customers(connection: Connection) -> set[UUID]:
     return {send(connection, PIA, ("customer", 12)), send(connection, BOB, ("customer", 21))}
 
 
-@pytest.fixture
-def terminal() -> Iterator[None]:
-    with mock.patch("outbox_mail.cli.commands.person.sys") as system:
-        system.stdin.isatty.return_value = True
-        yield
-
-
 @pytest.mark.parametrize(
     "options", [(), ("--json",), ("--dry-run",), ERASE, (*ERASE, "--owns=all"), (*ERASE, "--owns=none")], ids=" ".join
 )
@@ -114,7 +106,7 @@ def test_script_stops_if_her_order_names_another_customer(connection: Connection
 
 
 @pytest.mark.parametrize("options", [(), ("--json",), ("--dry-run",), ERASE], ids=" ".join)
-def test_script_continues_and_names_her_old_address(
+def test_an_entity_with_only_another_address_must_be_confirmed(
     connection: Connection, run: InProcessRunner, options: tuple[str, ...]
 ) -> None:
     send(connection, PIA, ("order", 1))
@@ -122,35 +114,16 @@ def test_script_continues_and_names_her_old_address(
 
     done = run(*MISTYPED, *options)
 
-    assert done.code == 0
-    assert done.err.count(OLD_ADDRESS) == 1
+    assert done.code == 2
+    assert OLD_ADDRESS in done.err
+    assert len(read_statuses(connection)) == 2
+    assert run(*MISTYPED, *options, "--owns", "customer:21").code == 0
 
 
 def test_function_accepts_an_entity_with_only_her_old_address(connection: Connection) -> None:
     id_ = send(connection, OLD_ADDRESS, ("customer", 21))
 
     assert preview_erasure(connection, PIA, ("customer", "21")).ids == [id_]
-
-
-@pytest.mark.usefixtures("terminal")
-@pytest.mark.parametrize("options", [(), ("--dry-run",), ("--erase",)], ids=" ".join)
-def test_terminal_stops_at_any_other_address(
-    connection: Connection, run: InProcessRunner, options: tuple[str, ...]
-) -> None:
-    send(connection, OLD_ADDRESS, ("customer", 21))
-
-    done = run(*MISTYPED, *options)
-
-    assert done.code == 2
-    assert OLD_ADDRESS in done.err
-
-
-@pytest.mark.usefixtures("terminal")
-def test_yes_makes_a_terminal_unattended(connection: Connection, run: InProcessRunner) -> None:
-    send(connection, OLD_ADDRESS, ("customer", 21))
-
-    assert run(*MISTYPED, *ERASE).code == 0
-    assert read_statuses(connection) == {}
 
 
 @pytest.mark.usefixtures("customers")
