@@ -8,8 +8,8 @@ PLAIN = {"to": ["ada@example.com"], "subject": "News", "text": "Hello"}
 def test_request_after_a_mailing_is_not_part_of_it(api, api_connection, monkeypatch):
     StoppedClock(monkeypatch, "outbox_mail.mail.mailings")
 
-    api("POST", "/messages", [PLAIN] * 21)
-    api("POST", "/messages", PLAIN)
+    ids = api("POST", "/messages", [PLAIN] * 21).json["ids"]
+    ids.append(api("POST", "/messages", PLAIN).json["id"])
 
-    marks = api_connection.execute("SELECT is_mailing FROM email_messages ORDER BY id").fetchall()
-    assert marks == [(True,)] * 21 + [(None,)]
+    query = "SELECT is_mailing FROM email_messages WHERE id = ANY (%s::uuid[]) ORDER BY id"
+    assert api_connection.execute(query, [ids]).fetchall() == [(True,)] * 21 + [(None,)]
