@@ -11,7 +11,8 @@ from tests.support.circuits import age_failures
 
 _LIST_TIMESTAMPS: Final = """
     SELECT c.relname, array_agg(a.attname::text) FROM pg_class c JOIN pg_attribute a ON a.attrelid = c.oid
-    WHERE c.relkind = 'r' AND c.relnamespace = current_schema()::regnamespace AND a.atttypid = 'timestamptz'::regtype
+    WHERE c.relkind = 'r' AND a.atttypid = 'timestamptz'::regtype
+        AND c.relnamespace = (SELECT relnamespace FROM pg_class WHERE oid = 'email_messages'::regclass)
         AND c.relname NOT IN ('outbox_minutes', 'outbox_processes')
     GROUP BY 1"""
 # An UPDATE could collide with a row that it has not moved yet. The sort deletes every row before the first insert.
