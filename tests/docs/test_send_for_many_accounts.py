@@ -98,6 +98,7 @@ def test_tenant_reads_why_its_email_is_held_and_corrects_its_password(
         settings = Settings(
             database_url=database_url,
             provider_url="console:",
+            default_sender="hub@example.com",
             account_provider=re.search(r"OUTBOX_MAIL_ACCOUNT_PROVIDER=([\w:]+)", PAGE)[1],
             destinations=str(file),
         )
@@ -166,7 +167,10 @@ def test_revoked_grant_holds_the_account_until_the_tenant_reconnects(connection,
         names = {"CLIENT": {"client_id": "shop"}, "TOKEN_URL": tokens.url, "save_tenant": lambda _: None}
         install_snippet(monkeypatch, "account-oauth", "shop_oauth", find_tenant=lambda _: tenant, **names)
         settings = Settings(
-            database_url=database_url, provider_url="console:", account_provider="shop_oauth:find_provider"
+            database_url=database_url,
+            provider_url="console:",
+            account_provider="shop_oauth:find_provider",
+            default_sender="hub@example.com",
         )
         mail = build_email_delivery(settings, Signals(), process="worker")
         email = {"to": "ayse@example.com", "subject": "Hello", "text": "Hello", "account": Account("acme")}

@@ -38,6 +38,7 @@ def shop(harness, database_url, monkeypatch):
         settings = Settings(
             database_url=build_role_url("worker", database_url),
             provider_url=shared.url,
+            default_sender="hub@example.com",
             account_provider="tenants:find",
             templates=(str(harness.folder),),
             suppression=True,

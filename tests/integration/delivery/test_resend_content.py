@@ -128,7 +128,12 @@ class Shop:
 def shop(connection: Connection, database_url: str, hello: Path) -> Iterator[Shop]:
     with Sink() as sink, psycopg.connect(build_role_url("console", database_url), autocommit=True) as console:
         made = Shop(
-            connection, console, database_url, hello, sink, {"provider_url": sink.url, "templates": (str(hello),)}
+            connection,
+            console,
+            database_url,
+            hello,
+            sink,
+            {"provider_url": sink.url, "default_sender": "shop@example.com", "templates": (str(hello),)},
         )
         made.write(FILES)
         yield made
