@@ -78,7 +78,11 @@ def check_django_setting_names(settings: Collection[str]) -> None:
 
 def _get_loaded_settings() -> Any:
     conf = sys.modules.get("django.conf")
-    return conf.settings if conf is not None and conf.settings.configured else None
+    if conf is None:
+        return None
+    # Every enqueue() looks for several settings, and Django's lazy proxy would double the cost of each.
+    loaded = conf.settings._wrapped  # noqa: SLF001 - override_settings() replaces it too
+    return None if loaded is conf.empty else loaded
 
 
 def _load_settings() -> Any:
