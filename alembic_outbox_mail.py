@@ -1,6 +1,7 @@
 """The Alembic plug-in that keeps autogenerate away from the outbox's tables.
 
 Every import of Alembic loads this module, so it imports outbox-mail only when a comparison starts.
+Without the marker PYTEST_DONT_REWRITE, pytest would warn if another of its plug-ins had imported Alembic.
 """
 
 from typing import Any

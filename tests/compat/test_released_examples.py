@@ -16,7 +16,7 @@ from tests.support.mock_apis.accounting import MockAccounting
 from tests.support.mock_apis.erp import MockErp
 from tests.support.mock_apis.example_deployment import ORDER, SECRETS, count_deliveries, emit_events, redirect_to_mock
 from tests.support.mock_apis.shop import MockShop
-from tests.support.upgrade_steps import apply_upgrade_steps
+from tests.support.upgrade_steps import SETTINGS_FOR_OWN_SQL, apply_upgrade_steps
 
 
 @pytest.fixture(scope="module")
@@ -47,15 +47,16 @@ def run_module(folder: Path, *arguments: str, **variables: str) -> str:
 @pytest.mark.parametrize("name", ["django", "fastapi", "fastapi_reminders", "flask", "own_celery", "plain_sql"])
 def test_example_passes_its_own_tests(checkout: Path, postgres: PostgresServer, tmp_path: Path, name: str) -> None:
     options = (f"--basetemp={tmp_path}", "-W", "error:outbox_mail.:DeprecationWarning")
+    variables = build_libpq_environment(postgres.url) | (SETTINGS_FOR_OWN_SQL if name == "plain_sql" else {})
 
-    run_module(checkout / f"examples/with_{name}", "pytest", *options, **build_libpq_environment(postgres.url))
+    run_module(checkout / f"examples/with_{name}", "pytest", *options, **variables)
 
 
 def test_demo_delivers_every_email_and_event(checkout: Path, tmp_path: Path) -> None:
     options = ("--orders=20", "--exit", "--json", "--deadline=240", f"--folder={tmp_path}")
 
     # Setting PYTHONPATH also starts a new interpreter, which cannot have imported the current examples.
-    output = run_module(checkout, "examples.demo", *options, PYTHONPATH=str(checkout))
+    output = run_module(checkout, "examples.demo", *options, PYTHONPATH=str(checkout), **SETTINGS_FOR_OWN_SQL)
 
     outcome = json.loads(output.splitlines()[-1])
     assert outcome["ok"] is True

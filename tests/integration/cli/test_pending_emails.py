@@ -231,7 +231,7 @@ def test_missing_privilege_is_reported(connection: Connection, settings: Setting
     insert_email(connection)
 
     with connection.transaction(force_rollback=True):
-        connection.execute("SET LOCAL ROLE pg_monitor")
+        connection.execute("GRANT USAGE ON SCHEMA outbox_mail TO pg_monitor; SET LOCAL ROLE pg_monitor")
 
         assert "outbox_worker" in read_warning(connection, settings).advice
 

@@ -223,6 +223,6 @@ def test_label_omits_what_the_database_role_cannot_read(connection: Connection) 
 
     with connection.transaction(force_rollback=True):
         connection.execute("GRANT SELECT (id, entity_type, entity_id) ON email_messages TO pg_monitor")
-        connection.execute("SET LOCAL ROLE pg_monitor")
+        connection.execute("GRANT USAGE ON SCHEMA outbox_mail TO pg_monitor; SET LOCAL ROLE pg_monitor")
 
         assert read_failure_labels(connection, MAIL, [id_]) == {id_: FailureLabel([], "invoice:7")}
