@@ -103,5 +103,5 @@ def format_name_clash_advice(clashes: Sequence[NameClash]) -> str:
     renames = " ".join(f"ALTER TABLE {clash} RENAME TO app_{clash.name};" for clash in clashes)
     return (
         f"Rename them in your application's code and in the database: {renames} then run outbox-mail migrate. "
-        "Or give the outbox a schema of its own: see docs/reference/postgresql.md#using-a-separate-schema"
+        "Or give the outbox a schema of its own: see docs/reference/postgresql.md#the-schema"
     )
