@@ -99,7 +99,7 @@ ADDRESSES = [
     '"two words"@example.com',
     "info@örnek.example",
     "a@ab--cd.example.com",
-    "root@localhost",
+    "admin@localhost",
     "ada@example.com (Ada)",
     lazystr("lazy@example.com"),
 ]
