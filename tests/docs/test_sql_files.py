@@ -62,8 +62,8 @@ def test_statement_runs(connection: psycopg.Connection[Any], path: Path) -> None
 def test_schema_has_the_columns_and_indexes_of_a_migrated_database(connection: psycopg.Connection[Any]) -> None:
     describe = """
         SELECT c.relname, a.attname, a.atttypid, a.attnotnull FROM pg_class c JOIN pg_attribute a ON a.attrelid = c.oid
-        WHERE c.relnamespace = current_schema()::regnamespace AND a.attnum > 0 AND NOT a.attisdropped
-            AND c.relname !~ 'alembic'"""
+        WHERE c.relnamespace = (SELECT relnamespace FROM pg_class WHERE oid = 'email_messages'::regclass)
+            AND a.attnum > 0 AND NOT a.attisdropped AND c.relname !~ 'alembic'"""
     migrated = set(connection.execute(describe))
 
     with connection.transaction(force_rollback=True):
