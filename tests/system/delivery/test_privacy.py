@@ -134,7 +134,8 @@ def record_spans(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
 
 
 def parse_markdown_table(file: Path) -> dict[str, dict[str, str]]:
-    """Parse the page's Markdown table into rows, keyed by their first cell."""
-    lines = [line.strip("|").split("|") for line in file.read_text().splitlines() if line.startswith("| ")]
+    """Parse the page's first Markdown table into rows, keyed by their first cell."""
+    table = next(block for block in file.read_text().split("\n\n") if block.startswith("| "))
+    lines = [line.strip("|").split("|") for line in table.splitlines() if line.startswith("| ")]
     names, *rows = [[cell.strip() for cell in line] for line in lines]
     return {row[0]: dict(zip(names, row, strict=True)) for row in rows}
