@@ -160,11 +160,11 @@ def test_services_wait_for_the_migration_and_lose_nothing(new: Deployment, runne
             emails = get_email_statuses(producer, entities=[order])
             return [status.state for status in [*emails, *get_event_statuses(producer, entities=[order])]]
 
-        for key in "abc":
-            enqueue(producer, **EMAIL, entity=order, idempotency_key=key)
-        # A bulk insert names every column, including the newest.
+        insert = """INSERT INTO email_messages ("to", template, parameters, entity_type, entity_id)
+            SELECT '{ada@example.com}', 'HELLO', '{"name": "Ada"}', 'order', '1' FROM generate_series(1, 3)"""
+        producer.execute(insert)
         with pytest.raises(psycopg.errors.UndefinedColumn, match="outbox-mail migrate"):
-            enqueue_many(producer, [EMAIL | {"entity": order, "idempotency_key": key} for key in "de"])
+            enqueue(producer, **EMAIL, entity=order, idempotency_key="early")
         emit(producer, "order.placed", {}, entity=order, idempotency_key="a")
         new.wait_until(lambda: all("Run outbox-mail migrate" in new.log(service) for service in services))
         assert read_states() == ["waiting"] * 4
