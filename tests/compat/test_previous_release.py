@@ -54,7 +54,9 @@ with psycopg.connect(url) as connection:
         entity=("order", 7),
     ))
     plain = {"to": "ben@example.com", "template": "HELLO"}
-    enqueue_many(connection, [plain | {"parameters": {"name": f"{n}"}, "ordering_key": "customer-1"} for n in range(2)])
+    # The key is locked by now, so no earlier email of either producer is scheduled later than these.
+    ordered = plain | {"ordering_key": "customer-1", "send_at": datetime.now(UTC) + timedelta(seconds=1)}
+    enqueue_many(connection, [ordered | {"parameters": {"name": f"{n}"}} for n in range(2)])
     enqueue_many(connection, [plain | {"parameters": {"name": "all"}}] * int(count))
 """
 

@@ -24,6 +24,8 @@ REMOVED_OPTIONS = {
 """These were ignored."""
 REMOVED_JSON_KEYS = {"OpenAPI: Accepted.warnings", "OpenAPI: AcceptedAll.warnings"}
 """A mistake is now refused. The field was already omitted when it was empty."""
+REMOVED_JSON_KEYS |= {"OpenAPI: Status.blocked_until", "OpenAPI: MessageSummary.blocked_until"}
+"""No email waits for a later one. This field too was omitted when it was empty."""
 SETTINGS_FOR_OWN_SQL = {"OUTBOX_MAIL_SCHEMA": "public"}
 """A program whose own SQL omits the schema needs these when it creates a new outbox."""
 
