@@ -19,6 +19,7 @@ from hypothesis.internal.conjecture import providers
 
 from outbox_mail.embedded import PostgresServer, RedisServer, ports
 from outbox_mail.operations.migrate import migrate
+from outbox_mail.outbox.db.schema_location import probed_schemas
 from outbox_mail.testing.sink import Sink
 from outbox_mail.testing.waiting import wait_until
 from tests.support.databases import ReusableDatabase
@@ -237,6 +238,12 @@ def redis_url(redis_server: RedisServer) -> str:
     with redis.Redis.from_url(redis_server.url) as client:
         client.flushall()
     return redis_server.url
+
+
+@pytest.fixture(autouse=True)
+def _forget_schemas() -> None:
+    """Make each test's first call look for the schema, so that its statements do not depend on earlier tests."""
+    probed_schemas.clear()
 
 
 @pytest.fixture(autouse=True)

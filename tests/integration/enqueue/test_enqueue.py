@@ -186,7 +186,7 @@ def test_many_messages_take_one_statement_and_keep_their_order(database_url: str
         ids = enqueue_many(mine, asked)
 
     assert len([sql for sql in statements if 'INSERT INTO "outbox_mail".email_messages' in sql]) == 1
-    assert len(statements) == 2
+    assert len(statements) == 1
     found = {row["id"]: row for row in fetch_messages(connection)}
     assert [found[id_]["parameters"]["n"] for id_ in ids] == list(range(500))
     for parity in (0, 1):

@@ -18,7 +18,7 @@ def test_every_variable_that_the_project_names_is_known(root: Path, caplog: pyte
         if file.endswith((".py", ".md", ".yml", ".toml", ".env", ".sh"))
         # Other tests misspell some on purpose.
         and (not file.startswith("tests/") or file.startswith("tests/system/live/"))
-        for name in re.findall(r"OUTBOX_MAIL_[A-Z][A-Z0-9_]*[A-Z0-9]\b", (root / file).read_text("utf-8"))
+        for name in re.findall(r"(?<!\b_)OUTBOX_MAIL_[A-Z][A-Z0-9_]*[A-Z0-9]\b", (root / file).read_text("utf-8"))
     }
     assert {"OUTBOX_MAIL_LIVE_TO", "OUTBOX_MAIL_TRACEBACK", "OUTBOX_MAIL_ATTACHMENT_STORE"} < named
     file_variables = [f"{name}_file" for name in SECRETS]

@@ -50,6 +50,7 @@ def plans(populated_db, request, monkeypatch) -> list[dict[str, Any]]:
     register_routes(populated_db, configure("erp"))
     if "fresh" in request.node.name:
         populated_db.execute("ANALYZE")
+    drivers.locate_schema_on(populated_db)
     recorded = []
 
     def explain(cursor: psycopg.Cursor[Any], statement: drivers.Statement) -> drivers.Rows:
