@@ -1,5 +1,6 @@
 """The email channel, which builds a ready-to-send email from a row of the outbox table."""
 
+import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -41,9 +42,8 @@ from outbox_mail.mail.sender_domains import SenderDomains
 from outbox_mail.mail.staging_safeguards import StagingRestrictions
 from outbox_mail.mail.template_rollout import TemplateRollout
 from outbox_mail.mail.templates import TemplatePolicy, Templates
-from outbox_mail.mail.templates.html.missing_images import describe_missing_image, find_missing_images, list_content_ids
+from outbox_mail.mail.templates.html.missing_images import find_missing_images
 from outbox_mail.mail.templates.manifest import Manifest
-from outbox_mail.mail.templates.names import RESERVED_NAMES
 from outbox_mail.mail.templates.placeholders import build_placeholder, build_placeholders
 from outbox_mail.mail.templates.sent_templates import SentTemplate, load_sent_template
 from outbox_mail.outbox.db.pool import Database
@@ -52,6 +52,8 @@ from outbox_mail.outbox.deliver.channel import MessageRoute
 from outbox_mail.outbox.limits.byte_budget import SMALL_MESSAGE_BYTES, BudgetRequest, ByteBudget
 from outbox_mail.outbox.records import Outbox, format_uuid_array
 from outbox_mail.outbox.status import Status
+
+_log = logging.getLogger(__name__)
 
 _NO_POLICY: Final = TemplatePolicy()
 _MAX_CACHED_SNAPSHOTS: Final = 20
@@ -98,6 +100,7 @@ class MailChannel:
     requires_sender: bool = False
     """Whether an email waits for the operator instead of being sent from the placeholder address."""
     _get_sent_template: Callable[[UUID], SentTemplate] = field(init=False, repr=False, compare=False)
+    _templates_missing_images: set[str] = field(default_factory=set, init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "_get_sent_template", lru_cache(_MAX_CACHED_SNAPSHOTS)(self._load_sent_template))
@@ -151,7 +154,7 @@ class MailChannel:
             body_bytes = len(content.text or "") + len(content.html or "")
             body_bytes += sum(len(image.data) for image in content.images)
             attachments = self._load_attachments(message, body_bytes)
-            self._require_images(message, content, attachments)
+            self._warn_about_missing_images(message, content, attachments)
             placeholders = content.placeholders
         own = message.own_provider
         mail = compose(
@@ -205,19 +208,23 @@ class MailChannel:
             manifest = Manifest()
         return plan_encryption(message, manifest, self.keys)
 
-    def _require_images(
+    def _warn_about_missing_images(
         self, message: Message, content: RenderedContent, attachments: Sequence[LoadedAttachment]
     ) -> None:
-        """Raise ``TemplateError`` if the email lacks a ``cid:`` image that its template's own files name."""
-        missing = find_missing_images(content, [attachment.content_id for attachment in attachments])
-        # The copy of a sent email is to look as the original did.
-        if not missing or message.template in RESERVED_NAMES or message.template_version is not None:
+        """Log, once for each template, that an email displays a ``cid:`` image that it does not contain."""
+        if message.template in self._templates_missing_images:
             return
-        for source in self.templates.analyze(message.template, message.locale).files.values():
-            for content_id in list_content_ids(source):
-                if content_id in missing:
-                    problem, advice = describe_missing_image(content_id)
-                    raise TemplateError("template_error", f"template {message.template!r}: {problem}. {advice}")
+        if find_missing_images(content, [attachment.content_id for attachment in attachments]):
+            self._templates_missing_images.add(message.template)
+            _log.warning(
+                "inline_image_missing",
+                extra={
+                    "template": message.template,
+                    "message_id": str(message.id),
+                    "advice": "This email is sent with a broken image, because no attachment has the content_id of "
+                    "a cid: URL in its HTML. To see which, run outbox-mail preview with the message id",
+                },
+            )
 
     def _add_tags_and_tracking(
         self, mail: ComposedEmail, message: Message, parameters: Mapping[str, Any], *, tracking: bool | None

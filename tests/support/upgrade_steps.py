@@ -15,7 +15,7 @@ REMOVED_ARGUMENTS = {"copies_matter", "made_of", "remains", "stand_ins", "waits_
 """The former names of fields, which constructors accepted as keywords."""
 REMOVED_LOG_EVENTS = {"free_sent_keys_omitted"}
 """``cancel()`` no longer guesses, so it has nothing to warn about."""
-REMOVED_LOG_EVENTS |= {"email_header_ignored", "inline_image_missing", "template_priority_not_applied"}
+REMOVED_LOG_EVENTS |= {"email_header_ignored", "template_priority_not_applied"}
 REMOVED_LOG_EVENTS |= {"schema_setting_ignored", "second_outbox_ignored"}
 """These mistakes are now errors."""
 REMOVED_OPTIONS = {

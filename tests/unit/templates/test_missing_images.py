@@ -1,14 +1,16 @@
-"""An email fails if nothing provides a ``cid:`` image of its template. The check and previews list such images."""
+"""An email with a ``cid:`` image that nothing provides is sent, and the check, previews and the worker warn."""
+
+from datetime import UTC, datetime
+from uuid import uuid4
 
 import pytest
 
-from outbox_mail.errors import TemplateError
 from outbox_mail.mail.attachments.stores import AttachmentStores
 from outbox_mail.mail.channel import MailChannel
 from outbox_mail.mail.compose.content import RenderedContent
+from outbox_mail.mail.message import Message
 from outbox_mail.mail.templates.html.missing_images import find_missing_images
 from outbox_mail.operations.preview import list_image_warnings
-from outbox_mail.testing.sample_rows import build_claimed_message
 from tests.support.commands import InProcessRunner
 from tests.support.memory_templates import build_templates
 
@@ -64,14 +66,24 @@ def test_preview_of_a_message_considers_its_attachments(content_id, count):
     assert len(list_image_warnings(content, {"attachments": [attachment]})) == count
 
 
-def test_worker_requires_the_images_of_the_template_but_not_those_of_a_customer():
-    templates = build_templates({"T/body.html": '{{ quote | safe }}{% if chart %}<img src="cid:chart">{% endif %}'})
+def test_worker_prepares_the_email_and_warns_once(caplog):
+    templates = build_templates({"T/body.html": BODY, "T/logo.png": "image"})
     channel = MailChannel(templates, AttachmentStores({}), "shop@example.com", "example.com", load_seconds=3600)
+    message = Message(
+        id=uuid4(),
+        to=["ada@example.com"],
+        cc=(),
+        bcc=(),
+        template="T",
+        parameters={},
+        schema_version=1,
+        attachments=[],
+        created_at=datetime.now(UTC),
+        claims=1,
+        attempt_count=0,
+    )
 
-    def prepare(**parameters):
-        return channel.prepare(build_claimed_message(template="T", parameters=parameters))
+    for _ in range(2):
+        assert b"cid:chart" in channel.prepare(message).data
 
-    assert b"cid:photo" in prepare(quote='<img src="cid:photo">', chart=False).data
-    with pytest.raises(TemplateError, match="cid:chart") as caught:
-        prepare(quote="", chart=True)
-    assert caught.value.code == "template_error"
+    assert caplog.messages == ["inline_image_missing"]

@@ -1,7 +1,6 @@
 """Find the ``cid:`` images of an HTML body that no attachment provides.
 
-An image that the template names is the programmer's mistake. One in a parameter may be part of a customer's quoted
-reply, so that email is still sent.
+Such an email is still sent: the image may be optional, hidden, or part of a customer's quoted reply.
 """
 
 import re
@@ -31,16 +30,11 @@ def find_missing_images(content: RenderedContent, attached_ids: Iterable[str | N
     return list(dict.fromkeys(id_ for source in _iter_image_sources(html) for id_ in find_in(source)))
 
 
-def list_content_ids(source: str) -> list[str]:
-    """Return the content ids that a template file names."""
-    return _CID_URL.findall(source)
-
-
 def describe_missing_image(content_id: str) -> tuple[str, str]:
     """Return the problem and the remedy."""
     shown = content_id[:100]
     return (
-        f"the image cid:{shown} needs an attachment with that content id",
+        f"the image cid:{shown} is broken in an email that has no attachment with that content id",
         f'Enqueue an attachment with content_id="{shown}", or name a file in the template\'s folder instead',
     )
 
