@@ -12,7 +12,7 @@ from outbox_mail.mail.providers.base import (
     RecipientState,
     SendResult,
 )
-from outbox_mail.mail.providers.capability_check import require_supported_content
+from outbox_mail.mail.providers.capability_check import CapabilityError, require_supported_content
 from outbox_mail.mail.providers.email_parts import AttachedFile, EmailParts, split_email
 from outbox_mail.mail.providers.http.error_rules import ErrorRule
 from outbox_mail.mail.providers.http.options import parse_api_key, parse_http_options, reject_host_and_path
@@ -25,6 +25,15 @@ from outbox_mail.text import make_printable
 _INACTIVE_CODE: Final = "406"
 _INVALID_RECIPIENT: Final = re.compile(r"(?:Invalid|Error parsing) '(?:To|Cc|Bcc)'", re.IGNORECASE)
 _FIRST_SENTENCE: Final = re.compile(r"(.+?)\.(?:\s|$)", re.DOTALL)
+_METADATA_PREFIX: Final = "x-pm-metadata-"
+_HEADER_FIELDS: Final = frozendict(
+    {
+        "x-pm-message-stream": "MessageStream",
+        "x-pm-tag": "Tag",
+        "x-pm-trackopens": "TrackOpens",
+        "x-pm-tracklinks": "TrackLinks",
+    }
+)
 
 
 class PostmarkProvider(HttpProvider):
@@ -42,14 +51,6 @@ class PostmarkProvider(HttpProvider):
     )
     api = "https://api.postmarkapp.com"
     supports_forwarding = True
-    smtp_only_headers = frozendict(
-        {
-            "X-PM-Message-Stream": "Set ?stream=… in the provider URL, and configure one provider for each stream",
-            "X-PM-Tag": "Pass tags, and set forward_tags=true in the provider URL",
-            "X-PM-Metadata-": "Set forward_id=true in the provider URL to send the email's id, or use SMTP",
-            "X-PM-Track": "Set tracking in template.toml, or use SMTP",
-        }
-    )
     rules = (
         ErrorRule(
             error_class=ErrorClass.OPERATOR,
@@ -141,8 +142,15 @@ class PostmarkProvider(HttpProvider):
             "X-Postmark-Server-Token": self.options.key,
         }
         payload = _build_payload(parts, self._stream)
+        if payload["MessageStream"] != self._stream:
+            # Postmark's error for an unknown stream would suspend the provider for all email.
+            raise CapabilityError(
+                "not_supported",
+                f"headers: X-PM-Message-Stream names another stream than {self._stream}. Configure a provider for "
+                "each stream, with ?stream=… in its URL",
+            )
         if metadata := self.forwarding.build_metadata(mail):
-            payload["Metadata"] = metadata
+            payload["Metadata"] = payload.get("Metadata", {}) | metadata
         if tags := self.forwarding.select_tags(mail, 1):
             payload["Tag"] = tags[0]
         if mail.tracking is not None:
@@ -208,7 +216,18 @@ def _build_payload(parts: EmailParts, stream: str) -> dict[str, Any]:
     if parts.files:
         payload["Attachments"] = [_serialize_attachment(file) for file in parts.files]
     payload["MessageStream"] = stream
-    return payload
+    return payload | _read_instructions(parts)
+
+
+def _read_instructions(parts: EmailParts) -> dict[str, Any]:
+    """Return the fields that stand for the headers which only Postmark's SMTP server obeys."""
+    fields: dict[str, Any] = {}
+    for name, value in parts.headers:
+        if name.lower().startswith(_METADATA_PREFIX):
+            fields.setdefault("Metadata", {})[name[len(_METADATA_PREFIX) :]] = value
+        elif field := _HEADER_FIELDS.get(name.lower()):
+            fields[field] = value.lower() == "true" if field == "TrackOpens" else value
+    return fields
 
 
 def _serialize_attachment(file: AttachedFile) -> dict[str, str]:

@@ -1,5 +1,6 @@
-"""An API refuses an email with a header that only its provider's SMTP server obeys."""
+"""A header that only a provider's SMTP server obeys is translated for its API, or refused."""
 
+import json
 from contextlib import closing
 from uuid import uuid4
 
@@ -19,7 +20,6 @@ def post_request(*_: object) -> SendResult:
     ("name", "header", "code"),
     [
         ("postmark", "X-PM-Message-Stream", "not_supported"),
-        ("postmark", "x-pm-metadata-order", "not_supported"),
         ("postmark", "X-SMTPAPI", "posted"),
         ("sendgrid", "X-SMTPAPI", "not_supported"),
         ("sparkpost", "X-MSYS-API", "not_supported"),
@@ -36,3 +36,15 @@ def test_header_is_refused(name, header, code, monkeypatch):
             provider.send(mail, Deadline.after(3600))
 
     assert caught.value.code == code
+
+
+def test_postmark_obeys_its_headers():
+    head = "From: a@example.com\r\nTo: b@example.com\r\nSubject: Hi\r\nX-PM-Message-Stream: news\r\nx-pm-tag: sale\r\n"
+    head += "X-PM-Metadata-Order: 7\r\nX-PM-TrackOpens: False\r\nX-PM-TrackLinks: HtmlOnly\r\n"
+    mail = ComposedEmail(uuid4(), "<1@example.com>", "a@example.com", ["b@example.com"], f"{head}\r\nHi".encode())
+
+    with closing(provider_from_url("postmark://key@?stream=news&api=http://127.0.0.1:9")) as provider:
+        payload = json.loads(provider.request(mail).body)
+
+    fields = ("MessageStream", "Tag", "Metadata", "TrackOpens", "TrackLinks")
+    assert [payload[name] for name in fields] == ["news", "sale", {"Order": "7"}, False, "HtmlOnly"]
