@@ -185,15 +185,25 @@ def encrypt_or_remove_stored_secrets(
 def plan_encryption(message: Message, manifest: Manifest, keys: KeyRing) -> Callable[[Connection[Any]], None] | None:
     """Return a write that encrypts the secrets of a claimed email, or None if it has none in plaintext."""
     parameters: object = message.parameters
-    if not isinstance(parameters, dict):
-        return None
     declared = build_sensitive_name_map(manifest, message.schema_version)
-    if declared.keys().isdisjoint(parameters) and not has_clear_secrets(parameters):
+    if message.deferred_bytes is None and (
+        not isinstance(parameters, dict)
+        or (declared.keys().isdisjoint(parameters) and not has_clear_secrets(parameters))
+    ):
         return None
-    return partial(_encrypt_email, id_=message.id, change=_build_encryptor({message.template: manifest}, keys))
+    change = _build_encryptor({message.template: manifest}, keys)
+    return partial(_encrypt_email, id_=message.id, declared=list(declared), change=change)
 
 
-def _encrypt_email(connection: Connection[Any], *, id_: UUID, change: _Change) -> None:
+def _encrypt_email(connection: Connection[Any], *, id_: UUID, declared: list[str], change: _Change) -> None:
+    # The claim leaves a large email's parameters in the database. They are read only if they need encrypting.
+    found = connection.execute(
+        f"""SELECT true FROM {MAIL.table} WHERE id = %s
+            AND (parameters ?| %s OR jsonb_path_exists(parameters, '$."{SECRETS}".* ? (@ starts with $clear)', %s))""",
+        [id_, declared, Jsonb({"clear": CLEAR_PREFIX})],
+    ).fetchone()
+    if not found:
+        return
     # A number that Python cannot write back must not keep the failure from being recorded.
     with suppress(DataError):
         _update_batch(connection, MAIL.table, [id_], None, change)

@@ -5,6 +5,7 @@ from base64 import b64encode
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
+from email.message import EmailMessage
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -12,6 +13,7 @@ from uuid import UUID
 
 import pytest
 
+from outbox_mail import enqueue_message
 from outbox_mail.constants import PARTLY_SENT_CODE
 from outbox_mail.errors import ConfigurationError, DeliveryError, ErrorClass
 from outbox_mail.mail.attachments.stores import AttachmentStores
@@ -185,6 +187,24 @@ def test_worker_encrypts_secrets_at_the_first_failure(harness, keys, monkeypatch
     assert row["error_code"] == "no"
     assert CODE not in str(row["parameters"])
     assert decrypt_parameters(id_, row["parameters"], keys("a")) == {"name": "Ada", "code": CODE}
+
+
+def test_worker_encrypts_a_large_email_at_the_first_failure(harness, keys, monkeypatch) -> None:
+    message = EmailMessage()
+    message["From"], message["To"], message["Subject"] = "shop@example.com", "ada@example.com", "Hi"
+    message.set_content(f"{CODE}\n" * 60_000)
+    id_ = enqueue_message(harness.connection, message)
+    assert CODE in str(harness.fetch_row(id_)["parameters"])
+    harness.configure_channel(keys=keys("a"), database=harness.delivery.database)
+    refusal = DeliveryError("no", "no", error_class=ErrorClass.PERMANENT)
+    monkeypatch.setattr(harness.provider, "send", Mock(side_effect=refusal))
+
+    harness.deliver(id_)
+
+    row = harness.fetch_row(id_)
+    assert row["error_code"] == "no"
+    assert count_unencrypted_emails(harness.connection, {}) == 0
+    assert CODE not in str(row["parameters"])
 
 
 def test_encrypt_covers_secrets_that_were_stored_without_a_key(harness: DeliveryHarness, keys: Any) -> None:
