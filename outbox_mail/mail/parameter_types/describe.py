@@ -91,12 +91,17 @@ def attach_values(converted: Any, original: Any, *, is_in_model: bool = False) -
     return apply_traits(attached, read_traits(original))
 
 
+def _is_safe_html(value: Any) -> bool:
+    # Flask-Babel's lazy strings also have __html__(), but it returns their plain text.
+    return hasattr(type(value), "__html__") and hasattr(value.__html__(), "__html__")
+
+
 def _attach_scalar(converted: Any, original: Any) -> Any:
     if isinstance(original, Enum) and converted == _convert_enum_member(original):
         return original
     if isinstance(converted, str) and isinstance(original, VALUE_TYPES):
         return wrap_value(converted, original)
-    if hasattr(type(original), "__html__") and converted == original:
+    if _is_safe_html(original) and converted == original:
         return original
     return converted
 
@@ -176,7 +181,7 @@ class _ShapeDescriber:
             return _add_traits(self.describe(unpacked), read_traits(value))
         # The type decides, because a rule about "<" and "&" would pass the tests and fail for a customer named O'Neil.
         # Django also marks its formatted numbers as safe, and those never contain HTML.
-        if hasattr(type(value), "__html__") and not _FORMATTED_NUMBER.fullmatch(str(value)):
+        if _is_safe_html(value) and not _FORMATTED_NUMBER.fullmatch(str(value)):
             raise _SafeHtmlError
         return None
 

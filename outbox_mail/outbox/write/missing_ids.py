@@ -1,18 +1,19 @@
-"""Refuses keys and entity ids that were formatted from an id that the database has not assigned yet."""
+"""Refuses keys that were formatted from an id that the database has not assigned yet."""
 
 import re
 from typing import Final
 
 from outbox_mail.errors import InvalidRequestError
 
-_FIELD_SEPARATOR: Final = re.compile(r"[:,;]")
+# Where an address begins cannot be told, so only its last word before the "@" counts as part of it.
+_END_OF_ADDRESS: Final = re.compile(r"[^\W_]*@(?:[\w-]+\.)*[^\W_]+")
 _NONE_BETWEEN_PUNCTUATION: Final = re.compile(r"(?:^|[-_.:/|#=+])None(?:$|[-_.:/|#=+])")
 
 
 def refuse_missing_id(field: str, name: str) -> None:
     """Raise ``InvalidRequestError`` if "None" is a whole part of ``name``, as in ``order-None-confirmed``.
 
-    Names also hold customers' data, so "None" is accepted in an email address, in a longer word and next to a space.
+    Keys also hold customers' data, so "None" is accepted before an "@", in a domain or longer word, and by a space.
     """
     if "None" in name and _NONE_BETWEEN_PUNCTUATION.search(remove_addresses(name)):
         raise InvalidRequestError(
@@ -23,5 +24,5 @@ def refuse_missing_id(field: str, name: str) -> None:
 
 
 def remove_addresses(name: str) -> str:
-    """Return the fields of a key that hold no email address, separated by colons."""
-    return ":".join(part for part in _FIELD_SEPARATOR.split(name) if "@" not in part)
+    """Return a key without the parts that certainly belong to an email address."""
+    return _END_OF_ADDRESS.sub("@", name)

@@ -133,6 +133,7 @@ def test_batch_is_atomic(api: ApiClient, api_connection: Connection) -> None:
         ({"headers": {"X-A": "a\r\nBcc: b@example.com"}}, "headers['X-A']"),
         ({"idempotency_key": "x" * 201}, "idempotency_key"),
         ({"idempotency_key": "order-undefined-confirmed"}, "idempotency_key"),
+        ({"idempotency_key": "order-undefined-ada@example.com"}, "idempotency_key"),
         ({"idempotency_key": "order-null"}, "idempotency_key"),
         ({"idempotency_key": "order-None-confirmed"}, "idempotency_key"),
         ({"attachments": [{"filename": 7, "content": ""}]}, "attachments[0].filename"),

@@ -9,6 +9,7 @@ import psycopg
 import pytest
 
 from outbox_mail import IdempotencyKeyError, InvalidRequestError, MessageRequest, aenqueue, enqueue, enqueue_many
+from outbox_mail.outbox.write.drivers import locate_schema_on
 from outbox_mail.outbox.write.rows import MIN_COPY_ROWS
 from tests.support.handles import ASYNC_HANDLES, HANDLES, Handle
 
@@ -158,6 +159,7 @@ def test_a_new_key_costs_no_further_statement(connection: Connection, monkeypatc
         seen.append(query)
         return run(cursor, query, *rest, **options)
 
+    locate_schema_on(connection)
     monkeypatch.setattr(psycopg.Cursor, "execute", execute)
     enqueue(connection, to="ayse@example.com", template="T", **KEY)
     assert len(seen) == 1

@@ -1,4 +1,4 @@
-"""A key or entity that was formatted from an unassigned id is refused, but customers' data is not."""
+"""A key that was formatted from an unassigned id is refused, but customers' data is not."""
 
 import pytest
 
@@ -10,7 +10,18 @@ EVENT = {"type": "order.paid", "data": {}, "entity": ("order", 1)}
 
 
 @pytest.mark.parametrize(
-    "key", ["order-None-confirmed", "None", "login:None", "order_None", "order/None/paid", "order-None:ada@example.com"]
+    "key",
+    [
+        "order-None-confirmed",
+        "None",
+        "login:None",
+        "order_None",
+        "order/None/paid",
+        "order-None:ada@example.com",
+        "order-None-ada@example.com",
+        "order_None_ada@example.com",
+        "ada@example.com-None",
+    ],
 )
 @pytest.mark.parametrize("field", ["idempotency_key", "ordering_key"])
 def test_key_without_its_id_is_refused(field, key):
@@ -24,7 +35,7 @@ def test_key_without_its_id_is_refused(field, key):
     "name",
     [
         "welcome:None@example.com",
-        "welcome-jo.None-x@example.com",
+        "welcome-jo.None@example.com",
         "welcome:ada@None.example",
         "welcome-Nonesuch",
         "welcome-BarNone",
@@ -40,21 +51,16 @@ def test_customers_data_is_accepted(name):
     assert (row["idempotency_key"], row["ordering_key"], row["entity_id"]) == (name, name, name)
 
 
-@pytest.mark.parametrize("id_", [None, "None", "shop-None"])
-def test_email_entity_without_its_id_is_refused(id_):
-    with pytest.raises(InvalidRequestError) as caught:
-        build_message_row(EMAIL | {"entity": ("order", id_)})
-
-    assert caught.value.field == "entity[1]"
+@pytest.mark.parametrize("id_", ["None", "TSHIRT-RED-None"])
+def test_entity_id_is_data(id_):
+    assert build_message_row(EMAIL | {"entity": ("product", id_)})["entity_id"] == id_
 
 
 @pytest.mark.parametrize(
     ("arguments", "field"),
     [
         ({"idempotency_key": "order-None-paid"}, "idempotency_key"),
-        ({"entity": ("order", "None")}, "entity[1]"),
-        ({"requires": [("customer", 7), ("product", "None")]}, "requires[1][1]"),
-        ({"after": [("customer", "shop-None")]}, "after[0][1]"),
+        ({"entity": ("order", None)}, "entity[1]"),
     ],
 )
 def test_event_without_an_id_is_refused_before_the_connection_is_used(arguments, field):

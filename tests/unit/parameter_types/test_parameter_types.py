@@ -1,6 +1,7 @@
 """Recording the types and the order of parameters, and restoring them."""
 
 import json
+from collections import UserString
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from enum import StrEnum
@@ -178,6 +179,16 @@ def test_markup_is_refused_whatever_it_contains(value: Any) -> None:
 
     assert caught.value.field == "parameters.note"
     assert "| safe" in caught.value.advice
+
+
+def test_lazy_translation_with_an_html_method_is_text() -> None:
+    class LazyString(UserString):
+        """Flask-Babel's has the same method."""
+
+        def __html__(self) -> str:
+            return str(self)
+
+    assert json.loads(build_row({"note": LazyString("Shipped")})["parameters"]) == {"note": "Shipped"}
 
 
 def test_edited_lines_keep_their_own_keys_in_the_recorded_order() -> None:
