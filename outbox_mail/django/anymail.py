@@ -22,7 +22,8 @@ from outbox_mail.django.error_reports import is_error_report
 from outbox_mail.errors import InvalidRequestError
 from outbox_mail.mail.prerendered.addresses import convert_address
 from outbox_mail.mail.sender_domains import get_producer_sender_domains
-from outbox_mail.outbox.write.options import MAX_TAGS, validate_datetime, validate_tags
+from outbox_mail.outbox.write.options import MAX_TAGS, validate_datetime
+from outbox_mail.text import make_printable
 
 _CONTENT_ATTRIBUTES: Final = ("template_id", "merge_global_data", "merge_data", "merge_headers")
 _BATCH_ATTRIBUTES: Final = ("merge_data", "merge_metadata", "merge_headers")
@@ -211,18 +212,16 @@ def _is_unset_marker(value: object) -> bool:
 
 
 def _read_tags(message: EmailMessage, option_tags: Collection[str], *, fail_silently: bool) -> list[str] | None:
-    """Return the valid tags that fit. They may select a provider, so leaving out one tag does not cancel the others."""
+    """Return the tags that fit. They may select a provider, so leaving out one tag does not cancel the others."""
     given = _get_attribute(message, "tags")
     if not given:
         return None
     is_list = isinstance(given, (list, tuple, set, frozenset))
-    valid = []
-    for tag in given if is_list else ():
-        with suppress(InvalidRequestError):
-            valid += validate_tags([str(tag) if isinstance(tag, int) else tag])
-    tags = list(dict.fromkeys([*valid, *option_tags]))
-    if not is_list or len(valid) < len(given) or len(tags) > MAX_TAGS:
-        advice = f"Use a list of lines of 1 to 100 characters, and at most {MAX_TAGS} with those of the tags option"
+    # A tag is often made from a customer's data, so it is tidied instead of refused.
+    lines = (make_printable(str(tag), 100) for tag in (given if is_list else ()) if tag is not None)
+    tags = list(dict.fromkeys([*filter(None, lines), *option_tags]))
+    if not is_list or len(tags) > MAX_TAGS:
+        advice = f"Use a list of at most {MAX_TAGS} tags, counting those of the tags option"
         _refuse_unsupported("tags", advice, fail_silently=fail_silently)
     excess = [tag for tag in tags if tag not in option_tags][MAX_TAGS - len(option_tags) :]
     return [tag for tag in tags if tag not in excess]

@@ -49,7 +49,8 @@ def check_database(alias: str, setting: str = "OUTBOX_MAIL_DATABASE") -> list[ch
     return [
         checks.Error(
             f"Cannot send email: the outbox requires PostgreSQL, but {alias!r} is {connection.display_name}.",
-            f"Use PostgreSQL for this database, or set {setting} to a PostgreSQL alias.",
+            f"Use PostgreSQL for this database, or set {setting} to a PostgreSQL alias. "
+            "To develop without PostgreSQL, use Django's console backend.",
             id="outbox_mail.E002",
         )
     ]
@@ -70,7 +71,7 @@ def check_setting_names() -> list[checks.CheckMessage]:
 def _check_mailers() -> Iterator[checks.CheckMessage]:
     mailers = find_outbox_mailers()
     # Tests use a different email backend and may use a different database.
-    if mailers or get_outbox_alias() not in connections:
+    if mailers:
         yield from check_database(get_outbox_alias())
     try:
         merge_options(reject_keys_and_times(getattr(settings, "OUTBOX_MAIL_OPTIONS", {})))

@@ -87,6 +87,7 @@ def _serialize_email(message: EmailMessage) -> tuple[SerializedEmail, dict[str, 
     # Django raises for some unusable recipients, which would stop the email to the others.
     usable = copy(message)
     usable.to, usable.cc = _select_usable(message.to), _select_usable(message.cc)
+    usable.reply_to = _select_usable(message.reply_to)
     # A subclass may override message() without the policy argument.
     takes_policy = inspect.signature(message.message, annotation_format=Format.FORWARDREF).parameters
     options: dict[str, Any] = {"policy": policy.SMTP} if takes_policy else {}

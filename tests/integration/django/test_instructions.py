@@ -57,7 +57,6 @@ UNSUPPORTED = [
     ("track_opens", True),
     ("track_clicks", True),
     ("tags", "orders"),
-    ("tags", ["x" * 101, "", None]),
     ("envelope_sender", "root"),
 ]
 
@@ -159,7 +158,7 @@ def test_unsupported_attribute_is_refused_unless_it_may_be_left_out(name: str, v
 
 def test_ignored_attribute_leaves_the_others_in_force(connection: Connection, tmp_path: Path) -> None:
     with override_settings(ANYMAIL=IGNORE_UNSUPPORTED):
-        send(track_opens=True, track_clicks=False, tags=["orders", "two\nlines"])
+        send(track_opens=True, track_clicks=False, tags=["orders"])
 
     assert compose(connection, tmp_path).tracking is False
     assert connection.execute("SELECT tags FROM email_messages").fetchall() == [(["orders"],)]
@@ -286,10 +285,12 @@ def test_default_template_does_not_stop_an_error_report(connection: Connection) 
     assert len(list_enqueued_messages(connection)) == 1
 
 
-def test_integer_tags_become_strings(connection: Connection) -> None:
-    send(tags=["order", 42])
+def test_tags_made_from_data_are_tidied(connection: Connection) -> None:
+    send(tags=["order", 42, None, " ", "two\nlines", "x" * 101])
 
-    assert connection.execute("SELECT tags FROM email_messages").fetchall() == [(["order", "42"],)]
+    assert connection.execute("SELECT tags FROM email_messages").fetchall() == [
+        (["order", "42", "two lines", "x" * 99 + "…"],)
+    ]
 
 
 def test_error_report_does_not_need_a_pooled_connection(connection: Connection) -> None:

@@ -14,6 +14,7 @@ import psycopg
 import pytest
 from asgiref.sync import iscoroutinefunction
 from django.core.mail import send_mail, send_mass_mail
+from django.db import Error as DjangoError
 from django.db import connections, transaction
 from django.test import override_settings
 from django.views import View
@@ -154,6 +155,19 @@ def test_email_follows_a_transaction_on_the_default_database(
             del connections["default"], connections["mail"]
 
     assert connection.execute("SELECT count(*) FROM email_messages").fetchone() == (int(commits),)
+
+
+def test_outage_of_the_outboxs_own_database_raises_before_the_commit(database_url: str, connection: Connection) -> None:
+    with django_connection(database_url) as default, django_connection(database_url) as mail:
+        for alias, own in (("default", default), ("mail", mail)):
+            own.set_autocommit(True)
+            connections[alias] = own
+        connection.execute("SELECT pg_terminate_backend(%s, 60000)", [mail.connection.info.backend_pid])
+        try:
+            with transaction.atomic(), pytest.raises(DjangoError):
+                EmailBackend(using="mail").send_messages([build_message()])
+        finally:
+            del connections["default"], connections["mail"]
 
 
 @pytest.mark.usefixtures("ids")

@@ -89,6 +89,8 @@ def test_non_ascii_mailbox_works_in_every_address_header(backends: Backends) -> 
     for message in (
         build_message(from_email=jose, cc=[jose], reply_to=[jose]),
         build_message(reply_to=["josé"]),
+        build_message(reply_to=["A\nB <j@x.example>"]),
+        build_message(reply_to=["j@x.example\u2028"]),
         build_message(extra_headers={"Sender": jose, "To": f"Team: {jose}, {ADDRESS};"}),
         build_message(attachments=[("a.eml", build_message(from_email=jose, to=[jose]), "message/rfc822")]),
     ):

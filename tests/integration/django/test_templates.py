@@ -154,6 +154,21 @@ def test_locale_is_the_language_code_outside_a_request(connection: Connection, t
     assert render_message(list_enqueued_messages(connection)[0], tmp_path).text == "04/03/2027"
 
 
+@pytest.mark.parametrize(
+    ("project", "active", "stored"),
+    [
+        ({"LANGUAGE_CODE": "en-us"}, "en-us", None),
+        ({"LANGUAGE_CODE": "de", "OUTBOX_MAIL_DEFAULT_LOCALE": "de-CH"}, "de", None),
+        ({"LANGUAGE_CODE": "de", "OUTBOX_MAIL_DEFAULT_LOCALE": "de-CH"}, "en-us", "en-US"),
+    ],
+)
+def test_default_locale_takes_the_place_of_the_language_code(connection: Connection, project, active, stored) -> None:
+    with override_settings(**project), translation.override(active):
+        send(MARCH_4)
+
+    assert list_enqueued_messages(connection)[0].locale == stored
+
+
 def test_template_in_another_language_keeps_its_formats(connection: Connection, tmp_path: Path) -> None:
     write_template(tmp_path, "{{ v | date('long') }}")
     (tmp_path / "T/template.toml").write_text('language = "de"')

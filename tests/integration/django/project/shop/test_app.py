@@ -48,7 +48,9 @@ class SystemCheckTests(TestCase):
 
     def test_unknown_database_alias(self) -> None:
         with override_settings(OUTBOX_MAIL_DATABASE="outbux"):
-            assert [each.id for each in run_checks()] == ["outbox_mail.E001"]
+            assert run_checks() == []  # development settings may have another backend, and fewer databases
+            with use_outbox_backend():
+                assert [each.id for each in run_checks()] == ["outbox_mail.E001"]
 
     def test_unsupported_database_backend(self) -> None:
         with patch.object(connections["default"], "vendor", "sqlite"):
