@@ -5,6 +5,7 @@ import sys
 from collections.abc import Generator, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from types import EllipsisType
 from typing import Any, Final, Literal
 from uuid import UUID
 
@@ -209,7 +210,7 @@ async def aconfirm_remote_ids(
 
 def erase_person(
     account: Account | str | None = None,
-    address: str | None = None,
+    address: str | EllipsisType = ...,
     *,
     entity: tuple[str, str | int | UUID] | None = None,
     owns: Sequence[str] = (),
@@ -226,7 +227,7 @@ def erase_person(
     Args:
         account: The account or its id. Other accounts' records keep the address. Without it, nothing changes while any
             account has data about the person, and the result lists those ``accounts``.
-        address: The person's email address.
+        address: The person's email address, unless it is the only positional argument.
         entity: The person's entity, such as ``("customer", 7)``. Its emails and events are erased too.
         owns: The linked records that are the person's: ``["all"]``, ``["none"]``, or names from ``undecided``.
         reason: The reason for the audit log.
@@ -237,7 +238,7 @@ def erase_person(
         UsageError: The address or ``owns`` is invalid, or the address belongs to another entity of that type.
         ConfigurationError: The role lacks the privileges of ``outbox_console``.
     """
-    if address is None and isinstance(account, str):
+    if address is ... and isinstance(account, str):
         account, address = None, account
     if not isinstance(address, str):
         raise InvalidRequestError("address", "is required", "Pass the person's email address as a string")

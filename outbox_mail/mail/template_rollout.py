@@ -98,7 +98,8 @@ class TemplateRollout:
         if remaining_seconds > 0:
             reason = (
                 f"No running worker has it yet. The email waits until it is {grace_seconds:g} s old "
-                "(OUTBOX_MAIL_TEMPLATE_GRACE_SECONDS)"
+                "(OUTBOX_MAIL_TEMPLATE_GRACE_SECONDS). Deploy the template, and declare any schema_version above 1 in "
+                "its template.toml"
             )
             age_seconds = grace_seconds - remaining_seconds
             longest_seconds = _MAX_GRACE_DELAY_SECONDS[Priority(message.priority)]

@@ -184,3 +184,10 @@ def test_the_guides_task_erases_a_user(connection, database_url, monkeypatch):
 
     assert names["erase_user"](SimpleNamespace(id=7, email=ADA))
     assert read_statuses(connection) == {}
+
+
+def test_missing_address_does_not_make_the_account_the_address(erase):
+    with pytest.raises(InvalidRequestError) as caught:
+        erase(ADA, None)
+
+    assert caught.value.field == "address"
