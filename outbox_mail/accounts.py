@@ -239,7 +239,8 @@ def erase_person(
         ConfigurationError: The role lacks the privileges of ``outbox_console``.
     """
     if address is ... and isinstance(account, str):
-        account, address = None, account
+        address = account
+        account = None
     if not isinstance(address, str):
         raise InvalidRequestError("address", "is required", "Pass the person's email address as a string")
     name, audit = None if account is None else validate_account(account), _validate_audit_fields(by, reason)
