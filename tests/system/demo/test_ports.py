@@ -9,6 +9,7 @@ import pytest
 from examples.demo.services import DemoServices
 from examples.demo.supervisor import NotReadyError
 from outbox_mail.embedded.ports import LOOPBACK
+from tests.support.tiers import defer_further_cases
 
 pytestmark = pytest.mark.timeout(300)
 
@@ -27,7 +28,7 @@ def test_no_sender_starts_if_the_smtp_port_is_taken(tmp_path: Path) -> None:
     assert [log.name for log in (tmp_path / "logs").iterdir()] == ["smtp.log"]
 
 
-@pytest.mark.parametrize("program", ["console", "flower"])
+@pytest.mark.parametrize("program", defer_further_cases(["console", "flower"], keep=1))
 def test_demo_does_not_start_if_the_console_or_flower_port_is_taken(tmp_path: Path, program: str) -> None:
     services = DemoServices(tmp_path)
     port = getattr(services, f"_{program}_port")

@@ -49,8 +49,15 @@ def test_order_and_its_product_pass_an_import(deployed_shop: DeployedShop) -> No
 
 
 @pytest.mark.parametrize("seed", defer_further_cases(range(5), keep=1))
-@pytest.mark.parametrize("workers", ["run", "celery"])
-@pytest.mark.parametrize("batch_size", [1, 10])
+@pytest.mark.parametrize(
+    ("workers", "batch_size"),
+    [
+        ("run", 1),
+        ("celery", 10),
+        pytest.param("run", 10, marks=pytest.mark.release),
+        pytest.param("celery", 1, marks=pytest.mark.release),
+    ],
+)
 def test_each_field_holds_the_value_of_whoever_changed_it_last(
     deployed_shop: DeployedShop, batch_size: int, workers: str, seed: int
 ) -> None:

@@ -21,6 +21,7 @@ from outbox_mail.operations.status.processes import list_processes
 from tests.support.deployment import Deployment
 from tests.support.proxy import Proxy
 from tests.support.rabbitmq import RabbitServer
+from tests.support.tiers import defer_further_cases
 
 Connection = psycopg.Connection[Any]
 APP = "tests.support.host_app"
@@ -147,7 +148,7 @@ def test_slow_provider_does_not_hold_up_the_applications_tasks(
 
 @pytest.mark.parametrize("fault", ["refuse", "stall"])
 @pytest.mark.parametrize("begins", ["before startup", "after a task"])
-@pytest.mark.parametrize("first_task", [constants.DELIVER_TASK, constants.REAP_TASK])
+@pytest.mark.parametrize("first_task", defer_further_cases([constants.DELIVER_TASK, constants.REAP_TASK], keep=1))
 def test_database_outage_does_not_hold_up_the_applications_tasks(
     deployment: Deployment, connection: Connection, redis_url: str, *, fault: str, begins: str, first_task: str
 ) -> None:

@@ -146,7 +146,10 @@ def test_each_alert_fires_on_its_condition(root: Path, tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("alert", "metric"),
-    [("BrokerUnreachable", "publish_errors_total"), ("DatabaseErrors", 'database_errors_total{process="worker"}')],
+    [
+        ("BrokerUnreachable", "publish_errors_total"),
+        pytest.param("DatabaseErrors", 'database_errors_total{process="worker"}', marks=pytest.mark.release),
+    ],
 )
 def test_intermittent_errors_raise_one_lasting_alert(root: Path, tmp_path: Path, alert: str, metric: str) -> None:
     patterns = {
