@@ -18,7 +18,7 @@ from outbox_mail.django.anymail import validate_send_defaults
 from outbox_mail.django.database import get_outbox_alias
 from outbox_mail.django.mailers import find_attachment_stores, find_outbox_mailers
 from outbox_mail.django.options import merge_options, reject_keys_and_times
-from outbox_mail.django.tenants import find_schema, get_current_account
+from outbox_mail.django.tenants import find_schema, get_current_account, is_public_schema
 from outbox_mail.errors import ConfigurationError, InvalidRequestError
 from outbox_mail.mail.attachments.storage_ref import StorageRef
 from outbox_mail.mail.secrets.keys import load_producer_keys
@@ -125,6 +125,9 @@ def _check_send_defaults() -> Iterator[checks.CheckMessage]:
 
 
 def _check_routers() -> Iterator[checks.CheckMessage]:
+    # django-tenants also runs the checks in each tenant's schema, where its router rightly skips the outbox.
+    if (schema := find_schema()) is not None and not is_public_schema(schema):
+        return
     alias = get_outbox_alias()
     # Django would record the migrations as applied without running them.
     if find_outbox_mailers() and not check_database(alias) and not router.allow_migrate(alias, "outbox_mail"):

@@ -16,7 +16,6 @@ from django.db.migrations.exceptions import IrreversibleError
 
 from outbox_mail.constants import VERSION_TABLE
 from outbox_mail.django.database import get_outbox_alias
-from outbox_mail.django.separate_schema import fetch_column
 from outbox_mail.mail.cancel_function import FUNCTION_NAME
 from outbox_mail.operations.schema.missing_tables import (
     build_recreate_statements,
@@ -49,9 +48,9 @@ def build_upgrade_operation(version: str, *, since: str = "") -> RunPython:
         connection = schema_editor.connection
         if connection.alias != get_outbox_alias() or connection.vendor != "postgresql":
             return
-        with _use_outbox_schema(connection, create=True):
-            if _read_schema_version(connection) < version:
-                _upgrade(connection, version, since=since)
+        with _use_outbox_schema(connection, create=True) as cursor:
+            if _read_schema_version(cursor) < version:
+                _upgrade(cursor, version, since=since)
 
     return RunPython(run, _refuse_to_reverse)
 
@@ -66,9 +65,9 @@ def build_optional_operation(version: str, *, since: str) -> RunPython:
         connection = schema_editor.connection
         if connection.alias != get_outbox_alias() or connection.vendor != "postgresql":
             return
-        with _use_outbox_schema(connection):
-            if _read_schema_version(connection) == since:
-                _upgrade(connection, version, since=since)
+        with _use_outbox_schema(connection) as cursor:
+            if _read_schema_version(cursor) == since:
+                _upgrade(cursor, version, since=since)
 
     return RunPython(run, RunPython.noop)
 
@@ -91,9 +90,9 @@ def build_recreate_operation() -> RunPython:
 def create_missing_tables(alias: str) -> None:
     """Create the tables at the newest version, unless the database has an outbox. For use without migrations."""
     connection = connections[alias]
-    with _use_outbox_schema(connection, create=True):
-        if not read_current_revisions(partial(fetch_column, connection)):
-            _upgrade(connection, LATEST_VERSION, since="")
+    with _use_outbox_schema(connection, create=True) as cursor:
+        if not read_current_revisions(partial(_fetch_column, cursor)):
+            _upgrade(cursor, LATEST_VERSION, since="")
 
 
 def recreate_dropped_tables(alias: str, output: TextIO) -> None:
@@ -103,11 +102,11 @@ def recreate_dropped_tables(alias: str, output: TextIO) -> None:
     Raises ``MigrationError`` if tables are missing from the schema of a newer release.
     """
     with _use_outbox_schema(connections[alias]) as cursor:
-        _recreate_dropped_tables(connections[alias], cursor, output)
+        _recreate_dropped_tables(cursor, output)
 
 
-def _recreate_dropped_tables(connection: Any, cursor: Any, output: TextIO) -> None:
-    run_query = partial(fetch_column, connection)
+def _recreate_dropped_tables(cursor: Any, output: TextIO) -> None:
+    run_query = partial(_fetch_column, cursor)
     applied = read_current_revisions(run_query)
     if max(applied, default="") < TABLES_VERSION:
         return
@@ -116,8 +115,8 @@ def _recreate_dropped_tables(connection: Any, cursor: Any, output: TextIO) -> No
         for statement in build_recreate_statements(run_query, missing_tables, applied):
             cursor.execute(statement)
         output.write(f"outbox_mail: {describe_recreated_tables(missing_tables)}\n")
-    if applied == [TABLES_VERSION] and (recorded := _read_schema_version(connection)) > TABLES_VERSION:
-        _upgrade(connection, recorded, since=TABLES_VERSION)
+    if applied == [TABLES_VERSION] and (recorded := _read_schema_version(cursor)) > TABLES_VERSION:
+        _upgrade(cursor, recorded, since=TABLES_VERSION)
         output.write(
             f"outbox_mail: The function {FUNCTION_NAME} was missing, and has been recreated. If you use separate "
             "database roles, apply the SQL printed by outbox-mail migrate --roles.\n"
@@ -126,8 +125,8 @@ def _recreate_dropped_tables(connection: Any, cursor: Any, output: TextIO) -> No
 
 def describe_unexpected_schema(alias: str) -> str | None:
     """Return a notice if the tables do not exist, or are from a newer release."""
-    with _use_outbox_schema(connections[alias]):
-        applied = read_current_revisions(partial(fetch_column, connections[alias]))
+    with _use_outbox_schema(connections[alias]) as cursor:
+        applied = read_current_revisions(partial(_fetch_column, cursor))
     if not applied:
         return (
             "The outbox's migrations are recorded as applied, but its tables were not found. Restore them from a "
@@ -138,17 +137,20 @@ def describe_unexpected_schema(alias: str) -> str | None:
     return None
 
 
-def _upgrade(connection: Any, version: str, *, since: str) -> None:
+def _upgrade(cursor: Any, version: str, *, since: str) -> None:
     """Run the revisions after ``since``, which is empty for a new database, in the current schema."""
-    run_query = partial(fetch_column, connection)
-    with report_name_clashes(run_query, ProgrammingError, since=since, version=version), connection.cursor() as cursor:
+    run_query = partial(_fetch_column, cursor)
+    with report_name_clashes(run_query, ProgrammingError, since=since, version=version):
         cursor.execute(_build_upgrade_sql(f"{since or 'base'}:{version}"))
         cursor.execute(SET_FUNCTION_PATHS_SQL)
 
 
 @contextmanager
 def _use_outbox_schema(connection: Any, *, create: bool = False) -> Iterator[Any]:
-    """Yield a cursor, and run the ``with`` block in one transaction, in the schema that contains the outbox tables."""
+    """Yield a cursor, and run the ``with`` block in one transaction, in the schema that contains the outbox tables.
+
+    The block must use only this cursor, because django-tenants resets the search path for each new one.
+    """
     with transaction.atomic(connection.alias), connection.cursor() as cursor:
         cursor.execute("SELECT current_setting('search_path'), current_setting('lock_timeout')")
         search_path, lock_timeout = cursor.fetchone()
@@ -166,13 +168,16 @@ def _refuse_to_reverse(_apps: Any, _schema_editor: Any) -> None:
     )
 
 
-def _read_schema_version(connection: Any) -> str:
-    with connection.cursor() as cursor:
-        cursor.execute("SELECT to_regclass(%s)::text", [VERSION_TABLE])
-        if cursor.fetchone()[0] is None:
-            return ""
-        cursor.execute(f"SELECT max(version_num) FROM {VERSION_TABLE}")  # noqa: S608 - a constant
-        return str(cursor.fetchone()[0] or "")
+def _fetch_column(cursor: Any, query: str) -> list[Any]:
+    cursor.execute(query)
+    return [row[0] for row in cursor.fetchall()]
+
+
+def _read_schema_version(cursor: Any) -> str:
+    if _fetch_column(cursor, f"SELECT to_regclass('{VERSION_TABLE}')::text") == [None]:
+        return ""
+    [version] = _fetch_column(cursor, f"SELECT max(version_num) FROM {VERSION_TABLE}")  # noqa: S608 - a constant
+    return str(version or "")
 
 
 def _build_upgrade_sql(revisions: str) -> str:

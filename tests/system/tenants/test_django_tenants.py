@@ -99,6 +99,14 @@ def test_project_needs_at_most_25_lines() -> None:
     assert sum(bool(line.strip()) for code in SNIPPETS.values() for line in code.splitlines()) <= 25
 
 
+def test_migrations_keep_one_outbox_in_its_own_schema(project: Project) -> None:
+    with project.start("migrate", "manage.py", "migrate_schemas") as process:
+        assert process.wait() == 0
+
+    assert "outbox_mail: " not in project.read_log("migrate")
+    assert project.execute("SELECT schemaname FROM pg_tables WHERE tablename = 'email_messages'") == [("outbox_mail",)]
+
+
 def test_each_tenants_views_and_tasks_send_its_own_email(project: Project) -> None:
     with Sink() as sink, ExitStack() as services:
         project.environ["OUTBOX_MAIL_PROVIDER_URL"] = sink.url
