@@ -13,6 +13,7 @@ from outbox_mail import cancel, enqueue
 from outbox_mail.mail.cancel_function import V3_FUNCTION_NAME, read_statement
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.migrate import migrate
+from outbox_mail.operations.schema.search_path import SET_FUNCTION_PATHS_SQL
 from outbox_mail.outbox.transitions import reap_expired_leases
 from outbox_mail.testing.waiting import wait_until
 from tests.support.api_client import ApiClient, ApiResponse
@@ -249,7 +250,9 @@ def test_only_cancelling_needs_the_migration_and_its_grant(
         id_ = api.post_email(entity=["order", 1]).json["id"]
         before_migration = post_cancel(api, id=id_)
         reads = [api("GET", path) for path in ("/messages?entity=order:1", "/events?entity=order:1", "/health")]
+        connection.execute("SET search_path = outbox_mail")
         connection.execute(read_statement(V3_FUNCTION_NAME))
+        connection.execute(SET_FUNCTION_PATHS_SQL)
         before_grant = post_cancel(api, id=id_)
 
     assert [response.status for response in reads] == [200, 200, 200]
