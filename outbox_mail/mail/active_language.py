@@ -3,8 +3,8 @@
 import sys
 from functools import lru_cache
 
-lazy from django.conf import global_settings, settings
-lazy from django.utils.translation import get_language
+lazy from django.conf import global_settings
+lazy from django.utils.translation import get_language, trans_real
 
 from outbox_mail.config.django_settings import read_variable
 from outbox_mail.mail.templates.names import build_locale_chain
@@ -13,17 +13,17 @@ from outbox_mail.mail.templates.names import build_locale_chain
 def find_active_locale() -> str | None:
     """Return the active language if this process has set Django up, and the language is a valid tag.
 
-    ``OUTBOX_MAIL_DEFAULT_LOCALE`` takes the place of ``LANGUAGE_CODE``, so None leaves the choice to the workers.
+    If no language was activated, ``OUTBOX_MAIL_DEFAULT_LOCALE`` precedes ``LANGUAGE_CODE``. The workers apply it.
     """
     # A service such as the HTTP API may read a project's settings, but does not load its apps.
     registry = sys.modules.get("django.apps")
     if registry is None or not registry.apps.ready:
         return None
     locale = _normalize_language(get_language())
+    if hasattr(trans_real._active, "value"):  # noqa: SLF001 - get_language() hides whether it fell back
+        return locale
     # Only the workers may have the variable. Without it, they use the same formats as Django's default language.
-    if locale == _normalize_language(settings.LANGUAGE_CODE) and (
-        locale == _normalize_language(global_settings.LANGUAGE_CODE) or read_variable("OUTBOX_MAIL_DEFAULT_LOCALE")
-    ):
+    if locale == _normalize_language(global_settings.LANGUAGE_CODE) or read_variable("OUTBOX_MAIL_DEFAULT_LOCALE"):
         return None
     return locale
 

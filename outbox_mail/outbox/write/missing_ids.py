@@ -7,7 +7,7 @@ from outbox_mail.errors import InvalidRequestError
 
 # Where an address begins cannot be told, so only its last word before the "@" counts as part of it.
 _END_OF_ADDRESS: Final = re.compile(r"[^\W_]*@(?:[\w-]+\.)*[^\W_]+")
-_NONE_BETWEEN_PUNCTUATION: Final = re.compile(r"(?:^|[-_.:/|#=+])None(?:$|[-_.:/|#=+])")
+_NONE_BETWEEN_PUNCTUATION: Final = re.compile(r"(?:^|[-_.:,;/|#=+])None(?:$|[-_.:,;/|#=+])")
 
 
 def refuse_missing_id(field: str, name: str) -> None:

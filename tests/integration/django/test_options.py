@@ -166,6 +166,10 @@ def test_outage_of_the_outboxs_own_database_raises_before_the_commit(database_ur
         try:
             with transaction.atomic(), pytest.raises(DjangoError):
                 EmailBackend(using="mail").send_messages([build_message()])
+            mail.close()
+            mail.settings_dict = mail.settings_dict | {"NAME": "missing"}
+            with transaction.atomic():
+                assert EmailBackend(using="mail", fail_silently=True).send_messages([build_message()]) == 0
         finally:
             del connections["default"], connections["mail"]
 

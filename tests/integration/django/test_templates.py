@@ -157,14 +157,18 @@ def test_locale_is_the_language_code_outside_a_request(connection: Connection, t
 @pytest.mark.parametrize(
     ("project", "active", "stored"),
     [
-        ({"LANGUAGE_CODE": "en-us"}, "en-us", None),
-        ({"LANGUAGE_CODE": "de", "OUTBOX_MAIL_DEFAULT_LOCALE": "de-CH"}, "de", None),
-        ({"LANGUAGE_CODE": "de", "OUTBOX_MAIL_DEFAULT_LOCALE": "de-CH"}, "en-us", "en-US"),
+        ({"LANGUAGE_CODE": "en-us"}, None, None),
+        ({"LANGUAGE_CODE": "en-us"}, "en-us", "en-US"),
+        ({"LANGUAGE_CODE": "de", "OUTBOX_MAIL_DEFAULT_LOCALE": "de-CH"}, None, None),
+        ({"LANGUAGE_CODE": "de", "OUTBOX_MAIL_DEFAULT_LOCALE": "de-CH"}, "fr", "fr"),
     ],
 )
 def test_default_locale_takes_the_place_of_the_language_code(connection: Connection, project, active, stored) -> None:
-    with override_settings(**project), translation.override(active):
+    with override_settings(**project):
+        if active:
+            translation.activate(active)
         send(MARCH_4)
+    translation.deactivate_all()
 
     assert list_enqueued_messages(connection)[0].locale == stored
 

@@ -15,6 +15,7 @@ EVENT = {"type": "order.paid", "data": {}, "entity": ("order", 1)}
         "order-None-confirmed",
         "None",
         "login:None",
+        "order,None",
         "order_None",
         "order/None/paid",
         "order-None:ada@example.com",
