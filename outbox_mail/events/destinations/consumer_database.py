@@ -128,7 +128,7 @@ class ConsumerCall:
         Without this check, the consumer could commit further changes without the event being recorded in the inbox.
         """
         try:
-            [(status,)] = await mode.execute(handle, Statement(_STATUS, self._transaction))
+            [(status,)] = await mode.execute(handle, Statement(_STATUS, self._transaction, uses_search_path=True))
         except Exception as error:
             self._status_error = error
             raise TransactionAbortedError from error
@@ -144,4 +144,6 @@ class ConsumerCall:
 
 
 def _build_timeout_statement(sql: str, deadline: Deadline) -> Statement:
-    return Statement(sql, {"milliseconds": str(max(1, int(deadline.remaining_seconds() * 1000)))})
+    return Statement(
+        sql, {"milliseconds": str(max(1, int(deadline.remaining_seconds() * 1000)))}, uses_search_path=True
+    )

@@ -148,7 +148,7 @@ def test_requeuing_many_tries_the_oldest_first(connection: Connection, run: Call
     dead = [finish_delivery(connection, event, refused="http_422") for event in events]
     connection.execute(
         f"""CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
-            UPDATE {EVENTS.table} SET attempt_count = 1 WHERE id = NEW.id; RETURN NULL; END $$;
+            UPDATE outbox_mail.{EVENTS.table} SET attempt_count = 1 WHERE id = NEW.id; RETURN NULL; END $$;
         CREATE TRIGGER refuse AFTER UPDATE OF status ON {EVENTS.table}
             FOR EACH ROW WHEN (NEW.status = 'PENDING') EXECUTE FUNCTION refuse()"""
     )

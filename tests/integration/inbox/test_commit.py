@@ -62,7 +62,9 @@ def run_steps(steps: list[str]) -> Any:
     def function(event: Event, handle: Any) -> None:
         for step in steps:
             with suppress(Exception):
-                getattr(handle, step)() if step.islower() else make_statement_runner(handle)(Statement(step, {}, False))
+                getattr(handle, step)() if step.islower() else make_statement_runner(handle)(
+                    Statement(step, {}, False, uses_search_path=True)
+                )
 
     return function
 
@@ -74,7 +76,7 @@ def run_steps_async(steps: list[str]) -> Any:
                 await (
                     getattr(handle, step)()
                     if step.islower()
-                    else run_statement_async(handle, Statement(step, {}, False))
+                    else run_statement_async(handle, Statement(step, {}, False, uses_search_path=True))
                 )
 
     return function

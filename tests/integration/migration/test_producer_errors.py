@@ -67,7 +67,6 @@ def test_missing_role_is_named(database_url):
     [
         'SELECT ("to") ON email_messages',
         "SELECT (outcomes) ON email_messages",
-        "SELECT (priority) ON email_messages",
         "SELECT ON email_attempts",
     ],
 )

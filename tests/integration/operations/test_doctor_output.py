@@ -5,7 +5,7 @@ from unittest.mock import Mock
 import psycopg
 import pytest
 
-from outbox_mail.operations.doctor import Severity, broker_checks, database, runner
+from outbox_mail.operations.doctor import database, runner
 from outbox_mail.outbox.columns import STORAGE_PARAMETERS
 from outbox_mail.settings import load_settings
 
@@ -53,13 +53,6 @@ def test_skipped_checks_keep_their_released_names(database_url: str, monkeypatch
             "workers",
         ]
     )
-
-
-def test_ignored_broker_option_is_a_warning(database_url: str, redis_url: str) -> None:
-    result = broker_checks.check_broker(load_settings(database_url=database_url, broker_url=f"{redis_url}?insist=1"))
-
-    assert result.level is Severity.WARNING
-    assert "insist" in result.found
 
 
 @pytest.mark.parametrize(

@@ -19,7 +19,7 @@ def owner_connection(postgres: PostgresServer) -> Iterator[psycopg.Connection[An
     """A connection as the database owner, used for cleanup."""
     postgres.create_database(_NAME, template="migrated")
     engine = create_engine(postgres.get_database_url(_NAME).replace("postgresql://", "postgresql+psycopg://"))
-    metadata.create_all(engine)
+    metadata.create_all(engine.execution_options(schema_translate_map={None: "outbox_mail"}))
     engine.dispose()
     with psycopg.connect(postgres.get_database_url(_NAME), autocommit=True) as connection:
         yield connection
