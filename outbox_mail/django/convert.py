@@ -87,7 +87,8 @@ def _serialize_email(message: EmailMessage) -> tuple[SerializedEmail, dict[str, 
     # Django raises for some unusable recipients, which would stop the email to the others.
     usable = copy(message)
     usable.to, usable.cc = _select_usable(message.to), _select_usable(message.cc)
-    usable.reply_to = _select_usable(message.reply_to)
+    # One Reply-To entry may hold several addresses. Django raises only for line breaks and other control characters.
+    usable.reply_to = [each for each in message.reply_to if str(each).isprintable() or _select_usable([each])]
     # A subclass may override message() without the policy argument.
     takes_policy = inspect.signature(message.message, annotation_format=Format.FORWARDREF).parameters
     options: dict[str, Any] = {"policy": policy.SMTP} if takes_policy else {}
