@@ -39,8 +39,9 @@ def test_killed_benchmark_leaves_no_processes(tmp_path: Path) -> None:
         try:
             assert process.stdout is not None
             held = json.loads(process.stdout.readline())
-            # A child that has just exited stays a zombie, because its suspended parent cannot reap it.
-            wait_until(lambda: set(map(read_process_state, held)) - {"Z"} == {"T"}, 60, "all processes to stand still")
+            # A child may have just exited. A parent stays in D if its child was suspended between vfork() and exec().
+            idle = {"", "Z", "D"}
+            wait_until(lambda: set(map(read_process_state, held)) - idle == {"T"}, 60, "all processes to stand still")
         finally:
             process.kill()
 
