@@ -62,6 +62,7 @@ def service(request: pytest.FixtureRequest, deployment: Deployment) -> Deploymen
         "OUTBOX_MAIL_REAP_INTERVAL_SECONDS": "1",
         "OUTBOX_MAIL_RETENTION_INTERVAL_SECONDS": "1",
         "OUTBOX_MAIL_RETENTION_MODE": "archive",
+        "OUTBOX_MAIL_TEMPLATE_GRACE_SECONDS": "1",
         "OUTBOX_MAIL_RELAY_METRICS_PORT": str(ports.pick_free_port()),
     }
     return deployment
