@@ -909,6 +909,9 @@ CREATE UNIQUE INDEX outbox_events_idempotency_key ON outbox_events (idempotency_
   WHERE idempotency_key IS NOT NULL;
 CREATE INDEX outbox_events_routed ON outbox_events (routed_at)
   WHERE routed_at IS NOT NULL;
+-- Lets priorities and accounts take turns when events are routed, without reading past a backlog.
+CREATE INDEX outbox_events_turns ON outbox_events (priority, COALESCE(account, ''::text), position)
+  WHERE routed_at IS NULL;
 CREATE INDEX outbox_events_unrouted ON outbox_events (position)
   WHERE routed_at IS NULL;
 

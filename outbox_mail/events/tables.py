@@ -109,6 +109,13 @@ outbox_events: Final = Table(
     ),
     CheckConstraint("seq > 0 AND version > 0", name="outbox_events_numbers_check"),
     Index("outbox_events_unrouted", "position", postgresql_where=text("routed_at IS NULL")),
+    Index(
+        "outbox_events_turns",
+        "priority",
+        text("COALESCE(account, ''::text)"),
+        "position",
+        postgresql_where=text("routed_at IS NULL"),
+    ),
     Index("outbox_events_routed", "routed_at", postgresql_where=text("routed_at IS NOT NULL")),
     Index("outbox_events_entity", "entity_type", "entity_id", "seq", unique=True),
     Index(

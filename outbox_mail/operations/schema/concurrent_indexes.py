@@ -52,6 +52,8 @@ _PREBUILT_INDEXES: Final = {
     "email_messages_mailing_ahead ON email_messages (COALESCE(hold_id, 0::bigint), priority, "
     f"COALESCE(account, ''::text), {MAILING_INDEX.lane.format(row='')}, due_at) "
     f"WHERE {MAILING_INDEX.condition.format(row='')}": "0025",
+    "outbox_events_turns_ahead ON outbox_events (priority, COALESCE(account, ''::text), position) "
+    "WHERE routed_at IS NULL": "0026",
 }
 """The indexes that are built concurrently before migrating, so that building them does not block writes.
 

@@ -47,7 +47,9 @@ _SYNC_VERSION: Final = "0023"
 """The revision that adds the column in which a ``Sync`` remembers what it has written."""
 _KEPT_KEYS_VERSION: Final = "0024"
 """The revision from which ``cancel()`` keeps the keys of sent emails by default."""
-LATEST_VERSION: Final = "0025"
+_MAILING_VERSION: Final = "0025"
+"""The revision that gives mailings without a template a lane of their own."""
+LATEST_VERSION: Final = "0026"
 """The last revision that this release contains, which its services and commands require."""
 LATER_TABLES: Final = {"email_outbox_files": _ATTACHMENTS_VERSION}
 """Maps each table that is newer than ``TABLES_VERSION`` to the revision that creates it."""
@@ -75,6 +77,9 @@ _HAS_MAILING_INDEX_SQL: Final = """
     SELECT true FROM pg_index JOIN pg_class c ON c.oid = indexrelid
     WHERE indrelid = to_regclass('email_messages') AND c.relname = 'email_messages_mailing' AND EXISTS (
         SELECT FROM pg_attribute WHERE attrelid = to_regclass('email_messages_archive') AND attname = 'is_mailing')"""
+_HAS_TURNS_INDEX_SQL: Final = """
+    SELECT true FROM pg_index JOIN pg_class c ON c.oid = indexrelid
+    WHERE indrelid = to_regclass('outbox_events') AND c.relname = 'outbox_events_turns'"""
 
 
 def find_newer_revision(applied: Sequence[str]) -> str | None:
@@ -169,6 +174,8 @@ def _find_index_revision(run_query: QueryRunner) -> str:
         return _SYNC_VERSION
     if not any(run_query(_HAS_MAILING_INDEX_SQL)):
         return _KEPT_KEYS_VERSION
+    if not any(run_query(_HAS_TURNS_INDEX_SQL)):
+        return _MAILING_VERSION
     return LATEST_VERSION
 
 
