@@ -59,11 +59,11 @@ DO $grants$
 BEGIN
 
 IF to_regclass('outbox_alembic_version') IS NOT NULL THEN
-    IF EXISTS (SELECT FROM outbox_alembic_version WHERE version_num < '0026') THEN
-        RAISE 'These privileges are for revision 0026 of the outbox. Run outbox-mail migrate first.';
+    IF EXISTS (SELECT FROM outbox_alembic_version WHERE version_num < '0027') THEN
+        RAISE 'These privileges are for revision 0027 of the outbox. Run outbox-mail migrate first.';
     END IF;
     -- After a rollback, keep the privileges on the newer schema. The statements below would revoke some.
-    IF EXISTS (SELECT FROM outbox_alembic_version WHERE version_num > '0026')
+    IF EXISTS (SELECT FROM outbox_alembic_version WHERE version_num > '0027')
         AND has_table_privilege('outbox_worker', 'email_messages', 'SELECT') THEN
         RAISE NOTICE 'A newer release has migrated the outbox, so the privileges of the roles were left as they are.';
         RETURN;
@@ -378,7 +378,7 @@ GRANT EXECUTE ON FUNCTION outbox_emails_without_secrets(uuid[]) TO outbox_api;
 -- Applications cancel emails through this function, because their roles cannot update the table.
 DECLARE
     place regnamespace := (SELECT relnamespace FROM pg_class WHERE oid = 'email_messages'::regclass);
-    target regprocedure := (place || '.outbox_cancel_emails_v3(uuid, text, text, text, text, text[], boolean, text, boolean)')::regprocedure;
+    target regprocedure := (place || '.outbox_cancel_emails_v3(uuid, text, text, text, text, text[], boolean, text, boolean, boolean)')::regprocedure;
     wrappers regprocedure[] := ARRAY[
         (place || '.outbox_cancel_emails(uuid, text, text, text, text, text)')::regprocedure,
         (place || '.outbox_cancel_emails_v2(uuid, text, text, text, text, text, boolean)')::regprocedure];

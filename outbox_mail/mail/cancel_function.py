@@ -14,7 +14,9 @@ FUNCTION_SIGNATURE: Final = f"{FUNCTION_NAME}(uuid, text, text, text, text, text
 V2_FUNCTION_NAME: Final = "outbox_cancel_emails_v2"
 V2_FUNCTION_SIGNATURE: Final = f"{V2_FUNCTION_NAME}(uuid, text, text, text, text, text, boolean)"
 V3_FUNCTION_NAME: Final = "outbox_cancel_emails_v3"
-V3_FUNCTION_SIGNATURE: Final = f"{V3_FUNCTION_NAME}(uuid, text, text, text, text, text[], boolean, text, boolean)"
+V3_FUNCTION_SIGNATURE: Final = (
+    f"{V3_FUNCTION_NAME}(uuid, text, text, text, text, text[], boolean, text, boolean, boolean)"
+)
 CANCEL_FUNCTIONS: Final = (FUNCTION_NAME, V2_FUNCTION_NAME, V3_FUNCTION_NAME)
 
 CANCEL_REASON: Final = "cancelled by the application"

@@ -14,13 +14,17 @@
 CREATE OR REPLACE FUNCTION outbox_cancel_emails_v3(
     id uuid DEFAULT NULL, idempotency_key text DEFAULT NULL, entity_type text DEFAULT NULL,
     entity_id text DEFAULT NULL, template text DEFAULT NULL, tags text[] DEFAULT NULL,
-    free_sent_keys boolean DEFAULT false, account text DEFAULT NULL, own_names boolean DEFAULT true)
+    free_sent_keys boolean DEFAULT false, account text DEFAULT NULL, own_names boolean DEFAULT true,
+    all_accounts boolean DEFAULT false)
 RETURNS TABLE (message_id uuid, cancelled boolean) LANGUAGE plpgsql
 SET enable_seqscan = off SET jit = off AS $function$
 #variable_conflict use_variable
 DECLARE
     is_selected_by_tags boolean := id IS NULL AND idempotency_key IS NULL AND entity_id IS NULL;
     lock_count int := coalesce(nullif(current_setting('outbox_mail.cancel_locks', true), ''), '0');
+    prefix text := account || chr(31);
+    given_key text := idempotency_key;
+    given_entity_id text := entity_id;
     selected uuid[];
     has_discarded boolean;
     stoppable uuid[];
@@ -36,10 +40,17 @@ BEGIN
     IF account = '' THEN
         RAISE invalid_parameter_value USING MESSAGE = 'account must not be empty';
     END IF;
-    -- An account's own names are built as in outbox/own_names.py.
+    IF all_accounts AND (account IS NOT NULL OR idempotency_key IS NOT NULL OR entity_id IS NOT NULL) THEN
+        RAISE invalid_parameter_value USING MESSAGE = 'Pass all_accounts without an account, a key or an entity';
+    END IF;
+    -- An account's names are built as in outbox/own_names.py. The given form is matched too, because revision 0027
+    -- leaves a name as it is if the prefix would make it clash or too long.
     IF own_names AND account IS NOT NULL THEN
-        idempotency_key := account || chr(31) || idempotency_key;
-        entity_id := account || chr(31) || entity_id;
+        idempotency_key := prefix || idempotency_key;
+        entity_id := prefix || entity_id;
+    ELSIF NOT starts_with(idempotency_key, prefix) OR NOT starts_with(entity_id, prefix) THEN
+        RAISE invalid_parameter_value USING MESSAGE = 'Entities and keys belong to their account. In Python, upgrade '
+            'outbox-mail or pass Account(id). In SQL, remove own_names. See docs/how-to/upgrade.md#plain-account-ids';
     END IF;
 
     -- Concurrent moves take turns, so that each one cancels the replacement that the previous one enqueued.
@@ -59,12 +70,13 @@ BEGIN
         ELSIF idempotency_key IS NOT NULL THEN
             selected := ARRAY(
                 SELECT m.id FROM email_messages m
-                WHERE m.idempotency_key = idempotency_key AND (id IS NULL OR m.id = id) IS TRUE);
+                WHERE m.idempotency_key IN (idempotency_key, given_key) AND (id IS NULL OR m.id = id) IS TRUE);
         ELSIF id IS NOT NULL THEN
             selected := ARRAY[id];
         ELSE
             selected := ARRAY(
-                SELECT m.id FROM email_messages m WHERE m.entity_type = entity_type AND m.entity_id = entity_id);
+                SELECT m.id FROM email_messages m
+                WHERE m.entity_type = entity_type AND m.entity_id IN (entity_id, given_entity_id));
         END IF;
 
         -- A copy has the entity, template and tags of its original, but its own id and key. The audit log links the
@@ -72,7 +84,7 @@ BEGIN
         IF (id IS NOT NULL OR idempotency_key IS NOT NULL) AND selected[1] IS NOT NULL THEN
             selected := ARRAY(
                 WITH RECURSIVE family (member) AS (
-                    SELECT selected[1]
+                    SELECT pg_catalog.unnest(selected)
                     UNION
                     SELECT j.message_ids[2] FROM family f, LATERAL (
                         SELECT j.action, j.message_ids FROM outbox_journal j
@@ -86,10 +98,12 @@ BEGIN
             SELECT m.id FROM email_messages m
             WHERE selected[1] IS NOT NULL AND m.id = ANY (selected)
                 AND (m.error_code IS DISTINCT FROM 'cancelled_by_application' OR m.idempotency_key IS NOT NULL) IS TRUE
-                AND (entity_id IS NULL OR m.entity_type = entity_type AND m.entity_id = entity_id) IS TRUE
+                AND (entity_id IS NULL
+                    OR m.entity_type = entity_type AND m.entity_id IN (entity_id, given_entity_id)) IS TRUE
                 AND (template IS NULL OR m.template = template
                     OR (template, m.template) = ('outbox_mail/ready_made', 'outbox_mail/ready_made_readable'))
-                AND (account IS NULL OR m.account = account) IS TRUE
+                AND (m.account IS NOT DISTINCT FROM account
+                    OR account IS NULL AND (id IS NOT NULL OR all_accounts)) IS TRUE
                 AND (tags IS NULL OR m.tags OPERATOR(pg_catalog.@>) tags) IS TRUE);
         IF selected[1] IS NULL THEN
             RETURN;

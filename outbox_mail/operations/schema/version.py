@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from outbox_mail.constants import APPLICATION_CANCELLING_CODE, VERSION_TABLE
-from outbox_mail.mail.cancel_function import FUNCTION_SIGNATURE, V2_FUNCTION_SIGNATURE, V3_FUNCTION_SIGNATURE
+from outbox_mail.mail.cancel_function import FUNCTION_NAME, V2_FUNCTION_NAME, V3_FUNCTION_NAME
 from outbox_mail.outbox.db.schema_location import QueryRunner
 
 _MARKERS: Final = {
@@ -49,7 +49,9 @@ _KEPT_KEYS_VERSION: Final = "0024"
 """The revision from which ``cancel()`` keeps the keys of sent emails by default."""
 _MAILING_VERSION: Final = "0025"
 """The revision that gives mailings without a template a lane of their own."""
-LATEST_VERSION: Final = "0026"
+_TURNS_VERSION: Final = "0026"
+"""The revision that adds the index with which accounts take turns in routing."""
+LATEST_VERSION: Final = "0027"
 """The last revision that this release contains, which its services and commands require."""
 LATER_TABLES: Final = {"email_outbox_files": _ATTACHMENTS_VERSION}
 """Maps each table that is newer than ``TABLES_VERSION`` to the revision that creates it."""
@@ -149,63 +151,61 @@ def _read_recorded_revisions(run_query: QueryRunner) -> list[str] | None:
 
 def _find_later_revision(run_query: QueryRunner) -> str:
     """Return the revision of a schema that has reached ``TABLES_VERSION``."""
-    if not _has_function(run_query, FUNCTION_SIGNATURE):
+    if not _has_function(run_query, FUNCTION_NAME):
         return TABLES_VERSION
     if not all(run_query(_HAS_REPLACES_COLUMNS_SQL)):
         return _CANCEL_VERSION
-    if not _has_function(run_query, V2_FUNCTION_SIGNATURE):
+    if not _has_function(run_query, V2_FUNCTION_NAME):
         return _REPLACES_VERSION
     if not any(run_query(_HAS_RETRIES_COLUMN_SQL)):
         return _ATTACHMENTS_VERSION
-    if not any(_cancels_emails_in_flight(run_query, each) for each in (FUNCTION_SIGNATURE, V3_FUNCTION_SIGNATURE)):
+    if not any(_cancels_emails_in_flight(run_query, each) for each in (FUNCTION_NAME, V3_FUNCTION_NAME)):
         return _RETRIES_VERSION
     return _find_index_revision(run_query)
 
 
 def _find_index_revision(run_query: QueryRunner) -> str:
     """Return the revision of a schema that has reached revision 0020."""
-    if not all(run_query(_HAS_LANES_SQL)):
-        return _IN_FLIGHT_CANCEL_VERSION
-    if not any(run_query(_HAS_RECIPIENT_INDEX_SQL)) or not _has_function(run_query, V3_FUNCTION_SIGNATURE):
-        return _LANES_VERSION
-    if not any(run_query(_HAS_SYNC_INDEX_SQL)):
-        return _RECIPIENT_ORDER_VERSION
-    if not _cancels_emails_in_flight(run_query, V3_FUNCTION_SIGNATURE):
-        return _SYNC_VERSION
-    if not any(run_query(_HAS_MAILING_INDEX_SQL)):
-        return _KEPT_KEYS_VERSION
-    if not any(run_query(_HAS_TURNS_INDEX_SQL)):
-        return _MAILING_VERSION
-    return LATEST_VERSION
+    # Each revision is paired with the evidence that the next one has been applied.
+    is_superseded = {
+        _IN_FLIGHT_CANCEL_VERSION: all(run_query(_HAS_LANES_SQL)),
+        _LANES_VERSION: any(run_query(_HAS_RECIPIENT_INDEX_SQL)) and _has_function(run_query, V3_FUNCTION_NAME),
+        _RECIPIENT_ORDER_VERSION: any(run_query(_HAS_SYNC_INDEX_SQL)),
+        _SYNC_VERSION: _cancels_emails_in_flight(run_query, V3_FUNCTION_NAME),
+        _KEPT_KEYS_VERSION: any(run_query(_HAS_MAILING_INDEX_SQL)),
+        _MAILING_VERSION: any(run_query(_HAS_TURNS_INDEX_SQL)),
+        _TURNS_VERSION: any("all_accounts" in each for each in _read_function_source(run_query, V3_FUNCTION_NAME)),
+    }
+    return next((revision for revision, is_past in is_superseded.items() if not is_past), LATEST_VERSION)
 
 
 def _find_intact_revision(run_query: QueryRunner, recorded: str) -> str:
     """Return the last revision, up to the recorded one, whose functions all exist."""
-    if not _has_function(run_query, FUNCTION_SIGNATURE):
+    if not _has_function(run_query, FUNCTION_NAME):
         return TABLES_VERSION
-    if not _has_function(run_query, V2_FUNCTION_SIGNATURE):
+    if not _has_function(run_query, V2_FUNCTION_NAME):
         return min(recorded, _REPLACES_VERSION)
-    if not _has_function(run_query, V3_FUNCTION_SIGNATURE):
+    if not _has_function(run_query, V3_FUNCTION_NAME):
         return min(recorded, _LANES_VERSION)
     return recorded
 
 
-def _cancels_emails_in_flight(run_query: QueryRunner, signature: str) -> bool:
+def _cancels_emails_in_flight(run_query: QueryRunner, name: str) -> bool:
     """Return whether the function itself marks the emails that are being sent, which a wrapper does not."""
-    return any(APPLICATION_CANCELLING_CODE in source for source in _read_function_source(run_query, signature))
+    return any(APPLICATION_CANCELLING_CODE in source for source in _read_function_source(run_query, name))
 
 
-def _has_function(run_query: QueryRunner, signature: str) -> bool:
-    return bool(_read_function_source(run_query, signature))
+def _has_function(run_query: QueryRunner, name: str) -> bool:
+    return bool(_read_function_source(run_query, name))
 
 
-def _read_function_source(run_query: QueryRunner, signature: str) -> list[str]:
+def _read_function_source(run_query: QueryRunner, name: str) -> list[str]:
     """Return a list that contains the body of the outbox's function, or an empty list if it does not exist."""
     # A function in another schema of the search path may belong to another outbox.
     return list(
         run_query(
-            f"""SELECT prosrc FROM pg_proc WHERE oid = (
-                SELECT to_regprocedure(relnamespace::regnamespace || '.{signature}')
+            f"""SELECT prosrc FROM pg_proc WHERE proname = '{name}' AND pronamespace = (
+                SELECT relnamespace
                 FROM pg_class WHERE oid = coalesce(to_regclass('outbox_turns'), to_regclass('{VERSION_TABLE}')))"""
         )
     )
