@@ -51,7 +51,7 @@ class Shared(NamedTuple):
 
 
 def validate_account(value: object) -> str:
-    """Return the id of an account in either form. Raises ``InvalidRequestError`` if it is invalid."""
+    """Return the id of an ``Account``, a string, an integer or a UUID, or raise ``InvalidRequestError``."""
     if isinstance(value, Account):
         return value.id
     if isinstance(value, Enum):
@@ -71,10 +71,9 @@ def validate_account(value: object) -> str:
     return str(value)
 
 
-def get_owner(account: object) -> str | None:
-    """Return the account that owns a call's names."""
-    # Legacy: the names of an account that is a plain id are shared. This is frozen, and ``Account`` bypasses it.
-    return account.id if isinstance(account, Account) else None
+def validate_optional_account(value: object) -> str | None:
+    """Like ``validate_account()``, but return None for a call that has no account."""
+    return None if value is None else validate_account(value)
 
 
 def to_stored_name(owner: str | None, name: str) -> str:

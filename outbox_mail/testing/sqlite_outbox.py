@@ -16,7 +16,7 @@ from outbox_mail.mail.cancellation import CancelResult, EmailSelector
 from outbox_mail.mail.enqueue import EMAIL_MESSAGES
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.outbox.message_state import append_original_error
-from outbox_mail.outbox.own_names import to_visible_name
+from outbox_mail.outbox.own_names import to_stored_name, to_visible_name
 from outbox_mail.outbox.write.idempotency import Conflicts, require_distinct_keys, require_same_request
 from outbox_mail.outbox.write.schedule import Schedule
 from outbox_mail.outbox.write.table_spec import Row, TableSpec
@@ -156,6 +156,8 @@ def _select_emails(rows: Sequence[StoredRow], selector: EmailSelector) -> list[S
     """Return the emails that match the selector, except those that the application has already cancelled."""
     criteria = {name: value for name, value in asdict(selector).items() if isinstance(value, str)}
     tags = {criteria.pop(name) for name in ("tag", "caller_tag") if name in criteria}
+    for name in criteria.keys() & {"idempotency_key", "entity_id"}:
+        criteria[name] = to_stored_name(selector.account, criteria[name])
     accepted_values = {name: [value] for name, value in criteria.items()}
     if selector.template is not None:
         accepted_values["template"] = MAIL.list_covered_kinds(selector.template)

@@ -25,6 +25,7 @@ from outbox_mail.settings import Settings
 from outbox_mail.testing.sink import Sink
 from tests.support.commands import InProcessRunner
 from tests.support.logins import build_role_url
+from tests.support.plain_ids import emit_in_old_form, enqueue_in_old_form
 
 ACCOUNTS = ("bakery", "florist", "gym")
 PEOPLE = ("ada@example.com", "bob@example.com")
@@ -53,6 +54,7 @@ class Platform(ExitStack):
     def __init__(self, database_url, folder, *, schema=None, make_account=Account):
         super().__init__()
         self.make_account = make_account
+        self.writes_old_form = False
         self.owner = self.enter_context(psycopg.connect(database_url, autocommit=True))
         if schema:
             self.owner.execute(f'SET search_path = "{schema}"')
@@ -120,9 +122,10 @@ class Platform(ExitStack):
         return self.logs[name]
 
     def _enqueue(self, name, account, number):
+        write, connection = (enqueue_in_old_form, self.owner) if self.writes_old_form else (enqueue, self.producer)
         try:
-            enqueue(
-                self.producer,
+            write(
+                connection,
                 to=PEOPLE[number % 2],
                 subject=f"Order {number} at {name}",
                 text="Hello",
@@ -137,12 +140,13 @@ class Platform(ExitStack):
         return None
 
     def _emit(self, name, account, number, **options):
+        write, connection = (emit_in_old_form, self.owner) if self.writes_old_form else (emit, self.producer)
         customer = ("customer", number % 2)
         data = {"shop": name, "email": PEOPLE[number % 2]}
-        emit(self.producer, "customer.saved", data, entity=customer, account=account, idempotency_key=str(customer))
+        write(connection, "customer.saved", data, entity=customer, account=account, idempotency_key=str(customer))
         data = {"shop": name, "is_invalid": options.pop("is_invalid", False)}
-        emit(
-            self.producer,
+        write(
+            connection,
             "order.saved",
             data,
             entity=("order", number),

@@ -28,7 +28,6 @@ from outbox_mail.operations.doctor.providers import (
     describe_learned_limit,
     get_learned_limit_advice,
 )
-from outbox_mail.operations.doctor.shared_entities import check_shared_entities
 from outbox_mail.operations.doctor.urgent_email import check_urgent_email
 from outbox_mail.operations.formatting import format_backlog_time
 from outbox_mail.operations.messages.ordering import find_blocking_message
@@ -244,7 +243,6 @@ CHECKS: Final = (
     check_oldest_pending,
     check_expired_claims,
     check_ordering_keys,
-    check_shared_entities,
     check_failures,
 )
 """The delivery checks, ordered so that root causes are reported before their symptoms."""

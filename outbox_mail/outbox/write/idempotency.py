@@ -67,8 +67,9 @@ def require_same_request(
     row = rows[index]
     requested = _extract_compared_values(table, identity, row)
     if earlier_account != row.get("account"):
+        # The key of a message in the old form lacks its account.
         difference = "account"
-        advice = "Pass account=Account(...), so that each account has its own keys, or include the account in the key"
+        advice = "Give this request another key"
     elif column := identity.difference(earlier, requested):
         difference = column
         advice = (

@@ -276,12 +276,13 @@ def test_held_account_is_told_why(api: ApiClient, api_connection: Connection, or
     failure = AttemptFailure(ErrorClass.OPERATOR, "refused", "wrong password")
     open_circuit(api_connection, MAIL, f"account/{order}", failure)
     open_circuit(api_connection, EVENTS, f"erp/{order}", failure)
+    selection = f"entity=order:{order}&account={order}"
 
-    emails = [api("GET", f"/messages/{email_id}").json, *api("GET", f"/messages?entity=order:{order}").json["messages"]]
+    emails = [api("GET", f"/messages/{email_id}").json, *api("GET", f"/messages?{selection}").json["messages"]]
     event = api("GET", f"/events/{event_id}").json
     # The module's other tests may have registered further destinations.
     [delivery] = [each for each in event["deliveries"] if each["destination"] == "erp"]
-    events = [event | delivery, *api("GET", f"/events?entity=order:{order}&destination=erp").json["events"]]
+    events = [event | delivery, *api("GET", f"/events?{selection}&destination=erp").json["events"]]
 
     assert [each["error_message"] for each in emails] == ["wrong password"] * 2
     for each in emails + events:

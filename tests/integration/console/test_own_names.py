@@ -200,9 +200,9 @@ def test_shared_entity_is_selected_with_a_warning_about_the_others(platform, bro
     assert "name the account: bakery, gym" in browse().submit("/messages", "/messages", entity="order:0").text
 
 
-@pytest.mark.parametrize("make_account", [Account, str])
-def test_request_of_a_person_is_limited_to_one_account_and_its_archive(platform, connection, make_account):
-    platform.make_account = make_account
+@pytest.mark.parametrize("is_old", [False, True])
+def test_request_of_a_person_is_limited_to_one_account_and_its_archive(platform, connection, is_old):
+    platform.writes_old_form = is_old
     platform.run_step("clinic", "enqueue", 0)
     platform.run_step("clinic", "emit", 0)
     platform.run_step("clinic", "deliver", 0)
@@ -213,7 +213,7 @@ def test_request_of_a_person_is_limited_to_one_account_and_its_archive(platform,
     export = platform.run(*person, "--json").out
     erasure = platform.run(*person, "--erase", "--yes")
 
-    expected = [1, 2, 1 if make_account is Account else 0]
+    expected = [1, 2, 0 if is_old else 1]
     assert [len(json.loads(export)[key]) for key in ("messages", "events", "remote_ids")] == expected
     assert not re.search("bakery|gym", export)
     assert erasure.code == 0, erasure.err
@@ -223,10 +223,10 @@ def test_request_of_a_person_is_limited_to_one_account_and_its_archive(platform,
     assert connection.execute("SELECT count(*) FROM email_feedback").fetchone() == (2,)
 
 
-@pytest.mark.parametrize("make_account", [Account, str])
-def test_one_command_erases_a_tenant_that_has_left(platform, connection, make_account):
+@pytest.mark.parametrize("is_old", [False, True])
+def test_one_command_erases_a_tenant_that_has_left(platform, connection, is_old):
     before = dump_tables(connection)
-    platform.make_account = make_account
+    platform.writes_old_form = is_old
     for step in [("enqueue", 0), ("emit", 0), ("deliver", 0), ("complain", 0), ("reject", 2), ("deliver", 0)]:
         platform.run_step("clinic", *step)
     connection.execute("UPDATE email_messages SET sent_at = sent_at - interval '9 days' WHERE account = 'clinic'")
@@ -237,7 +237,7 @@ def test_one_command_erases_a_tenant_that_has_left(platform, connection, make_ac
     apply_event_retention(connection, Signals(), sent_days=5, failed_days=5, batch_size=10, archive=True)
     for step in [("enqueue", 1), ("emit", 2), ("emit", 1)]:
         platform.run_step("clinic", *step)
-    emit(platform.producer, "order.unrouted", {}, entity=("order", 3), account=make_account("clinic"))
+    emit(platform.producer, "order.unrouted", {}, entity=("order", 3), account="clinic")
     platform.run("pause", "account", "clinic", "--reason", "left")
 
     assert "--everything" in platform.run("erase", "--account", "clinic", "--yes").err
@@ -246,15 +246,14 @@ def test_one_command_erases_a_tenant_that_has_left(platform, connection, make_ac
     assert (result.code, result.out.startswith("2 emails and ")) == (0, True), result.err
     after = dump_tables(connection)
     left = {table for table, rows in after.items() for row in rows if "clinic" in row}
-    assert left == (set() if make_account is Account else {"outbox_event_remote_ids"})
+    assert left == ({"outbox_event_remote_ids"} if is_old else set())
     for table in ("email_messages", "email_feedback", "email_suppressions", "outbox_events", "outbox_event_deliveries"):
         assert after[table] == before[table]
 
 
-@pytest.mark.parametrize("make_account", [Account, str])
-def test_complaint_suppresses_the_address_only_for_its_account(platform, connection, tmp_path, make_account):
+def test_complaint_suppresses_the_address_only_for_its_account(platform, connection, tmp_path):
     def send(name, to=ADA):
-        id_ = enqueue(connection, to=to, subject="Hello", text="Hello", account=name and make_account(name))
+        id_ = enqueue(connection, to=to, subject="Hello", text="Hello", account=name)
         platform.mail.deliver(id_)
         return get_email_statuses(connection, ids=[id_])[0]
 
@@ -295,20 +294,6 @@ def test_complaint_after_an_erasure_spares_other_accounts(platform, connection, 
     assert [send(name).error_code for name in ("clinic", "dentist")] == ["suppressed", None]
 
 
-@pytest.mark.parametrize("command", ["events forget order:1 --yes", "pause ordering_key person:1 --reason test"])
-def test_shared_name_is_refused_with_an_account(platform, connection, command):
-    platform.make_account = str
-    for step in [("emit", 1), ("deliver", 0), ("enqueue", 1)]:
-        platform.run_step("clinic", *step)
-    before = dump_tables(connection)
-
-    refused = platform.run(*command.split(), "--account", "clinic")
-
-    assert (refused.code, "only if you omit the account" in refused.err) == (2, True)
-    assert dump_tables(connection) == before
-    assert platform.run(*command.split()).code == 0
-
-
 def test_import_for_one_account_refuses_the_rows_of_another(platform, connection, tmp_path):
     (exported := tmp_path / "list.csv").write_text(platform.run("suppressions", "export").out)
     connection.execute("DELETE FROM email_suppressions")
@@ -333,7 +318,7 @@ def test_console_removes_only_the_ticked_suppression(platform, browse):
 
 
 def test_remote_id_moves_from_a_plain_id_to_an_account(platform):
-    platform.make_account = str
+    platform.writes_old_form = True
     for step in [("emit", 0), ("deliver", 0)]:
         platform.run_step("clinic", *step)
 
@@ -349,14 +334,3 @@ def test_remote_id_moves_from_a_plain_id_to_an_account(platform):
         each.remote_id
         for each in get_event_statuses(platform.producer, entities=[("order", 0)], account=Account("clinic"))
     ] == ["R-7"]
-
-
-def test_doctor_warns_only_if_plain_ids_share_an_entity(platform, database_url):
-    def run_doctor():
-        return platform.run("doctor", "--json", OUTBOX_MAIL_DATABASE_URL=build_role_url("worker", database_url)).out
-
-    assert "shared entities" not in run_doctor()
-    for name in ("clinic", "dentist"):
-        emit(platform.producer, "order.saved", {}, entity=("order", 17), account=name)
-
-    assert "the accounts clinic and dentist have events for the same order" in run_doctor()

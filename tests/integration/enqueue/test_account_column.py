@@ -27,6 +27,7 @@ from tests.support.downgrades import downgrade
 from tests.support.event_routes import configure
 from tests.support.event_worker import Connection
 from tests.support.logins import build_role_url
+from tests.support.plain_ids import emit_in_old_form
 
 EMAIL: Any = {"to": "ada@example.com", "subject": "Hello", "text": "Hello"}
 EVENT: Any = {"type": "order.changed", "data": {}, "entity": ("order", 1)}
@@ -63,15 +64,21 @@ def test_invalid_accounts_are_rejected(connection: Connection, write: Any, messa
 
 
 @each_channel
-def test_another_account_cannot_reuse_a_key(connection: Connection, write: Any, message: Any, table: str) -> None:
-    for key, accounts in enumerate([("acme", "globex"), ("acme", None), (None, "acme")]):
-        first, second = (message | {"idempotency_key": str(key), "account": account} for account in accounts)
-        assert write(connection, [first]) * 2 == write(connection, [first, first])
-        for batch in ([second], [message, second], [first, second]):
-            with pytest.raises(IdempotencyKeyError, match=r"different account.*include the account in the key"):
-                write(connection, batch)
+def test_each_account_has_its_own_keys(connection: Connection, write: Any, message: Any, table: str) -> None:
+    batch = [message | {"idempotency_key": "k", "account": account} for account in ("acme", "globex", None)]
 
-    assert read_accounts(connection, table) == ["acme", "acme", None]
+    assert write(connection, batch) == write(connection, batch)
+    assert read_accounts(connection, table) == ["acme", "globex", None]
+
+
+@each_channel
+def test_key_in_the_old_form_is_not_taken_for_a_repeat(connection: Connection, write: Any, message: Any, table: str):
+    batch = [message | {"idempotency_key": "k"}]
+    write(connection, batch)
+    connection.execute(f"UPDATE {table} SET account = 'acme'".encode())
+
+    with pytest.raises(IdempotencyKeyError, match="different account"):
+        write(connection, batch)
 
 
 def test_both_rows_of_a_finished_message_have_the_account(connection: Connection) -> None:
@@ -129,10 +136,10 @@ def test_resend_and_feedback_keep_the_account(connection: Connection, database_u
     assert data["account"] == "acme"
 
 
-def test_an_event_replaces_only_those_of_its_account(connection: Connection) -> None:
+def test_an_event_in_the_old_form_replaces_only_those_of_its_account(connection: Connection) -> None:
     register_routes(connection, ERP)
     for account in ("acme", "acme", "globex", "globex"):
-        emit(connection, **EVENT, replaces=["order.changed"], account=account)
+        emit_in_old_form(connection, **EVENT, replaces=["order.changed"], account=account)
 
     route_events(connection, ERP)
 

@@ -52,10 +52,11 @@ def mark_sent(connection, id_):
 
 
 @pytest.mark.quick
-def test_accounts_with_equal_names_do_not_affect_each_other(connection):
+@pytest.mark.parametrize(("acme", "bolt"), [(ACME, BOLT), ("acme", "bolt")])
+def test_accounts_with_equal_names_do_not_affect_each_other(connection, acme, bolt):
     names = {"entity": ORDER, "idempotency_key": "reminder:17", "ordering_key": "ada"}
-    own, other, shared = [enqueue(connection, **EMAIL, **names, account=each) for each in (ACME, BOLT, None)]
-    for account in (ACME, BOLT, None):
+    own, other, shared = [enqueue(connection, **EMAIL, **names, account=each) for each in (acme, bolt, None)]
+    for account in (acme, bolt, None):
         emit(connection, "order.placed", {}, entity=ORDER, idempotency_key="order:17", account=account)
 
     assert enqueue(connection, **EMAIL, **names, account=Account("acme")) == own
@@ -67,6 +68,19 @@ def test_accounts_with_equal_names_do_not_affect_each_other(connection):
     assert cancel(connection, entity=ORDER, account=ACME).cancelled == [own]
     assert cancel(connection, entity=ORDER).cancelled == [shared]
     assert [each.state for each in get_email_statuses(connection, ids=[other])] == ["waiting"]
+
+
+@pytest.mark.parametrize("id_", ["acme", 42, uuid4()], ids=["str", "int", "UUID"])
+def test_an_id_names_the_same_account_as_its_wrapper(connection, id_):
+    names = {"entity": ORDER, "idempotency_key": "k"}
+    email = enqueue(connection, **EMAIL, **names, account=Account(id_))
+    event = emit(connection, "order.placed", {}, **names, account=Account(id_))
+
+    assert enqueue(connection, **EMAIL, **names, account=id_) == email
+    assert emit(connection, "order.placed", {}, **names, account=id_) == event
+    assert list_ids(get_email_statuses(connection, entities=[ORDER], idempotency_keys=["k"], account=id_)) == [email]
+    assert list_ids(get_event_statuses(connection, entities=[ORDER], account=id_)) == [event]
+    assert cancel(connection, **names, account=id_).cancelled == [email]
 
 
 @pytest.mark.parametrize("account", [ACME, "acme"])
@@ -251,8 +265,7 @@ def test_bounce_is_an_event_of_the_accounts_entity(connection):
 @pytest.mark.parametrize("selector", ["entity_type => 'order', entity_id => '17'", "idempotency_key => 'k'"])
 def test_sql_function_cancels_by_an_accounts_own_name(connection, selector):
     email = {"to": "ada@example.com", "subject": "Hello", "text": "Hello", "entity": ("order", 17)}
-    own, plain = (enqueue(connection, **email, idempotency_key="k", account=each) for each in (Account("a"), "a"))
+    own, _ = (enqueue(connection, **email, idempotency_key="k", account=each) for each in ("a", "b"))
     sql = f"SELECT message_id FROM outbox_cancel_emails_v3({selector}, account => 'a'"
 
     assert connection.execute(f"{sql})").fetchall() == [(own,)]
-    assert connection.execute(f"{sql}, own_names => false)").fetchall() == [(plain,)]

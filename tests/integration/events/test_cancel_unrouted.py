@@ -1,6 +1,7 @@
 """A cancellation covers the events for which no relay has created deliveries yet."""
 
 import json
+import re
 from collections.abc import Callable
 from typing import Any
 from uuid import UUID
@@ -50,7 +51,7 @@ def read_cancelled(connection: Connection) -> set[str]:
     ).fetchall()
     assert len(rows) == 5
     assert {row[1:] for row in rows} <= {("PENDING", None, True), ("FAILED", "cancelled", False)}
-    return {name for name, status, _, _ in rows if status == "FAILED"}
+    return {re.sub("(florist|baker)\x1f", "", name) for name, status, _, _ in rows if status == "FAILED"}
 
 
 @pytest.mark.parametrize(
@@ -59,8 +60,8 @@ def read_cancelled(connection: Connection) -> set[str]:
         pytest.param("--account florist", {"erp1", "crm1", "erp3"}, marks=pytest.mark.quick),
         ("--destination crm", {"crm1", "crm2"}),
         ("--type stock.changed", {"erp3"}),
-        ("--entity order:2", {"erp2", "crm2"}),
-        ("--ordering-key erp:order:1", {"erp1"}),
+        ("--entity order:2 --account baker", {"erp2", "crm2"}),
+        ("--ordering-key erp:order:1 --account florist", {"erp1"}),
         ("--since 1h --destination erp", {"erp1", "erp2", "erp3"}),
         ("--status pending --account baker", {"erp2", "crm2"}),
         ("--destination erp --limit 2", {"erp1", "erp2"}),
@@ -115,8 +116,8 @@ def test_limit_takes_routed_events_first(connection: Connection, cancel: Run, ev
     result = json.loads(cancel("--type", "stock.changed", "--limit", "2", "--yes", "--json").out)
 
     assert (len(result["done"]), result["remaining"]) == (2, 1)
-    cancelled = connection.execute("SELECT entity_id FROM outbox_event_deliveries WHERE status = 'FAILED' ORDER BY 1")
-    assert cancelled.fetchall() == [("3",), ("4",)]
+    cancelled = connection.execute("SELECT entity_id FROM outbox_event_deliveries WHERE status = 'FAILED'")
+    assert set(cancelled) == {("florist\x1f3",), ("4",)}
 
 
 @pytest.mark.usefixtures("events")

@@ -31,6 +31,7 @@ from relay.broker import ChannelConfig
 from relay.housekeeping import Housekeeping
 from tests.support.event_worker import Connection, Worker
 from tests.support.logins import build_role_url
+from tests.support.plain_ids import emit_in_old_form
 
 CUSTOMER = ("customer", 7)
 PRODUCT = ("product", "mug")
@@ -72,7 +73,9 @@ def relay(database_url: str) -> Iterator[Connection]:
 
 
 def emit_routed(worker: Worker, entity: Any, type_: str = "thing_changed", **options: Any) -> UUID:
-    id_ = emit(worker.connection, type_, {}, entity=entity, **options)
+    # Only events in the old form can wait for another account's.
+    write = emit_in_old_form if options.pop("is_old", False) else emit
+    id_ = write(worker.connection, type_, {}, entity=entity, **options)
     route_events(worker.connection, read_destinations(worker.file, {}).configs)
     return id_
 
@@ -548,8 +551,8 @@ def test_chain_that_leads_into_a_cycle_has_no_end(worker: Worker, relay: Connect
 
 
 def test_chain_leaves_out_another_accounts_error(worker: Worker, relay: Connection) -> None:
-    rejected, _ = build_chain(worker, relay, 2, account="bolt")
-    order = emit_routed(worker, ORDER, requires=[("part", 1)], account="acme")
+    rejected, _ = build_chain(worker, relay, 2, account="bolt", is_old=True)
+    order = emit_routed(worker, ORDER, requires=[("part", 1)], account="acme", is_old=True)
 
     [status] = get_event_statuses(worker.connection, ids=[order], account="acme")
     [delivery] = worker.run("show", str(order), "--json").json["deliveries"]
@@ -561,8 +564,8 @@ def test_chain_leaves_out_another_accounts_error(worker: Worker, relay: Connecti
 
 def test_chain_stops_at_another_accounts_event(worker: Worker, relay: Connection) -> None:
     reject(worker, CUSTOMER)
-    product = emit_routed(worker, PRODUCT, requires=[CUSTOMER], account="bolt")
-    order = emit_routed(worker, ORDER, requires=[PRODUCT], account="acme")
+    product = emit_routed(worker, PRODUCT, requires=[CUSTOMER], account="bolt", is_old=True)
+    order = emit_routed(worker, ORDER, requires=[PRODUCT], account="acme", is_old=True)
     poll(relay)
 
     [status] = get_event_statuses(worker.connection, ids=[order], account="acme")

@@ -2,6 +2,7 @@
 
 import pytest
 
+from outbox_mail import Account
 from tests.support.account_programs import Platform, find_differences
 
 pytestmark = pytest.mark.filterwarnings("ignore:idempotency_key")
@@ -9,15 +10,7 @@ pytestmark = pytest.mark.filterwarnings("ignore:idempotency_key")
 
 @pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.release) for seed in range(2, 13))])
 def test_each_account_gets_the_result_that_it_would_get_alone(database_url, tmp_path, seed):
-    with Platform(database_url, tmp_path) as platform:
+    with Platform(database_url, tmp_path, make_account=str if seed % 2 else Account) as platform:
         differences = find_differences(platform, seed)
 
     assert not differences, "\n".join(differences)
-
-
-def test_plain_ids_do_not_have_that_property(database_url, tmp_path):
-    with (
-        Platform(database_url, tmp_path, make_account=str) as platform,
-        pytest.raises(Exception, match="different account"),
-    ):
-        find_differences(platform, seed=1, length=12)

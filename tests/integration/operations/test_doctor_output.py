@@ -36,7 +36,6 @@ def test_skipped_checks_keep_their_released_names(database_url: str, monkeypatch
             "operator errors",
             "pending by account",
             "pending emails",
-            "shared entities",
             "privileges",
             "row security",
             "public access",

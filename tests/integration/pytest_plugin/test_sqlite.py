@@ -141,8 +141,7 @@ def test_messages_are_found_by_account(engine: sa.Engine, outbox: RecordedOutbox
     with engine.begin() as mine:
         enqueue(mine, **EMAIL)
         enqueue(mine, **EMAIL, account=42, idempotency_key="a")
-        with pytest.raises(IdempotencyKeyError, match="different account"):
-            enqueue(mine, **EMAIL, account=43, idempotency_key="a")
+        enqueue(mine, **EMAIL, account=43, idempotency_key="a")
 
     assert outbox.mail(account=42).account == "42"
 
