@@ -90,7 +90,6 @@ GRANT INSERT (id, priority, send_at, expires_at, tags, entity_type, entity_id, o
     reply_to, headers, account, is_mailing, due_at, ordering_seq) ON email_messages TO outbox_producer;
 GRANT INSERT (id, content) ON email_outbox_files TO outbox_producer;
 GRANT SELECT (id, idempotency_key, template, "to", cc, bcc) ON email_messages TO outbox_producer;
-GRANT SELECT (priority) ON email_messages TO outbox_producer;
 GRANT INSERT (id, type, version, entity_type, entity_id, seq, priority, occurred_at, idempotency_key, trace_context,
     related_entities, required_entities, replaced_types, retried_types, account, data) ON outbox_events TO
     outbox_producer;
@@ -99,18 +98,19 @@ GRANT SELECT, INSERT, UPDATE ON outbox_event_entities TO outbox_producer;
 GRANT SELECT ON outbox_relay_state TO outbox_producer;
 GRANT USAGE ON SEQUENCE outbox_turns_seq_seq TO outbox_producer;
 GRANT SELECT, INSERT, UPDATE, DELETE ON outbox_inbox TO outbox_producer;
-GRANT SELECT (id, entity_type, entity_id, status, due_at, sent_at, failed_at, attempt_count, error_code, error_message,
-    hold_id, ordering_key, tags, account, created_at, send_at, provider_message_id) ON email_messages TO
+GRANT SELECT (id, priority, entity_type, entity_id, status, due_at, sent_at, failed_at, attempt_count, error_code,
+    error_message, hold_id, ordering_key, tags, account, created_at, send_at, provider_message_id) ON email_messages TO
     outbox_producer;
 GRANT SELECT (outcomes) ON email_messages TO outbox_producer;
 GRANT SELECT (message_id, error_code, failed_at) ON email_attempts TO outbox_producer;
 GRANT SELECT (provider) ON email_messages, outbox_event_deliveries TO outbox_producer;
 GRANT SELECT (message_id, failed_at) ON outbox_event_attempts TO outbox_producer;
-GRANT SELECT (id, entity_type, entity_id, status, due_at, sent_at, failed_at, attempt_count, error_code, error_message,
-    hold_id, ordering_key, tags, account, event_id, destination, type, ordering_seq, blocks) ON outbox_event_deliveries
-    TO outbox_producer;
+GRANT SELECT (id, priority, entity_type, entity_id, status, due_at, sent_at, failed_at, attempt_count, error_code,
+    error_message, hold_id, ordering_key, tags, account, event_id, destination, type, ordering_seq, blocks) ON
+    outbox_event_deliveries TO outbox_producer;
 GRANT SELECT (id, kind, scope, value, starts_at, until, probe_id, early_probe_at) ON outbox_holds, outbox_event_holds TO
     outbox_producer;
+GRANT SELECT (allow_high_priority) ON outbox_holds, outbox_event_holds TO outbox_producer;
 GRANT SELECT (message_id, provider_message_id, provider, event_key, recipient, kind, code, detail, occurred_at,
     received_at) ON email_feedback TO outbox_producer;
 GRANT SELECT (seq, position, created_at, routed_at, related_entities) ON outbox_events TO outbox_producer;
@@ -129,7 +129,6 @@ GRANT INSERT (id, priority, send_at, expires_at, tags, entity_type, entity_id, o
     reply_to, headers, account, is_mailing, due_at, ordering_seq) ON email_messages TO outbox_api;
 GRANT INSERT (id, content) ON email_outbox_files TO outbox_api;
 GRANT SELECT (id, idempotency_key, template, "to", cc, bcc) ON email_messages TO outbox_api;
-GRANT SELECT (priority) ON email_messages TO outbox_api;
 GRANT INSERT (id, type, version, entity_type, entity_id, seq, priority, occurred_at, idempotency_key, trace_context,
     related_entities, required_entities, replaced_types, retried_types, account, data) ON outbox_events TO outbox_api;
 GRANT SELECT (id, idempotency_key, type, entity_type, entity_id, account) ON outbox_events TO outbox_api;
@@ -137,17 +136,19 @@ GRANT SELECT, INSERT, UPDATE ON outbox_event_entities TO outbox_api;
 GRANT SELECT ON outbox_relay_state TO outbox_api;
 GRANT USAGE ON SEQUENCE outbox_turns_seq_seq TO outbox_api;
 GRANT SELECT, INSERT, UPDATE, DELETE ON outbox_inbox TO outbox_api;
-GRANT SELECT (id, entity_type, entity_id, status, due_at, sent_at, failed_at, attempt_count, error_code, error_message,
-    hold_id, ordering_key, tags, account, created_at, send_at, provider_message_id) ON email_messages TO outbox_api;
+GRANT SELECT (id, priority, entity_type, entity_id, status, due_at, sent_at, failed_at, attempt_count, error_code,
+    error_message, hold_id, ordering_key, tags, account, created_at, send_at, provider_message_id) ON email_messages TO
+    outbox_api;
 GRANT SELECT (outcomes) ON email_messages TO outbox_api;
 GRANT SELECT (message_id, error_code, failed_at) ON email_attempts TO outbox_api;
 GRANT SELECT (provider) ON email_messages, outbox_event_deliveries TO outbox_api;
 GRANT SELECT (message_id, failed_at) ON outbox_event_attempts TO outbox_api;
-GRANT SELECT (id, entity_type, entity_id, status, due_at, sent_at, failed_at, attempt_count, error_code, error_message,
-    hold_id, ordering_key, tags, account, event_id, destination, type, ordering_seq, blocks) ON outbox_event_deliveries
-    TO outbox_api;
+GRANT SELECT (id, priority, entity_type, entity_id, status, due_at, sent_at, failed_at, attempt_count, error_code,
+    error_message, hold_id, ordering_key, tags, account, event_id, destination, type, ordering_seq, blocks) ON
+    outbox_event_deliveries TO outbox_api;
 GRANT SELECT (id, kind, scope, value, starts_at, until, probe_id, early_probe_at) ON outbox_holds, outbox_event_holds TO
     outbox_api;
+GRANT SELECT (allow_high_priority) ON outbox_holds, outbox_event_holds TO outbox_api;
 GRANT SELECT (message_id, provider_message_id, provider, event_key, recipient, kind, code, detail, occurred_at,
     received_at) ON email_feedback TO outbox_api;
 GRANT SELECT (seq, position, created_at, routed_at, related_entities) ON outbox_events TO outbox_api;
@@ -176,11 +177,12 @@ GRANT SELECT (id, status, priority, created_at, send_at, due_at, expires_at, pub
     provider_message_id, outcomes, unsent_claims, lease_seconds, waits_for, archived_at) ON
     outbox_event_deliveries_archive TO outbox_api;
 GRANT SELECT (id, type, version, entity_type, entity_id, seq, priority, occurred_at, idempotency_key, trace_context,
-    related_entities, required_entities, replaced_types, retried_types, account, position, created_at, routed_at) ON
-    outbox_events TO outbox_api;
+    related_entities, required_entities, replaced_types, retried_types, account, position, created_at, routed_at,
+    may_be_duplicate) ON outbox_events TO outbox_api;
 GRANT SELECT ON email_attempts, outbox_event_attempts, outbox_holds, outbox_event_holds, email_search,
     email_search_progress, outbox_journal, outbox_minutes, outbox_processes, outbox_relay_state TO outbox_api;
 GRANT SELECT ON outbox_event_routes, outbox_alembic_version TO outbox_api;
+GRANT SELECT (channel, provider, has_own_url) ON outbox_provider_records TO outbox_api;
 GRANT SELECT (entity_type, entity_id, destination, remote_id, seq, id, first_seq, assigned_seq, assigned_at, url_hash,
     stale, revision) ON outbox_event_remote_ids TO outbox_api;
 GRANT SELECT ON email_feedback, email_suppressions TO outbox_api;
@@ -209,8 +211,8 @@ GRANT INSERT (id, status, priority, created_at, send_at, due_at, expires_at, pub
     staging, trace_context, provider, bound_until, failure_history, refund_claim, account, event_id, destination, type,
     entity_type, entity_id, blocks, has_related_entities, is_replacing) ON outbox_event_deliveries TO outbox_relay;
 GRANT SELECT (id, type, version, entity_type, entity_id, seq, priority, occurred_at, idempotency_key, trace_context,
-    related_entities, required_entities, replaced_types, retried_types, account, position, created_at, routed_at) ON
-    outbox_events TO outbox_relay;
+    related_entities, required_entities, replaced_types, retried_types, account, position, created_at, routed_at,
+    may_be_duplicate) ON outbox_events TO outbox_relay;
 GRANT UPDATE (routed_at) ON outbox_events TO outbox_relay;
 GRANT SELECT, INSERT, UPDATE, DELETE ON outbox_holds, outbox_event_holds, outbox_processes TO outbox_relay;
 GRANT SELECT, INSERT, UPDATE ON outbox_relay_state TO outbox_relay;
@@ -218,6 +220,7 @@ GRANT SELECT ON outbox_journal TO outbox_relay;
 GRANT INSERT (channel, action, done_by, reason, about, messages, message_ids) ON outbox_journal TO outbox_relay;
 GRANT UPDATE (about) ON outbox_journal TO outbox_relay;
 GRANT SELECT ON outbox_minutes, outbox_alembic_version TO outbox_relay;
+GRANT SELECT (channel, provider, has_own_url) ON outbox_provider_records TO outbox_relay;
 GRANT SELECT, INSERT ON outbox_event_routes TO outbox_relay;
 GRANT UPDATE (retired_at, backfill_cursor) ON outbox_event_routes TO outbox_relay;
 GRANT SELECT (id, provider, kind, received_at) ON email_feedback TO outbox_relay;
@@ -314,6 +317,8 @@ GRANT UPDATE (entity_id, ordering_key, trace_context) ON outbox_event_deliveries
 GRANT UPDATE (entity_id, idempotency_key, related_entities, required_entities) ON outbox_events TO outbox_console;
 GRANT SELECT, DELETE ON outbox_event_entities TO outbox_console;
 GRANT UPDATE (entity_id) ON outbox_event_entities TO outbox_console;
+GRANT UPDATE (last_seq) ON outbox_event_entities TO outbox_console;
+GRANT UPDATE (may_be_duplicate) ON outbox_events TO outbox_console;
 GRANT SELECT ON email_template_versions, email_template_files, email_template_activations, email_sent_templates,
     email_sent_template_files, outbox_minutes, outbox_processes, outbox_relay_state, outbox_alembic_version TO
     outbox_console;
@@ -344,11 +349,12 @@ GRANT SELECT (id, status, priority, created_at, send_at, due_at, expires_at, pub
     provider_message_id, outcomes, unsent_claims, lease_seconds, waits_for, archived_at) ON
     outbox_event_deliveries_archive TO outbox_support;
 GRANT SELECT (id, type, version, entity_type, entity_id, seq, priority, occurred_at, idempotency_key, trace_context,
-    related_entities, required_entities, replaced_types, retried_types, account, position, created_at, routed_at) ON
-    outbox_events TO outbox_support;
+    related_entities, required_entities, replaced_types, retried_types, account, position, created_at, routed_at,
+    may_be_duplicate) ON outbox_events TO outbox_support;
 GRANT SELECT ON email_attempts, outbox_event_attempts, outbox_holds, outbox_event_holds, email_search,
     email_search_progress, outbox_journal, outbox_minutes, outbox_processes, outbox_relay_state TO outbox_support;
 GRANT SELECT ON outbox_event_routes, outbox_alembic_version TO outbox_support;
+GRANT SELECT (channel, provider, has_own_url) ON outbox_provider_records TO outbox_support;
 GRANT SELECT (entity_type, entity_id, destination, remote_id, seq, id, first_seq, assigned_seq, assigned_at, url_hash,
     stale, revision) ON outbox_event_remote_ids TO outbox_support;
 GRANT SELECT ON email_feedback, email_suppressions TO outbox_support;

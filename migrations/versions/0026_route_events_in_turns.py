@@ -15,13 +15,93 @@ depends_on = None
 
 INDEX = "(priority, COALESCE(account, ''::text), position) WHERE routed_at IS NULL"
 
+# Each column is granted to the roles that have a privilege on another column of its table, as in revision 0025.
+ADD_FLAG = """\
+DO $$
+DECLARE
+    command text;
+BEGIN
+    IF to_regclass('{table}') IS NULL
+        OR EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass('{table}') AND attname = '{column}') THEN
+        RETURN;
+    END IF;
+    ALTER TABLE {table} ADD COLUMN {column} {definition};
+    COMMENT ON COLUMN {table}.{column} IS '{comment}';
+
+    FOR command IN
+        SELECT 'GRANT ' || privilege_type || ' ({column}) ON {table} TO '
+            || coalesce(nullif(grantee, 0)::regrole::text, 'PUBLIC')
+        FROM pg_attribute, aclexplode(attacl)
+        WHERE attrelid = to_regclass('{table}') AND (attname, privilege_type) IN ({like})
+    LOOP
+        EXECUTE command;
+    END LOOP;
+END $$"""
+FLAGS = [
+    *(
+        {
+            "table": table,
+            "column": "allow_high_priority",
+            "definition": "boolean NOT NULL DEFAULT false",
+            "comment": "True if a pause lets high-priority messages through",
+            "like": "('until', 'SELECT')",
+        }
+        for table in ("outbox_holds", "outbox_event_holds")
+    ),
+    {
+        "table": "outbox_events",
+        "column": "may_be_duplicate",
+        "definition": "boolean",
+        "comment": "True if the event was not yet routed in a restored backup, and so may have been sent",
+        "like": "('occurred_at', 'SELECT'), ('data', 'UPDATE')",
+    },
+    {
+        "table": "outbox_provider_records",
+        "column": "has_own_url",
+        "definition": "boolean",
+        "comment": "Whether the latest failure was at a URL from the settings of an account; NULL if unknown",
+        "like": "('state', 'SELECT')",
+    },
+]
+
+# Outage reports read has_own_url, outbox-mail restored raises last_seq, and the status calls read the priority.
+GRANT_COLUMNS = """\
+DO $$
+DECLARE
+    command text;
+BEGIN
+    FOR command IN
+        SELECT 'GRANT SELECT (channel, provider, has_own_url) ON outbox_provider_records TO '
+            || coalesce(nullif(grantee, 0)::regrole::text, 'PUBLIC')
+        FROM pg_class, aclexplode(relacl)
+        WHERE oid = to_regclass('outbox_holds') AND privilege_type = 'SELECT' AND grantee <> relowner
+            AND to_regclass('outbox_provider_records') IS NOT NULL
+        UNION ALL
+        SELECT 'GRANT ' || needed.privilege || ' ON ' || needed.relation || ' TO '
+            || coalesce(nullif(grantee, 0)::regrole::text, 'PUBLIC')
+        FROM (VALUES
+            ('UPDATE (last_seq)', 'outbox_event_entities', 'entity_id', 'UPDATE'),
+            ('SELECT (priority)', 'email_messages', 'hold_id', 'SELECT'),
+            ('SELECT (priority)', 'outbox_event_deliveries', 'hold_id', 'SELECT')
+        ) needed (privilege, relation, known_column, known_privilege), pg_attribute, aclexplode(attacl)
+        WHERE attrelid = to_regclass(relation) AND (attname, privilege_type) = (known_column, known_privilege)
+    LOOP
+        EXECUTE command;
+    END LOOP;
+END $$"""
+
 
 def upgrade() -> None:
     """Apply the migration. No table is rewritten, and the processes and roles of revision 0023 keep running."""
     add_index = run_path(str(Path(__file__).with_name("0021_index_lanes_and_waits.py")))["ADD_INDEX"]
     op.execute(add_index.format(table="outbox_events", name="outbox_events_turns", definition=INDEX))
+    for flag in FLAGS:
+        op.execute(ADD_FLAG.format(**flag))
+    op.execute(GRANT_COLUMNS)
 
 
 def downgrade() -> None:
     """Revert the migration."""
+    for flag in FLAGS:
+        op.drop_column(flag["table"], flag["column"])
     op.drop_index("outbox_events_turns", if_exists=True)

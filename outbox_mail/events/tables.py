@@ -98,6 +98,11 @@ outbox_events: Final = Table(
         comment="The types of the rejected events of the entity that are tried again after this event; NULL if none",
     ),
     define_account_column(),
+    Column(
+        "may_be_duplicate",
+        Boolean,
+        comment="True if the event was not yet routed in a restored backup, and so may have been sent",
+    ),
     define_account_check("outbox_events"),
     # Routed events are exempt, because erasure in version 0.4.0 rewrites only their related_entities.
     CheckConstraint(

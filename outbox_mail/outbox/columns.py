@@ -429,6 +429,13 @@ def define_holds_table(
             "early_probe_at",
             comment="When an untried message may next test a circuit breaker that opened on indirect evidence",
         ),
+        Column(
+            "allow_high_priority",
+            Boolean,
+            nullable=False,
+            server_default=text("false"),
+            comment="True if a pause lets high-priority messages through",
+        ),
         CheckConstraint(f"scope IN ({scopes})", name=f"{name}_scope_check"),
         CheckConstraint("(scope = 'all') = (value = '')", name=f"{name}_value_check"),
         CheckConstraint(f"kind IN ({format_kinds_sql(HoldKind)})", name=f"{name}_kind_check"),

@@ -95,6 +95,11 @@ def define_provider_records_table(metadata: MetaData) -> Table:
             server_default=text("'{}'::jsonb"),
             comment="The failure policy's internal state",
         ),
+        Column(
+            "has_own_url",
+            Boolean,
+            comment="Whether the latest failure was at a URL from the settings of an account; NULL if unknown",
+        ),
         comment="The recent results of each provider and destination, for the failure policy",
     )
 

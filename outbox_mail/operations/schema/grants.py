@@ -133,7 +133,7 @@ _EMIT_COLUMNS: Final = (
     "retried_types",
     "account",
 )
-_EVENT_COLUMNS: Final = (*_EMIT_COLUMNS, "position", "created_at", "routed_at")
+_EVENT_COLUMNS: Final = (*_EMIT_COLUMNS, "position", "created_at", "routed_at", "may_be_duplicate")
 # Support staff cannot read sync_state, because a short value can be guessed from its digest.
 _REMOTE_ID_COLUMNS: Final = (
     "entity_type",
@@ -192,6 +192,9 @@ _TRANSITION_GRANTS: Final = (
 # Needed to record what a parked delivery waits for, and to wake it.
 _UPDATE_WAITS: Final = Grant("UPDATE", (EVENTS.table,), ("waits_for",))
 
+# Needed to tell an outage of the operator's own URL from the trouble of accounts.
+_READ_URL_OWNERS: Final = Grant(_READ, ("outbox_provider_records",), ("channel", "provider", "has_own_url"))
+
 _AUDIT_LOG: Final = ("outbox_journal",)
 # Omitting noted_at prevents backdated entries.
 _AUDIT_LOG_GRANTS: Final = (
@@ -205,6 +208,7 @@ _RECORD_FEEDBACK: Final = (Grant(_READ_INSERT, _FEEDBACK), Grant(_READ_WRITE, _S
 # The columns from which get_email_statuses() and get_event_statuses() derive a state.
 _STATUS_COLUMNS: Final = (
     "id",
+    "priority",
     "entity_type",
     "entity_id",
     "status",
@@ -229,6 +233,7 @@ _READ_STATUSES: Final = (
     Grant(_READ, (EVENTS.attempts,), ("message_id", "failed_at")),
     Grant(_READ, (EVENTS.table,), (*_STATUS_COLUMNS, "event_id", "destination", "type", "ordering_seq", "blocks")),
     Grant(_READ, _HOLDS, ("id", "kind", "scope", "value", "starts_at", "until", "probe_id", "early_probe_at")),
+    Grant(_READ, _HOLDS, ("allow_high_priority",)),
     Grant(
         _READ,
         _FEEDBACK,
@@ -256,8 +261,6 @@ _PRODUCER: Final = (
     Grant("INSERT", _ATTACHMENTS, ("id", "content")),
     # Needed to recognise a repeated request by its idempotency key, and for the addresses in an email's status.
     Grant(_READ, (MAIL.table,), ("id", "idempotency_key", "template", "to", "cc", "bcc")),
-    # The producers of 0.9.0 read this, and must keep running between the migration and the deploy.
-    Grant(_READ, (MAIL.table,), ("priority",)),
     Grant("INSERT", ("outbox_events",), (*_EMIT_COLUMNS, "data")),
     Grant(_READ, ("outbox_events",), ("id", "idempotency_key", "type", "entity_type", "entity_id", "account")),
     Grant(_READ_WRITE, ("outbox_event_entities",)),
@@ -296,6 +299,7 @@ _RELAY: Final = (
     # AUDIT_LOG_GUARD_SQL limits this to recording how long an expired hold took to drain.
     Grant("UPDATE", _AUDIT_LOG, ("about",)),
     Grant(_READ, ("outbox_minutes", VERSION_TABLE)),
+    _READ_URL_OWNERS,
     Grant(_READ_INSERT, _ROUTES),
     Grant("UPDATE", _ROUTES, ("retired_at", "backfill_cursor")),
     # Needed for the bounce and complaint gauges.
@@ -353,6 +357,7 @@ _SUPPORT: Final = (
         (*_ATTEMPTS, *_HOLDS, *_SEARCH, "outbox_journal", "outbox_minutes", "outbox_processes", "outbox_relay_state"),
     ),
     Grant(_READ, (*_ROUTES, VERSION_TABLE)),
+    _READ_URL_OWNERS,
     Grant(_READ, _REMOTE_IDS, _REMOTE_ID_COLUMNS),
     Grant(_READ, (*_FEEDBACK, *_SUPPRESSIONS)),
 )
@@ -419,6 +424,9 @@ _CONSOLE: Final = (
     Grant("UPDATE", ("outbox_events",), ("entity_id", "idempotency_key", "related_entities", "required_entities")),
     Grant("SELECT, DELETE", ("outbox_event_entities",)),
     Grant("UPDATE", ("outbox_event_entities",), ("entity_id",)),
+    # Needed by outbox-mail restored.
+    Grant("UPDATE", ("outbox_event_entities",), ("last_seq",)),
+    Grant("UPDATE", ("outbox_events",), ("may_be_duplicate",)),
     Grant(
         _READ,
         (
