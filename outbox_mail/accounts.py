@@ -152,7 +152,9 @@ def list_held_accounts(*, database_url: str | None = None) -> list[HeldAccount]:
         ]
 
 
-def forget_remote_ids(handle: Any, account: Account, *, destination: str, reason: str, by: str = _APPLICATION) -> int:
+def forget_remote_ids(
+    handle: Any, account: Account | str | int | UUID, *, destination: str, reason: str, by: str = _APPLICATION
+) -> int:
     """Forget the remote ids of an account's own entities at a destination, and return their number.
 
     Call this in the transaction that saves the account's new settings. It never commits. A call to the destination
@@ -160,7 +162,7 @@ def forget_remote_ids(handle: Any, account: Account, *, destination: str, reason
 
     Args:
         handle: A session or connection that ``enqueue()`` accepts, in a READ COMMITTED transaction.
-        account: The account. A plain id is refused, because its entities are shared.
+        account: The account.
         destination: The destination's name.
         reason: The reason for the audit log.
         by: The actor for the audit log.
@@ -172,14 +174,14 @@ def forget_remote_ids(handle: Any, account: Account, *, destination: str, reason
 
 
 async def aforget_remote_ids(
-    handle: Any, account: Account, *, destination: str, reason: str, by: str = _APPLICATION
+    handle: Any, account: Account | str | int | UUID, *, destination: str, reason: str, by: str = _APPLICATION
 ) -> int:
     """Like ``forget_remote_ids()``, but for an asynchronous session or connection."""
     return await run_statements_async(handle, _build_change("clear_ids", account, destination, None, by, reason))
 
 
 def confirm_remote_ids(
-    handle: Any, account: Account, *, destination: str, url: str, reason: str, by: str = _APPLICATION
+    handle: Any, account: Account | str | int | UUID, *, destination: str, url: str, reason: str, by: str = _APPLICATION
 ) -> int:
     """Record that an account's remote ids are valid at its new URL, and return their number.
 
@@ -201,7 +203,7 @@ def confirm_remote_ids(
 
 
 async def aconfirm_remote_ids(
-    handle: Any, account: Account, *, destination: str, url: str, reason: str, by: str = _APPLICATION
+    handle: Any, account: Account | str | int | UUID, *, destination: str, url: str, reason: str, by: str = _APPLICATION
 ) -> int:
     """Like ``confirm_remote_ids()``, but for an asynchronous session or connection."""
     statements = _build_change("confirm_ids", account, destination, _hash_url(url), by, reason)
@@ -303,20 +305,15 @@ def erase_account(
 
 def _build_change(
     action: Literal["clear_ids", "confirm_ids"],
-    account: Account,
+    account: Account | str | int | UUID,
     destination: str,
     url_hash: str | None,
     by: str,
     reason: str,
 ) -> Generator[Statement | CopyStatement, Rows, int]:
-    if not isinstance(account, Account):
-        raise InvalidRequestError(
-            "account",
-            f"expected an Account, got {type(account).__name__}",
-            "Pass the Account with which you emit. The entities of a plain id are shared by all accounts",
-        )
+    name = validate_account(account)
     destination = _validate_text("destination", destination, _MAX_NAME_CHARS)
-    return change_remote_ids(action, account.id, destination, url_hash=url_hash, **_validate_audit_fields(by, reason))
+    return change_remote_ids(action, name, destination, url_hash=url_hash, **_validate_audit_fields(by, reason))
 
 
 def _hash_url(url: object) -> str:

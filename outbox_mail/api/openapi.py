@@ -91,11 +91,17 @@ _LATEST: Final = {
     "description": "Whether to list only each entity's newest email, or its newest event at each destination.",
     "schema": {"type": "boolean", "default": False},
 }
+_ALL_ACCOUNTS: Final = {
+    "name": "all_accounts",
+    "in": "query",
+    "description": "Whether `tag` selects among the emails of all accounts.",
+    "schema": {"type": "boolean", "default": False},
+}
 _ACCOUNT_AND_PAGE: Final = (
     {
         "name": "account",
         "in": "query",
-        "description": "The id of the only account to list. `entity` then names that account's own entities.",
+        "description": "The id of the account to list. Without it, only items that have no account are listed.",
         "schema": {"type": "string"},
     },
     {
@@ -175,10 +181,11 @@ def _build_list_operation(operation_id: str, summary: str, model: type[BaseModel
         }
         for name in filters
     ]
+    all_accounts = [_ALL_ACCOUNTS] if "tag" in filters else []
     return {
         "operationId": operation_id,
         "summary": summary,
-        "parameters": [_ENTITY, *name_filters, _LATEST, *_ACCOUNT_AND_PAGE],
+        "parameters": [_ENTITY, *name_filters, _LATEST, *_ACCOUNT_AND_PAGE, *all_accounts],
         "responses": {"200": success} | _build_error_responses(401, 403, 422, 429, 500, 503),
     }
 

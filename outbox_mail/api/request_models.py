@@ -101,14 +101,12 @@ class Account(_StrictModel):
 
 
 class SharedEntity(_StrictModel):
-    """An entity that was emitted without an `Account`, such as a product in a catalogue that all tenants use."""
+    """An entity that was emitted without an account, such as a product in a catalogue that all tenants use."""
 
     shared: Entity
 
 
-_ACCOUNT_DESCRIPTION: Final = (
-    'The tenant of your application, such as `{"id": "acme"}`. With a plain id, all tenants share entities and keys.'
-)
+_ACCOUNT_DESCRIPTION: Final = 'The tenant of your application. `"acme"` and `{"id": "acme"}` name the same one.'
 
 Address = str | Mailbox
 Addresses = str | Mailbox | Annotated[list[str | Mailbox], Field(max_length=MAX_RECIPIENTS)]
@@ -238,8 +236,11 @@ class Cancellation(_StrictModel):
         None, description="One of the tags that the emails were enqueued with."
     )
     account: Account | str | int | None = Field(
-        None, description="The value that the emails were enqueued with. No other email is selected, even by `id`."
+        None,
+        description="The account of the emails. No other email is selected, even by `id`. Without it, `id` selects any "
+        "email, and the other fields select only emails that have no account.",
     )
+    all_accounts: bool | None = Field(False, description="Whether `tag` selects among the emails of all accounts.")
     template: str | None = Field(
         None, description="The template's name. Without it, `entity` selects all of the entity's emails."
     )

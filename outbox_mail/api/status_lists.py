@@ -12,6 +12,7 @@ from pydantic import BaseModel, Field
 from starlette.datastructures import QueryParams
 
 from outbox_mail.api.problem_details import ApiProblem
+from outbox_mail.api.request_conversion import select_accounts
 from outbox_mail.api.response_models import STATE_DESCRIPTION, RedactedText
 from outbox_mail.errors import InvalidRequestError, UsageError
 from outbox_mail.events.statuses import EventStatus
@@ -19,6 +20,7 @@ from outbox_mail.mail.statuses import EmailStatus
 from outbox_mail.operations.auth.api_tokens import CALLER_TAG_PREFIX, ApiCaller
 from outbox_mail.operations.search_terms import parse_entity
 from outbox_mail.outbox.own_names import Account
+from outbox_mail.outbox.write.current_account import AllAccounts
 from outbox_mail.outbox.write.options import validate_entity
 
 MAX_ENTITIES: Final = 100
@@ -40,7 +42,7 @@ class ListQuery:
     latest: bool
     filters: Mapping[str, str]
     """The template and tag of the emails, or the destination of the events."""
-    account: Account | None
+    account: Account | AllAccounts | None
     limit: int | None
     """The size of a page, or None for a list of entities."""
     before: str | None
@@ -120,26 +122,32 @@ class EventList(BaseModel):
 
 def parse_list_query(parameters: QueryParams, filter_names: Sequence[str]) -> ListQuery:
     """Parse a query string that may have the named filters. Raises ``ApiProblem`` if it is invalid."""
-    known = ("entity", "latest", *filter_names, "account", "limit", "before")
+    account_names = ("account", "all_accounts") if "tag" in filter_names else ("account",)
+    known = ("entity", "latest", *filter_names, *account_names, "limit", "before")
     for name in parameters:
         if name not in known:
             raise _build_problem(name[:100], f"there is no such parameter. Use {', '.join(known[:-1])} or {known[-1]}")
         if name != "entity" and len(parameters.getlist(name)) > 1:
             raise _build_problem(name, "the parameter appears twice. Remove the duplicate")
-    latest = parameters.get("latest", "false").lower()
-    if latest not in {"true", "false"}:
-        raise _build_problem("latest", "must be true or false")
+    latest = _parse_boolean(parameters, "latest")
     if parameters.get("tag", "").startswith(CALLER_TAG_PREFIX):
         raise _build_problem("tag", f"tags that begin with {CALLER_TAG_PREFIX} are reserved for identifying the caller")
     is_page = "entity" not in parameters and ("account" in parameters or "tag" in parameters)
     return ListQuery(
         entities=None if is_page else _parse_entities(parameters.getlist("entity")),
-        latest=latest == "true",
+        latest=latest,
         filters={name: parameters[name] for name in filter_names if name in parameters},
-        account=_parse_account(parameters.get("account")),
+        account=select_accounts(_parse_account(parameters.get("account")), _parse_boolean(parameters, "all_accounts")),
         limit=_parse_limit(parameters.get("limit", str(DEFAULT_PAGE_SIZE) if is_page else None)),
         before=parameters.get("before"),
     )
+
+
+def _parse_boolean(parameters: QueryParams, name: str) -> bool:
+    text = parameters.get(name, "false").lower()
+    if text not in {"true", "false"}:
+        raise _build_problem(name, "must be true or false")
+    return text == "true"
 
 
 def _parse_account(text: str | None) -> Account | None:

@@ -30,11 +30,12 @@ lazy from outbox_mail.outbox.records import Outbox
 lazy from outbox_mail.settings import load_settings
 
 
-def check_owners(*found: NameOwners, account: str | None = None) -> None:
-    """Refuse an entity or key that exists only in the form that is not selected. Warn if it exists in both."""
+def check_owners(*found: NameOwners) -> None:
+    """Refuse an entity or key without an account if only accounts have it. Warn if they have it too."""
     for owners in found:
-        if warning := owners.check(account):
-            sys.stderr.write(f"outbox-mail: {escape_control_characters(warning)}\n")
+        owners.require_shared()
+        if owners.notice:
+            sys.stderr.write(f"outbox-mail: {escape_control_characters(owners.notice)}\n")
 
 
 def warn_unknown_filter_names(connection: Connection[Any], criteria: MessageFilter) -> None:

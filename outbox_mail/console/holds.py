@@ -34,7 +34,7 @@ from outbox_mail.operations.messages.action_registry import format_rows
 from outbox_mail.operations.name_owners import find_ordering_key_owners
 from outbox_mail.outbox.accounts import get_hold_account, parse_provider_name
 from outbox_mail.outbox.holds.kinds import HoldKind
-from outbox_mail.outbox.own_names import find_owner, to_visible_name
+from outbox_mail.outbox.own_names import find_owner
 from outbox_mail.outbox.records import Outbox
 
 _ALL_EVENTS: Final = "all_events"
@@ -176,8 +176,8 @@ def _submit_pause(request: PageRequest) -> Response:
     with request.console.database.connection() as connection:
         if "force" not in form:
             pause_resume.validate_pause_target(scope, value, outbox)
-            if scope == HoldScope.ORDERING_KEY:
-                find_ordering_key_owners(connection, outbox, to_visible_name(value)).check(find_owner(value))
+            if scope == HoldScope.ORDERING_KEY and not find_owner(value):
+                find_ordering_key_owners(connection, outbox, value).require_shared()
             if explanation := explain_unknown_name(connection, outbox, scope, value, configured):
                 raise UsageError(
                     "name", "nothing was paused", f"{explanation} To use the name as typed, tick the box below"

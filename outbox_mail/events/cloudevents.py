@@ -53,7 +53,7 @@ def serialize_cloudevent(event: OutgoingEvent) -> bytes:
         "dataschemaversion": str(event.version),
         "datacontenttype": "application/json",
     }
-    # An event whose account is a plain id keeps the bytes that 0.7.0 sent, which a receiver may compare on a retry.
+    # An event in the old form has no owner, so it keeps its bytes, which a receiver may compare on a retry.
     if event.owner:
         attributes["account"] = event.owner
     head = _ENCODER.encode(attributes)

@@ -27,7 +27,7 @@ class Event:
     occurred_at: datetime
     data: Any
     account: str | None = None
-    """The id of the event's account. Webhooks and brokers receive it only if ``emit()`` was given an ``Account``."""
+    """The id of the event's account, or None."""
 
 
 class SyncOutcome(NamedTuple):

@@ -14,8 +14,8 @@ from outbox_mail.outbox.write.text_encoding import decode_array, encode_array
 
 # At SERIALIZABLE, this read would make transactions that only name an entity fail those that emit for it. The LIMIT
 # removes no row. It makes the planner expect one entity, which keeps the cost below the JIT threshold.
-# An account that has moved from a plain id has remote ids without counters. Its old events have shared names, but they
-# also have an account, which tells them from those of a shared entity.
+# An operator may have set an own entity's remote id before it has a counter. Events in the old form have shared names,
+# but they also have an account, which tells them from those of a shared entity.
 _ONLY_SHARED_SQL: Final = f"""
     SELECT requested.entity
     FROM (SELECT unnest((SELECT CAST(%(entities)s AS text[]))) AS entity LIMIT (SELECT NULL::bigint)) requested

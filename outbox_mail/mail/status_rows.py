@@ -42,7 +42,7 @@ _FILTERS: Final = {
     "template": f"(m.template = %(template)s OR (%(template)s::text, m.template) = {PRERENDERED_NAMES})",
     "tag": "%(tag)s = ANY (m.tags)",
     "caller_tag": "%(caller_tag)s = ANY (m.tags)",
-    "account": "m.account = %(account)s",
+    "account": "coalesce(m.account, '') = %(account)s",
 }
 
 # An email without an entity is in a group of its own.

@@ -63,18 +63,6 @@ class NameOwners(NamedTuple):
         if self.needs_account:
             raise UsageError("account", "is missing", self.notice)
 
-    def check(self, account: str | None) -> str:
-        """Return a warning about what the name leaves out. Raises ``UsageError`` if that is all there is."""
-        if account is None:
-            self.require_shared()
-            return self.notice
-        if not self.is_shared:
-            return ""
-        advice = f"A shared {self.label} exists, which is selected only if you omit the account"
-        if account not in self.accounts:
-            raise UsageError("account", f"{account} does not have its own {self.label}", advice)
-        return advice
-
 
 def list_accounts(connection: Connection[Any], table: str) -> list[str]:
     """Return the accounts that may have rows in the table of emails, events or deliveries."""

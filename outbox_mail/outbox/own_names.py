@@ -1,8 +1,11 @@
-"""Converts between the application's names and the form in which an ``Account``'s own names are stored.
+"""Converts between the application's names and the form in which an account's own names are stored.
 
 A *name* is an entity's id, an idempotency key, an ordering key or a suppressed address. An *own name* is stored as the
 account, U+001F and the name, so indexes, locks and queries keep two accounts' order 17 apart without knowing about
-accounts. Every release rejects control characters in names, so a *shared name* never has that form.
+accounts. A message without an account has *shared names*. Every release rejects control characters in names, so a
+shared name never looks like an own name.
+
+Releases up to 0.9.0 could store an account's message with shared names. Rows in this *old form* are still read.
 
 In this package, only this module builds the stored form or takes it apart. The SQL function that cancels emails also
 builds it, and so do applications that insert rows with SQL, so the form can never change. Statuses, commands, the
@@ -30,7 +33,7 @@ class Account:
     """A tenant of your application. Its entities, idempotency keys and ordering keys are its own.
 
     Pass the tenant's id or slug, as in ``Account("acme")`` or ``Account(42)``. An invalid one raises
-    ``InvalidRequestError``.
+    ``InvalidRequestError``. Every ``account`` argument also accepts the id itself, which names the same account.
     """
 
     id: str
@@ -42,7 +45,7 @@ class Account:
 
 
 class Shared(NamedTuple):
-    """An entity that was emitted without an ``Account``, for the ``requires`` or ``after`` of an account's event."""
+    """An entity that was emitted without an account, for the ``requires`` or ``after`` of an account's event."""
 
     type: str
     """The entity's type, such as ``"product"``."""
@@ -54,11 +57,12 @@ def validate_account(value: object) -> str:
     """Return the id of an ``Account``, a string, an integer or a UUID, or raise ``InvalidRequestError``."""
     if isinstance(value, Account):
         return value.id
+    given = value
     if isinstance(value, Enum):
         value = value.value
     if isinstance(value, bool) or not isinstance(value, (str, int, UUID)):
         raise InvalidRequestError(
-            "account", f"{type(value).__name__} is not a valid id type", "Pass the tenant's id as str, int or UUID"
+            "account", f"{type(given).__name__} is not a valid id type", "Pass the tenant's id as str, int or UUID"
         )
     is_too_large = isinstance(value, int) and abs(value) >= _ID_BOUND
     if is_too_large or not re.fullmatch(ACCOUNT_PATTERN, str(value)):
@@ -92,7 +96,7 @@ def validate_stored_name(field: str, owner: str | None, name: str, max_chars: in
 
 
 def list_stored_names(account: str | None, name: str) -> list[str]:
-    """Return the forms in which an account's messages may store a name. It is shared if the account was a plain id."""
+    """Return the forms in which an account's messages may store a name: their own, and the old form."""
     return [name] if account is None else [to_stored_name(account, name), name]
 
 

@@ -74,7 +74,7 @@ def read_page_ids(
     """Run one of the queries above, and return the ids, newest first."""
     before_at = "infinity"
     if page.before is not None:
-        of_account = "m.account = %(account)s" if "account" in parameters else "true"
+        of_account = "coalesce(m.account, '') = %(account)s" if "account" in parameters else "true"
         found = yield from select_json_rows(
             f"""SELECT m.created_at AT TIME ZONE 'UTC' AS created_at FROM {table} m
                 WHERE m.id = %(before_id)s::text::uuid AND ({of_account}) IS TRUE""",

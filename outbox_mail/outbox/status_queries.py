@@ -98,6 +98,11 @@ def validate_ids(value: object) -> list[UUID] | None:
     return list(dict.fromkeys(ids))
 
 
+def choose_account_filter(account: str | None, *, matches_any: bool) -> str | None:
+    """Return the account that a message must have: its id, an empty string for none, or None if any will do."""
+    return account or (None if matches_any else "")
+
+
 def encode_entities(entities: RequestedEntities) -> dict[str, str]:
     """Return the parameters of ``ENTITIES_SQL``."""
     return {

@@ -8,7 +8,7 @@ from outbox_mail.constants import Priority
 from outbox_mail.errors import InvalidRequestError
 from outbox_mail.events.emission import emit_for_stored_entities
 from outbox_mail.events.request import MAX_ENTITY_LENGTHS, MAX_RELATED_ENTITIES, Entity, EventRequest
-from outbox_mail.outbox.own_names import Account, Shared
+from outbox_mail.outbox.own_names import Shared
 from outbox_mail.outbox.write.current_account import NO_ACCOUNT
 from outbox_mail.outbox.write.options import validate_entity
 from outbox_mail.sync.notes import Note, Reason
@@ -57,7 +57,7 @@ def emit_events(source: Source, handle: Any, events: Iterable[SyncEvent], priori
                 "requires": requires[:MAX_RELATED_ENTITIES],
                 "replaces": [type_],
                 "priority": source.kinds[key.kind].priority if priority is None else priority,
-                "account": Account(key.account) if key.account else NO_ACCOUNT,
+                "account": key.account or NO_ACCOUNT,
             }
         )
     if requests:

@@ -12,7 +12,7 @@ from outbox_mail.events.remote_ids import DELETED, build_forgotten_at_sql
 from outbox_mail.events.statuses import EventStatus, get_event_statuses
 from outbox_mail.outbox.accounts import format_full_name
 from outbox_mail.outbox.db.locks import AdvisoryLock
-from outbox_mail.outbox.own_names import Account, to_stored_name
+from outbox_mail.outbox.own_names import to_stored_name
 from outbox_mail.outbox.write.current_account import NO_ACCOUNT
 from outbox_mail.outbox.write.drivers import Rows, Statement, make_statement_runner
 from outbox_mail.outbox.write.text_encoding import encode_array
@@ -177,7 +177,7 @@ class Store:
                 self.handle,
                 entities=entities,
                 destination=self.destination,
-                account=Account(account) if account else NO_ACCOUNT,
+                account=account or NO_ACCOUNT,
                 latest=True,
             ):
                 statuses[Key(status.entity[0], str(status.entity[1]), account)] = status

@@ -158,7 +158,9 @@ def _select_emails(rows: Sequence[StoredRow], selector: EmailSelector) -> list[S
     tags = {criteria.pop(name) for name in ("tag", "caller_tag") if name in criteria}
     for name in criteria.keys() & {"idempotency_key", "entity_id"}:
         criteria[name] = to_stored_name(selector.account, criteria[name])
-    accepted_values = {name: [value] for name, value in criteria.items()}
+    accepted_values: dict[str, Sequence[str | None]] = {name: [value] for name, value in criteria.items()}
+    if selector.id is None and not selector.all_accounts:
+        accepted_values["account"] = [selector.account]
     if selector.template is not None:
         accepted_values["template"] = MAIL.list_covered_kinds(selector.template)
     return [

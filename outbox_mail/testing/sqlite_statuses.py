@@ -92,7 +92,7 @@ def _select_rows(
 ) -> list[StoredRow]:
     selected = [row for row in rows if ids is None or UUID(row["id"]) in ids]
     if account is not None:
-        selected = [row for row in selected if row.get("account") == account]
+        selected = [row for row in selected if (row.get("account") or "") == account]
     if entities is None:
         return selected
     return [row for entity in entities for row in selected if _get_stored_entity(row) == entity]

@@ -69,7 +69,7 @@ def test_account_waits_for_a_shared_product_and_reads_its_log(connection, names)
     for snippet in ("account-enqueue", "account-override", "account-shared"):
         exec(SNIPPETS[snippet], names)
     campaign = {"to": "ayse@example.com", "subject": "Spring", "text": "Sale", "tags": ["campaign:spring"]}
-    newsletter, _ = [enqueue(connection, **campaign, account=Account(name)) for name in ("acme", "bolt")]
+    newsletter, other = [enqueue(connection, **campaign, account=Account(name)) for name in ("acme", "bolt")]
 
     exec(SNIPPETS["account-log"], names)
 
@@ -78,6 +78,8 @@ def test_account_waits_for_a_shared_product_and_reads_its_log(connection, names)
     assert [each.id for each in names["page"]] == [newsletter, names["email_id"]]
     assert names["next_page"] == []
     assert names["stopped"].cancelled == [newsletter]
+    exec(SNIPPETS["account-all"], names)
+    assert names["stopped"].cancelled == [other]
 
 
 def test_tenant_reads_why_its_email_is_held_and_corrects_its_password(

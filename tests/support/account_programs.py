@@ -143,7 +143,8 @@ class Platform(ExitStack):
         write, connection = (emit_in_old_form, self.owner) if self.writes_old_form else (emit, self.producer)
         customer = ("customer", number % 2)
         data = {"shop": name, "email": PEOPLE[number % 2]}
-        write(connection, "customer.saved", data, entity=customer, account=account, idempotency_key=str(customer))
+        key = None if self.writes_old_form else str(customer)
+        write(connection, "customer.saved", data, entity=customer, account=account, idempotency_key=key)
         data = {"shop": name, "is_invalid": options.pop("is_invalid", False)}
         write(
             connection,

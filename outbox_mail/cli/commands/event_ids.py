@@ -121,7 +121,7 @@ def set_id(
     if json:
         print_json({"destination": destination, "entity": parsed_entity, "remote_id": remote_id})
     else:
-        scope = f", for the events that are emitted with Account({account!r})" if account else ""
+        scope = f", for the account {account}" if account else ""
         typer.echo(escape_control_characters(f"{entity} is now {remote_id} at {destination}{scope}."))
 
 

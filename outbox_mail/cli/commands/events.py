@@ -162,12 +162,13 @@ def forget(
 def _resolve_entities(
     connection: Connection[Any], entities: list[tuple[str, str]], account: str | None
 ) -> list[tuple[str, str]]:
-    """Return the stored entities to erase. Refuse a name that exists only with an account, or only without one."""
+    """Return the stored entities to erase. Without an account, refuse a name that only accounts have."""
     validate_account_name(account)
     with begin_unlimited_transaction(connection):
         for entity in entities:
             validate_text("entity", "".join(entity))
-            check_owners(find_entity_owners(connection, entity, EVENT_TABLES), account=account)
+            if account is None:
+                check_owners(find_entity_owners(connection, entity, EVENT_TABLES))
     return [(type_, to_stored_name(account, id_)) for type_, id_ in entities]
 
 

@@ -178,8 +178,8 @@ def _resolve_value(outbox: Outbox, scope: str, value: str, account: str | None) 
 def _check_target(connection: Connection[Any], outbox: Outbox, scope: str, value: str) -> None:
     """Refuse a pause that would not hold what the operator meant."""
     validate_pause_target(scope, value, outbox)
-    if scope == HoldScope.ORDERING_KEY:
-        check_owners(find_ordering_key_owners(connection, outbox, to_visible_name(value)), account=find_owner(value))
+    if scope == HoldScope.ORDERING_KEY and not find_owner(value):
+        check_owners(find_ordering_key_owners(connection, outbox, value))
     reject_misspelt_name(connection, scope, value, outbox)
 
 

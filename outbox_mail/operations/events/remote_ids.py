@@ -42,11 +42,15 @@ from outbox_mail.outbox.status import Status
 _TABLE: Final = "outbox_event_remote_ids"
 _BY_ENTITY: Final = "r.entity_type = %(entity_type)s AND r.entity_id = %(entity_id)s"
 
-# An account that moves from a plain id to Account needs ids for its own entities before they have events.
+# An entity that is known only in the old form needs its account's id before it has events of its own.
 _SET_SQL: Final = f"""
     INSERT INTO {_TABLE} AS r (entity_type, entity_id, destination, remote_id, url_hash, seq, revision)
     SELECT %(entity_type)s::text, %(entity_id)s::text, %(destination)s, %(remote_id)s, %(url_hash)s, 0, 1
-    WHERE EXISTS (SELECT FROM outbox_event_entities r WHERE r.entity_type = %(entity_type)s
+    WHERE EXISTS (
+        SELECT FROM (
+            SELECT entity_type, entity_id FROM outbox_event_entities
+            UNION ALL SELECT entity_type, entity_id FROM {_TABLE}) r
+        WHERE r.entity_type = %(entity_type)s
             AND r.entity_id IN (%(entity_id)s, {build_visible_name_sql("%(entity_id)s::text")}))
         OR EXISTS (SELECT FROM outbox_events e WHERE %(entity_type)s || ':' || %(entity_id)s = ANY (e.related_entities))
     ON CONFLICT (entity_type, entity_id, destination) DO UPDATE SET remote_id = excluded.remote_id,
@@ -65,7 +69,7 @@ class RemoteIdFilter:
     account: str | None = None
     """Select only the ids of this account's own entities. Without it, ``entity`` names a shared one."""
     is_shared: Literal[True] | None = None
-    """Select only the ids of entities that belong to no ``Account``."""
+    """Select only the ids of entities that belong to no account."""
 
     @property
     def stored_entity(self) -> tuple[str, str] | None:

@@ -21,7 +21,7 @@ from outbox_mail.outbox import audit_log
 from outbox_mail.outbox.db.connections import extend_timeout
 from outbox_mail.outbox.db.locks import AdvisoryLock
 from outbox_mail.outbox.db.timeouts import INDEX_SCAN_SETTINGS, set_transaction_parameters
-from outbox_mail.outbox.own_names import build_stored_name_sql, describe_name, to_visible_name
+from outbox_mail.outbox.own_names import build_stored_name_sql, describe_name, find_owner, to_visible_name
 from outbox_mail.outbox.records import FAILURE_ENTITY_TYPE
 from outbox_mail.outbox.status import Status
 
@@ -222,7 +222,15 @@ def erase_entity_events(
     """
     parameters: dict[str, Any] = {"type": validate_text("entity", entity[0]), "id": validate_text("entity", entity[1])}
     own_events = connection.execute(f"SELECT e.id FROM outbox_events e WHERE {_BY_ENTITY.format('e')}", parameters)
-    parameters["ids"] = find_failure_events(connection, [id_ for (id_,) in own_events], [entity])
+    in_old_form = [
+        id_
+        for (id_,) in connection.execute(
+            "SELECT id FROM outbox_events WHERE entity_type = %s AND entity_id = %s AND account = %s",
+            [entity[0], to_visible_name(entity[1]), find_owner(entity[1])],
+        )
+    ]
+    ids = [id_ for (id_,) in own_events] + in_old_form
+    parameters["ids"] = in_old_form + find_failure_events(connection, ids, [entity])
     about = {"entity": entity[0]}
     # After retention, the remote ids are the only record of the destinations that know the entity.
     destinations = {name for (name,) in connection.execute(_DELIVERED_TO_SQL, parameters)}

@@ -36,6 +36,17 @@ def test_accounts_have_their_own_emails(api, accounts):
     assert api("POST", "/messages/cancel", {"tag": "spring", "account": {"id": acme}}).json["cancelled"] == [own]
 
 
+def test_tag_selects_the_emails_of_accounts_only_with_all_accounts(api, accounts):
+    tag = uuid4().hex
+    acme, bolt, own = [api.post_email(tags=[tag], account=each).json["id"] for each in (*accounts, None)]
+
+    assert list_ids(api, f"tag={tag}") == ([own], False)
+    assert list_ids(api, f"tag={tag}&all_accounts=true") == ([own, bolt, acme], False)
+    assert api("POST", "/messages/cancel", {"tag": tag}).json["cancelled"] == [own]
+    assert api("POST", "/messages/cancel", {"tag": tag, "all_accounts": True, "account": 0}).status == 422
+    assert api("POST", "/messages/cancel", {"tag": tag, "all_accounts": True}).json["cancelled"] == [acme, bolt]
+
+
 def test_token_neither_lists_nor_cancels_another_clients_emails(api, api_connection, accounts):
     acme, _ = accounts
     id_ = api.post_email(tags=["spring"], account={"id": acme}).json["id"]
@@ -69,6 +80,9 @@ def test_accounts_have_their_own_events(api, api_connection, accounts):
         ("account=a&limit=101", "limit"),
         ("account=a&before=1", "before"),
         ("limit=5", "entity"),
+        ("tag=a&all_accounts=1", "all_accounts"),
+        ("tag=a&all_accounts=true&account=a", "all_accounts"),
+        ("entity=order:1&all_accounts=true", "account"),
     ],
 )
 def test_invalid_page_is_refused(api, query, field):

@@ -20,6 +20,7 @@ from outbox_mail.outbox.signals import Signals
 from outbox_mail.outbox.status import Status
 from tests.support.account_programs import PEOPLE, Platform
 from tests.support.logins import build_role_url
+from tests.support.plain_ids import emit_in_old_form
 
 ADA = PEOPLE[0]
 STORED_FORM = re.compile(r"\x1f|(\\x|\\u00|%|&#x)1f|&#31;|\u241f", re.IGNORECASE)
@@ -294,6 +295,21 @@ def test_complaint_after_an_erasure_spares_other_accounts(platform, connection, 
     assert [send(name).error_code for name in ("clinic", "dentist")] == ["suppressed", None]
 
 
+def test_forgetting_an_accounts_entity_covers_its_events_in_the_old_form(platform, connection):
+    platform.writes_old_form = True
+    platform.run_step("clinic", "emit", 1)
+    emit_in_old_form(connection, "order.saved", {}, entity=("order", 1), account="dentist")
+    for name in ("clinic", "dentist"):
+        platform.run_step(name, "deliver", 0)
+
+    assert platform.run("events", "forget", "order:1", "--account", "clinic", "--yes").code == 0
+
+    rows = connection.execute(
+        "SELECT account, data IS NULL FROM outbox_events WHERE entity_id = '1' AND type ~ 'order'"
+    )
+    assert sorted(rows) == [("clinic", True), ("dentist", False)]
+
+
 def test_import_for_one_account_refuses_the_rows_of_another(platform, connection, tmp_path):
     (exported := tmp_path / "list.csv").write_text(platform.run("suppressions", "export").out)
     connection.execute("DELETE FROM email_suppressions")
@@ -322,6 +338,8 @@ def test_remote_id_moves_from_a_plain_id_to_an_account(platform):
     for step in [("emit", 0), ("deliver", 0)]:
         platform.run_step("clinic", *step)
 
+    listed = json.loads(platform.run("events", "ids", "list", "erp", "--json").out)["ids"]
+    assert [each["entity"] for each in listed if each["remote_id"] == "clinic-order"] == [["order", "0"]]
     assert (
         platform.run("events", "ids", "set", "erp", "order:0", "R-7", "--account", "clinic", "--reason", "move").code
         == 0

@@ -70,9 +70,9 @@ def test_precedence(connection: Connection, own: Any, block: Any, mailer: Any, c
 
 def test_function_is_called_for_each_email_and_its_failure_writes_nothing(connection: Connection) -> None:
     emails = [build_email(from_email="shop@example.com") for _ in range(2)]
-    with use_function(iter([OAK, Account("birch"), OAK, "birch"]).__next__):
+    with use_function(iter([OAK, "birch", OAK, ["birch"]]).__next__):
         EmailBackend().send_messages(emails)
-        with pytest.raises(TypeError, match="returned str"):
+        with pytest.raises(TypeError, match="returned list"):
             EmailBackend().send_messages(emails)
 
     assert read_accounts(connection) == ["oak", "birch"]

@@ -84,7 +84,11 @@ def test_producer_uses_the_function_unless_the_call_names_an_account(connection,
     platforms = produce(account=NO_ACCOUNT)
     set_current_account_function(lambda: None)
     assert produce() == platforms
-    for function, error in [(raise_lookup_error, LookupError), (lambda: "cora", TypeError)]:
+    for function, error in [
+        (raise_lookup_error, LookupError),
+        (object, TypeError),
+        (lambda: "a b", InvalidRequestError),
+    ]:
         set_current_account_function(function)
         with pytest.raises(error):
             produce()
@@ -94,7 +98,7 @@ def test_producer_uses_the_function_unless_the_call_names_an_account(connection,
 
 
 def test_batch_calls_the_function_for_each_message(connection):
-    set_current_account_function(iter([ACME, None, BOLT]).__next__)
+    set_current_account_function(iter([ACME, None, "bolt"]).__next__)
 
     enqueue_many(connection, [EMAIL] * 3)
 
@@ -115,13 +119,9 @@ def test_statuses_and_cancellation_see_only_the_current_account(connection, call
         assert [each.event_id for each in select("get_event_statuses", **selector)] == events[:1]
     assert [each.id for each in select("get_email_statuses", **by_entity, account=NO_ACCOUNT)] == [platforms]
     assert [each.event_id for each in select("get_event_statuses", **by_entity, account=NO_ACCOUNT)] == events[2:]
-    for name in ("get_email_statuses", "cancel"):
-        with pytest.raises(InvalidRequestError) as refused:
-            select(name, tag="spring", template="HELLO", account=NO_ACCOUNT)
-        assert refused.value.field == "account"
     assert select("cancel", id=platforms).cancelled == []
     assert select("cancel", tag="spring").cancelled == [own]
-    assert select("cancel", tag="spring", entity=NAMES["entity"], account=NO_ACCOUNT).cancelled == [platforms]
+    assert select("cancel", tag="spring", account=NO_ACCOUNT).cancelled == [platforms]
 
 
 @pytest.mark.parametrize("function", [ACME, asyncio.sleep])

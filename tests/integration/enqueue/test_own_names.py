@@ -10,6 +10,7 @@ import psycopg
 import pytest
 
 from outbox_mail import (
+    ALL_ACCOUNTS,
     Account,
     IdempotencyKeyError,
     InvalidRequestError,
@@ -146,7 +147,7 @@ def test_tag_stops_a_campaign_and_sent_emails_keep_their_keys(connection):
     assert (result.cancelled, result.too_late) == ([waiting], [sent])
     assert send(1, ACME) == sent
     assert cancel(connection, id=other, tag="autumn").cancelled == []
-    assert cancel(connection, tag="spring", free_sent_keys=True).cancelled == [other]
+    assert cancel(connection, tag="spring", free_sent_keys=True, account=ALL_ACCOUNTS).cancelled == [other]
     assert send(1, ACME) != sent
 
 

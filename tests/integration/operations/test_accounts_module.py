@@ -43,7 +43,7 @@ def list_ids(connection):
 def test_ids_change_in_the_callers_transaction(connection, database_url, list_ids, open_handle, role):
     with open_handle(build_role_url(role, database_url)) as handle:
         assert accounts.confirm_remote_ids(handle, ACME, url=URL, **BOOKS) == 1
-        assert accounts.forget_remote_ids(handle, ACME, **BOOKS) == 2
+        assert accounts.forget_remote_ids(handle, "acme", **BOOKS) == 2
         assert len(list_ids()) == 5
         handle.commit()
 
@@ -73,8 +73,6 @@ def test_calls_that_could_leave_an_old_id_are_refused(connection, database_url, 
     with pytest.raises(InvalidRequestError, match="autocommit"):
         accounts.forget_remote_ids(connection, ACME, **BOOKS)
     with psycopg.connect(database_url) as session:
-        with pytest.raises(InvalidRequestError, match="expected an Account"):
-            accounts.forget_remote_ids(session, "acme", **BOOKS)
         with pytest.raises(InvalidRequestError, match="url"):
             accounts.confirm_remote_ids(session, ACME, url="acme.example", **BOOKS)
         session.isolation_level = psycopg.IsolationLevel.REPEATABLE_READ

@@ -142,7 +142,7 @@ class CurrentAccountTests(BlockAccountTests):
             assert set(self.list_ids()) == {self.own, *self.others}
 
     def test_failing_function_closes_only_the_outboxs_pages(self) -> None:
-        current_account.set("oak")
+        current_account.set(["oak"])
         self.client.raise_request_exception = False
 
         assert self.client.get(MESSAGES).status_code == 500
