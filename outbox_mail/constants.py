@@ -30,6 +30,9 @@ PRERENDERED_NAMES: Final = ("outbox_mail/ready_made", "outbox_mail/ready_made_re
 MAX_HEAD_BYTES: Final = 100_000
 """The maximum size of the headers in the content of a prerendered email."""
 
+NO_FUNCTION: Final = "none"
+"""The value that turns off the function for accounts' settings, as opposed to leaving it out."""
+
 OPTIONAL_FOLDER_PREFIX: Final = "optional:"
 """Marks a template folder that is treated as empty if it does not exist."""
 

@@ -22,7 +22,13 @@ from outbox_mail.config.environment import (
 from outbox_mail.config.feedback_secrets import parse_feedback_secrets
 from outbox_mail.config.secret_files import SUFFIX, read_secret
 from outbox_mail.config.validation import describe_validation_error
-from outbox_mail.constants import MAX_ATTACHMENT_BYTES, MAX_MAIL_BYTES, OPTIONAL_FOLDER_PREFIX, PLACEHOLDER_SENDER
+from outbox_mail.constants import (
+    MAX_ATTACHMENT_BYTES,
+    MAX_MAIL_BYTES,
+    NO_FUNCTION,
+    OPTIONAL_FOLDER_PREFIX,
+    PLACEHOLDER_SENDER,
+)
 from outbox_mail.errors import ConfigurationError
 
 ENV_PREFIX: Final = PREFIX
@@ -57,7 +63,9 @@ class Settings(BaseSettings):
         "", description="path of a TOML file that defines providers and routing rules, used instead of a provider URL"
     )
     account_provider: str = Field(
-        "", description="function that returns an account's own email provider, such as `shop.mail:find_provider`"
+        "",
+        description="function that returns an account's own email provider, such as `shop.mail:find_provider`. "
+        "Once a worker has run with one, only the value `none` turns it off",
     )
     destinations: str = Field("", description="path of the TOML file that defines where events are delivered")
     transaction_pooler: bool = Field(
@@ -428,6 +436,26 @@ class Settings(BaseSettings):
         return bool(self.providers) or "provider_url" in self.model_fields_set
 
     @property
+    def names_account_provider(self) -> bool:
+        """Whether a function for accounts' own email providers is configured."""
+        return self.account_provider not in {"", NO_FUNCTION}
+
+    @property
+    def uses_account_provider(self) -> bool:
+        """Whether that function is called. In staging, it would return production's servers and renew their tokens."""
+        return self.names_account_provider and not self.has_staging_rule
+
+    @property
+    def restricts_recipients(self) -> bool:
+        """Whether a staging rule keeps email from its real recipients."""
+        return bool(self.redirect_to or self.allowed_domains or self.dry_run)
+
+    @property
+    def has_staging_rule(self) -> bool:
+        """Whether this is a staging environment, whose database may be a copy of production's."""
+        return self.restricts_recipients or bool(self.subject_prefix)
+
+    @property
     def provider_is_missing(self) -> bool:
         """Whether email would fall back to the console provider because none is configured."""
         return not (self.names_provider or self.dry_run)
@@ -435,7 +463,7 @@ class Settings(BaseSettings):
     @property
     def only_events(self) -> bool:
         """Whether workers deliver only events, because there are destinations but no email provider."""
-        if self.names_provider or self.account_provider or not self.destinations:
+        if self.names_provider or self.names_account_provider or not self.destinations:
             return False
         # A dry run needs no provider, so only templates show that the service has email.
         return not self.dry_run or self.lacks_templates

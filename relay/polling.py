@@ -108,7 +108,7 @@ class ChannelPoller:
         limit = max(1, window.batch_size.limit // 4 ** min(context.failures, 15))
         published = 0
         provider = context.workers_provider if config.workers_know_provider else config.provider
-        if context.settings.account_provider or context.has_account_provider:
+        if context.settings.names_account_provider or context.has_account_provider:
             # Only a worker can tell whether an email uses the shared provider.
             provider = None
         capacity = admission.apply_head_start(connection, window.measure_capacity())

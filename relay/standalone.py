@@ -11,7 +11,6 @@ import threading
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
 from datetime import UTC, datetime, timedelta
-from functools import partial
 from typing import Any
 from uuid import UUID
 
@@ -46,6 +45,7 @@ from outbox_mail.runtime.wiring import (
     build_heartbeat_details,
     build_template_inventory,
     build_thread_pool,
+    plan_account_functions,
 )
 from outbox_mail.settings import Settings, load_settings
 from outbox_mail.telemetry.logs import configure_logging
@@ -213,7 +213,11 @@ def _start_heartbeats(settings: Settings, thread_pool: DeliveryThreadPool) -> li
     url = settings.database_url.get_secret_value()
     details = build_heartbeat_details(settings) | build_limit_details(settings)
     inventory = build_template_inventory(settings)
-    announce = partial(register_worker_routes, load_destinations(settings).configs)
+    destinations, functions = load_destinations(settings).configs, plan_account_functions(settings)
+
+    def announce(connection: Connection[Any]) -> dict[str, Any]:
+        return {**functions.announce(connection), **register_worker_routes(destinations, connection)}
+
     heartbeats = [
         HeartbeatThread(
             Heartbeat("worker", url, announce),

@@ -25,7 +25,7 @@ from outbox_mail.outbox.db.timeouts import INDEX_SCAN_SETTINGS, set_transaction_
 from outbox_mail.outbox.heartbeat import HEARTBEAT_SECONDS, Heartbeat, HeartbeatThread
 from outbox_mail.outbox.process_registry import CONSUMED_QUEUES, FAILING, THREADS, WORKER_GROUP
 from outbox_mail.outbox.records import Outbox
-from outbox_mail.runtime.wiring import build_heartbeat_details, build_template_inventory
+from outbox_mail.runtime.wiring import build_heartbeat_details, build_template_inventory, plan_account_functions
 from outbox_mail.telemetry.probes import (
     DeliveryThreadMonitor,
     HealthState,
@@ -85,12 +85,14 @@ class HeartbeatStep(bootsteps.StartStopStep):
         marker_reader = BrokerMarkerReader(process.get_celery_app())
         inventory = build_template_inventory(settings)
         destinations = load_destinations(settings).configs
+        functions = plan_account_functions(settings)
         outboxes = [] if settings.only_events else [MAIL]
         if destinations:
             outboxes.append(EVENTS)
 
         def announce(connection: Connection[Any]) -> dict[str, Any]:
             announced: dict[str, Any] = marker_reader.read_heartbeat_details(connection)
+            announced |= functions.announce(connection)
             announced |= register_worker_routes(destinations, connection)
             # Prefork children write no heartbeats, so their parent repeats their claim probe.
             if children and any(_is_claim_rejected(connection, outbox) for outbox in outboxes):
@@ -98,7 +100,7 @@ class HeartbeatStep(bootsteps.StartStopStep):
             return announced
 
         outbox_heartbeat = Heartbeat("worker", settings.database_url.get_secret_value(), announce)
-        if settings.destinations:
+        if settings.destinations or functions.named:
             outbox_heartbeat.register_configuration()
         size = process.worker_group.size
         if size > 1:

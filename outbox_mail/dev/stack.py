@@ -143,7 +143,7 @@ def _start_services(options: StackOptions, cleanup: ExitStack) -> Supervisor:
         variables = {
             "OUTBOX_MAIL_PROVIDER_URL": sink.url,
             "OUTBOX_MAIL_PROVIDERS": "",
-            "OUTBOX_MAIL_ACCOUNT_PROVIDER": "",
+            "OUTBOX_MAIL_ACCOUNT_PROVIDER": "none",
         }
         viewer_url = viewer.url
         summary = [f"Received mail: {viewer_url}"]

@@ -64,7 +64,7 @@ def is_sender_missing(settings: Settings, providers: Iterable[str]) -> bool:
     """Return whether real email could be sent without a configured sender. ``providers`` are names such as ``smtp``."""
     if "default_sender" in settings.model_fields_set or settings.dry_run:
         return False
-    return bool(settings.account_provider) or not _LOCAL_PROVIDERS.issuperset(providers)
+    return settings.uses_account_provider or not _LOCAL_PROVIDERS.issuperset(providers)
 
 
 def choose_message_id_domain(settings: Settings, providers: Iterable[ProviderCapabilities]) -> str:

@@ -154,7 +154,7 @@ def load_staging_restrictions(settings: Settings) -> StagingRestrictions | None:
 
     Raises ``ConfigurationError`` for an invalid address or domain, or for conflicting settings.
     """
-    if not (settings.redirect_to or settings.allowed_domains or settings.subject_prefix or settings.dry_run):
+    if not settings.has_staging_rule:
         return None
 
     if settings.dry_run and (settings.redirect_to or settings.allowed_domains):

@@ -9,6 +9,7 @@ from typing import Final
 from outbox_mail.errors import ConfigurationError, build_setup_error
 
 _HOST: Final = re.compile(r"[a-z0-9_]([a-z0-9_.-]*[a-z0-9_])?")
+_IPV6_ADDRESS: Final = re.compile(r"[0-9a-f]*(:[0-9a-f]*){2,7}")
 _GLOBAL_UNICAST: Final = IPv6Network("2000::/3")
 _NAT64: Final = IPv6Network("64:ff9b::/96")
 """The NAT64 prefix (RFC 6052). The last 32 bits of such an address are the IPv4 address that it translates to."""
@@ -73,8 +74,13 @@ def parse_allowlist(
 def parse_account_allowlist(allow: Sequence[str], host: str, *, public: bool = True) -> AddressAllowlist:
     """Parse the ``allow`` field of an account's settings. One list may serve all accounts, and so name other hosts."""
     entries = [allow] if isinstance(allow, str) else allow
-    names = [entry.lower() for entry in entries if _HOST.fullmatch(entry.lower())]
-    return parse_allowlist(entries, host, public=public, other_hosts=names)
+    return parse_allowlist(entries, host, public=public, other_hosts=list_named_hosts(entries))
+
+
+def list_named_hosts(entries: Iterable[str]) -> frozenset[str]:
+    """Return the host names and single IP addresses in an allow list, in lowercase."""
+    names = (entry.lower() for entry in entries)
+    return frozenset(name for name in names if _HOST.fullmatch(name) or _IPV6_ADDRESS.fullmatch(name))
 
 
 def _normalize_address(address: str) -> IPv4Address | IPv6Address:

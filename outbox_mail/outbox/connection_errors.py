@@ -32,6 +32,7 @@ CONNECTION_ERROR_CODES: Final = frozenset(
         "account_lookup_failed",
         "account_settings_invalid",
         "account_unavailable",
+        "staging_host_refused",
         # The connection
         "broker_connect_failed",
         "http_address_refused",

@@ -24,7 +24,13 @@ PROVIDERS: Final = "providers"
 """The heartbeat key for the names of a worker's email providers."""
 
 ACCOUNT_PROVIDER: Final = "account_provider"
-"""The heartbeat key for a worker's ``account_provider`` setting. It is absent if the setting is empty."""
+"""The heartbeat key for a worker's ``account_provider`` setting. It is absent if the worker calls no function."""
+
+ACCOUNT_FUNCTIONS: Final = "account_functions"
+"""The heartbeat key for the keys of the functions from which a worker gets accounts' settings."""
+
+MISSING_ACCOUNT_FUNCTIONS: Final = "missing_account_functions"
+"""The heartbeat key for the keys of the functions without which a worker sends no account's messages."""
 
 LIMIT_KEYS: Final = "limit_keys"
 """The key in a heartbeat's details that lists, by channel, the rate limits that the worker enforces."""

@@ -103,7 +103,7 @@ class PeriodicJobs:
     @property
     def _is_staging(self) -> bool:
         """Whether a rule keeps email from its recipients, in which case the attachment stores may be production's."""
-        return bool(self.settings.redirect_to or self.settings.allowed_domains or self.settings.dry_run)
+        return self.settings.restricts_recipients
 
     def recover_stuck_messages(self) -> JobCounts:
         """Recover emails and event deliveries that are stuck in SENDING after their worker's lease has expired.

@@ -7,7 +7,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final, cast
 
-from outbox_mail.constants import EVENT_QUEUES, QUEUES
+from outbox_mail.constants import EVENT_QUEUES, NO_FUNCTION, QUEUES
 from outbox_mail.events.channel import DestinationMap, DestinationRoutes, EventChannel, EventSender
 from outbox_mail.events.delivery_mode import get_event_mode
 from outbox_mail.events.destinations.accounts import EventAccountProviders
@@ -46,6 +46,12 @@ from outbox_mail.operations.feedback.recording import record_feedback
 from outbox_mail.outbox.accounts import DEFAULT_ACCOUNT_CONCURRENCY, OWN_EMAIL_PROVIDER
 from outbox_mail.outbox.db.connections import open_session
 from outbox_mail.outbox.db.pool import Database
+from outbox_mail.outbox.deliver.account_functions import (
+    MAIL_KEY,
+    AccountFunctionGuard,
+    AccountFunctions,
+    format_destination_key,
+)
 from outbox_mail.outbox.deliver.account_logins import LoginGate
 from outbox_mail.outbox.deliver.circuit_breakers import CircuitBreakers
 from outbox_mail.outbox.deliver.claimed_row import ClaimedMessage
@@ -106,7 +112,7 @@ def build_email_delivery(
     share = LimitShareCalculator(database, MAIL.name, QUEUES.values())
     dispatch = build_dispatcher(settings, database, signals, limit_store(share), threads)
     staging = load_staging_restrictions(settings)
-    if staging and not (staging.dry_run or staging.redirect_to or staging.allowed_domains):
+    if staging and not settings.restricts_recipients:
         _log.warning(
             "staging_email_not_restricted",
             extra={
@@ -156,6 +162,7 @@ def build_email_delivery(
         send_within_seconds=settings.send_within_seconds,
         countdowns=countdowns,
         screen=screen if settings.suppression or settings.feedback_events else None,
+        account_guard=AccountFunctionGuard(plan_account_functions(settings), database),
         span=partial(_start_tracing_span, MAIL),
         staging=staging.rule if staging else None,
     )
@@ -189,8 +196,6 @@ def build_event_delivery(
     elif settings.dry_run_remote_events:
         dry_run = DryRunDestination("OUTBOX_MAIL_DRY_RUN_REMOTE_EVENTS")
         instances = DestinationMap({name: instances[name] if configs[name].is_local() else dry_run for name in configs})
-    else:
-        _warn_if_staging_sends_events(settings, list(configs))
     breakers = build_circuit_breakers(settings, database, EVENTS, signals)
     accounts = _build_account_destinations(settings, configs, instances, database)
     # Events have their own budget, so that a slow destination cannot delay large email.
@@ -211,6 +216,7 @@ def build_event_delivery(
         deadline_seconds=settings.send_deadline_seconds,
         send_within_seconds=settings.send_within_seconds,
         countdowns=countdowns,
+        account_guard=AccountFunctionGuard(plan_account_functions(settings), database),
         span=partial(_start_tracing_span, EVENTS),
         staging=staging.rule if staging else None,
         timeouts_by_provider={
@@ -231,7 +237,7 @@ def _build_account_destinations(
     # A dry run validates the functions, but needs no account's credentials.
     functions = {name: each for name, each in functions.items() if not isinstance(instances[name], DryRunDestination)}
     create_gate = partial(LoginGate, database, EVENTS.name, settings.probe_first_seconds)
-    return EventAccountProviders(instances, limits, functions, create_gate)
+    return EventAccountProviders(instances, limits, functions, create_gate, is_staging=settings.has_staging_rule)
 
 
 def _build_event_dispatcher(
@@ -264,16 +270,21 @@ def _build_event_dispatcher(
     )
 
 
-def _warn_if_staging_sends_events(settings: Settings, destinations: list[str]) -> None:
-    if settings.redirect_to or settings.allowed_domains or settings.subject_prefix:
-        _log.warning(
-            "staging_events_not_restricted",
-            extra={
-                "destinations": ", ".join(destinations),
-                "advice": "The staging rules apply only to email. If these destinations are production systems, use "
-                "another destinations file or set OUTBOX_MAIL_DRY_RUN_REMOTE_EVENTS=true",
-            },
-        )
+def plan_account_functions(settings: Settings) -> AccountFunctions:
+    """Return the functions for accounts' settings that a worker with these settings has, and those that it lacks."""
+    named, lacking = set(), set()
+    if settings.names_account_provider:
+        named.add(MAIL_KEY)
+    # A copy of production has production's record, and its accounts are meant to use the shared provider or sandbox.
+    shares_provider = settings.account_provider == NO_FUNCTION or settings.restricts_recipients
+    if not (settings.only_events or settings.uses_account_provider or shares_provider):
+        lacking.add(MAIL_KEY)
+    for name, config in load_destinations(settings).configs.items():
+        if config.load_account_settings:
+            named.add(format_destination_key(name))
+        elif not (config.account_settings_off or settings.has_staging_rule or settings.dry_run_remote_events):
+            lacking.add(format_destination_key(name))
+    return AccountFunctions(frozenset(named), frozenset(lacking))
 
 
 def _build_send_timeouts(settings: Settings, deadline_seconds: float) -> SendTimeouts:
@@ -323,7 +334,7 @@ def build_dispatcher(
     def was_denied(provider: str, within_seconds: float) -> bool:
         return limiter.was_denied(provider, within_seconds)
 
-    accounts = EmailAccountProviders(settings, create_gate, was_denied) if settings.account_provider else None
+    accounts = EmailAccountProviders(settings, create_gate, was_denied) if settings.uses_account_provider else None
     most_threads = threads or settings.worker_concurrency
     thread_limits = dict.fromkeys(providers, most_threads)
     if accounts:
@@ -353,12 +364,12 @@ def build_heartbeat_details(settings: Settings) -> dict[str, Any]:
     staging = load_staging_restrictions(settings)
     config = None if settings.only_events else load_provider_config(settings)
     email_limit_keys = [*config.limits.providers, *map(make_domain_key, config.limits.domains)] if config else []
-    if settings.account_provider:
+    if settings.uses_account_provider:
         email_limit_keys.append(OWN_EMAIL_PROVIDER)
     return {
         PROVIDERS: list(config.urls) if config else [],
         LIMIT_KEYS: {MAIL.name: email_limit_keys, EVENTS.name: list(load_destinations(settings).configs)},
-        **({ACCOUNT_PROVIDER: settings.account_provider} if settings.account_provider else {}),
+        **({ACCOUNT_PROVIDER: settings.account_provider} if settings.uses_account_provider else {}),
         **({"staging": staging.rule} if staging else {}),
         **({EVENT_MODE: mode} if (mode := get_event_mode(settings)) else {}),
         **({SUPPRESSION: True} if config and settings.suppression else {}),

@@ -25,7 +25,7 @@ def load_project_settings(overrides: Mapping[str, Any], database_url: str | None
     values.update(overrides)
     # The setting is required, even if nothing connects to the database.
     values["database_url"] = database_url or "postgresql://sqlite.invalid/unused"
-    values.update(provider_url="memory:", providers="")
+    values.update(provider_url="memory:", providers="", account_provider="none")
     return load_settings(**values)
 
 

@@ -47,7 +47,7 @@ def test_example_settings_are_valid(root: Path, monkeypatch: pytest.MonkeyPatch)
 def test_staging_command_cancels_every_pending_email(
     database_url: str, connection: psycopg.Connection[Any], tmp_path: Path
 ) -> None:
-    (command,) = re.findall(r"outbox-mail (cancel .*)", read_section("deploy", "Keep staging from emailing customers"))
+    (command,) = re.findall(r"outbox-mail (cancel .*)", read_section("deploy", "Set up staging"))
     env_file = tmp_path / "staging.env"
     env_file.write_text(f"OUTBOX_MAIL_DATABASE_URL='{database_url}'\n")
     sent = insert_email(connection, "SENT")

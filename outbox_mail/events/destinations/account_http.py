@@ -24,8 +24,10 @@ _PUBLIC_HEADERS: Final = frozenset({"accept", "accept-language", "content-type",
 class AccountHttp:
     """One version of one account's settings, from which a destination makes the account's copy of itself."""
 
-    def __init__(self, settings: DestinationAccount, gate: LoginGate | None = None) -> None:
-        self.settings, self.gate = settings, gate
+    def __init__(
+        self, settings: DestinationAccount, gate: LoginGate | None = None, *, is_staging: bool = False
+    ) -> None:
+        self.settings, self.gate, self._is_staging = settings, gate, is_staging
         self.url: str | None = None
         """The account's own URL, once ``apply()`` has validated it."""
         self.host: str | None = None
@@ -43,6 +45,12 @@ class AccountHttp:
         url = _choose_url(settings, config)
         self.url = None if settings.url is None else url
         parts = urlsplit(url)
+        # The account's own allow list was copied from production along with its URL.
+        if self._is_staging and self.url and parts.hostname not in config.allowed_hosts:
+            raise build_account_error(
+                "staging_host_refused",
+                f"not sent, because this is staging and the destination's allow list does not name {parts.hostname}",
+            )
         if _get_origin(parts) != _get_origin(urlsplit(config.url)):
             self.host = (parts.hostname or "").removesuffix(".")
             choose = _build_address_filter(parts, settings.allow)

@@ -64,8 +64,9 @@ class EventAccountClient:
         create_gate: LoginGateFactory | None,
         account: str | None,
         settings: DestinationAccount | UnavailableAccount,
+        *,
+        is_staging: bool = False,
     ) -> None:
-
         self.settings: DestinationAccount | UnavailableAccount | None = settings
         self.created_at = time.monotonic()
         self._http: AccountHttp | None = None
@@ -82,7 +83,7 @@ class EventAccountClient:
             # Like an access token, a header may be new in every answer.
             checksum = compute_checksum(salt, settings.url, settings.credentials)
             gate = create_gate(full_name, checksum, compute_checksum(salt, settings.headers))
-        self._http = http = AccountHttp(settings, gate)
+        self._http = http = AccountHttp(settings, gate, is_staging=is_staging)
         try:
             destination = copy_for_account(destination, account, http)
         except ProviderError as error:
@@ -111,7 +112,12 @@ class EventAccountClient:
 
 
 def create_lookups(
-    name: str, destination: Provider, function: SettingsFunction, create_gate: LoginGateFactory | None = None
+    name: str,
+    destination: Provider,
+    function: SettingsFunction,
+    create_gate: LoginGateFactory | None = None,
+    *,
+    is_staging: bool = False,
 ) -> AccountLookups[EventAccountClient]:
     """Return the lookups for a destination's ``account_settings`` function. Their clients are never None."""
 
@@ -119,7 +125,7 @@ def create_lookups(
         settings = function(account)
         return DestinationAccount() if settings is None else settings
 
-    create_client = partial(EventAccountClient, name, destination, create_gate)
+    create_client = partial(EventAccountClient, name, destination, create_gate, is_staging=is_staging)
     return AccountLookups(f"destinations.{name}.account_settings", find_settings, (DestinationAccount,), create_client)
 
 
@@ -163,6 +169,8 @@ class EventAccountProviders:
         limits: Mapping[str, SendLimit],
         functions: Mapping[str, SettingsFunction] | None = None,
         create_gate: LoginGateFactory | None = None,
+        *,
+        is_staging: bool = False,
     ) -> None:
         """``limits`` has an entry for each destination with ``per_account = true``.
 
@@ -170,7 +178,7 @@ class EventAccountProviders:
         """
         self._destinations, self._limits = destinations, limits
         self._lookups = {
-            name: create_lookups(name, destinations[name], function, create_gate)
+            name: create_lookups(name, destinations[name], function, create_gate, is_staging=is_staging)
             for name, function in (functions or {}).items()
         }
         self._connections = AccountConnections()

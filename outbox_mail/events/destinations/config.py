@@ -25,6 +25,7 @@ from outbox_mail.config.validation import (
     build_slug_validator,
     validate_config,
 )
+from outbox_mail.constants import NO_FUNCTION
 from outbox_mail.errors import ConfigurationError
 from outbox_mail.events.account_settings import MISSING_URL
 from outbox_mail.events.destinations.base import Destination
@@ -38,7 +39,7 @@ from outbox_mail.settings import Settings
 MAX_DEADLINE_SECONDS: Final = 600
 MAX_NAME_LENGTH: Final = 40
 _SOURCE: Final = re.compile(r"[A-Za-z0-9._~:/?#\[\]@!$&'()*+,;=%-]{1,200}")
-_ORIGIN_KEYS: Final = frozenset({"allow", "client_cert", "client_key", "headers", "oauth"})
+_ORIGIN_KEYS: Final = frozenset({"client_cert", "client_key", "headers", "oauth"})
 _TYPO_SIMILARITY: Final = 0.85
 """The ``difflib`` similarity ratio at which an unknown key is reported as a misspelling of a standard key.
 
@@ -73,6 +74,8 @@ class DestinationConfig:
     """Whether each account has its own limits, circuit breaker, threads and login session."""
     load_account_settings: Callable[[], Callable[[str], object]] | None = field(default=None, compare=False, repr=False)
     """A function that imports the ``account_settings`` function, or None if the destination names none."""
+    account_settings_off: bool = False
+    """Whether ``account_settings`` is ``"none"``, which lets accounts use the destination's own settings again."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -176,14 +179,17 @@ def _build_config(
         deadline_seconds=entry.deadline_seconds,
         compute_url_hash=partial(compute_url_hash, options, environment),
     )
+    if entry.account_settings == NO_FUNCTION:
+        return replace(config, account_settings_off=True)
     if entry.account_settings is None:
         return config
     prefix = f"{path}: destinations.{name}: account_settings: "
     if not entry.per_account:
         raise ConfigurationError(f"{prefix}requires per_account = true. Add that key")
+    with_function = {**options, "account_settings": entry.account_settings}
     return replace(
         config,
-        make=partial(_build_destination_of_accounts, path, name, options, environment),
+        make=partial(_build_destination_of_accounts, path, name, with_function, environment),
         # An account may have any host.
         is_local=lambda: False,
         load_account_settings=partial(_load_account_settings, prefix, entry.account_settings),

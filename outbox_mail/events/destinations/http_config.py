@@ -14,12 +14,13 @@ from outbox_mail.config.environment import clean_environment_value
 from outbox_mail.config.secret_files import SUFFIX, Secret
 from outbox_mail.config.toml_table import VARIABLE_PREFIX, TomlKeys, prefix_errors
 from outbox_mail.errors import ConfigurationError
+from outbox_mail.events.account_settings import MISSING_URL
 from outbox_mail.events.destinations.http_secrets import iter_url_secrets, mask_encoded_secrets
 from outbox_mail.net.http.client import HttpClient
 from outbox_mail.net.http.options import HttpOptions
 from outbox_mail.net.http.request import HTTP_TOKEN, parse_proxy
 from outbox_mail.net.oauth import OAuthClient, OAuthGrant
-from outbox_mail.net.ssrf import parse_allowlist
+from outbox_mail.net.ssrf import list_named_hosts, parse_allowlist
 
 _RESERVED_HEADERS: Final = re.compile(
     "accept-encoding|connection|content-(?!type$).+|expect|host|te|trailer|transfer-encoding|upgrade|webhook-.+"
@@ -45,6 +46,8 @@ class HttpConfig:
     tokens: OAuthClient | None = None
     hidden: tuple[str, ...] = field(default=(), repr=False)
     """The configured secrets to redact."""
+    allowed_hosts: frozenset[str] = frozenset()
+    """The hosts that ``allow`` names. In staging, an account's URL must have one of them."""
 
     def redact(self, text: str) -> str:
         """Mask the configured secrets and the recent OAuth tokens in ``text``."""
@@ -82,6 +85,13 @@ def read_http_config(keys: TomlKeys, table: Mapping[str, Any], environment: Mapp
         if any(name.lower() == "authorization" for name in headers):
             raise ConfigurationError("headers.Authorization: conflicts with oauth. Remove one of them")
     hosts = {parts.hostname or "", token_parts.hostname or ""}
+    allowed_hosts = list_named_hosts(allow)
+    if keys.text("account_settings", ""):
+        hosts |= allowed_hosts
+    if url == MISSING_URL and any("/" in entry for entry in allow):
+        raise ConfigurationError(
+            "allow: a network applies only to the host in url. Add url, or return it from account_settings"
+        )
 
     def create_client(target: SplitResult) -> HttpClient:
         with prefix_errors("allow: "):
@@ -96,7 +106,7 @@ def read_http_config(keys: TomlKeys, table: Mapping[str, Any], environment: Mapp
     if options.proxy:
         hidden += iter_url_secrets(options.proxy)
         hidden += [value for _, value in parse_proxy(options.proxy).headers]
-    return HttpConfig(url, client, headers, tokens, tuple(dict.fromkeys(filter(None, hidden))))
+    return HttpConfig(url, client, headers, tokens, tuple(dict.fromkeys(filter(None, hidden))), allowed_hosts)
 
 
 def _reject_other_authentication(table: Mapping[str, Any], headers: Mapping[str, str]) -> None:

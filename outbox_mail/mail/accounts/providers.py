@@ -12,7 +12,6 @@ from outbox_mail.errors import DeliveryError
 from outbox_mail.mail.accounts.client import AccountClient
 from outbox_mail.mail.accounts.factory import ClientFactory
 from outbox_mail.mail.accounts.settings import ApiAccount, SmtpAccount
-from outbox_mail.mail.staging_safeguards import GuardedProvider, load_staging_restrictions
 from outbox_mail.outbox.accounts import OWN_EMAIL_PROVIDER, format_full_name, parse_provider_name
 from outbox_mail.outbox.deliver.account_connections import WAITING_SECONDS, AccountConnections
 from outbox_mail.outbox.deliver.account_logins import LoginGateFactory
@@ -50,7 +49,6 @@ class EmailAccountProviders:
         self._refused_at: dict[str | None, float] = {}
         """The time at which each host last refused an account's connection because it had too many."""
         self._lookups = create_lookups(settings.account_provider, create_gate)
-        self._staging = load_staging_restrictions(settings)
         self._connections = AccountConnections()
         self._limits: dict[str, SendLimit | None] = {}
         """Each account's last known limits, or None if it uses the configured providers. These do not expire."""
@@ -84,7 +82,7 @@ class EmailAccountProviders:
 
     @contextmanager
     def use_account(self, account: str, read_after: float | None = None) -> Iterator[AccountProvider | None]:
-        """Provide an account's own provider with the staging rules applied, or None for the configured providers.
+        """Provide an account's own provider, or None for the configured providers.
 
         The settings are read now, unless they were last read after the monotonic time ``read_after``. Raises
         ``DeliveryError`` with the code ``account_not_found`` or ``account_lookup_failed``.
@@ -99,7 +97,7 @@ class EmailAccountProviders:
             with self._connections.use(client, partial(self._should_keep_connection, name, client.host)):
                 yield AccountProvider(
                     name,
-                    GuardedProvider(client, self._staging) if self._staging else client,
+                    client,
                     default_sender=client.default_sender,
                     sender=client.sender,
                     host=client.host,

@@ -23,6 +23,9 @@ def check_account_provider(settings: Settings, account: str | None) -> list[Chec
     if not settings.account_provider:
         found = f"{_SETTING} is not set here"
         return [report_ok(name, found)] if account else []
+    if not settings.uses_account_provider:
+        reason = "a staging rule is set" if settings.names_account_provider else f"{_SETTING} is none"
+        return [report_ok(name, f"accounts' own providers are not used, because {reason}")]
     try:
         lookups = create_lookups(settings.account_provider)
     except ConfigurationError as error:
@@ -39,8 +42,6 @@ def _check_connection(lookups: AccountLookups[AccountClient], settings: Settings
         client = lookups.find_client(account, read_after=0.0)
         if client is None:
             return report_ok(name, "uses the configured providers")
-        if settings.dry_run:
-            return report_ok(name, "has its own provider, which is not checked in a dry run")
         with closing(client):
             has_connected = client.check_connection(Deadline.after(settings.send_deadline_seconds))
     except DeliveryError as error:

@@ -90,7 +90,7 @@ def check_staging(settings: Settings) -> CheckResult | list[CheckResult]:
         elif settings.dry_run_remote_events:
             effects.append("events are not delivered to remote destinations")
         elif rules:
-            effects.append("events are delivered as in production")
+            effects.append("events go to their destinations, but to an account's URL only if allow names its host")
     if not effects:
         return []
     return report_warning("staging", "; ".join(effects), "This is expected outside production; see the staging guide")

@@ -4,7 +4,7 @@ from typing import Any, Final
 
 from psycopg import Connection
 
-from outbox_mail.constants import SHARES_BROKER, WAITS_FOR_BROKER
+from outbox_mail.constants import NO_FUNCTION, SHARES_BROKER, WAITS_FOR_BROKER
 from outbox_mail.operations.doctor.finding import (
     CheckResult,
     Topic,
@@ -14,8 +14,9 @@ from outbox_mail.operations.doctor.finding import (
     report_problem,
     report_warning,
 )
-from outbox_mail.operations.status.processes import PROCESS_KINDS, ProcessHealth, read_process_health
-from outbox_mail.outbox.process_registry import ACCOUNT_PROVIDER, FAILING, PROVIDERS
+from outbox_mail.operations.status.processes import PROCESS_KINDS, ProcessHealth, ProcessRecord, read_process_health
+from outbox_mail.outbox.deliver.account_functions import MAIL_KEY, get_setting_name
+from outbox_mail.outbox.process_registry import ACCOUNT_PROVIDER, FAILING, MISSING_ACCOUNT_FUNCTIONS, PROVIDERS
 from outbox_mail.settings import Settings
 
 _OUTAGE_EFFECTS: Final = {
@@ -105,19 +106,29 @@ def check_workers(connection: Connection[Any], settings: Settings) -> list[Check
 
 
 def check_account_setting(connection: Connection[Any], settings: Settings) -> list[CheckResult]:
-    """Report email workers that disagree about the account provider."""
+    """Report workers that lack a function for accounts' settings, or that disagree about the account provider."""
     workers = read_process_health(connection, stale_seconds=settings.health_stale_seconds).alive["worker"]
+    lacking = {key: worker for worker in workers for key in worker.details.get(MISSING_ACCOUNT_FUNCTIONS, ())}
+    results = [_report_missing_function(key, worker) for key, worker in sorted(lacking.items())]
     examples = {
-        worker.details.get(ACCOUNT_PROVIDER, "none"): worker.name
+        worker.details.get(ACCOUNT_PROVIDER, NO_FUNCTION): worker.name
         for worker in workers
         if worker.details.get(PROVIDERS) != []
     }
-    if len(examples) <= 1:
-        return []
-    summary = "workers disagree about OUTBOX_MAIL_ACCOUNT_PROVIDER"
-    found = f"{summary}: {', '.join(f'{name} has {value}' for value, name in examples.items())}"
-    advice = (
-        "Give every email worker the same value. "
-        "A worker without it sends an account's email through the configured providers"
-    )
-    return [report_problem("account provider", found, advice, summary).about(Topic.PROCESSES)]
+    if len(examples) > 1 and MAIL_KEY not in lacking:
+        summary = "workers disagree about OUTBOX_MAIL_ACCOUNT_PROVIDER"
+        found = f"{summary}: {', '.join(f'{name} has {value}' for value, name in examples.items())}"
+        results.append(report_problem("account provider", found, "Give every email worker the same value", summary))
+    return [check.about(Topic.PROCESSES) for check in results]
+
+
+def _report_missing_function(key: str, worker: ProcessRecord) -> CheckResult:
+    setting, noun = get_setting_name(key), "email" if key == MAIL_KEY else "events"
+    if worker.staging:
+        reason = "its staging rule excludes their own providers, but protects no recipient"
+        advice = f"Set OUTBOX_MAIL_REDIRECT_TO, or set {setting} to none. In production, remove the subject prefix"
+    else:
+        reason = f"it lacks {setting}, with which a worker has run"
+        advice = "Give every worker the same value. If accounts no longer have their own settings, set it to none"
+    found = f"{worker.name} sends no account's {noun}, because {reason}"
+    return report_problem("account provider", found, advice, f"a worker sends no account's {noun}")

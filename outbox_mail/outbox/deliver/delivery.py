@@ -22,6 +22,7 @@ from outbox_mail.errors import (
 from outbox_mail.outbox import relay_queries
 from outbox_mail.outbox.accounts import format_host_name, parse_provider_name
 from outbox_mail.outbox.db.pool import Database
+from outbox_mail.outbox.deliver.account_functions import AccountFunctionGuard
 from outbox_mail.outbox.deliver.account_providers import AccountProvider, AccountProviders
 from outbox_mail.outbox.deliver.channel import Channel, RecipientScreen, SecretStore
 from outbox_mail.outbox.deliver.claimed_row import ClaimedMessage
@@ -92,6 +93,8 @@ class DeliveryPipeline:
     """The time limits that replace the defaults for some providers. They require rows that name their provider."""
     screen: RecipientScreen | None = None
     """Applies the channel's suppression list, if it has one."""
+    account_guard: AccountFunctionGuard | None = None
+    """Leaves accounts' messages to the workers that have the function for their settings."""
     writer: LockAwareWriter = field(init=False, repr=False, compare=False)
     _recorder: DeliveryStateWriter = field(init=False, repr=False, compare=False)
 
@@ -181,6 +184,7 @@ class DeliveryPipeline:
         dispatch, started_at = self.dispatch, None
         try:
             self._raise_if_expired(message, claim.row)
+            self._raise_if_account_function_is_missing(message, claim.row)
             has_accounts = dispatch.accounts is not None
             with self._use_account_provider(job, message) if has_accounts else _NO_ACCOUNT_PROVIDER as own:
                 if own:
@@ -394,6 +398,11 @@ class DeliveryPipeline:
         with suppress(DatabaseUnavailableError):
             resumed.extend((Priority(each.priority), each.id) for each in budget.resume_waiting(make_due))
         return resumed
+
+    def _raise_if_account_function_is_missing(self, message: ClaimedMessage, row: Mapping[str, Any]) -> None:
+        if message.account and self.account_guard:
+            route = self.channel.outbox.route
+            self.account_guard.check(row[route] if route else None, message.priority)
 
     def _raise_if_expired(self, message: ClaimedMessage, row: Mapping[str, Any]) -> None:
         """Raise ``DeliveryError`` if the message is older than its delivery policy allows.

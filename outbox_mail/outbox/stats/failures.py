@@ -25,9 +25,11 @@ MAX_COUNTED_FAILURES: Final = 10_000
 MIN_OUTAGE_ACCOUNTS: Final = 5
 """The number of accounts from which the same trouble counts as the platform's, and pages an operator."""
 ACCOUNT_LOOKUP_CODE: Final = "account_lookup_failed"
+MISSING_FUNCTION_CODE: Final = "account_function_missing"
 
 WORKER_SETUP_CODES: Final = (
     ACCOUNT_LOOKUP_CODE,
+    MISSING_FUNCTION_CODE,
     "default_sender_missing",
     "invalid_default_sender",
     "parameter_key_missing",

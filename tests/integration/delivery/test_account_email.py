@@ -16,6 +16,7 @@ from outbox_mail.operations.holds import pause_resume
 from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.operations.messages.downloads import download_eml
 from outbox_mail.outbox.signals import Accepted
+from outbox_mail.runtime import wiring
 from outbox_mail.runtime.wiring import build_email_delivery
 from outbox_mail.settings import Settings
 from outbox_mail.testing.apis.resend import ResendApi
@@ -219,3 +220,29 @@ def test_template_without_tracking_is_sent_through_a_tenants_resend_key(harness,
         harness.deliver(id_ := harness.enqueue(template="UNTRACKED", parameters={}, account="acme"))
 
     assert (harness.fetch_row(id_)["status"], len(api.api.taken)) == ("SENT", 1)
+
+
+@pytest.mark.parametrize(
+    ("changes", "code"),
+    [
+        ({"account_provider": ""}, "account_function_missing"),
+        ({"subject_prefix": "[staging]"}, "account_function_missing"),
+        ({"account_provider": "none"}, None),
+        ({"redirect_to": "qa@example.com"}, None),
+        ({"account_provider": "", "redirect_to": "qa@example.com"}, None),
+    ],
+)
+def test_worker_that_does_not_use_the_function(harness, shop, changes, code):
+    wiring.plan_account_functions(shop.settings).announce(harness.connection)
+    settings = shop.settings.model_copy(update=changes)
+    harness.delivery.database.close()
+    harness.delivery = build_email_delivery(settings, harness.delivery.signals, process="worker")
+    ids = [harness.enqueue(account=account) for account in ("acme", None)]
+
+    harness.deliver(*ids)
+
+    assert [harness.fetch_row(id_)["error_code"] for id_ in ids] == [code, None]
+    assert len(shop.shared.accepted) == (1 if code else 2)
+    assert shop.own.connections == 0
+    if code:
+        assert harness.fetch_row(ids[0])["attempt_count"] == 0

@@ -17,6 +17,7 @@ from outbox_mail.events.outbox import EVENTS
 from outbox_mail.operations.holds.pause_resume import resume
 from outbox_mail.outbox.holds.circuit_breaker import release_due_probes
 from outbox_mail.outbox.signals import Signals
+from outbox_mail.runtime import wiring
 from outbox_mail.runtime.wiring import build_database, build_event_delivery
 from outbox_mail.settings import Settings
 from outbox_mail.testing.apis.server import ApiServer, FakeApi, Reply
@@ -322,9 +323,59 @@ def test_dry_run_reaches_no_account(platform, setting):
         ('account_settings = "stores:find"\n' + CALL, "requires per_account"),
         ('per_account = true\naccount_settings = "stores:missing"\n' + CALL, "has no function missing"),
         (KEYS + 'url = "redis://127.0.0.1"', "only a webhook or an API function"),
+        (KEYS + CALL + 'allow = ["10.0.0.0/8"]', "allow: a network applies only to the host in url"),
         (KEYS + CALL + 'headers = { X-Partner = "key" }', "headers: applies only to the host in url"),
     ],
 )
 def test_unusable_configuration_is_refused(platform, keys, problem):
     with pytest.raises(ConfigurationError, match=problem):
         platform.deploy(keys)
+
+
+@pytest.mark.parametrize(
+    ("keys", "rule"),
+    [
+        (CALL, {"redirect_to": "qa@example.com"}),
+        (CALL + 'login = "stores:log_in"\nallow = ["sandbox.example"]', {"allowed_domains": ("example.com",)}),
+        (
+            'url = "https://sandbox.example/hook"\nsecrets = []\nallow = ["127.0.0.0/8"]',
+            {"subject_prefix": "[staging]"},
+        ),
+        (CALL + 'url = "{own}/sandbox"\nallow = ["127.0.0.0/8"]', {"redirect_to": "qa@example.com"}),
+    ],
+    ids=["API function", "login", "webhook", "same origin"],
+)
+def test_staging_reaches_no_url_of_an_account(platform, keys, rule):
+    platform.answers["acme"] = DestinationAccount(url=platform.own.url, allow=LOCAL, credentials={"password": "right"})
+    platform.deploy(KEYS + keys.replace("{own}", platform.own.url), **rule)
+
+    assert platform.deliver("acme") == "staging_host_refused"
+    assert platform.list_holds() == ["store/acme"]
+    assert platform.own.received == []
+
+    platform.deploy(f"{KEYS}{CALL}allow = {LOCAL}", **rule)
+    assert platform.probe() == "SENT"
+
+
+def test_staging_sends_an_account_without_a_url_to_the_sandbox(platform):
+    platform.deploy(KEYS + platform.url_keys + CALL, redirect_to="qa@example.com")
+
+    assert platform.deliver("acme") == "SENT"
+
+
+@pytest.mark.parametrize(
+    ("keys", "rule", "expected"),
+    [
+        ("", {}, "account_function_missing"),
+        ('account_settings = "none"\n', {}, "SENT"),
+        ("", {"redirect_to": "qa@example.com"}, "SENT"),
+    ],
+)
+def test_worker_with_an_older_file_sends_no_event_of_an_account(platform, keys, rule, expected):
+    platform.deploy(KEYS + platform.url_keys + CALL)
+    settings = Settings(database_url=platform.database_url, destinations=str(platform.file))
+    wiring.plan_account_functions(settings).announce(platform.connection)
+
+    platform.deploy(keys + platform.url_keys + CALL, **rule)
+
+    assert [platform.deliver("acme"), platform.deliver(None)] == [expected, "SENT"]

@@ -321,13 +321,6 @@ def test_invalid_api_settings_make_no_request(
     assert not api.received
 
 
-@pytest.mark.usefixtures("smtp")
-def test_staging_rules_apply(app: Application, sink: Sink) -> None:
-    app.providers = create_providers(dry_run=True)
-    assert app.send()
-    assert sink.connections == 0
-
-
 @pytest.mark.parametrize("answer", [ValueError(SECRET), SystemExit(SECRET), SECRET, AccountNotFoundError(SECRET)])
 def test_failure_is_remembered_without_its_text(
     app: Application, answer: object, caplog: pytest.LogCaptureFixture
