@@ -130,6 +130,9 @@ POSTPONED_CODE: Final = "event_postponed"
 DISMISSED_CODES: Final = (*OPERATOR_ACTION_CODES, APPLICATION_CANCEL_CODE, REPLACED_CODE)
 """The error codes of FAILED messages that were stopped on purpose, and so are not failures."""
 
+REFUSED_RECIPIENT_CODES: Final = ("recipients_refused", "suppressed")
+"""The error codes of an email that failed because of its addresses, which a requeue does not change."""
+
 PARTLY_SENT_CODE: Final = "some_recipients_refused"
 """The error code of a SENT email that the provider did not accept for all of its recipients."""
 

@@ -3,12 +3,21 @@
 import math
 from collections.abc import Callable
 from enum import StrEnum
-from typing import Final, cast
+from typing import Final, Self, cast
 lazy from uuid import UUID
 
 
 class OutboxMailError(Exception):
     """Base class for all errors raised by this library."""
+
+    console_message: str | None = None
+    """What the web console shows instead of a message that names a command or an option."""
+
+    def with_advice(self, *, cli: str, console: str = "") -> Self:
+        """End the message with advice for the command line, and give the console advice about its own controls."""
+        self.console_message = f"{self}. {console}" if console else str(self)
+        self.args = (f"{self}. {cli}",)
+        return self
 
 
 class InvalidRequestError(OutboxMailError, ValueError):
@@ -74,9 +83,11 @@ class EmbeddedServerError(OutboxMailError):
 class UsageError(OutboxMailError, ValueError):
     """Raised when the arguments of an operation are invalid or conflict with each other. Nothing is changed."""
 
-    def __init__(self, field: str, problem: str, advice: str) -> None:
+    def __init__(self, field: str, problem: str, advice: str, *, console_advice: str = "") -> None:
         super().__init__(f"{field}: {problem}. {advice}")
         self.field = field
+        self.problem = problem
+        self.console_advice = console_advice or advice
 
 
 class MigrationError(OutboxMailError):

@@ -90,7 +90,7 @@ def _redact_status(status: AccountStatus, *, may_read_messages: bool) -> Account
 
     labels = status.failure_labels
     if not may_read_messages:
-        labels = {id_: label._replace(recipients=(), entity="") for id_, label in labels.items()}
+        labels = {id_: label._replace(recipients=(), entity="", error_text="") for id_, label in labels.items()}
     return replace(status, waits=[redact(wait) for wait in status.waits], failure_labels=labels)
 
 

@@ -5,6 +5,7 @@ from typing import Final
 from urllib.parse import quote
 
 from starlette.applications import Starlette
+from starlette.exceptions import HTTPException
 from starlette.middleware import Middleware
 from starlette.middleware.base import BaseHTTPMiddleware
 from starlette.requests import Request
@@ -30,7 +31,8 @@ from outbox_mail.console import (
     templates,
 )
 from outbox_mail.console.audit_log import show_audit_log
-from outbox_mail.console.auth import AccessPolicy, AuthMiddleware
+from outbox_mail.console.auth import SECURITY_HEADERS, AccessPolicy, AuthMiddleware
+from outbox_mail.console.errors import render_bare_error
 from outbox_mail.console.overview import OverviewReader
 from outbox_mail.console.pages import FOLDER, Console
 from outbox_mail.outbox.db.pool import Database
@@ -78,9 +80,16 @@ def create_app(
             *(Route(path, _make_static_view(path, kind)) for path, kind in _FILES.items()),
         ],
         middleware=[Middleware(BaseHTTPMiddleware, dispatch=AuthMiddleware(access))],
+        exception_handlers={HTTPException: console.show_routing_error, Exception: _show_unexpected_error},
     )
     app.router.redirect_slashes = False
     return app
+
+
+def _show_unexpected_error(request: Request, _error: Exception) -> Response:
+    """Starlette calls this outside the middleware, and then raises the error again for the server to log."""
+    problem = "The console has failed, and has logged the error. If you were changing something, check the audit log."
+    return render_bare_error(request, problem, 500, SECURITY_HEADERS)
 
 
 def _remove_trailing_slash(request: Request) -> Response:

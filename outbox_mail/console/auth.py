@@ -13,8 +13,9 @@ from urllib.parse import parse_qsl, urlsplit
 from starlette.concurrency import run_in_threadpool
 from starlette.middleware.base import RequestResponseEndpoint
 from starlette.requests import Request
-from starlette.responses import PlainTextResponse, Response
+from starlette.responses import Response
 
+from outbox_mail.console.errors import render_bare_error
 from outbox_mail.console.login_throttle import PERIOD_SECONDS, LoginThrottle
 from outbox_mail.net.asgi_server import is_local_request
 from outbox_mail.operations.auth.console_roles import Role
@@ -29,7 +30,7 @@ _MAX_CONCURRENT_CHECKS: Final = 2
 
 Hashing one password uses 32 MB of memory and occupies a request thread for about 0.1 seconds.
 """
-_HEADERS: Final = {
+SECURITY_HEADERS: Final = {
     "Content-Security-Policy": "default-src 'none'; style-src 'self'; script-src 'self'; connect-src 'self'; "
     "img-src 'self'; frame-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'",
     "X-Content-Type-Options": "nosniff",
@@ -86,7 +87,7 @@ class AuthMiddleware:
         found = await self._authenticate(request)
         rejection = await self._attach_auth_context(request, found) if isinstance(found, User) else found
         response = rejection or await call_next(request)
-        for name, value in _HEADERS.items():
+        for name, value in SECURITY_HEADERS.items():
             response.headers.setdefault(name, value)
         return response
 
@@ -95,24 +96,31 @@ class AuthMiddleware:
         if access.is_authentication_disabled:
             if is_local_request(request):
                 return User(access.acting, Role.OPERATOR if access.acting else Role.VIEWER)
-            return PlainTextResponse(
+            return render_bare_error(
+                request,
                 "This console has no authentication and accepts only local requests. Use 127.0.0.1 or localhost, or "
-                "set OUTBOX_MAIL_CONSOLE_USERS.\n",
+                "set OUTBOX_MAIL_CONSOLE_USERS.",
                 403,
+                is_signed_in=False,
             )
         proxy = access.users.proxy if access.users else None
         if proxy and (user := proxy.authenticate(address, request.headers)):
             return user
-        return await self._authenticate_basic(request.headers.get("Authorization", ""), address)
+        return await self._authenticate_basic(request, address)
 
-    async def _authenticate_basic(self, authorization: str, address: str) -> User | Response:
+    async def _authenticate_basic(self, request: Request, address: str) -> User | Response:
+        authorization = request.headers.get("Authorization", "")
         name, password = _parse_basic_auth(authorization)
         key = self._compute_mac(authorization)
         user = self._verified.get(key)
         # Reject even a correct password, or an attacker could keep guessing.
         if self._throttle.is_address_blocked(address, name) or (user is None and self._throttle.is_user_blocked(name)):
-            return PlainTextResponse(
-                "Too many wrong passwords. Wait a minute, then try again.\n", 429, {"Retry-After": str(PERIOD_SECONDS)}
+            return render_bare_error(
+                request,
+                "Too many wrong passwords. Wait a minute, then try again.",
+                429,
+                {"Retry-After": str(PERIOD_SECONDS)},
+                is_signed_in=False,
             )
         if user is None and authorization:
             if (check := self._checks.get(key)) is None:
@@ -122,8 +130,12 @@ class AuthMiddleware:
             # Other requests may await this check, so a disconnect must not cancel it.
             user = await asyncio.shield(check)
         if user is None:
-            return PlainTextResponse(
-                "Authentication required.\n", 401, {"WWW-Authenticate": 'Basic realm="outbox-mail", charset="UTF-8"'}
+            return render_bare_error(
+                request,
+                "Authentication required.",
+                401,
+                {"WWW-Authenticate": 'Basic realm="outbox-mail", charset="UTF-8"'},
+                is_signed_in=False,
             )
         if len(self._verified) >= _MAX_CACHED_LOGINS:
             self._verified.clear()
@@ -157,17 +169,17 @@ class AuthMiddleware:
             async for part in request.stream():
                 body += part
                 if len(body) > _MAX_FORM_BYTES:
-                    return PlainTextResponse(
-                        "The form is too long. Go back and shorten the text that you entered.\n", 413
+                    return render_bare_error(
+                        request, "The form is too long. Go back and shorten the text that you entered.", 413
                     )
             fields = parse_qsl(body.decode("utf-8", "replace"), keep_blank_values=True)
             form = dict(fields)
             if not _is_same_origin(request) or not hmac.compare_digest(form.pop(CSRF, "").encode(), csrf.encode()):
-                return PlainTextResponse(
-                    "The form has expired or came from another site. Go back and reload the page.\n", 403
+                return render_bare_error(
+                    request, "The form has expired or came from another site. Go back and reload the page.", 403
                 )
         if _has_conflicting_values(fields) or _has_conflicting_values(request.query_params.multi_items()):
-            return PlainTextResponse("A field was given more than one value. Give each field once.\n", 400)
+            return render_bare_error(request, "A field was given more than one value. Give each field once.", 400)
         request.state.auth = AuthContext(user, form, csrf)
         return None
 

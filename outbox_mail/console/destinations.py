@@ -3,7 +3,7 @@
 from starlette.responses import Response
 from starlette.routing import Route
 
-from outbox_mail.console.message_actions import apply_submitted_action
+from outbox_mail.console.message_actions import apply_submitted_action, find_buttons
 from outbox_mail.console.pages import Console, PageRequest
 from outbox_mail.console.problems import describe_problem
 from outbox_mail.events.destination_status import list_destination_statuses
@@ -17,6 +17,7 @@ from outbox_mail.operations.events.requeue_order import find_out_of_order_delive
 from outbox_mail.operations.filters import MessageFilter
 from outbox_mail.operations.health import summarize_checks
 from outbox_mail.operations.messages.related_waits import list_awaited_skipped_deliveries
+from outbox_mail.operations.status.failure_labels import read_failure_labels
 from outbox_mail.outbox.stats.provider_limits import list_limits, measure_backlogs
 from outbox_mail.outbox.status import Status
 
@@ -46,7 +47,10 @@ def _show_destination(request: PageRequest) -> Response:
         failed = list(page.deliveries)
         if destination and destination.stuck_related_entities:
             failed = [*list_awaited_skipped_deliveries(connection, name), *failed]
-        out_of_order_ids = find_out_of_order_deliveries(connection, [row["id"] for row in failed])
+        ids = [row["id"] for row in failed]
+        out_of_order_ids = find_out_of_order_deliveries(connection, ids)
+        offered = find_buttons(request, connection, EVENTS, ids)
+        labels = read_failure_labels(connection, EVENTS, ids)
         health = summarize_checks(assess_destinations(connection, request.console.settings, statuses))
         stalled = find_stalled_deliveries(connection, name)
         subscription = merge_routes(list_routes(connection)).get(name)
@@ -57,6 +61,8 @@ def _show_destination(request: PageRequest) -> Response:
         name=name,
         listing=page,
         failed=failed,
+        offered=offered,
+        labels=labels,
         stalled=stalled,
         out_of_order_ids=out_of_order_ids,
         destination=destination,

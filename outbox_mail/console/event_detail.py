@@ -7,10 +7,11 @@ from typing import Final
 from starlette.responses import Response
 from starlette.routing import Route
 
-from outbox_mail.console.message_actions import apply_submitted_action
+from outbox_mail.console.message_actions import apply_submitted_action, find_buttons
 from outbox_mail.console.pages import Console, Notice, PageRequest
 from outbox_mail.errors import RefusedError
 from outbox_mail.events.outbox import EVENTS
+from outbox_mail.events.routes import list_routes
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.auth.console_roles import Role
 from outbox_mail.operations.events.history import (
@@ -24,12 +25,14 @@ from outbox_mail.operations.filters import MessageFilter, parse_message_id
 from outbox_mail.operations.messages.action_registry import CANCEL
 from outbox_mail.operations.messages.masked_errors import unmask_errors
 from outbox_mail.operations.messages.missing import find_channel
+from outbox_mail.operations.messages.ordering import find_blocking_message
 from outbox_mail.operations.messages.selection import apply_to_selection
 from outbox_mail.operations.messages.snapshot import begin_snapshot
 from outbox_mail.operations.messages.state import fetch_message_states
 from outbox_mail.operations.messages.targets import find_event_targets
 from outbox_mail.operations.messages.timeline import build_timeline
 from outbox_mail.operations.messages.unrouted_events import find_unrouted_deliveries
+from outbox_mail.outbox.status import Status
 
 _JSON_TOKEN: Final = re.compile(r'"(?>(?:[^"\\]+|\\.)*)"|\{\s*\}|\[\s*\]|[{}\[\],:]|[^\s"{}\[\],:]+')
 _MAX_INDENT_LEVELS: Final = 12
@@ -56,7 +59,13 @@ def _show_event(request: PageRequest) -> Response:
         event = fetch_event(connection, id_)
         states = fetch_message_states(connection, EVENTS, event["deliveries"])
         timeline = build_timeline(connection, event["id"], EVENTS)
-        out_of_order_ids = find_out_of_order_deliveries(connection, [row["id"] for row in event["deliveries"]])
+        ids = [row["id"] for row in event["deliveries"]]
+        out_of_order_ids = find_out_of_order_deliveries(connection, ids)
+        offered = find_buttons(request, connection, EVENTS, ids)
+        blockers = {
+            id_: find_blocking_message(connection, EVENTS, id_) for id_ in ids if states[id_].status is Status.PENDING
+        }
+        registered = {route.destination for route in list_routes(connection)}
         unrouted = []
         if event.get("routed_at") is None:
             unrouted = find_unrouted_deliveries(connection, MessageFilter(outbox=EVENTS), [event["id"]])
@@ -71,6 +80,9 @@ def _show_event(request: PageRequest) -> Response:
         "event.html",
         event=event,
         states=states,
+        offered=offered,
+        blockers=blockers,
+        registered_destinations=registered,
         unrouted_destinations=[delivery.destination for delivery in unrouted],
         out_of_order_ids=out_of_order_ids,
         unmasked_ids=unmasked_ids,

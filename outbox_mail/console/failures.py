@@ -17,8 +17,9 @@ from outbox_mail.console.search_filters import (
     describe_search,
     read_bulk_action_filters,
 )
-from outbox_mail.constants import PARTLY_SENT_CODE
+from outbox_mail.constants import DISMISSED_CODES, PARTLY_SENT_CODE
 from outbox_mail.errors import NotFoundError, UsageError
+from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.actor_validation import validate_reason
 from outbox_mail.operations.auth.console_roles import Role
 from outbox_mail.operations.close_matches import list_filter_values
@@ -31,6 +32,7 @@ from outbox_mail.operations.messages.eligibility import (
 )
 from outbox_mail.operations.messages.selection import describe_unindexed_subjects, explain_empty_selection
 from outbox_mail.operations.search_terms import SUBJECT_NOTICE
+from outbox_mail.operations.status.failure_labels import find_latest_failures, read_failure_labels
 from outbox_mail.operations.status.overview import DeadLetterGroup, PartlySentGroup
 from outbox_mail.outbox.status import Status
 
@@ -48,8 +50,16 @@ def build_routes(console: Console) -> list[Route]:
 
 def _show_failures(request: PageRequest) -> Response:
     state = request.console.read()
+    latest, labels = {}, {}
+    failed = [group for group in state.overview.failed_groups if group.error_code not in DISMISSED_CODES]
+    if failed and request.auth.user.role.includes(Role.SUPPORT):
+        with request.console.database.connection() as connection:
+            latest = find_latest_failures(connection, MAIL, failed)
+            labels = read_failure_labels(connection, MAIL, list(latest.values()))
     return request.render_page(
         "failures.html",
+        latest=latest,
+        labels=labels,
         overview=state.overview,
         troubled=state.verdict.troubled_destinations,
         groups=[(group, _build_search_query(group)) for group in state.overview.failed_groups],
@@ -96,6 +106,7 @@ def _show_confirmation(request: PageRequest) -> Response:
         subject_warning = describe_unindexed_subjects(connection, action, listed)
         ids = find_eligible_messages(connection, action, listed)
         found = group_eligible_messages(connection, action, ids)
+        labels = read_failure_labels(connection, MAIL, [group.example for group in found])
         requeueable = find_requeueable_messages(connection, action, listed.outbox, listed)
         explanation = unknown_names = ""
         if not ids:
@@ -117,6 +128,7 @@ def _show_confirmation(request: PageRequest) -> Response:
             BulkSelection(action, description, criteria, pack_ids(ids), subject_warning)
         ),
         groups=found,
+        labels=labels,
         requeue_warning=describe_requeueable_messages(requeueable, listed.outbox),
         unknown_names=unknown_names,
         explanation=explanation,

@@ -134,14 +134,14 @@ def describe_unknown_names(
 
     The warning includes spelling suggestions. It is empty if every name is known.
     """
-    known = _list_channel_names(request, outbox)
+    known = list_channel_names(request, outbox)
     details = [
         format_unknown_name_warning(connection, outbox, scope, value, known.get(scope, ())) for scope, value in named
     ]
     return " ".join(f"{item[0].upper()}{item[1:]}" for item in details if item)
 
 
-def _list_channel_names(request: PageRequest, outbox: Outbox) -> dict[str, Sequence[str]]:
+def list_channel_names(request: PageRequest, outbox: Outbox) -> dict[str, Sequence[str]]:
     """Return a channel's configured names, keyed by the stored scope, in which a destination is a provider."""
     known = list_configured_names(request)
     if outbox.has_destinations:
@@ -172,7 +172,7 @@ def _submit_pause(request: PageRequest) -> Response:
     scope, outbox = _parse_scope(form.get("scope", ""))
     value = _read_value(request, scope, outbox)
     zone, repeat = (form.get(name, "").strip() for name in ("zone", "repeat"))
-    configured = _list_channel_names(request, outbox).get(scope, ())
+    configured = list_channel_names(request, outbox).get(scope, ())
     with request.console.database.connection() as connection:
         if "force" not in form:
             pause_resume.validate_pause_target(scope, value, outbox)

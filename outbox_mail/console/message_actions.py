@@ -1,18 +1,29 @@
 """The forms that apply an action to one email or event delivery, or to the ticked rows of a list."""
 
-from typing import Final
+from collections.abc import Sequence
+from typing import Any, Final
 from uuid import UUID
+
+from psycopg import Connection
 
 from outbox_mail.console.pages import Notice, PageRequest
 from outbox_mail.errors import RefusedError, UsageError
 from outbox_mail.operations.filters import MessageFilter, parse_message_id
-from outbox_mail.operations.messages.action_registry import MessageAction, get_action, get_row_noun
+from outbox_mail.operations.messages.action_registry import (
+    REQUEUE,
+    REQUEUE_REPLACED,
+    MessageAction,
+    get_action,
+    get_row_noun,
+    list_actions,
+)
 from outbox_mail.operations.messages.actions import (
     AttemptInFlightError,
     apply_action,
     count_possible_arrivals,
     describe_possible_arrivals,
 )
+from outbox_mail.operations.messages.offered_actions import find_offered_actions
 from outbox_mail.operations.messages.related_waits import describe_remaining_waits
 from outbox_mail.operations.messages.retry_deliveries import RETRY_NAME, build_retry_action
 from outbox_mail.operations.messages.selection import apply_to_selection, reject_newly_dismissed
@@ -23,9 +34,21 @@ _ROW_PREFIX: Final = "id:"
 _MAX_TICKED_ROWS: Final = 50
 
 
+def find_buttons(
+    request: PageRequest, connection: Connection[Any], outbox: Outbox, ids: Sequence[UUID]
+) -> dict[UUID, list[MessageAction]]:
+    """Return the actions to offer for each message of a page, in the order of their buttons."""
+    actions = list_actions(outbox.name)
+    if outbox.has_destinations:
+        actions.append(build_retry_action(request.console.settings.send_deadline_seconds))
+    return find_offered_actions(connection, outbox, actions, ids)
+
+
 def apply_submitted_action(request: PageRequest, outbox: Outbox, id_: UUID | None = None) -> Notice:
     """Apply the form's action to one message, by default the one in its ``id`` field. Return a notice for the user."""
     action = _read_action(request, outbox)
+    if action is REQUEUE and "knows_replacement" in request.form:
+        action = REQUEUE_REPLACED
     id_ = id_ or parse_message_id(request.form.get("id", ""))
     with request.console.database.connection() as connection:
         reject_newly_dismissed(connection, action, outbox, [id_], request.form.get("undismissed", ""))

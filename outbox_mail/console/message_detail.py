@@ -10,7 +10,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from outbox_mail.console.email_frame import build_frame_response, show_stored_body
-from outbox_mail.console.message_actions import apply_submitted_action
+from outbox_mail.console.message_actions import apply_submitted_action, find_buttons
 from outbox_mail.console.pages import Console, PageRequest
 from outbox_mail.constants import PRERENDERED_NAMES
 from outbox_mail.errors import NotFoundError, UsageError
@@ -18,12 +18,12 @@ from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.auth.console_roles import Role
 from outbox_mail.operations.filters import parse_message_id
-from outbox_mail.operations.messages.action_registry import list_actions
 from outbox_mail.operations.messages.delivery_report import build_delivery_report
 from outbox_mail.operations.messages.displayed_fields import select_displayed_fields
 from outbox_mail.operations.messages.downloads import download_attachment, download_eml, view_parameters
 from outbox_mail.operations.messages.missing import find_channel
 from outbox_mail.operations.messages.queries import fetch_message
+from outbox_mail.operations.messages.replaced_emails import find_replacements
 from outbox_mail.operations.messages.resend import (
     find_redirect_problem,
     find_resend_problem,
@@ -37,6 +37,7 @@ from outbox_mail.operations.messages.snapshot import begin_snapshot
 from outbox_mail.operations.messages.state import fetch_message_states
 from outbox_mail.operations.messages.timeline import build_timeline
 from outbox_mail.operations.visible_names import to_visible_record
+from outbox_mail.outbox.status import Status
 from outbox_mail.text import format_size
 
 
@@ -68,6 +69,8 @@ def _show_message(request: PageRequest, parameters: Mapping[str, str] | None = N
             steps = build_timeline(connection, id_).events
             delivery = build_delivery_report(connection, row)
             may_retry = is_waiting_for_retry(connection, id_)
+            offered = find_buttons(request, connection, MAIL, [id_])
+            replacement = find_replacements(connection, [id_]).get(id_) if row["status"] == Status.FAILED else None
         templates = TemplateCache(connection, settings)
         mail = reconstruct_content(connection, id_, settings, templates)
         resend_problem = find_resend_problem(row)
@@ -76,7 +79,6 @@ def _show_message(request: PageRequest, parameters: Mapping[str, str] | None = N
         if not resend_problem or not redirect_problem:
             copy_template = choose_copy_template(row, templates, settings)
         suppressed = find_suppressed_recipients(connection, row, settings, templates)
-    offered = () if "archived_at" in row else list_actions(MAIL.name)
     return request.render_page(
         "message.html",
         row={name: value for name, value in row.items() if name != "parameters"},
@@ -86,7 +88,8 @@ def _show_message(request: PageRequest, parameters: Mapping[str, str] | None = N
         delivery=delivery,
         mail=mail,
         attachments=_list_attachments(row, mail),
-        actions=[action for action in offered if action.applies_to(row["status"], row["error_code"])],
+        offered=offered,
+        replacement=replacement,
         may_retry=may_retry,
         copy_template=copy_template,
         resend_problem=resend_problem,

@@ -12,8 +12,8 @@ from starlette.responses import Response, StreamingResponse
 from starlette.routing import Route
 
 from outbox_mail.console.errors import describe_error
-from outbox_mail.console.holds import describe_unknown_names
-from outbox_mail.console.message_actions import apply_submitted_selection
+from outbox_mail.console.holds import describe_unknown_names, list_channel_names
+from outbox_mail.console.message_actions import apply_submitted_selection, find_buttons
 from outbox_mail.console.pages import Console, PageRequest
 from outbox_mail.console.search_filters import (
     PERIODS,
@@ -24,16 +24,25 @@ from outbox_mail.console.search_filters import (
 )
 from outbox_mail.errors import OutboxMailError
 from outbox_mail.operations.auth.console_roles import Role
-from outbox_mail.operations.close_matches import list_filter_values
+from outbox_mail.operations.close_matches import find_stored_spelling, list_filter_values
 from outbox_mail.operations.filter_fields import FILTER_FIELDS
 from outbox_mail.operations.filters import MessageFilter
+from outbox_mail.operations.holds.attribute_values import ERROR_CODE
+from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.operations.messages.csv_export import export_messages_csv, format_csv_rows
 from outbox_mail.operations.messages.queries import MessagePage, list_messages
+from outbox_mail.operations.status.failure_labels import read_failure_labels
 from outbox_mail.outbox.records import Outbox
 
 _PAGE_SIZE: Final = 50
 _TAB_FIELDS: Final = ("status", "error_code", "feedback")
 """The filters that a tab replaces. It keeps the others."""
+_NAME_SCOPES: Final[dict[str, str]] = {
+    **{name: name for name in ("template", "type", "provider", "tag", "ordering_key", "account", "entity")},
+    "destination": HoldScope.PROVIDER,
+    "error_code": ERROR_CODE,
+}
+"""The filters whose value is a stored name, each with the scope in which such names are listed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,9 +110,17 @@ def _show_list(listing: MessageList, request: PageRequest) -> Response:
     # A rejected search is shown again without its filters, which would otherwise select every message.
     is_search_rejected = bool(request.refused.problem) and request.url == listing.path
     page, unknown_names, owners = MessagePage([], None), "", []
+    offered, labels = {}, {}
     if not is_search_rejected:
         with request.console.database.connection() as connection:
             page = list_messages(connection, criteria, limit=_PAGE_SIZE, after=after, may_stop_early=True)
+            if not (page.messages or after or request.form):
+                respelt = _respell_names(request, connection, listing.outbox, fields)
+                if respelt != fields:
+                    return request.redirect(listing.path, **encode_search(request, respelt, listing.outbox))
+            ids = [row["id"] for row in page.messages]
+            offered = find_buttons(request, connection, listing.outbox, ids)
+            labels = read_failure_labels(connection, listing.outbox, ids)
             owners = criteria.find_owners(connection)
             named = () if page.messages else list_filter_values(criteria)
             unknown_names = describe_unknown_names(request, connection, listing.outbox, named) if named else ""
@@ -113,6 +130,8 @@ def _show_list(listing: MessageList, request: PageRequest) -> Response:
         listing.template,
         listing=listing,
         page=page,
+        offered=offered,
+        labels=labels,
         fields=fields,
         filter_fields=FILTER_FIELDS[listing.outbox.name],
         periods={name: label for name, (label, _length) in PERIODS.items()},
@@ -127,6 +146,22 @@ def _show_list(listing: MessageList, request: PageRequest) -> Response:
         is_search_rejected=is_search_rejected,
         **listing.build_context(request, criteria, page),
     )
+
+
+def _respell_names(
+    request: PageRequest, connection: psycopg.Connection[Any], outbox: Outbox, fields: Mapping[str, str]
+) -> dict[str, str]:
+    """Return the filters with each name in its stored case.
+
+    The search itself stays exact, because it uses indexes, and "Act on all" must not mix two accounts whose names
+    differ only in case.
+    """
+    respelt = dict(fields)
+    for name, scope in _NAME_SCOPES.items():
+        if fields.get(name):
+            configured = list_channel_names(request, outbox).get(scope, ())
+            respelt[name] = find_stored_spelling(connection, outbox, scope, fields[name], configured)
+    return respelt
 
 
 def _read_list_query(request: PageRequest, fields: Mapping[str, str]) -> dict[str, str]:

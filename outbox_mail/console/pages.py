@@ -4,27 +4,28 @@ from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from datetime import UTC, tzinfo
+from datetime import UTC, datetime, timedelta, tzinfo
 from functools import cached_property
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, cast
 from urllib.parse import urlencode
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 import psycopg
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
 from markupsafe import Markup
+from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import HTMLResponse, RedirectResponse, Response
 from starlette.routing import Route
 
 from outbox_mail.console.auth import AuthContext
 from outbox_mail.console.bulk_jobs import BulkJobRunner, BulkSelection
-from outbox_mail.console.errors import describe_error, get_http_status
+from outbox_mail.console.errors import build_root_link, describe_error, get_http_status
 from outbox_mail.console.overview import OverviewReader
 from outbox_mail.console.template_watcher import TemplateWatcher
 from outbox_mail.console.token_store import TokenStore
-from outbox_mail.constants import APPLICATION_CANCEL_CODE, DISMISSED_CODES
+from outbox_mail.constants import APPLICATION_CANCEL_CODE, DISMISSED_CODES, REFUSED_RECIPIENT_CODES
 from outbox_mail.errors import MigrationError, OutboxMailError
 from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.storage.database_source import DatabaseSource
@@ -32,7 +33,7 @@ from outbox_mail.mail.templates.storage.sources import open_template_sources
 from outbox_mail.operations import formatting
 from outbox_mail.operations.auth.console_roles import Role
 from outbox_mail.operations.doctor.read_only import report_no_writable_host
-from outbox_mail.operations.messages.action_registry import format_rows, list_actions
+from outbox_mail.operations.messages.action_registry import format_rows
 from outbox_mail.operations.messages.delivery_report import get_state_label
 from outbox_mail.operations.messages.queries import CUT_SHORT_NOTICE
 from outbox_mail.operations.status.processes import merge_run_records
@@ -118,9 +119,10 @@ class PageRequest:
         self.query: Mapping[str, str] = http_request.query_params
         self.path: Mapping[str, Any] = http_request.path_params
         self.url = http_request.url.path
-        self.top = "../" * (self.url.count("/") - 1) or "./"
+        self.top = build_root_link(self.url)
         """The relative path to the console root. All links use it, so the console works under any URL prefix."""
         self.refused = RejectedForm()
+        formatting.DISPLAY_TIMEZONE.set(_parse_time_zone_cookie(http_request.cookies.get("zone", "")))
 
     @property
     def form(self) -> Mapping[str, str]:
@@ -185,7 +187,8 @@ class Console:
         self._pages.globals["hold_kinds"] = HoldKind
         self._pages.globals["dismissed_codes"] = DISMISSED_CODES
         self._pages.globals["application_cancel_code"] = APPLICATION_CANCEL_CODE
-        self._pages.globals |= {"list_actions": list_actions, "format_rows": format_rows}
+        self._pages.globals["refused_recipient_codes"] = REFUSED_RECIPIENT_CODES
+        self._pages.globals["format_rows"] = format_rows
         self._pages.globals["merge_run_records"] = merge_run_records
         self._pages.filters |= {
             "visible_name": to_visible_name,
@@ -195,6 +198,7 @@ class Console:
             "relative": formatting.format_relative_time,
             "age_or_date": formatting.format_age_or_date,
             "next_probe": formatting.format_next_probe,
+            "clock": format_recent_clock_time,
             "dated": formatting.format_time_with_zone,
             "number": formatting.format_row_count,
             "pending": formatting.format_pending_counts,
@@ -235,7 +239,6 @@ class Console:
 
         def endpoint(http_request: Request) -> Response:
             request = PageRequest(self, http_request)
-            formatting.DISPLAY_TIMEZONE.set(_parse_time_zone_cookie(http_request.cookies.get("zone", "")))
             if not request.auth.user.role.includes(needs):
                 problem = (
                     f"This page requires the {needs} role, but your role is {request.auth.user.role}. "
@@ -258,6 +261,16 @@ class Console:
             )
 
         return Route(path, endpoint, methods=list(methods))
+
+    def show_routing_error(self, http_request: Request, error: Exception) -> Response:
+        """Render the page for an unknown URL, or for a method that the URL does not accept."""
+        refusal = cast("HTTPException", error)
+        problem = "There is no page at this address."
+        response = PageRequest(self, http_request).render_page(
+            "problem.html", refusal.status_code, problem=problem, again={}
+        )
+        response.headers.update(refusal.headers or {})
+        return response
 
     def render(self, request: PageRequest, template: str, status: int, **values: Any) -> Response:
         """Render a template with the context that the base layout needs."""
@@ -308,6 +321,13 @@ def _parse_time_zone_cookie(name: str) -> tzinfo:
         return ZoneInfo(name) if name else UTC
     except ValueError, OSError, ZoneInfoNotFoundError:
         return UTC
+
+
+def format_recent_clock_time(moment: datetime) -> str:
+    """Return a time such as "09:30" if ``format_age_or_date()`` shows only its age, or else an empty string."""
+    if abs(datetime.now(UTC) - moment) >= timedelta(days=1):
+        return ""
+    return f"{moment.astimezone(formatting.DISPLAY_TIMEZONE.get()):%H:%M}"
 
 
 def format_estimate(seconds: float) -> str:

@@ -90,8 +90,8 @@ def list_audit_entries(
 ) -> AuditPage:
     """Return a page of audit log entries, newest first.
 
-    The ``message`` argument filters by message id, ``after`` is the cursor from the previous page, and ``ids``
-    limits the number of message ids listed in each entry.
+    ``action`` and ``by`` ignore case. The ``message`` argument filters by message id, ``after`` is the cursor from
+    the previous page, and ``ids`` limits the number of message ids listed in each entry.
 
     Raises ``UsageError`` for an invalid argument, and ``OutboxMailError`` if the query times out.
     """
@@ -105,7 +105,7 @@ def list_audit_entries(
         parameters |= build_timestamp_parameters("since", since)
     for name, column, value in (("action", "action", action), ("by", "done_by", by)):
         if value is not None:
-            conditions.append(f"j.{column} = %({name})s")
+            conditions.append(f"lower(j.{column}) = lower(%({name})s)")
             parameters[name] = validate_text(name, value)
     if after is not None:
         if not (after.isascii() and after.isdigit() and len(after) < 19):
@@ -121,7 +121,7 @@ def list_audit_entries(
         parameters["messages"] = list(message)
     with (
         begin_read_only_transaction(
-            connection, TIMEOUT_SECONDS, advice="Pass a more recent time to --since to search fewer entries"
+            connection, TIMEOUT_SECONDS, advice="Remove a filter, or search a more recent period"
         ),
         open_tolerant_cursor(connection, class_row(AuditEntry)) as cursor,
     ):

@@ -8,8 +8,8 @@ from typing import Any, Final
 from psycopg import Connection
 
 from outbox_mail.errors import OutboxMailError, UsageError
+from outbox_mail.operations.account_names import find_accounts
 from outbox_mail.operations.filters import MessageFilter
-from outbox_mail.operations.formatting import format_command
 from outbox_mail.operations.holds.attribute_values import (
     ERROR_CODE,
     has_pending_attribute_value,
@@ -87,6 +87,18 @@ def _list_known_names(
     return known
 
 
+def find_stored_spelling(
+    connection: Connection[Any], outbox: Outbox, scope: str, value: str, configured: Collection[str]
+) -> str:
+    """Return the only known name that equals ``value`` if case is ignored, or else ``value`` itself."""
+    known = _list_known_names(connection, outbox, scope, value, configured)
+    if scope == HoldScope.ACCOUNT:
+        # An account that has been idle must not be mistaken for one that differs only in case.
+        known.update(find_accounts(connection, value))
+    spellings = {name for name in map(to_visible_name, known) if name.casefold() == value.casefold()}
+    return spellings.pop() if len(spellings) == 1 else value
+
+
 def is_misspelt_entity(connection: Connection[Any], outbox: Outbox, entity: str) -> bool:
     """Return whether no message has the entity, and one has an entity that differs only in case or separators."""
     return find_intended_name(entity, _find_similar_entities(connection, outbox, entity)) is not None
@@ -150,8 +162,8 @@ def format_unknown_name_warning(
     known = {*configured, *list_recent_attribute_values(connection, scope, outbox)}
     if not known or value in known or _is_pending_name(connection, outbox, scope, value):
         return ""
-    advice = suggest_name(value, known) or f"See {format_command(outbox, 'list')}"
-    return f"{describe_hold_target(scope, value, outbox)} does not match any known name. {advice}"
+    warning = f"{describe_hold_target(scope, value, outbox)} does not match any known name."
+    return f"{warning} {suggest_name(value, known)}".strip()
 
 
 def _find_similar_entities(connection: Connection[Any], outbox: Outbox, entity: str) -> list[str]:
@@ -203,7 +215,7 @@ def format_audit_filter_warning(
             f"FROM (SELECT {column} FROM outbox_journal ORDER BY id DESC LIMIT {_RECENT_ENTRIES}) j"
         )
         known = [name for (name,) in rows]
-        if known and value not in known:
+        if known and value.lower() not in {name.lower() for name in known}:
             warnings.append(f"no recent audit log entry matches {value!r}. {suggest_name(value, known)}".strip())
     return " ".join(warnings)
 

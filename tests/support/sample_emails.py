@@ -39,6 +39,18 @@ def insert_sent(connection: Connection, **message: Any) -> UUID:
     return id_
 
 
+def insert_refused(connection: Connection, **message: Any) -> UUID:
+    """Insert an email that can be resent, and whose only recipient the server has refused."""
+    id_ = insert_sent(connection, **message)
+    connection.execute(
+        """UPDATE email_messages SET status = 'FAILED', sent_at = NULL, failed_at = now(),
+            error_code = 'recipients_refused',
+            error_message = '550 <b>no such user</b> ada@exmaple.com' WHERE id = %s""",
+        [id_],
+    )
+    return id_
+
+
 def accept_first_recipient(connection: Connection, id_: UUID | str) -> None:
     """Store the outcomes of an attempt that accepted ``ada@example.com`` and deferred ``bob@example.com``."""
     outcomes = {"ada@example.com": {"state": "accepted"}, "bob@example.com": {"state": "deferred", "code": "451"}}

@@ -22,7 +22,13 @@ from outbox_mail.cli.parsing import get_operator_name
 from outbox_mail.cli.progress import BulkProgressBar
 from outbox_mail.cli.suggestions import check_owners, explain_empty_filter, warn_unsearched_subjects
 from outbox_mail.errors import OutboxMailError, UsageError
-from outbox_mail.operations.messages.action_registry import CANCEL, REQUEUE, MessageAction, format_rows
+from outbox_mail.operations.messages.action_registry import (
+    CANCEL,
+    REQUEUE,
+    REQUEUE_REPLACED,
+    MessageAction,
+    format_rows,
+)
 lazy from outbox_mail.operations.events.requeue_order import find_out_of_order_deliveries
 lazy from outbox_mail.operations.filters import MessageFilter, parse_message_id
 lazy from outbox_mail.operations.messages.actions import (
@@ -35,6 +41,7 @@ lazy from outbox_mail.operations.messages.eligibility import (
     count_emails_to_others,
     group_eligible_messages,
 )
+lazy from outbox_mail.operations.messages.replaced_emails import find_replacements
 lazy from outbox_mail.operations.messages.selection import ActionResult, apply_to_selection
 lazy from outbox_mail.operations.messages.sent_ids import find_emails_with_several_recipients
 lazy from outbox_mail.operations.messages.targets import (
@@ -108,6 +115,7 @@ def run_action(
             misses_matches = warn_unsearched_subjects(connection, action, criteria)
             misses_matches |= _warn_about_future_deliveries(connection, action, criteria)
             _report_emails_with_several_recipients(connection, action, criteria)
+        action = _confirm_if_replaced(connection, action, targets.ids, bulk_options)
         if bulk_options.dry_run:
             _print_dry_run(connection, action, targets, criteria, bulk_options, outbox)
             _report_ineligible_ids(connection, action, targets, outbox)
@@ -147,6 +155,19 @@ def run_action(
     _print_action_result(result, refused, by_id=bool(ids), beyond_limit=beyond_limit, json=bulk_options.json)
     if misses_matches:
         raise typer.Exit(1)
+
+
+def _confirm_if_replaced(
+    connection: Connection[Any], action: MessageAction, ids: Sequence[UUID], bulk_options: BulkOptions
+) -> MessageAction:
+    """Return the action to apply. The requeue of one email that a resend has replaced must be confirmed."""
+    copy = find_replacements(connection, ids).get(ids[0]) if action is REQUEUE and len(ids) == 1 else None
+    if copy is None:
+        return action
+    sys.stderr.write(f"outbox-mail: this email has been resent to a corrected address, as {copy}\n")
+    if not (bulk_options.yes or bulk_options.dry_run):
+        confirm("send it to its original recipients too?")
+    return REQUEUE_REPLACED
 
 
 def _warn_about_future_deliveries(connection: Connection[Any], action: MessageAction, criteria: MessageFilter) -> bool:

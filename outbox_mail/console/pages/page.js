@@ -1,3 +1,28 @@
+// Several controls may have the same target, so a control is also recognised by the row or section that it is in.
+const listControls = (part) => [...part.querySelectorAll("a[href], button, summary, select, input, [tabindex]")].map((control) => ({
+  control,
+  target: JSON.stringify([control.tagName, control.getAttribute("href"), control.name, control.tagName === "BUTTON" && [...new FormData(control.form)].filter(([name]) => name !== "csrf")]),
+  place: JSON.stringify([
+    control.closest("li")?.querySelector("[data-key]")?.dataset.key,
+    control.closest("table")?.caption.textContent,
+    control.closest("dd")?.previousElementSibling.textContent,
+    control.closest(".heading")?.firstElementChild.textContent,
+  ]),
+}));
+const describeFocus = (part) => {
+  const controls = listControls(part);
+  const focused = controls.find(({ control }) => control === document.activeElement);
+  if (!focused) return null;
+  const { target, place } = focused;
+  return { target, place, index: controls.filter((each) => each.target === target && each.place === place).indexOf(focused) };
+};
+// If the control is gone, the focus goes to the part, so that Enter cannot activate another control.
+const restoreFocus = (part, focus) => {
+  if (!focus) return;
+  const found = listControls(part).filter(({ target, place }) => target === focus.target && place === focus.place)[focus.index];
+  if (!found) part.tabIndex = -1;
+  (found?.control ?? part).focus({ preventScroll: true });
+};
 // Refresh in place to preserve the scroll position, the focus and the open problems.
 const REFRESH_TIMEOUT_MS = 20000;
 for (const part of document.querySelectorAll("[data-refresh]")) {
@@ -16,12 +41,12 @@ for (const part of document.querySelectorAll("[data-refresh]")) {
     part.classList.toggle("stale", !found);
     document.title = found ? page.title : "✗ Out of date · outbox-mail";
     if (found && !String(getSelection())) {
-      const identify = (control) => control.href ?? control.parentElement.dataset.key ?? control.textContent;
-      const focused = part.contains(document.activeElement) && identify(document.activeElement);
+      const identify = (summary) => summary.parentElement.dataset.key;
+      const focus = describeFocus(part);
       const opened = [...part.querySelectorAll("details[open] > summary")].map(identify);
       part.innerHTML = found.innerHTML;
       for (const summary of part.querySelectorAll("summary")) summary.parentElement.open = opened.includes(identify(summary));
-      [...part.querySelectorAll("a, button, summary")].find((control) => identify(control) === focused)?.focus({ preventScroll: true });
+      restoreFocus(part, focus);
       updatedAt = new Date();
       if (!found.hasAttribute("data-refresh")) return;
     }
@@ -34,6 +59,7 @@ const TEMPLATE_POLL_MS = 500;
 for (const revision of document.querySelectorAll("meta[name=template-revision]")) {
   const warning = document.getElementById("stale");
   warning.querySelector("span").textContent = new Date().toLocaleString();
+  restoreFocus(document.body, history.state?.focus);
   const poll = async () => {
     let latest = null;
     try {
@@ -41,8 +67,9 @@ for (const revision of document.querySelectorAll("meta[name=template-revision]")
       if (response.ok) latest = await response.text();
     } catch { /* The page is marked as stale until `dev` runs again. */ }
     warning.hidden = latest !== null;
-    if (latest !== null && latest !== revision.content) location.reload();
-    else setTimeout(poll, TEMPLATE_POLL_MS);
+    if (latest === null || latest === revision.content) return setTimeout(poll, TEMPLATE_POLL_MS);
+    history.replaceState({ focus: describeFocus(document.body) }, "");
+    location.reload();
   };
   setTimeout(poll, TEMPLATE_POLL_MS);
 }

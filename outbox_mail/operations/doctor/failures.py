@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from psycopg import Connection
 
-from outbox_mail.constants import PRODUCER_ERROR_PATTERN, RECENT_MINUTES
+from outbox_mail.constants import PRODUCER_ERROR_PATTERN, RECENT_MINUTES, REFUSED_RECIPIENT_CODES
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.doctor.finding import (
     CheckResult,
@@ -64,13 +64,18 @@ def _assess_failures(groups: Sequence[FailureGroup], sent: int, period: str) -> 
     elif _is_too_many(failed, sent):
         [(code, _)] = by_code.most_common(1)
         advice = "Ask the accounts' owners to fix the cause, then requeue the emails"
+        if code in REFUSED_RECIPIENT_CODES:
+            advice = _get_advice(code)
         result = report_warning("FAILED", details, advice, f"{brief}, mostly with {code}{accounts}")
     else:
         return report_ok("FAILED", details, f"{brief}{accounts}")
+    remedy = f"To send them again: outbox-mail requeue --error-code {code} --failed-since 1h --reason fixed"
+    if code in REFUSED_RECIPIENT_CODES:
+        remedy = "To correct an address: outbox-mail resend ID --to ADDRESS --reason corrected"
     return result.about(
         Topic.FAILURES,
         commands=f"To find the cause: outbox-mail list --status failed --error-code {code}, then outbox-mail show ID. "
-        f"To send them again: outbox-mail requeue --error-code {code} --failed-since 1h --reason fixed",
+        + remedy,
     )
 
 
@@ -105,4 +110,6 @@ def _get_advice(code: str) -> str:
             "The application must enqueue these emails again, with new idempotency keys if they had any. "
             "If the template is at fault, fix it and requeue them"
         )
+    if code in REFUSED_RECIPIENT_CODES:
+        return "Read why the recipients were refused. If an address is wrong, resend that email to another address"
     return "Fix the cause, then requeue the emails"

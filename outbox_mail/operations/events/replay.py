@@ -204,8 +204,9 @@ def plan_replay(
         find_sql = _FIND_SQL.format(conditions=" AND ".join([_IS_REPLAYABLE, *conditions]))
         rows = connection.execute(find_sql, parameters).fetchall()
         if limit and len(rows) > limit:
-            raise RefusedError(
-                f"events: more than {limit:,} events match. Narrow the filter, or use outbox-mail events replay"
+            raise RefusedError(f"events: more than {limit:,} events match").with_advice(
+                cli="Narrow the filter, or use outbox-mail events replay",
+                console="Choose a shorter period, a type or an entity",
             )
         failed_sql = _FIND_SQL.format(conditions=" AND ".join([_NEEDS_REQUEUE, *conditions]))
         [(failed,)] = connection.execute(f"SELECT count(*) FROM ({failed_sql}) failed", parameters).fetchall()

@@ -96,7 +96,12 @@ def pause(
     validate_pause_target(scope, value, outbox)
     if repeat is not None:
         if starts is not None or until is not None:
-            raise UsageError("repeat", "cannot be combined with a start or end time", "Omit --from and --until")
+            raise UsageError(
+                "repeat",
+                "cannot be combined with a start or end time",
+                "Omit --from and --until",
+                console_advice="Clear Start and End",
+            )
         repeat, starts, until = find_first_occurrence(connection, repeat)
     validate_time_or_duration("until", until)
     validate_time_or_duration("from", starts)
@@ -130,8 +135,11 @@ def pause(
             _add_audit_entry(connection, outbox, "pause", created)
     if created is None:
         raise RefusedError(
-            f"{describe_hold_target(scope, value, outbox)} is already paused or scheduled to be paused. "
-            f"See {format_command(outbox, 'status')}. Use --change to update the reason or end time, or resume first"
+            f"{describe_hold_target(scope, value, outbox)} is already paused or scheduled to be paused"
+        ).with_advice(
+            cli=f"See {format_command(outbox, 'status')}. "
+            "Use --change to update the reason or end time, or resume first",
+            console="To change its reason or end time, use “Update existing hold” on the Pauses page",
         )
     return created
 
@@ -422,11 +430,10 @@ def _build_not_found_error(connection: Connection[Any], scope: str, value: str, 
     existing = ", ".join(dict.fromkeys(_describe_hold(hold, outbox) for hold in list_holds(connection, outbox)))
     hint = f"Current {outbox.noun} holds: {existing[:500]}" if existing else f"No {outbox.noun} is held"
     other = read_other_channel(connection, outbox, value if scope == HoldScope.ACCOUNT else "")
+    error = NotFoundError(f"there is no hold on {describe_hold_target(scope, value, outbox)}. {hint}")
     if other.is_paused:
-        hint += f". {other.after_resume}. {other.command_hint}"
-    elif not existing:
-        hint += f". See {format_command(outbox, 'status')}"
-    return NotFoundError(f"there is no hold on {describe_hold_target(scope, value, outbox)}. {hint}")
+        return error.with_advice(cli=f"{other.after_resume}. {other.command_hint}", console=other.after_resume)
+    return error if existing else error.with_advice(cli=f"See {format_command(outbox, 'status')}")
 
 
 def _describe_hold(hold: Hold, outbox: Outbox) -> str:

@@ -20,7 +20,12 @@ def find_first_occurrence(connection: Connection[Any], rule: str) -> tuple[str, 
     try:
         window = parse_maintenance_window(rule)
     except ConfigurationError as error:
-        raise UsageError("repeat", str(error), "For a one-off window, use --from and --until instead") from None
+        raise UsageError(
+            "repeat",
+            str(error),
+            "For a one-off window, use --from and --until instead",
+            console_advice="For a one-off window, use Start and End instead",
+        ) from None
     [(now,)] = connection.execute("SELECT now()").fetchall()
     period = _join_adjoining(window.iter_occurrences(now))
     if period is None:

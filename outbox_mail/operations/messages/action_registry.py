@@ -4,7 +4,8 @@ The CLI, the console and the Django admin offer the actions in ``ACTIONS``. The 
 it imports the database driver only when an action runs.
 """
 
-from dataclasses import KW_ONLY, dataclass
+from dataclasses import KW_ONLY, dataclass, replace
+from functools import partial
 from inspect import cleandoc
 from typing import Any, Final, NamedTuple, Protocol
 lazy from uuid import UUID
@@ -23,6 +24,7 @@ from outbox_mail.outbox.records import MAX_ERROR_MESSAGE_CHARS, Outbox
 from outbox_mail.outbox.status import Status
 lazy from outbox_mail.events.ordering.waits import wake_deliveries
 lazy from outbox_mail.events.routes import list_routes, merge_routes
+lazy from outbox_mail.operations.messages.replaced_emails import find_replacements
 lazy from outbox_mail.outbox import transitions
 
 DISCARDED: Final = "discarded"
@@ -102,12 +104,11 @@ class MessageAction:
             return cleandoc(self.event_help)
         return cleandoc(self.help)
 
-    def applies_to(self, status: str, error_code: str | None = None, blocks: bool = True) -> bool:
-        """Return whether a page should offer the action for a message."""
+    def applies_to(self, status: str, error_code: str | None = None) -> bool:
+        """Return whether a message's status and error code allow the action."""
         if error_code in {*_FINAL_CODES, OPERATOR_CANCELLING_CODE, APPLICATION_CANCELLING_CODE}:
             return False
-        is_excluded = error_code in self.excluded_codes or (self.requires_blocking and not blocks)
-        return status in self.selected_statuses and not is_excluded
+        return status in self.selected_statuses and error_code not in self.excluded_codes
 
     def describe_eligibility(self, outbox: Outbox) -> str:
         """Return a clause such as "only FAILED messages can be requeued"."""
@@ -158,11 +159,14 @@ def _wake_waiting_deliveries(connection: Connection[Any], outbox: Outbox, id_: U
         wake_deliveries(connection, [key for (key,) in rows if key])
 
 
-def _requeue_message(connection: Connection[Any], outbox: Outbox, id_: UUID, *, reason: str) -> bool:
-
+def _requeue_message(
+    connection: Connection[Any], outbox: Outbox, id_: UUID, *, reason: str, even_if_replaced: bool = False
+) -> bool:
     # The lock keeps the application from cancelling or replacing the message between this check and the update.
     row = connection.execute(f"SELECT error_code FROM {outbox.table} WHERE id = %s FOR NO KEY UPDATE", [id_]).fetchone()
     if row is None or row[0] in _FINAL_CODES:
+        return False
+    if row[0] == DISCARDED and not even_if_replaced and find_replacements(connection, [id_]):
         return False
     requeued = transitions.requeue(connection, outbox, id_, reason=reason)
     if requeued and outbox.has_destinations:
@@ -224,7 +228,8 @@ REQUEUE: Final = MessageAction(
     already accepted do not get the email again.
 
     Filters do not match cancelled or discarded messages. Pass their ids or use --error-code. An email that the
-    application cancelled cannot be requeued.
+    application cancelled cannot be requeued. One that was resent to a corrected address is left out, unless you pass
+    only its id and confirm.
     """,
     event_help="""Send FAILED deliveries again.
 
@@ -241,6 +246,9 @@ REQUEUE: Final = MessageAction(
     """,
 )
 """The action that moves a FAILED message back to PENDING and resets its attempt count."""
+
+REQUEUE_REPLACED: Final = replace(REQUEUE, change=partial(_requeue_message, even_if_replaced=True))
+"""The requeue of one email, for an operator who has been told that a resend has replaced it."""
 
 SKIP: Final = MessageAction(
     "skip",

@@ -51,6 +51,7 @@ from outbox_mail.operations.messages.eligibility import group_eligible_messages 
 from outbox_mail.operations.messages.eligibility import sort_within_ordering_keys as sort_within_ordering_keys
 from outbox_mail.operations.messages.missing import build_not_found_error
 from outbox_mail.operations.messages.queries import TIMEOUT_SECONDS
+from outbox_mail.operations.messages.replaced_emails import find_replacements
 from outbox_mail.outbox import audit_log
 from outbox_mail.outbox.cancellation_marks import IS_MARKED, mark_messages
 from outbox_mail.outbox.db.timeouts import begin_read_only_transaction
@@ -124,23 +125,34 @@ def build_action_error(
             f"The application has cancelled this email, so it will not be sent and need not be {action.done}"
         )
     if error_code == REPLACED_CODE:
-        command = f"{format_command(outbox, 'show')} {id_}"
-        return RefusedError(f"{describe_replaced_deliveries(action)} To find the replacement, run: {command}")
+        return RefusedError(describe_replaced_deliveries(action).removesuffix(".")).with_advice(
+            cli=f"To find the replacement, run: {format_command(outbox, 'show')} {id_}"
+        )
+    if action is REQUEUE and error_code == DISCARDED and (copy := find_replacements(connection, [id_]).get(id_)):
+        return RefusedError(f"The email was left out, because it has been resent as {copy}").with_advice(
+            cli="To send it to its original recipients too, pass only its id"
+        )
+    return _explain_wrong_status(action, id_, outbox, status, error_code, is_marked=is_marked)
+
+
+def _explain_wrong_status(
+    action: MessageAction, id_: UUID, outbox: Outbox, status: str, error_code: str | None, *, is_marked: bool
+) -> RefusedError:
     subject = f"the {get_row_noun(outbox)}"
     if action.waits_for_workers and status in action.selected_statuses:
         return _explain_unstopped_message(outbox, is_marked=is_marked)
     state = status
     if status == Status.FAILED and error_code:
         state = f"{status} {error_code}"
-    advice = ""
+    problem = f"status: {subject} is {state}, but {action.describe_eligibility(outbox)}"
+    if action.condition and status == action.status:
+        problem = f"status: {action.describe_eligibility(outbox)}, and this {get_row_noun(outbox)} is not one of them"
     if action is CANCEL and status == Status.FAILED and error_code not in DISMISSED_CODES:
-        advice = " It can still be requeued. Use discard to prevent that."
+        problem += ". It can still be requeued. Use discard to prevent that"
+    advice = f"For details, run: {format_command(outbox, 'show')} {id_}"
     if action is REQUEUE and status == Status.PENDING and outbox.has_destinations:
-        advice = " To retry it now, run events requeue with --status pending."
-    return RefusedError(
-        f"status: {subject} is {state}, but {action.describe_eligibility(outbox)}.{advice}"
-        f" For details, run: {format_command(outbox, 'show')} {id_}"
-    )
+        advice = f"To retry it now, run events requeue with --status pending. {advice}"
+    return RefusedError(problem).with_advice(cli=advice)
 
 
 def _explain_unstopped_message(outbox: Outbox, *, is_marked: bool) -> RefusedError:
@@ -157,14 +169,15 @@ def _explain_missing_message(
         return any(connection.execute(f"SELECT FROM {table} WHERE id = %s", [id_]).rowcount for table in tables)
 
     if is_in(outbox.archive):
-        return RefusedError(
-            f"id: the {get_row_noun(outbox)} is archived, so it cannot be {action.done}."
-            f" For details, run: {format_command(outbox, 'show')} {id_}"
+        return RefusedError(f"id: the {get_row_noun(outbox)} is archived, so it cannot be {action.done}").with_advice(
+            cli=f"For details, run: {format_command(outbox, 'show')} {id_}"
         )
     for other, tables in ((MAIL, [MAIL.table]), (EVENTS, [EVENTS.table, "outbox_events"])):
         if other.name != outbox.name and is_in(*tables):
             name = action.name if other.name in action.channels else "show"
-            return NotFoundError(f"id: {id_} belongs to an {other.noun}. Run: {format_command(other, name)} {id_}")
+            return NotFoundError(f"id: {id_} belongs to an {other.noun}").with_advice(
+                cli=f"Run: {format_command(other, name)} {id_}"
+            )
     return build_not_found_error(connection, id_, outbox)
 
 

@@ -98,7 +98,6 @@ def wait_until_canary_is_sent(
         else:
             time.sleep(_POLL_SECONDS)
             continue
-        raise RefusedError(
-            f"The first message {outcome}, so the others were not requeued. "
-            f"For details, run: {format_command(outbox, 'show')} {id_}"
+        raise RefusedError(f"The first message {outcome}, so the others were not requeued").with_advice(
+            cli=f"For details, run: {format_command(outbox, 'show')} {id_}", console=f"For details, search for {id_}"
         )

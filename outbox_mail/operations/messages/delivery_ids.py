@@ -43,9 +43,8 @@ def resolve_delivery_ids(
                 resolved += [item.id for item in _select_deliveries(action, id_, matching)]
             elif deliveries or connection.execute("SELECT FROM outbox_events WHERE id = %s", [id_]).rowcount:
                 target = f" to {destination[:80]}" if destination else ""
-                raise RefusedError(
-                    f"id: the event {id_} has no delivery{target} to {action.name}. "
-                    f"For details, run: outbox-mail events show {id_}"
+                raise RefusedError(f"id: the event {id_} has no delivery{target} to {action.name}").with_advice(
+                    cli=f"For details, run: outbox-mail events show {id_}"
                 )
             else:
                 resolved.append(id_)

@@ -17,11 +17,14 @@ from outbox_mail.mail.search.terms import ADDRESS_SQL, list_address_variants
 from outbox_mail.operations.filters import MessageFilter
 from outbox_mail.operations.messages.action_registry import (
     CANCEL,
+    DISCARDED,
+    REQUEUE,
     MessageAction,
     describe_application_cancellations,
     describe_replaced_deliveries,
 )
 from outbox_mail.operations.messages.queries import TIMEOUT_SECONDS, build_oldest_message_ids_sql
+from outbox_mail.operations.messages.replaced_emails import IS_NOT_REPLACED
 from outbox_mail.outbox.db.timeouts import begin_read_only_transaction
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.status import Status
@@ -104,6 +107,8 @@ def build_matching_ids_sql(action: MessageAction, criteria: MessageFilter) -> tu
     if criteria.error_code == REPLACED_CODE:
         raise RefusedError(f"error_code: nothing was {action.done}. {describe_replaced_deliveries(action)}")
     conditions, parameters = replace(criteria, status=None).to_search_sql()
+    if action is REQUEUE and DISCARDED in {criteria.error_code, *(criteria.error_codes or ())}:
+        conditions.append(IS_NOT_REPLACED)
     sql = build_oldest_message_ids_sql(
         criteria.outbox,
         action.status,
@@ -222,11 +227,14 @@ def group_eligible_messages(
     """
     counts: Counter[tuple[str, str | None]] = Counter()
     oldest: dict[tuple[str, str | None], tuple[datetime, UUID]] = {}
+    is_eligible = build_eligibility_sql(action, None)
+    if action is REQUEUE:
+        is_eligible += f" AND {IS_NOT_REPLACED}"
     for batch in split_distinct_ids(ids):
         rows = connection.execute(
             f"""SELECT m.{outbox.kind}, m.error_code, count(*), min(m.created_at),
                     (array_agg(m.id ORDER BY m.created_at, m.id))[1]
-                FROM {outbox.table} m WHERE m.id = ANY (%s) AND {build_eligibility_sql(action, None)} GROUP BY 1, 2""",
+                FROM {outbox.table} m WHERE m.id = ANY (%s) AND {is_eligible} GROUP BY 1, 2""",
             [batch],
         )
         for kind, error_code, count, created_at, id_ in rows:

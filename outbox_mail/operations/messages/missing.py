@@ -41,7 +41,7 @@ def build_not_found_error(connection: Connection[Any], id_: UUID, outbox: Outbox
             problem = f"the {outbox.noun} {id_} is archived and cannot be changed"
         else:
             problem = f"{id_} belongs to an {channel.noun}, but this command is for {outbox.plural_noun}"
-        return NotFoundError(f"id: {problem}. For details, run: {channel.command_prefix} show {id_}")
+        return NotFoundError(f"id: {problem}").with_advice(cli=f"For details, run: {channel.command_prefix} show {id_}")
     if _has_row(connection, "outbox_journal", "action = 'erase' AND message_ids @> ARRAY[%s::uuid]", id_):
         advice = "An operator erased it"
     elif _is_old_enough_for_retention(connection, id_, outbox):

@@ -87,7 +87,7 @@ def list_messages(
         position["place"], position["cursor_id"] = decode_cursor(after, order)
     try:
         with (
-            begin_read_only_transaction(connection, TIMEOUT_SECONDS, advice="Filter by status, or use a later --since"),
+            begin_read_only_transaction(connection, TIMEOUT_SECONDS, advice="Filter by status, or by a shorter period"),
             open_dict_cursor(connection) as cursor,
         ):
             rows, complete, scan_cursor = find_rows(

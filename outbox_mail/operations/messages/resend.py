@@ -44,6 +44,7 @@ from outbox_mail.operations.messages.action_registry import APPLICATION_CANCEL_N
 from outbox_mail.operations.messages.actions import apply_action
 from outbox_mail.operations.messages.delivery_report import list_addresses
 from outbox_mail.operations.messages.queries import fetch_message
+from outbox_mail.operations.messages.replaced_emails import find_replacements
 from outbox_mail.operations.messages.resend_template import choose_copy_template
 from outbox_mail.operations.messages.sent_content import TemplateCache, find_sensitive_names, list_attachments
 from outbox_mail.outbox import audit_log
@@ -108,9 +109,9 @@ def resend_email(
     """Enqueue a copy of a stored or archived email, and link both messages through the audit log.
 
     If ``to`` is given, the copy goes to that address only, and the original may be FAILED as well as SENT. A FAILED
-    original is discarded. The copy is rendered with the template version that the original was sent with. If there is
-    none, it uses the current template, and the result's warning says so. Repeating a call with the same
-    ``idempotency_key`` and ``to`` has no effect. The copy keeps a ``send_at`` that is still in the future.
+    original is discarded, and has only one copy. The copy is rendered with the template version that the original was
+    sent with. If there is none, it uses the current template, and the result's warning says so. Repeating a call with
+    the same ``idempotency_key`` and ``to`` has no effect. The copy keeps a ``send_at`` that is still in the future.
 
     Raises ``NotFoundError`` if the email does not exist, ``UsageError`` for an invalid argument, and ``RefusedError``
     if the email cannot be resent, for example because all its recipients are suppressed.
@@ -152,6 +153,7 @@ def resend_email(
             return ResendResult(copy, created=False, warning=schedule)
         connection.execute(f"UPDATE {MAIL.table} SET template_version = %s WHERE id = %s", [template.version, copy])
         # Checked after the insert, so that a repeated request still returns its copy.
+        _reject_second_copy(connection, row)
         if suppressed.stops_email:
             raise RefusedError(
                 f"The email was not resent. {suppressed.warning} Use another address, or remove the suppression first"
@@ -189,6 +191,14 @@ def _require_resendable(row: Mapping[str, Any], to: str | None, templates: Templ
         raise RefusedError(problem)
 
 
+def _reject_second_copy(connection: Connection[Any], row: Mapping[str, Any]) -> None:
+    """Raise ``RefusedError`` if a copy has replaced the email. Lock the email first, so that a rival copy is seen."""
+    if row["status"] == Status.FAILED and (copy := find_replacements(connection, [row["id"]]).get(row["id"])):
+        raise RefusedError(
+            f"The email has already been resent as {copy}. To correct the address again, resend that copy"
+        )
+
+
 def _reencrypt_secrets(
     connection: Connection[Any], row: Mapping[str, Any], copy_id: UUID, settings: Settings
 ) -> tuple[dict[str, str], dict[str, Any]]:
@@ -205,8 +215,10 @@ def _reencrypt_secrets(
         return reencrypt_for_copy(row["id"], copy_id, ciphertexts, types, keys)
     except UnknownKeyError as error:
         raise RefusedError(
-            f"This email cannot be resent from here, because its content is encrypted with the key {error}. "
-            f"Run outbox-mail resend where {SETTING} has that key, such as on a worker"
+            f"This email cannot be resent from here, because its content is encrypted with the key {error}"
+        ).with_advice(
+            cli=f"Run outbox-mail resend where {SETTING} has that key, such as on a worker",
+            console=f"Ask an administrator to resend it from a process whose {SETTING} has that key",
         ) from None
     except ValueError:
         raise RefusedError(

@@ -42,7 +42,9 @@ def retry_now(connection: Connection[Any], id_: UUID, *, by: str, reason: str) -
     if row["error_code"] == APPLICATION_CANCEL_CODE:
         raise RefusedError(f"{APPLICATION_CANCEL_NOTICE}, so it cannot be retried")
     if "archived_at" in row:
-        raise RefusedError(f"id: the message is archived, so it cannot be retried. Run outbox-mail show {id_}")
+        raise RefusedError("id: the message is archived, so it cannot be retried").with_advice(
+            cli=f"Run outbox-mail show {id_}"
+        )
     status = row["status"]
     if status != Status.PENDING:
         advice = {Status.FAILED: ". Requeue it instead", Status.SENT: ". Resend it instead"}.get(status, "")

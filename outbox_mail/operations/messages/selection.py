@@ -12,6 +12,7 @@ from outbox_mail.errors import OutboxMailError, RefusedError
 from outbox_mail.mail.search.subject_terms import HAS_SUBJECT_SQL
 from outbox_mail.operations.filters import MessageFilter
 from outbox_mail.operations.messages.action_registry import (
+    REQUEUE,
     MessageAction,
     describe_application_cancellations,
     format_rows,
@@ -29,6 +30,7 @@ from outbox_mail.operations.messages.canary import apply_with_canary
 from outbox_mail.operations.messages.eligibility import build_matching_ids_sql, sort_within_ordering_keys
 from outbox_mail.operations.messages.queries import TIMEOUT_SECONDS, list_messages
 from outbox_mail.operations.messages.related_waits import describe_remaining_waits
+from outbox_mail.operations.messages.replaced_emails import count_replaced_emails
 from outbox_mail.operations.messages.unrouted_events import UnroutedDelivery, cancel_unrouted_deliveries
 from outbox_mail.outbox.db.timeouts import begin_read_only_transaction
 from outbox_mail.outbox.records import Outbox
@@ -51,6 +53,8 @@ class ActionResult:
     """The FAILED matches that a cancellation left unchanged, and that a bulk requeue would send."""
     cancelled_by_application: int = 0
     """The number of ``ineligible`` messages that the application has cancelled."""
+    replaced: int = 0
+    """The number of ``ineligible`` emails that a requeue left out, because a resend has replaced them."""
     is_filtered: bool = False
     """Whether a filter selected the messages. It leaves out the matches that had been sent by then."""
     wait_warning: str = ""
@@ -85,7 +89,9 @@ class ActionResult:
         sentences = [f"{count} {self.action.done}.", self.warning]
         if self.cancelled_by_application:
             sentences.append(describe_application_cancellations(self.action))
-        if len(self.ineligible) > self.cancelled_by_application:
+        if self.replaced:
+            sentences.append("Emails that were resent to a corrected address are left out.")
+        if len(self.ineligible) > self.cancelled_by_application + self.replaced:
             rule = self.action.describe_eligibility(self.outbox)
             sentences.append(f"{rule[0].upper()}{rule[1:]}.")
         return " ".join(filter(None, sentences))
@@ -219,6 +225,7 @@ def apply_to_selection(
         ordered[reached:],
         requeueable=requeueable,
         cancelled_by_application=_count_application_cancellations(connection, outbox, ineligible),
+        replaced=count_replaced_emails(connection, ineligible) if action is REQUEUE and ineligible else 0,
         is_filtered=criteria is not None,
         wait_warning=describe_remaining_waits(connection, action, outbox, done),
         arrival_warning=describe_possible_arrivals(count_possible_arrivals(connection, action, done, outbox), outbox),

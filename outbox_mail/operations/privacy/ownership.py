@@ -40,7 +40,12 @@ class EntityMismatchError(UsageError):
 
     def __init__(self, name: str, others: Collection[str]) -> None:
         self.problem = f"{name} seems to be someone else's. Its records name {_abbreviate(others)}, not this address"
-        super().__init__("--entity", self.problem, f"Check the id, or add --owns {name} if it is the same person")
+        super().__init__(
+            "--entity",
+            self.problem,
+            f"Check the id, or add --owns {name} if it is the same person",
+            console_advice="Check the id",
+        )
 
 
 MismatchHandler = Callable[[EntityMismatchError], None]
@@ -355,7 +360,10 @@ def _resolve_choice(owns: Sequence[str], candidates: Sequence[Candidate], linked
             chosen.add(names[value])
         elif value != NONE:
             raise UsageError(
-                "--owns", f"{value[:60]!r} is not linked to this person", "Use all, none, or a name from the preview"
+                "--owns",
+                f"{value[:60]!r} is not linked to this person",
+                "Use all, none, or a name from the preview",
+                console_advice="Search again, and select the records from the list",
             )
     return chosen
 

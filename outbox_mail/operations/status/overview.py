@@ -201,7 +201,8 @@ def _summarize_failures(connection: Connection[Any], outbox: Outbox) -> tuple[li
     return _group_failures(connection, outbox, ids), is_complete
 
 
-def _build_group_kind_sql(outbox: Outbox) -> str:
+def build_group_kind_sql(outbox: Outbox) -> str:
+    """Return SQL for the template or event type under which the message ``m`` is grouped."""
     kind = f"m.{outbox.kind}"
     for child, parent in outbox.parent_kinds:
         # A filter for the group must not select the messages of another group too.
@@ -213,7 +214,7 @@ def _group_partly_sent(connection: Connection[Any], outbox: Outbox) -> list[Part
     with connection.cursor(row_factory=class_row(PartlySentGroup)) as cursor:
         return cursor.execute(
             f"""SELECT provider, kind, count(*) AS messages, max(sent_at) AS last_sent_at
-                FROM (SELECT m.provider, {_build_group_kind_sql(outbox)} AS kind, m.status, m.sent_at
+                FROM (SELECT m.provider, {build_group_kind_sql(outbox)} AS kind, m.status, m.sent_at
                     FROM {outbox.table} m WHERE m.error_code = '{PARTLY_SENT_CODE}'
                     ORDER BY m.created_at DESC LIMIT {RECENT_FAILURES}) newest
                 WHERE status = '{Status.SENT}' GROUP BY 1, 2 ORDER BY 3 DESC, 2, 1"""
@@ -222,7 +223,7 @@ def _group_partly_sent(connection: Connection[Any], outbox: Outbox) -> list[Part
 
 def _group_failures(connection: Connection[Any], outbox: Outbox, also: Sequence[UUID] = ()) -> list[DeadLetterGroup]:
     """Group the newest FAILED messages, together with any FAILED messages whose ids are in ``also``."""
-    kind = _build_group_kind_sql(outbox)
+    kind = build_group_kind_sql(outbox)
     select = f"""SELECT m.id, m.{outbox.provider_column} AS provider, {kind} AS kind, m.error_code,
         m.failed_at, m.status FROM {outbox.table} m"""
     # Without OFFSET 0, the planner may read every FAILED message and compare its id.

@@ -196,7 +196,9 @@ def list_template_versions(connection: Connection[Any], name: str) -> list[Store
     with connection.cursor(row_factory=class_row(StoredVersion)) as cursor:
         versions = cursor.execute(_VERSIONS_SQL + " WHERE v.name = %s ORDER BY v.version DESC", [name]).fetchall()
     if not versions:
-        raise NotFoundError(f"there is no template {name!r} in the database. See outbox-mail templates list")
+        raise NotFoundError(f"there is no template {name!r} in the database").with_advice(
+            cli="See outbox-mail templates list"
+        )
     return versions
 
 
@@ -211,9 +213,8 @@ def _read_version_files(connection: Connection[Any], name: str, version: int) ->
         "SELECT path, content FROM email_template_files WHERE name = %s AND version = %s", [name, version]
     ).fetchall()
     if not rows:
-        raise NotFoundError(
-            f"template {name!r} has no version {version} in the database. "
-            f"To list its versions, run outbox-mail templates history {name}"
+        raise NotFoundError(f"template {name!r} has no version {version} in the database").with_advice(
+            cli=f"To list its versions, run outbox-mail templates history {name}"
         )
     return {path: convert_stored_file(bytes(content), path) for path, content in rows}
 

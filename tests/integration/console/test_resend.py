@@ -1,5 +1,6 @@
 """A resend leaves nothing behind for a bulk requeue, and reports suppressed recipients before it queues a copy."""
 
+import json
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -75,8 +76,44 @@ def test_console_discards_the_original_once(connection: Connection, browse: Call
 
     assert ["The original was discarded" in page.text for page in (first, repeated, another)] == [True, False, False]
     assert "already queued" in repeated.text
+    assert another.status_code == 409
+    assert len(list_pending(connection)) == 1
     assert [entry.action for entry in list_audit_entries(connection).entries].count("discard") == 1
     assert "Requeue: 0 messages" in console.get("/act?status=FAILED").text
+
+
+def test_replaced_original_is_requeued_only_alone_and_after_confirmation(
+    connection: Connection, run: InProcessRunner
+) -> None:
+    original, first, second = (str(insert_failed(connection, "smtp_550")) for _ in range(3))
+    run("discard", first, second, "--reason", "reviewed")
+    resends = [run("resend", original, "--to", "ada@example.com", "--reason", "typo") for _ in range(2)]
+
+    def list_requeued() -> set[str]:
+        return {str(id_) for id_, to, *_ in list_pending(connection) if to != ["ada@example.com"]}
+
+    assert [result.code for result in resends] == [0, 1]
+    assert run("requeue", original, first, "--reason", "fixed", "--yes").code == 1
+    assert json.loads(run("requeue", "--error-code", "discarded", "--dry-run", "--json").out)["found"] == 1
+    assert run("requeue", "--error-code", "discarded", "--reason", "fixed", "--yes").code == 0
+    assert run("requeue", original, "--reason", "fixed").code == 2
+    assert list_requeued() == {first, second}
+    assert run("requeue", original, "--reason", "fixed", "--yes").code == 0
+    assert list_requeued() == {original, first, second}
+
+
+def test_console_requeues_a_replaced_original_only_from_a_page_that_said_so(
+    connection: Connection, browse: Callable[..., Browser]
+) -> None:
+    original, console = insert_failed(connection, "smtp_550"), browse()
+    resend(console, original, to="ada@example.com")
+    requeue = {"action": "requeue", "reason": "fixed"}
+
+    assert console.submit("/", "/selection", **requeue, **{f"id:{original}": "on"}).status_code == 409
+    assert console.submit("/", f"/messages/{original}", **requeue).status_code == 409
+    assert len(list_pending(connection)) == 1
+    assert console.submit("/", f"/messages/{original}", **requeue, knows_replacement="yes").status_code == 200
+    assert len(list_pending(connection)) == 2
 
 
 @pytest.mark.usefixtures("suppression")

@@ -80,6 +80,18 @@ class MessageAdminTests(TestCase):
         assert "Nothing was requeued" in self.act("requeue", page)
         assert self.statuses()[self.failed] == "FAILED"
 
+    def test_requeue_leaves_out_an_email_that_a_resend_has_replaced(self) -> None:
+        self.act("discard")
+        with connection.cursor() as cursor:
+            cursor.execute(
+                """INSERT INTO outbox_journal (channel, action, done_by, reason, message_ids)
+                    VALUES ('mail', 'resend', 'ayse', 'typo', %s)""",
+                [[self.failed, self.waiting]],
+            )
+
+        assert "resent to a corrected address" in self.act("requeue")
+        assert self.statuses()[self.failed] == "FAILED"
+
     def test_email_that_the_application_cancelled_is_listed_as_cancelled_and_not_as_failed(self) -> None:
         cancel(connection, id=self.waiting)
 
